@@ -20,8 +20,7 @@ from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.wire.framing import Frame, FrameKind
 from flodl_tw.core.wire.messages import RendezvousHello, Uid, decode_rendezvous, encode_rendezvous
-from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import IChannelFactory, Peeker
+from flodl_tw.mux.peeker import IChannelContext, IChannelFactory, Peeker
 from flodl_tw.util.timers import DeadlineQueue, PendingCall, after
 
 _log = Logger()
@@ -30,7 +29,7 @@ _log = Logger()
 class RendezvousSession:
     """Performs the I/O that one round's ``Rendezvous`` state machine requests, and runs its timer."""
 
-    def __init__(self, mux: MuxFactory, run: Run, round_: Round) -> None:
+    def __init__(self, mux: IChannelContext, run: Run, round_: Round) -> None:
         world = round_.world
         self.run = run
         self.round = round_
@@ -84,7 +83,7 @@ class RendezvousSession:
 
 @implementer(IChannelFactory)
 class RendezvousFactory:
-    def __init__(self, mux: MuxFactory, controller: Controller) -> None:
+    def __init__(self, mux: IChannelContext, controller: Controller) -> None:
         self._mux = mux
         self._controller = controller
         self._session: RendezvousSession | None = None

@@ -20,8 +20,7 @@ from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.run.events import StoreNearlyFull
 from flodl_tw.core.store.session import StoreEffects, StoreSession
 from flodl_tw.core.store.world_store import WorldStore
-from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import IChannel, IChannelFactory, Peeker
+from flodl_tw.mux.peeker import IChannel, IChannelContext, IChannelFactory, Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import IStream, send
 from flodl_tw.util.timers import call_guarded
@@ -38,7 +37,7 @@ KEPT_WORLDS: Final = 2
 
 @implementer(IChannelFactory)
 class StoreFactory:
-    def __init__(self, mux: MuxFactory, controller: Controller) -> None:
+    def __init__(self, mux: IChannelContext, controller: Controller) -> None:
         self._clock = mux.clock
         self._controller = controller
         # Weak references free an old world's keys when its last connection closes.

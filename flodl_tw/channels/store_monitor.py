@@ -10,7 +10,7 @@ from flodl_tw.controller.controller import Controller
 from flodl_tw.core.run.events import StoreStalled
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.store.world_store import MAX_KEY_CHARS
-from flodl_tw.mux.factory import MuxFactory
+from flodl_tw.mux.peeker import IChannelContext
 from flodl_tw.util.timers import call_guarded
 
 POLLS_PER_STALL_TIMEOUT: Final = 6
@@ -19,7 +19,7 @@ POLLS_PER_STALL_TIMEOUT: Final = 6
 class StoreStallMonitor:
     """Polls the store's pending waits while it has clients."""
 
-    def __init__(self, mux: MuxFactory, controller: Controller) -> None:
+    def __init__(self, mux: IChannelContext, controller: Controller) -> None:
         self._controller = controller
         self._secs = mux.limits.store_stall
         self._loop = LoopingCall(call_guarded, self._poll)

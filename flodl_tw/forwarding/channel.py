@@ -17,8 +17,7 @@ from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
 from flodl_tw.core.run.settings import ForwardSettings
 from flodl_tw.core.wire.framing import MAGIC_BYTES
 from flodl_tw.forwarding.backends import Backend, BackendPool
-from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import Peeker
+from flodl_tw.mux.peeker import IChannelContext, Peeker
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import DeadlineQueue
 
@@ -28,7 +27,7 @@ _log = Logger()
 class ForwardedChannel:
     def __init__(
         self,
-        mux: MuxFactory,
+        mux: IChannelContext,
         reactor: object,
         name: str,
         backends: Sequence[str],
@@ -147,7 +146,7 @@ class ForwardedConnection(ABC):
         """Reset each side that is connected."""
 
     def abort_no_backend(self) -> None:
-        self.channel.mux.close_counts[DropReason.BACKEND_UNREACHABLE] += 1
+        self.peeker.count_close(DropReason.BACKEND_UNREACHABLE)
         self.abort(ForwardCloseReason.NO_BACKEND)
 
     def abort_if_idle(self) -> None:

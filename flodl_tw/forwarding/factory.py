@@ -14,8 +14,7 @@ from flodl_tw.forwarding.channel import ForwardedChannel
 from flodl_tw.forwarding.splice_proxy import SpliceContext, SplicedConnection, is_plain_tcp
 from flodl_tw.forwarding.transport_proxy import ForwardClientSide
 from flodl_tw.limits import Limits
-from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import IChannel, IChannelFactory, Peeker
+from flodl_tw.mux.peeker import IChannel, IChannelContext, IChannelFactory, Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import SocketErrorMonitor
 
@@ -26,7 +25,7 @@ class ForwardFactory(ForwardedChannel):
 
     def __init__(
         self,
-        mux: MuxFactory,
+        mux: IChannelContext,
         reactor: interfaces.IReactorFDSet,
         name: str,
         backends: Sequence[str],

@@ -23,8 +23,7 @@ from flodl_tw.forwarding.backends import Backend, format_connect_failure, format
 from flodl_tw.forwarding.channel import ForwardedChannel, ForwardedConnection
 from flodl_tw.forwarding.splice_loop import Direction, SpliceLoop
 from flodl_tw.limits import MAX_PIPES
-from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import IChannel, Peeker
+from flodl_tw.mux.peeker import IChannel, IChannelContext, Peeker
 from flodl_tw.net import sockets
 from flodl_tw.util.platform import is_gvisor
 from flodl_tw.util.timers import DeadlineQueue
@@ -49,7 +48,7 @@ def detach_socket(transport: ITransport) -> socket.socket:
 class SpliceContext:
     """State shared by all spliced connections of a multiplexer."""
 
-    def __init__(self, mux: MuxFactory, reactor: IReactorFDSet) -> None:
+    def __init__(self, mux: IChannelContext, reactor: IReactorFDSet) -> None:
         self.loop = SpliceLoop(reactor, min(MAX_PIPES, mux.capacity.max_connections // 32))
         self.connecting: DeadlineQueue[SplicedConnection] = mux.create_deadline_queue(
             mux.limits.connect, SplicedConnection.connect_timed_out
@@ -57,7 +56,7 @@ class SpliceContext:
         mux.at_close(self.loop.stop)
 
     @classmethod
-    def for_reactor(cls, mux: MuxFactory, reactor: object) -> SpliceContext | None:
+    def for_reactor(cls, mux: IChannelContext, reactor: object) -> SpliceContext | None:
         """Return a context if the reactor uses epoll and splice() is safe, otherwise None."""
         # splice() corrupts data on gVisor releases before 2024, and a sandbox cannot determine its release.
         return cls(mux, reactor) if isinstance(reactor, EPollReactor) and not is_gvisor() else None

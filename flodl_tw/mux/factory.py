@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IAddress, IListeningPort, IReactorTime
 from twisted.internet.protocol import ServerFactory
 from twisted.logger import Logger
+from zope.interface import implementer
 
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.close_reasons import DropReason
@@ -20,13 +21,22 @@ from flodl_tw.core.wire.proxy_protocol import UNKNOWN, Network, ProxyHeader, is_
 from flodl_tw.limits import MAX_WARNED_ADDRESSES, STOP_GRACE, Limits
 from flodl_tw.logs.rate_limit import RateLimitedLog
 from flodl_tw.mux.capacity import Capacity
-from flodl_tw.mux.peeker import LOOPBACK, DivertCallback, IChannelFactory, Peeker, TlsTerminator, internet_address
+from flodl_tw.mux.peeker import (
+    LOOPBACK,
+    DivertCallback,
+    IChannelContext,
+    IChannelFactory,
+    Peeker,
+    TlsTerminator,
+    internet_address,
+)
 from flodl_tw.mux.pending import PendingConnections
 from flodl_tw.util.timers import ConnectionCloser, DeadlineQueue, Item, PendingCall, after
 
 _log = Logger()
 
 
+@implementer(IChannelContext)
 class MuxFactory(ServerFactory):
     """Builds a peeker for each connection, and limits the number of pending connections.
 
@@ -92,13 +102,11 @@ class MuxFactory(ServerFactory):
         return Peeker(self, classify(peer[0]), peer[1], proxied=proxied)
 
     def create_deadline_queue(self, seconds: float, expired: Callable[[Item], None]) -> DeadlineQueue[Item]:
-        """Create a deadline queue that is cleared when the multiplexer closes."""
         queue = DeadlineQueue(self.clock, seconds, expired)
         self.at_close(queue.clear)
         return queue
 
     def at_close(self, callback: Callable[[], None]) -> None:
-        """Register a cleanup callback to run at shutdown, after the last connection has closed."""
         self._close_callbacks.append(callback)
 
     def attach_port(self, port: IListeningPort) -> None:

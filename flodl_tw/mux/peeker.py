@@ -19,7 +19,7 @@ from twisted.internet.interfaces import (
 from twisted.internet.protocol import connectionDone
 from twisted.logger import LogLevel
 from twisted.python.failure import Failure
-from zope.interface import Interface, implementer
+from zope.interface import Attribute, Interface, implementer
 
 from flodl_tw.core.addresses import DEFAULT_PORT, Address, classify, format_endpoint
 from flodl_tw.core.close_reasons import DropReason
@@ -42,7 +42,7 @@ from flodl_tw.mux.capacity import Capacity
 from flodl_tw.mux.pending import PendingConnections
 from flodl_tw.net.peer_uid import is_same_user
 from flodl_tw.net.sockets import get_local_address, is_encrypted
-from flodl_tw.util.timers import ConnectionCloser, DeadlineQueue
+from flodl_tw.util.timers import ConnectionCloser, DeadlineQueue, Item
 
 if TYPE_CHECKING:
     from flodl_tw.net.tls_context import ServerIdentity
@@ -103,12 +103,28 @@ class TlsTerminator(Protocol):
         """Return a refusal if client certificates are required and the peer has none for ``host``."""
 
 
+class IChannelContext(Interface):
+    """The part of the multiplexer that channel factories may use."""
+
+    clock: IReactorTime = Attribute("The reactor, or a test clock.")
+    limits: Limits = Attribute("The network timeouts.")
+    capacity: Capacity = Attribute("The file descriptor budget.")
+    limited_log: RateLimitedLog = Attribute("The log for messages that peers can trigger.")
+    tls: TlsTerminator | None = Attribute("The port's TLS support, or None if it is off.")
+
+    def create_deadline_queue(seconds: float, expired: Callable[[Item], None]) -> DeadlineQueue[Item]:
+        """Create a deadline queue that is cleared when the multiplexer closes."""
+
+    def at_close(callback: Callable[[], None]) -> None:
+        """Register a cleanup callback to run at shutdown, after the last connection has closed."""
+
+
 DivertCallback = Callable[["Peeker", ITransport, bytes], bool]
 """Offers a rank's connection and first bytes to another controller, and returns whether it was taken."""
 
 
 class Mux(Protocol):
-    """The factory interface for peekers. Channels use the methods of ``Peeker`` instead."""
+    """The part of the multiplexer that peekers use."""
 
     clock: IReactorTime
     limits: Limits

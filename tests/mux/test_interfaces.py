@@ -12,7 +12,7 @@ from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.wire.framing import DATA_MAGIC, JOIN_MAGIC, RENDEZVOUS_MAGIC, STORE_MAGIC
 from flodl_tw.forwarding.splice_proxy import SplicedConnection
-from flodl_tw.mux.peeker import IChannel, IChannelFactory
+from flodl_tw.mux.peeker import IChannel, IChannelContext, IChannelFactory
 from flodl_tw.testing import FakeEndpoint, FakeTransport
 from flodl_tw.web.event_stream import EventStream
 
@@ -25,9 +25,12 @@ class InterfaceTests(SynchronousTestCase):
         )
         server = ControllerServer(reactor, settings, FakeEndpoint())
         self.addCleanup(server.stopService)
-        self.routes = server.front.routes
+        self.mux, self.routes = server.front, server.front.routes
         self.peeker = server.front.buildProtocol(peer)
         self.peeker.transport = FakeTransport(reactor, peer, True)
+
+    def test_multiplexer_provides_the_channel_context(self):
+        verifyObject(IChannelContext, self.mux)
 
     def test_routes_build_channels(self):
         self.assertLessEqual({JOIN_MAGIC, RENDEZVOUS_MAGIC, STORE_MAGIC, DATA_MAGIC, b"GET "}, set(self.routes))
