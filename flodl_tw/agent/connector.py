@@ -24,7 +24,7 @@ from flodl_tw.net.resolver import ThreadResolver
 
 ATTEMPTS: Final = 60
 PAUSE_SECS: Final = 0.5
-"""Average delay between attempts. The time scale does not apply."""
+"""Average delay between attempts. FLODL_NET_TIMEOUT_SCALE does not apply."""
 HEAD_START_SECS: Final = 0.3
 """Delay before the next address is tried in parallel."""
 LOOK_UP_SECS: Final = 10
@@ -67,7 +67,7 @@ def _raise_timeout(value: object, secs: float) -> NoReturn:
 
 @dataclass
 class Connector:
-    """A retrying connector. ``attempts`` includes FLODL_NET_TIMEOUT_SCALE; ``connect_secs`` applies per address."""
+    """A retrying connector. ``attempts`` is the total number of tries; ``connect_secs`` is the timeout per address."""
 
     reactor: IReactorTime
     host: str
@@ -79,6 +79,9 @@ class Connector:
     resolver: ThreadResolver
     jitter: Callable[[], float] = random.random
     wrap: EndpointWrapper = plaintext
+    timeout: float | None = None
+    """Seconds after which no attempt starts. If set, it replaces ``attempts``."""
+    on_resolved: Callable[[Sequence[str]], None] = lambda addresses: None
 
     async def connect(self, factory: Factory[ProtocolT]) -> ProtocolT:
         """Return a connected protocol. Raise ``ConnectFailedError`` if every attempt fails."""
@@ -124,10 +127,6 @@ class Connector:
             # Sort so that round-robin DNS does not change the message.
             raise ConnectFailedError("; ".join(sorted(reasons))) from None
         return protocol
-
-    timeout: float | None = None
-    """Seconds after which no attempt starts. If set, it replaces ``attempts``."""
-    on_resolved: Callable[[Sequence[str]], None] = lambda addresses: None
 
     def _connect(self, factory: IProtocolFactory, address: str, wait: float) -> Deferred[IProtocol]:
         endpoint = self.wrap(create_endpoint(self.reactor, address, self.port, self.connect_secs))

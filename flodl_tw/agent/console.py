@@ -13,7 +13,7 @@ from flodl_tw.core.status.json_log import format_json_line
 from flodl_tw.core.tokens import redact_known_tokens
 
 _json = [False]
-"""Process-wide, so that errors before an agent exists use the same format."""
+"""Whether to log JSON. It is global, so that it also applies to errors before an agent exists."""
 
 
 def set_log_format(options: OptionReader) -> None:

@@ -27,7 +27,7 @@ class RankLease:
         return self._renewed_at + self.secs - self._guardian.now()
 
     def timestamp(self) -> int:
-        """Return the time for a heartbeat, in milliseconds."""
+        """Return the current time in milliseconds, to send in a heartbeat."""
         return int(self._guardian.now() * 1000)
 
     def renew(self, timestamp: int) -> None:

@@ -1,4 +1,4 @@
-"""Sends a round's progress to the controller, and answers its messages about stalls and hangs."""
+"""Sends a round's progress to the controller, and handles its messages about stalls and hangs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from flodl_tw.core.wire.progress import RANKS_PER_REPORT, RankStack, encode_prog
 from flodl_tw.util.timers import PendingCall, after
 
 REPLY_SECS: Final = 0.2
-"""Time for the probes to reply before the report is sent."""
+"""Time for the ranks' progress probes to reply before the report is sent."""
 HANG_GRACE_SECS: Final = 5.0
 """Maximum grace period after a hang. A rank that is blocked in a collective cannot run its SIGTERM handler."""
 
@@ -39,7 +39,7 @@ class ProgressReporter:
     def __post_init__(self) -> None:
         self.max_grace = math.inf
         self._timer: PendingCall | None = None
-        self._culprit: int | None = None
+        self._hung_rank: int | None = None
 
     def start(self, *, has_probe: bool) -> None:
         """Start reporting, if the controller supports it. Call before the ranks start."""
@@ -56,10 +56,10 @@ class ProgressReporter:
         """Stop reporting, and kill the rank that hung, if any."""
         if self._timer is not None:
             self._timer.cancel()
-        if self._culprit is not None and self._culprit in self.monitor.ranks:
-            self.log(f"killing rank {self._culprit}, which hung")
-            self.monitor.kill(self._culprit)
-        self._timer = self._culprit = None
+        if self._hung_rank is not None and self._hung_rank in self.monitor.ranks:
+            self.log(f"killing rank {self._hung_rank}, which hung")
+            self.monitor.kill(self._hung_rank)
+        self._timer = self._hung_rank = None
 
     def handle(self, message: LocateRanks | HangDeclared) -> None:
         if message.round != self.round:
@@ -71,11 +71,11 @@ class ProgressReporter:
         self.max_grace = HANG_GRACE_SECS
         self.children.grace = min(self.children.grace, HANG_GRACE_SECS)
         if message.rank is not None and message.rank in self.monitor.ranks:
-            self._culprit = message.rank
-            Deferred.fromCoroutine(self.monitor.get_final_stack(message.rank)).addCallback(self._report_culprit)
+            self._hung_rank = message.rank
+            Deferred.fromCoroutine(self.monitor.get_final_stack(message.rank)).addCallback(self._report_hung_rank)
 
     def _schedule_poll(self) -> None:
-        # All hosts sample on the second, so that their counters are comparable.
+        # All hosts sample at the start of each wall-clock second, so that their counters are comparable.
         self._timer = after(self.clock, 1 - time.time() % 1, self._poll)
 
     def _poll(self) -> None:
@@ -89,7 +89,7 @@ class ProgressReporter:
             collectives, samples = zip(*ranks[first : first + RANKS_PER_REPORT], strict=True)
             self.link.send_progress(encode_progress(self.round, tick, first, max(collectives), samples))
 
-    def _report_culprit(self, stack: RankStack) -> None:
+    def _report_hung_rank(self, stack: RankStack) -> None:
         if stack.frames:
             self.log(f"stack of rank {stack.rank}, innermost call first (from {stack.source}):")
         for frame in stack.frames:

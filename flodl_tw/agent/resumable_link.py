@@ -49,11 +49,11 @@ RECONNECT_SECS: Final = 1.0
 RENEWALS_PER_LEASE: Final = 12
 MAX_UNANSWERED_RENEWALS: Final = 4
 GOODBYE_SECS: Final = 3.0
-"""Time to deliver Goodbye if the controller needs no result from this host. Otherwise the fence has to run out."""
+"""Timeout for sending Goodbye if no result is pending. Without it, the controller waits for the lease to expire."""
 
 
 class ResumableLink(JoinLink):
-    """Reconnects, repeats unacknowledged frames and drops repeated messages, so that its user sees one connection.
+    """Reconnects, resends unacknowledged frames and drops duplicate messages, so that the agent sees one connection.
 
     An expired lease is delivered as RoundEnded.
     """
@@ -68,7 +68,7 @@ class ResumableLink(JoinLink):
         """The resume key, or None if there is no session."""
         self._epoch = self._last_number = self._unanswered = 0
         self._unacknowledged: dict[int, Callable[[], bytes]] = {}
-        """Encoders by frame number. Each connection has its own key, so the bytes cannot be kept."""
+        """Functions that encode each frame, by sequence number. A resent frame needs the new connection's key."""
         self._terms: Lease | None = None
         self._round = self._ended_round = -1
         """The last round that started here under a lease, and the last one that the controller ended."""
@@ -95,7 +95,7 @@ class ResumableLink(JoinLink):
     def of_rounds(self, message: ExtensionFrame) -> None:
         match message:
             case CanRestart() if self.has_lease:
-                pass  # The lease implies it.
+                pass  # A host with a lease can always restart.
             case Ready() if message.round == self._round > self._ended_round:
                 pass  # The lease expired. Ready is sent when the controller ends the round too.
             case Ready() | Departing() | LeaseExpired() | Goodbye():
@@ -108,7 +108,7 @@ class ResumableLink(JoinLink):
             super().beat()
 
     def _send_result(self, encode: Callable[[], bytes]) -> None:
-        # A rank that was stopped with its lease has not finished, even if it exits with 0.
+        # A rank that was stopped by lease expiry has not finished, even if it exits with 0.
         self._lease.check()
         if not self._lease.has_expired:
             self._send_reliably(encode)
@@ -184,7 +184,7 @@ class ResumableLink(JoinLink):
             self._renewal.cancel()
             self._renew()
         if self._lease.secs_left < terms.secs / 2:
-            # The assignment may be stale. Resuming renews the lease and repeats it, if it is still valid.
+            # The assignment may be stale. Resuming renews the lease, and a valid assignment is sent again.
             self._drop_connection()
             return False
         self._round = terms.round
@@ -196,7 +196,7 @@ class ResumableLink(JoinLink):
             return False
         self._ended_round = number
         if number > self._round or self._ready_round == number:
-            # The round never started here, or its ranks stopped with their lease.
+            # The round never started here, or its ranks were stopped by lease expiry.
             self.of_rounds(Ready(number))
         return self.has_lease and not self._lease.has_expired
 

@@ -43,7 +43,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 REAP_INTERVAL_SECS: Final = 1.0
 RESTORE_INTERVAL_SECS: Final = 2.0
 HELPER_TASKS: Final = 4
-"""The guardian, its thread, and the threads for stdout and stderr."""
+"""Processes and threads needed besides the ranks: the guardian, its thread, and the stdout and stderr writers."""
 
 
 def _reap_orphans() -> None:
@@ -129,7 +129,7 @@ class AgentRunner:
         self._for_each_agent(lambda agent: agent.handle_signal(number))
 
     def close(self) -> None:
-        """Release the guardian and flush the output. This may block for a few seconds."""
+        """Let the guardian exit, and flush the output. This may block for a few seconds."""
         self._guardian.close()
         for number in STOP_SIGNALS:
             # Let another signal interrupt the flush.

@@ -86,14 +86,13 @@ class AgentSettings:
     health_check_timeout: float = opt.HEALTH_CHECK_TIMEOUT.default
     detect_devices: Callable[[], DeviceSelection] | None = field(default=None, repr=False, compare=False)
     """Repeats GPU detection. It blocks, and raises SettingError or TemporaryError."""
+    preload: tuple[str, ...] = ()
+    """The modules that the fork server imports, in order. Empty without warm restarts."""
 
     @property
     def max_ready_secs(self) -> float:
         """The time that this host may need between rounds, to stop its ranks and run its health check."""
         return min(self.stop_grace + (self.health_check_timeout if self.health_check else 0), MAX_GRACE)
-
-    preload: tuple[str, ...] = ()
-    """The modules that the fork server imports, in order. Empty if restarts are cold."""
 
     @property
     def endpoint(self) -> str:
@@ -146,7 +145,7 @@ def is_flodl_program(program: str, marker: bytes = FLODL_MARKER) -> bool:
         return False
 
 
-def _controller(options: OptionReader, file: JoinFile | None) -> tuple[str, int]:
+def _read_controller(options: OptionReader, file: JoinFile | None) -> tuple[str, int]:
     controller = options.get_endpoint("controller") or (file.controller() if file else None)
     if controller is None:
         hint = "pass the controller's address, or --fdl-yml with a file that has a join: block"
@@ -164,7 +163,7 @@ def _token_reader(options: OptionReader, file: JoinFile | None) -> Callable[[], 
     return lambda: file.reload().token()
 
 
-def _nccl_version(options: OptionReader) -> tuple[int, int, int] | None:
+def _read_nccl_version(options: OptionReader) -> tuple[int, int, int] | None:
     text = options[opt.NCCL_VERSION]
     if text is None:
         return None
@@ -175,7 +174,7 @@ def _nccl_version(options: OptionReader) -> tuple[int, int, int] | None:
     return parts[0], parts[1], parts[2]
 
 
-def _log_dir(options: OptionReader) -> Path | None:
+def _read_log_dir(options: OptionReader) -> Path | None:
     text = options[opt.LOG_DIR]
     if text is None:
         return None
@@ -193,7 +192,7 @@ def _log_dir(options: OptionReader) -> Path | None:
     return path
 
 
-def _host(options: OptionReader) -> str:
+def _read_host(options: OptionReader) -> str:
     if name := options[opt.HOST]:
         return name
     name = options.get_env(HOST_VARIABLE)
@@ -215,11 +214,11 @@ def read_trust(options: OptionReader) -> ClientTls | None:
         raise options.error(opt.TLS_PIN, "it conflicts with --tls-ca", "drop one of the two")
     pins = [] if pin is None else [item.strip().removeprefix("sha256:") for item in pin.split(",")]
     if not all(map(_HASH.fullmatch, pins)):
-        raise options.error(opt.TLS_PIN, "a pin is sha256: and 64 hex digits", "flodl-tw token --pki prints it")
+        raise options.error(opt.TLS_PIN, "expected sha256:<64 hex digits>", "flodl-tw token --pki prints it")
     return ClientTls(ca, tuple(map(bytes.fromhex, pins)), certificate, key)
 
 
-def _advertised(options: OptionReader) -> tuple[str, ...]:
+def _read_advertised(options: OptionReader) -> tuple[str, ...]:
     addresses = tuple(item.strip() for item in (options[opt.ADVERTISE] or "").split(",") if item.strip())
     if len(addresses) > MAX_ADDRESSES or not all(map(is_address, addresses)):
         problem = f"at most {MAX_ADDRESSES} numeric addresses can be announced"
@@ -227,13 +226,13 @@ def _advertised(options: OptionReader) -> tuple[str, ...]:
     return addresses
 
 
-def _health_check_timeout(options: OptionReader) -> float:
+def _read_health_check_timeout(options: OptionReader) -> float:
     if not options[opt.HEALTH_CHECK_TIMEOUT]:
         raise options.error(opt.HEALTH_CHECK_TIMEOUT, "every check would fail", "use a duration above 0")
     return options[opt.HEALTH_CHECK_TIMEOUT]
 
 
-def _preload(options: OptionReader, program: tuple[str, ...], warn: Callable[[str], None]) -> tuple[str, ...]:
+def _read_preload(options: OptionReader, program: tuple[str, ...], warn: Callable[[str], None]) -> tuple[str, ...]:
     names = [item.strip() for item in (options[opt.PRELOAD] or "").split(",") if item.strip()]
     if not all(part.isidentifier() for name in names for part in name.split(".")):
         raise options.error(opt.PRELOAD, "expected module names", "use names as in import, such as numpy,scipy.signal")
@@ -249,7 +248,7 @@ def _preload(options: OptionReader, program: tuple[str, ...], warn: Callable[[st
     return list_preloads(names)
 
 
-def _share(options: OptionReader) -> float | None:
+def _read_gpu_ram_share(options: OptionReader) -> float | None:
     share = options[opt.GPU_RAM_SHARE]
     if share is not None and share <= 0:
         raise options.error(opt.GPU_RAM_SHARE, "it must be above 0", "give a fraction such as 0.5")
@@ -275,33 +274,33 @@ def read_agent_settings(
     scale, warning = parse_scale(options.get_env(SCALE_VARIABLE))
     warnings = [] if warning is None else [warning]
     settings = AgentSettings(
-        controller=_controller(options, file),
-        host=_host(options),
+        controller=_read_controller(options, file),
+        host=_read_host(options),
         program=find_program(program),
         token=token or load_token(options, warnings.append)[0] or (file.token() if file else None),
         read_token=None if token else _token_reader(options, file),
         libtorch=options[opt.LIBTORCH],
-        nccl_version=_nccl_version(options) or nccl,
+        nccl_version=_read_nccl_version(options) or nccl,
         dataset_sig=options[shared.DATASET_SIG] or bytes(SIGNATURE_BYTES),
         run_id=options[opt.RUN_ID],
         model_sig=options[shared.MODEL_SIG],
         data_path=options[opt.DATA_PATH],
-        gpu_ram_share=_share(options),
+        gpu_ram_share=_read_gpu_ram_share(options),
         node_rank=options[opt.NODE_RANK],
         connect_timeout=options[opt.CONNECT_TIMEOUT],
         persist=options[opt.PERSIST],
         has_probe=not options[opt.NO_PROBE],
         stop_grace=options[opt.STOP_GRACE],
-        log_dir=_log_dir(options),
+        log_dir=_read_log_dir(options),
         scale=scale,
         own_store=options[opt.MASTER_ADDR],
         trust=read_trust(options),
-        advertised=_advertised(options),
+        advertised=_read_advertised(options),
         health_check=options[opt.HEALTH_CHECK],
-        health_check_timeout=_health_check_timeout(options),
+        health_check_timeout=_read_health_check_timeout(options),
     )
     settings = replace(settings, is_trainer=is_flodl_program(settings.program[0], PROBE_VARIABLE.encode()))
-    settings = replace(settings, preload=_preload(options, settings.program, warnings.append))
+    settings = replace(settings, preload=_read_preload(options, settings.program, warnings.append))
     if options[opt.VIRTUAL_LOCAL_RANK]:
         settings = replace(settings, gpu_view=GpuView.VIRTUAL)
     elif flodl or file is not None:

@@ -9,7 +9,7 @@ from typing import Final, cast
 from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred
-from twisted.internet.error import ConnectionAborted, ConnectionDone
+from twisted.internet.error import ConnectionAborted
 from twisted.internet.interfaces import (
     IAddress,
     IListeningPort,
@@ -18,7 +18,7 @@ from twisted.internet.interfaces import (
     IReactorTCP,
     ISSLTransport,
 )
-from twisted.internet.protocol import Factory, ServerFactory
+from twisted.internet.protocol import Factory, ServerFactory, connectionDone
 from twisted.python.failure import Failure
 
 from flodl_tw.agent.connector import describe_connect_error
@@ -115,7 +115,7 @@ class TunnelSide(ProxySide):
     def dataReceived(self, data: bytes) -> None:
         send(self.other.transport, data)
 
-    def connectionLost(self, reason: Failure = Failure(ConnectionDone())) -> None:  # noqa: B008  Twisted's signature
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
         self.tunnel.connections.discard(self)
         super().connectionLost(reason)
 
@@ -126,7 +126,7 @@ class ControllerSide(TunnelSide):
         if preamble := self.tunnel.preamble():
             self.transport.write(preamble)
 
-    def connectionLost(self, reason: Failure = Failure(ConnectionDone())) -> None:  # noqa: B008  Twisted's signature
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
         error = describe_tls_error(reason.value)
         closed_locally = reason.check(ConnectionAborted) or not self.other.connected
         if error is None and not closed_locally and self._is_handshaking():
@@ -159,7 +159,7 @@ class LocalSide(TunnelSide):
         factory.noisy = False
         self._connecting = self.tunnel.connect(factory).addCallbacks(self._on_connected, self._on_connect_failed)
 
-    def connectionLost(self, reason: Failure = Failure(ConnectionDone())) -> None:  # noqa: B008  Twisted's signature
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
         self._connecting.cancel()
 

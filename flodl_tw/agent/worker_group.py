@@ -45,10 +45,10 @@ if TYPE_CHECKING:
     from flodl_tw.agent.warm.starter import WarmStarter
 
 RELAY_SECS: Final = 5.0
-"""Time for the relay to exit by itself after the last rank."""
+"""Time for flodl's relay process to exit by itself after the last rank."""
 DECISION_TIMEOUT_SECS: Final = 60.0
-"""Timeout for the controller's decision after a failure, counted from the last rank's exit."""
-EARLY_SECS: Final = 5.0
+"""Timeout for the controller to choose between abort and restart, counted from the last rank's exit."""
+EARLY_EXIT_SECS: Final = 5.0
 """Warn if other local ranks are still running this long after one exits with 0."""
 BUS_ERROR: Final = RankError(
     "bus error", "SIGBUS usually means that /dev/shm is full; enlarge it (--shm-size) or use fewer loader workers", ""
@@ -77,7 +77,7 @@ class WorkerGroup:
         self._errors = ErrorFiles()
         self._ranks: dict[Child, int] = {}
         """Maps each child to its local rank."""
-        self._explained: set[Child] = set()
+        self._reported_early: set[Child] = set()
         """Ranks whose exception was reported before they exited."""
         self._watchers: list[TracebackWatcher] = []
         self._relay: Child | None = None
@@ -87,8 +87,8 @@ class WorkerGroup:
         self._stop_signal_count = 0
         self._stop_signal = SIGTERM
         group = self.assignment.group
-        self._takes_reports = group is not None and group.reports
-        self._has_rounds = group is not None and group.rounds
+        self._can_report_errors = group is not None and group.reports
+        self._can_restart = group is not None and group.rounds
         self._has_coordinator = group is not None and group.coordinator
         self._round = 0 if group is None else group.round
         self._ended: RoundEnded | None = None
@@ -105,7 +105,7 @@ class WorkerGroup:
     def start(self, warm: WarmStarter | None = None) -> None:
         """Start flodl's relay process, if needed, and the ranks. Then start handling the controller's messages."""
         assignment = self.assignment
-        if self._has_rounds:
+        if self._can_restart:
             self.link.of_rounds(CanRestart(self.settings.max_ready_secs))
         if self.settings.advertised and assignment.group is not None and assignment.group.advertised:
             # Send this before any rank can connect.
@@ -114,7 +114,7 @@ class WorkerGroup:
             warm.start_round(self._round)
             self.done.addCallback(self._report_round, warm)
         argv = self.settings.program
-        if self._takes_reports:
+        if self._can_report_errors:
             self._errors.open(self.log)
         self._progress.start(has_probe=self.settings.has_probe)
         try:
@@ -170,7 +170,7 @@ class WorkerGroup:
         if (
             signalled is not None
             and self._stop_signal_count == 1
-            and self._has_rounds
+            and self._can_restart
             and self.link.has_feature(Feature.DEPARTURE)
         ):
             self.link.of_rounds(Departing(f"its agent received {signal_name(signalled)}"))
@@ -184,7 +184,7 @@ class WorkerGroup:
         self._cause = self._cause or cause
         self._stopping = True
         self._stop_signal = SIGINT if signalled == SIGINT else SIGTERM
-        if signalled is not None and self._takes_reports:
+        if signalled is not None and self._can_report_errors:
             self._stop_error = RankError("stopped", f"its agent received {signal_name(signalled)}", "")
         self._request_stop(cause.text)
         self._maybe_finish()
@@ -225,7 +225,7 @@ class WorkerGroup:
             self._responder.handle_abort()
         if self._stopping and self._ended is None:
             return
-        if isinstance(event, RoundEnded) and self._has_rounds and self._ended is None and event.round == self._round:
+        if isinstance(event, RoundEnded) and self._can_restart and self._ended is None and event.round == self._round:
             self._end_round(event)
         elif isinstance(event, LocateRanks | HangDeclared):
             self._progress.handle(event)
@@ -246,12 +246,12 @@ class WorkerGroup:
 
     def _report_exception(self, child: Child) -> None:
         """Report the exception of a rank that is still exiting, so that its peers are not blamed."""
-        if not child.running or self._stopping or not self._takes_reports:
+        if not child.running or self._stopping or not self._can_report_errors:
             return
         index = self._ranks[child]
         error = self._errors.read(self.assignment.ranks[index]) or parse_stderr_tail(child.stderr_tail)
         if error is not None and error.line:
-            self._explained.add(child)
+            self._reported_early.add(child)
             self.link.explain(self.link.talk.ranks[index], error)
 
     def _on_exit(self, child: Child, code: int) -> None:
@@ -276,7 +276,7 @@ class WorkerGroup:
             self.log(f"rank {rank} was {error.text}")
         else:
             error = parse_stderr_tail(child.stderr_tail)
-        if error is not None and self._takes_reports and child not in self._explained:
+        if error is not None and self._can_report_errors and child not in self._reported_early:
             self.link.explain(self.link.talk.ranks[index], error)
         if code or not self._stopping:
             # A rank that exits with 0 on request has not finished its work. Leaving it unreported makes the controller
@@ -285,7 +285,7 @@ class WorkerGroup:
         others = sum(other.running for other in self._ranks)
         self.log(f"rank {rank} exited with {format_exit_code(code)}")
         if others and not code:
-            self._timers.append(self.clock.callLater(EARLY_SECS, self._warn_early_exit, rank))
+            self._timers.append(self.clock.callLater(EARLY_EXIT_SECS, self._warn_early_exit, rank))
         if code and not self._stopping:
             self._cause = self._cause or rank_failed(rank, code)
         if not others and self._relay is not None and self._relay.running:
@@ -322,12 +322,12 @@ class WorkerGroup:
     def _is_awaiting_result(self) -> bool:
         """Whether a clean exit needs confirmation: flodl ranks also exit with 0 if a peer or the coordinator fails."""
         is_clean = self._all_exited and self._cause is None and not self._stopping
-        return self._has_coordinator and self._has_rounds and is_clean
+        return self._has_coordinator and self._can_restart and is_clean
 
     @property
     def _is_awaiting_decision(self) -> bool:
         """Whether a rank failed and the controller has not yet chosen between abort and restart."""
-        return self._has_rounds and self._cause is not None and not self._stopping
+        return self._can_restart and self._cause is not None and not self._stopping
 
     def _maybe_finish(self, timed_out: bool = False) -> None:
         """Fire ``done`` if all processes have exited and no controller message is outstanding."""

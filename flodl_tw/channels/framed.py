@@ -20,7 +20,7 @@ from flodl_tw.util.timers import DeadlineQueue
 class FramedProtocol(Protocol, ABC):
     """A connection that exchanges control frames. Input is ignored once it has ended.
 
-    ``hellos`` is the channel's deadline queue, and ``expected`` names the first message for the timeout error.
+    ``hellos`` times out connections that do not send their first message, which ``expected`` names in the log.
     """
 
     # Listing the attributes that Protocol sets avoids an instance dictionary for each host.
@@ -89,11 +89,11 @@ class FramedProtocol(Protocol, ABC):
         self._hellos.stop(self)
         self.peeker.close()
 
-    def refuse(self, end: DropReason, reason: str) -> None:
+    def refuse(self, code: DropReason, reason: str) -> None:
         """Log the reason and reset the connection."""
         self.ended = True
         self._hellos.stop(self)
-        self.peeker.drop(end, reason)
+        self.peeker.drop(code, reason)
 
     def hello_timed_out(self) -> None:
         self.refuse(DropReason.HELLO_DEADLINE, f"no complete {self._expected} within {self._hellos.seconds:g} s")

@@ -1,4 +1,4 @@
-"""The join channel under ``--resume-timeout``, where a connection can also continue an existing session."""
+"""The join channel under ``--resume-timeout``: a connection can also continue an existing session."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ class ResumeFactory(JoinFactory):
 class ResumeProtocol(JoinProtocol):
     """A host's control connection. If its agent supports resuming, the host stays a member after a disconnect."""
 
-    __slots__ = ("_number", "_registry", "_request", "_session")
+    __slots__ = ("_frame_number", "_registry", "_request", "_session")
 
-    def __init__(self, shared: ResumeFactory, peeker: Peeker) -> None:
-        super().__init__(shared, peeker)
-        self._registry = shared.registry
+    def __init__(self, factory: ResumeFactory, peeker: Peeker) -> None:
+        super().__init__(factory, peeker)
+        self._registry = factory.registry
         self._request: Resume | None = None
         self._session: HostSession | None = None
-        self._number: int | None = None
+        self._frame_number: int | None = None
 
     def frame_received(self, frame: Frame) -> None:
         if self._session is not None:
@@ -65,7 +65,7 @@ class ResumeProtocol(JoinProtocol):
 
     def _accept(self, key: bytes, member: Member) -> None:
         super()._accept(key, member)
-        # Without a challenge the key is the token, which every host knows.
+        # A session needs its own key. Without a challenge, the key is the token, which every host knows.
         if member.offer.options.lease_grace is not None and key != self._factory.controller.salt:
             self._session = self._registry.open_session(self.run, member, self, key)
 
@@ -104,7 +104,7 @@ class ResumeProtocol(JoinProtocol):
     def _handle_session_frame(self, session: HostSession, frame: Frame) -> None:
         if not frame.verifies(self._salt):
             raise WireError("a frame failed authentication")
-        number, self._number = self._number, None
+        number, self._frame_number = self._frame_number, None
         if number is not None and not session.accept_frame(number):
             return
         if frame.kind in (FrameKind.RENEW, FrameKind.NUMBERED):
@@ -113,7 +113,7 @@ class ResumeProtocol(JoinProtocol):
                     self._handle_heartbeat()
                     session.renew(sent_at)
                 case Numbered(number):
-                    self._number = number
+                    self._frame_number = number
         elif frame.kind is FrameKind.GOODBYE:
             session.handle_goodbye()
         elif frame.kind is FrameKind.LEASE_EXPIRED:
@@ -123,10 +123,10 @@ class ResumeProtocol(JoinProtocol):
             if frame.kind is FrameKind.READY:
                 session.handle_ready()
 
-    def _link_ended(self, end: LinkCloseReason) -> None:
+    def _link_ended(self, reason: LinkCloseReason) -> None:
         session, self._session = self._session, None
         if session is not None:
             # The session decides when its host has left the run.
             self.member = None
-            session.detach(end)
-        super()._link_ended(end)
+            session.detach(reason)
+        super()._link_ended(reason)

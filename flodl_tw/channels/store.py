@@ -1,6 +1,6 @@
 """The store channel, which serves torch.distributed's store through ``core/store/session.py``.
 
-The store protocol has no authentication, so clients are admitted by host address or by their agent's preamble.
+The store protocol has no authentication, so clients are admitted by address, or by a header that their agent signed.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ TIME_BUDGET_SECS: Final = 0.004
 MAX_IMMEDIATE_WAKEUPS: Final = 256
 """Waiting clients that a query wakes immediately. The rest are woken in later reactor iterations."""
 KEPT_WORLDS: Final = 2
-"""Worlds whose keys are kept for open connections: the current one and the last that used the store."""
+"""Number of worlds whose keys are kept for open connections: the current one and the last that used the store."""
 
 
 @implementer(IChannelFactory)
@@ -158,9 +158,9 @@ class StoreProtocol:
     def connectionLost(self, reason: Failure) -> None:
         self._detach()
 
-    def write(self, data: bytes, *, at_once: bool = True) -> None:
+    def write(self, data: bytes, *, immediately: bool = True) -> None:
         """Reply to a client that was waiting for a key, immediately or in a later reactor iteration."""
-        if at_once and not self._unsent:
+        if immediately and not self._unsent:
             send(self._transport, data)
             return
         self._unsent.append(data)
@@ -181,7 +181,7 @@ class StoreProtocol:
             # The multiplexer is shutting down.
             self._detach()
             return
-        self._send_part()
+        self._send_chunk()
         if not self._unsent:
             self._store.unread.pop(self, None)
             if self._has_queries:
@@ -206,14 +206,14 @@ class StoreProtocol:
     def _apply(self, effects: StoreEffects) -> None:
         self._has_queries = effects.has_more
         self._unsent.extend(effects.replies)
-        self._send_part()
+        self._send_chunk()
         if self._unsent and effects.replies and len(effects.replies[-1]) > CHUNK_BYTES:
             # A long reply is always last, because the session pauses until it has been sent.
             self._store.track_read(self, effects.replies[-1])
         for count, (woken, reply) in enumerate(effects.wakeups):
             client = woken.peer
             assert isinstance(client, StoreProtocol)
-            client.write(reply, at_once=count < MAX_IMMEDIATE_WAKEUPS)
+            client.write(reply, immediately=count < MAX_IMMEDIATE_WAKEUPS)
         if effects.close is not None:
             self._log_drop(effects.close)
             self._flush_and_close()
@@ -227,11 +227,11 @@ class StoreProtocol:
             self._queued = True
             self._factory.enqueue(self)
 
-    def _send_part(self) -> None:
+    def _send_chunk(self) -> None:
         if self._unsent and not self._paused:
-            send(self._transport, self._next_part())
+            send(self._transport, self._next_chunk())
 
-    def _next_part(self) -> bytes:
+    def _next_chunk(self) -> bytes:
         """Return the next chunk: several small replies, or a slice of a long one."""
         unsent, part, room = self._unsent, list[bytes | memoryview](), CHUNK_BYTES
         while unsent and room:

@@ -84,12 +84,12 @@ class BackendPool:
         backend.is_failure_logged = True
         count, backend.unlogged_failures = backend.unlogged_failures, 0
         _log.warn(
-            "{name} backend {endpoint} is unreachable ({why}): {dials} {fate}; start the backend, or correct --{name}",
+            "{name} backend {endpoint} is unreachable ({why}): {count} {action}; start the backend or correct --{name}",
             name=self._channel,
             endpoint=backend.text,
             why=reason,
-            dials="1 connection" if count == 1 else f"{count} connections",
-            fate="reset" if len(self.unreachable()) == self.count else "sent to other backends",
+            count="1 connection" if count == 1 else f"{count} connections",
+            action="reset" if len(self.unreachable()) == self.count else "sent to other backends",
         )
 
 

@@ -46,7 +46,7 @@ class ForwardedChannel:
         self.close_counts: Counter[ForwardCloseReason] = Counter()
         self._settings = settings
         self._open: set[ForwardedConnection] = set()
-        self._up = self._down = 0
+        self._closed_bytes_up = self._closed_bytes_down = 0
         self._empty: OneShot[None] | None = None
 
     @property
@@ -56,12 +56,12 @@ class ForwardedChannel:
     @property
     def bytes_up(self) -> int:
         """Total bytes sent to backends since startup."""
-        return self._up + sum(forward.bytes_up for forward in self._open)
+        return self._closed_bytes_up + sum(forward.bytes_up for forward in self._open)
 
     @property
     def bytes_down(self) -> int:
         """Total bytes received from backends since startup."""
-        return self._down + sum(forward.bytes_down for forward in self._open)
+        return self._closed_bytes_down + sum(forward.bytes_down for forward in self._open)
 
     def admit(self, forward: ForwardedConnection) -> bool:
         """Register a connection and return True, or drop it if the channel is full."""
@@ -73,25 +73,25 @@ class ForwardedChannel:
         self._open.add(forward)
         return True
 
-    def record_close(self, forward: ForwardedConnection, end: ForwardCloseReason) -> None:
+    def record_close(self, forward: ForwardedConnection, reason: ForwardCloseReason) -> None:
         if forward not in self._open:
             return
         self._open.remove(forward)
         self.idle.stop(forward)
-        self._up += forward.bytes_up
-        self._down += forward.bytes_down
-        self.close_counts[end] += 1
+        self._closed_bytes_up += forward.bytes_up
+        self._closed_bytes_down += forward.bytes_down
+        self.close_counts[reason] += 1
         if self._settings.log:
-            self._log_close(forward, end)
+            self._log_close(forward, reason)
         if self._empty is not None and not self._open:
             self._empty.fire(None)
 
-    def _log_close(self, forward: ForwardedConnection, end: ForwardCloseReason) -> None:
+    def _log_close(self, forward: ForwardedConnection, reason: ForwardCloseReason) -> None:
         _log.info(
             "{name} channel, {peer}: {end} after {seconds:.3f} s, {up} bytes to the backend, {down} back",
             name=self.name,
             peer=forward.peeker.endpoint,
-            end=end.value,
+            end=reason.value,
             seconds=self.mux.clock.seconds() - forward.opened_at,
             up=forward.bytes_up,
             down=forward.bytes_down,
@@ -113,10 +113,10 @@ class ForwardedChannel:
         factory = Factory.forProtocol(lambda: protocol)
         factory.noisy = False
         attempt = backend.create_endpoint(self.reactor).connect(factory)
-        return attempt.addTimeout(self.mux.limits.connect, self.mux.clock, _timed_out)
+        return attempt.addTimeout(self.mux.limits.connect, self.mux.clock, _raise_timeout)
 
 
-def _timed_out(result: object, seconds: float) -> NoReturn:
+def _raise_timeout(result: object, seconds: float) -> NoReturn:
     raise ConnectTimeoutError
 
 
@@ -142,7 +142,7 @@ class ForwardedConnection(ABC):
         """Bytes received from the backend."""
 
     @abstractmethod
-    def abort(self, end: ForwardCloseReason) -> None:
+    def abort(self, reason: ForwardCloseReason) -> None:
         """Reset each side that is connected."""
 
     def abort_no_backend(self) -> None:
@@ -150,7 +150,7 @@ class ForwardedConnection(ABC):
         self.abort(ForwardCloseReason.NO_BACKEND)
 
     def abort_if_idle(self) -> None:
-        """Reset the connection if neither side has sent anything after the magic."""
+        """Reset the connection if neither side has sent anything after the four bytes that selected the channel."""
         if self.bytes_up > MAGIC_BYTES or self.bytes_down:
             return
         secs = self.channel.mux.limits.forward_idle

@@ -44,7 +44,7 @@ class SocketPair(Protocol):
     """The owner of a pair of sockets."""
 
     def buffer_flushed(self) -> None:
-        """Handle the completed flush of buffered data. May be called repeatedly."""
+        """Handle a direction's buffer becoming empty. May be called repeatedly."""
 
     def finished(self) -> None:
         """Handle EOF in both directions, after all data has been forwarded."""
@@ -76,7 +76,7 @@ class Direction:
         self.is_streaming = False
         self.has_buffer_limits = False
         self.must_drain = False
-        """Whether EOF, or data after urgent data, may be pending after a short read."""
+        """Whether to keep reading after a short read, because epoll reported EOF or TCP urgent data."""
         self.at_eof = False
 
 

@@ -117,8 +117,8 @@ class SplicedConnection(ForwardedConnection):
     def abortConnection(self) -> None:
         self.abort(ForwardCloseReason.STOPPED)
 
-    def abort(self, end: ForwardCloseReason) -> None:
-        self._close(end, reset=True)
+    def abort(self, reason: ForwardCloseReason) -> None:
+        self._close(reason, reset=True)
 
     def buffer_flushed(self) -> None:
         if self._backend is not None:
@@ -213,7 +213,7 @@ class SplicedConnection(ForwardedConnection):
             self._has_backend_socket = False
             self._context.loop.close(self.down)
 
-    def _close(self, end: ForwardCloseReason, *, reset: bool = False) -> None:
+    def _close(self, reason: ForwardCloseReason, *, reset: bool = False) -> None:
         if self._is_closed:
             return
         self._is_closed = True
@@ -223,6 +223,6 @@ class SplicedConnection(ForwardedConnection):
                 direction.source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ZERO_LINGER)
         self._close_backend()
         self._context.loop.close(self.up)
-        self.channel.record_close(self, end)
+        self.channel.record_close(self, reason)
         self.channel.mux.capacity.record_close()
         self.peeker.connectionLost()

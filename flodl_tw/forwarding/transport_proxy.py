@@ -38,14 +38,14 @@ class ForwardSide(ProxySide):
         if not self.closing:
             self.other.transport.write(data)
 
-    def abort(self, end: ForwardCloseReason | None = None) -> None:
+    def abort(self, reason: ForwardCloseReason | None = None) -> None:
         """Record the close reason and reset both sides."""
-        self.record_close_reason(end or self._lost_reason)
+        self.record_close_reason(reason or self._lost_reason)
         super().abort()
 
-    def record_close_reason(self, end: ForwardCloseReason) -> None:
+    def record_close_reason(self, reason: ForwardCloseReason) -> None:
         """Record the close reason. The first one wins."""
-        self.other.record_close_reason(end)
+        self.other.record_close_reason(reason)
 
 
 class ForwardBackendSide(ForwardSide):
@@ -79,8 +79,8 @@ class ForwardClientSide(ForwardSide, ForwardedConnection):
     def bytes_down(self) -> int:
         return self.other.bytes_read
 
-    def record_close_reason(self, end: ForwardCloseReason) -> None:
-        self._close_reason = self._close_reason or end
+    def record_close_reason(self, reason: ForwardCloseReason) -> None:
+        self._close_reason = self._close_reason or reason
 
     def connectionMade(self) -> None:
         self.peeker.mark_identified()

@@ -21,9 +21,9 @@ from flodl_tw.util.timers import PendingCall, after
 
 MAX_ACCEPTS: Final = 100
 RESERVED_DIVISOR: Final = 4
-"""One in this many connections is unavailable to ranks."""
+"""1/N of all connections are reserved for joins and the operator."""
 PER_ADDRESS_DIVISOR: Final = 4
-"""One address may use one in this many rank connections on each channel."""
+"""One address may use 1/N of the ranks' connection limit on each channel."""
 _log = Logger()
 
 
@@ -47,8 +47,8 @@ class Capacity:
     @classmethod
     def from_descriptor_limit(cls, clock: IReactorTime, descriptors: int) -> Capacity:
         """Create the budget for a process that may open ``descriptors`` files."""
-        most = max(descriptors - SPARE_DESCRIPTORS, descriptors // 2)
-        return cls(clock, most, max(1, min(MAX_ACCEPTS, (descriptors - most) // 3)))
+        limit = max(descriptors - SPARE_DESCRIPTORS, descriptors // 2)
+        return cls(clock, limit, max(1, min(MAX_ACCEPTS, (descriptors - limit) // 3)))
 
     def attach_port(self, port: IListeningPort, evict: Callable[[int], None] = lambda count: None) -> None:
         """Start throttling the port, if Twisted can pause it.
@@ -76,7 +76,7 @@ class Capacity:
 
     @property
     def max_rank_connections(self) -> int:
-        """The maximum number of connections from ranks. The rest are reserved for joins and the operator."""
+        """The maximum number of connections from ranks."""
         return max(4, self.max_connections - self.max_connections // RESERVED_DIVISOR)
 
     @property
@@ -84,7 +84,7 @@ class Capacity:
         """The maximum number of rank connections per address and channel."""
         return max(4, self.max_rank_connections // PER_ADDRESS_DIVISOR)
 
-    def reserve(self, rank: Hashable, address: Address, channel: str, count: int) -> str | None:
+    def reserve(self, connection: Hashable, address: Address, channel: str, count: int) -> str | None:
         """Reserve ``count`` descriptors until ``release``. Return the reason if refused, otherwise None.
 
         Loopback is exempt from the per-address limit, because many hosts may connect through sshd.
@@ -94,13 +94,13 @@ class Capacity:
             return f"ranks have {self._ranks_open} connections open, the most that the file descriptor limit allows"
         if self._by_address[key] + count > self.max_per_address and not address.loopback:
             return f"its address has reached the limit of {self._by_address[key]} connections on the {channel} channel"
-        self._reservations[rank] = key, count
+        self._reservations[connection] = key, count
         self._by_address[key] += count
         self._ranks_open += count
         return None
 
-    def release(self, rank: Hashable) -> None:
-        key, count = self._reservations.pop(rank, (("", ""), 0))
+    def release(self, connection: Hashable) -> None:
+        key, count = self._reservations.pop(connection, (("", ""), 0))
         if count:
             self._ranks_open -= count
             self._by_address[key] -= count

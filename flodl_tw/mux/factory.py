@@ -38,7 +38,7 @@ _log = Logger()
 
 @implementer(IChannelContext)
 class MuxFactory(ServerFactory):
-    """Builds a peeker for each connection, and limits the number of pending connections.
+    """Builds a peeker for each connection, and limits the number that are pending (awaiting a handshake).
 
     ``make_routes`` is called once with this factory, and maps each magic to a channel factory.
     ``one_user`` restricts rank channels to this user's processes. Peers in ``proxies`` must send a PROXY header.
@@ -220,5 +220,5 @@ class MuxFactory(ServerFactory):
         if len(self._warned) > MAX_WARNED_ADDRESSES or peeker.peer in self._warned:
             return
         self._warned.add(peeker.peer)
-        message = "unencrypted connection from public address {peer}: use a private network, TLS (--tls-cert) or sshd"
+        message = "unencrypted connection from public address {peer}: use a private network, TLS (--tls-cert) or SSH"
         _log.warn(message, peer=peeker.peer)

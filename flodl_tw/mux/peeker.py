@@ -53,7 +53,7 @@ RANK_CHANNELS: Final = {
     CONTROL_MAGIC: "control",
     STORE_MAGIC: "store",
 }
-"""Names of the rank channels. They have connection limits, and a run need not serve all of them."""
+"""The channels that ranks connect to, by magic. They have connection limits, and a run need not serve them all."""
 _RANK_MAGICS: Final = frozenset({*RANK_CHANNELS, PREAMBLE_MAGIC})
 """The magics of rank connections, direct or tunnelled by an agent."""
 
@@ -170,7 +170,7 @@ class Peeker:
         self.authorized_store: object = None
         """The store that an agent's preamble has authorized this connection to use."""
         self.tunnel_address: tuple[str, int] | None = None
-        """The controller address reported by a tunnel. Valid only for this peer; never send it to others."""
+        """The listening address of the peer's ``flodl-tw tunnel``. It is valid only on that host."""
         self.first_byte_at = 0.0
         self._head = b""
         self._counted = False
@@ -242,24 +242,24 @@ class Peeker:
         self.mark_identified()
         self._mux.closer.close(self.transport)
 
-    def drop(self, end: DropReason, reason: str) -> None:
+    def drop(self, code: DropReason, reason: str) -> None:
         """Log the reason and reset the connection."""
-        self.log_drop(end, reason)
+        self.log_drop(code, reason)
         self.mark_identified()
         self.transport.abortConnection()
 
-    def log_drop(self, end: DropReason, reason: str, *, warn: bool = False) -> None:
+    def log_drop(self, code: DropReason, reason: str, *, warn: bool = False) -> None:
         """Count a close caused by the peer, and log it with rate limiting."""
-        self.count_close(end)
+        self.count_close(code)
         # Warnings are rate-limited per reason, so that one problem cannot hide another.
-        level, kind = (LogLevel.warn, f"{end.value}: {reason}") if warn else (LogLevel.info, end.value)
+        level, kind = (LogLevel.warn, f"{code.value}: {reason}") if warn else (LogLevel.info, code.value)
         self._mux.limited_log.log(self.peer, kind, f"dropped {self.endpoint}: {reason}", level)
 
-    def count_close(self, end: DropReason) -> None:
+    def count_close(self, code: DropReason) -> None:
         """Count the connection's first close reason. Do not log it: probes and scans would flood the log."""
         if not self._counted:
             self._counted = True
-            self._mux.close_counts[end] += 1
+            self._mux.close_counts[code] += 1
 
     def makeConnection(self, transport: ITransport) -> None:
         self.transport = cast(ITCPTransport, transport)

@@ -73,9 +73,9 @@ class PendingConnections(Generic[ConnectionT]):
             del self._by_peer[connection.peer]
         return True
 
-    def _oldest(self, peer: str, even_young: bool) -> ConnectionT | None:
+    def _oldest(self, peer: str, include_young: bool) -> ConnectionT | None:
         connection, since = next(iter(self._by_peer[peer].items()))
-        return connection if even_young or self._seconds() - since >= EVICTION_GRACE else None
+        return connection if include_young or self._seconds() - since >= EVICTION_GRACE else None
 
     def _recount(self, peer: str, before: int, after: int) -> None:
         if before:

@@ -22,7 +22,7 @@ from flodl_tw.util.timers import PendingCall, after, call_guarded
 
 CERTIFICATE_POLL_SECS: Final = 5.0
 TIME_BUDGET_SECS: Final = 0.002
-"""Time per reactor iteration for the expensive first half of handshakes."""
+"""Time per reactor iteration for processing ClientHellos, the expensive part of a handshake."""
 
 
 class ServerTlsStream(TlsStream):

@@ -32,7 +32,7 @@ def is_same_user(transport: ITransport) -> bool:
 
 
 def find_peer_uid(peer: tuple[str, int], local: tuple[str, int], tables: Iterable[str] = TABLES) -> int | None:
-    """Return the peer's UID, or None if it is not local. Costs about 3 µs per connection on the machine."""
+    """Return the peer's UID, or None if it is not local. Takes about 3 µs for each TCP socket listed in /proc."""
     patterns = [
         f" {formatter(*peer)} {formatter(*local)} {ESTABLISHED} ".encode() for formatter in (_format_ipv4, _format_ipv6)
     ]

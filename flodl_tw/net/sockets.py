@@ -239,7 +239,7 @@ def get_tcp_socket(transport: ITransport) -> socket.socket | None:
 
 
 def get_local_address(transport: ITransport) -> tuple[str, int] | None:
-    """Return the local address much faster than ``getHost``, or None if only that can provide it."""
+    """Return the local address much faster than ``getHost``, or None if the caller must use ``getHost``."""
     if not isinstance(transport, MonitoredServer):
         return None
     address = transport.socket.getsockname()

@@ -134,8 +134,8 @@ class ServerIdentity:
         valid_from, self._expires_at = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         problem = check_validity_period(valid_from, self._expires_at, datetime.now(UTC))
         if problem is not None:
-            line = "--tls-cert {path}: {wrong}, so clients that use --tls-ca will reject it; replace the certificate"
-            _log.warn(line, path=format_path(path), wrong=problem)
+            line = "--tls-cert {path}: {problem}, so clients that use --tls-ca will reject it; replace the certificate"
+            _log.warn(line, path=format_path(path), problem=problem)
 
     def seconds_until_expiry(self) -> float:
         """Return the seconds until the certificate expires, negative if it has expired."""

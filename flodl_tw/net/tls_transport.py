@@ -50,7 +50,7 @@ class TlsStream(ProtocolWrapper):
         factory: WrappingFactory[TlsStream],
         wrapped: IProtocol,
         wrap_bio: WrapBio,
-        check: PeerVerifier = lambda connection: None,
+        verify_peer: PeerVerifier = lambda connection: None,
         *,
         connected: bool = False,
     ) -> None:
@@ -58,7 +58,7 @@ class TlsStream(ProtocolWrapper):
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = wrap_bio(self._incoming, self._outgoing)
-        self._check = check
+        self._verify_peer = verify_peer
         self._is_wrapped_connected = connected
         self._unsent: list[bytes] | None = []
         """Writes buffered during the handshake; None after it."""
@@ -100,7 +100,7 @@ class TlsStream(ProtocolWrapper):
         """Advance the handshake, and return whether it is complete."""
         try:
             self._tls.do_handshake()
-            self._check(self._tls)
+            self._verify_peer(self._tls)
         except ssl.SSLWantReadError:
             self._flush()
             return False
@@ -222,24 +222,24 @@ class TlsStream(ProtocolWrapper):
 class _TlsFactory(WrappingFactory[TlsStream]):
     noisy = False
 
-    def __init__(self, wrapped: IProtocolFactory, wrap_bio: WrapBio, check: PeerVerifier) -> None:
+    def __init__(self, wrapped: IProtocolFactory, wrap_bio: WrapBio, verify_peer: PeerVerifier) -> None:
         super().__init__(wrapped)
         self._wrap_bio = wrap_bio
-        self._check = check
+        self._verify_peer = verify_peer
 
     def buildProtocol(self, addr: object) -> TlsStream:
-        return TlsStream(self, self.wrappedFactory.buildProtocol(addr), self._wrap_bio, self._check)
+        return TlsStream(self, self.wrappedFactory.buildProtocol(addr), self._wrap_bio, self._verify_peer)
 
 
 @implementer(IStreamClientEndpoint)
 class TlsEndpoint:
-    def __init__(self, raw: IStreamClientEndpoint, wrap_bio: WrapBio, check: PeerVerifier) -> None:
+    def __init__(self, raw: IStreamClientEndpoint, wrap_bio: WrapBio, verify_peer: PeerVerifier) -> None:
         self._raw = raw
         self._wrap_bio = wrap_bio
-        self._check = check
+        self._verify_peer = verify_peer
 
     def connect(self, protocolFactory: IProtocolFactory) -> Deferred[IProtocol]:  # noqa: N803  Twisted's name
         """Connect without waiting for the handshake. Writes are buffered until it completes."""
-        factory = _TlsFactory(protocolFactory, self._wrap_bio, self._check)
+        factory = _TlsFactory(protocolFactory, self._wrap_bio, self._verify_peer)
         connecting = cast("Deferred[TlsStream]", self._raw.connect(factory))
         return connecting.addCallback(lambda stream: stream.wrappedProtocol)

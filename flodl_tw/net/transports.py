@@ -1,4 +1,4 @@
-"""Transport helpers that distinguish timeouts from resets and detect errors on paused sockets."""
+"""Transport helpers: direct and batched writes, timeout detection, and error detection on paused sockets."""
 
 from __future__ import annotations
 

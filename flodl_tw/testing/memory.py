@@ -27,7 +27,7 @@ PORT = 29500
 
 
 class FakeTransport(StringTransport):
-    """An in-memory TCP transport. Unless the peer ``reads``, a graceful close never completes."""
+    """An in-memory TCP transport. If ``reads`` is false, the peer never reads, so a graceful close hangs."""
 
     protocol: IChannel
 

@@ -42,10 +42,12 @@ def create_handler(parameters: Parameters) -> RendezvousHandler:
     scale, warning = parse_scale(os.environ.get(SCALE_VARIABLE))
     if warning is not None:
         _log.warning(warning)
-    return FlodlHandler(read_settings(parameters, nproc_per_node, libtorch(), _log.warning), Limits.at(scale))
+    return FlodlHandler(
+        read_settings(parameters, _read_nproc_per_node, _get_libtorch_variant(), _log.warning), Limits.at(scale)
+    )
 
 
-def nproc_per_node() -> int | None:
+def _read_nproc_per_node() -> int | None:
     """Reparse ``--nproc-per-node``, which torch does not pass to handlers. Return None outside torchrun."""
     if not sys.argv[0].endswith(("/torchrun", "/torch/distributed/run.py")):
         return None
@@ -53,8 +55,8 @@ def nproc_per_node() -> int | None:
     return count
 
 
-def libtorch() -> str:
-    """Return this torch build's variant, in the format that all agents use."""
+def _get_libtorch_variant() -> str:
+    """Return this torch build's variant, such as ``cu128``, for the controller's GPU vendor check."""
     cuda, hip = torch.version.cuda, torch.version.hip
     return f"cu{cuda.replace('.', '')}" if cuda else f"rocm{hip}" if hip else "cpu"
 
@@ -71,10 +73,10 @@ def to_rendezvous_error(end: SessionEnd) -> RendezvousError:
             return RendezvousConnectionError(f"invalid message from the controller: {end.text}")
 
 
-def failed_ranks() -> Exits:
+def _find_failed_ranks() -> Exits:
     """Return the calling agent's failed ranks by inspecting the stack, because torch does not pass them to handlers.
 
-    If torch moves them, a failing host will be reported as disconnected and restarts will have no reason.
+    If no caller holds a ``RunResult``, a failing host is reported as disconnected, and restarts have no reason.
     """
     frame = inspect.currentframe()
     while frame is not None:
@@ -114,7 +116,7 @@ class FlodlHandler(RendezvousHandler):
         if self._link is None:
             self._link = self._join()
         else:
-            session, exits = self._link.session, failed_ranks()
+            session, exits = self._link.session, _find_failed_ranks()
             self._link.send(lambda: session.encode_restart(exits))
         assignment = self._wait_for_assignment(self._link)
         group = assignment.group
@@ -146,7 +148,7 @@ class FlodlHandler(RendezvousHandler):
     def shutdown(self) -> bool:
         """Report any failed ranks and close the connection."""
         if self._link is not None:
-            link, exits = self._link, failed_ranks()
+            link, exits = self._link, _find_failed_ranks()
             link.send(lambda: link.session.encode_failures(exits))
             link.close()
         return True

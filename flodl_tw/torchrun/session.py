@@ -48,7 +48,7 @@ class SessionEnd:
 
 def read_assignment(formed: WorldFormed, count: int) -> TorchrunAssignment:
     """Return the assignment of a host with ``count`` ranks. Raise ValueError if torchrun cannot use it."""
-    # torchrun's ranks never see the envelope, so it needs no controller address.
+    # torchrun's ranks do not read flodl's cluster JSON, so it needs no controller address.
     assignment = parse_assignment(formed, devices=count, controller_address=("", 0))
     group = assignment.group
     if group is None or not group.store:
@@ -133,7 +133,7 @@ class TorchrunSession:
                 self.assignment = read_assignment(message, len(self._hello.local_devices))
                 self.round_ended = False
             case RoundEnded():
-                # Ignore a RoundEnded that crossed with this host's own restart request.
+                # Ignore a RoundEnded that arrives after this host has requested the restart itself.
                 if self.assignment is not None and message.round == self.assignment.group.round:
                     self.round_ended = True
             case Reject(reason):

@@ -24,7 +24,7 @@ JOIN_SECS: Final = 600
 NO_ID: Final = "none"
 """torchrun's default ``--rdzv-id``."""
 MAX_RANKS: Final = 256
-"""The number of devices that fit in a hello."""
+"""Maximum ranks per host: a join request numbers each device with one byte."""
 
 
 class Parameters(Protocol):
@@ -70,7 +70,7 @@ def read_settings(
         Hello(host, bytes(range(ranks)), (), libtorch, bytes(SIGNATURE_BYTES), run_id),
         Torchrun(params.min_nodes, params.max_nodes, ranks, params.run_id),
         _get_int(params, "join_timeout", 1 << 31) or JOIN_SECS,
-        *_token(params, warn),
+        *_load_token(params, warn),
     )
 
 
@@ -84,7 +84,9 @@ def _get_int(params: Parameters, key: str, maximum: int) -> int | None:
     return int(text)
 
 
-def _token(params: Parameters, warn: Callable[[str], None]) -> tuple[bytes | None, Callable[[], bytes | None] | None]:
+def _load_token(
+    params: Parameters, warn: Callable[[str], None]
+) -> tuple[bytes | None, Callable[[], bytes | None] | None]:
     """Return the token and a function that rereads its file. Unset the variable so that ranks do not inherit it."""
     if "token" in params.config:
         problem = "command-line arguments are visible to all users"

@@ -1,6 +1,6 @@
 """The torchrun agent's view of the controller's store for one round.
 
-torch's agents use the store to assign ranks and for an exit barrier. Other agents take part in neither, and the
+torch's agents use the store to assign ranks and for an exit barrier. flodl-tw's agents do neither, and the
 controller already assigns ranks and tracks exits, so both exchanges are handled locally without waiting.
 """
 

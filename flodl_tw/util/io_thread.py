@@ -19,7 +19,7 @@ from flodl_tw.util.process_limit import describe_process_limit
 from flodl_tw.util.timers import PendingCall, after, call_guarded
 
 STALL_SECS: Final = 10.0
-"""The watchdog's interval, and the age at which it reports a job as stalled."""
+"""A job that runs this long is reported as stalled. It is also the interval between checks."""
 FINISH_SECS: Final = 1.0
 """How long shutdown waits for a single job."""
 MAX_FINISH_WAITS: Final = 3

@@ -14,7 +14,7 @@ from typing import Final
 
 STDOUT: Final = 1
 STDERR: Final = 2
-CHUNK: Final = 4096
+CHUNK_BYTES: Final = 4096
 """Maximum size of one write. Pipe writes up to this size are atomic (PIPE_BUF)."""
 RETRY_SECS: Final = 0.01
 
@@ -140,7 +140,7 @@ class OutputWriter:
         """Write in chunks that end at line boundaries, unless a line exceeds the chunk size."""
         start = 0
         while start < len(data) and fd not in self.broken and not self._is_stopped:
-            end = data.rfind(b"\n", start, start + CHUNK) + 1 or start + CHUNK
+            end = data.rfind(b"\n", start, start + CHUNK_BYTES) + 1 or start + CHUNK_BYTES
             try:
                 count = os.write(fd, data[start:end])
             except BlockingIOError:

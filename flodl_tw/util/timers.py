@@ -22,7 +22,7 @@ PendingCall: TypeAlias = "Deferred[object]"
 
 
 class DeadlineQueue(Generic[Item]):
-    """Deadlines of equal length. They expire in insertion order, so one timer serves them all."""
+    """Timeouts of equal duration. They expire in insertion order, so one timer serves them all."""
 
     def __init__(self, clock: IReactorTime, seconds: float, expired: Callable[[Item], None]) -> None:
         self.seconds = seconds

@@ -178,7 +178,7 @@ class TestCause(HostTestCase):
         self.assertEqual(self.fail(-SIGKILL, b"a warning\n"), [(4, -9)])
 
     def test_no_error_report_without_controller_support(self) -> None:
-        self.host._takes_reports = False
+        self.host._can_report_errors = False
         self.assertEqual(self.fail(1, b"a warning\n"), [(4, 1)])
 
 

@@ -1,7 +1,8 @@
 """Selects a host's devices from its GPU inventory, visibility masks and options, without I/O.
 
-A mask entry is a number or an opaque name (``GPU-…``, ``MIG-…``). Names reach the rank unchanged, except that a known
-AMD GPU's name becomes its index. Invalid entries are errors: a driver would silently stop there, giving too few ranks.
+A mask, such as CUDA_VISIBLE_DEVICES, lists numbers or opaque names (``GPU-…``, ``MIG-…``). Names reach the rank
+unchanged, except that a known AMD GPU's name becomes its index. Invalid entries are errors: a driver would silently
+ignore the rest of the list, giving too few ranks.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _MASKS: Final = (CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE)
 MIG: Final = "MIG-"
 _NUMBER = re.compile(r"[0-9]{1,9}")
 _OPAQUE = re.compile(r"(GPU|MIG)-[0-9A-Za-z/_.-]{1,200}")
-_HIDES = re.compile(r"|-[0-9]+|NoDevFiles")
+_TERMINATOR = re.compile(r"|-[0-9]+|NoDevFiles")
 """Entries at which the driver stops reading a mask. Slurm sets NoDevFiles for a job without GPUs."""
 
 
@@ -132,7 +133,7 @@ class MaskedInventory:
 
     def apply_mask(self, mask: GpuList) -> MaskedInventory:
         entries, notes = mask.entries, self.notes
-        hidden = next((position for position, entry in enumerate(entries) if _HIDES.fullmatch(entry)), None)
+        hidden = next((position for position, entry in enumerate(entries) if _TERMINATOR.fullmatch(entry)), None)
         if hidden is not None:
             hides = f"the GPUs after {entries[hidden - 1]}" if hidden else "every GPU"
             notes = (*notes, f"{mask} hides {hides}")
@@ -164,8 +165,8 @@ class MaskedInventory:
 
     def _resolve_name(self, selection: GpuList, name: str) -> VisibleGpu:
         # Any unique UUID prefix identifies a GPU. A MIG name matches no UUID.
-        same = [gpu for gpu in self.inventory.gpus if gpu.uuid.lower().startswith(name.lower())]
-        visible = VisibleGpu(name, same[0] if len(same) == 1 else None)
+        matches = [gpu for gpu in self.inventory.gpus if gpu.uuid.lower().startswith(name.lower())]
+        visible = VisibleGpu(name, matches[0] if len(matches) == 1 else None)
         position = self.find(visible)
         if position is not None:
             # ROCR accepts names, but ranks get a HIP mask, and older HIP releases accept only numbers.
@@ -175,7 +176,7 @@ class MaskedInventory:
             raise selection.error(problem, "choose a visible GPU")
         uuids = [gpu.uuid for gpu in self.inventory.gpus]
         if selection.source not in _MASKS and name.startswith("GPU-") and uuids and all(uuids):
-            problem = f"{len(same) or 'no'} GPU UUIDs on this host start with {name}"
+            problem = f"{len(matches) or 'no'} GPU UUIDs on this host start with {name}"
             raise selection.error(problem, "use a prefix that matches exactly one GPU")
         # The driver validates MIG names and a scheduler's mask.
         return visible
@@ -192,7 +193,7 @@ def select_devices(
     requested = GpuList(source, "all" if option is None else option.strip())
     is_unverified = inventory.has_no_tool and (view.masks or requested.text != "all")
     if not view.gpus or (inventory.has_no_tool and not is_unverified):
-        reason = "; ".join([*inventory.notes, *view.notes]) or "the tools list none"
+        reason = "; ".join([*inventory.notes, *view.notes]) or "the GPU tools found none"
         if inventory.timed_out or inventory.has_failed:
             raise TemporaryError(f"no GPU is available: {reason}; try again, or use --nproc N for CPU-only ranks")
         raise requested.error(f"no GPU is available: {reason}", "use --nproc N for CPU-only ranks")

@@ -43,7 +43,7 @@ AMD_SMI: Final = ("amd-smi", "static", "--asic", "--vram", "--json")
 AMD_SMI_LIST: Final = ("amd-smi", "list", "--json")
 """amd-smi, the successor of rocm-smi, reports kernel node IDs in a separate command."""
 PRIVATE_PREFIX: Final = "FLODL_"
-"""These variables are withheld from the tools, because some contain secrets."""
+"""Variables with this prefix are withheld from the tools, because some contain secrets."""
 
 NO_TOOL: Final = "nvidia-smi, rocm-smi and amd-smi were not found on PATH or in the usual directories"
 _NCCL = re.compile(r"nvidia_nccl_cu[0-9]+-([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})(?![0-9])")
@@ -55,7 +55,7 @@ class Tool:
     def __init__(self, argv: Sequence[str], environ: Mapping[str, str]) -> None:
         self.name = argv[0]
         self.error: str | None = None
-        """None if the tool succeeded or is not installed."""
+        """Why the tool failed, or None if it succeeded or is not installed."""
         self.timed_out = False
         self._process: subprocess.Popen[bytes] | None = None
         found = shutil.which(self.name, path=os.pathsep.join((environ.get("PATH", os.defpath), *TOOL_DIRS)))
@@ -154,15 +154,15 @@ class GpuProbe:
                     return Inventory(vendor, tuple(gpus), tuple(notes))
         finally:
             self.close()
-        silent = not (self._nvidia.found or self._amd.found)
-        late = self._nvidia.timed_out or self._amd.timed_out
+        no_tool = not (self._nvidia.found or self._amd.found)
+        hung = self._nvidia.timed_out or self._amd.timed_out
         failed = bool(self._nvidia.error or self._amd.error)
-        return Inventory(None, (), tuple(notes) or (NO_TOOL,), has_no_tool=silent, timed_out=late, has_failed=failed)
+        return Inventory(None, (), tuple(notes) or (NO_TOOL,), has_no_tool=no_tool, timed_out=hung, has_failed=failed)
 
     def _query_nvidia(self, deadline: float) -> tuple[list[Gpu], str | None]:
         tool = self._nvidia
         text = tool.read_output(deadline)
-        if tool.error is not None and re.search(r"compute_cap|mig\.mode", tool.error + text):
+        if tool.error is not None and re.search(r"compute_cap|mig\.mode", text):
             self._nvidia = tool = Tool(OLD_NVIDIA, self._environ)
             text = tool.read_output(deadline)
         gpus = parse_nvidia(text)

@@ -23,7 +23,7 @@ def clean(text: str) -> str:
     return printable.encode()[:MAX_TEXT_BYTES].decode(errors="ignore")
 
 
-def _label(name: str, vendor: str, mib: float | None, arch: str) -> str:
+def _format_label(name: str, vendor: str, mib: float | None, arch: str) -> str:
     named = name if name.upper().startswith(vendor) else f"{vendor} {name}"
     fields = [*([_format_memory(mib)] if mib else []), *([arch] if arch else [])]
     return clean(named + (f" ({', '.join(fields)})" if fields else ""))
@@ -42,7 +42,7 @@ def _format_memory(mib: float) -> str:
     return f"{nominal if nominal <= 48 and gib >= nominal * 14 / 15 else rounded}GB"
 
 
-def _number(text: str) -> float | None:
+def _parse_number(text: str) -> float | None:
     return float(text) if re.fullmatch(r"[0-9]{1,15}(\.[0-9]{1,6})?", text) else None
 
 
@@ -61,7 +61,7 @@ def _nvidia_gpu(line: str) -> Gpu | None:
         return None
     found = re.fullmatch(r"([0-9]{1,3})\.([0-9]{1,2})", capability)
     digits = "".join(found.groups()) if found else ""
-    label = _label(name, "NVIDIA", _number(memory), digits and f"sm_{digits}")
+    label = _format_label(name, "NVIDIA", _parse_number(memory), digits and f"sm_{digits}")
     known = uuid if re.fullmatch(r"GPU-[0-9A-Za-z-]{1,80}", uuid) else ""
     return Gpu(int(index), known, label, digits and f"sm{digits}", () if mig_mode == "Enabled" else None)
 
@@ -97,8 +97,8 @@ def parse_amd_smi(static: str, listed: str) -> list[Gpu]:
     nodes = {number: gpu.get("node_id") for number, gpu in _by_number(listed).items()}
     found: dict[int, Mapping[str, str]] = {}
     for number, gpu in _by_number(static).items():
-        asic, vram = _object(gpu.get("asic")), _object(_object(gpu.get("vram")).get("size"))
-        mib = _number(str(vram.get("value"))) if vram.get("unit") == "MB" else None
+        asic, vram = _as_dict(gpu.get("asic")), _as_dict(_as_dict(gpu.get("vram")).get("size"))
+        mib = _parse_number(str(vram.get("value"))) if vram.get("unit") == "MB" else None
         fields = {
             "card series": asic.get("market_name", ""),
             "unique id": asic.get("asic_serial", ""),
@@ -113,12 +113,12 @@ def parse_amd_smi(static: str, listed: str) -> list[Gpu]:
 def _by_number(text: str) -> dict[int, Mapping[str, object]]:
     """Index amd-smi's entries by GPU. Since ROCm 7, the list is wrapped in an object."""
     value = _find_json(text, "[{")
-    entries = value if isinstance(value, list) else _object(value).get("gpu_data")
-    found = [_object(entry) for entry in entries] if isinstance(entries, list) else []
+    entries = value if isinstance(value, list) else _as_dict(value).get("gpu_data")
+    found = [_as_dict(entry) for entry in entries] if isinstance(entries, list) else []
     return {number: entry for entry in found if type(number := entry.get("gpu")) is int and 0 <= number < 100}
 
 
-def _object(value: object) -> Mapping[str, object]:
+def _as_dict(value: object) -> Mapping[str, object]:
     return value if isinstance(value, dict) else {}
 
 
@@ -135,12 +135,12 @@ def _amd_gpu(index: int, fields: Mapping[str, str]) -> Gpu:
     # The tool prints a hexadecimal ID or a placeholder for an unknown name.
     names = (fields.get(key, "") for key in ("card series", "device name", "card model", "card sku"))
     name = next((name for name in names if name not in ("", "N/A", "unknown") and not _HEX_ID.fullmatch(name)), "GPU")
-    total = _number(fields.get("vram total memory (b)", ""))
+    total = _parse_number(fields.get("vram total memory (b)", ""))
     unique = fields.get("unique id", "")
     # The tool drops leading zeros, but the ROCm runtime requires all 16 digits.
     uuid = f"GPU-{unique[2:].lower():0>16}" if _HEX_ID.fullmatch(unique) and len(unique) <= 18 else ""
     arch = _parse_gfx(fields.get("gfx version", ""))
-    return Gpu(index, uuid, _label(name, "AMD", total / (1 << 20) if total else None, arch), arch)
+    return Gpu(index, uuid, _format_label(name, "AMD", total / (1 << 20) if total else None, arch), arch)
 
 
 def _parse_gfx(text: str) -> str:

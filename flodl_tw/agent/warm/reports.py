@@ -26,7 +26,7 @@ class RankReport:
         self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
         self.changes: Changes = {}
         self.abandon_reason: str | None = None
-        """Why the rank could not stay warm in this round."""
+        """Why the forked rank could not use the preloaded modules in this round."""
 
     def read(self) -> bool:
         """Update ``changes`` from the lines that the rank has appended, and return whether there were any."""

@@ -64,7 +64,7 @@ class WarmStarter:
     def start_round(self, number: int) -> None:
         self._logged.clear()
         if not number:
-            self._cold_reason = "the first round records the environment at the program's imports"
+            self._cold_reason = "the first round records which variables the program sets before its imports"
 
     def spawn(
         self, index: int, protocol: IProcessProtocol, argv: Sequence[str], environ: Mapping[str, str], stdin: int | None
@@ -90,7 +90,7 @@ class WarmStarter:
         return process
 
     def end_round(self, reason: str, *, has_progress: bool) -> None:
-        """Decide whether the round that ended for ``reason`` rules out a warm start of the next one."""
+        """Decide whether the next round must start cold. ``reason`` is why this one ended."""
         self._check_server()
         abandoned = [report for report in self._reports.values() if report.abandon_reason]
         self._cold_reason = None
@@ -98,7 +98,7 @@ class WarmStarter:
             self._abandoned_rounds = self._abandoned_rounds + 1 if abandoned else 0
             if not has_progress and self.reactor.seconds() < self._warm_since + PROGRESS_SECS:
                 self._cold_reason = "the last warm round showed no progress"
-        # A rank that replaced itself with a cold one has already reported its new variables.
+        # A rank that re-executed itself has already reported its new variables.
         self._cold_reason = next((each.abandon_reason for each in abandoned if not each.changes), self._cold_reason)
         if reason.startswith(OPERATOR_RESTART):
             self._cold_reason, self._abandoned_rounds = "an operator's restart reloads all code", 0

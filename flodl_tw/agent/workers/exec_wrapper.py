@@ -32,13 +32,13 @@ def main() -> None:
     os.closerange(GO, GUARDIAN + 1)
     program = sys.argv[1]
     try:
-        os.execve(program, sys.argv[1:], environment())  # noqa: S606
+        os.execve(program, sys.argv[1:], read_environ())  # noqa: S606
     except OSError as error:
         os.write(2, f"flodl-tw: {program} cannot be run: {error.strerror}\n".encode("utf-8", "surrogateescape"))
         os._exit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUN)
 
 
-def environment() -> dict[bytes, bytes]:
+def read_environ() -> dict[bytes, bytes]:
     """Return the original environment. Python's locale coercion may have changed ``os.environ``."""
     with open("/proc/self/environ", "rb") as file:
         pairs = [entry.partition(b"=") for entry in file.read().split(b"\0") if entry]

@@ -6,13 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 from signal import SIGKILL, SIGTERM
 from typing import Final
 
-from twisted.internet.error import ProcessDone, ProcessTerminated
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
 from flodl_tw.agent.workers.output import LinePrefixer
-from flodl_tw.agent.workers.processes import TAIL_BYTES
+from flodl_tw.agent.workers.processes import TAIL_BYTES, get_exit_code
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.run.exits import format_exit_code
 from flodl_tw.core.wire.rank_errors import parse_stderr_tail
@@ -74,9 +73,7 @@ class GuardedProcess(ProcessProtocol):
         self._emit(self._buffers[descriptor].feed(data))
 
     def processExited(self, reason: Failure) -> None:
-        status = reason.value
-        assert isinstance(status, ProcessDone | ProcessTerminated)
-        self.exit_code = -status.signal if status.signal else status.exitCode or 0
+        self.exit_code = get_exit_code(reason)
         self._guardian.mark_reaped(self.pid)
         self._guardian.sessions.signal(SIGKILL, [self.pid])
         self._guardian.forget(self.pid)

@@ -7,9 +7,9 @@ when it is empty. On EOF, each leader gets SIGTERM, then the rest of its session
 SIGKILL after the grace period. Finally, the error file directories that start with PREFIX are removed. A later agent
 uses AGENT_PID and CONTROLLER to find this process.
 
-Three more commands set deadlines, in milliseconds; 0 clears one. ``wMS`` requires another ``w`` within that time.
-``tMS`` terminates the sessions at that CLOCK_BOOTTIME, and ``kMS`` kills them then, without SIGTERM. The guardian
-writes a NUL to stdout before it enforces a deadline.
+Three more commands set deadlines, in milliseconds; 0 clears one. ``wMS`` terminates the sessions unless another ``w``
+arrives within MS. ``tMS`` terminates them when CLOCK_BOOTTIME reaches MS, and ``kMS`` kills them then, with no grace
+period. The guardian writes a NUL to stdout before it enforces a deadline.
 
 The guardian survives the signals in ``MONITORED_SIGNALS``, and writes those sent by a supervisor (a scheduler, systemd)
 to stdout, one byte each. A supervisor signals the whole job, so the agent need not forward them.
@@ -40,6 +40,12 @@ MAX_UNSEEN_POLLS = 5
 """Maximum number of polls in which a process group exists but /proc shows no live member."""
 KILL_WAIT_SECS = 60.0
 """Time to wait after SIGKILL. A process that survives it is stuck in the kernel."""
+
+
+def read_proc_stat(pid: int | str) -> list[bytes]:
+    """Return the fields of /proc/PID/stat after the command name: state, parent, group, session and so on."""
+    with open(f"/proc/{pid}/stat", "rb") as file:
+        return file.read().rpartition(b")")[2].split()
 
 
 class Sessions:
@@ -125,9 +131,7 @@ class Sessions:
             if not name.isdecimal():
                 continue
             try:
-                with open(f"/proc/{name}/stat", "rb") as file:
-                    # After the command, which may hold anything: state, parent, group, session.
-                    state, _, group, session = file.read().rpartition(b")")[2].split()[:4]
+                state, _, group, session = read_proc_stat(name)[:4]
             except OSError:
                 continue
             number = int(session)
@@ -200,8 +204,8 @@ class Deadlines:
 
 
 def _is_stopped(pid: int) -> bool:
-    with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
-        return file.read().rpartition(b")")[2].split()[0] == b"T"
+    with suppress(OSError):
+        return read_proc_stat(pid)[0] == b"T"
     return False
 
 
@@ -246,8 +250,7 @@ def _is_orphan(pid: str, controller: str) -> bool:
             argv = file.read().split(b"\0")[:-1]
         if argv[-1:] != [os.fsencode(controller)] or os.fsencode(os.path.basename(__file__)) not in argv[-5]:
             return False
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            state, parent = file.read().rpartition(b")")[2].split()[:2]
+        state, parent = read_proc_stat(pid)[:2]
         return os.stat(f"/proc/{pid}").st_uid == os.geteuid() and state not in (b"Z", b"X") and parent != argv[-2]
     except (OSError, IndexError):
         return False
@@ -317,8 +320,7 @@ def _is_ancestor(sender: int) -> bool:
     """
     pid = os.getppid()
     while pid not in (0, sender):
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            pid = int(file.read().rpartition(b")")[2].split()[1])
+        pid = int(read_proc_stat(pid)[1])
     return pid == sender
 
 

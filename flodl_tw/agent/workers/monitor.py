@@ -16,6 +16,7 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 
 from flodl_tw.agent.workers import py_spy
+from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import ProbeLink
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.core.wire.progress import ACTIVE, NO_SIGNAL, STARTING, RankSample, RankStack
@@ -30,8 +31,7 @@ DUMP_POLLS: Final = 10
 def read_process(pid: int) -> tuple[str, float, int]:
     """Return a process's state, CPU seconds and resident bytes. The state is ``?`` if /proc does not list it."""
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()
+        fields = read_proc_stat(pid)
         cpu_secs = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
         return fields[0].decode(), cpu_secs, max(0, int(fields[21])) * os.sysconf("SC_PAGE_SIZE")
     except (OSError, IndexError):
@@ -42,7 +42,7 @@ class _Rank:
     def __init__(self, child: Child, now: float) -> None:
         self.child = child
         self.probes: list[ProbeLink] = []
-        self._sampled_at = self._moved_at = self._state_since = now
+        self._sampled_at = self._progressed_at = self._state_since = now
         self._state, self._cpu_secs = "", 0.0
 
     @property
@@ -65,15 +65,15 @@ class _Rank:
             return 0, sample
         collectives, probe.collectives = probe.collectives, 0
         if collectives:
-            self._moved_at = now
-        idle, silent = round(now - self._moved_at), probe.unanswered_polls
+            self._progressed_at = now
+        idle, silent = round(now - self._progressed_at), probe.unanswered_polls
         return collectives, sample._replace(
             probe=probe.state, counters=probe.counters, idle_secs=idle, silent_secs=silent
         )
 
 
 class RankMonitor(Factory[ProbeLink]):
-    """The ranks of one round, by world rank, and the socket that their probes connect to."""
+    """The ranks of one round, by global rank, and the socket that their progress probes connect to."""
 
     noisy = False
 
@@ -114,7 +114,7 @@ class RankMonitor(Factory[ProbeLink]):
         self._ranks[rank] = _Rank(child, self._clock.seconds())
 
     def poll(self) -> None:
-        """Request every probe's counters, in random order: the first one asked would look like a straggler."""
+        """Request every probe's counters, in random order: the first one polled would look like a straggler."""
         probes = self._list_probes()
         random.shuffle(probes)
         for probe in probes:

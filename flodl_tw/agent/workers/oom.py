@@ -12,10 +12,10 @@ OOM_HINT: Final = "SIGKILL usually comes from the kernel's OOM killer"
 
 
 class OomKills:
-    """The OOM kills since construction in the cgroup of the agent and its ranks."""
+    """Counts the OOM kills in the agent's cgroup, which includes its ranks, since this object was created."""
 
-    def __init__(self, root: Path = ROOT, own: Path = SELF_CGROUP) -> None:
-        self._root, self._own = root, own
+    def __init__(self, root: Path = ROOT, self_cgroup: Path = SELF_CGROUP) -> None:
+        self._root, self._self_cgroup = root, self_cgroup
         self._before = self._count()
 
     def describe(self) -> str:
@@ -28,7 +28,7 @@ class OomKills:
     def _count(self) -> int | None:
         """Return the counter, or None if it is unavailable, as in cgroup v1 or the root cgroup."""
         try:
-            group = re.search(r"^0::/(.*)$", self._own.read_text(), re.MULTILINE)
+            group = re.search(r"^0::/(.*)$", self._self_cgroup.read_text(), re.MULTILINE)
             events = "" if group is None else (self._root / group[1] / "memory.events").read_text()
         except OSError:
             return None

@@ -27,7 +27,7 @@ _DUMP_LINE: Final = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+) in (?
 
 
 class ProbeLink(LineOnlyReceiver):
-    """One probe. At most one request of each kind is outstanding, so a stuck rank accumulates nothing."""
+    """A connection to one probe. Only one request of each kind is in flight, so none pile up for a stuck rank."""
 
     delimiter = b"\n"
     MAX_LENGTH = 1 << 20

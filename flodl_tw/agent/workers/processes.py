@@ -35,6 +35,13 @@ KILL_WAIT_SECS: Final = 30.0
 """Time to wait after SIGKILL before abandoning a process that is stuck in the kernel."""
 
 
+def get_exit_code(reason: Failure) -> int:
+    """Return a process's exit status, or -N for signal N."""
+    status = reason.value
+    assert isinstance(status, ProcessDone | ProcessTerminated)
+    return -status.signal if status.signal else status.exitCode or 0
+
+
 class Child(ProcessProtocol):
     """A rank or relay process. ``files`` maps its streams to descriptors that receive the raw output."""
 
@@ -88,10 +95,8 @@ class Child(ProcessProtocol):
 
     def processExited(self, reason: Failure) -> None:
         self.running = False
-        status = reason.value
-        assert isinstance(status, ProcessDone | ProcessTerminated)
         self._drain_stderr()
-        self._children.child_exited(self, -status.signal if status.signal else status.exitCode or 0)
+        self._children.child_exited(self, get_exit_code(reason))
 
     def processEnded(self, reason: Failure) -> None:
         self.ended = True
@@ -139,7 +144,7 @@ class Children:
         self.bytes_received = 0
         self.has_survivors = False
         """Whether any process survived SIGKILL."""
-        self._left_behind: set[int] = set()
+        self._terminated_sessions: set[int] = set()
         """Leaderless sessions that have already been sent SIGTERM."""
         self._kill_at: float | None = None
         self._poll = LoopingCall(lambda: self._check_output() if self._is_draining else self._check_sessions())
@@ -218,7 +223,7 @@ class Children:
     def child_exited(self, child: Child, code: int) -> None:
         self.guardian.mark_reaped(child.session)
         if not code and self.guardian.has_fenced(child.session):
-            # The rank saved its work on SIGTERM, but has not finished it.
+            # The guardian stopped this rank, so exit code 0 does not mean that it finished training.
             code = -SIGTERM
         self.exited(child, code)
         if not self.running_count:
@@ -264,8 +269,8 @@ class Children:
 
     def _terminate_leftovers(self, left: Iterable[int]) -> None:
         running = {child.session for child in self._children if child.running}
-        if sessions := set(left) - running - self._left_behind:
-            self._left_behind |= sessions
+        if sessions := set(left) - running - self._terminated_sessions:
+            self._terminated_sessions |= sessions
             for number in (SIGTERM, SIGCONT):
                 self.guardian.sessions.signal(number, sessions)
 

@@ -136,7 +136,7 @@ class Guardian(ProcessProtocol):
         return guardian.get_boot_time()
 
     def set_lease(self, expires_at: float | None, *, has_signalled: bool = False) -> None:
-        """Make the guardian stop all sessions when a lease expires. After ``has_signalled``, it only sends SIGKILL."""
+        """Make the guardian stop all sessions when a lease expires. Set ``has_signalled`` if SIGTERM was sent."""
         command, delay = ("k", self._grace) if has_signalled else ("t", 0)
         self._lease_command = command, 0 if expires_at is None else int((expires_at + delay + LEASE_SLACK_SECS) * 1000)
         self._send_deadline(*self._lease_command)
@@ -144,7 +144,7 @@ class Guardian(ProcessProtocol):
     def has_fenced(self, session: int) -> bool:
         """Return whether the guardian terminated the session because of a deadline."""
         if self._process is not None and 1 in self._process.pipes:
-            # An agent that wakes up can see the exit before the guardian's report.
+            # An agent that was frozen can see the exit before the guardian's report.
             self._process.pipes[1].doRead()
         return session in self._fenced
 
@@ -182,8 +182,8 @@ class Guardian(ProcessProtocol):
         self._close_pipe()
         if self._closing:
             return
-        short = self._reactor.seconds() < self._started + EARLY_EXIT_SECS
-        self._early_exits = self._early_exits + 1 if short else 0
+        is_early = self._reactor.seconds() < self._started + EARLY_EXIT_SECS
+        self._early_exits = self._early_exits + 1 if is_early else 0
         if self._early_exits == MAX_EARLY_EXITS:
             self._log(f"the guardian process keeps exiting: {UNGUARDED}")
         elif len(self.sessions):
@@ -208,7 +208,7 @@ class Guardian(ProcessProtocol):
         self, protocol: IProcessProtocol, argv: Sequence[str], environ: Mapping[str, str], fds: Mapping[int, int | str]
     ) -> Process:
         """Start a Python script with signals blocked, so that none arrives before it has set up its handlers."""
-        arguments = [os.fsencode(word) for word in (sys.executable, "-I", "-S", *argv)]
+        arguments = [os.fsencode(arg) for arg in (sys.executable, "-I", "-S", *argv)]
         env = {os.fsencode(name): os.fsencode(value) for name, value in environ.items()}
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         try:

@@ -1,4 +1,4 @@
-"""Records what a preloaded import depends on and does, and replays it when a warm rank reaches that import."""
+"""Records each preloaded import's inputs and side effects, and replays the effects when a forked rank imports it."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def has_process_group() -> bool:
 
 
 class ImportTrigger:
-    """Calls ``callback`` once, at the next import of any of some modules that are already loaded.
+    """Calls ``callback`` once, at the next import of one of the already loaded modules in ``names``.
 
     Such an import skips ``sys.meta_path``, but CPython still reads ``__spec__._initializing``.
     """

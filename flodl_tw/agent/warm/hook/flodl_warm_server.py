@@ -1,6 +1,6 @@
 """The fork server: preloads modules, then forks a rank for each JSON request on the socket that is its stdin.
 
-A request with descriptors forks a rank. Without them it only checks that it could, and an empty one checks the files.
+A request without file descriptors is a dry run. An empty request checks whether the preloaded files have changed.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ else:
 
 READY = "flodl-tw fork server: ready"
 REFUSED = "flodl-tw fork server: refused: "
-"""Lines on stdout. The second is followed by the reason."""
+"""Status lines that the server prints for the agent. ``REFUSED`` is followed by the reason."""
 ABANDONED = ""
-"""Takes the place of a module's name in the report of a rank that could not stay warm."""
+"""The module name under which a forked rank reports that it cannot use the preloaded modules."""
 MAX_MESSAGE_BYTES = 1 << 20
 JOB_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """A scheduler may send these to every process of the job."""
@@ -149,7 +149,7 @@ class Server:
         self._names = {name for name in sys.modules if "." not in name} - {"sitecustomize"}
         for finalizer in _find_directory_finalizers():
             finalizer.atexit = False
-        # Otherwise each rank's collector would copy the pages of all these objects.
+        # Otherwise garbage collection in each rank would trigger copy-on-write for all these objects.
         gc.freeze()
 
     def run(self, channel: socket.socket) -> None:
@@ -197,7 +197,7 @@ class Server:
 
     @staticmethod
     def _fork_orphan() -> int:
-        """Fork a session leader through a process that exits, so that the agent adopts it. Return 0 in the leader."""
+        """Double-fork a session leader, so that the agent adopts it. Return its PID, or 0 in the new process."""
         reader, writer = os.pipe()
         if middle := _fork():
             os.close(writer)
@@ -251,7 +251,7 @@ class Server:
 
 
 def serve(variable: str) -> None:
-    """Run the server that the JSON in the environment variable configures. Return only in a forked rank."""
+    """Run the server with the JSON configuration in an environment variable. Return only in a forked rank."""
     signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
     config = json.loads(os.environ.pop(variable))
     if "channel" not in config:

@@ -1,7 +1,7 @@
-"""Turns a starting interpreter into the fork server, or reports the environment at a cold rank's imports.
+"""Turns a starting interpreter into the fork server, or makes a normal rank report its import-time environment.
 
-The server has the ranks' command line, but never leaves this module. A forked rank does, and the interpreter then runs
-the program as usual, with its own ``__main__``, tracebacks and exit status.
+The server has the ranks' command line, but never finishes importing this module. In a forked rank the import
+returns, and the program runs as usual, with its own ``__main__``, tracebacks and exit status.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def main() -> None:
     observed = os.environ.pop(OBSERVER_VARIABLE, "")
     if observed and is_cold:
         sys.meta_path.insert(0, ImportObserver(*observed.split(",")))
-    # Run the module that this one hides. If there is none, site ignores the ImportError.
+    # Run the sitecustomize that this one shadows. If there is none, site ignores the ImportError.
     del sys.modules["sitecustomize"]
     __import__("sitecustomize")
 
