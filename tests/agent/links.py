@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.address import IPv4Address, IPv6Address
-from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.internet.testing import MemoryReactorClock
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
@@ -17,8 +16,7 @@ from flodl_tw.core.wire.framing import JOIN_MAGIC, FrameReader
 from flodl_tw.core.wire.messages import JoinMessage, decode_join
 from flodl_tw.testing import FakeTransport
 
-PATIENCE = 10
-"""Timeout for a thread's callback, in seconds."""
+THREAD_CALLBACK_SECS = 10
 
 
 def decode_hello(data: bytes) -> JoinMessage:
@@ -65,7 +63,7 @@ class ManualReactor(MemoryReactorClock):
         self._calls.put(lambda: call(*arguments))
 
     def run_thread_callback(self) -> None:
-        self._calls.get(timeout=PATIENCE)()
+        self._calls.get(timeout=THREAD_CALLBACK_SECS)()
 
     def attempted_addresses(self) -> list[str]:
         """Return the address of every connection attempt, in order."""
@@ -110,11 +108,3 @@ class AgentTestCase(SynchronousTestCase):
         """Return the seconds until each timer fires."""
         now = self.reactor.seconds()
         return sorted(round(call.getTime() - now, 6) for call in self.reactor.getDelayedCalls())
-
-
-def done() -> ConnectionDone:
-    return ConnectionDone()
-
-
-def lost() -> ConnectionLost:
-    return ConnectionLost()

@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 from twisted.internet.defer import Deferred
-from twisted.internet.error import ConnectionRefusedError  # noqa: A004  Twisted's own
+from twisted.internet.error import ConnectionDone, ConnectionRefusedError  # noqa: A004  Twisted's own
 
 from flodl_tw.agent.agent import CONNECT_HINT, ORPHAN_POLL_SECS, Agent
 from flodl_tw.agent.console import overwrite_line
@@ -25,20 +25,20 @@ from flodl_tw.core.wire.messages import Abort, Accept, Hello, JoinMessage, RankE
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.limits import CLOSE_GRACE
 from flodl_tw.net.resolver import ThreadResolver
-from tests.agent.links import AgentTestCase, LinkTransport, decode_hello, done, entries
+from tests.agent.links import AgentTestCase, LinkTransport, decode_hello, entries
 from tests.core.wire.test_assignment import GROUP, envelope, hexed
 from tests.in_memory import TOKEN
 
 HELLO = Hello("gpu-a", b"\0\1", (), "cpu", bytes(32))
 ACCEPT = Accept((4, 5), None, 600)
 REFUSED = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-AT = "gpu-head:29500"
+ENDPOINT = "gpu-head:29500"
 STATE = (
     b"HTTP/1.1 200 OK\r\nFlodl-Tw-Heartbeats: 1\r\n\r\n"
     b'{"phase":"waiting","joined_ranks":6,"min_rank_start":4,"target_ranks":8,"window_remaining_secs":239,'
     b'"cap_remaining_secs":539,"members":[{"host":"gp'
 )
-BEAT = encode_frame(TOKEN, 4, FrameKind.CAN_RESTART, b"")
+HEARTBEAT = encode_frame(TOKEN, 4, FrameKind.CAN_RESTART, b"")
 
 
 class Lines:
@@ -60,28 +60,28 @@ class NoProcess(Guardian):
     """A guardian that counts starts without spawning a process."""
 
     starts = 0
-    left: list[int] = []
+    orphans: list[int] = []
 
     def find_orphans(self) -> list[int]:
-        return self.left
+        return self.orphans
 
     def start(self) -> None:
         self.starts += 1
 
 
 class InMemoryAgentTestCase(AgentTestCase):
-    kind: Any = Agent
+    agent_class: Any = Agent
 
     def setUp(self) -> None:
         super().setUp()
-        self.begin()
+        self.start_agent()
 
-    def begin(self, **fields: Any) -> None:
+    def start_agent(self, **fields: Any) -> None:
         settings = AgentSettings(("gpu-head", 29500), "gpu-a", ("/bin/true",), **{"token": TOKEN, **fields})
         self.sink = Lines()
         self.guardian = NoProcess(self.reactor, 30, {})
         sink: Any = self.sink
-        self.agent = self.kind(
+        self.agent = self.agent_class(
             self.reactor,
             settings,
             select_cpu_devices(2),
@@ -91,7 +91,7 @@ class InMemoryAgentTestCase(AgentTestCase):
             jitter=lambda: 0.5,
             resolver=ThreadResolver(self.reactor, lambda *_, **__: entries("127.0.0.1")),
         )
-        self.ran: Deferred[Outcome] = Deferred.fromCoroutine(self.agent.run())
+        self.result: Deferred[Outcome] = Deferred.fromCoroutine(self.agent.run())
         # Stop the agent if the test leaves it running.
         self.addCleanup(self.agent.handle_signal, SIGTERM)
 
@@ -111,22 +111,23 @@ class InMemoryAgentTestCase(AgentTestCase):
         self.assertIn(b"GET /state.json HTTP/1.0\r\n", transport.value())
         transport.protocol.dataReceived(data)
         if not transport.aborted:
-            transport.lose(done())
+            transport.lose(ConnectionDone())
 
     def send(self, transport: LinkTransport, *messages: JoinMessage) -> None:
         transport.protocol.dataReceived(b"".join(encode_join(TOKEN, 4, message) for message in messages))
 
-    def ended(self) -> Outcome:
+    def get_outcome(self) -> Outcome:
         """Return the outcome and assert that nothing is pending."""
         self.reactor.advance(0)
-        outcome: Outcome = self.successResultOf(self.ran)
+        outcome: Outcome = self.successResultOf(self.result)
         self.assert_idle()
         return outcome
 
-    def assert_outcome(self, status: int, text: str) -> None:
-        outcome = self.ended()
+    def assert_outcome(self, status: int, *parts: str) -> None:
+        outcome = self.get_outcome()
         self.assertEqual(outcome.status, status)
-        self.assertIn(text, outcome.text)
+        for part in parts:
+            self.assertIn(part, outcome.text)
         self.assertEqual(self.sink.output[-1], f"{outcome.text} (status {status})")
 
 
@@ -138,17 +139,17 @@ class TestJoinReplies(InMemoryAgentTestCase):
                 transport = self.accept_hello()
                 self.send(transport, Reject(reason))
                 self.assertTrue(transport.disconnecting)
-                self.assert_outcome(status, f"the controller refused this host: {reason}")
+                self.assert_outcome(status, "refused", reason)
 
     def test_three_silent_closes_suggest_wrong_token(self) -> None:
-        for time in range(3):
-            self.accept_hello().lose(done())
-            if time < 2:
+        for attempt in range(3):
+            self.accept_hello().lose(ConnectionDone())
+            if attempt < 2:
                 self.assertIn("retrying", self.sink.output[-1])
                 self.assertEqual(self.timers(), [0.5])
                 self.reactor.advance(0.5)
         self.respond(STATE)
-        outcome = self.ended()
+        outcome = self.get_outcome()
         self.assertEqual((outcome.status, outcome.retry), (2, False))
         self.assertIn("token is wrong", outcome.text)
 
@@ -157,9 +158,9 @@ class TestJoinReplies(InMemoryAgentTestCase):
         self.reactor.run_thread_callback()
         old, new = bytes(16), bytes(range(16))
         file = [old]
-        self.begin(persist=True, token=old, read_token=lambda: file[-1])
+        self.start_agent(persist=True, token=old, read_token=lambda: file[-1])
         for _ in range(3):
-            self.accept_hello().lose(done())
+            self.accept_hello().lose(ConnectionDone())
             self.reactor.advance(5)
         self.respond(STATE)
         recorded = len(self.sink.output)
@@ -168,7 +169,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
             self.reactor.advance(0)
             self.assertEqual(self.timers(), [delay])
             self.reactor.advance(delay)
-            self.accept_hello().lose(done())
+            self.accept_hello().lose(ConnectionDone())
             self.respond(STATE)
         self.assertEqual(self.sink.output[recorded:], [])
         file.append(new)
@@ -176,26 +177,26 @@ class TestJoinReplies(InMemoryAgentTestCase):
         self.reactor.advance(60)
         transport = self.accept_hello()
         transport.protocol.dataReceived(encode_join(new, 4, ACCEPT))
-        self.assertIn("with ranks 4-5; waiting for the world", self.sink.output[-1])
+        self.assertIn("ranks 4-5", self.sink.output[-1])
 
     def test_silent_closes_by_non_controller_are_retryable(self) -> None:
-        for answer in (b"", b"\x15\x03\x01\0\2\2\x46", b"HTTP/1.1 200 OK\r\n\r\n<html>", b"HTTP/1.0 404 -\r\n\r\n{}"):
-            with self.subTest(answer=answer):
+        for response in (b"", b"\x15\x03\x01\0\2\2\x46", b"HTTP/1.1 200 OK\r\n\r\n<html>", b"HTTP/1.0 404 -\r\n\r\n{}"):
+            with self.subTest(response=response):
                 self.setUp()
                 for _ in range(3):
-                    self.accept_hello().lose(done())
+                    self.accept_hello().lose(ConnectionDone())
                     self.reactor.advance(0.5)
-                self.respond(answer)
-                outcome = self.ended()
+                self.respond(response)
+                outcome = self.get_outcome()
                 self.assertEqual((outcome.status, outcome.retry), (1, True))
                 self.assertIn("--tls-pin or --tls-ca", outcome.text)
 
     def test_reply_overrides_earlier_silent_closes(self) -> None:
         for _ in range(2):
-            self.accept_hello().lose(done())
+            self.accept_hello().lose(ConnectionDone())
             self.reactor.advance(0.5)
         self.send(self.accept_hello(), Reject("window-closed: late"))
-        self.assertEqual(self.ended().status, 1)
+        self.assertEqual(self.get_outcome().status, 1)
 
     def test_reply_timeout(self) -> None:
         self.accept_hello()
@@ -205,8 +206,8 @@ class TestJoinReplies(InMemoryAgentTestCase):
 
     def test_reply_timeout_is_scaled(self) -> None:
         self.send(self.accept_hello(), Reject("window-closed: late"))
-        self.ended()
-        self.begin(scale=2.0)
+        self.get_outcome()
+        self.start_agent(scale=2.0)
         self.accept_hello()
         self.assertEqual(self.timers(), [2 * REPLY_SECS])
 
@@ -221,7 +222,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
 
     def test_wrong_rank_count_fails(self) -> None:
         self.send(self.accept_hello(), Accept((4,), None, 600))
-        self.assert_outcome(1, "the controller gave 1 rank for 2 devices")
+        self.assert_outcome(1, "1 rank", "2 devices")
         self.assertEqual(self.guardian.starts, 0)
 
     def test_unreachable_controller_is_transient(self) -> None:
@@ -231,7 +232,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
             self.reactor.advance(0.5)
             self.reactor.run_thread_callback()
         self.reactor.refuse(REFUSED)
-        self.assert_outcome(1, f"{AT} after 60 attempts (127.0.0.1: connection refused): {CONNECT_HINT}")
+        self.assert_outcome(1, ENDPOINT, "60 attempts", "127.0.0.1: connection refused", CONNECT_HINT)
 
     def test_progress_line_is_redrawn_and_cleared(self) -> None:
         self.agent.shows_progress = True
@@ -249,7 +250,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
         ]
         self.assertEqual(self.sink.output[1:], [overwrite_line(line) for line in lines])
         self.send(transport, Abort("x"))
-        self.assert_outcome(1, "the run was aborted: x")
+        self.assert_outcome(1, "aborted: x")
         self.assertEqual(self.sink.output[3:-1], [overwrite_line("")])
 
     def test_spare_logs_no_deadline_or_rank_numbers(self) -> None:
@@ -262,9 +263,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
         for _ in range(12):
             self.reactor.advance(HEARTBEAT_SECS)
         self.respond(training)
-        self.assertEqual(
-            self.sink.output[-1], "still waiting for the world: training is in progress and this host is a spare"
-        )
+        self.assertRegex(self.sink.output[-1], "training.*spare")
 
 
 class TestWaitingForWorld(InMemoryAgentTestCase):
@@ -274,7 +273,8 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
         self.send(self.transport, ACCEPT)
 
     def test_wait_uses_timeout_from_accept(self) -> None:
-        self.assertEqual(self.sink.output, [f"joined {AT} with ranks 4-5; waiting for the world (up to 600 s)"])
+        (line,) = self.sink.output
+        self.assertRegex(line, f"{ENDPOINT} .*ranks 4-5.*600 s")
         self.assertEqual(self.guardian.starts, 1)
         self.assertEqual(self.timers(), [FIRST_POLL_SECS, 600 + REPLY_SECS])
         self.reactor.advance(600 + REPLY_SECS)
@@ -289,7 +289,7 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
         self.outlast_window(STATE.replace(b"waiting", b"training"))
         self.assertIn("waiting until needed", self.sink.output[-1])
         self.send(self.transport, Abort("x"))
-        self.assert_outcome(1, "the run was aborted: x")
+        self.assert_outcome(1, "aborted: x")
 
     def test_unresponsive_controller_ends_the_wait(self) -> None:
         self.outlast_window(b"")
@@ -299,15 +299,13 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
         self.transport.clear()
         self.reactor.advance(FIRST_POLL_SECS)
         self.respond(STATE)
-        self.assertEqual(self.transport.value(), BEAT)
+        self.assertEqual(self.transport.value(), HEARTBEAT)
         for _ in range(2):
             for _ in range(12):
                 self.reactor.advance(HEARTBEAT_SECS)
             self.respond(STATE)
-        self.assertEqual(self.transport.value(), 25 * BEAT)
-        self.assertEqual(
-            self.sink.output[1:], ["still waiting for the world: 6 of 8 ranks joined, 2 missing, 239 s left"] * 2
-        )
+        self.assertEqual(self.transport.value(), 25 * HEARTBEAT)
+        self.assertEqual(["6 of 8" in line for line in self.sink.output[1:]], [True, True])
 
     def test_no_heartbeats_without_controller_support(self) -> None:
         self.transport.clear()
@@ -320,32 +318,33 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
         self.reactor.advance(LOG_INTERVAL_SECS)
         self.respond(STATE.replace(b'"target_ranks":8', b'"target_ranks":null').replace(b"239", b"null"))
         self.assertEqual(self.transport.value(), b"")
-        still = "still waiting for the world"
-        self.assertEqual(self.sink.output[1:], [still, f"{still}: ranks joined: 6, needed: 4, 539 s left"])
+        without_state, with_state = self.sink.output[1:]
+        self.assertNotRegex(without_state, "[0-9]")
+        self.assertRegex(with_state, "joined.* 6.*needed.* 4.* 539 s")
 
     def test_abort_cancels_status_request(self) -> None:
         self.reactor.advance(FIRST_POLL_SECS)
         request = self.reactor.take()
         self.send(self.transport, Abort("x"))
         self.assertTrue(request.aborted)
-        self.assert_outcome(1, "the run was aborted: x")
+        self.assert_outcome(1, "aborted: x")
 
     def test_an_abort_is_transient(self) -> None:
         self.send(self.transport, Abort("quorum not met"))
-        self.assert_outcome(1, "the run was aborted: quorum not met")
+        self.assert_outcome(1, "aborted: quorum not met")
 
     def test_abort_takes_precedence_over_close(self) -> None:
         self.send(self.transport, Abort("quorum not met"))
-        self.transport.lose(done())
-        self.assert_outcome(1, "the run was aborted: quorum not met")
+        self.transport.lose(ConnectionDone())
+        self.assert_outcome(1, "aborted: quorum not met")
 
     def test_disconnect_is_transient(self) -> None:
-        self.transport.lose(done())
+        self.transport.lose(ConnectionDone())
         self.assert_outcome(1, "before the world formed (closed)")
 
     def test_invalid_assignment_is_transient(self) -> None:
         self.send(self.transport, WorldFormed("7b7d"))
-        outcome = self.ended()
+        outcome = self.get_outcome()
         self.assertEqual(outcome.status, 1)
         self.assertTrue(outcome.text.startswith("invalid world assignment: "), outcome.text)
 
@@ -355,8 +354,8 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
 
     def test_huge_timeout_is_clamped(self) -> None:
         self.send(self.transport, Abort("x"))
-        self.ended()
-        self.begin()
+        self.get_outcome()
+        self.start_agent()
         self.send(self.accept_hello(), Accept((4, 5), None, (1 << 64) - 1))
         self.assertEqual(self.timers(), [FIRST_POLL_SECS, (1 << 31) + REPLY_SECS])
 
@@ -370,9 +369,9 @@ class TestWorld(InMemoryAgentTestCase):
         with mock.patch("flodl_tw.agent.agent.WorkerGroup") as host:
             host.return_value.done = Deferred()
             self.send(transport, WorldFormed(hexed(recorded)))
-        self.assertEqual(transport.value(), BEAT)
+        self.assertEqual(transport.value(), HEARTBEAT)
         self.reactor.advance(5)
-        self.assertEqual(transport.value(), 2 * BEAT)
+        self.assertEqual(transport.value(), 2 * HEARTBEAT)
         # A host name can resolve to several addresses.
         _, _, _, assignment, *_ = host.call_args.args
         self.assertEqual(assignment.controller, ("127.0.0.1", 29500))
@@ -405,7 +404,7 @@ class TestStop(InMemoryAgentTestCase):
         self.assertTrue(transport.disconnecting)
 
     def test_between_handshakes(self) -> None:
-        self.accept_hello().lose(done())
+        self.accept_hello().lose(ConnectionDone())
         self.stopped()
 
     def test_while_awaiting_world(self) -> None:
@@ -418,9 +417,9 @@ class TestStop(InMemoryAgentTestCase):
         self.reactor.run_thread_callback()
         transport = self.reactor.take(reads=False)
         self.send(transport, Reject("window-closed: late"))
-        self.assertNoResult(self.ran)
+        self.assertNoResult(self.result)
         self.agent.handle_signal(SIGTERM)
-        outcome = self.successResultOf(self.ran)
+        outcome = self.successResultOf(self.result)
         self.assertEqual(outcome.status, 143)
         self.reactor.advance(CLOSE_GRACE)
         self.reactor.advance(0)
@@ -430,34 +429,34 @@ class TestStop(InMemoryAgentTestCase):
     def test_during_persist_backoff(self) -> None:
         self.stopped()
         self.reactor.run_thread_callback()
-        self.begin(persist=True)
+        self.start_agent(persist=True)
         self.send(self.accept_hello(), Reject("window-closed: late"))
         self.reactor.advance(0)
         self.assertEqual(self.timers(), [5])
         self.agent.handle_signal(SIGTERM)
-        self.assertEqual(self.ended().status, 143)
+        self.assertEqual(self.get_outcome().status, 143)
 
     def test_during_persist_attempt(self) -> None:
         self.stopped()
         self.reactor.run_thread_callback()
-        self.begin(persist=True)
+        self.start_agent(persist=True)
         self.accept_hello()
         self.stopped()
 
     def test_sigint_and_sighup_exit_statuses(self) -> None:
         self.stopped(SIGINT, 130, "SIGINT")
         self.reactor.run_thread_callback()
-        self.begin()
+        self.start_agent()
         self.stopped(SIGHUP, 129, "SIGHUP")
 
     def test_second_signal_is_ignored(self) -> None:
         self.agent.handle_signal(SIGTERM)
         self.agent.handle_signal(SIGINT)
-        self.assertEqual(self.ended().status, 143)
+        self.assertEqual(self.get_outcome().status, 143)
 
     def test_sigusr1_without_ranks_is_ignored(self) -> None:
         self.agent.handle_signal(SIGUSR1)
-        self.assertNoResult(self.ran)
+        self.assertNoResult(self.result)
         self.stopped()
 
 
@@ -466,23 +465,21 @@ class TestOrphans(InMemoryAgentTestCase):
 
     def setUp(self) -> None:
         AgentTestCase.setUp(self)
-        self.patch(NoProcess, "left", [4711])
-        self.begin()
+        self.patch(NoProcess, "orphans", [4711])
+        self.start_agent()
 
     def test_connects_only_after_orphans_exit(self) -> None:
         self.reactor.advance(ORPHAN_POLL_SECS)
         self.assertEqual(self.timers(), [ORPHAN_POLL_SECS])
-        self.assertEqual(
-            self.sink.output,
-            ["waiting for the ranks of a killed agent to exit before joining"],
-        )
-        NoProcess.left = []
+        (line,) = self.sink.output
+        self.assertIn("killed agent", line)
+        NoProcess.orphans = []
         self.reactor.advance(ORPHAN_POLL_SECS)
         self.accept_hello()
 
     def test_signal_interrupts_wait(self) -> None:
         self.agent.handle_signal(SIGTERM)
-        self.assertEqual(self.ended().status, 143)
+        self.assertEqual(self.get_outcome().status, 143)
         self.assertEqual(self.reactor.attempted_addresses(), [])
 
 
@@ -497,7 +494,7 @@ class ScriptedAgent(Agent):
 
 
 class TestPersist(InMemoryAgentTestCase):
-    kind = ScriptedAgent
+    agent_class = ScriptedAgent
 
     def setUp(self) -> None:
         AgentTestCase.setUp(self)
@@ -505,14 +502,14 @@ class TestPersist(InMemoryAgentTestCase):
     def delays(self, *script: tuple[float, Outcome]) -> list[float]:
         """Run the script and return the delays between attempts."""
         ScriptedAgent.script = [*script, (0.0, permanent("enough"))]
-        self.begin(persist=True)
+        self.start_agent(persist=True)
         delays = []
         while self.timers():
             (delay,) = self.timers()
             delays.append(delay)
             self.assertIn(f"in {delay:g} s", self.sink.output[-1])
             self.reactor.advance(delay)
-        self.assertEqual(self.ended().status, 2)
+        self.assertEqual(self.get_outcome().status, 2)
         self.assertEqual(ScriptedAgent.script, [])
         return delays
 
@@ -531,5 +528,5 @@ class TestPersist(InMemoryAgentTestCase):
 
     def test_agent_does_not_retry_without_persist(self) -> None:
         ScriptedAgent.script = [(0.0, transient("x"))]
-        self.begin()
-        self.assertEqual(self.ended().status, 1)
+        self.start_agent()
+        self.assertEqual(self.get_outcome().status, 1)

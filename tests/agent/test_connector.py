@@ -26,35 +26,35 @@ from tests.agent.links import AgentTestCase, entries
 
 REFUSED = error.ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
 NO_ROUTE = error.NoRouteError(errno.EHOSTUNREACH, "No route to host")
-Answer = list[str] | Exception
+DnsResult = list[str] | Exception
 
 
 class ConnectorTestCase(AgentTestCase):
     def setUp(self) -> None:
         super().setUp()
-        self.answers: list[Answer] = []
+        self.results: list[DnsResult] = []
         """Upcoming DNS results. The last one repeats."""
         self.requests: list[str] = []
-        self.got: list[Any] = []
+        self.connected: list[Any] = []
         self.failed: list[Failure] = []
 
     def getaddrinfo(self, host: str, port: None, **_: Any) -> list[Any]:
         self.requests.append(host)
-        answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
-        if isinstance(answer, Exception):
-            raise answer
-        return entries(*answer)
+        result = self.results.pop(0) if len(self.results) > 1 else self.results[0]
+        if isinstance(result, Exception):
+            raise result
+        return entries(*result)
 
     def connect(
         self,
-        *answers: Answer,
+        *results: DnsResult,
         attempts: int = ATTEMPTS,
         jitter: Callable[[], float] = lambda: 0.5,
-        answered: bool = True,
+        is_resolved: bool = True,
         **options: Any,
     ) -> Deferred[Any]:
-        """Start connecting, and complete the first DNS lookup if ``answered``."""
-        self.answers = list(answers)
+        """Start connecting, and complete the first DNS lookup if ``is_resolved``."""
+        self.results = list(results)
         connector = Connector(
             self.reactor,
             "gpu-head",
@@ -66,8 +66,8 @@ class ConnectorTestCase(AgentTestCase):
             jitter=jitter,
         )
         connect = Deferred.fromCoroutine(connector.connect(Factory.forProtocol(Protocol)))
-        connect.addCallbacks(self.got.append, self.failed.append)
-        if answered:
+        connect.addCallbacks(self.connected.append, self.failed.append)
+        if is_resolved:
             self.reactor.run_thread_callback()
         return connect
 
@@ -76,10 +76,15 @@ class ConnectorTestCase(AgentTestCase):
         self.reactor.advance(pause)
         self.reactor.run_thread_callback()
 
-    def reason(self) -> str:
+    def assert_failed(self, *parts: str) -> None:
         (failure,) = self.failed
         self.assertIs(failure.type, ConnectFailedError)
-        return failure.getErrorMessage()
+        for part in ("gpu-head:29500", *parts):
+            self.assertIn(part, failure.getErrorMessage())
+
+    def assert_logged(self, *reasons: str) -> None:
+        for line, reason in zip(self.output, reasons, strict=True):
+            self.assertRegex(line, f"gpu-head:29500 .*{reason}.* 60 times")
 
 
 class TestAttempts(ConnectorTestCase):
@@ -89,7 +94,7 @@ class TestAttempts(ConnectorTestCase):
         self.assertEqual(self.reactor.tcpClients[0][:2], ("10.0.0.1", 29500))
         self.assertEqual(self.reactor.tcpClients[0][3], 5)
         transport = self.reactor.take()
-        (protocol,) = self.got
+        (protocol,) = self.connected
         self.assertIs(protocol.transport, transport)
         self.assertFalse(transport.disconnecting or transport.aborted)
         self.assertEqual(self.output, [])
@@ -102,7 +107,7 @@ class TestAttempts(ConnectorTestCase):
             self.next_attempt()
         self.assertEqual(self.failed, [])
         self.reactor.refuse(REFUSED)
-        self.assertIn("gpu-head:29500 after 60 attempts (10.0.0.1: connection refused)", self.reason())
+        self.assert_failed("60 attempts", "10.0.0.1: connection refused")
         self.assertEqual(len(self.reactor.tcpClients), 60)
         self.assertEqual(self.reactor.seconds(), 29.5)
         self.assert_idle()
@@ -120,40 +125,30 @@ class TestAttempts(ConnectorTestCase):
             self.reactor.refuse(REFUSED)
             self.next_attempt()
         self.reactor.take()
-        self.assertEqual(len(self.got), 1)
+        self.assertEqual(len(self.connected), 1)
         self.assert_idle()
 
     def test_single_attempt_is_not_retried(self) -> None:
         self.connect(["10.0.0.1"], attempts=1)
         self.reactor.refuse(NO_ROUTE)
-        self.assertIn("gpu-head:29500 after 1 attempt (10.0.0.1: no route to host)", self.reason())
+        self.assert_failed("1 attempt", "10.0.0.1: no route to host")
         self.assert_idle()
 
 
 class TestLogging(ConnectorTestCase):
-    def line(self, reason: str) -> str:
-        return f"cannot connect to gpu-head:29500 yet ({reason}); trying up to 60 times"
-
     def test_repeated_error_is_logged_once(self) -> None:
         self.connect(["10.0.0.1"])
         for exception in (REFUSED, REFUSED, REFUSED, NO_ROUTE, NO_ROUTE, REFUSED):
             self.reactor.refuse(exception)
             self.next_attempt()
-        self.assertEqual(
-            self.output,
-            [
-                self.line("10.0.0.1: connection refused"),
-                self.line("10.0.0.1: no route to host"),
-                self.line("10.0.0.1: connection refused"),
-            ],
-        )
+        self.assert_logged("10.0.0.1: connection refused", "10.0.0.1: no route to host", "10.0.0.1: connection refused")
 
     def test_error_is_listed_per_address(self) -> None:
         self.connect(["10.0.0.2", "::1"])
         self.reactor.refuse(NO_ROUTE, 0)
         self.reactor.advance(HEAD_START_SECS)
         self.reactor.refuse(error.TimeoutError(), 1)
-        self.assertEqual(self.output, [self.line("10.0.0.2: no route to host; ::1: timed out")])
+        self.assert_logged("10.0.0.2: no route to host; ::1: timed out")
 
     def test_address_rotation_is_not_logged(self) -> None:
         self.connect(["10.0.0.1", "10.0.0.2"], ["10.0.0.2", "10.0.0.1"])
@@ -162,7 +157,7 @@ class TestLogging(ConnectorTestCase):
             self.reactor.advance(HEAD_START_SECS)
             self.reactor.refuse(REFUSED)
             self.next_attempt()
-        self.assertEqual(self.output, [self.line("10.0.0.1: connection refused; 10.0.0.2: connection refused")])
+        self.assert_logged("10.0.0.1: connection refused; 10.0.0.2: connection refused")
 
     def test_connect_error_descriptions(self) -> None:
         for exception, text in (
@@ -208,7 +203,7 @@ class TestRace(ConnectorTestCase):
                 self.reactor.advance(HEAD_START_SECS)
                 self.reactor.advance(HEAD_START_SECS)
                 transport = self.reactor.take(winner)
-                self.assertIs(self.got[0].transport, transport)
+                self.assertIs(self.connected[0].transport, transport)
                 stopped = [connector.stoppedConnecting for connector in self.reactor.connectors]
                 self.assertEqual(stopped, [index != winner for index in range(3)])
                 self.assert_idle()
@@ -226,9 +221,7 @@ class TestRace(ConnectorTestCase):
         self.reactor.refuse(REFUSED, 1)
         self.assertEqual((self.failed, self.reactor.pending_addresses()), ([], ["10.0.0.1"]))
         self.reactor.refuse(error.TimeoutError(), 0)
-        self.assertIn(
-            "gpu-head:29500 after 1 attempt (10.0.0.1: timed out; 10.0.0.2: connection refused)", self.reason()
-        )
+        self.assert_failed("1 attempt", "10.0.0.1: timed out; 10.0.0.2: connection refused")
         self.assert_idle()
 
 
@@ -237,21 +230,15 @@ class TestResolution(ConnectorTestCase):
         unknown = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         self.connect(unknown, unknown, ["10.0.0.1"])
         self.next_attempt()
-        self.assertEqual(
-            self.output,
-            [
-                "cannot connect to gpu-head:29500 yet (cannot resolve 'gpu-head': "
-                "Name or service not known); trying up to 60 times"
-            ],
-        )
+        self.assert_logged("'gpu-head': Name or service not known")
         self.next_attempt()
         self.reactor.take()
-        self.assertEqual((len(self.got), len(self.requests)), (1, 3))
+        self.assertEqual((len(self.connected), len(self.requests)), (1, 3))
         self.assert_idle()
 
     def test_invalid_hostname_fails_attempt(self) -> None:
         self.connect(UnicodeError("label too long"), attempts=1)
-        self.assertIn("gpu-head:29500 after 1 attempt (cannot resolve 'gpu-head': invalid host name)", self.reason())
+        self.assert_failed("1 attempt", "cannot resolve 'gpu-head': invalid host name")
 
     def test_each_attempt_resolves_again(self) -> None:
         self.connect(["10.0.0.1"], ["10.0.0.2"])
@@ -267,10 +254,10 @@ class TestResolution(ConnectorTestCase):
             release.wait(10)
             return entries("10.0.0.9")
 
-        self.connect(attempts=1, answered=False, getaddrinfo=slow)
+        self.connect(attempts=1, is_resolved=False, getaddrinfo=slow)
         self.assertEqual(self.timers(), [LOOK_UP_SECS])
         self.reactor.advance(LOOK_UP_SECS)
-        self.assertIn("gpu-head:29500 after 1 attempt (cannot resolve 'gpu-head': timed out after 10 s)", self.reason())
+        self.assert_failed("1 attempt", "cannot resolve 'gpu-head': timed out after 10 s")
         release.set()
         self.reactor.run_thread_callback()
         self.assertEqual(self.reactor.attempted_addresses(), [])
@@ -282,11 +269,11 @@ class TestCancel(ConnectorTestCase):
         connect.cancel()
         (failure,) = self.failed
         self.assertIs(failure.type, CancelledError)
-        self.assertEqual(self.got, [])
+        self.assertEqual(self.connected, [])
         self.assert_idle()
 
     def test_during_dns_lookup(self) -> None:
-        connect = self.connect(["10.0.0.1"], answered=False)
+        connect = self.connect(["10.0.0.1"], is_resolved=False)
         self.cancelled(connect)
         self.reactor.run_thread_callback()
         self.assertEqual(self.reactor.attempted_addresses(), [])

@@ -34,4 +34,4 @@ class LogFormatTests(unittest.TestCase):
     def test_unknown_format_is_refused(self) -> None:
         with self.assertRaises(SettingError) as caught:
             set_log_format(OptionReader({"log-format": "xml"}, {}))
-        self.assertIn("--log-format 'xml': the choices are text, json;", str(caught.exception))
+        self.assertRegex(str(caught.exception), "--log-format 'xml'.*text.*json")

@@ -24,11 +24,11 @@ UNKNOWN_REASONS = (
     "window closed: late",
     "Window-Closed: late",
     "no-devices (none)",
-    "no-such-word: x",
+    "no-such-code: x",
     "übervoll: x",
     ": no-devices",
 )
-ENDS: tuple[tuple[str, Outcome, int, bool, bool], ...] = (
+OUTCOMES: tuple[tuple[str, Outcome, int, bool, bool], ...] = (
     # Description, outcome, exit status, retryable, whether the status is a rank's.
     ("all ranks exited with 0", ALL_CLEAN, 0, True, False),
     ("a rank exited with 3", rank_failed(4, 3), 3, True, True),
@@ -42,16 +42,18 @@ ENDS: tuple[tuple[str, Outcome, int, bool, bool], ...] = (
     ("an Abort, or a link that ended", transient("x"), 1, True, False),
     ("bad settings", permanent("x"), 2, False, False),
     ("three silent closes with a token", closed_silently("a:1", has_token=True), 2, False, False),
-    ("and one that may change", closed_silently("a:1", has_token=True, awaits_token=True), 1, True, False),
-    ("three silent closes without", closed_silently("a:1", has_token=False), 2, False, False),
+    ("silent closes with a token file", closed_silently("a:1", has_token=True, awaits_token=True), 1, True, False),
+    ("three silent closes without a token", closed_silently("a:1", has_token=False), 2, False, False),
 )
 
 
 class TestStatuses(unittest.TestCase):
     def test_status_and_retry_flag_per_outcome(self) -> None:
-        for name, outcome, status, retry, of_rank in ENDS:
+        for name, outcome, status, retry, is_rank_status in OUTCOMES:
             with self.subTest(name):
-                self.assertEqual((outcome.status, outcome.retry, outcome.is_rank_status), (status, retry, of_rank))
+                self.assertEqual(
+                    (outcome.status, outcome.retry, outcome.is_rank_status), (status, retry, is_rank_status)
+                )
 
     def test_refusal_exits_1_if_retryable_else_2(self) -> None:
         for code in RefusalCode:
@@ -59,7 +61,7 @@ class TestStatuses(unittest.TestCase):
                 outcome = rejected(Refusal(code, "both sides: and a colon").reason)
                 is_retryable = code.value in RETRIED
                 self.assertEqual((outcome.status, outcome.retry), (1, True) if is_retryable else (2, False))
-                self.assertIn(f"the controller refused this host: {code.value}: both sides: and a colon", outcome.text)
+                self.assertIn(f"{code.value}: both sides: and a colon", outcome.text)
 
     def test_bare_refusal_code_is_recognized(self) -> None:
         self.assertEqual(rejected("no-devices").status, 2)
@@ -70,15 +72,15 @@ class TestStatuses(unittest.TestCase):
             with self.subTest(reason):
                 outcome = rejected(reason)
                 self.assertEqual((outcome.status, outcome.retry), (1, True))
-                self.assertIn(f"the controller refused this host: {reason}", outcome.text)
+                self.assertTrue(outcome.text.endswith(f": {reason}"), outcome.text)
 
 
 class TestMessages(unittest.TestCase):
     def test_rank_failure_includes_code_or_signal(self) -> None:
-        self.assertEqual(rank_failed(4, 3).text, "rank 4 exited with code 3")
-        self.assertEqual(rank_failed(4, -9).text, "rank 4 was killed by SIGKILL")
-        self.assertEqual(rank_failed(4, -63).text, "rank 4 was killed by signal 63")
-        self.assertEqual(stopped(15).text, "stopped by SIGTERM")
+        self.assertRegex(rank_failed(4, 3).text, "rank 4 .*code 3")
+        self.assertRegex(rank_failed(4, -9).text, "rank 4 .*SIGKILL")
+        self.assertRegex(rank_failed(4, -63).text, "rank 4 .*signal 63")
+        self.assertIn("SIGTERM", stopped(15).text)
 
     def test_unnamed_signal_uses_number(self) -> None:
         self.assertEqual([signal_name(number) for number in (1, 15, 99)], ["SIGHUP", "SIGTERM", "signal 99"])

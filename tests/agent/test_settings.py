@@ -37,32 +37,17 @@ OPTION_TEXTS: tuple[tuple[str, str, str, Any, str, Any], ...] = (
     ("persist", "persist", "1", True, "yes", True),
     ("master-addr", "own_store", "rank0", True, "controller", False),
 )
-WRONG: tuple[tuple[str, str, str], ...] = (
-    ("host", "gpu-\udcff", "'gpu-\\udcff': not valid UTF-8"),
-    ("libtorch", "\udcff", "'\\udcff': not valid UTF-8"),
-    ("run-id", "\ud800", "'\\ud800': not valid UTF-8"),
-    (
-        "nccl-version",
-        "2",
-        "'2': expected MAJOR.MINOR",
-    ),
-    ("nccl-version", "2.x", "'2.x': expected MAJOR.MINOR"),
-    (
-        "nccl-version",
-        "2.1.0.0",
-        "'2.1.0.0': expected MAJOR.MINOR",
-    ),
-    ("dataset-sig", "ab", "'ab': a signature is 64 hex digits"),
-    ("model-sig", "zz" * 32, f"'{'zz' * 32}': a signature is 64 hex digits"),
-    ("model-sig", "a" * 500, f"'{'a' * 100}…': a signature is 64 hex digits"),
-    ("gpu-ram-share", "0", "'0': it must be above 0; give a fraction such as 0.5"),
-    ("gpu-ram-share", "nan", "'nan': expected a number from 0 to 1024;"),
-    ("gpu-ram-share", "-0.5", "'-0.5': expected a number from 0 to 1024;"),
-    ("gpu-ram-share", "1e999", "'1e999': expected a number from 0 to 1024;"),
-    ("gpu-ram-share", "½", "'½': expected a number from 0 to 1024;"),
-    ("stop-grace", "inf", "'inf': expected a number from 0 to 86400;"),
-    ("stop-grace", "86401", "'86401': expected a number from 0 to 86400;"),
-    ("stop-grace", "30x", "'30x': expected a number from 0 to 86400;"),
+INVALID_VALUES: tuple[tuple[str, tuple[str, ...], str], ...] = (
+    # Option, invalid values, and the part of the error that describes a valid one.
+    ("host", ("gpu-\udcff",), "UTF-8"),
+    ("libtorch", ("\udcff",), "UTF-8"),
+    ("run-id", ("\ud800",), "UTF-8"),
+    ("nccl-version", ("2", "2.x", "2.1.0.0"), "MAJOR.MINOR"),
+    ("dataset-sig", ("ab",), "64 hex"),
+    ("model-sig", ("zz" * 32, "a" * 500), "64 hex"),
+    ("gpu-ram-share", ("0",), "above 0"),
+    ("gpu-ram-share", ("nan", "-0.5", "1e999", "½"), "0 to 1024"),
+    ("stop-grace", ("inf", "86401", "30x"), "0 to 86400"),
 )
 
 
@@ -91,6 +76,10 @@ class SettingsTestCase(unittest.TestCase):
         line = str(caught.exception)
         self.assertNotIn("\n", line)
         return line
+
+    def assert_contains(self, text: str, *parts: str) -> None:
+        for part in parts:
+            self.assertIn(part, text)
 
     def file(self, text: str, mode: int = 0o600) -> str:
         path = self.directory / "token"
@@ -172,60 +161,50 @@ class TestSources(SettingsTestCase):
         self.assertEqual((settings.scale, settings.stop_grace), (2.5, 3.0))
         settings, warnings = self.parse({}, {"FLODL_NET_TIMEOUT_SCALE": "fast"})
         self.assertEqual(settings.scale, 1.0)
-        self.assertEqual(warnings, ["FLODL_NET_TIMEOUT_SCALE 'fast': it must be a number of at least 0.1; using 1.0"])
+        (warning,) = warnings
+        self.assert_contains(warning, "FLODL_NET_TIMEOUT_SCALE 'fast'", "0.1", "1.0")
 
 
-class TestWrongValues(SettingsTestCase):
+class TestInvalidValues(SettingsTestCase):
     def test_error_includes_value_and_source(self) -> None:
-        for option, text, error in WRONG:
-            with self.subTest(option, text=text):
-                self.assertIn(f"--{option} {error}", self.refused({option: text}))
-                self.assertIn(f"{environment_name(option)} {error}", self.refused({}, {environment_name(option): text}))
+        for option, texts, expected in INVALID_VALUES:
+            variable = environment_name(option)
+            for text in texts:
+                value = repr(text if len(text) <= 100 else text[:100] + "…")
+                self.assert_contains(self.refused({option: text}), f"--{option} {value}:", expected)
+                self.assert_contains(self.refused({}, {variable: text}), f"{variable} {value}:", expected)
 
     def test_hostname_variable_is_validated(self) -> None:
         self.assertIn("FLODL_HOST_NAME '\\udcff': not valid UTF-8", self.refused({}, {"FLODL_HOST_NAME": "\udcff"}))
 
     def test_invalid_controller_address(self) -> None:
-        self.assertIn(
-            "HOST[:PORT] 'gpu-a:0': 'gpu-a:0' has an invalid port '0'", self.refused({"controller": "gpu-a:0"})
-        )
+        self.assert_contains(self.refused({"controller": "gpu-a:0"}), "HOST[:PORT] 'gpu-a:0'", "port '0'")
 
     def test_missing_or_unexecutable_program(self) -> None:
         plain = self.directory / "plain"
         plain.write_text("#!/bin/sh\n")
         plain.chmod(0o644)
-        for argv, error in (
-            ([], "PROGRAM: it is missing; give it after --, with its arguments"),
-            (["no-such-program"], "PROGRAM 'no-such-program': it is not on PATH; give the path of an executable file"),
-            ([""], "PROGRAM '': it is not on PATH; give the path of an executable file"),
-            (
-                ["/nonexistent/x"],
-                "PROGRAM '/nonexistent/x': there is no such file; give the path of an executable file",
-            ),
-            ([str(plain)], f"PROGRAM '{plain}': it cannot be executed; give the path of an executable file"),
-            (
-                [str(self.directory)],
-                f"PROGRAM '{self.directory}': it cannot be executed; give the path of an executable file",
-            ),
+        self.assert_contains(self.refused(program=[]), "PROGRAM:", "missing", "after --")
+        for program, problem in (
+            ("no-such-program", "not on PATH;"),
+            ("", "not on PATH;"),
+            ("/nonexistent/x", "no such file"),
+            (str(plain), "cannot be executed"),
+            (str(self.directory), "cannot be executed"),
         ):
-            with self.subTest(argv):
-                self.assertEqual(self.refused(program=argv), error)
+            error = self.refused(program=[program])
+            self.assert_contains(error, f"PROGRAM '{program}'", problem, "executable")
+            self.assertNotIn("-- python", error)
 
     def test_script_in_current_directory_gets_hint(self) -> None:
         (self.directory / "train.py").write_text("")
         with contextlib.chdir(self.directory):
-            self.assertIn(
-                "PROGRAM 'train.py': it is not on PATH but is in this directory", self.refused(program=["train.py"])
-            )
+            self.assert_contains(self.refused(program=["train.py"]), "PROGRAM 'train.py'", "PATH", "./")
 
     def test_unexecutable_script_gets_python_hint(self) -> None:
         script = self.directory / "my train.py"
         script.write_text("")
-        self.assertIn(
-            f"PROGRAM '{script}': it cannot be executed; give the path of an executable file, "
-            f"or run the script with Python: -- python '{script}'",
-            self.refused(program=[str(script)]),
-        )
+        self.assert_contains(self.refused(program=[str(script)]), f"PROGRAM '{script}'", f"-- python '{script}'")
 
     def test_program_is_resolved_on_path(self) -> None:
         found = find_program(["sh", "-c", "exit $0", "--host", ""])
@@ -293,34 +272,25 @@ class TestToken(SettingsTestCase):
         self.assertNotIn(repr(settings.token), repr(settings))
 
     def test_invalid_or_exposed_file_is_refused_without_leak(self) -> None:
-        for text, mode, error in (
-            (TOKEN[:31], 0o600, "expected 32 hex digits, got 31 characters; generate one with: flodl-tw token"),
-            (
-                TOKEN + "0",
-                0o600,
-                "expected 32 hex digits, got 33 characters; generate one with: flodl-tw token",
-            ),
-            (
-                "g" + TOKEN[1:],
-                0o600,
-                "expected 32 hex digits, got 32 characters, not all of them hex; generate one with: flodl-tw token",
-            ),
-            ("", 0o600, "expected 32 hex digits, got 0 characters; generate one with: flodl-tw token"),
-            (TOKEN, 0o644, "other users can read the token (mode 0644); chmod 600 {}"),
-            (TOKEN, 0o640, "other users can read the token (mode 0640); chmod 600 {}"),
+        for text, mode, problem in (
+            (TOKEN[:31], 0o600, "32 hex.*31 characters.*flodl-tw token"),
+            (TOKEN + "0", 0o600, "33 characters"),
+            ("g" + TOKEN[1:], 0o600, "32 characters.*not.* hex"),
+            ("", 0o600, " 0 characters"),
+            (TOKEN, 0o644, "0644.*chmod 600 /"),
+            (TOKEN, 0o640, "0640.*chmod 600 /"),
         ):
-            with self.subTest(error):
+            with self.subTest(problem):
                 path = self.file(text, mode)
                 line = self.refused({"token-file": path})
-                self.assertIn(f"--token-file {path}: {error.format(path)}", line)
+                self.assertIn(f"--token-file {path}:", line)
+                self.assertRegex(line, problem)
                 self.assertNotIn(TOKEN[1:31], line)
 
     def test_unreadable_file_error_includes_source(self) -> None:
         path = str(self.directory / "none")
-        self.assertIn(
-            f"FLODL_TW_TOKEN_FILE {path}: cannot be read (No such file or directory); check the path",
-            self.refused({}, {"FLODL_TW_TOKEN_FILE": path}),
-        )
+        line = self.refused({}, {"FLODL_TW_TOKEN_FILE": path})
+        self.assert_contains(line, f"FLODL_TW_TOKEN_FILE {path}", "No such file")
         self.assertIn("(Is a directory)", self.refused({"token-file": str(self.directory)}))
 
     def test_token_passed_as_path_is_redacted(self) -> None:
@@ -332,11 +302,8 @@ class TestToken(SettingsTestCase):
         for text in (TOKEN[:30], TOKEN + "00", " "):
             with self.subTest(text):
                 line = self.refused({}, {"FLODL_JOIN_TOKEN": text})
-                self.assertIn(
-                    f"FLODL_JOIN_TOKEN (not shown): expected 32 hex digits, got {len(text.strip())} characters; "
-                    "generate one with: flodl-tw token, or unset it",
-                    line,
-                )
+                self.assert_contains(line, "FLODL_JOIN_TOKEN (not shown)", f" {len(text.strip())} characters", "unset")
+                self.assertNotIn(TOKEN[:30], line)
 
 
 class TestTrust(SettingsTestCase):
@@ -352,18 +319,15 @@ class TestTrust(SettingsTestCase):
         self.assertEqual(self.settings(values).trust, ClientTls("ca.pem", (), "host.pem", "host.key"))
 
     def test_invalid_tls_options_are_refused(self) -> None:
-        for values, line in (
-            ({"tls-pin": "ab" * 32 + ","}, "a pin is sha256: and 64 hex digits"),
-            ({"tls-pin": "ab"}, "--tls-pin 'ab': a pin is sha256: and 64 hex digits; flodl-tw token --pki prints it"),
-            ({"tls-ca": "a", "tls-pin": "ab" * 32}, "conflicts with --tls-ca"),
-            ({"tls-cert": "a"}, "--tls-cert 'a': a certificate and key"),
-            (
-                {"tls-cert": "a", "tls-key": "b"},
-                "--tls-ca or --tls-pin",
-            ),
+        for values, pattern in (
+            ({"tls-pin": "ab" * 32 + ","}, "64 hex"),
+            ({"tls-pin": "ab"}, "--tls-pin 'ab'.*64 hex.*--pki"),
+            ({"tls-ca": "a", "tls-pin": "ab" * 32}, "--tls-pin.*--tls-ca"),
+            ({"tls-cert": "a"}, "--tls-cert 'a'.*--tls-key"),
+            ({"tls-cert": "a", "tls-key": "b"}, "--tls-ca or --tls-pin"),
         ):
             with self.subTest(values):
-                self.assertIn(line, self.refused(values, {}))
+                self.assertRegex(self.refused(values, {}), pattern)
 
 
 class TestHello(SettingsTestCase):

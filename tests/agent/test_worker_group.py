@@ -9,7 +9,7 @@ from typing import Any
 
 from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.link import LinkEnded
-from flodl_tw.agent.outcome import Outcome, rank_failed, stopped
+from flodl_tw.agent.outcome import Outcome, aborted, rank_failed, stopped
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.worker_group import DECISION_TIMEOUT_SECS, WorkerGroup
 from flodl_tw.agent.workers.log_files import LogFiles
@@ -25,7 +25,7 @@ class FakeChildren:
         self.exited, self.all_gone = exited, all_gone
         self.started: list[Any] = []
         self.requests: list[str] = []
-        self.killed = self.has_survivors = False
+        self.has_survivors = False
 
     @property
     def running_count(self) -> int:
@@ -37,11 +37,10 @@ class FakeChildren:
         return child
 
     def stop(self, only: Any = None, number: int = SIGTERM, *, is_forwarded: bool = False) -> None:
-        self.requests.append(f"{number}{' passed on' if is_forwarded else ''}")
+        self.requests.append(f"{number}{' forwarded' if is_forwarded else ''}")
 
     def kill(self) -> None:
         self.requests.append("kill")
-        self.killed = True
 
     def end(self, index: int, code: int) -> None:
         self.started[index].running = False
@@ -71,7 +70,7 @@ class FakeLink:
         self.reports.append((rank, code))
 
     def explain(self, rank: int, error: RankError) -> None:
-        self.reports.append((rank, error.text))
+        self.reports.append((rank, error))
 
     def of_rounds(self, message: object) -> None:
         self.reports.append(message)
@@ -109,7 +108,7 @@ class HostTestCase(AgentTestCase):
         self.children: Any = self.host.children
         self.host.start()
 
-    def fail(self, code: int, errors: bytes = b"") -> list[object]:
+    def exit_first_rank(self, code: int, errors: bytes = b"") -> list[object]:
         """Exit the first rank and return the reports sent to the controller."""
         self.children.started[0].stderr_tail = errors
         self.children.end(0, code)
@@ -134,12 +133,12 @@ class TestShutdown(HostTestCase):
     def test_abort_after_signal_keeps_grace_period(self) -> None:
         self.signalled(SIGTERM)
         self.link.deliver(Abort("over"))
-        self.assertEqual(self.children.requests, ["15 passed on"])
+        self.assertEqual(self.children.requests, ["15 forwarded"])
 
     def test_repeated_sigint_escalates_to_sigterm_then_sigkill(self) -> None:
         for number in (SIGINT, SIGINT, SIGINT):
             self.signalled(number)
-        self.assertEqual(self.children.requests, ["2 passed on", "15 passed on", "kill"])
+        self.assertEqual(self.children.requests, ["2 forwarded", "15 forwarded", "kill"])
 
     def test_sigint_after_abort_does_not_downgrade_signal(self) -> None:
         self.link.deliver(Abort("over"))
@@ -151,35 +150,37 @@ class TestShutdown(HostTestCase):
         self.signalled(SIGTERM)
         self.children.end(0, 0)
         self.children.end(1, 0)
-        reports = "stopped: its agent received SIGTERM"
-        self.assertEqual(self.link.reports, [(4, reports), (5, reports)])
+        self.assertEqual([(rank, error.type) for rank, error in self.link.reports], [(4, "stopped"), (5, "stopped")])
+        self.assertIn("SIGTERM", self.link.reports[0][1].message)
         self.assertEqual(self.outcome().status, 143)
 
 
 class TestCause(HostTestCase):
     def test_stderr_traceback_is_reported(self) -> None:
-        reports = self.fail(1, b'Traceback (most recent call last):\n  File "a.py", line 3, in f\nOSError: no disk\n')
-        self.assertEqual(reports, [(4, "OSError: no disk, at a.py:3 in f"), (4, 1)])
+        reports = self.exit_first_rank(
+            1, b'Traceback (most recent call last):\n  File "a.py", line 3, in f\nOSError: no disk\n'
+        )
+        self.assertEqual(reports, [(4, RankError("OSError", "no disk", "a.py:3 in f")), (4, 1)])
 
     def test_empty_stderr_reports_only_exit(self) -> None:
-        self.assertEqual(self.fail(3), [(4, 3)])
+        self.assertEqual(self.exit_first_rank(3), [(4, 3)])
 
     def test_stderr_of_clean_exit_is_ignored(self) -> None:
-        self.assertEqual(self.fail(0, b"a warning\n"), [(4, 0)])
+        self.assertEqual(self.exit_first_rank(0, b"a warning\n"), [(4, 0)])
 
     def test_external_sigkill_suggests_oom(self) -> None:
-        (_, text), end = self.fail(-SIGKILL, b"a warning\n")  # type: ignore[misc]
-        self.assertEqual(end, (4, -9))
-        self.assertIn("OOM killer", text)
+        (_, error), exit_report = self.exit_first_rank(-SIGKILL, b"a warning\n")  # type: ignore[misc]
+        self.assertEqual(exit_report, (4, -9))
+        self.assertIn("OOM killer", error.message)
         self.assertTrue(any("rank 0 was killed externally" in line for line in self.lines), self.lines)
 
     def test_own_sigkill_does_not_suggest_oom(self) -> None:
         self.link.deliver(Abort("over"))
-        self.assertEqual(self.fail(-SIGKILL, b"a warning\n"), [(4, -9)])
+        self.assertEqual(self.exit_first_rank(-SIGKILL, b"a warning\n"), [(4, -9)])
 
     def test_no_error_report_without_controller_support(self) -> None:
         self.host._can_report_errors = False
-        self.assertEqual(self.fail(1, b"a warning\n"), [(4, 1)])
+        self.assertEqual(self.exit_first_rank(1, b"a warning\n"), [(4, 1)])
 
 
 ENDED = RoundEnded(3, "rank 7 of host 'b' exited with code 1", 1)
@@ -200,7 +201,7 @@ class TestRound(HostTestCase):
     def test_round_end_stops_ranks_without_reports(self) -> None:
         self.link.deliver(ENDED)
         self.assertEqual(self.children.requests, ["15"])
-        self.assertIn("round 3 has ended (1 restart left): rank 7 of host 'b' exited with code 1", self.lines[-1])
+        self.assertRegex(self.lines[-1], f"round 3 .*1 restart .*{ENDED.reason}")
         self.children.end(0, 1)
         self.assertNoResult(self.host.done)
         self.children.end(1, 0)
@@ -232,7 +233,7 @@ class TestRound(HostTestCase):
         self.link.deliver(ENDED)
         self.link.deliver(Abort("wrong data"))
         self.end_all()
-        self.assertEqual(self.outcome().text, "the run was aborted: wrong data")
+        self.assertEqual(self.outcome(), aborted("wrong data"))
 
     def test_signal_during_restart_keeps_grace_period(self) -> None:
         self.link.deliver(ENDED)
@@ -270,7 +271,7 @@ class TestRelay(HostTestCase):
         self.children.started[0].stderr_tail = b"Address already in use\n"
         self.children.end(0, 1)
         self.exit_ranks(-SIGTERM)
-        self.assertIn("Address already in use", self.link.reports[1][1])
+        self.assertIn("Address already in use", self.link.reports[1][1].message)
 
     def test_ranks_finish_after_the_relay_exits_cleanly(self) -> None:
         self.children.end(0, 0)

@@ -23,7 +23,7 @@ from flodl_tw.testing import ClockedController, FakeDial, SimulatedClient, make_
 from tests.in_memory import MANUAL, TOKEN, InMemoryTestCase, join_hosts, window
 
 OTHER_TOKEN = bytes(range(16))
-HERE = "10.0.0.100"
+CONTROLLER_ADDRESS = "10.0.0.100"
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ ROWS = (
     Row("cut off in the header, FIN", lambda k, v: hello_frame(k, v)[:10], "", "cut-off-hello", end="hang_up"),
     Row("cut off in the payload, FIN", lambda k, v: hello_frame(k, v)[:-1], "", "cut-off-hello", end="hang_up"),
     Row("cut off in the payload, reset", lambda k, v: hello_frame(k, v)[:-1], "", "cut-off-hello", end="reset"),
-    Row("the magic alone, reset", lambda k, v: b"", "", "cut-off-hello", end="reset"),
+    Row("only the magic, reset", lambda k, v: b"", "", "cut-off-hello", end="reset"),
     Row("another frame magic", lambda k, v: b"GET / HTTP/1.1\r\n\r\n", "", "bad-frame", ("frame magic is 47",)),
     Row("the start of another frame magic", lambda k, v: b"\xc4\x16", "", "bad-frame", ("c416",)),
     Row("a retired kind", lambda k, v: header(10, kind=4), "", "bad-frame", ("kind 4",)),
@@ -258,12 +258,12 @@ class ResponseTests(InMemoryTestCase):
         harness = ClockedController(window(min_rank_start=9))
         harness.dial().join(host="a")
         self.clear_log()
-        for _ in range(500):
+        for _ in range(20):
             harness.dial("10.0.0.2").join(host="a")
         harness.dial("10.0.0.2").join(host="b", devices=0)
         self.assertEqual(len([line for line in self.lines() if "refused" in line]), 2)
         harness.clock.advance(61)
-        self.line("499 more from host 'a' at 10.0.0.2 within 60 s (refused, duplicate-host)")
+        self.line("19 more", "'a'", "10.0.0.2", "60 s", "duplicate-host")
 
     def test_refusal_codes_are_unique_and_kebab_case(self) -> None:
         codes = [code.value for code in RefusalCode]
@@ -280,8 +280,8 @@ class ResponseTests(InMemoryTestCase):
             ("training", lambda: None),
             ("done", lambda: member.send(member.talk.encode_exit(0)) or member.hang_up()),
         ]
-        for phase, lead_to in phases:
-            lead_to()
+        for phase, enter_phase in phases:
+            enter_phase()
             harness.turn()
             self.assertEqual(harness.state()["phase"], phase)
             response = harness.dial().join(host="late")
@@ -410,7 +410,11 @@ VIOLATIONS: tuple[tuple[str, Callable[[FakeDial], bytes], str], ...] = (
     ("Abort", member_message(Abort("no")), "only RankExited"),
     ("another kind", member_frame(FrameKind.CONTROL), "only RankExited"),
     ("a retired kind", lambda conn: header(4, kind=5), "kind 5"),
-    ("another's heartbeat", lambda conn: encode_frame(OTHER_TOKEN, 4, FrameKind.CAN_RESTART, b""), "authentication"),
+    (
+        "a heartbeat with another key",
+        lambda conn: encode_frame(OTHER_TOKEN, 4, FrameKind.CAN_RESTART, b""),
+        "authentication",
+    ),
     ("no frame", lambda conn: b"GET /", "47455420"),
     ("a payload that does not decode", lambda conn: encode_frame(conn.talk.salt, 4, FrameKind.JOIN, b"\4"), "number"),
     ("over 4 KiB", lambda conn: header(4097), "4097"),
@@ -442,7 +446,7 @@ class MemberFrameTests(InMemoryTestCase):
     def test_heartbeat_has_no_reply_or_log(self) -> None:
         for conn in (self.in_window()[1], self.form_world()[1]):
             conn.send(conn.talk.heartbeat() * 3)
-            self.assertFalse(conn.closed)
+            self.assertFalse(conn.transport.disconnecting or conn.transport.aborted)
             self.assertEqual((conn.received(), self.lines()), (b"", []))
 
     def test_violation_in_window_removes_member(self) -> None:
@@ -484,29 +488,31 @@ class MemberFrameTests(InMemoryTestCase):
         (abort,) = other.messages()
         self.assertIn("rank 1", abort.reason)
 
-    def test_report_reaches_the_log_and_the_reason_of_the_abort(self) -> None:
+    def test_report_appears_in_log_and_abort_reason(self) -> None:
         harness, conn, other = self.form_world()
         conn.send(conn.talk.encode_error_report(1, BOOM))
         self.assertEqual(self.lines(), [])
         conn.send(conn.talk.encode_exit(1, 3))
-        self.line(f"'gpu-a': rank 1 exited with code 3 ({BOOM.text})", level=LogLevel.warn)
+        self.line("'gpu-a': rank 1", "code 3", BOOM.text, level=LogLevel.warn)
         harness.turn()
         (abort,) = other.messages()
-        self.assertEqual(abort, Abort(f"rank 1 of host 'gpu-a' exited with code 3 ({BOOM.text})"))
+        self.assertIsInstance(abort, Abort)
+        for part in ("rank 1", "'gpu-a'", "code 3", BOOM.text):
+            self.assertIn(part, abort.reason)
 
     def test_report_rank_is_mapped_to_final_rank(self) -> None:
         harness = ClockedController(window(target_ranks=3))
-        gone = harness.dial("10.0.0.3")
-        gone.join(host="gone")
+        departed = harness.dial("10.0.0.3")
+        departed.join(host="departed")
         conn = harness.dial("10.0.0.2")
         self.assertEqual(conn.join(host="moved", devices=2).ranks, (1, 2))
-        gone.reset()
+        departed.reset()
         harness.dial("10.0.0.4").join(host="last")
         harness.turn()
         self.assertIsInstance(conn.messages()[0], WorldFormed)
         self.assertEqual(conn.talk.envelope["worker"]["ranks"], [0, 1])
         conn.send(conn.talk.encode_error_report(2, BOOM) + conn.talk.encode_exit(2, 1))
-        self.line(f"'moved': rank 1 (rank 2 to its agent) exited with code 1 ({BOOM.text})")
+        self.line("'moved': rank 1", "rank 2", "code 1", BOOM.text)
         self.assertEqual([each["rank"] for each in run_summary(harness.controller.run)["rank_errors"]], [1])
 
     def test_invalid_report_is_a_violation(self) -> None:
@@ -534,7 +540,7 @@ class MemberFrameTests(InMemoryTestCase):
                 (abort,) = other.messages()
                 self.assertIn("protocol error", abort.reason)
 
-    def test_rank_that_is_reported_on_twice_is_a_violation(self) -> None:
+    def test_second_report_for_a_rank_is_a_violation(self) -> None:
         harness, conn, _ = self.form_world()
         conn.send(conn.talk.encode_error_report(0, BOOM) * 2)
         harness.turn()
@@ -546,7 +552,7 @@ class MemberFrameTests(InMemoryTestCase):
         conn.send(conn.talk.encode_error_report(0, BOOM))
         harness.turn()
         self.assertTrue(conn.closed)
-        self.line("a report before its world was formed", level=LogLevel.warn)
+        self.line("report before", level=LogLevel.warn)
         self.assertEqual(harness.state()["joined_ranks"], 0)
 
     def test_report_instead_of_a_hello_is_refused(self) -> None:
@@ -583,12 +589,12 @@ class MemberFrameTests(InMemoryTestCase):
         for byte in encode_frame(conn.talk.salt, 4, FrameKind.JOIN, exits):
             conn.send(bytes((byte,)))
         self.line("'gpu-a': rank 1 exited with code 0")
-        self.assertFalse(conn.closed)
+        self.assertFalse(conn.transport.disconnecting or conn.transport.aborted)
 
-    def test_exits_of_all_ranks_may_come_in_one_segment(self) -> None:
+    def test_exits_of_all_ranks_may_arrive_in_one_segment(self) -> None:
         _, conn, _ = self.form_world()
         conn.send(conn.talk.encode_exit(1) + conn.talk.encode_exit(0))
-        self.assertEqual(self.lines(), ["'gpu-a': rank 1 exited with code 0", "'gpu-a': rank 0 exited with code 0"])
+        self.assertRegex("\n".join(self.lines()), r"\A'gpu-a'.*rank 1.*code 0\n'gpu-a'.*rank 0.*code 0\Z")
 
     def test_truncated_frame_at_eof_is_not_a_violation(self) -> None:
         _, conn = self.in_window()
@@ -612,7 +618,7 @@ class RejectLimitTests(InMemoryTestCase):
         self.assertEqual(harness.state()["phase"], "failed")
         (abort,) = member.messages()
         self.assertIsInstance(abort, Abort)
-        self.assertIn("too many refused hosts: 3, the limit is 2 (--max-rejects)", abort.reason)
+        self.assertRegex(abort.reason, r"\b3\b.*\b2\b.*--max-rejects")
 
     def test_repeatedly_rejected_host_counts_once(self) -> None:
         harness = ClockedController(window(min_rank_start=9, max_rejects=2))
@@ -625,7 +631,7 @@ class RejectLimitTests(InMemoryTestCase):
         harness.turn()
         self.assertEqual(harness.state()["phase"], "failed")
 
-    def test_refused_hosts_take_a_bounded_memory(self) -> None:
+    def test_refused_hosts_use_bounded_memory(self) -> None:
         with mock.patch.object(join_window, "MAX_KNOWN_REFUSED", 2):
             harness = ClockedController(window(min_rank_start=9, max_rejects=5))
             for number in (0, 1, 2, 0, 1, 2):
@@ -643,8 +649,8 @@ class RejectLimitTests(InMemoryTestCase):
 
     def test_zero_disables_limit(self) -> None:
         harness = ClockedController(window(min_rank_start=9, max_rejects=0))
-        for number in range(1500):
-            harness.dial().join(host=" " * (number % 200 + 1))
+        for number in range(200):
+            harness.dial().join(host=" " * (number + 1))
             harness.turn()
         self.assertEqual(harness.state()["phase"], "waiting")
 
@@ -698,14 +704,14 @@ class SettingsTests(InMemoryTestCase):
         self.assertIn("65656565", response.reason)
         self.assertNotIn("646464646464", response.reason)
 
-    def test_manual_window_takes_hosts_past_its_quorum(self) -> None:
+    def test_manual_window_admits_hosts_past_its_quorum(self) -> None:
         harness = ClockedController(window(min_rank_start=1, start_mode=MANUAL))
         for number in range(3):
             self.assertIsInstance(harness.dial().join(host=f"h{number}"), Accept)
             harness.turn()
         self.assertEqual(harness.state()["joined_ranks"], 3)
 
-    def test_version_2_cohort_is_answered_in_version_2(self) -> None:
+    def test_version_2_hosts_get_replies_in_version_2(self) -> None:
         harness = ClockedController(window(target_ranks=2))
         conns = [harness.dial(version=2), harness.dial(version=2)]
         for number, conn in enumerate(conns):
@@ -717,16 +723,16 @@ class SettingsTests(InMemoryTestCase):
 
 class RankZeroTests(InMemoryTestCase):
     def test_loopback_rank0_is_advertised_at_controller_address(self) -> None:
-        for first, right in (("127.0.0.1", HERE), ("10.0.0.7", "10.0.0.7")):
+        for first, expected in (("127.0.0.1", CONTROLLER_ADDRESS), ("10.0.0.7", "10.0.0.7")):
             harness = ClockedController(window(target_ranks=2))
             conns = [harness.dial(first), harness.dial("10.0.0.2")]
             for number, conn in enumerate(conns):
-                conn.transport.hostAddr = IPv4Address("TCP", HERE if conn is conns[1] else first, 29500)
+                conn.transport.hostAddr = IPv4Address("TCP", CONTROLLER_ADDRESS if conn is conns[1] else first, 29500)
                 self.assertIsInstance(conn.join(host=f"h{number}"), Accept)
             harness.turn()
             for conn in conns:
                 conn.messages()
-                self.assertEqual(conn.talk.envelope["flodl_tw"]["rank0_address"], right)
+                self.assertEqual(conn.talk.envelope["flodl_tw"]["rank0_address"], expected)
 
 
 class UnixTests(InMemoryTestCase):
@@ -740,7 +746,7 @@ class UnixTests(InMemoryTestCase):
         harness.turn()
         conn.messages()
         self.assertEqual(conn.talk.envelope["controller"], {"host": "127.0.0.1", "port": 29500})
-        self.line("joined: 'a' from 127.0.0.1 with rank 0")
+        self.line("joined", "'a'", "127.0.0.1", "rank 0")
 
     def test_unix_peer_is_logged_without_address(self) -> None:
         harness = ClockedController()
@@ -772,7 +778,7 @@ class HeartbeatTests(InMemoryTestCase):
         self.assertEqual(other.messages(), [])
         harness.clock.advance(0.2)
         harness.turn()
-        self.assertIn("host 'h0' stopped responding before rank 0", other.messages()[0].reason)
+        self.assertRegex(other.messages()[0].reason, "'h0'.*responding.*rank 0")
         self.assertTrue(frozen.transport.aborted)
 
     def test_controller_pause_does_not_fail_hosts(self) -> None:

@@ -19,7 +19,7 @@ OTHER_ADDRESS = "192.168.7.7"
 class RankPreambleTests(StoreTestCase):
     """With ``--store-admission agent``."""
 
-    def agents(self, *addresses: str) -> ClockedController:
+    def form_world(self, *addresses: str) -> ClockedController:
         settings = replace(store_settings(target_ranks=len(addresses)), store_by_agent=True)
         harness = ClockedController(settings)
         self.links = self.world(harness, *addresses)
@@ -41,26 +41,25 @@ class RankPreambleTests(StoreTestCase):
         harness.turn()
 
     def test_signed_preamble_is_admitted_from_any_address(self) -> None:
-        harness = self.agents("10.0.0.1", "10.0.0.2")
+        harness = self.form_world("10.0.0.1", "10.0.0.2")
         for number, link in enumerate(self.links):
             conn = self.connect(harness, link.talk.encode_preamble(f"h{number}", 0) + HELLO + PING)
             self.assertEqual(conn.received(), PONG)
 
     def test_fragmented_preamble_is_accepted(self) -> None:
-        harness = self.agents("10.0.0.1")
-        complete = self.links[0].talk.encode_preamble("h0", 0) + HELLO + PING
+        harness = self.form_world("10.0.0.1")
         for size in (1, 3, 4, 5, 28, 100):
             complete = self.links[0].talk.encode_preamble("h0", 0) + HELLO + PING
             conn = self.connect(harness, *(complete[start : start + size] for start in range(0, len(complete), size)))
             self.assertEqual(conn.received(), PONG, size)
 
     def test_direct_connection_is_refused(self) -> None:
-        harness = self.agents("10.0.0.1", "127.0.0.1")
+        harness = self.form_world("10.0.0.1", "127.0.0.1")
         for address in ("10.0.0.1", "127.0.0.1", OTHER_ADDRESS):
             self.assert_refused(harness, address, "--store-admission agent")
 
     def test_replayed_stale_or_forged_preamble_is_refused(self) -> None:
-        harness = self.agents("10.0.0.1", "10.0.0.2")
+        harness = self.form_world("10.0.0.1", "10.0.0.2")
         codec = self.links[0].talk
         used = codec.encode_preamble("h0", 0)
         self.assertEqual(self.connect(harness, used + HELLO + PING).received(), PONG)
@@ -70,7 +69,7 @@ class RankPreambleTests(StoreTestCase):
         self.assert_preamble_refused(harness, encode_rank_preamble(bytes(16), 4, "h0", 0), "not signed")
 
     def test_incomplete_preamble_times_out(self) -> None:
-        harness = self.agents("10.0.0.1")
+        harness = self.form_world("10.0.0.1")
         conn = self.connect(harness, self.links[0].talk.encode_preamble("h0", 0)[:-1])
         harness.clock.advance(4.9)
         self.assertFalse(conn.closed)
@@ -79,7 +78,7 @@ class RankPreambleTests(StoreTestCase):
         self.assertTrue(conn.closed)
 
     def test_torchrun_host_is_admitted_by_address(self) -> None:
-        harness = self.agents("10.0.0.1", "10.0.0.2")
+        harness = self.form_world("10.0.0.1", "10.0.0.2")
         self.links[1].send(self.links[1].talk.encode_extension(Torchrun(1, 2, 1, "job")))
         harness.turn()
         self.assert_admitted(harness, "10.0.0.2")

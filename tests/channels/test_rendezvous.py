@@ -7,18 +7,15 @@ from typing import Any
 
 from flodl_tw.core.run.settings import AfterRun, OnLoss, RoundSettings, RunSettings
 from flodl_tw.core.wire.extensions import CanRestart
-from flodl_tw.core.wire.framing import RENDEZVOUS_MAGIC, FrameKind, FrameReader, encode_frame
+from flodl_tw.core.wire.framing import RENDEZVOUS_MAGIC, FrameKind, encode_frame
 from flodl_tw.core.wire.messages import (
     Abort,
     RendezvousHello,
-    RendezvousMessage,
     Role,
     RoleGiven,
     Uid,
-    decode_rendezvous,
-    encode_rendezvous,
 )
-from flodl_tw.testing import ClockedController, FakeDial
+from flodl_tw.testing import ClockedController, FakeDial, RankTalk
 from tests.in_memory import InMemoryTestCase, window
 
 UID = Uid(bytes(range(128)))
@@ -26,33 +23,9 @@ TOKEN = bytes(range(16))
 OWNERS = {0: "a", 1: "a", 2: "b"}
 
 
-class RankClient:
-    """The client side of the rendezvous, without I/O."""
-
-    def __init__(self, salt: bytes, version: int = 4) -> None:
-        self.salt = salt
-        self.version = version
-        self._reader = FrameReader()
-
-    def hello(self, rank: int, host: str, dataset_sig: bytes = bytes(32)) -> bytes:
-        return RENDEZVOUS_MAGIC + self.frame(RendezvousHello(dataset_sig, rank, host))
-
-    def frame(self, message: RendezvousMessage) -> bytes:
-        return encode_rendezvous(self.salt, self.version, message)
-
-    def feed(self, data: bytes) -> list[RendezvousMessage]:
-        self._reader.feed(data)
-        messages = []
-        while (frame := self._reader.next_frame()) is not None:
-            if frame.version != self.version or not frame.verifies(self.salt):
-                raise AssertionError(f"a frame does not verify, or is not in version {self.version}")
-            messages.append(decode_rendezvous(frame.payload))
-        return messages
-
-
 class Rank:
     def __init__(self, world: FormedWorld, rank: int, host: str | None = None, *, salt: bytes | None = None) -> None:
-        self.talk = RankClient(world.salt if salt is None else salt, world.version)
+        self.talk = RankTalk(world.salt if salt is None else salt, world.version)
         self.conn = world.controller.dial(f"10.0.1.{rank + 1}")
         self.conn.send(self.talk.hello(rank, OWNERS[rank] if host is None else host))
 
@@ -81,9 +54,9 @@ class FormedWorld:
             name: self.controller.dial(address, version=self.version, token=token)
             for name, address in (("a", "10.0.0.1"), ("b", "10.0.0.2"))
         }
-        later = {} if self.version == 2 else {"nccl_version": (2, 27, 3)}
-        self.hosts["a"].join(host="a", devices=2, **later)
-        self.hosts["b"].join(host="b", devices=1, **later)
+        v4_fields = {} if self.version == 2 else {"nccl_version": (2, 27, 3)}
+        self.hosts["a"].join(host="a", devices=2, **v4_fields)
+        self.hosts["b"].join(host="b", devices=1, **v4_fields)
         self.controller.turn()
         for host in self.hosts.values():
             host.messages()
@@ -117,7 +90,7 @@ class RendezvousTestCase(InMemoryTestCase):
 
 
 class ExchangeTests(RendezvousTestCase):
-    def test_every_waiting_rank_gets_the_generators_id_in_the_cohorts_version(self) -> None:
+    def test_every_waiting_rank_gets_the_generators_id_in_its_protocol_version(self) -> None:
         for version in (2, 4):
             world = FormedWorld(version)
             ranks = [Rank(world, rank) for rank in (2, 0, 1)]
@@ -134,7 +107,7 @@ class ExchangeTests(RendezvousTestCase):
         world = FormedWorld()
         Rank(world, 0)
         Rank(world, 1)
-        codec = RankClient(world.salt)
+        codec = RankTalk(world.salt)
         conn = world.controller.dial()
         for byte in codec.hello(2, "b"):
             conn.send(bytes((byte,)))
@@ -169,11 +142,11 @@ class ExchangeTests(RendezvousTestCase):
 class DroppedConnectionTests(RendezvousTestCase):
     def test_invalid_hello_is_logged_and_closed_without_reply(self) -> None:
         world = FormedWorld()
-        codec = RankClient(world.salt)
+        codec = RankTalk(world.salt)
         table = (
             ("noise", RENDEZVOUS_MAGIC + b"\xff" * 40, "frame magic"),
-            ("another salt", RENDEZVOUS_MAGIC + RankClient(bytes(16)).hello(0, "a")[4:], "salt"),
-            ("another version", RankClient(world.salt, 2).hello(0, "a"), "version 2"),
+            ("another salt", RENDEZVOUS_MAGIC + RankTalk(bytes(16)).hello(0, "a")[4:], "salt"),
+            ("another version", RankTalk(world.salt, 2).hello(0, "a"), "version 2"),
             ("another kind", RENDEZVOUS_MAGIC + encode_frame(world.salt, 4, FrameKind.JOIN, b"\0"), "join frame"),
             ("no message", RENDEZVOUS_MAGIC + encode_frame(world.salt, 4, FrameKind.RENDEZVOUS, b"\x09"), "type 9"),
             ("a Uid first", RENDEZVOUS_MAGIC + codec.frame(UID), "unexpected Uid"),
@@ -194,7 +167,7 @@ class DroppedConnectionTests(RendezvousTestCase):
     def test_connection_before_formation_is_closed(self) -> None:
         controller = ClockedController(native_rendezvous=True)
         conn = controller.dial()
-        conn.send(RankClient(TOKEN).hello(0, "a"))
+        conn.send(RankTalk(TOKEN).hello(0, "a"))
         controller.turn()
         self.assertTrue(conn.closed)
         self.assertEqual(controller.ends()["rendezvous-early"], 1)
@@ -244,14 +217,14 @@ class FailureTests(RendezvousTestCase):
         world = FormedWorld()
         Rank(world, 0)
         conn = world.controller.dial()
-        conn.send(RankClient(world.salt).hello(3, "b"))
+        conn.send(RankTalk(world.salt).hello(3, "b"))
         self.assert_failed(world, "rank 3")
 
     def test_dataset_mismatch_fails_run(self) -> None:
         world = FormedWorld()
         Rank(world, 0)
         conn = world.controller.dial()
-        conn.send(RankClient(world.salt).hello(1, "a", b"\1" * 32))
+        conn.send(RankTalk(world.salt).hello(1, "a", b"\1" * 32))
         self.assert_failed(world, "dataset signature 01010101…", "00000000…")
 
     def test_generator_disconnect_fails_run(self) -> None:
@@ -285,23 +258,23 @@ class FailureTests(RendezvousTestCase):
     def test_failure_is_fatal_with_on_loss_continue(self) -> None:
         world = FormedWorld(on_loss=OnLoss.CONTINUE)
         conn = world.controller.dial()
-        conn.send(RankClient(world.salt).hello(7, "b"))
+        conn.send(RankTalk(world.salt).hello(7, "b"))
         self.assert_failed(world, "rank 7")
 
     def test_rank_disconnect_restarts_round_if_allowed(self) -> None:
         restarts = replace(window(target_ranks=3), rounds=RoundSettings(max_restarts=1))
-        for left, hello, phase in ((True, None, "waiting"), (False, None, "failed"), (True, 7, "failed")):
-            with self.subTest(left=left, hello=hello):
-                world = FormedWorld(settings=restarts if left else None)
+        for can_restart, bad_rank, phase in ((True, None, "waiting"), (False, None, "failed"), (True, 7, "failed")):
+            with self.subTest(can_restart=can_restart, bad_rank=bad_rank):
+                world = FormedWorld(settings=restarts if can_restart else None)
                 for host in world.hosts.values():
                     host.send(host.talk.encode_extension(CanRestart()))
                 ranks = [Rank(world, rank) for rank in range(2)]
-                if hello is None:
+                if bad_rank is None:
                     ranks.append(Rank(world, 2))
                     # Roles are assigned, and the rank dies before its agent reports the exit.
                     ranks[2].conn.reset()
                 else:
-                    world.controller.dial().send(RankClient(world.salt).hello(hello, "b"))
+                    world.controller.dial().send(RankTalk(world.salt).hello(bad_rank, "b"))
                 world.controller.turn()
                 self.assertEqual(world.controller.state()["phase"], phase)
                 self.assertTrue(all(rank.conn.closed for rank in ranks))
@@ -328,7 +301,7 @@ class FinishedRunTests(RendezvousTestCase):
                     conn.send(b"".join(conn.talk.encode_exit(rank) for rank in conn.talk.ranks))
                     conn.hang_up()
             world.controller.turn()
-            self.assertEqual(world.controller.state()["phase"], ending if ending == "failed" else "done")
+            self.assertEqual(world.controller.state()["phase"], ending)
             for rank in OWNERS:
                 late = Rank(world, rank)
                 world.controller.turn()
@@ -336,13 +309,13 @@ class FinishedRunTests(RendezvousTestCase):
 
     def test_run_end_closes_pending_connections(self) -> None:
         world = FormedWorld(token=TOKEN, after_run=AfterRun.REARM)
-        gathering = Rank(world, 0)
+        waiting = Rank(world, 0)
         silent = world.controller.dial()
         silent.send(RENDEZVOUS_MAGIC + b"\xc4")
         world.hosts["b"].reset()
         world.controller.turn()
-        self.assertEqual((gathering.conn.closed, silent.closed), (True, True))
-        self.assertEqual(world.controller.front.pending.__len__(), 0)
+        self.assertEqual((waiting.conn.closed, silent.closed), (True, True))
+        self.assertEqual(len(world.controller.front.pending), 0)
 
 
 class IsolationTests(RendezvousTestCase):
@@ -371,7 +344,7 @@ class IsolationTests(RendezvousTestCase):
     def test_previous_run_connection_does_not_affect_next_run(self) -> None:
         world = FormedWorld(token=TOKEN, after_run=AfterRun.REARM)
         half = world.controller.dial()
-        codec = RankClient(world.salt)
+        codec = RankTalk(world.salt)
         half.send(codec.hello(0, "a")[:20])
         for conn in world.hosts.values():
             conn.send(b"".join(conn.talk.encode_exit(rank) for rank in conn.talk.ranks))

@@ -7,7 +7,7 @@ from flodl_tw.core.run.events import HostJoined
 from flodl_tw.core.run.settings import AfterRun, RunSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.wire.extensions import Torchrun
-from flodl_tw.core.wire.framing import ZERO_KEY, FrameKind, encode_frame
+from flodl_tw.core.wire.framing import ZERO_KEY, FrameKind, FrameReader, encode_frame
 from flodl_tw.core.wire.messages import Accept, RankExited, Reject, encode_join
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
 from flodl_tw.torchrun.session import TorchrunSession
@@ -27,14 +27,14 @@ class ReplayTestCase(InMemoryTestCase):
         sent: list[bytes] = []
         send, conn.send = conn.send, lambda data: (sent.append(data), send(data))[1]  # type: ignore[method-assign]
         self.assertIsInstance(conn.join(host="a"), Accept)
-        until = b"".join(sent)
+        handshake = b"".join(sent)
         self.harness.turn()
         self.assertEqual(len(conn.messages()), 1)
         conn.send(conn.talk.encode_exit(0))
         conn.hang_up()
         self.harness.turn()
         self.assertEqual(self.harness.state()["phase"], "waiting")
-        return until, sent[-1]
+        return handshake, sent[-1]
 
     def joined(self) -> int:
         return self.harness.controller.event_counts.count_by_name()[HostJoined.NAME]
@@ -48,7 +48,9 @@ class ChallengeTests(ReplayTestCase):
             replayer.send(hello + exited)
             self.harness.turn()
             self.assertTrue(replayer.closed)
-            self.assertNotIn(b"salt", replayer.received())
+            reader = FrameReader()
+            reader.feed(replayer.received())
+            self.assertEqual([frame.kind for frame in iter(reader.next_frame, None)], [FrameKind.CHALLENGE])
         self.assertEqual((self.joined(), self.harness.ends()), (1, {"replayed": 2}))
         self.assertIn("token challenge", " ".join(self.lines()))
 

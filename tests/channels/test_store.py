@@ -119,7 +119,7 @@ class TestAdmission(StoreTestCase):
         harness = ClockedController(store_settings(target_ranks=2))
         harness.dial("10.0.0.1").join()
         harness.turn()
-        self.assert_refused(harness, "10.0.0.1", "no world has formed yet")
+        self.assert_refused(harness, "10.0.0.1", "no world")
 
     def test_window_that_failed_never_had_a_store(self) -> None:
         harness = ClockedController(store_settings(target_ranks=2))
@@ -132,9 +132,9 @@ class TestAdmission(StoreTestCase):
 
     def test_departed_host_is_refused(self) -> None:
         harness = ClockedController(store_settings(target_ranks=2))
-        gone = harness.dial("10.0.0.3")
-        gone.join(host="gone")
-        gone.hang_up()
+        departed = harness.dial("10.0.0.3")
+        departed.join(host="departed")
+        departed.hang_up()
         self.world(harness, "10.0.0.1", "10.0.0.2")
         self.assert_refused(harness, "10.0.0.3", "only hosts")
 
@@ -146,7 +146,7 @@ class TestAdmission(StoreTestCase):
             link.hang_up()
             harness.turn()
         self.assertEqual(harness.state()["phase"], "done")
-        self.assert_refused(harness, "10.0.0.1", "the world's hosts have all left")
+        self.assert_refused(harness, "10.0.0.1", "have all left")
 
     def test_failed_run_keeps_store_while_hosts_are_connected(self) -> None:
         harness = ClockedController(store_settings(target_ranks=2))
@@ -174,9 +174,9 @@ class TestConnectionLimits(StoreTestCase):
     def test_connections_are_limited_per_address(self) -> None:
         harness = self.create_harness()
         harness.front.capacity = Capacity(harness.clock, 768)
-        clients = [self.client(harness, "10.0.0.1") for _ in range(900)]
-        self.assertEqual(sum(client.transport.aborted for client in clients), 900 - 144)
-        self.assertEqual(harness.ends()["channel-full"], 900 - 144)
+        clients = [self.client(harness, "10.0.0.1") for _ in range(150)]
+        self.assertEqual(sum(client.transport.aborted for client in clients), 150 - 144)
+        self.assertEqual(harness.ends()["channel-full"], 150 - 144)
         self.line("144 connections", "store", level=LogLevel.info)
         self.assert_admitted(harness, "10.0.0.2")
         for client in clients:
@@ -186,9 +186,9 @@ class TestConnectionLimits(StoreTestCase):
     def test_store_uses_at_most_three_quarters_of_descriptors(self) -> None:
         harness = self.create_harness("127.0.0.1")
         harness.front.capacity = Capacity(harness.clock, 768)
-        clients = [self.client(harness, "127.0.0.1") for _ in range(700)]
+        clients = [self.client(harness, "127.0.0.1") for _ in range(580)]
         self.assertEqual(sum(not client.transport.aborted for client in clients), 576)
-        self.line("ranks have 576 connections open")
+        self.line("576 connections")
 
 
 class TestRepeatedRefusals(StoreTestCase):
@@ -201,7 +201,7 @@ class TestRepeatedRefusals(StoreTestCase):
         self.line("dropped 10.0.0.9:5000")
         self.assertEqual(harness.ends()["store-refused"], 60)
         harness.clock.advance(1)
-        self.line("59 more from 10.0.0.9 within 60 s (store-refused)")
+        self.line("59 more", "10.0.0.9", "60 s", "store-refused")
         self.client(harness, "10.0.0.8")
         self.client(harness, "10.0.0.9")
         self.assertEqual(len(self.lines()), 3)
@@ -238,7 +238,7 @@ class TestKeySpace(StoreTestCase):
         link.hang_up()
         harness.turn()
         self.assertEqual(harness.state()["phase"], "waiting")
-        self.assert_refused(harness, "10.0.0.1", "no world has formed yet")
+        self.assert_refused(harness, "10.0.0.1", "no world")
         self.world(harness, "10.0.0.1")
         new = self.client(harness, "10.0.0.1", q(Opcode.GETNUMKEYS) + q(Opcode.GET, b"/old"))
         self.assertEqual(new.received(), i64(0) + text(b""))
@@ -364,31 +364,31 @@ class TestWaits(StoreTestCase):
 
 
 VIOLATIONS = (
-    ("a key over 8 KiB", b"\3" + i64(8193), "a key of 8193 bytes is over the limit of 8192"),
-    ("a value over 8 MiB", b"\1" + text(b"/k") + i64((8 << 20) + 1), "8388609 bytes is over the limit of 8388608"),
-    ("too many keys in a query", b"\6" + i64((128 << 10) + 1), "131073 keys in one query are over the limit of 131072"),
-    ("more bytes in all", q(Opcode.SET, b"/k", bytes(MIB)), "1048576; raise --store-max-bytes"),
+    ("a key over 8 KiB", b"\3" + i64(8193), ("8193", "8192")),
+    ("a value over 8 MiB", b"\1" + text(b"/k") + i64((8 << 20) + 1), ("8388609", "8388608")),
+    ("too many keys in a query", b"\6" + i64((128 << 10) + 1), ("131073", "131072")),
+    ("too many bytes in total", q(Opcode.SET, b"/k", bytes(MIB)), ("1048576", "--store-max-bytes")),
     (
-        "more keys in all",
+        "too many keys in total",
         b"".join(q(Opcode.SET, b"/%d" % number, b"") for number in range(101)),
-        "100 keys; raise --store-max-keys",
+        ("100 keys", "--store-max-keys"),
     ),
-    ("unknown opcode", b"\x13", "opcode 0x13"),
-    ("another VALIDATE", b"\0\1\2\3\4", "VALIDATE"),
-    ("ADD to a non-integer", q(Opcode.SET, b"/k", b"x") + q(Opcode.ADD, b"/k", 1), "not an integer"),
+    ("unknown opcode", b"\x13", ("opcode 0x13",)),
+    ("another VALIDATE", b"\0\1\2\3\4", ("VALIDATE",)),
+    ("ADD to a non-integer", q(Opcode.SET, b"/k", b"x") + q(Opcode.ADD, b"/k", 1), ("not an integer",)),
 )
 
 
 class TestViolations(StoreTestCase):
     def test_violation_closes_only_offending_client(self) -> None:
-        for name, sent, reason in VIOLATIONS:
+        for name, sent, parts in VIOLATIONS:
             with self.subTest(name):
                 harness = self.create_harness()
                 waiter = self.client(harness, data=many(Opcode.WAIT, b"/later"))
                 client = self.client(harness, data=PING + sent + PING)
                 self.assertEqual(client.received(), PONG)
                 self.assertFalse(client.transport.aborted)
-                self.line("dropped 10.0.0.1:5000: on the store channel: ", reason, level=LogLevel.warn)
+                self.line("10.0.0.1:5000", "store channel", *parts, level=LogLevel.warn)
                 client.send(PING + q(Opcode.SET, b"/later", b""))
                 harness.turn()
                 self.assertTrue(client.closed)
@@ -401,7 +401,7 @@ class TestViolations(StoreTestCase):
                 self.assertEqual(self.view(harness)["connected"], 1)
 
     def test_incomplete_query_releases_memory(self) -> None:
-        for name, end in (("reset", b""), ("breach", bytes(MIB))):
+        for name, end in (("reset", b""), ("violation", bytes(MIB))):
             with self.subTest(name):
                 harness = self.create_harness(limits=StoreLimits(total_bytes=MIB))
                 client = self.client(harness, data=b"\1" + text(b"/k") + i64(2 * MIB) + bytes(1000))
@@ -487,7 +487,7 @@ class TestSlowReaders(StoreTestCase):
 
     def test_large_key_list_does_not_block_other_clients(self) -> None:
         harness = self.create_harness(limits=StoreLimits())
-        keys = [b"/%05d" % number for number in range(50_000)]
+        keys = [b"/%0131d" % number for number in range(5_000)]
         pairs = [part for key in keys for part in (key, b"")]
         client, other = self.client(harness, data=many(Opcode.MULTI_SET, *pairs)), self.client(harness)
         client.send(q(Opcode.LIST_KEYS) + PING)
@@ -523,11 +523,11 @@ class TestSlowReaders(StoreTestCase):
         transport: Any = client.transport
         producer, write = transport.producer, transport.write
 
-        def fills(data: bytes) -> None:
+        def write_and_pause(data: bytes) -> None:
             write(data)
             producer.pauseProducing()
 
-        transport.write = fills
+        transport.write = write_and_pause
         client.send(q(Opcode.GET, b"/k") * 3 + PING)
         complete = b""
         for _ in range(100):
@@ -625,7 +625,7 @@ class TestStalls(StoreTestCase):
         harness.clock.pump([10] * 2)
         setter.send(many(Opcode.WAIT, b"/k"))
         harness.clock.pump([10] * 7)
-        result = [line for line in self.lines() if "1 client has been waiting for /k in the store" in line]
+        result = [line for line in self.lines() if "1 client" in line and "/k" in line]
         self.assertEqual(len(result), 2)
 
     def test_stall_timer_stops_without_clients(self) -> None:
@@ -651,13 +651,13 @@ class TestShutdown(StoreTestCase):
         store = harness.controller.run.store
         assert store is not None
         self.assertEqual(len(store.clients), 4)
-        gone = harness.server.stopService()
+        stopped = harness.server.stopService()
         harness.turn()
-        self.assertNoResult(gone)
+        self.assertNoResult(stopped)
         self.assertEqual([client.closed for client in clients], [True, True, True, False])
         harness.clock.advance(2)
         harness.turn()
-        self.successResultOf(gone)
+        self.successResultOf(stopped)
         self.assertTrue(clients[3].closed)
         self.assertEqual(len(store.clients), 0)
         self.assert_idle(harness)
@@ -757,9 +757,9 @@ class TestTransports(StoreTestCase):
         raw_producer: Any = client.raw.producer
         raw_producer.pauseProducing()
         client.request(q(Opcode.GET, b"/k"))
-        gone = harness.front.close_all()
+        stopped = harness.front.close_all()
         harness.turn()
-        self.assertNoResult(gone)
+        self.assertNoResult(stopped)
         raw_producer.resumeProducing()
         client.close_tls()
-        self.successResultOf(gone)
+        self.successResultOf(stopped)

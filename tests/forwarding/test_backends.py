@@ -68,7 +68,7 @@ class BackendTests(InMemoryTestCase):
             ("tcp:[::1]:1", ("::1", 1)),
             ("tcp:[fe80::1%lo]:1", None),
             ("tcp:localhost:1", None),
-            ("unix:/door", None),
+            ("unix:/backend", None),
         ):
             with self.subTest(text):
                 (backend,) = BackendPool(self.clock, "data", [text]).list_candidates()

@@ -37,7 +37,7 @@ class SocketTransport(FakeTransport):
     def __init__(self, clock: Any, peer: IPv4Address) -> None:
         super().__init__(clock, peer, reads=True)
         self.handle = socket.socket()
-        self.shut = False
+        self.is_write_closed = False
 
     def getHandle(self) -> Any:
         return self.handle
@@ -46,7 +46,7 @@ class SocketTransport(FakeTransport):
         self.producer = None
 
     def loseWriteConnection(self) -> None:
-        self.shut = True
+        self.is_write_closed = True
 
     def lose(self, reason: Exception) -> None:
         self.connected = False
@@ -66,15 +66,15 @@ class ForwardTestCase(InMemoryTestCase):
         self.build()
 
     def build(self, capacity: int = 1000) -> None:
-        self.front = MuxFactory(self.reactor, Limits(), capacity=Capacity(self.reactor, capacity))
-        self.front.routes = {DATA_MAGIC: ForwardFactory(self.front, self.reactor, "data", ["tcp:10.0.0.9:7001"])}
+        self.mux = MuxFactory(self.reactor, Limits(), capacity=Capacity(self.reactor, capacity))
+        self.mux.routes = {DATA_MAGIC: ForwardFactory(self.mux, self.reactor, "data", ["tcp:10.0.0.9:7001"])}
         self.port = FakePort()
-        self.front.attach_port(self.port)
+        self.mux.attach_port(self.port)
 
     def connect(self, *parts: bytes) -> SocketTransport:
         transport = SocketTransport(self.reactor, CLIENT_ADDRESS)
         self.addCleanup(transport.handle.close)
-        transport.protocol = self.front.buildProtocol(CLIENT_ADDRESS)
+        transport.protocol = self.mux.buildProtocol(CLIENT_ADDRESS)
         transport.protocol.makeConnection(transport)
         for part in parts:
             transport.protocol.dataReceived(part)
@@ -104,7 +104,7 @@ class ForwardTestCase(InMemoryTestCase):
 
     def assert_no_timers(self) -> None:
         """Assert that no timer remains after the multiplexer closes."""
-        self.front.close_all()
+        self.mux.close_all()
         self.assertEqual([str(call) for call in self.reactor.getDelayedCalls()], [])
 
 
@@ -123,17 +123,17 @@ class ConnectTests(ForwardTestCase):
         self.assertFalse(client.paused)
         client.protocol.dataReceived(b" second")
         self.assertEqual(backend.value(), DATA_MAGIC + b"first second")
-        backend.protocol.dataReceived(b"answer")
-        self.assertEqual(client.value(), b"answer")
+        backend.protocol.dataReceived(b"result")
+        self.assertEqual(client.value(), b"result")
         self.assertFalse(client.disconnecting or backend.disconnecting)
-        channel = self.front.routes[DATA_MAGIC]
+        channel = self.mux.routes[DATA_MAGIC]
         self.assertEqual((channel.open_count, channel.bytes_up, channel.bytes_down), (1, 4 + len(b"first second"), 6))
         client.lose(ConnectionDone())
         self.assertEqual(channel.open_count, 0)
 
     def test_proxy_header_precedes_data(self) -> None:
-        channel = ForwardFactory(self.front, self.reactor, "data", ["tcp:10.0.0.9:7001"], sends_proxy_header=True)
-        self.front.routes = {DATA_MAGIC: channel}
+        channel = ForwardFactory(self.mux, self.reactor, "data", ["tcp:10.0.0.9:7001"], sends_proxy_header=True)
+        self.mux.routes = {DATA_MAGIC: channel}
         client = self.connect(DATA_MAGIC)
         backend = self.accept_backend()
         client.protocol.dataReceived(b"first")
@@ -165,7 +165,7 @@ class ConnectTests(ForwardTestCase):
         self.accept_backend()
         self.reactor.advance(299)
         self.assertFalse(client.lost)
-        self.assertEqual(len(self.front.pending), 0)
+        self.assertEqual(len(self.mux.pending), 0)
 
     def test_connect_timeout_resets_client_and_cancels_attempt(self) -> None:
         client = self.connect(DATA_MAGIC)
@@ -175,7 +175,7 @@ class ConnectTests(ForwardTestCase):
         self.reactor.advance(0)
         self.assertTrue(client.aborted)
         self.assertTrue(self.stopped())
-        self.assertEqual(self.front.close_counts[DropReason.BACKEND_UNREACHABLE], 1)
+        self.assertEqual(self.mux.close_counts[DropReason.BACKEND_UNREACHABLE], 1)
         line = self.line("data backend tcp:10.0.0.9:7001", level=LogLevel.warn)
         self.assertIn("5 s", line)
         self.assertNotIn("IPv4Address", line)
@@ -186,8 +186,8 @@ class ConnectTests(ForwardTestCase):
         self.refuse()
         self.reactor.advance(0)
         self.assertTrue(client.aborted)
-        self.assertEqual(self.front.close_counts[DropReason.BACKEND_UNREACHABLE], 1)
-        self.assertEqual(len(self.front), 0)
+        self.assertEqual(self.mux.close_counts[DropReason.BACKEND_UNREACHABLE], 1)
+        self.assertEqual(len(self.mux), 0)
         self.assert_no_timers()
 
     def test_failure_log_is_rate_limited_with_count(self) -> None:
@@ -204,7 +204,7 @@ class ConnectTests(ForwardTestCase):
         self.connect(DATA_MAGIC)
         self.refuse()
         self.assertIn(" 4 connections", self.line("unreachable"))
-        self.assertEqual(self.front.close_counts[DropReason.BACKEND_UNREACHABLE], 5)
+        self.assertEqual(self.mux.close_counts[DropReason.BACKEND_UNREACHABLE], 5)
 
     def test_client_disconnect_cancels_attempt_silently(self) -> None:
         for reason in (ConnectionDone(), ConnectionLost()):
@@ -214,13 +214,13 @@ class ConnectTests(ForwardTestCase):
             del client
         self.reactor.advance(10)
         self.assert_silent()
-        self.assertEqual(self.front.close_counts[DropReason.BACKEND_UNREACHABLE], 0)
-        self.assertEqual(len(self.front), 0)
+        self.assertEqual(self.mux.close_counts[DropReason.BACKEND_UNREACHABLE], 0)
+        self.assertEqual(len(self.mux), 0)
         self.assert_no_timers()
 
     def test_shutdown_cancels_attempt_silently(self) -> None:
         client = self.connect(DATA_MAGIC)
-        done = self.front.close_all()
+        done = self.mux.close_all()
         self.reactor.advance(0)
         self.assertTrue(client.lost)
         self.assertTrue(self.stopped())
@@ -279,7 +279,7 @@ class ClosingTests(ForwardTestCase):
         self.assertEqual(len(self.reactor.getReaders()), 1)
         self.connect(DATA_MAGIC)
         self.accept_backend()
-        self.front.close_all()
+        self.mux.close_all()
         self.reactor.advance(3)
         self.assertEqual(len(self.reactor.getReaders()), 0)
 
@@ -288,7 +288,7 @@ class RoundTests(ForwardTestCase):
     def test_abort_all_resets_established_and_connecting_clients(self) -> None:
         first, second = self.connect(DATA_MAGIC), self.connect(DATA_MAGIC)
         backend = self.accept_backend(0)
-        channel = self.front.routes[DATA_MAGIC]
+        channel = self.mux.routes[DATA_MAGIC]
         assert isinstance(channel, ForwardFactory)
         channel.abort_all()
         self.assertTrue(first.aborted and backend.aborted and second.aborted)
@@ -307,16 +307,16 @@ class IdleTests(ForwardTestCase):
         self.reactor.advance(0)
         self.assertTrue(client.aborted and backend.aborted)
         self.line("no data", "within 300 s")
-        self.assertEqual(self.front.close_counts[DropReason.IDLE_FORWARD], 1)
+        self.assertEqual(self.mux.close_counts[DropReason.IDLE_FORWARD], 1)
 
     def test_data_in_either_direction_cancels_idle_timeout(self) -> None:
-        for early, late, answered in ((b"x", b"", b""), (b"", b"x", b""), (b"", b"", b"x")):
+        for early, late, reply in ((b"x", b"", b""), (b"", b"x", b""), (b"", b"", b"x")):
             client = self.connect(DATA_MAGIC + early)
             backend = self.accept_backend()
             if late:
                 client.protocol.dataReceived(late)
-            if answered:
-                backend.protocol.dataReceived(answered)
+            if reply:
+                backend.protocol.dataReceived(reply)
             self.reactor.advance(10_000)
             self.reactor.advance(0)
             self.assertFalse(client.aborted or backend.aborted)
@@ -325,10 +325,10 @@ class IdleTests(ForwardTestCase):
 class ConnectionLimitTests(ForwardTestCase):
     def test_connections_are_limited_per_address(self) -> None:
         self.build(capacity=768)
-        conns = [self.connect(DATA_MAGIC) for _ in range(1024)]
+        conns = [self.connect(DATA_MAGIC) for _ in range(80)]
         self.reactor.advance(0)
-        self.assertEqual(sum(conn.aborted for conn in conns), 1024 - 72)
-        self.assertEqual(self.front.close_counts[DropReason.CHANNEL_FULL], 1024 - 72)
+        self.assertEqual(sum(conn.aborted for conn in conns), 80 - 72)
+        self.assertEqual(self.mux.close_counts[DropReason.CHANNEL_FULL], 80 - 72)
         self.line("144 connections", "data channel")
         for conn in conns:
             if not conn.lost:

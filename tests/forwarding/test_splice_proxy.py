@@ -24,15 +24,15 @@ class ResourceExhaustionTests(InMemoryTestCase):
     def assert_aborts(self, create_socket: mock.Mock) -> None:
         """Connect with ``socket.socket`` replaced by the mock, and check the cleanup."""
         reactor = MemoryReactorClock()
-        front = MuxFactory(reactor, Limits())
-        channel = ForwardFactory(front, reactor, "data", ["tcp:10.0.0.1:1", "tcp:10.0.0.2:1"])
+        mux = MuxFactory(reactor, Limits())
+        channel = ForwardFactory(mux, reactor, "data", ["tcp:10.0.0.1:1", "tcp:10.0.0.2:1"])
         context: Any = mock.Mock()
         module = SimpleNamespace(**{**vars(socket), "socket": create_socket})
         route = mock.Mock(buildProtocol=lambda peeker: SplicedConnection(channel, peeker, context))
-        front.routes = {DATA_MAGIC: route}
+        mux.routes = {DATA_MAGIC: route}
         transport = SocketTransport(reactor, CLIENT_ADDRESS)
         self.addCleanup(transport.handle.close)
-        peeker = front.buildProtocol(CLIENT_ADDRESS)
+        peeker = mux.buildProtocol(CLIENT_ADDRESS)
         with (
             mock.patch("flodl_tw.forwarding.splice_proxy.socket", module),
             mock.patch("flodl_tw.forwarding.splice_proxy.detach_socket", return_value=transport.handle),
@@ -40,9 +40,9 @@ class ResourceExhaustionTests(InMemoryTestCase):
             peeker.makeConnection(transport)
             peeker.dataReceived(DATA_MAGIC)
         self.assertEqual(channel.close_counts, {ForwardCloseReason.NO_BACKEND: 1})
-        self.assertEqual(front.close_counts, {DropReason.BACKEND_UNREACHABLE: 1})
-        self.assertEqual((channel.open_count, len(front)), (0, 0))
-        self.assertEqual(len(channel.backends.list_candidates()), 2)
+        self.assertEqual(mux.close_counts, {DropReason.BACKEND_UNREACHABLE: 1})
+        self.assertEqual((channel.open_count, len(mux)), (0, 0))
+        self.assertEqual(channel.backends.unreachable(), [])
         context.loop.close.assert_called_once()
         self.line("no descriptor or local port", "data backend")
 

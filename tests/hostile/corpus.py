@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
@@ -96,7 +95,7 @@ def envelopes() -> tuple[bytes, ...]:
 
 def states() -> tuple[bytes, ...]:
     """Return a raw HTTP response for ``/state.json``."""
-    return tuple(ClockedController().http(re.sub(rb"Content.*", b"\r\n", request)) for request in HTTP[:1])
+    return (ClockedController().http(HTTP[0]),)
 
 
 @st.composite

@@ -15,9 +15,9 @@ from tests import SCALE
 from tests.in_memory import TOKEN, InMemoryTestCase, window
 
 COUNT = 600 * SCALE
-KEPT_BYTES = 1 << 20
+MAX_GROWTH_BYTES = 1 << 20
 """Maximum memory growth between the first flood and the second."""
-LINES = 1100
+MAX_LINES = 1100
 """Log budget for both floods: one line for each of the first 1,000 addresses, and a few summaries."""
 WRONG_TOKEN = bytes(16)[:-1] + b"\1"
 
@@ -63,9 +63,11 @@ class FloodTests(InMemoryTestCase):
         self.join()
         baseline = count_calls(self.join)
         kept, lines = [], 0
-        tracemalloc.start()
         self.addCleanup(tracemalloc.stop)
         for start in (0, count):
+            # Tracing is slow. Only large floods need it in the first pass, to credit evicted cache entries.
+            if start or SCALE > 1:
+                tracemalloc.start()
             self.clear_log()
             for number in range(start, start + count):
                 flood(number)
@@ -79,13 +81,13 @@ class FloodTests(InMemoryTestCase):
             self.clear_log()
             gc.collect()
             kept.append(tracemalloc.get_traced_memory()[0])
-        self.assertLess(lines, LINES)
-        self.assertLess(kept[1] - kept[0], KEPT_BYTES)
+        self.assertLess(lines, MAX_LINES)
+        self.assertLess(kept[1] - kept[0], MAX_GROWTH_BYTES)
         self.assertEqual((len(self.fixture.front), len(self.fixture.front.pending)), (0, 0))
         self.assertLess(count_calls(self.join), 1.2 * baseline)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_connections_closed_during_the_preamble(self) -> None:
+    def test_connections_closed_before_the_handshake(self) -> None:
         def flood(number: int) -> None:
             client = self.fixture.dial(address(number))
             client.send((JOIN_MAGIC if number % 2 else b"GET ")[: number % 5])

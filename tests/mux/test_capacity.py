@@ -57,7 +57,7 @@ class CapacityTests(InMemoryTestCase):
         self.clock.advance(FULL_GRACE / 2)
         self.assertEqual(requests, [])
         self.clock.advance(FULL_GRACE / 2)
-        self.assertEqual(requests, [32], "two too many, and a batch")
+        self.assertEqual(requests, [32], "the excess of 2, plus an accept batch")
         self.closed(3)
         self.opened(1)
         self.closed(1)
@@ -87,7 +87,7 @@ class CapacityTests(InMemoryTestCase):
         self.closed(3)
         self.assertEqual(self.port.asked, ["stop"])
 
-    def test_port_that_cannot_pause_is_left_alone(self) -> None:
+    def test_port_that_cannot_pause_is_not_throttled(self) -> None:
         capacity = Capacity(self.clock, 1)
         capacity.attach_port(OtherPort())  # type: ignore[arg-type]
         capacity.record_open()

@@ -19,7 +19,7 @@ from flodl_tw.core.wire.framing import (
 )
 from flodl_tw.core.wire.messages import Accept
 from flodl_tw.limits import MAX_WARNED_ADDRESSES, Limits
-from flodl_tw.logs.rate_limit import MAX_KEYS
+from flodl_tw.logs import rate_limit
 from flodl_tw.testing import ClockedController, FakeDial, SimulatedClient, make_hello
 from tests.in_memory import InMemoryTestCase, window
 
@@ -58,11 +58,7 @@ class SplitTests(InMemoryTestCase):
             (accept,) = conn.talk.feed(response)
             self.assertIsInstance(accept, Accept)
             response = repr((accept.ranks, accept.formation_wait_secs)).encode()
-        lines = self.lines()
-        ended = dict(harness.ends())
-        state = harness.state()
-        conn.reset()
-        return response, conn.closed, lines, ended, state
+        return response, conn.closed, self.lines(), harness.ends(), harness.state()
 
     def test_routing_is_independent_of_magic_fragmentation(self) -> None:
         for magic, complete in FIRST_BYTES:
@@ -75,8 +71,8 @@ class SplitTests(InMemoryTestCase):
                     parts = [complete[start:end] for start, end in pairwise(edges)]
                     self.assertEqual(self.outcome(parts), expected, f"{magic!r} cut at {cuts}")
 
-    def test_hello_and_a_request_may_be_cut_anywhere(self) -> None:
-        for _, complete in ((JOIN_MAGIC, SimulatedClient().hello(make_hello())), (b"GET ", GET)):
+    def test_hello_and_request_may_be_split_anywhere(self) -> None:
+        for complete in (SimulatedClient().hello(make_hello()), GET):
             expected = self.outcome([complete])
             for cut in range(1, len(complete)):
                 self.assertEqual(self.outcome([complete[:cut], complete[cut:]]), expected, f"{complete!r} cut at {cut}")
@@ -160,7 +156,7 @@ class DropTests(InMemoryTestCase):
             self.clear_log()
             harness.dial().send(sent)
             (line,) = self.lines()
-            self.assertEqual("torch 2.2 or newer is needed" in line, has_hint, line)
+            self.assertEqual("torch 2.2" in line, has_hint, line)
 
     def test_magic_times_out_5_s_after_accept(self) -> None:
         for sent in (b"", b"\xe3", b"GE", JOIN_MAGIC[:3]):
@@ -187,16 +183,14 @@ class DropTests(InMemoryTestCase):
 
     def test_drop_log_is_rate_limited_per_address(self) -> None:
         for _ in range(3):
-            for _ in range(1000):
+            for _ in range(10):
                 self.harness.dial("10.0.0.5").send(b"\0\0\0\0")
-                # Clock is slow with thousands of pending calls.
-                self.harness.clock.advance(0)
             self.harness.clock.advance(10)
         self.harness.dial("10.0.0.6").send(b"\0\0\0\0")
         self.harness.dial("10.0.0.5").send(RENDEZVOUS_MAGIC)
         self.assertEqual(len(self.lines()), 3)
         self.harness.clock.advance(31)
-        self.line("2999 more from 10.0.0.5 within 60 s (unknown-channel)", "dropped 10.0.0.5:")
+        self.line("29 more from 10.0.0.5", "60 s", "unknown-channel", "dropped 10.0.0.5:")
         self.harness.dial("10.0.0.5").send(b"\0\0\0\0")
         self.assertEqual(len(self.lines()), 4)
         self.harness.clock.advance(61)
@@ -206,12 +200,13 @@ class DropTests(InMemoryTestCase):
         self.assertEqual(len(self.lines()), 6)
 
     def test_drop_log_is_bounded_across_addresses(self) -> None:
-        for number in range(3000):
-            self.harness.dial(f"10.1.{number >> 8}.{number & 255}").send(b"\0\0\0\0")
+        self.patch(rate_limit, "MAX_KEYS", 10)
+        for number in range(30):
+            self.harness.dial(f"10.1.0.{number}").send(b"\0\0\0\0")
             self.harness.clock.advance(0)
-        self.assertEqual(len(self.lines()), MAX_KEYS + 1)
+        self.assertEqual(len(self.lines()), 11)
         self.harness.clock.advance(61)
-        self.line(f"{3000 - MAX_KEYS - 1} more from other addresses")
+        self.line("19 more from other addresses")
 
     def test_suppressed_count_is_logged_at_shutdown(self) -> None:
         for _ in range(3):

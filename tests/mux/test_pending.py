@@ -39,7 +39,7 @@ class ReferenceModel:
     def count(self, peer: str) -> int:
         return sum(conn.peer == peer for conn in self.conns)
 
-    def arrived(self, conn: FakeConnection) -> set[FakeConnection | None]:
+    def add(self, conn: FakeConnection) -> set[FakeConnection | None]:
         """Add a connection and return the valid eviction choices."""
         conn.since = self.clock.seconds()
         self.conns.append(conn)
@@ -53,9 +53,9 @@ class ReferenceModel:
             return {self.oldest(peer, len(self.conns) > 8 * self.limit) for peer in busiest}
         return {None}
 
-    def oldest(self, peer: str, even_young: bool) -> FakeConnection | None:
+    def oldest(self, peer: str, include_young: bool) -> FakeConnection | None:
         first = next(conn for conn in self.conns if conn.peer == peer)
-        return first if even_young or self.clock.seconds() - first.since >= 1.0 else None
+        return first if include_young or self.clock.seconds() - first.since >= 1.0 else None
 
     def remove(self, conn: FakeConnection) -> bool:
         if conn not in self.conns:
@@ -69,18 +69,18 @@ class PendingConnectionsTests(InMemoryTestCase):
         super().setUp()
         self.clock = Clock()
 
-    def make(self, limit: int, limit_per_host: int) -> PendingConnections:
+    def create(self, limit: int, limit_per_host: int) -> PendingConnections:
         return PendingConnections(self.clock.seconds, limit, limit_per_host)
 
     def test_no_eviction_within_limits(self) -> None:
-        pending = self.make(4, 3)
+        pending = self.create(4, 3)
         for peer in ("10.0.0.1", "10.0.0.1", "10.0.0.1", "10.0.0.2"):
             self.assertIsNone(pending.add(FakeConnection(peer)))
             self.clock.advance(10)
         self.assertEqual(len(pending), 4)
 
     def test_address_limit_evicts_oldest_of_that_address(self) -> None:
-        pending = self.make(100, 2)
+        pending = self.create(100, 2)
         other, first, second, third = (
             FakeConnection(peer) for peer in ("10.0.0.9", "10.0.0.1", "10.0.0.1", "10.0.0.1")
         )
@@ -90,17 +90,17 @@ class PendingConnectionsTests(InMemoryTestCase):
         self.assertIs(pending.add(third), first)
 
     def test_total_limit_evicts_oldest_of_busiest_address(self) -> None:
-        pending = self.make(4, 100)
-        eldest, first, second, third = (
+        pending = self.create(4, 100)
+        other, first, second, third = (
             FakeConnection(peer) for peer in ("10.0.0.9", "10.0.0.1", "10.0.0.1", "10.0.0.1")
         )
-        for conn in (eldest, first, second, third):
+        for conn in (other, first, second, third):
             self.assertIsNone(pending.add(conn))
             self.clock.advance(1)
         self.assertIs(pending.add(FakeConnection("10.0.0.7")), first)
 
     def test_connection_is_not_evicted_in_first_second(self) -> None:
-        pending = self.make(100, 2)
+        pending = self.create(100, 2)
         first = FakeConnection("10.0.0.1")
         pending.add(first)
         pending.add(FakeConnection("10.0.0.1"))
@@ -110,16 +110,16 @@ class PendingConnectionsTests(InMemoryTestCase):
         self.assertIs(pending.add(FakeConnection("10.0.0.1")), first)
 
     def test_minimum_age_is_ignored_above_eight_times_limit(self) -> None:
-        for limit, limit_per_host, open_at_most in ((3, 100, 24), (100, 2, 16)):
-            pending = self.make(limit, limit_per_host)
-            conns = [FakeConnection("10.0.0.1") for _ in range(open_at_most + 1)]
+        for limit, limit_per_host, max_open in ((3, 100, 24), (100, 2, 16)):
+            pending = self.create(limit, limit_per_host)
+            conns = [FakeConnection("10.0.0.1") for _ in range(max_open + 1)]
             for conn in conns[:-1]:
                 self.assertIsNone(pending.add(conn))
             self.assertIs(pending.add(conns[-1]), conns[0])
 
     def test_loopback_is_exempt_only_from_address_limit(self) -> None:
         for peer in ("127.0.0.1", "127.9.9.9", "::1"):
-            pending = self.make(6, 2)
+            pending = self.create(6, 2)
             first = FakeConnection(peer)
             self.assertIsNone(pending.add(first))
             for _ in range(5):
@@ -128,7 +128,7 @@ class PendingConnectionsTests(InMemoryTestCase):
             self.assertIs(pending.add(FakeConnection(peer)), first)
 
     def test_remove_returns_false_for_unknown_connection(self) -> None:
-        pending = self.make(4, 4)
+        pending = self.create(4, 4)
         conn = FakeConnection("10.0.0.1")
         pending.add(conn)
         self.assertFalse(pending.remove(FakeConnection("10.0.0.1")))
@@ -138,7 +138,7 @@ class PendingConnectionsTests(InMemoryTestCase):
         self.assertEqual(len(pending), 0)
 
     def test_removal_during_iteration_is_safe(self) -> None:
-        pending = self.make(100, 100)
+        pending = self.create(100, 100)
         for number in range(20):
             pending.add(FakeConnection(f"10.0.0.{number % 3}"))
         for conn in pending:
@@ -150,23 +150,23 @@ class PendingConnectionsTests(InMemoryTestCase):
         for seed in range(40):
             rng = random.Random(seed)
             caps = rng.randint(1, 12), rng.randint(1, 5)
-            pending = self.make(*caps)
+            pending = self.create(*caps)
             naive = ReferenceModel(self.clock, *caps)
-            gone: list[FakeConnection] = []
+            removed: list[FakeConnection] = []
             for step in range(200):
                 context = f"seed {seed}, step {step}, caps {caps}"
                 self.clock.advance(rng.choice((0, 0, 0.3, 1)))
                 action = rng.random()
                 if action < 0.6:
                     conn = FakeConnection(rng.choice(peers))
-                    leaves = pending.add(conn)
-                    self.assertIn(leaves, naive.arrived(conn), context)
+                    victim = pending.add(conn)
+                    self.assertIn(victim, naive.add(conn), context)
                 else:
-                    pool = naive.conns if action < 0.95 else gone
-                    leaves = rng.choice(pool) if pool else None
-                if leaves is not None:
-                    self.assertEqual(pending.remove(leaves), naive.remove(leaves), context)
-                    gone.append(leaves)
+                    pool = naive.conns if action < 0.95 else removed
+                    victim = rng.choice(pool) if pool else None
+                if victim is not None:
+                    self.assertEqual(pending.remove(victim), naive.remove(victim), context)
+                    removed.append(victim)
                 self.assertEqual(len(pending), len(naive.conns), context)
             self.assertEqual(set(pending), set(naive.conns))
 
@@ -207,7 +207,7 @@ class MuxLimitTests(InMemoryTestCase):
         self.assertFalse(harness.endpoint.port.accepting)
         self.assertFalse(any(host.closed for host in hosts))
 
-    def test_member_and_an_answered_request_no_longer_count(self) -> None:
+    def test_member_and_completed_request_are_not_pending(self) -> None:
         harness = ClockedController(max_pending_per_host=1)
         member = harness.dial("10.0.0.1")
         member.join()

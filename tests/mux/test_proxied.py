@@ -25,9 +25,9 @@ class ProxiedTestCase(InMemoryTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.harness = self.make()
+        self.harness = self.create_harness()
 
-    def make(self, settings: RunSettings | None = None, **fields: Any) -> ClockedController:
+    def create_harness(self, settings: RunSettings | None = None, **fields: Any) -> ClockedController:
         proxies = parse_networks(f"{PROXY},127.0.0.1")
         return ClockedController(settings or window(target_ranks=1), proxies=proxies, **fields)
 
@@ -43,8 +43,8 @@ class HeaderTests(ProxiedTestCase):
     def test_header_may_be_split_at_any_offset(self) -> None:
         for header in (TEXT, BINARY):
             for offset in range(len(header) + 5):
-                with self.subTest(header=header, place=offset):
-                    self.harness = self.make()
+                with self.subTest(header=header, offset=offset):
+                    self.harness = self.create_harness()
                     conn = self.harness.dial(PROXY)
                     complete = header + conn.talk.hello(make_hello())
                     self.assert_joins(conn, complete[:offset], complete[offset:])
@@ -96,7 +96,7 @@ class ClientAddressTests(ProxiedTestCase):
 
     def test_store_admission_uses_header_source(self) -> None:
         settings = RunSettings(window=WindowSettings(target_ranks=1), store=StoreLimits())
-        self.harness = self.make(settings)
+        self.harness = self.create_harness(settings)
         host = self.harness.dial(PROXY)
         self.assert_joins(host, TEXT + host.talk.hello(make_hello()))
         self.harness.turn()
@@ -107,7 +107,7 @@ class ClientAddressTests(ProxiedTestCase):
         self.assertEqual((rank.closed, outsider.closed, self.harness.ends()), (False, True, {"store-refused": 1}))
 
     def test_address_limit_uses_header_source(self) -> None:
-        self.harness = self.make(max_pending_per_host=2)
+        self.harness = self.create_harness(max_pending_per_host=2)
         conns = []
         for number in (5, 5, 6, 6, 5):
             conns.append(self.harness.dial(PROXY))
@@ -117,7 +117,7 @@ class ClientAddressTests(ProxiedTestCase):
         self.assertEqual([conn.closed for conn in conns], [True, False, False, False, False])
 
     def test_local_proxy_does_not_make_clients_local(self) -> None:
-        self.harness = self.make(window(start_mode=StartMode.MANUAL), token=TOKEN)
+        self.harness = self.create_harness(window(start_mode=StartMode.MANUAL), token=TOKEN)
         member = self.harness.dial(token=TOKEN)
         member.join()
         request = b"POST /start HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -131,9 +131,9 @@ class ClientAddressTests(ProxiedTestCase):
         for proxy, code in ((PROXY, b"403"), ("127.0.0.1", b"200")):
             for header in (b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"PROXY TCP6 ::1 ::1 1 2\r\n"):
                 with self.subTest(proxy=proxy, header=header):
-                    self.harness = self.make(token=TOKEN)
+                    self.harness = self.create_harness(token=TOKEN)
                     self.assertEqual(self.harness.http(header + request, proxy).split()[1], code)
-        self.harness = self.make()
+        self.harness = self.create_harness()
         conn = self.harness.dial(PROXY)
         conn.send(b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n")
         conn.join()

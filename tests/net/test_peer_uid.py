@@ -29,29 +29,30 @@ IPV6 = """\
    1: 00000000000000000000000001000000:9C44 00000000000000000000000001000000:733C 01 00000000:00000000 \
 00:00000000 00000000  1004        0 1096 1 0 20 4 30 10 -1
 """
-HERE = ("127.0.0.1", 29500)
+LOCAL = ("127.0.0.1", 29500)
 
 
 class UserTests(InMemoryTestCase):
     def test_returns_uid_of_open_client_socket(self) -> None:
-        directory = tempfile.mkdtemp()
-        paths = [os.path.join(directory, name) for name in ("tcp", "tcp6", "none")]
+        temporary = tempfile.TemporaryDirectory()
+        self.addCleanup(temporary.cleanup)
+        paths = [os.path.join(temporary.name, name) for name in ("tcp", "tcp6", "none")]
         for path, text in zip(paths, (IPV4, IPV6), strict=False):
             with open(path, "w", encoding="ascii") as file:
                 file.write(text)
-        for there, here, user in (
-            (("127.0.0.1", 40000), HERE, 1001),
-            (("127.0.0.1", 40001), HERE, None),
-            (("127.0.0.5", 40002), HERE, 1002),
-            (("127.0.0.1", 40002), HERE, None),
-            (("127.0.0.1", 40003), HERE, 1003),
+        for peer, local, user in (
+            (("127.0.0.1", 40000), LOCAL, 1001),
+            (("127.0.0.1", 40001), LOCAL, None),
+            (("127.0.0.5", 40002), LOCAL, 1002),
+            (("127.0.0.1", 40002), LOCAL, None),
+            (("127.0.0.1", 40003), LOCAL, 1003),
             (("::ffff:127.0.0.1", 40000), ("::ffff:127.0.0.1", 29500), 1001),
             (("::1", 40004), ("::1", 29500), 1004),
             (("127.0.0.1", 40000), ("127.0.0.1", 29501), None),
         ):
-            with self.subTest(there=there, here=here):
-                self.assertEqual(find_peer_uid(there, here, paths), user)
-        self.assertIsNone(find_peer_uid(("127.0.0.1", 40000), HERE, paths[2:]))
+            with self.subTest(peer=peer, local=local):
+                self.assertEqual(find_peer_uid(peer, local, paths), user)
+        self.assertIsNone(find_peer_uid(("127.0.0.1", 40000), LOCAL, paths[2:]))
 
 
 class OneUserTests(InMemoryTestCase):
@@ -71,7 +72,7 @@ class OneUserTests(InMemoryTestCase):
         token = harness.controller.token
         assert token is not None
         outsider, host = harness.dial("127.0.0.1"), harness.dial("127.0.0.1", token=token)
-        outsider.send(outsider.talk.hello(make_hello("stranger")))
+        outsider.send(outsider.talk.hello(make_hello("outsider")))
         harness.turn()
         self.assertTrue(outsider.closed)
         host.join()
@@ -81,8 +82,10 @@ class OneUserTests(InMemoryTestCase):
             self.assertTrue(response.startswith(b"HTTP/1.1 403 "), response)
             error = json.loads(response.partition(b"\r\n\r\n")[2])["error"]
             self.assertIn("single-user", error)
-            right = harness.http((request % f"Authorization: Bearer {token.hex()}\r\n").encode())
-            self.assertTrue(right.startswith(b"HTTP/1.1 400 " if path == "check" else b"HTTP/1.1 200 "), right)
+            authorized = harness.http((request % f"Authorization: Bearer {token.hex()}\r\n").encode())
+            self.assertTrue(
+                authorized.startswith(b"HTTP/1.1 400 " if path == "check" else b"HTTP/1.1 200 "), authorized
+            )
         for path in ("", "state.json", "run.json", "store.json"):
             read = harness.http(f"GET /{path} HTTP/1.1\r\nHost: localhost\r\nAccept: text/html\r\n\r\n".encode())
             self.assertTrue(read.startswith(b"HTTP/1.1 200 "))

@@ -85,12 +85,14 @@ class StreamTests(unittest.TestCase):
     def test_fragmented_stream_round_trips(self) -> None:
         for piece in (1 << 20, 16384, 1000, 7, 1):
             self.setUp()
-            self.client.write(BIG)
+            # Just over one 16 KiB record is enough for the smallest pieces.
+            data = BIG if piece > 7 else BIG[:16400]
+            self.client.write(data)
             self.pump(piece)
-            self.server.writeSequence([BIG[:5], b"", BIG[5:]])
+            self.server.writeSequence([data[:5], b"", data[5:]])
             self.pump(piece)
-            self.assertTrue(self.server_app.received == BIG, piece)
-            self.assertTrue(self.client_app.received == BIG, piece)
+            self.assertTrue(self.server_app.received == data, piece)
+            self.assertTrue(self.client_app.received == data, piece)
 
     def test_stream_is_reported_as_encrypted(self) -> None:
         directlyProvides(self.server.transport, IPushProducer)

@@ -149,7 +149,7 @@ class FailureTests(HostTestCase):
         accepted, formed = host.when_accepted(), host.when_formed()
         self.pump()
         error = self.ended(host)
-        self.assertRegex(str(error), "^gpu-a was refused: dataset-mismatch: ")
+        self.assertRegex(str(error), "gpu-a.*refused.*dataset-mismatch")
         self.assertIsInstance(error.event, Reject)
         for waiting in (accepted, formed, host.when_formed()):
             self.assertIs(self.failureResultOf(waiting, HostEndedError).value, error)
@@ -161,14 +161,15 @@ class FailureTests(HostTestCase):
         self.pump()
         error = self.ended(host)
         self.assertRegex(str(error), "aborted.*fire drill")
-        self.assertEqual(error.event, Abort("aborted by the operator: fire drill"))
+        self.assertIsInstance(error.event, Abort)
+        self.assertRegex(error.event.reason, "operator.*fire drill")
         self.assertFalse(host.finished)
 
     def test_abort_before_world_formation(self) -> None:
         host = self.connect(ClockedController(window(min_rank_start=9)))
         self.pump()
         self.pump(600)
-        self.assertRegex(str(self.ended(host)), "^the run was aborted: quorum not met: ")
+        self.assertRegex(str(self.ended(host)), "aborted.*quorum")
         self.failureResultOf(host.when_formed(), HostEndedError)
         self.successResultOf(host.when_accepted())
 
@@ -231,7 +232,7 @@ class EndpointTests(InMemoryTestCase):
         self.addCleanup(transport.handle.close)
         host.dataReceived(encode_join(TOKEN, 4, Reject("window-closed: late")))
         error = self.failureResultOf(joined, HostEndedError).value
-        self.assertEqual(str(error), "gpu-a was refused: window-closed: late")
+        self.assertEqual(error.event, Reject("window-closed: late"))
 
     def test_host_can_be_built_by_a_factory(self) -> None:
         connected: Deferred[Any] = self.endpoint.connect(

@@ -35,8 +35,8 @@ def envelope(ranks: tuple[int, ...] = (0, 1), world_size: int = 4, **extension: 
     return {**common, "worker": {"host": HELLO.host, "ranks": list(ranks)}, "flodl_tw": {**expected, **extension}}
 
 
-def formed(**how: Any) -> WorldFormed:
-    return WorldFormed(json.dumps(envelope(**how)).encode().hex())
+def formed(**fields: Any) -> WorldFormed:
+    return WorldFormed(json.dumps(envelope(**fields)).encode().hex())
 
 
 class Frames:
@@ -55,8 +55,8 @@ class Frames:
     def reject(self, reason: str) -> bytes:
         return encode_join(self._join_key, 4, Reject(reason))
 
-    def form(self, **how: Any) -> bytes:
-        return encode_join(self._salt, 4, formed(**how))
+    def form(self, **fields: Any) -> bytes:
+        return encode_join(self._salt, 4, formed(**fields))
 
     def end_round(self, number: int) -> bytes:
         return encode_extension(self._salt, 4, RoundEnded(number, "rank 3 died", None))

@@ -53,7 +53,7 @@ class Settings(unittest.TestCase):
         self.assertEqual(settings.hello.host, socket.gethostname())
         self.assertEqual(settings.hello.local_devices, bytes([0, 1]))
         self.assertEqual((settings.join_secs, settings.token), (600, None))
-        # Without an id of its own a host joins any run.
+        # Without --rdzv-id, a host joins any run.
         self.assertIsNone(settings.hello.run_id)
         self.assertEqual(self.read(Parameters(run_id="job-7")).hello.run_id, "job-7")
 
@@ -93,10 +93,11 @@ class Settings(unittest.TestCase):
             assert settings.read_token is not None
             self.assertEqual(settings.read_token(), bytes.fromhex(TOKEN))
         self.assertNotIn(TOKEN[::-1], repr(settings))
+        self.assertNotIn(repr(settings.token), repr(settings))
 
     def test_inline_token_is_refused(self) -> None:
         parameters = Parameters(config={"token": TOKEN})
-        self.assert_refused("visible to all users", parameters)
+        self.assert_refused("token_file=FILE", parameters)
         with self.assertRaises(SettingError) as caught:
             self.read(parameters)
         self.assertNotIn(TOKEN, str(caught.exception))

@@ -82,10 +82,10 @@ class DeadlineQueueTests(InMemoryTestCase):
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_pending_reads_run_before_expiry(self) -> None:
-        self.queue.start("read in the same turn")
+        self.queue.start("read in the same iteration")
         self.queue.start("silent")
         # A reactor runs its timers before it reads; this is the read that follows.
-        self.clock.callLater(5, self.queue.stop, "read in the same turn")
+        self.clock.callLater(5, self.queue.stop, "read in the same iteration")
         self.clock.advance(5)
         self.assertEqual(self.expired, [(5, "silent")])
 

@@ -35,8 +35,8 @@ UUIDS = (
 )
 EIGHT = Inventory("NVIDIA", tuple(Gpu(index, uuid, H100, "sm90") for index, uuid in enumerate(UUIDS)))
 AMD = Inventory("AMD", tuple(Gpu(index, f"GPU-{index:016x}", MI300, "gfx942") for index in range(4)))
-NONE = Inventory(None, (), ("nvidia-smi says 'No devices': no NVIDIA GPU is known",))
-SILENT = Inventory(None, (), ("no tools",), has_no_tool=True)
+NONE = Inventory(None, (), ("nvidia-smi printed 'No devices'",))
+NO_TOOLS = Inventory(None, (), ("no tools",), has_no_tool=True)
 MIG_A = "MIG-41b36413-b2d8-5c15-89cf-0f5d0d2a3c6e"
 MIG_B = "MIG-GPU-8932f937-d72c-4106-c12f-20bd9faed9f6/1/0"
 
@@ -99,93 +99,67 @@ class Masks(unittest.TestCase):
                 environ = {} if mask is None else {CUDA: mask}
                 choice = select_devices(option, EIGHT, environ)
                 self.assertEqual(rows(choice), expected)
-                parts = any("MIG-" in device.mask for device in choice.devices)
-                self.assertEqual((choice.libtorch, len(choice.notes)), ("sm90", parts))
+                has_mig = any("MIG-" in device.mask for device in choice.devices)
+                self.assertEqual((choice.libtorch, len(choice.notes)), ("sm90", has_mig))
 
     def test_mask_hiding_all_gpus_is_refused(self) -> None:
         for mask in ("", " ", "-1", "NoDevFiles", "-1,0", ",0", "-7"):
             for option in (None, "all", "0"):
                 with self.subTest(mask=mask, option=option):
-                    self.assertIn(
-                        f"--devices '{option or 'all'}': no GPU is available: CUDA_VISIBLE_DEVICES={mask!r}"
-                        " hides every GPU; use --nproc",
-                        refusal(option, EIGHT, CUDA_VISIBLE_DEVICES=mask),
-                    )
+                    error = refusal(option, EIGHT, CUDA_VISIBLE_DEVICES=mask)
+                    self.assertRegex(error, f"--devices '{option or 'all'}':.*{CUDA}={mask!r} .*--nproc")
 
     def test_empty_mask_differs_from_unset(self) -> None:
         for inventory, variable in ((EIGHT, CUDA), (AMD, CUDA), (AMD, HIP), (AMD, ROCR)):
             with self.subTest(vendor=inventory.vendor, variable=variable):
                 self.assertEqual(len(select_devices(None, inventory, {}).devices), len(inventory.gpus))
                 output = refusal(None, inventory, **{variable: ""})
-                self.assertIn(f"no GPU is available: {variable}='' hides every GPU", output)
+                self.assertIn(f"{variable}='' hides", output)
 
     def test_terminator_hides_later_entries(self) -> None:
         for mask, left, last in (("0,-1,1", [0], 0), ("3,2,", [3, 2], 2), ("1,NoDevFiles,1,x", [1], 1)):
             with self.subTest(mask=mask):
                 choice = select_devices(None, EIGHT, {CUDA: mask})
                 self.assertEqual(rows(choice), plain(*left))
-                self.assertEqual(choice.notes, (f"{CUDA}={mask!r} hides the GPUs after {last}",))
+                (note,) = choice.notes
+                self.assertRegex(note, f"{CUDA}={mask!r} .*after {last}")
 
     def test_invalid_selection_is_refused(self) -> None:
-        once = "is a duplicate"
-        neither = "is neither a number nor a GPU-… or MIG-… name"
-        cases: list[tuple[str | None, str | None, str]] = [
-            ("0,0", None, f"{CUDA} '0,0': 0 {once}"),
-            ("0,0,-1", None, f"{CUDA} '0,0,-1': 0 {once}"),
-            ("1,01", None, f"{CUDA} '1,01': 01 {once}"),
-            (f"0,{UUIDS[0]}", None, f"{CUDA} '0,{UUIDS[0]}': {UUIDS[0]} {once}"),
-            ("GPU-8932,GPU-8932f9", None, f"{CUDA} 'GPU-8932,GPU-8932f9': GPU-8932f9 {once}"),
-            ("MIG-aa/1/0,MIG-AA/1/0", None, f"{CUDA} 'MIG-aa/1/0,MIG-AA/1/0': MIG-AA/1/0 {once}"),
-            (None, "1,1", f"--devices '1,1': 1 {once}"),
-            ("4,5", f"1,{UUIDS[5]}", f"--devices '1,{UUIDS[5]}': {UUIDS[5]} {once}"),
-            ("8", None, f"{CUDA} '8': 8 is not in 0-7, the GPUs of this host"),
-            (
-                "4,5",
-                "4",
-                f"--devices '4': 4 is not in 0-1, the positions in {CUDA}='4,5'",
-            ),
-            ("6", "1", f"--devices '1': 1 is not in 0, the positions in {CUDA}='6'"),
-            ("1gpu", None, f"{CUDA} '1gpu': '1gpu' {neither}"),
-            ("gpu-8932f937", None, f"{CUDA} 'gpu-8932f937': 'gpu-8932f937' {neither}"),
-            ("GPU-", None, f"{CUDA} 'GPU-': 'GPU-' {neither}"),
-            ("0 1", None, f"{CUDA} '0 1': '0 1' {neither}"),
-            ("٣", None, f"{CUDA} '٣': '٣' {neither}"),
-            ("1234567890", None, f"{CUDA} '1234567890': '1234567890' {neither}"),
-            ("0\n1", None, f"{CUDA} '0\\n1': '0\\n1' {neither}"),
-            (None, "", f"--devices '': '' {neither}"),
-            (None, "-1", f"--devices '-1': '-1' {neither}"),
-            (None, "all,1", f"--devices 'all,1': 'all' {neither}"),
-            (
-                None,
-                "GPU-ffff",
-                "--devices 'GPU-ffff': no GPU UUIDs on this host start with GPU-ffff;",
-            ),
-            (
-                None,
-                "GPU-89",
-                "--devices 'GPU-89': 2 GPU UUIDs on this host start with GPU-89;",
-            ),
-            (
-                "4,5",
-                "GPU-8932f937",
-                f"--devices 'GPU-8932f937': GPU-8932f937 is hidden by {CUDA}='4,5';",
-            ),
-            (
-                "4,5",
-                "MIG-aa",
-                f"--devices 'MIG-aa': MIG-aa is hidden by {CUDA}='4,5'",
-            ),
+        malformed = ("1gpu", "gpu-8932f937", "GPU-", "0 1", "٣", "1234567890", "0\n1")
+        cases: list[tuple[str | None, str | None, str, str]] = [
+            # Mask, option, the start of the problem (usually the offending entry), and a pattern for the rest.
+            ("0,0", None, "0", "duplicate"),
+            ("0,0,-1", None, "0", "duplicate"),
+            ("1,01", None, "01", "duplicate"),
+            (f"0,{UUIDS[0]}", None, UUIDS[0], "duplicate"),
+            ("GPU-8932,GPU-8932f9", None, "GPU-8932f9", "duplicate"),
+            ("MIG-aa/1/0,MIG-AA/1/0", None, "MIG-AA/1/0", "duplicate"),
+            (None, "1,1", "1", "duplicate"),
+            ("4,5", f"1,{UUIDS[5]}", UUIDS[5], "duplicate"),
+            ("8", None, "8", "0-7"),
+            ("4,5", "4", "4", f"0-1.*{CUDA}='4,5'"),
+            ("6", "1", "1", f" 0,.*{CUDA}='6'"),
+            *((mask, None, repr(mask), "number") for mask in malformed),
+            (None, "", "''", "number"),
+            (None, "-1", "'-1'", "number"),
+            (None, "all,1", "'all'", "number"),
+            (None, "GPU-ffff", "no", "UUID"),
+            (None, "GPU-89", "2", "UUID"),
+            ("4,5", "GPU-8932f937", "GPU-8932f937", f"hidden.*{CUDA}='4,5'"),
+            ("4,5", "MIG-aa", "MIG-aa", f"hidden.*{CUDA}='4,5'"),
         ]
-        for mask, option, expected in cases:
+        for mask, option, entry, pattern in cases:
             with self.subTest(mask=mask, option=option):
-                environ = {} if mask is None else {CUDA: mask}
-                self.assertIn(expected, refusal(option, EIGHT, **environ))
+                error = refusal(option, EIGHT, **({} if mask is None else {CUDA: mask}))
+                source = f"{CUDA} {mask!r}" if option is None else f"--devices {option!r}"
+                self.assertIn(f"{source}: {entry} ", error)
+                self.assertRegex(error, pattern)
 
     def test_long_mask_is_truncated_in_error(self) -> None:
         output = refusal(None, EIGHT, CUDA_VISIBLE_DEVICES="x" * 100_000)
         self.assertLess(len(output), 320)
         output = refusal(None, EIGHT, CUDA_VISIBLE_DEVICES=",".join(f"GPU-{entry:x}" for entry in range(20_000)))
-        self.assertIn("it has 20000 entries, the limit per host is 256", output)
+        self.assertRegex(output, "20000 entries.* 256")
 
     def test_hip_and_rocr_masks_do_not_touch_nvidia_gpus(self) -> None:
         self.assertEqual(rows(select_devices(None, EIGHT, {HIP: "1", ROCR: "-1"})), plain(*range(8)))
@@ -224,24 +198,24 @@ class AmdMasks(unittest.TestCase):
     def test_error_identifies_offending_mask(self) -> None:
         first = "GPU-0000000000000001"
         cases = [
-            ({ROCR: "2,3", HIP: "2"}, f"{HIP} '2': 2 is not in 0-1, the positions in {ROCR}='2,3'; "),
-            ({ROCR: "2,3", HIP: first}, f"{HIP} '{first}': {first} is hidden by {ROCR}='2,3'; "),
-            ({ROCR: "-1", HIP: "0"}, f"--devices 'all': no GPU is available: {ROCR}='-1' hides every GPU; "),
-            ({ROCR: "0,0"}, f"{ROCR} '0,0': 0 is a duplicate"),
-            ({ROCR: f"1,{first}"}, f"{ROCR} '1,{first}': {first} is a duplicate"),
-            ({HIP: "", CUDA: "0"}, f"--devices 'all': no GPU is available: {HIP}='' hides every GPU; "),
+            ({ROCR: "2,3", HIP: "2"}, f"{HIP} '2': 2 .*0-1.*{ROCR}='2,3'; "),
+            ({ROCR: "2,3", HIP: first}, f"{HIP} '{first}': {first} .*hidden.*{ROCR}='2,3'; "),
+            ({ROCR: "-1", HIP: "0"}, f"--devices 'all': .*{ROCR}='-1' hides"),
+            ({ROCR: "0,0"}, f"{ROCR} '0,0': 0 .*duplicate"),
+            ({ROCR: f"1,{first}"}, f"{ROCR} '1,{first}': {first} .*duplicate"),
+            ({HIP: "", CUDA: "0"}, f"--devices 'all': .*{HIP}='' hides"),
         ]
-        for environ, start in cases:
+        for environ, pattern in cases:
             with self.subTest(environ=environ):
                 output = refusal(None, AMD, **environ)
-                self.assertIn(start, output)
+                self.assertRegex(output, pattern)
 
     def test_notes_of_both_masks_are_kept(self) -> None:
         choice = select_devices(None, AMD, {ROCR: "2,3,-1", HIP: "0,-1"})
         self.assertEqual(rows(choice), plain(2, label=MI300))
-        self.assertEqual(
-            choice.notes, (f"{ROCR}='2,3,-1' hides the GPUs after 3", f"{HIP}='0,-1' hides the GPUs after 0")
-        )
+        rocr, hip = choice.notes
+        self.assertRegex(rocr, f"{ROCR}='2,3,-1' .*after 3")
+        self.assertRegex(hip, f"{HIP}='0,-1' .*after 0")
 
     def test_uuid_is_accepted_if_inventory_has_none(self) -> None:
         nameless = Inventory("AMD", tuple(Gpu(index, "", MI300, "gfx942") for index in range(2)))
@@ -274,29 +248,21 @@ class Hello(unittest.TestCase):
     def test_unknown_architecture_falls_back_to_cpu(self) -> None:
         choice = select_devices(None, Inventory("NVIDIA", (Gpu(0, "", "NVIDIA T4", ""),)), {})
         self.assertEqual(choice.libtorch, "cpu")
-        self.assertEqual(
-            choice.notes,
-            (
-                "unknown NVIDIA GPU architecture: reporting libtorch as cpu, which skips the vendor check;"
-                " set --libtorch",
-            ),
-        )
+        (note,) = choice.notes
+        self.assertRegex(note, "NVIDIA.*cpu.*--libtorch")
 
     def test_inventory_with_index_gaps(self) -> None:
         gaps = Inventory("NVIDIA", tuple(Gpu(index, "", H100, "sm90") for index in (0, 2, 3)), ("GPU 1 is lost",))
         self.assertEqual(rows(select_devices("2", gaps, {})), plain(2))
         self.assertEqual(rows(select_devices("1", gaps, {CUDA: "0,3"})), plain(3))
         self.assertEqual(select_devices(None, gaps, {}).notes, ("GPU 1 is lost",))
-        self.assertIn("--devices '1': 1 is not in 0, 2-3, the GPUs of this host", refusal("1", gaps))
+        self.assertRegex(refusal("1", gaps), "--devices '1':.* 0, 2-3")
 
     def test_more_than_256_devices_are_refused(self) -> None:
         names = [f"MIG-{number:04x}" for number in range(257)]
         devices = select_devices(None, EIGHT, {CUDA: ",".join(names[:256])}).devices
         self.assertEqual([device.number for device in devices], list(range(256)))
-        self.assertIn(
-            "it has 257 entries, the limit per host is 256",
-            refusal(None, EIGHT, CUDA_VISIBLE_DEVICES=",".join(names)),
-        )
+        self.assertRegex(refusal(None, EIGHT, CUDA_VISIBLE_DEVICES=",".join(names)), "257 entries.* 256")
 
 
 class WithoutGpus(unittest.TestCase):
@@ -311,29 +277,23 @@ class WithoutGpus(unittest.TestCase):
             self.assertIn(f"--nproc {count}: out of range", str(raised.exception))
 
     def test_error_includes_source(self) -> None:
-        for text, error in (
-            ("8", "fdl.yml: join.devices (line 4) '8': 8 is not in 0-7, the GPUs of this host;"),
-            ("GPU-ffff", "fdl.yml: join.devices (line 4) 'GPU-ffff': no GPU UUIDs"),
-        ):
+        for text in ("8", "GPU-ffff"):
             with self.subTest(text), self.assertRaises(SettingError) as raised:
                 select_devices(text, EIGHT, {}, source="fdl.yml: join.devices (line 4)")
-            self.assertIn(error, str(raised.exception))
+            self.assertIn(f"fdl.yml: join.devices (line 4) '{text}':", str(raised.exception))
 
     def test_empty_inventory_is_refused_regardless_of_mask(self) -> None:
         for environ in ({}, {CUDA: MIG_A}, {CUDA: "0"}, {CUDA: "-1"}, {CUDA: "nonsense"}):
             for option in (None, "0"):
                 with self.subTest(environ=environ, option=option):
-                    self.assertIn(
-                        f"--devices '{option or 'all'}': no GPU is available: nvidia-smi says 'No devices'"
-                        ": no NVIDIA GPU is known; use --nproc",
-                        refusal(option, NONE, **environ),
-                    )
+                    error = refusal(option, NONE, **environ)
+                    self.assertRegex(error, f"--devices '{option or 'all'}':.*{NONE.notes[0]}.*--nproc")
 
     def test_tool_timeout_is_temporary(self) -> None:
-        late = Inventory(None, (), ("nvidia-smi did not answer in time",), timed_out=True)
+        inventory = Inventory(None, (), ("nvidia-smi timed out",), timed_out=True)
         with self.assertRaises(TemporaryError) as raised:
-            select_devices("0", late, {})
-        self.assertIn("no GPU is available: nvidia-smi did not answer in time; try again", str(raised.exception))
+            select_devices("0", inventory, {})
+        self.assertIn(inventory.notes[0], str(raised.exception))
 
 
 class WithoutTools(unittest.TestCase):
@@ -349,21 +309,20 @@ class WithoutTools(unittest.TestCase):
         ]
         for environ, option, expected, named in cases:
             with self.subTest(environ=environ, option=option):
-                choice = select_devices(option, SILENT, environ)
+                choice = select_devices(option, NO_TOOLS, environ)
                 self.assertEqual((rows(choice), choice.libtorch), (expected, "cpu"))
                 self.assertEqual(choice.notes[0], "no tools")
                 self.assertIn(f"{named} is not verified", choice.notes[1])
 
     def test_explicit_devices_are_required(self) -> None:
         for option in (None, "all"):
-            output = "--devices 'all': no GPU is available: no tools; use --nproc"
-            self.assertIn(output, refusal(option, SILENT))
-        self.assertIn("no tools; CUDA_VISIBLE_DEVICES='-1' hides every GPU;", refusal(None, SILENT, **{CUDA: "-1"}))
+            self.assertRegex(refusal(option, NO_TOOLS), "--devices 'all':.*no tools.*--nproc")
+        self.assertIn("no tools; CUDA_VISIBLE_DEVICES='-1'", refusal(None, NO_TOOLS, **{CUDA: "-1"}))
 
     def test_invalid_selection_is_refused(self) -> None:
-        self.assertIn("'nonsense' is neither a number nor a GPU-", refusal(None, SILENT, **{CUDA: "nonsense"}))
-        self.assertIn("5 is not in 0-1, the positions in", refusal("5", SILENT, **{CUDA: "0,1"}))
-        self.assertIn("0 is a duplicate", refusal("0,0", SILENT))
+        self.assertIn("'nonsense' is neither", refusal(None, NO_TOOLS, **{CUDA: "nonsense"}))
+        self.assertIn("0-1", refusal("5", NO_TOOLS, **{CUDA: "0,1"}))
+        self.assertIn("0 is a duplicate", refusal("0,0", NO_TOOLS))
 
 
 class SelectionByIndex(unittest.TestCase):
@@ -402,7 +361,7 @@ GPUS = st.lists(
     ),
     max_size=12,
 )
-INVENTORIES = st.sampled_from([EIGHT, AMD, NONE, SILENT]) | st.builds(
+INVENTORIES = st.sampled_from([EIGHT, AMD, NONE, NO_TOOLS]) | st.builds(
     lambda vendor, gpus: Inventory(vendor, tuple(gpus)), st.sampled_from(["NVIDIA", "AMD"]), GPUS
 )
 

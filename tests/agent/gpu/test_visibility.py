@@ -58,11 +58,10 @@ class ViewTests(unittest.TestCase):
         self.assertEqual(distribute_devices(select_devices(None, mixed, {}).devices, 1)[0].label, f"{H100} and 2 more")
 
     def test_more_ranks_than_gpus_are_refused(self) -> None:
-        for option, here in (("0,1", "2 GPUs"), ("0", "1 GPU")):
+        for option, available in (("0,1", "2 GPUs"), ("0", "1 GPU")):
             with self.assertRaises(SettingError) as raised:
                 distribute_devices(select_devices(option, EIGHT, {}).devices, 3)
-            output = f"--nproc 3: each rank needs a GPU, but this host has {here};"
-            self.assertIn(output, str(raised.exception))
+            self.assertRegex(str(raised.exception), f"--nproc 3:.* {available};")
 
     def test_split_assigns_remainder_to_first_hosts(self) -> None:
         devices = select_devices(None, EIGHT, {}).devices

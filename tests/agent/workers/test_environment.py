@@ -140,7 +140,7 @@ class RankTests(unittest.TestCase):
             (self.stored, {}, None),
             (replace(configured, group=None), {}, None),
         ):
-            with self.subTest(base=base, right=expected):
+            with self.subTest(base=base, expected=expected):
                 self.assertEqual(rank_environ(base, assignment, 0, "0").get("NCCL_SOCKET_IFNAME"), expected)
 
     def test_local_rank_override_keeps_flodl_index(self) -> None:
@@ -163,7 +163,9 @@ class RankTests(unittest.TestCase):
         for name in (*TORCHRUN, *FLODL, *SECRET, *MASKS, *OTHER_LAUNCHERS):
             if name in ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "PYTHONUNBUFFERED"):
                 continue
-            original = replace(self.stored, group=replace(Group(1, 2, "night 7"), store=True, environ={name: "theirs"}))
+            original = replace(
+                self.stored, group=replace(Group(1, 2, "night 7"), store=True, environ={name: "inherited"})
+            )
             with self.subTest(name):
                 self.assertEqual(rank_environ({}, original, 0, "0"), rank_environ({}, self.stored, 0, "0"))
                 self.assertTrue(is_per_rank(name))
@@ -200,13 +202,13 @@ class RankTests(unittest.TestCase):
                 self.assertFalse(MASTER.keys() & rank_environ({}, assignment, 1, "5").keys())
 
     def test_omp_threads_default_to_1_with_multiple_ranks(self) -> None:
-        alone = replace(self.grouped, ranks=(2,))
+        single_rank = replace(self.grouped, ranks=(2,))
         for assignment, base, expected in (
             (self.grouped, {}, "1"),
             (self.grouped, {"OMP_NUM_THREADS": "8"}, "8"),
             (self.grouped, {"OMP_NUM_THREADS": ""}, ""),
-            (alone, {}, None),
-            (alone, {"OMP_NUM_THREADS": "8"}, "8"),
+            (single_rank, {}, None),
+            (single_rank, {"OMP_NUM_THREADS": "8"}, "8"),
             (self.bare, {}, None),
         ):
             with self.subTest(assignment=assignment, base=base):
@@ -248,5 +250,5 @@ class RankTests(unittest.TestCase):
         self.assertEqual(find_overridden_variables({**KEPT, **MASTER, **SECRET, **MASKS}, self.bare), [])
 
     def test_only_changed_master_variables_are_listed(self) -> None:
-        theirs = {"MASTER_ADDR": "gpu-head", "MASTER_PORT": rank_environ({}, self.stored, 0, "0")["MASTER_PORT"]}
-        self.assertEqual(find_overridden_variables({**KEPT, **theirs}, self.stored), ["MASTER_ADDR"])
+        inherited = {"MASTER_ADDR": "gpu-head", "MASTER_PORT": rank_environ({}, self.stored, 0, "0")["MASTER_PORT"]}
+        self.assertEqual(find_overridden_variables({**KEPT, **inherited}, self.stored), ["MASTER_ADDR"])

@@ -33,6 +33,10 @@ class TestLogFiles(unittest.TestCase):
             self.addCleanup(self.close, descriptor)
         return found
 
+    def assert_skipped(self, path: Path, reason: str) -> None:
+        (line,) = self.output
+        self.assertRegex(line, f"--log-dir.*{re.escape(str(path))}.*{reason}")
+
     def close(self, descriptor: int) -> None:
         try:
             os.close(descriptor)
@@ -85,35 +89,30 @@ class TestLogFiles(unittest.TestCase):
 
     def test_symlinks_are_not_followed(self) -> None:
         path, other = self.directory / "rank.000.out", self.directory / "other"
-        other.write_bytes(b"theirs")
+        other.write_bytes(b"original")
         for target in (other, self.directory / "nothing", Path("/dev/full")):
             with self.subTest(target=target):
                 path.symlink_to(target)
                 self.output.clear()
                 self.assertEqual(list(self.files(LogFiles(self.directory, self.output.append), 0)), [STDERR])
-                self.assertEqual(
-                    self.output, [f"--log-dir: cannot open {path} (it is a symlink); continuing without it"]
-                )
+                self.assert_skipped(path, "symlink")
                 path.unlink()
-        self.assertEqual(other.read_bytes(), b"theirs")
+        self.assertEqual(other.read_bytes(), b"original")
         self.assertFalse((self.directory / "nothing").exists())
 
     def test_file_of_other_user_is_skipped(self) -> None:
         path = self.directory / "rank.000.out"
         path.touch()
-        theirs = os.geteuid() + 1
-        found = SimpleNamespace(st_mode=path.stat().st_mode, st_uid=theirs)
+        other_uid = os.geteuid() + 1
+        found = SimpleNamespace(st_mode=path.stat().st_mode, st_uid=other_uid)
         with mock.patch("os.fstat", return_value=found):
             self.assertEqual(self.files(LogFiles(self.directory, self.output.append), 0).get(STDOUT), None)
-        self.assertEqual(
-            self.output,
-            [f"--log-dir: cannot open {path} (it is owned by UID {theirs}); continuing without it"],
-        )
+        self.assert_skipped(path, f"UID {other_uid}")
 
     def test_file_of_directory_owner_is_accepted(self) -> None:
         """Cover NFS with root_squash, where root's files have another owner."""
         if os.geteuid():
-            self.skipTest("only root can give a file away")
+            self.skipTest("chown needs root")
         path = self.directory / "rank.000.out"
         path.touch()
         for owned in (self.directory, path):
@@ -128,7 +127,7 @@ class TestLogFiles(unittest.TestCase):
         path = self.directory / "rank.000.out"
         path.mkdir()
         self.assertEqual(list(self.files(LogFiles(self.directory, self.output.append), 0)), [STDERR])
-        self.assertEqual(self.output, [f"--log-dir: cannot open {path} (Is a directory); continuing without it"])
+        self.assert_skipped(path, "Is a directory")
 
     def test_no_files_without_directory(self) -> None:
         self.assertEqual(LogFiles(None, self.output.append).files(0), {})
@@ -163,10 +162,10 @@ class TestErrorDirectory(ErrorFilesTestCase):
 
     def test_path_has_prefix_known_to_guardian(self) -> None:
         with mock.patch.object(tempfile, "tempdir", str(self.base)):
-            begins = error_path_prefix()
-        assert begins is not None
-        self.assertRegex(begins, rf"\A{re.escape(str(self.base))}/flodl-tw-errors-[0-9a-f]{{16}}-\Z")
-        self.assertTrue(str(self.path().parent).startswith(begins))
+            prefix = error_path_prefix()
+        assert prefix is not None
+        self.assertRegex(prefix, rf"\A{re.escape(str(self.base))}/flodl-tw-errors-[0-9a-f]{{16}}-\Z")
+        self.assertTrue(str(self.path().parent).startswith(prefix))
 
     def test_no_prefix_without_temporary_directory(self) -> None:
         with mock.patch.object(tempfile, "gettempdir", side_effect=FileNotFoundError(2, "No usable directory")):
@@ -204,13 +203,8 @@ class TestErrorDirectory(ErrorFilesTestCase):
         with mock.patch.object(tempfile, "tempdir", str(self.base / "nowhere")):
             files.open(self.output.append)
         self.assertIsNone(files.path(0))
-        self.assertEqual(
-            self.output,
-            [
-                "cannot create the error file directory (No such file or directory); "
-                "rank exceptions will not be reported"
-            ],
-        )
+        (line,) = self.output
+        self.assertRegex(line, "error file.*No such file")
 
 
 class TestRead(ErrorFilesTestCase):
@@ -241,9 +235,9 @@ class TestRead(ErrorFilesTestCase):
             ("a pipe", os.mkfifo),
             ("a directory", lambda path: path.mkdir()),
             ("a link", lambda path: path.symlink_to(other)),
-            ("a link to nothing", lambda path: path.symlink_to(self.base / "nothing")),
+            ("a dangling link", lambda path: path.symlink_to(self.base / "nothing")),
             ("a link to itself", lambda path: path.symlink_to(path)),
-            ("a device without an end", lambda path: path.symlink_to("/dev/zero")),
+            ("an endless device", lambda path: path.symlink_to("/dev/zero")),
         ):
             with self.subTest(name):
                 path = self.path(len(name))

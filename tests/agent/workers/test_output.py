@@ -13,7 +13,7 @@ import tracemalloc
 import unittest
 from collections.abc import Callable
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from flodl_tw.agent.workers.output import MAX_LINE, LinePrefixer
@@ -23,7 +23,6 @@ PREFIX = b"[gpu-a:r3] "
 SECONDS = 60.0
 """Timeout for blocking waits."""
 
-MODEST = settings(deadline=None, database=None)
 EURO = "€".encode()
 
 PIECES = st.lists(
@@ -106,12 +105,10 @@ class LineTests(unittest.TestCase):
         self.assertEqual(prefixer.finish(), prefixed(b"c\n"))
         self.assertEqual(prefixer.finish(), b"")
 
-    @MODEST
     @given(PIECES)
     def test_matches_reference_implementation(self, pieces: list[bytes]) -> None:
         self.assertEqual(prefix_all(b"".join(pieces)), expected(b"".join(pieces)))
 
-    @MODEST
     @given(st.one_of(PIECES, LONG_PIECES), st.randoms(use_true_random=False))
     def test_output_is_independent_of_chunking(self, pieces: list[bytes], random: object) -> None:
         text = b"".join(pieces)
@@ -120,7 +117,6 @@ class LineTests(unittest.TestCase):
             written += prefixer.feed(data)
         self.assertEqual(written + prefixer.finish(), prefix_all(text))
 
-    @MODEST
     @given(st.one_of(PIECES, LONG_PIECES), st.randoms(use_true_random=False))
     def test_flushes_preserve_content(self, pieces: list[bytes], random: object) -> None:
         text = b"".join(pieces)
@@ -252,11 +248,11 @@ class LongLineTests(unittest.TestCase):
 
     def test_large_input_is_fast(self) -> None:
         for data in (b"a line of text\n" * 70_000, b"10%\r" * 250_000, b"\n" * 1_000_000, b"x" * 1_000_000):
-            began = time.process_time()
+            started = time.process_time()
             prefix_all(data)
             with self.subTest(data=data[:4]):
                 # A loop over bytes takes longer than this on any machine.
-                self.assertLess(time.process_time() - began, 0.5)
+                self.assertLess(time.process_time() - started, 0.5)
 
 
 class Owner:
@@ -271,11 +267,11 @@ class Owner:
             lambda call, *events: self.calls.put(lambda: call(*events)),
             high,
             low,
-            on_error=lambda fd, error: self.events.append(f"broke: {error.strerror}"),
+            on_error=lambda fd, error: self.events.append(f"error: {error.strerror}"),
         )
         test.sinks.append(self.sink)
 
-    def turn(self) -> None:
+    def run_callback(self) -> None:
         self.calls.get(timeout=SECONDS)()
 
 
@@ -286,25 +282,25 @@ class SinkTestCase(unittest.TestCase):
         self.sinks: list[OutputWriter] = []
         self.readers: list[int] = []
         self.others: list[int] = []
-        self.addCleanup(self._shut)
+        self.addCleanup(self._close_all)
 
     def pipe(self, blocking: bool = True) -> tuple[int, int]:
         reader, writer = os.pipe()
         os.set_blocking(writer, blocking)
         self.readers.append(reader)
-        return reader, self.held(writer)
+        return reader, self.close_later(writer)
 
-    def held(self, fd: int) -> int:
+    def close_later(self, fd: int) -> int:
         self.others.append(fd)
         return fd
 
-    def shut(self, fd: int) -> None:
+    def close_now(self, fd: int) -> None:
         for fds in (self.readers, self.others):
             if fd in fds:
                 fds.remove(fd)
         os.close(fd)
 
-    def _shut(self) -> None:
+    def _close_all(self) -> None:
         for sink in self.sinks:
             sink.close(0)
         # Closing the readers unblocks pending writes.
@@ -349,13 +345,13 @@ class SinkTests(SinkTestCase):
                 owner, (reader, writer) = Owner(self), self.pipe(blocking)
                 # Exceeds both the pipe capacity and the high-water mark.
                 text = b"".join(b"%099d\n" % number for number in range(10_000))
-                began = time.monotonic()
+                started = time.monotonic()
                 for start in range(0, len(text), 10_000):
                     owner.sink.write(writer, text[start : start + 10_000])
-                self.assertLess(time.monotonic() - began, SECONDS)
+                self.assertLess(time.monotonic() - started, SECONDS)
                 self.assertEqual(owner.events, ["pause"])
                 self.assertEqual(self.read(reader, len(text)), text)
-                owner.turn()
+                owner.run_callback()
                 self.assertEqual(owner.events, ["pause", "resume"])
                 self.assertTrue(owner.calls.empty())
 
@@ -376,23 +372,23 @@ class SinkTests(SinkTestCase):
         resume()
         self.assertEqual(owner.events, ["pause"])
         self.read(reader, len(flood))
-        owner.turn()
+        owner.run_callback()
         self.assertEqual(owner.events, ["pause", "resume"])
 
     def test_stalled_reader_does_not_block_others(self) -> None:
         owner, (_, stuck) = Owner(self), self.pipe()
         reader, writer = self.pipe()
         owner.sink.write(stuck, b"x" * (1 << 18))
-        owner.sink.write(writer, b"heard\n")
-        self.assertEqual(self.read(reader, 6), b"heard\n")
+        owner.sink.write(writer, b"hello\n")
+        self.assertEqual(self.read(reader, 6), b"hello\n")
 
     def test_eagain_is_retried(self) -> None:
         owner, (reader, writer) = Owner(self), self.pipe()
         # An eventfd write returns EAGAIN if the counter would overflow.
-        counter = self.held(os.eventfd(1, os.EFD_NONBLOCK))
+        counter = self.close_later(os.eventfd(1, os.EFD_NONBLOCK))
         owner.sink.write(counter, b"\xfe" + b"\xff" * 7)
-        owner.sink.write(writer, b"heard\n")
-        self.assertEqual(self.read(reader, 6), b"heard\n")
+        owner.sink.write(writer, b"hello\n")
+        self.assertEqual(self.read(reader, 6), b"hello\n")
         self.assertEqual(os.eventfd_read(counter), 1)
         self.assertEqual(owner.sink.close(SECONDS), 0)
         self.assertEqual(os.eventfd_read(counter), (1 << 64) - 2)
@@ -400,14 +396,14 @@ class SinkTests(SinkTestCase):
 
     def test_writes_do_not_interleave(self) -> None:
         owner, (reader, writer) = Owner(self), self.pipe()
-        twin = self.held(os.dup(writer))
+        duplicate = self.close_later(os.dup(writer))
         blocks = [bytes([65 + number]) * 9_999 + b"\n" for number in range(20)]
         for number, block in enumerate(blocks):
-            owner.sink.write((writer, twin)[number % 2], block)
+            owner.sink.write((writer, duplicate)[number % 2], block)
         self.assertEqual(self.read(reader, 200_000), b"".join(blocks))
 
     def test_file_receives_all_data(self) -> None:
-        owner, file = Owner(self), self.held(os.memfd_create("output"))
+        owner, file = Owner(self), self.close_later(os.memfd_create("output"))
         text = b"line\n" * 100_000 + b"x" * 10_000
         owner.sink.write(file, text)
         self.assertEqual(owner.sink.close(SECONDS), 0)
@@ -419,22 +415,22 @@ class BrokenTests(SinkTestCase):
         owner, (reader, writer) = Owner(self), self.pipe()
         owner.sink.write(writer, b"x" * (1 << 20))
         self.assertEqual(owner.events, ["pause"])
-        self.shut(reader)
-        owner.turn()
-        owner.turn()
-        self.assertEqual(owner.events, ["pause", "broke: Broken pipe", "resume"])
+        self.close_now(reader)
+        owner.run_callback()
+        owner.run_callback()
+        self.assertEqual(owner.events, ["pause", "error: Broken pipe", "resume"])
         self.assertEqual({fd: error.errno for fd, error in owner.sink.broken.items()}, {writer: errno.EPIPE})
         for _ in range(100):
             owner.sink.write(writer, b"x" * (1 << 20))
-        self.assertEqual(owner.events, ["pause", "broke: Broken pipe", "resume"])
+        self.assertEqual(owner.events, ["pause", "error: Broken pipe", "resume"])
         self.assertEqual(owner.sink.close(SECONDS), 0)
 
     def test_retry_failed_reenables_descriptor(self) -> None:
         owner, (reader, writer) = Owner(self), self.pipe()
-        full = self.held(os.open("/dev/full", os.O_WRONLY))
-        for events in (["broke: No space left on device"], ["broke: No space left on device"] * 2):
+        full = self.close_later(os.open("/dev/full", os.O_WRONLY))
+        for events in (["error: No space left on device"], ["error: No space left on device"] * 2):
             owner.sink.write(full, b"lost\n")
-            owner.turn()
+            owner.run_callback()
             owner.sink.write(full, b"dropped\n")
             self.assertEqual(owner.events, events)
             self.assertEqual(list(owner.sink.broken), [full])
@@ -442,8 +438,8 @@ class BrokenTests(SinkTestCase):
             self.assertEqual(owner.sink.broken, {})
         # There is room now.
         os.dup2(writer, full)
-        owner.sink.write(full, b"heard\n")
-        self.assertEqual(self.read(reader, 6), b"heard\n")
+        owner.sink.write(full, b"hello\n")
+        self.assertEqual(self.read(reader, 6), b"hello\n")
 
     def test_retry_failed_skips_stdout_and_stderr(self) -> None:
         owner = Owner(self)
@@ -453,14 +449,14 @@ class BrokenTests(SinkTestCase):
         self.assertEqual(owner.sink.broken, {1: error, 2: error})
 
     def test_failure_does_not_affect_other_descriptors(self) -> None:
-        full = self.held(os.open("/dev/full", os.O_WRONLY))
+        full = self.close_later(os.open("/dev/full", os.O_WRONLY))
         owner, (reader, writer) = Owner(self), self.pipe()
         # High, so that nothing else gets the number.
         closed = fcntl.fcntl(writer, fcntl.F_DUPFD, 200)
         os.close(closed)
         for fd in (closed, full, writer):
-            owner.sink.write(fd, b"heard\n")
-        self.assertEqual(self.read(reader, 6), b"heard\n")
+            owner.sink.write(fd, b"hello\n")
+        self.assertEqual(self.read(reader, 6), b"hello\n")
         self.assertEqual(owner.sink.close(SECONDS), 0)
         self.assertEqual(
             {fd: error.errno for fd, error in owner.sink.broken.items()}, {closed: errno.EBADF, full: errno.ENOSPC}
@@ -494,7 +490,7 @@ class CloseTests(SinkTestCase):
         self.read(reader, (1 << 18) - left)
         self.join()
         self.assertEqual(owner.sink.close(0), left)
-        self.shut(writer)
+        self.close_now(writer)
         self.assertLessEqual(len(self.read(reader, 1 << 18)), 4096)
 
     def test_descriptor_is_closed_after_draining(self) -> None:
@@ -510,7 +506,7 @@ class CloseTests(SinkTestCase):
         self.assertEqual(owner.sink.close(0), 0)
         owner.sink.write(writer, b"late\n")
         self.assertEqual(owner.sink.close(SECONDS), 0)
-        self.shut(writer)
+        self.close_now(writer)
         self.assertEqual(os.read(reader, 10), b"")
 
     def test_no_descriptor_leak(self) -> None:

@@ -43,14 +43,14 @@ class StopTests(InMemoryTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.clock, self.guardian = Clock(), FakeGuardian()
-        self.gone: list[float] = []
+        self.finish_times: list[float] = []
         self.children = Children(
             self.clock,
             self.guardian,  # type: ignore[arg-type]
             SimpleNamespace(paused=False, written=0, write=lambda number, data: None),  # type: ignore[arg-type]
             30.0,
             exited=lambda child, code: None,
-            all_gone=lambda: self.gone.append(self.clock.seconds()),
+            all_gone=lambda: self.finish_times.append(self.clock.seconds()),
             log=lambda line: None,
         )
 
@@ -65,7 +65,7 @@ class StopTests(InMemoryTestCase):
         self.clock.advance(0.25)
         self.end(child)
         self.clock.pump([0, 0])
-        self.assertEqual(self.gone, [0.25])
+        self.assertEqual(self.finish_times, [0.25])
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_first_proc_scan_is_delayed(self) -> None:
