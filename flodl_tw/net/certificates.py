@@ -25,16 +25,9 @@ def hash_public_key(certificate: Certificate) -> bytes:
 
     ``public_key().public_bytes()`` re-encodes RSA-PSS keys and compressed EC points, which would change their pins.
     """
-    body = certificate.tbs_certificate_bytes
-    start = end = _find_content(body, 0)[0]
+    from cryptography.hazmat import asn1
+
+    fields = asn1.decode_der(list[asn1.TLV], certificate.tbs_certificate_bytes)
     # The key follows the version (absent in v1), serial number, algorithm, issuer, validity and subject.
-    for _ in range(7 if body[start] == 0xA0 else 6):
-        start, end = end, _find_content(body, end)[1]
-    return hashlib.sha256(body[start:end]).digest()
-
-
-def _find_content(der: bytes, offset: int) -> tuple[int, int]:
-    """Return the bounds of an element's content in DER that has already been validated."""
-    size, start = der[offset + 1], offset + 2
-    width = size & 0x7F if size & 0x80 else 0
-    return start + width, start + width + (int.from_bytes(der[start : start + width]) or size)
+    has_version = fields[0].tag_bytes == b"\xa0"
+    return hashlib.sha256(asn1.encode_der(fields[5 + has_version])).digest()
