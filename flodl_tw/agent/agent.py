@@ -46,7 +46,7 @@ from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import ReloadableToken
 from flodl_tw.core.wire.assignment import Assignment, parse_assignment
 from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, UNNEEDED, RoundEnded
-from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_SECS, REPLY_SECS, parse_replacement_wait
+from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_SECS, REPLY_SECS
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, Reject, WorldFormed
 from flodl_tw.core.wire.negotiation import ALL_FEATURES, Feature, JoinOptions
 from flodl_tw.limits import Limits, scaled
@@ -270,7 +270,7 @@ class Agent:
         deadline = None
         while True:
             link, reply = await self._join(max_hellos)
-            secs = parse_replacement_wait(reply.reason) if isinstance(reply, Reject) else 0
+            secs = link.talk.controller_options.retry_secs if isinstance(reply, Reject) else 0
             if not secs or (deadline is not None and self.reactor.seconds() >= deadline):
                 return link, reply
             link.close()

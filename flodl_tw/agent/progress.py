@@ -1,6 +1,8 @@
 """Polls ``/state.json`` to show join progress and to learn whether the controller accepts heartbeats.
 
 Heartbeats keep proxies from closing the idle connection. Failed polls are ignored.
+HTTP is the only status channel that flodl's controller and all flodl-tw releases share. The request is written by hand
+because importing an HTTP client would add to every agent's memory and startup time.
 """
 
 from __future__ import annotations

@@ -292,7 +292,8 @@ class WorkerGroup:
             self._timers.append(self.clock.callLater(RELAY_SECS, self.children.stop, self._relay))
 
     def _report_round(self, result: Outcome | RoundEnded, warm: WarmStarter) -> Outcome | RoundEnded:
-        warm.end_round(result.reason if isinstance(result, RoundEnded) else "", has_progress=self.monitor.has_progress)
+        reloads_code = isinstance(result, RoundEnded) and result.reloads_code
+        warm.end_round(reloads_code=reloads_code, has_progress=self.monitor.has_progress)
         return result
 
     def _warn_early_exit(self, rank: int) -> None:

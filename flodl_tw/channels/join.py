@@ -235,7 +235,8 @@ class JoinProtocol(FramedProtocol):
         offer = Offer(hello, frame.version, peer, self.peeker.destination[0], encrypted, options)
         outcome = self.run.handle_hello(offer, self)
         if isinstance(outcome, Refusal):
-            self._reject(key, outcome, quote_name(hello.host), self.peeker.peer)
+            reply_options = NO_OPTIONS if options is NO_OPTIONS else JoinOptions(retry_secs=outcome.retry_secs)
+            self._reject(key, outcome, quote_name(hello.host), self.peeker.peer, reply_options)
         else:
             self._accept(key, outcome)
 
@@ -250,13 +251,15 @@ class JoinProtocol(FramedProtocol):
             payload += encode_options(self._factory.options)
         self._send_frame(key, FrameKind.JOIN, payload)
 
-    def _reject(self, key: bytes, refusal: Refusal, host: str, address: str) -> None:
+    def _reject(self, key: bytes, refusal: Refusal, host: str, address: str, options: JoinOptions = NO_OPTIONS) -> None:
         source = f"host {host} at {address}" if host else self.peeker.peer
         kind, text = f"refused, {refusal.code.value}", f"refused {source}: {refusal.reason}"
         publish = partial(self.run.publish_refusal, host, address, refusal)
         self._factory.limited_log.log(source, kind, text, LogLevel.warn, publish)
         self.mark_identified()
-        self._send(key, Reject(refusal.reason))
+        self._send_frame(
+            key, FrameKind.JOIN, join_payload(Reject(refusal.reason), self.version) + encode_options(options)
+        )
         self.finish()
 
     def _handle_member_frame(self, member: Member, frame: Frame) -> None:

@@ -18,7 +18,7 @@ from flodl_tw.config import command_options, controller_options, shared_options
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.errors import SettingError
-from flodl_tw.core.wire.refusals import RefusalCode
+from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.launch.host_name import add_suffix
 from flodl_tw.launch.local_controller import LocalController
 from flodl_tw.launch.rendezvous import Rendezvous
@@ -125,7 +125,7 @@ class Node(LocalController):
             self._log_once(f"{flags}: the controller's settings apply, not this node's", "info")
 
     async def handle_refusal(self, reason: str, settings: AgentSettings) -> AgentSettings | None:
-        code = reason.partition(":")[0]
+        code = read_refusal_code(reason)
         if code == RefusalCode.DUPLICATE_HOST.value and self._can_rename:
             self._can_rename = False
             return replace(settings, host=add_suffix(settings.host))

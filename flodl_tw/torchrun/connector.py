@@ -11,6 +11,7 @@ from typing import Final
 from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.tokens import ReloadableToken
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLY_SECS, explain_silent_close
+from flodl_tw.core.wire.refusals import read_refusal_code
 from flodl_tw.limits import Limits
 from flodl_tw.torchrun.link import BlockingLink
 from flodl_tw.torchrun.session import SessionEnd, SessionEndCause, TorchrunSession
@@ -53,7 +54,7 @@ def join(settings: HostSettings, limits: Limits, warn: Callable[[str], None]) ->
                 raise JoinFailedError(f"cannot join {endpoint}: {end.text}", end)
             reason = end.text
         # Compare only the refusal code, because the rest may contain a countdown.
-        if reason.partition(":")[0] != last_reason.partition(":")[0]:
+        if read_refusal_code(reason) != read_refusal_code(last_reason):
             warn(f"cannot join {endpoint} yet ({reason}); retrying for {remaining:.0f} s")
         last_reason = reason
         time.sleep(PAUSE_SECS * (0.5 + random.random()))  # noqa: S311  jitter only

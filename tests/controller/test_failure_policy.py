@@ -10,10 +10,10 @@ from flodl_tw.core.membership.quarantine import MAX_QUARANTINED, QuarantineEntry
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.wire.extensions import CanRestart, Departing, Ready, RoundEnded
-from flodl_tw.core.wire.join_policy import parse_replacement_wait
-from flodl_tw.core.wire.messages import Accept, WorldFormed
+from flodl_tw.core.wire.messages import Accept, Reject, WorldFormed
+from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.core.wire.rank_errors import RankError
-from flodl_tw.testing import ClockedController, FakeDial
+from flodl_tw.testing import ClockedController, FakeDial, make_hello
 from tests.controller.test_rounds import rounds
 from tests.in_memory import InMemoryTestCase
 
@@ -175,7 +175,27 @@ class FailurePolicyTests(InMemoryTestCase):
 
     def test_same_name_waits_only_if_it_can_become_a_replacement(self) -> None:
         for settings, secs in (({}, 90), ({"spare_ranks": 0}, 90), ({"restarts": 0}, 0), ({"hosts": "a"}, 0)):
-            self.assertEqual(parse_replacement_wait(Cluster(**settings).join("a").reason), secs, settings)
+            harness = Cluster(**settings).harness
+            peer = harness.dial()
+            peer.send(peer.talk.hello(make_hello("a"), DEFAULT_OPTIONS))
+            harness.turn()
+            self.assertIsInstance(*peer.messages(), Reject)
+            self.assertEqual(peer.talk.controller_options.retry_secs, secs, settings)
+
+    def test_operator_restart_reloads_code_once_even_if_a_rank_fails_at_the_same_time(self) -> None:
+        cluster = Cluster(hosts="a")
+        peer = cluster.peers["b"] = cluster.harness.dial()
+        peer.send(peer.talk.hello(make_hello("b"), DEFAULT_OPTIONS))
+        cluster.play("wait:0").run.restart("new code", "127.0.0.1")
+        # Host "a" announced no features, so it would reject the key.
+        for expected in ({"a": False, "b": True}, {"a": False, "b": False}):
+            cluster.crash("a")
+            cluster.harness.turn()
+            for host, peer in cluster.peers.items():
+                (ended,) = peer.messages()
+                self.assertEqual(ended.reloads_code, expected[host])
+                peer.send(peer.talk.encode_extension(Ready(ended.round)))
+            cluster.play("wait:0")
 
     def test_quarantine_is_reported_and_serializable(self) -> None:
         cluster = Cluster(**SPARES).play("crash:a crash:a")

@@ -17,7 +17,6 @@ from flodl_tw.agent.warm.hook.sitecustomize import OBSERVER_VARIABLE
 from flodl_tw.agent.warm.program import add_hook, get_server_environ
 from flodl_tw.agent.warm.reports import RankReport
 from flodl_tw.agent.workers.spawn import Guardian
-from flodl_tw.core.wire.join_policy import OPERATOR_RESTART
 from flodl_tw.util.reactor import IReactor
 
 POLL_SECS: Final = 0.25
@@ -89,8 +88,8 @@ class WarmStarter:
         self._log_once("warm start: forking ranks from the fork server")
         return process
 
-    def end_round(self, reason: str, *, has_progress: bool) -> None:
-        """Decide whether the next round must start cold. ``reason`` is why this one ended."""
+    def end_round(self, *, reloads_code: bool, has_progress: bool) -> None:
+        """Decide whether the round that just ended rules out a warm start of the next one."""
         self._check_server()
         abandoned = [report for report in self._reports.values() if report.abandon_reason]
         self._cold_reason = None
@@ -100,7 +99,7 @@ class WarmStarter:
                 self._cold_reason = "the last warm round showed no progress"
         # A rank that re-executed itself has already reported its new variables.
         self._cold_reason = next((each.abandon_reason for each in abandoned if not each.changes), self._cold_reason)
-        if reason.startswith(OPERATOR_RESTART):
+        if reloads_code:
             self._cold_reason, self._abandoned_rounds = "an operator's restart reloads all code", 0
             self._renew_server()
         elif self._abandoned_rounds >= MAX_ABANDONED_ROUNDS:

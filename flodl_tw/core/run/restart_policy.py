@@ -25,7 +25,7 @@ from flodl_tw.core.run.state import RestartCause, RunState
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.core.wire.extensions import STOP_GRACE
-from flodl_tw.core.wire.join_policy import REPLACEMENT_HINT, REPLACEMENT_RETRY_SECS
+from flodl_tw.core.wire.join_policy import REPLACEMENT_RETRY_SECS
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
 MAX_LISTED_HOSTS: Final = 8
@@ -159,7 +159,8 @@ class RestartPolicy:
         self._awaited.add(holder)
         # Twice ready_secs also covers the heartbeat timeout.
         secs = int(round_.restartable.get(holder, 0) + 2 * self.settings.ready_secs) + self.settings.resume_secs
-        return replace(refusal, hint=f"{refusal.hint}; {REPLACEMENT_HINT.format(secs)}")
+        hint = f"{refusal.hint}; if this host replaces the one with the same name, retry for {secs} s"
+        return replace(refusal, hint=hint, retry_secs=secs)
 
     def host_left(self, member: Member) -> None:
         """Keep the join window open if a replacement with the departed member's name is about to retry."""

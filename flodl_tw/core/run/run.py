@@ -40,7 +40,7 @@ from flodl_tw.core.wire.extensions import (
     RoundEnded,
     Torchrun,
 )
-from flodl_tw.core.wire.join_policy import OPERATOR_RESTART
+from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import ProgressReport
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.refusals import Refusal
@@ -273,7 +273,8 @@ class Run:
     def restart(self, reason: str, address: str) -> None:
         """Schedule the operator's restart. The caller must first check that one is possible."""
         self._publish(events.OperatorActed("restart", address, reason, self.window.format_progress()))
-        self.state.restart_request = self.state.restart_request or OPERATOR_RESTART + reason
+        self.state.restart_request = self.state.restart_request or f"restarted by the operator: {reason}"
+        self.state.reloads_code = True
         self._schedule_evaluation()
 
     def exclude(self, host: str, reason: str, address: str) -> bool:
@@ -631,6 +632,7 @@ class Run:
             yield round_.last_exit_at + self.settings.linger_secs
 
     def _start_next_round(self, round_: Round, decision: RestartDecision) -> None:
+        reloads_code = self.state.reloads_code
         ended = self.state.record_round(decision.cause, decision.reason, self.window.age)
         left = self.rounds.restarts_left
         hosts = sum(member in self.links for member in round_.members)
@@ -649,7 +651,8 @@ class Run:
                 continue
             if member not in round_.awaiting_result:
                 self.window.stopping[member] = now + round_.restartable[member] + secs
-            self.links[member].send_round(RoundEnded(ended.round, str(ended.reason), left))
+            reloads = reloads_code and Feature.RELOAD in member.offer.options.features
+            self.links[member].send_round(RoundEnded(ended.round, str(ended.reason), left, reloads))
         for event in (*self.rounds.apply_quarantine(round_), *self.rounds.apply_backoff(round_, now)):
             self._publish(event)
         self.window.reopen(round_.world.world_size, after_failure=round_.first_failure is not None)

@@ -72,6 +72,8 @@ class RunState:
     first_restart_cause: RunFailure | None = None
     restart_request: str | None = None
     """The reason for a pending restart by the operator."""
+    reloads_code: bool = False
+    """Whether the pending restart must import all modules again."""
     coordinator: CoordinatorChanged = field(default_factory=CoordinatorChanged)
     """The most recent coordinator, which can outlast its round by a few seconds."""
 
@@ -102,7 +104,7 @@ class RunState:
         self.ended_rounds.append(end)
         self.causes[cause] += 1
         self.round_number += 1
-        self.restart_request = None
+        self.restart_request, self.reloads_code = None, False
         if isinstance(reason, RunFailure):
             self.first_restart_cause = self.first_restart_cause or reason
         return end

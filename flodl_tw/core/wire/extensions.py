@@ -83,6 +83,8 @@ class RoundEnded(ControllerFrame):
     round: _U32
     reason: _Reason
     restarts_left: Annotated[int | None, lambda body, key: body.get_optional(key, partial(_read_u32, body))]
+    reloads_code: Annotated[bool, Fields.get_bool] = False
+    """Whether the next round must import all modules again instead of using a fork server."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,7 +70,7 @@ class JoinClient:
         self.join_key = ZERO_KEY if token is None else token
         self.salt = token  # The connection's key. Under open admission, None until the Accept.
         self.ranks: tuple[int, ...] = ()
-        self.controller_options = NO_OPTIONS  # From the Accept, if the hello had options.
+        self.controller_options = NO_OPTIONS  # From the reply, if the hello had options.
         self._is_accepted = False
         self._reader = FrameReader(max_payload=MAX_REPLY_BYTES)
 
@@ -133,6 +133,7 @@ class JoinClient:
                 raise WireError(f"unexpected {type(message).__name__} after an Accept")
             if isinstance(message, Accept):
                 self._handle_accept(message)
+            if is_reply:
                 self.controller_options = extract_options(frame.payload)
             messages.append(message)
         return messages

@@ -1,4 +1,4 @@
-"""Feature negotiation: options appended to a hello and its Accept, where older peers ignore them.
+"""Feature negotiation: options appended to a hello and its reply, where older peers ignore them.
 
 The trailer is a JSON object, its length in two bytes, and a mark. Unknown keys and features are ignored.
 """
@@ -28,6 +28,8 @@ class Feature(StrEnum):
     REQUESTS = "requests"
     NODES = "nodes"
     """The controller applies ``node_rank`` and ``nnodes``."""
+    RELOAD = "reload"
+    """The host accepts ``reloads_code`` in RoundEnded."""
 
 
 ALL_FEATURES: Final = frozenset(Feature)
@@ -68,6 +70,8 @@ class JoinOptions:
     resume_secs: _Seconds = 0
     reconnect_secs: _Seconds = 0
     """How long after its lease a host should keep trying to resume."""
+    retry_secs: _Seconds = 0
+    """How long a refused host should keep trying to join."""
 
 
 NO_OPTIONS: Final = JoinOptions()
@@ -79,7 +83,7 @@ _READERS: Final[dict[str, Callable[[Fields, str], object]]] = {
 
 @lru_cache(maxsize=8)
 def encode_options(options: JoinOptions) -> bytes:
-    """Encode the options to append to a Hello or Accept. The result is empty if all have their defaults."""
+    """Encode the options to append to a Hello or its reply. The result is empty if all have their defaults."""
     values = {
         name: sorted(value) if isinstance(value, frozenset) else value
         for name in _READERS

@@ -57,6 +57,7 @@ class Refusal:
     subject: str = ""  # The quoted host name that precedes the problem, if any.
     value: str | None = None  # The host's side of a mismatch.
     expected: str | None = None
+    retry_secs: int = 0  # How long the host should keep retrying, because its name may soon be free.
 
     @property
     def text(self) -> str:
@@ -66,6 +67,11 @@ class Refusal:
     @property
     def reason(self) -> str:
         return f"{self.code.value}: {self.text}"
+
+
+def read_refusal_code(reason: str) -> str:
+    """Return the code field of a Reject's reason. A newer controller may send one that is not a ``RefusalCode``."""
+    return reason.partition(":")[0]
 
 
 SHORT_ID_CHARS: Final = 8
