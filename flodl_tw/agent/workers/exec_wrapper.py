@@ -3,13 +3,11 @@
 usage: exec_wrapper.py PROGRAM ARGS...
 
 Signals stay blocked until their handlers are reset. The agent writes a byte to descriptor ``GO`` once the session is
-registered with the guardian. This script imports only the standard library, so that it starts quickly.
+registered with the guardian. The script runs once per rank, so it avoids ``signal``, whose enums are slow to import.
 """
 
-from __future__ import annotations
-
+import _signal as signal  # type: ignore[import-not-found]
 import os
-import signal
 import sys
 
 GO = 3
