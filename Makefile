@@ -10,18 +10,30 @@ NEEDS := $(PYTHON) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml"
 # Without bytecode caches, every worker and every child process compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Keep each test class on one worker, because its tests may share a process. conftest.py puts the slowest first.
-PYTEST := $(BIN)/python -m pytest --dist loadscope --no-loadscope-reorder
+# Keep each test class on one worker, because its tests may share a process.
+PYTEST := $(BIN)/python -m pytest --dist loadscope
+# These directories cover all of the core. Coverage tracing would make the other tests twice as slow.
+TRACED := $(addprefix tests/,core channels controller coordinator logs)
 
-.PHONY: unit test fuzz demo docs check peers torch-env torch flodl-build flodl trial bench figures constraints audit dist clean
+.PHONY: unit test test-unit test-loopback test-torch fuzz demo docs check peers torch-env torch flodl-build flodl trial bench figures constraints audit dist clean
 
 # Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
 	$(PYTEST) -n auto --ignore=tests/loopback --ignore=tests/torch
 
-# The full suite. Most tests wait on I/O, so use more workers than cores.
+# The full suite. Its parts run at the same time, because process tests mostly wait.
 test: $(VENV)/ready
-	$(PYTEST) -n 4 --cov
+	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory test-unit test-loopback test-torch
+
+test-unit: $(VENV)/ready
+	$(PYTEST) $(TRACED) --cov
+	$(PYTEST) $(addprefix --ignore=,$(TRACED) tests/loopback tests/torch)
+
+test-loopback: $(VENV)/ready
+	$(PYTEST) -n 2 tests/loopback
+
+test-torch: $(VENV)/ready
+	$(PYTEST) tests/torch
 
 # Flood and property tests with 100 times the input and a random seed. Takes an hour; HOSTILE=10 is faster.
 fuzz: $(VENV)/ready
@@ -49,7 +61,7 @@ torch-env: $(VENV)/ready
 	$(BIN)/python peers/torch_env.py
 
 torch: torch-env
-	ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/torch
+	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/torch
 
 # Build fdl and examples/flodl into the cache. The first build takes several minutes.
 flodl-build: $(VENV)/ready

@@ -1,60 +1,17 @@
-"""Real gloo ranks for ``hangs.py``, forked from one interpreter that has imported torch.
+"""A real gloo rank for ``hangs.py``.
 
-``serve SOCKET`` runs that interpreter. The agent starts ``rank SOCKET SCENARIO CULPRIT STEP``, a stand-in that passes
-on its environment and output, and exits with the forked rank's status. The rank is killed if the stand-in dies.
+usage: hang_ranks.py SCENARIO CULPRIT STEP
 """
 
-import json
+import ctypes
 import os
-import select
 import signal
-import socket
 import sys
 import time
 from pathlib import Path
 
-PROBE = Path(__file__).parent.parent / "flodl_tw/agent/workers/probe"
-
-
-def run_stand_in(path: str, *arguments: str) -> int:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as server:
-        server.connect(path)
-        socket.send_fds(server, [json.dumps([dict(os.environ), arguments]).encode()], [1, 2])
-        return int(server.recv(16))
-
-
-def fork_ranks(path: str) -> list[str]:
-    """Serve stand-ins. Return only in a forked rank, with its arguments."""
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(path)
-    listener.listen()
-    print("ready", flush=True)
-    ranks: dict[int, socket.socket] = {}
-    while True:
-        readable = select.select([listener, *ranks.values()], [], [], 0.02)[0]
-        for pid, client in list(ranks.items()):
-            if client in readable:
-                os.kill(pid, signal.SIGKILL)
-            exited, status = os.waitpid(pid, 0 if client in readable else os.WNOHANG)
-            if exited:
-                with ranks.pop(pid), suppress(OSError):
-                    client.send(b"%d" % os.waitstatus_to_exitcode(status))
-        if listener in readable:
-            client = listener.accept()[0]
-            request, descriptors, _, _ = socket.recv_fds(client, 1 << 18, 2)
-            if not (pid := os.fork()):
-                break
-            ranks[pid] = client
-            for descriptor in descriptors:
-                os.close(descriptor)
-    environ, arguments = json.loads(request)
-    os.environ.update(environ)
-    for target, descriptor in enumerate(descriptors, 1):
-        os.dup2(descriptor, target)
-    sys.path.insert(0, str(PROBE))
-    sys.modules.pop("sitecustomize", None)
-    site.execsitecustomize()
-    return arguments
+import torch
+import torch.distributed as dist
 
 
 def inject(scenario: str) -> None:
@@ -98,20 +55,7 @@ def train(scenario: str, culprit: int, fault_step: int) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "rank":
-        sys.exit(run_stand_in(*sys.argv[2:]))
-
-    import ctypes
-    import gc
-    import site
-    from contextlib import suppress
-
-    import torch
-    import torch._dynamo
-    import torch.distributed as dist
-
-    gc.freeze()
-    name, *numbers = fork_ranks(sys.argv[2])
+    name, *numbers = sys.argv[1:]
     if name == "exit":
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
         dist.barrier()

@@ -2,7 +2,7 @@
 
     python benchmarks/hangs.py --torch-python PATH [--runs 30 --exits 500] [PART ...]
 
-The controller, agents and probe are real. To save imports, ranks are forked from one interpreter (``hang_ranks.py``).
+The controller, agents and probe are real. To save imports, ranks are forked from one interpreter.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
 from flodl_tw.testing import SimulatedClient, make_hello
 
 HANG_TIMEOUT_SECS = 3
+FORK_SERVER = str(HERE.parent / "peers" / "fork_server.py")
 COMMAND = os.path.join(os.path.dirname(sys.executable), "flodl-tw")
 RANKS = 3
 PARTS = ("faults", "healthy", "exits", "steps", "controller")
@@ -40,7 +41,7 @@ ENVIRON = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
 class Benchmark:
     def __init__(self, options: argparse.Namespace, path: str) -> None:
         self.options = options
-        self.stand_in = (sys.executable, "-S", str(HERE / "hang_ranks.py"), "rank", path)
+        self.stand_in = (sys.executable, "-IS", FORK_SERVER, "run", path, str(HERE / "hang_ranks.py"))
 
     def run_world(self, case: tuple[str, int, int], *flags: str) -> tuple[int, str, float]:
         """Return a run's exit status, its output, and the time at which its last rank exited."""
@@ -155,14 +156,11 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         path = f"{directory}/socket"
-        command = (options.torch_python, HERE / "hang_ranks.py", "serve", path)
-        with subprocess.Popen(command, env=ENVIRON, stdout=subprocess.PIPE) as server:
-            try:
-                server.stdout.readline()
-                for part in options.parts:
-                    print(f"{part}: {getattr(Benchmark(options, path), f'measure_{part}')()}", flush=True)
-            finally:
-                server.kill()
+        command = (options.torch_python, "-P", FORK_SERVER, "serve", path, "torch._dynamo")
+        with subprocess.Popen(command, env=ENVIRON, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+            server.stdout.readline()
+            for part in options.parts:
+                print(f"{part}: {getattr(Benchmark(options, path), f'measure_{part}')()}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Test order, coverage tracing, and a check that unit tests use no subprocesses or network sockets."""
+"""Garbage collector settings, and a check that unit tests use no subprocesses or network sockets."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from typing import Any
 import pytest
 
 INTEGRATION = ("flodl", "torch", "loopback")
-"""Directories of integration tests, slowest first."""
-TRACED = ("core", "channels", "controller", "coordinator", "logs")
-"""Directories that together cover all of the core. Tracing would make the other tests twice as slow."""
+"""Directories of integration tests."""
 PROCESS_EVENTS = {"os.exec", "os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"}
 SOCKET_EVENTS = {"socket.bind", "socket.connect", "socket.sendto"}
 
@@ -25,12 +23,6 @@ _watched: list[list[str]] = []
 def _get_directory(item: pytest.Item) -> str:
     """Return the first component of the test's path under ``tests/``."""
     return Path(item.path).relative_to(Path(__file__).parent).parts[0]
-
-
-def _sort_key(item: pytest.Item) -> int:
-    """Return the index of the test's directory in ``INTEGRATION``. Unit tests sort last."""
-    directory = _get_directory(item)
-    return INTEGRATION.index(directory) if directory in INTEGRATION else len(INTEGRATION)
 
 
 def _watch(event: str, arguments: tuple[Any, ...]) -> None:
@@ -53,18 +45,10 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the slowest tests first, so that the workers finish together."""
-    items.sort(key=_sort_key)
-    for item in items:
-        if _get_directory(item) not in TRACED:
-            item.add_marker("no_cover")
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Fail a unit test that starts a process or uses a socket."""
-    if _sort_key(item) < len(INTEGRATION):
+    if _get_directory(item) in INTEGRATION:
         return (yield)
     seen: list[str] = []
     _watched.append(seen)

@@ -22,8 +22,8 @@ from typing import Any
 
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY, FrameKind, FrameReader
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, JoinMessage, Reject, WorldFormed, decode_join, encode_join
-from tests.loopback.fork_server import ForkedProcess, can_fork
-from tests.loopback.process import LOOPBACK, ProcessTestCase, alive, until
+from tests.loopback.forking import can_fork, spawn, start_server
+from tests.loopback.process import LOOPBACK, TWISTD_MODULES, ProcessTestCase, alive, until
 
 COMMAND_TIMEOUT = 120.0
 """Default timeout in seconds, generous enough for a loaded machine."""
@@ -35,16 +35,16 @@ SH = ("sh", "-c")
 BASE = {"PATH": os.environ.get("PATH", os.defpath), "HOME": "/nonexistent", "LANG": "C.UTF-8"}
 """The base environment of every command. Nothing else is inherited."""
 AGENT_MODULES = (
+    "-OpenSSL",
     "flodl_tw.cli.main",
     "flodl_tw.cli.worker",
-    "flodl_tw.agent.gpu.*",
     "flodl_tw.core.*",
-    "twisted.internet.task",
-    "twisted.internet.process",
+    "ctypes",
+    "flodl_tw.agent.runner",
+    "flodl_tw.agent.gpu.*",
+    "twisted.internet.epollreactor",
 )
-"""Modules that the fork server imports for an agent. The agent itself decides whether Twisted loads OpenSSL."""
-CLIENT_MODULES = (*AGENT_MODULES, "twisted.internet.epollreactor", "treq")
-"""Modules that the fork server imports for the other commands."""
+"""Modules that the fork server imports for an agent. Like ``flodl-tw join``, it hides OpenSSL from Twisted."""
 
 
 def script(name: str) -> str:
@@ -104,7 +104,7 @@ class Command:
     """A ``flodl-tw`` process.
 
     ``stdin`` and ``stdout`` are file descriptors. ``wrapped`` is an argv prefix that execs the command. ``fresh``
-    starts a new interpreter instead of using the fork server.
+    starts a new interpreter instead of forking.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class Command:
         *argv: str,
         environ: Mapping[str, str] | None = None,
         stdout: int | None = None,
-        stdin: int = subprocess.DEVNULL,
+        stdin: int | None = None,
         name: str = "flodl-tw",
         wrapped: tuple[str, ...] = (),
         fresh: bool = False,
@@ -122,30 +122,15 @@ class Command:
         self._out, self._err = self.folder / "out", self.folder / "err"
         self.started_at = time.monotonic()
         env = {**BASE, **(environ or {})}
-        self.process: ForkedProcess | subprocess.Popen[bytes]
-        is_plain = name == "flodl-tw" and not wrapped and stdin == subprocess.DEVNULL and stdout is None
-        if is_plain and not fresh and can_fork(environ):
-            modules = AGENT_MODULES if argv[:1] in (("join",), ("run",)) else CLIENT_MODULES
-            self.process = ForkedProcess(
-                modules,
-                [script(name), *argv],
-                stdout=self._out,
-                stderr=self._err,
-                cwd=self.folder,
-                env=env,
-                start_new_session=True,
-            )
-            return
-        with self._out.open("wb") as out, self._err.open("wb") as err:
-            self.process = subprocess.Popen(
-                [*wrapped, script(name), *argv],
-                stdin=stdin,
-                stdout=out if stdout is None else stdout,
-                stderr=err,
-                cwd=self.folder,
-                env=env,
-                start_new_session=True,
-            )
+        server = None
+        if not (wrapped or fresh) and can_fork(environ):
+            is_agent = argv[:1] == ("join",) and "--check" not in argv
+            wrapped, server = (sys.executable,), start_server(*(AGENT_MODULES if is_agent else TWISTD_MODULES))
+        out = self._out if stdout is None else stdout
+        self._out.touch()
+        self.process = spawn(
+            [*wrapped, script(name), *argv], server, cwd=self.folder, env=env, stdin=stdin, stdout=out, stderr=self._err
+        )
 
     @property
     def pid(self) -> int:
@@ -168,7 +153,7 @@ class Command:
         until(lambda: self.lines(text) or self.process.poll() is not None, text, seconds)
         found = self.lines(text)
         if not found:
-            raise AssertionError(f"it ended with {self.process.returncode} without {text!r}: {self.err}")
+            raise AssertionError(f"the command exited with {self.process.returncode} without {text!r}: {self.err}")
         return found[0]
 
     def wait_for_output(self, text: bytes, seconds: float = COMMAND_TIMEOUT) -> None:
@@ -180,7 +165,7 @@ class Command:
         try:
             return self.process.wait(seconds)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"it did not end within {seconds} s: {self.err}") from None
+            raise AssertionError(f"the command did not exit within {seconds} s: {self.err}") from None
 
     def send_signal(self, number: int) -> None:
         os.kill(self.pid, number)

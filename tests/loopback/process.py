@@ -25,7 +25,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from flodl_tw.core.wire.messages import JoinMessage
 from flodl_tw.testing import SimulatedClient, make_hello
-from tests.loopback.fork_server import ForkedProcess, can_fork
+from tests.loopback.forking import can_fork, spawn, start_server
 
 WAIT = 60.0
 """Default timeout in seconds, generous enough for a loaded machine."""
@@ -42,14 +42,16 @@ TWISTD_MODULES = (
     "flodl_tw.server",
     "flodl_tw.logs.observers",
     "flodl_tw.daemon.handover",
-    # Klein installs the reactor when it is imported, so only its dependencies are listed.
-    "twisted.internet.endpoints",
-    "twisted.web.server",
-    "twisted.web.template",
-    "werkzeug.routing",
-    "hyperlink",
+    "flodl_tw.daemon.startup",
+    "flodl_tw.web.*",
+    "flodl_tw.channels.*",
+    "flodl_tw.core.*",
+    "flodl_tw.forwarding.*",
+    "flodl_tw.cli.*",
+    "treq",
+    "ctypes",
 )
-"""Modules that the fork server imports for a controller."""
+"""Modules that the fork server imports for controllers and operator commands."""
 Value = TypeVar("Value")
 
 
@@ -59,7 +61,7 @@ def until(condition: Callable[[], Value], what: str, seconds: float = WAIT) -> V
     delay = 0.01
     while not (value := condition()):
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {seconds} s: {what}")
+            raise AssertionError(f"timed out after {seconds} s waiting for {what}")
         time.sleep(delay)
         # Many conditions make an HTTP request or scan /proc, so long waits poll less often.
         delay = min(delay * 1.2, 0.1)
@@ -136,21 +138,9 @@ class Twistd:
         scaling = {} if scale is None else {"FLODL_NET_TIMEOUT_SCALE": str(scale)}
         self.started_at = time.monotonic()
         env = environment({"HOME": str(self.folder), **scaling, **(environ or {})})
-        self.process: ForkedProcess | subprocess.Popen[bytes]
-        if not (fresh or daemonised) and command == TWISTD and can_fork(environ):
-            self.process = ForkedProcess(
-                TWISTD_MODULES, [*argv[1:], *options], stdout=self._out, stderr=self._err, cwd=self.folder, env=env
-            )
-            return
-        with self._out.open("wb") as out, self._err.open("wb") as err:
-            self.process = subprocess.Popen(
-                [*argv, *options],
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=err,
-                cwd=self.folder,
-                env=env,
-            )
+        is_forked = not fresh and command[:2] == TWISTD and can_fork(environ)
+        server = start_server(*TWISTD_MODULES) if is_forked else None
+        self.process = spawn([*argv, *options], server, cwd=self.folder, env=env, stdout=self._out, stderr=self._err)
 
     # Startup
 
@@ -158,7 +148,7 @@ class Twistd:
         """Wait until the controller is listening, and return self."""
         until(lambda: self.port_file.exists() or self._failed(), "the port file")
         if not self.port_file.exists():
-            raise AssertionError(f"it ended with {self.process.returncode}: {self.stderr}{self.log}")
+            raise AssertionError(f"the controller exited with {self.process.returncode}: {self.stderr}{self.log}")
         if self.daemonised:
             self._daemon = int(until(self._pid_text, "the pidfile"))
         return self
@@ -343,10 +333,11 @@ def shared(test: unittest.TestCase, make: Callable[[], Shareable]) -> Shareable:
     if owner not in _shared:
         _close_shared()
         _shared[owner] = make()
+        # Registered after any fork server that the fixture started, so that the fixture is closed first.
+        atexit.register(_close_shared)
     return cast(Shareable, _shared[owner])
 
 
-@atexit.register
 def _close_shared() -> None:
     while _shared:
         _shared.popitem()[1].close()

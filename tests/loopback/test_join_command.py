@@ -237,11 +237,11 @@ class RankEnvironmentTests(AgentTestCase):
             self.assertNotIn("TORCHELASTIC_USE_AGENT_STORE", environ)
 
     def test_token_is_erased_from_proc_environ(self) -> None:
-        controller = self.start("--target-ranks", "1", environ={"FLODL_JOIN_TOKEN": TOKEN})
+        controller = self.start("--target-ranks", "1", environ={"FLODL_JOIN_TOKEN": TOKEN}, fresh=True)
         self.assertNotIn(TOKEN.encode(), Path(f"/proc/{controller.pid}/environ").read_bytes())
         program = (*SH, 'tr "\\0" "\\n" </proc/$PPID/environ')
         environ = {"FLODL_JOIN_TOKEN": TOKEN, "MINE": "kept"}
-        agent = self.join(controller.port, "gpu-a", program=program, environ=environ)
+        agent = self.join(controller.port, "gpu-a", program=program, environ=environ, fresh=True)
         self.assertEqual(agent.wait(), 0, agent.err)
         self.assertIn(b"MINE=kept", agent.out)
         self.assertIn(b"FLODL_JOIN_TOKEN=xxxx", agent.out)

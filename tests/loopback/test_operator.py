@@ -29,7 +29,8 @@ socket.getaddrinfo = lambda *asked, **options: time.sleep(600)
 
 class OperatorTests(ProcessTestCase):
     def command(self, *argv: str, **environ: str) -> Command:
-        command = Command(*argv, environ=environ)
+        # A sitecustomize on PYTHONPATH must run before the imports.
+        command = Command(*argv, environ=environ, fresh="PYTHONPATH" in environ)
         self.addCleanup(command.close)
         return command
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from flodl_tw.core.wire.messages import Accept
-from tests.loopback.fork_server import ForkedProcess
+from tests.loopback.forking import spawn, start_server
 from tests.loopback.process import (
     LOOPBACK,
     TWISTD,
@@ -120,7 +120,9 @@ class RefusalTestCase(unittest.TestCase):
         env = environment({"HOME": str(self.directory), **(environ or {})})
         with tempfile.TemporaryDirectory(prefix="flodl-tw-") as output:
             out, err = Path(output, "out"), Path(output, "err")
-            process = ForkedProcess(TWISTD_MODULES, (TWISTD[1], *argv), stdout=out, stderr=err, cwd=directory, env=env)
+            process = spawn(
+                (*TWISTD, *argv), start_server(*TWISTD_MODULES), stdout=out, stderr=err, cwd=directory, env=env
+            )
             self.addCleanup(process.kill)
             result = process.wait(WAIT), out.read_text(), err.read_text()
         left = sorted(path.name for path in directory.iterdir()) if daemonised else []

@@ -457,7 +457,7 @@ class Readers:
         self.count = Path(self._temp_dir.name) / "count"
         self.unread, write = os.pipe()
         argv = ("run", "-n", "1", "--stop-grace", "2", "--")
-        self.blocked = Command(*argv, *PYTHON, WRITER, self._temp_dir.name, stdout=write)
+        self.blocked = Command(*argv, *PYTHON, WRITER, self._temp_dir.name, stdout=write, fresh=True)
         os.close(write)
         self._slow, write = os.pipe()
         self.unhurried = Command(*argv, *PYTHON, LINES, stdout=write)

@@ -20,13 +20,16 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.compat import DATA
-from tests.loopback.process import WAIT, environment, free_port, until
+from tests.loopback.forking import spawn, start_server
+from tests.loopback.process import TWISTD_MODULES, WAIT, environment, free_port, until
 
 ROOT = Path(__file__).resolve().parents[2]
 CURRENT = "current"
 TOKEN = "0f" * 16
 PIN = "5cd252fb0ce8932436faf8ccd1040981b89ee4ad6b9fe9e2a2b7e71aacb27cd3"
 """The pin of ``certificate.pem``, whose P-256 private key is the number 1."""
+LIBRARIES = ("twisted.internet.epollreactor", "twisted.internet.task", "klein", "treq", "argparse")
+"""Modules that the fork server imports for a release."""
 PAIR = "--min-rank-start 2 --target-ranks 2"
 # Runs until it is stopped in round 0, and succeeds in round 1.
 RANK = 'echo "$RANK/$WORLD_SIZE/$TORCHELASTIC_RESTART_COUNT"; [ $TORCHELASTIC_RESTART_COUNT = 1 ] || exec sleep 60'
@@ -51,7 +54,7 @@ def extract(release: str) -> Path:
     return Path(directory)
 
 
-class Process(subprocess.Popen):
+class Process:
     """A Python program that uses one release, with both output streams in a file."""
 
     def __init__(self, release: str, code: str, argv: list[str], directory: Path, environ: dict[str, str]) -> None:
@@ -59,22 +62,19 @@ class Process(subprocess.Popen):
         check = f"import sys, flodl_tw; assert flodl_tw.__file__.startswith({source!r})"
         with tempfile.NamedTemporaryFile(dir=directory, delete=False) as log:
             self.log = Path(log.name)
-            super().__init__(
-                [sys.executable, "-c", f"{check}; {code}", *argv],
-                cwd=directory,
-                env=environment({"PYTHONPATH": source, "HOME": str(directory), **environ}),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
+        server = start_server(*TWISTD_MODULES) if release == CURRENT else start_server(*LIBRARIES)
+        env = environment({"PYTHONPATH": source, "HOME": str(directory), **environ})
+        argv = [sys.executable, "-c", f"{check}; {code}", *argv]
+        self.child = spawn(argv, server, cwd=directory, env=env, stdout=self.log, stderr=self.log)
+        self.pid = self.child.pid
 
     def wait_for(self, text: str) -> None:
-        until(lambda: self.poll() is not None or text in self.log.read_text(), text)
+        until(lambda: self.child.poll() is not None or text in self.log.read_text(), text)
         assert text in self.log.read_text(), self.log.read_text()
 
     def close(self) -> None:
-        self.kill()
-        self.wait()
+        self.child.kill()
+        self.child.wait()
 
 
 class ReleaseTestCase(unittest.TestCase):
@@ -96,8 +96,8 @@ class ReleaseTestCase(unittest.TestCase):
         port_file.unlink(missing_ok=True)
         argv = f"-n --pidfile= flodl-controller --interface 127.0.0.1 --port {self.port} --port-file port {options}"
         process = self.spawn(release, code, argv.split())
-        until(lambda: port_file.exists() or process.poll() is not None, "the port file")
-        self.assertIsNone(process.poll(), process.log.read_text())
+        until(lambda: port_file.exists() or process.child.poll() is not None, "the port file")
+        self.assertIsNone(process.child.poll(), process.log.read_text())
         return process
 
     def cli(self, release: str, command: str, *argv: str) -> Process:
@@ -115,9 +115,9 @@ class ReleaseTestCase(unittest.TestCase):
 
     def assert_exits(self, process: Process, status: int = 0) -> str:
         """Check a process's exit status and return its output."""
-        process.wait(WAIT)
+        process.child.wait(WAIT)
         output = process.log.read_text()
-        self.assertEqual(process.returncode, status, output)
+        self.assertEqual(process.child.returncode, status, output)
         self.assertNotIn("Traceback", output)
         return output
 
@@ -220,7 +220,7 @@ class ProcessContractTests(ReleaseTestCase):
             (Path(script).name, float(grace), int(pid), address),
             ("guardian.py", 7, agent.pid, f"127.0.0.1:{self.port}"),
         )
-        agent.send_signal(signal.SIGTERM)
+        agent.child.send_signal(signal.SIGTERM)
         self.assert_exits(agent, 143)
         self.assert_exits(controller, 1)
 

@@ -6,8 +6,10 @@ import json
 from pathlib import Path
 from typing import Any
 
+from peers import fork_server
 from peers.torch_env import NEWEST, OLDEST, python_with
 from tests.loopback.agents import AgentTestCase, Command
+from tests.loopback.forking import ALWAYS_FRESH, start_server
 
 PROGRAMS = Path(__file__).parent / "programs"
 LONG = 600.0
@@ -32,9 +34,19 @@ class TorchTestCase(AgentTestCase):
             self.skipTest(f"there is no environment with torch {self.version}: `make torch-env` makes one")
         self.python = str(python)
 
-    def program(self, name: str, *arguments: str) -> tuple[str, ...]:
-        """Return the argv that runs a test program with this torch version."""
-        return (self.python, str(PROGRAMS / name), *arguments)
+    @property
+    def server(self) -> str:
+        """A fork server that has imported this torch version."""
+        environ = {name: value for name, value in ENVIRON.items() if name != "PYTHONPATH"}
+        return start_server("torch._dynamo", python=self.python, **environ)
+
+    def program(self, name: str | Path, *arguments: str, fresh: bool = False) -> tuple[str, ...]:
+        """Return the argv that runs a program with this torch version.
+
+        Unless ``fresh``, it starts a stand-in for a forked process. Tests of how ranks start or stop need ``fresh``.
+        """
+        stand_in = () if fresh or ALWAYS_FRESH else ("-IS", fork_server.__file__, "run", self.server)
+        return (self.python, *stand_in, str(PROGRAMS / name), *arguments)
 
     def run_world(self, *args: str, program: tuple[str, ...]) -> Command:
         """Start ``flodl-tw run``."""

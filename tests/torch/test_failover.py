@@ -18,7 +18,7 @@ class FailoverTests(Newest, test_failover.FailoverTestCase):
         controller = self.start_controller(state, port, *options).listening()
         environ = ENVIRON | test_failover.ENVIRON | {"FLODL_TW_MASTER_ADDR": "rank0", "MASTER_PORT": str(free_port())}
         launch = ("launch", "--nnodes=2", f"--rdzv-endpoint={LOOPBACK}:{port}", "--no-python")
-        program = (self.python, str(PROGRAM), str(state / "stop"))
+        program = self.program(PROGRAM, str(state / "stop"))
         nodes = [self.command(*launch, f"--host={name}", *program, environ=environ) for name in "ab"]
         until(lambda: all(b"started" in node.out for node in nodes), "the first step", LONG)
         self.kill(controller)

@@ -16,7 +16,7 @@ class ResumeTests(Newest):
     def train(self, *args: str) -> tuple[list[float], str]:
         """Run the example and return its loss for each epoch, and its output."""
         environ = {**ENVIRON, "TMPDIR": str(self.create_temp_dir())}
-        program = (self.python, str(EXAMPLE), *args)
+        program = self.program(EXAMPLE, *args)
         command = self.command("run", "-n", "2", "--hosts", "2", "--max-restarts", "1", "--", *program, environ=environ)
         self.assertEqual(command.wait(LONG), 0, command.err)
         self._no_fault(command)

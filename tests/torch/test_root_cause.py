@@ -7,7 +7,7 @@ from tests.torch.cases import LONG, Newest
 
 class RootCauseTests(Newest):
     def test_exception_is_the_cause_although_its_peer_exits_first(self) -> None:
-        command = self.run_world("-n", "2", "--hosts", "2", program=self.program("slow_exit.py"))
+        command = self.run_world("-n", "2", "--hosts", "2", program=self.program("slow_exit.py", fresh=True))
         self.assertEqual(command.wait(LONG), 1)
         self.assertRegex(command.err, r"run failed: rank 1 of host .* raised an exception\n.*ValueError: bad batch")
         self.assertIn("as a consequence, rank 0", command.err)

@@ -77,7 +77,7 @@ class Training(Torchrun):
         program = self.program("world.py", "--until", str(scanned))
         hosts = [self.host(controller.port, "gpu-a", 2, program=program)]
         controller.wait_for_state(joined_ranks=2)
-        hosts.append(self.torchrun(controller.port, "gpu-b", "--nnodes=2", *program[1:]))
+        hosts.append(self.torchrun(controller.port, "gpu-b", "--nnodes=2", "--no-python", *program))
         hosts[0].wait_for_output(b"[gpu-a:r0] broadcasting", LONG)
         for data in SILENT * 8:
             self.connect(controller, data=data)
@@ -104,7 +104,7 @@ class NewestRestartTests(Torchrun, Newest):
         token_file.touch(0o600)
         token_file.write_text(TOKEN)
         controller = self.start("--token-file", str(token_file))
-        program = self.program("rounds.py", str(directory))
+        program = self.program("rounds.py", str(directory), fresh=True)
         args = ("--nnodes=2", "--max-restarts=0", "--rdzv-id=job-7", *program[1:])
         first = self.torchrun(controller.port, "gpu-a", *args, conf=f",token_file={token_file}")
         controller.wait_for_state(LONG, joined_ranks=1)
@@ -133,7 +133,7 @@ class OldestRestartTests(Torchrun, Oldest):
     def test_world_grows_and_restarts_until_max_restarts(self) -> None:
         directory = self.create_temp_dir()
         controller = self.start("--rejoin-timeout", "1", "--grow-after", "1")
-        args = ("--nnodes=1:3", "--max-restarts=1", *self.program("rounds.py", str(directory))[1:])
+        args = ("--nnodes=1:3", "--max-restarts=1", *self.program("rounds.py", str(directory), fresh=True)[1:])
         first = self.torchrun(controller.port, "gpu-a", *args)
         self.assertEqual(self.wait_for_report(first, 0)["position"][:2], [0, 1])
         second = self.torchrun(controller.port, "gpu-b", *args)

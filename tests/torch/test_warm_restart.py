@@ -14,7 +14,9 @@ from tests.torch import cases
 
 class WarmRestartTests(cases.Newest):
     def test_warm_round_keeps_the_scripts_settings_and_draws_new_random_numbers(self) -> None:
-        command = self.run_world("-n", "2", "--max-restarts=1", "--warm-restart", program=self.program("warm.py"))
+        command = self.run_world(
+            "-n", "2", "--max-restarts=1", "--warm-restart", program=self.program("warm.py", fresh=True)
+        )
 
         def has_server() -> bool:
             self.assertEqual((command.process.poll(), command.lines("will be cold")), (None, []), command.err)

@@ -71,8 +71,8 @@ class Worlds:
 
 class OldestWorldTests(Worlds, Oldest):
     def test_run_trains_with_ddp(self) -> None:
-        # test_resume.py does this with the newest torch.
-        command = self.run_world("-n", "2", "--hosts", "2", program=self.program("world.py", "--ddp"))
+        # test_hangs.py and test_warm_restart.py start new interpreters with the newest torch.
+        command = self.run_world("-n", "2", "--hosts", "2", program=self.program("world.py", fresh=True))
         self.assertEqual(self.wait_for_reports(command), expected_reports(self.version, 1, 1))
 
 

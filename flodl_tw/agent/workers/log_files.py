@@ -9,22 +9,24 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
-from typing import Final
 
 from flodl_tw.agent.workers.guardian import ERROR_DIR_PREFIX
 from flodl_tw.core.wire.rank_errors import MAX_ERROR_FILE, RankError, read_error_file
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 
-DIR_PREFIX: Final = f"{ERROR_DIR_PREFIX}{os.urandom(8).hex()}-"
-"""A prefix unique to this process, because the temporary directory may be shared."""
+
+@cache
+def _get_dir_prefix() -> str:
+    """Return a prefix unique to this process, because the temporary directory may be shared."""
+    return f"{ERROR_DIR_PREFIX}{os.urandom(8).hex()}-"
 
 
 def error_path_prefix() -> str | None:
     """Return the path prefix that the guardian cleans up, or None if there is no temporary directory."""
     try:
-        return os.path.join(tempfile.gettempdir(), DIR_PREFIX)
+        return os.path.join(tempfile.gettempdir(), _get_dir_prefix())
     except OSError:
         return None
 
@@ -94,7 +96,7 @@ class ErrorFiles:
 
     def open(self, log: Callable[[str], None]) -> None:
         try:
-            self._directory = Path(tempfile.mkdtemp(prefix=DIR_PREFIX))
+            self._directory = Path(tempfile.mkdtemp(prefix=_get_dir_prefix()))
         except OSError as error:
             log(f"cannot create the error file directory ({error.strerror}); rank exceptions will not be reported")
 

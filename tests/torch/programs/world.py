@@ -20,18 +20,15 @@ MAX_SECS = 540
 """A stuck rank dumps its stack before the test times out."""
 
 
-def train(rank: int, *, use_ddp: bool) -> list[float]:
+def train(rank: int) -> list[float]:
     """Fit one weight to one sample per rank, and return its value after each step."""
     layer = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.zeros_(layer.weight)
-    # DDP and torch.optim import torch._dynamo, which nearly doubles a rank's CPU time.
-    model = torch.nn.parallel.DistributedDataParallel(layer) if use_ddp else layer
+    model = torch.nn.parallel.DistributedDataParallel(layer)
     weights = []
     for _ in range(STEPS):
         layer.zero_grad()
         (model(torch.tensor([[rank + 1.0]])) - 1).pow(2).mean().backward()
-        if not use_ddp:
-            dist.all_reduce(layer.weight.grad.div_(dist.get_world_size()))
         layer.weight.data -= RATE * layer.weight.grad
         weights.append(round(layer.weight.item(), 6))
     return weights
@@ -50,7 +47,6 @@ def broadcast_until(path: Path) -> None:
 def main() -> None:
     faulthandler.dump_traceback_later(MAX_SECS, exit=True)
     parser = argparse.ArgumentParser()
-    parser.add_argument("--ddp", action="store_true")
     parser.add_argument("--until", type=Path, help="broadcast until this file exists, then continue")
     args = parser.parse_args()
     dist.init_process_group("gloo")
@@ -76,7 +72,7 @@ def main() -> None:
     names = ("LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE")
     dist.all_gather_object(gathered, [int(os.environ[name]) for name in names])
     report["positions"] = gathered
-    report["weights"] = train(rank, use_ddp=args.ddp)
+    report["weights"] = train(rank)
     dist.monitored_barrier()
     print(json.dumps(report), flush=True)
     # Exit only once every rank has passed the barrier, or gloo's last message may be lost.

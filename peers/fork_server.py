@@ -1,0 +1,140 @@
+"""Runs Python programs as forks of an interpreter that has already imported their modules, to save CPU time.
+
+usage: fork_server.py serve SOCKET MODULE...    serve until the end of stdin
+       fork_server.py run SOCKET ARGUMENT...    a stand-in for ``python ARGUMENT...``
+
+A client sends one JSON request with three standard streams, and receives the PID and then the exit status. The program
+is killed if its client disconnects. Do not preload a module that stores per-process state when it is imported.
+"""
+
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import sys
+from contextlib import suppress
+
+REACTOR = "twisted.internet.reactor"
+
+
+def request_fork(path: str, streams: list[int], **request: object) -> tuple[socket.socket, int]:
+    """Start a program, given ``args``, ``cwd`` and ``env``. Return the connection and the PID."""
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    connection.connect(path)
+    socket.send_fds(connection, [json.dumps(request).encode()], streams)
+    return connection, int(connection.recv(16))
+
+
+def run_stand_in(path: str, args: list[str]) -> None:
+    """Exit as the program does. It receives no signals, but is killed if one ends this process."""
+    connection, _ = request_fork(path, [0, 1, 2], args=args, cwd=os.getcwd(), env=dict(os.environ))
+    status = int(connection.recv(16))
+    if status < 0:
+        with suppress(OSError):
+            signal.signal(-status, signal.SIG_DFL)
+        signal.raise_signal(-status)
+    os._exit(status)
+
+
+def preload(modules: list[str]) -> None:
+    """Import the modules. ``package.*`` includes submodules, and ``-name`` hides a module meanwhile."""
+    import importlib
+    import pkgutil
+
+    gc.disable()
+    # Klein imports the reactor but uses it only in `run`. Children must not share an epoll descriptor.
+    hidden = {REACTOR: type(sys)(REACTOR)} | {name[1:]: None for name in modules if name[0] == "-"}
+    sys.modules.update(hidden)
+    for name in ("runpy", *(name for name in modules if name[0] != "-")):
+        module = importlib.import_module(name.removesuffix(".*"))
+        if name.endswith(".*"):
+            for submodule in pkgutil.walk_packages(module.__path__, f"{module.__name__}."):
+                importlib.import_module(submodule.name)
+    for name in hidden:
+        del sys.modules[name]
+    # Otherwise each child's first full collection would copy every inherited page.
+    gc.freeze()
+    gc.enable()
+
+
+def report_exits(running: dict[socket.socket, int]) -> None:
+    """Send exit statuses. A child stays a zombie until its client disconnects, so that its PID is not reused."""
+    for client, pid in list(running.items()):
+        if result := os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            del running[client]
+            with suppress(OSError):
+                client.send(b"%d" % (result.si_status if result.si_code == os.CLD_EXITED else -result.si_status))
+
+
+def serve(path: str) -> tuple[dict, list[int]]:
+    """Handle requests. Return only in a forked child, with its request and streams."""
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    listener.bind(path)
+    listener.listen()
+    exits, wakeup = socket.socketpair()
+    wakeup.setblocking(False)
+    signal.set_wakeup_fd(wakeup.fileno())
+    signal.signal(signal.SIGCHLD, lambda number, frame: None)
+    print("ready", flush=True)
+    children: dict[socket.socket, int] = {}
+    running: dict[socket.socket, int] = {}
+    while True:
+        readable = select.select([0, listener, exits, *children], [], [])[0]
+        for client in [client for client in children if client in readable or 0 in readable]:
+            os.kill(children[client], signal.SIGKILL)
+            os.waitpid(children.pop(client), 0)
+            running.pop(client, None)
+            client.close()
+        if 0 in readable:
+            os._exit(0)
+        if exits in readable:
+            exits.recv(4096)
+            report_exits(running)
+        if listener in readable:
+            client = listener.accept()[0]
+            request, streams, _, _ = socket.recv_fds(client, 1 << 18, 3)
+            if not (pid := os.fork()):
+                break
+            children[client] = running[client] = pid
+            for descriptor in streams:
+                os.close(descriptor)
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    os.setsid()
+    client.send(b"%d" % os.getpid())
+    for inherited in (listener, exits, wakeup, client, *children):
+        inherited.close()
+    return json.loads(request), streams
+
+
+def run_program(request: dict, streams: list[int]) -> None:
+    """Start as a new interpreter would, including PYTHONPATH and sitecustomize, then run a script or ``-c CODE``."""
+    import runpy
+    import site
+
+    for target, descriptor in enumerate(streams):
+        os.dup2(descriptor, target)
+        os.close(descriptor)
+    os.chdir(request["cwd"])
+    os.environ.clear()
+    os.environ.update(request["env"])
+    sys.stdout.reconfigure(line_buffering="PYTHONUNBUFFERED" in os.environ)
+    if "PYTHONPATH" in os.environ:
+        sys.path[:0] = os.environ["PYTHONPATH"].split(os.pathsep)
+        sys.modules.pop("sitecustomize", None)
+        site.execsitecustomize()
+    sys.argv = request["args"]
+    if sys.argv[0] == "-c":
+        exec(sys.argv.pop(1), {"__name__": "__main__"})
+    else:
+        runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    mode, socket_path, *arguments = sys.argv[1:]
+    if mode == "run":
+        run_stand_in(socket_path, arguments)
+    preload(arguments)
+    run_program(*serve(socket_path))
