@@ -44,8 +44,8 @@ class NoWorldError(Exception):
 class Controller:
     """Starts one run at a time and advances its state at most once per reactor iteration.
 
-    ``token`` (16 bytes) is the session salt; changing it affects only new connections. If it is None,
-    admission is open and each run generates a salt. With ``rearm``, a new run follows each one.
+    ``token`` (16 bytes) authenticates hosts; changing it affects only new connections. If it is None, any host
+    may join and each run generates its own key (``salt``). With ``rearm``, a new run follows each one.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Controller:
         """The Unix time at which the current run started."""
         self.quarantine: Quarantine = {}
         self.sessions: SessionRegistry | None = None
-        """Set under ``--resume-timeout``."""
+        """None unless ``--resume-timeout`` is set."""
         self._rearm = rearm
         self.create_run()
         self.results: deque[RunEnd] = deque(maxlen=MAX_PAST_RUNS)

@@ -1,4 +1,4 @@
-"""Keeps a controller's durable record up to date, and restores the controller from it."""
+"""Saves a controller's state to the run record on disk, and restores it after a restart."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ class FailoverService(Service):
             return
         self.registry.save_error = error
         if error is None:
-            _log.info("{path} was written again", path=self._store.location)
+            _log.info("{path} is writable again", path=self._store.location)
         else:
             hint = "check the disk; ranks keep running, but no round can start or end until it is written"
             _log.error("{path} cannot be written ({error}): {hint}", path=self._store.location, error=error, hint=hint)

@@ -111,7 +111,7 @@ class WorldReplay:
             raise ReplayError(f"sent an invalid WorldFormed message: {error}") from None
 
     def report_exit(self, host: str, rank: int, code: int) -> None:
-        """Report the exit of a rank, by its final number."""
+        """Report a rank's exit to the launcher. ``rank`` is its number in the formed world."""
         if self._is_formed:
             link = self._links[host]
             link.transport.write(link.client.encode_exit(rank, code))

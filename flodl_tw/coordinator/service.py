@@ -32,7 +32,7 @@ _log = Logger()
 
 
 class CoordinatorService(Service):
-    """Follows the controller's events, and points the forwarded ``channels`` at the current coordinator."""
+    """Starts and stops coordinators in response to run events, and forwards ``channels`` to the current one."""
 
     def __init__(
         self,

@@ -44,9 +44,9 @@ def classify(host: str) -> Address:
     address = ipaddress.ip_address(host.partition("%")[0])
     if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
         address = address.ipv4_mapped
-    shown = host if "%" in host and address.version == 6 else str(address)
+    text = host if "%" in host and address.version == 6 else str(address)
     private = any(address in network for network in _PRIVATE if network.version == address.version)
-    return Address(shown, address.is_loopback, private)
+    return Address(text, address.is_loopback, private)
 
 
 def is_address(host: str) -> bool:

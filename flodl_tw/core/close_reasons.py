@@ -70,3 +70,8 @@ class LinkCloseReason(Enum):
     SILENT = "silent"
     PROTOCOL_ERROR = "protocol error"
     ABORTED = "aborted"  # Any kind of close after the host was sent an Abort.
+
+
+def describe_link_close(code: str) -> str:
+    """Return the phrase that messages use for a ``LinkCloseReason`` value."""
+    return {"silent": "connection timed out", "protocol error": code}.get(code, f"connection {code}")

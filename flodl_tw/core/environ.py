@@ -36,7 +36,7 @@ _TUNING_PREFIXES = ("OMPI_MCA_", "PMIX_MCA_")
 _IDENTITY_PREFIXES = ("OMPI_MCA_ess_", "OMPI_MCA_orte_ess_")  # How Open MPI's mpirun identifies a process.
 _SET_BY_AGENT = frozenset({"FLODL_HOST_NAME", "CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"})
 _STORE = frozenset({"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE"})
-"""The program's own rendezvous. The operator may set these unless the controller serves a store."""
+"""These locate torch's store. The operator may set them unless the controller serves the store."""
 
 
 def is_per_rank(name: str) -> bool:
@@ -62,7 +62,7 @@ def inheritable_environ(base: Mapping[str, str]) -> dict[str, str]:
 
 
 MAX_ENVIRON_BYTES: Final = 16 * 1024
-"""Total size of a host's configured variables. They travel in the envelope, which must itself fit in one variable."""
+"""Total size of a host's configured variables. They are part of its assignment, which must fit in one variable."""
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 

@@ -35,6 +35,12 @@ def collapse_repeats(labels: Iterable[str]) -> list[str]:
     return [label if count == 1 else f"{count} x {label}" for label, count in Counter(labels).items()]
 
 
+def join_truncated(items: Sequence[str], max_items: int, separator: str = ", ") -> str:
+    """Join the first ``max_items`` items and count the rest, as in ``a, b and 3 more``."""
+    more = len(items) - max_items
+    return separator.join(items[:max_items]) + (f" and {more} more" if more > 0 else "")
+
+
 def format_duration(secs: int) -> str:
     """Format seconds as ``52 s``, ``4 min 52 s`` or ``2 h 3 min``."""
     minutes, seconds = divmod(secs, 60)
@@ -71,12 +77,12 @@ def format_goal(quorum: int, target: int | None, note: str = "") -> str:
     return f"quorum {quorum}{note}" + ("" if target is None else f", target {target}")
 
 
-def describe_window(remaining: str | None, *, manual: bool, quorum: bool, verb: str = "") -> str:
-    """Describe when the join window closes. Pass ``verb="is "`` to continue a sentence."""
+def describe_window(remaining: str | None, *, manual: bool, quorum: bool) -> str:
+    """Describe when the join window closes."""
     if manual:
-        return f"{verb}open until the operator starts the run"
+        return "open until the operator starts the run"
     if remaining is None:
-        return f"{verb}overdue: the world forms as soon as quorum is met"
+        return "overdue: the world forms as soon as quorum is met"
     return f"closes in {remaining}, " + ("with quorum already met" if quorum else "if quorum is met by then")
 
 

@@ -114,13 +114,13 @@ class Fields:
             if key not in self:
                 raise ShapeError(f"missing key {key!r}: required keys are {', '.join(required)}")
 
-    def make_error(self, key: str, limit: str) -> ShapeError:
+    def make_error(self, key: str, expected: str) -> ShapeError:
         detail = ""
         if key not in self:
             detail = " is missing: it"
         elif self.include_values:
             detail = f" {format_value(self.values[key])}: it"
-        return ShapeError(f"{self.prefix}{key}{detail} must be {limit}")
+        return ShapeError(f"{self.prefix}{key}{detail} must be {expected}")
 
     def get_optional(self, key: str, read: Callable[[str], T]) -> T | None:
         """Return ``read(key)``, or None if the key is absent or null."""
@@ -168,10 +168,10 @@ class Fields:
         self, key: str, minimum: int = 0, maximum: int = MAX_COUNT, count: int | None = None
     ) -> tuple[int, ...]:
         """Return a list of integers within the range, of length ``count`` if specified."""
-        limit = f"{'' if count is None else f'{count} '}integers from {minimum} to {maximum}"
-        items = self._items(key, limit)
+        expected = f"{'' if count is None else f'{count} '}integers from {minimum} to {maximum}"
+        items = self._items(key, expected)
         if count not in (None, len(items.values)):
-            raise self.make_error(key, f"a list of {limit}")
+            raise self.make_error(key, f"a list of {expected}")
         return tuple(items.get_int(name, minimum, maximum) for name in items.values)
 
     def get_object(self, key: str) -> Fields:
@@ -186,11 +186,11 @@ class Fields:
         items = self._items(key, "objects")
         return list(map(items.get_object, items.values))
 
-    def _items(self, key: str, limit: str) -> Fields:
+    def _items(self, key: str, expected: str) -> Fields:
         """Return a list's items as fields named ``key[index]``."""
         value = self.values.get(key)
         if not isinstance(value, list):
-            raise self.make_error(key, f"a list of {limit}")
+            raise self.make_error(key, f"a list of {expected}")
         return Fields({f"{key}[{index}]": item for index, item in enumerate(value)}, self.prefix, self.include_values)
 
 

@@ -35,7 +35,7 @@ class Appender(ABC):
         """Raise OSError if this type of file is unsuitable."""
 
     @abstractmethod
-    def _follow(self) -> None:
+    def _reopen_if_needed(self) -> None:
         """Call ``_switch_file`` if the next line belongs in a new file."""
 
     @abstractmethod
@@ -50,7 +50,7 @@ class Appender(ABC):
         if self._descriptor < 0:
             return
         try:
-            self._follow()
+            self._reopen_if_needed()
             data = b"\n" + data if self._has_partial_line else data
             self._has_partial_line = os.write(self._descriptor, data) < len(data)
             if self._has_partial_line:

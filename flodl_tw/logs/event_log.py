@@ -35,9 +35,9 @@ class LineFile(Appender):
         """Recreate the file if it was moved away."""
         with contextlib.suppress(OSError):
             # The next write reports any error.
-            self._follow()
+            self._reopen_if_needed()
 
-    def _follow(self) -> None:
+    def _reopen_if_needed(self) -> None:
         if not self._is_current():
             self._switch_file()
 
@@ -47,7 +47,7 @@ class LineFile(Appender):
 
     def _report_failure(self, error: OSError) -> None:
         hint = "check the disk; the run continues and the next event retries"
-        _log.error("{name} cannot be written ({why}): {on}", name=self._name, why=error.strerror, on=hint)
+        _log.error("{name} cannot be written ({error}): {hint}", name=self._name, error=error.strerror, hint=hint)
 
     def _report_recovery(self, lost: int) -> None:
         _log.warn("{name} is writable again; lines lost: {count}", name=self._name, count=lost)

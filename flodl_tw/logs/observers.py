@@ -119,7 +119,7 @@ class RotatingLogFile(Appender):
         """Reopen the path. If that fails, warn and keep using the old file."""
         # The flag makes the next write retry, in case a full I/O queue drops this job.
         self._should_reopen = True
-        self._disk.submit(self.path, self._follow)
+        self._disk.submit(self.path, self._reopen_if_needed)
 
     def _validate(self, descriptor: int) -> None:
         # This rejects pipes but accepts /dev/null.
@@ -131,7 +131,7 @@ class RotatingLogFile(Appender):
     def _report_recovery(self, lost: int) -> None:
         _log.warn("the log file is writable again; lines lost: {lost}", lost=lost)
 
-    def _follow(self) -> None:
+    def _reopen_if_needed(self) -> None:
         """Rotate or reopen the file if necessary. After a failure, the next write retries."""
         should_reopen, self._should_reopen = self._should_reopen, False
         try:
@@ -149,7 +149,7 @@ class RotatingLogFile(Appender):
                 self._has_reopen_failed = True
                 reason = f"cannot be reopened ({error.strerror}): check the disk; still using the old file"
                 self._print_error(f"it {reason}")
-                _log.warn("--logfile {why}", why=reason)
+                _log.warn("--logfile {reason}", reason=reason)
 
     def _open_next(self) -> None:
         old = self._descriptor
@@ -190,7 +190,7 @@ class LogOutput:
             twistd["logger"] = f"{__name__}.observer"
             _outputs.append(self)
         elif json:
-            problem, hint = "--syslog and --logger have formats of their own", "drop one of the two"
+            problem, hint = "--syslog and --logger use their own formats", "remove one of the options"
             raise refuse_start(SettingError("--log-format", "json", problem, hint))
 
     def reopen(self) -> None:

@@ -113,5 +113,5 @@ class HelloReplayCache(Service):
             self._file.write(line)
 
     def _report_error(self, path: Path, error: OSError) -> None:
-        consequence = "a captured hello could be replayed after the controller restarts"
-        _log.warn("{path} cannot be used ({error}): {why}", path=str(path), error=error.strerror, why=consequence)
+        risk = "a captured hello could be replayed after the controller restarts"
+        _log.warn("{path} cannot be used ({error}): {risk}", path=str(path), error=error.strerror, risk=risk)

@@ -51,7 +51,7 @@ _log = Logger()
 class RunArchive(Service):
     """Records each run as ``ID.json`` (summary) and ``ID.jsonl`` (events and memberships) in a dedicated directory.
 
-    Write errors are only logged. ``drained`` is the id of a run that the predecessor is still recording.
+    Write errors are only logged. ``drained`` is the ID of a run that the previous controller is still recording.
     """
 
     def __init__(
@@ -60,12 +60,12 @@ class RunArchive(Service):
         directory: Path,
         drained: str | None = None,
         disk: FileIoExecutor | None = None,
-        drained_lives: Callable[[], bool] = lambda: True,
+        is_predecessor_alive: Callable[[], bool] = lambda: True,
     ) -> None:
         self._controller = controller
         self._directory = directory
         self._drained = drained
-        self.is_predecessor_alive = drained_lives
+        self.is_predecessor_alive = is_predecessor_alive
         self._disk = disk or FileIoExecutor()
         self._runs: dict[str, Summary] = {}
         """Oldest first."""
@@ -195,8 +195,8 @@ class RunArchive(Service):
         summary["rounds"] = [*summary["rounds"][1 - MAX_SUMMARY_ROUNDS :], entry]
         run = self._controller.run
         assert run.round is not None
-        facts = constraints_view(run.ledger)
-        self._write(event.run_id, format_membership_line(event, run.round.world, facts), max_bytes=MAX_WORLD_BYTES)
+        line = format_membership_line(event, run.round.world, constraints_view(run.ledger))
+        self._write(event.run_id, line, max_bytes=MAX_WORLD_BYTES)
 
     def _write(self, run_id: str, *lines: str, max_bytes: float) -> None:
         if self._written < max_bytes:
@@ -242,7 +242,7 @@ class RunArchive(Service):
         if not self._failed:
             self._failed = True
             hint = "check the disk; the run continues"
-            _log.error("{path} cannot be written ({why}): {on}", path=str(path), why=error.strerror, on=hint)
+            _log.error("{path} cannot be written ({error}): {hint}", path=str(path), error=error.strerror, hint=hint)
 
     def _delete_run(self, run_id: str) -> None:
         del self._runs[run_id]
@@ -272,7 +272,7 @@ def _size_limit(payload: RunEvent) -> float:
     return MAX_WORLD_BYTES if isinstance(payload, WorldForming | RoundOver) else MAX_EVENT_BYTES
 
 
-def format_membership_line(event: Event, world: World, facts: list[dict[str, object]]) -> str:
+def format_membership_line(event: Event, world: World, constraints: list[dict[str, object]]) -> str:
     """Return a JSON line with a world's membership digest, hosts, ranks and compatibility constraints."""
     return format_json_line(
         event.at,
@@ -284,6 +284,6 @@ def format_membership_line(event: Event, world: World, facts: list[dict[str, obj
         round=world.round,
         receipt=world.receipt,
         version=VERSION,
-        facts=facts,
+        facts=constraints,
         hosts=[{**host_view(member), "ranks": [ranks.start, ranks.stop - 1]} for member, ranks in world.assignments],
     )

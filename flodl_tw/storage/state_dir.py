@@ -86,7 +86,7 @@ def adopt_state_dir(base: Path, port: int, warn: WarningCallback) -> None:
         candidates = [lock.parent for lock in base.glob(f"*-{port}/lock")]
         previous = max(candidates, key=lambda path: path.lstat().st_mtime_ns, default=None)
     except OSError:
-        # lock_folder reports an unusable base directory.
+        # lock_state_dir reports an unusable base directory.
         return
     if previous is None:
         return

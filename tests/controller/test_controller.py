@@ -49,10 +49,10 @@ class OperatorStartTests(InMemoryTestCase):
         self.assertEqual((state["phase"], state["start_armed"]), ("training", True))
 
     def test_log_describes_the_window_for_each_start_mode(self) -> None:
-        for mode, fragment in ((MANUAL, "is held for the operator's start"), (HYBRID, "is open for 300 s")):
+        for mode, fragment in ((MANUAL, "held"), (HYBRID, "open for 300 s")):
             self.clear_log()
             ClockedController(window(start_mode=mode))
-            self.line(f"the join window {fragment}, with a hard cap of 600 s")
+            self.line("join window", fragment, "600 s", mode.value)
 
     def test_armed_without_a_quorum_until_the_cap_fails_and_stays_armed(self) -> None:
         harness = ClockedController(window(min_rank_start=2, start_mode=MANUAL))
@@ -429,7 +429,7 @@ class StopTests(InMemoryTestCase):
         self.clear_log()
         self.stop(harness)
         self.assertEqual(kinds(slow), [])
-        self.assertEqual([line for line in self.lines() if "the run has failed" in line], [])
+        self.assertEqual(self.lines(LogLevel.error), [])
 
     def test_stop_cancels_all_timers(self) -> None:
         for hosts in (0, 2):

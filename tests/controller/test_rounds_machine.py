@@ -33,8 +33,8 @@ class Host:
     def receive(self) -> None:
         for message in self.dial.messages():
             if isinstance(message, WorldFormed):
-                assert not self.training, "a world came before the last one had ended"
-                assert self.ended is None, "a world came before the host was ready"
+                assert not self.training, "a world formed before the last one had ended"
+                assert self.ended is None, "a world formed before the host was ready"
                 self.training, self.ended = True, None
                 self.rounds.append(self.dial.talk.envelope["flodl_tw"]["round"])
                 self.failed = 0

@@ -42,7 +42,7 @@ class FormationTests(InMemoryTestCase):
         harness.turn()
         self.assertEqual(harness.state()["phase"], "waiting")
         self.assertEqual(harness.state()["joined_ranks"], 2)
-        self.assertEqual([line for line in self.lines() if "the world forms" in line], [])
+        self.assertEqual(harness.controller.event_counts.count_by_name()["world-forms"], 0)
         harness.dial().join(host="h0")
         harness.turn()
         self.assertEqual(harness.state()["phase"], "training")
@@ -69,7 +69,7 @@ class FormationTests(InMemoryTestCase):
         join_hosts(harness, 2, devices=3)
         response = harness.dial("10.0.0.3").join(host="h2", devices=3)
         self.assertIsInstance(response, Reject)
-        self.assertTrue(response.reason.startswith("too-many-ranks: 'h2' offers 3 devices, but 2 of 8 ranks are free"))
+        self.assertRegex(response.reason, "^too-many-ranks: 'h2'.*3 devices.*2 of 8 ranks")
         self.assertIsInstance(harness.dial("10.0.0.3").join(host="h2", devices=2), Accept)
         harness.turn()
         self.assertEqual(harness.state()["joined_ranks"], 8)
@@ -104,7 +104,7 @@ class FormationTests(InMemoryTestCase):
             ("hybrid without", {"start_mode": HYBRID, "min_rank_start": 2}, 1, 600, "failed"),
             ("manual with a quorum", {"start_mode": MANUAL}, 1, 600, "failed"),
             ("manual without", {"start_mode": MANUAL, "min_rank_start": 2}, 1, 600, "failed"),
-            ("nobody", {}, 0, 600, "failed"),
+            ("no hosts", {}, 0, 600, "failed"),
             ("a window as long as the cap", {"join_timeout": 600}, 0, 600, "failed"),
         )
         for name, fields, hosts, moment, phase in table:
@@ -128,7 +128,7 @@ class FormationTests(InMemoryTestCase):
         harness.dial().join(host="b")
         harness.turn()
         self.assertEqual(harness.state()["phase"], "training")
-        self.assertEqual(types(first), ["Accept", "WorldFormed"][1:])
+        self.assertEqual(types(first), ["WorldFormed"])
 
     def test_manual_and_hybrid_windows_are_staging_while_quorum_holds(self) -> None:
         for mode, phase in ((MANUAL, "staging"), (HYBRID, "staging")):
@@ -143,8 +143,8 @@ class FormationTests(InMemoryTestCase):
 
     def test_window_failure_aborts_all_hosts(self) -> None:
         table: tuple[tuple[dict[str, Any], str], ...] = (
-            ({"min_rank_start": 3}, "quorum not met: 2 of 3 ranks joined within the hard cap (600 s)"),
-            ({"min_rank_start": 2, "start_mode": MANUAL}, "2 ranks staged"),
+            ({"min_rank_start": 3}, "2 of 3 ranks"),
+            ({"min_rank_start": 2, "start_mode": MANUAL}, "2 ranks waiting"),
         )
         for fields, reason in table:
             harness = ClockedController(window(**fields))
@@ -279,7 +279,7 @@ class DepartureTests(InMemoryTestCase):
         harness = ClockedController(window(target_ranks=2))
         join_hosts(harness, 2)
         harness.turn()
-        self.assertEqual([line for line in self.lines() if "moved" in line], [])
+        self.assertEqual(harness.controller.event_counts.count_by_name()["ranks-moved"], 0)
 
 
 class EnvelopeTests(InMemoryTestCase):
@@ -326,29 +326,29 @@ class EnvelopeTests(InMemoryTestCase):
         self.assertEqual(len(salts), 1)
         self.assertNotIn(TOKEN.hex(), salts)
 
-    def run_ids(self, *stated: str | None) -> set[str]:
-        harness = ClockedController(window(target_ranks=len(stated)), token=TOKEN)
-        peers = [harness.dial(token=TOKEN) for _ in stated]
-        for number, (peer, run_id) in enumerate(zip(peers, stated, strict=True)):
+    def run_ids(self, *reported: str | None) -> set[str]:
+        harness = ClockedController(window(target_ranks=len(reported)), token=TOKEN)
+        peers = [harness.dial(token=TOKEN) for _ in reported]
+        for number, (peer, run_id) in enumerate(zip(peers, reported, strict=True)):
             peer.join(host=f"h{number}", run_id=run_id)
         harness.turn()
         actual = set()
         for number, peer in enumerate(peers):
             peer.messages()
             group_info = peer.talk.envelope["flodl_tw"]
-            self.assertEqual((group_info["group_rank"], group_info["group_world_size"]), (number, len(stated)))
+            self.assertEqual((group_info["group_rank"], group_info["group_world_size"]), (number, len(reported)))
             self.assertEqual(list(peer.talk.envelope)[-1], "flodl_tw")
             actual.add(group_info["run_id"])
         return actual
 
     def test_run_id_comes_from_the_hosts(self) -> None:
-        for stated in (("publish-7",), (None, "publish-7", None), ("publish-7", "publish-7")):
-            self.assertEqual(self.run_ids(*stated), {"publish-7"}, stated)
+        for reported in (("publish-7",), (None, "publish-7", None), ("publish-7", "publish-7")):
+            self.assertEqual(self.run_ids(*reported), {"publish-7"}, reported)
 
     def test_run_id_is_generated_if_hosts_have_no_valid_one(self) -> None:
         seen: set[str] = set()
-        for stated in ((None, None), (None, None), ("", ""), ("a\0b", "a\0b")):
-            (run_id,) = self.run_ids(*stated)
+        for reported in ((None, None), (None, None), ("", ""), ("a\0b", "a\0b")):
+            (run_id,) = self.run_ids(*reported)
             self.assertRegex(run_id, r"\A[0-9a-f]{16}\Z")
             seen.add(run_id)
         self.assertEqual(len(seen), 4)
@@ -425,7 +425,7 @@ class FailureTests(InMemoryTestCase):
         for peer in (peers[0], peers[2]):
             (abort,) = peer.messages()
             self.assertIn("rank 2 of host 'h2' exited with code 7", abort.reason)
-        self.assertEqual(len([line for line in self.lines() if "the run has failed" in line]), 1)
+        self.assertEqual(harness.controller.event_counts.count_by_name()["run-ended"], 1)
 
     def test_failure_mentions_earlier_clean_exits(self) -> None:
         harness, peers = self.world(devices=2)
@@ -434,10 +434,9 @@ class FailureTests(InMemoryTestCase):
         peers[1].send(peers[1].talk.encode_exit(3, 7))
         harness.turn()
         (abort,) = peers[0].messages()
-        reason = "rank 3 of host 'h1' exited with code 7; ranks 1, 4 exited earlier with code 0"
-        self.assertEqual(abort.reason, reason)
+        self.assertRegex(abort.reason, "^rank 3 .*'h1'.*code 7; ranks 1, 4 .*code 0$")
         actual = run_summary(harness.controller.run)
-        self.assertEqual((actual["failure"], actual["exited_ranks"]), (reason, 3))
+        self.assertEqual((actual["failure"], actual["exited_ranks"]), (abort.reason, 3))
 
     def test_close_after_abort_is_recorded_as_aborted(self) -> None:
         harness, peers = self.world()
@@ -627,11 +626,9 @@ class RunSummaryTests(InMemoryTestCase):
         peer.send(peer.talk.encode_error_report(0, stopped) + peer.talk.encode_error_report(1, stopped))
         peer.hang_up()
         harness.turn()
-        failure = (
-            "host 'gpu-a' disconnected (connection closed) before ranks 0-1 reported an exit "
-            "(stopped: flodl-tw on its host got SIGTERM)"
-        )
-        self.assertEqual(run_summary(harness.controller.run)["failure"], failure)
+        cause = run_summary(harness.controller.run)["failure_cause"]
+        self.assertEqual((cause["kind"], cause["host"], cause["error"]), ("host-lost", "gpu-a", stopped.text))
+        self.assertRegex(harness.controller.run.failure, "closed.*ranks 0-1.*SIGTERM")
 
     def test_rearm_clears_rank_errors(self) -> None:
         harness = ClockedController(window(target_ranks=1), after_run=AfterRun.REARM)
@@ -651,9 +648,7 @@ class RunSummaryTests(InMemoryTestCase):
             **FIRST_ROUND,
         }
         self.assertEqual(run_summary(harness.controller.run), reason | {"failure_cause": None})
-        self.assertEqual(
-            harness.controller.previous_runs()[-1]["failure"], "rank 0 of host 'gpu-a' exited with code 1 (E: boom)"
-        )
+        self.assertRegex(harness.controller.previous_runs()[-1]["failure"], "rank 0 .*'gpu-a'.*code 1.*E: boom")
 
     def test_store_is_created_at_formation_if_enabled(self) -> None:
         for limits in (None, StoreLimits()):

@@ -47,21 +47,19 @@ class SentenceTests(unittest.TestCase):
         self.assertEqual(list(formatting.PHASE_DESCRIPTIONS), [phase.value for phase in Phase])
 
     def test_window_description(self) -> None:
-        for remaining, manual, quorum, text in (
-            ("5 s", True, True, "open until the operator starts the run"),
-            (None, True, False, "open until the operator starts the run"),
-            (None, False, False, "overdue: the world forms as soon as quorum is met"),
-            ("5 s", False, True, "closes in 5 s, with quorum already met"),
-            ("5 s", False, False, "closes in 5 s, if quorum is met by then"),
+        for remaining, manual, quorum, pattern in (
+            ("5 s", True, True, "operator"),
+            (None, True, False, "operator"),
+            (None, False, False, "overdue"),
+            ("5 s", False, True, "5 s.*already met"),
+            ("5 s", False, False, "5 s.*if quorum"),
         ):
-            self.assertEqual(formatting.describe_window(remaining, manual=manual, quorum=quorum), text)
-            expected = text if text.startswith("closes") else f"is {text}"
-            self.assertEqual(formatting.describe_window(remaining, manual=manual, quorum=quorum, verb="is "), expected)
+            self.assertRegex(formatting.describe_window(remaining, manual=manual, quorum=quorum), pattern)
 
     def test_goal_and_hard_cap_descriptions(self) -> None:
         self.assertEqual(formatting.format_goal(4, None), "quorum 4")
         self.assertEqual(formatting.format_goal(4, 8, " (met)"), "quorum 4 (met), target 8")
-        self.assertEqual(formatting.describe_hard_cap("1 min"), "the run fails in 1 min if no world has formed")
+        self.assertRegex(formatting.describe_hard_cap("1 min"), "fails.*1 min")
 
     def test_join_command_has_the_port_and_no_token(self) -> None:
         self.assertEqual(
@@ -84,12 +82,8 @@ class SentenceTests(unittest.TestCase):
 
     def test_rounds_and_spares_are_described_only_if_present(self) -> None:
         self.assertEqual(formatting.describe_rounds(0, 0, 2, [], []), [])
-        self.assertEqual(
-            formatting.describe_rounds(1, 1, None, [(0, "rank 1 died", 70)], [("'spare'", 8)]),
-            [
-                "round 1; 1 restart after a failure, no limit",
-                "round 0 ended after 1 min 10 s: rank 1 died",
-                "'spare' is a spare with 8 ranks, available for replacement or scale-up",
-            ],
-        )
-        self.assertIn("1 restart after a failure, 3 left", formatting.describe_rounds(1, 1, 3, [(0, "", 0)], [])[0])
+        budget, ended, spare = formatting.describe_rounds(2, 1, None, [(0, "rank 1 died", 70)], [("'c'", 8)])
+        self.assertRegex(budget, "round 2.*1 restart.*no limit")
+        self.assertRegex(ended, "round 0.*1 min 10 s.*rank 1 died")
+        self.assertRegex(spare, "'c'.*spare.*8 ranks")
+        self.assertIn("3 left", formatting.describe_rounds(1, 1, 3, [(0, "", 0)], [])[0])

@@ -15,7 +15,7 @@ from flodl_tw.core.sanitize import (
 )
 
 LONG = "x" * 1000
-BEGINNING = "x" * MAX_VALUE_CHARS + "…"
+TRUNCATED = "x" * MAX_VALUE_CHARS + "…"
 
 
 class LogTextTests(unittest.TestCase):
@@ -23,7 +23,7 @@ class LogTextTests(unittest.TestCase):
         for value, text in (
             ("a\nb", r"'a\nb'"),
             ("x" * MAX_VALUE_CHARS, f"'{'x' * MAX_VALUE_CHARS}'"),
-            (LONG, f"'{BEGINNING}'"),
+            (LONG, f"'{TRUNCATED}'"),
             ([LONG, LONG], "(a list of 2)"),
             ({LONG: LONG}, "(an object)"),
             (None, "null"),
@@ -35,7 +35,7 @@ class LogTextTests(unittest.TestCase):
     def test_name_is_truncated_only_over_the_limit(self) -> None:
         complete = "x" * MAX_TEXT_BYTES
         self.assertEqual(quote_name(complete), f"'{complete}'")
-        self.assertEqual(quote_name(complete + "x"), f"'{BEGINNING}'")
+        self.assertEqual(quote_name(complete + "x"), f"'{TRUNCATED}'")
         self.assertEqual(quote_name("\x1b"), r"'\x1b'")
 
     def test_limit_of_a_name_is_in_bytes(self) -> None:

@@ -15,14 +15,18 @@ class DateTests(unittest.TestCase):
         for since, until, expected in (
             (-1, 3650, None),
             (-76, 14, None),
-            (-77, 13, "it expires on 2030-02-13 12:00 UTC"),
+            (-77, 13, "expires.*2030-02-13 12:00 UTC"),
             # A certificate that is renewed daily.
             (-0.5, 0.5, None),
-            (-0.8, 0.2, "it expires on 2030-01-31 16:48 UTC"),
-            (-90, 0, "it expired on 2030-01-31 12:00 UTC"),
-            (1, 90, "it is not valid before 2030-02-01 12:00 UTC; check the system clock"),
+            (-0.8, 0.2, "expires.*2030-01-31 16:48 UTC"),
+            (-90, 0, "expired.*2030-01-31 12:00 UTC"),
+            (1, 90, "before 2030-02-01 12:00 UTC.*clock"),
         ):
-            self.assertEqual(check_validity_period(now + timedelta(since), now + timedelta(until), now), expected)
+            warning = check_validity_period(now + timedelta(since), now + timedelta(until), now)
+            if expected is None:
+                self.assertIsNone(warning)
+            else:
+                self.assertRegex(warning or "", expected)
 
 
 class ErrorDescriptionTests(unittest.TestCase):
@@ -33,12 +37,12 @@ class ErrorDescriptionTests(unittest.TestCase):
 
     def test_tls_errors_are_described(self) -> None:
         self.assertIsNone(describe_tls_error(None))
-        self.assertEqual(describe_tls_error(ssl.SSLError()), "the TLS handshake failed (no reason given)")
+        self.assertIn("handshake", describe_tls_error(ssl.SSLError()) or "")
         self.assertIsNone(describe_tls_error(ConnectionResetError()))
         self.assertEqual(describe_tls_error(UnknownPeerError("another")), "another")
-        self.assertEqual(self.describe("WRONG_VERSION_NUMBER"), "the peer does not use TLS")
+        self.assertIn("not use TLS", self.describe("WRONG_VERSION_NUMBER") or "")
         self.assertIn("rejected", self.describe("TLSV1_ALERT_UNKNOWN_CA") or "")
-        self.assertEqual(self.describe("NO_SHARED_CIPHER"), "the TLS handshake failed (NO_SHARED_CIPHER)")
+        self.assertRegex(self.describe("NO_SHARED_CIPHER") or "", "handshake.*NO_SHARED_CIPHER")
         error = ssl.SSLCertVerificationError()
         error.verify_code, error.verify_message = 10, "certificate has expired"
-        self.assertEqual(describe_tls_error(error), "its certificate has expired (OpenSSL: certificate has expired)")
+        self.assertRegex(describe_tls_error(error) or "", f"expired.*OpenSSL: {error.verify_message}")

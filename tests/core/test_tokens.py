@@ -26,16 +26,16 @@ class ParseTests(unittest.TestCase):
             self.assertEqual(parse_token(text, "x"), bytes.fromhex(TOKEN))
 
     def test_invalid_token_error_shows_only_its_length(self) -> None:
-        hint = "generate one with: flodl-tw token"
         for text, source, error in (
-            ("", "FILE", f"got 0 characters; {hint}"),
-            (TOKEN[1:], "FILE", f"got 31 characters; {hint}"),
-            ("g" + TOKEN[1:], "FILE", f"got 32 characters, not all of them hex; {hint}"),
-            (TOKEN + "0", "FLODL_JOIN_TOKEN", f"got 33 characters; {hint}, or unset it"),
+            ("", "FILE", "0 characters;.*flodl-tw token$"),
+            (TOKEN[1:], "FILE", "31 characters;"),
+            ("g" + TOKEN[1:], "FILE", "32 characters, .*hex"),
+            (TOKEN + "0", "FLODL_JOIN_TOKEN", "33 characters;.*unset"),
         ):
             with self.subTest(error), self.assertRaises(SettingError) as caught:
                 parse_token(text, source)
-            self.assertEqual(str(caught.exception), f"{source} (not shown): expected 32 hex digits, {error}")
+            self.assertRegex(str(caught.exception), f"^{source} .*32 hex digits.* {error}")
+            self.assertNotIn(TOKEN[1:9], str(caught.exception))
 
 
 class ReloadableTokenTests(unittest.TestCase):

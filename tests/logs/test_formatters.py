@@ -48,13 +48,13 @@ class LogFormatTests(InMemoryTestCase):
         except ValueError:
             log.failure("it broke")
         self.flushLoggedErrors(ValueError)
-        warned, broke = self.written()
-        self.assertEqual([*warned], HEAD)
-        self.assertEqual((warned["level"], warned["logger"]), ("warn", "somebody"))
-        self.assertEqual(warned["text"], "two\nlines, and ü")
-        self.assertEqual(broke["level"], "critical")
-        self.assertIn("it broke\nTraceback", broke["text"])
-        self.assertIn("ValueError: wrong", broke["text"])
+        warning, failure = self.written()
+        self.assertEqual([*warning], HEAD)
+        self.assertEqual((warning["level"], warning["logger"]), ("warn", "somebody"))
+        self.assertEqual(warning["text"], "two\nlines, and ü")
+        self.assertEqual(failure["level"], "critical")
+        self.assertIn("it broke\nTraceback", failure["text"])
+        self.assertIn("ValueError: wrong", failure["text"])
 
     def test_token_is_redacted_in_both_formats(self) -> None:
         token = parse_token(TOKEN.hex(), "a test")

@@ -147,16 +147,16 @@ class RunArchiveTests(InMemoryTestCase):
         harness = self.create_harness()
         first = self.run_one(harness)
         # Drop writes while the second run ends and the third starts.
-        do, full = FileIoExecutor.submit, True
+        submit, full = FileIoExecutor.submit, True
 
         def dropping(
-            disk: FileIoExecutor, path: object, work: Callable[[], Any], then: Callable[[Any], object] | None
+            disk: FileIoExecutor, path: object, work: Callable[[], Any], callback: Callable[[Any], object] | None
         ) -> None:
-            if then is not None or not full:
-                do(disk, path, work, then)
+            if callback is not None or not full:
+                submit(disk, path, work, callback)
 
         with mock.patch.object(
-            FileIoExecutor, "submit", lambda disk, path, work, then=None: dropping(disk, path, work, then)
+            FileIoExecutor, "submit", lambda disk, path, work, callback=None: dropping(disk, path, work, callback)
         ):
             second = self.run_one(harness)
             full = False

@@ -41,9 +41,9 @@ class SessionState:
     key: bytes = field(repr=False)
     grace_secs: float
     lease_secs: int = 0
-    """The lease of the host's latest round, or 0 if it is not in a resumable one."""
+    """How long the host's ranks may run without the controller, or 0 if its round is not resumable."""
     received: int = 0
-    """The number of the last frame that was applied."""
+    """The sequence number of the last frame that was applied."""
     may_have_ranks: bool = False
     round_ended: RoundEnded | None = None
     """The message that the host has yet to answer with Ready."""

@@ -36,7 +36,7 @@ class SessionRegistry:
     def __post_init__(self) -> None:
         self.sessions: dict[str, HostSession] = {}
         self.awaited: dict[HostSession, str] = {}
-        """The names of the hosts that block the next world, because they are away or fenced."""
+        """The names of the hosts that block the next world, because they may reconnect or still have ranks."""
         self.save_error: str | None = None
         """The reason why the record is out of date, if it cannot be written."""
         self._blocker: str | None = None
@@ -68,7 +68,7 @@ class SessionRegistry:
             self.update(session)
 
     def _start_round(self, run: Run, round_: Round) -> None:
-        """Grant leases if every member of a new world can resume, and hold its assignments until it is recorded."""
+        """Make a new round resumable if all its hosts support that, and delay its assignments until it is saved."""
         self._blocker = _find_blocker(run, round_)
         round_.is_recorded, round_.is_resumable = False, self._blocker is None
         for session in self.sessions.values():
@@ -156,8 +156,8 @@ class SessionRegistry:
 
 
 def _find_blocker(run: Run, round_: Round) -> str | None:
-    if unable := [member for member in round_.members if not isinstance(run.links[member], HostSession)]:
-        return f"{format_hosts(unable)} must join with a current flodl-tw agent and --master-addr rank0"
+    if unsupported := [member for member in round_.members if not isinstance(run.links[member], HostSession)]:
+        return f"{format_hosts(unsupported)} must join with a current flodl-tw agent and --master-addr rank0"
     first = next(iter(round_.members))
     if run.links[first].is_tunnelled:
         return f"{format_hosts([first])} has rank 0 but joined through flodl-tw tunnel, which hides its address"

@@ -1,4 +1,8 @@
-"""The controller's side of a session: a host's membership, which can continue on a new connection."""
+"""The controller's side of a session: a host's membership, which can continue on a new connection.
+
+Each acknowledged heartbeat renews a host's lease, the time for which its ranks may run without the controller.
+A disconnected member is "away". A host that left the run but may still have ranks is "fenced": the next world waits.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +56,7 @@ class SessionOwner(Protocol):
 
 
 class HostSession:
-    """A ``ControlLink`` that stays open while its host is disconnected, until the host's lease expires.
-
-    After the host has left the run, the session delays the next world for as long as the host may have running ranks.
-    """
+    """A ``ControlLink`` that stays open while its host is disconnected, until the host's lease expires."""
 
     def __init__(self, owner: SessionOwner, state: SessionState, run: Run, member: Member | None) -> None:
         self.id = derive_session_id(state.key)
@@ -83,7 +84,7 @@ class HostSession:
 
     @property
     def fence_deadline(self) -> float:
-        """The time by which the guardian has killed the host's ranks."""
+        """The time by which the host's guardian process must have killed its ranks."""
         return self.renewed_at + self.state.lease_secs + self.state.grace_secs + FENCE_MARGIN_SECS
 
     # ControlLink
@@ -106,12 +107,12 @@ class HostSession:
             self._send(message)
 
     def send_abort(self, reason: str) -> None:
-        # Abort does not wait for the record, so that an operator can stop a run whose disk has failed.
+        # Send Abort without waiting for a save, so that an operator can stop a run whose disk has failed.
         self.state.abort_reason = reason
         if self.connection is not None:
             (self.connection.write_abort if self.state.lease_secs else self.connection.send_abort)(reason)
         if not self.run.state.has_ended:
-            # The run is evicting the host and may form the next world in this call, so the fence must be up.
+            # The run is evicting the host and may form the next world in this call, so fence the host now.
             self._leave_run(LinkCloseReason.ABORTED)
 
     def finish(self) -> None:
@@ -146,7 +147,7 @@ class HostSession:
                 self.send_world(round_.world, self.member, round_.members[self.member])
 
     def detach(self, reason: LinkCloseReason) -> None:
-        """Handle the end of the connection."""
+        """Handle a closed connection."""
         self.connection, self._close_reason = None, reason
         if not self.state.lease_secs:
             self._leave_run(reason)

@@ -53,7 +53,7 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
     round_ = Round(world, None, {member: member.offer.options.lease_grace or 0 for member, _ in assignments})
     round_.first_failure, round_.is_preempted = record.first_failure, record.is_preempted
     round_.is_resumable = True
-    # Sessions repeat the assignment when their host resumes.
+    # Each session resends its assignment when its host reconnects.
     round_.unsent.clear()
     round_.assignments_sent_at = now
     round_.exits.errors.update(record.errors)

@@ -20,7 +20,7 @@ _AMD = re.compile(r"(rocm|gfx)[0-9]")
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A hello with its connection's protocol version, remote and local address, TLS status and join options."""
+    """A join request: a hello and details of its connection. ``dialed`` is the address that the host connected to."""
 
     hello: Hello
     version: int
@@ -70,7 +70,7 @@ def quote_value(value: object) -> str:
     return str(value)
 
 
-def format_value(value: object) -> str:
+def format_unquoted(value: object) -> str:
     """Return ``quote_value`` without quotes, for tables and JSON."""
     return short_id(value) if isinstance(value, str) else quote_value(value)
 
@@ -126,4 +126,4 @@ CONSTRAINTS: Final[tuple[Constraint[object], ...]] = (
     NCCL_CONSTRAINT,
     MODEL_CONSTRAINT,
 )
-CONSTRAINTS_BY_CODE: Final = {fact.code.value: fact for fact in CONSTRAINTS}
+CONSTRAINTS_BY_CODE: Final = {constraint.code.value: constraint for constraint in CONSTRAINTS}

@@ -17,7 +17,7 @@ from flodl_tw.core.membership.constraints import (
     Constraint,
     Offer,
     format_setter_hint,
-    format_value,
+    format_unquoted,
     quote_value,
 )
 from flodl_tw.core.sanitize import MAX_TEXT_BYTES, is_too_long, quote_name
@@ -33,7 +33,7 @@ MAX_LABELS: Final = 256
 class Member:
     """An admitted host. ``Ledger.roster`` has its final ranks.
 
-    ``accepted_from`` is the first rank in its Accept. ``joined_at`` is in seconds since the window opened.
+    ``accepted_from`` is its first rank at admission. ``joined_at`` is in seconds since the window opened.
     """
 
     offer: Offer
@@ -355,7 +355,9 @@ def build_constraint_check(constraint: Constraint[object]) -> Check:
         host, wanted = quote_name(offer.hello.host), quote_value(expected)
         hint = constraint.hint.format(host=host, expected=wanted)
         problem = f"has {constraint.name} {quote_value(offered)}, this run has {wanted}, set by {source}"
-        return Refusal(constraint.code, problem, hint + caveat, host, format_value(offered), format_value(expected))
+        return Refusal(
+            constraint.code, problem, hint + caveat, host, format_unquoted(offered), format_unquoted(expected)
+        )
 
     return check
 
@@ -379,7 +381,7 @@ CHECKS: Final[tuple[Check, ...]] = (
     check_repeated_device,
     build_constraint_check(VERSION_CONSTRAINT),
     check_duplicate,
-    *(build_constraint_check(fact) for fact in CONSTRAINTS if fact is not VERSION_CONSTRAINT),
+    *(build_constraint_check(constraint) for constraint in CONSTRAINTS if constraint is not VERSION_CONSTRAINT),
     check_node_rank,
     check_capacity,
 )

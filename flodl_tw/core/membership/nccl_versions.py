@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from flodl_tw.core.formatting import join_truncated
 from flodl_tw.core.membership.constraints import NCCL_CONSTRAINT, quote_value
 from flodl_tw.core.membership.ledger import Ledger
 
@@ -25,9 +26,5 @@ def describe_patch_mismatch(ledger: Ledger) -> str | None:
     if len(hosts) < 2 or max(hosts) < FIRST_STRICT_VERSION:
         return None
     groups = sorted(hosts.items(), key=lambda group: len(group[1]))
-    return _join([f"{quote_value(version)} on {_join(names, ', ')}" for version, names in groups], "; ")
-
-
-def _join(items: list[str], separator: str) -> str:
-    more = f" and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else ""
-    return separator.join(items[:MAX_LISTED]) + more
+    parts = [f"{quote_value(version)} on {join_truncated(names, MAX_LISTED)}" for version, names in groups]
+    return join_truncated(parts, MAX_LISTED, "; ")

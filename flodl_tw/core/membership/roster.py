@@ -21,7 +21,7 @@ class ListedHost(NamedTuple):
 
 @dataclass(frozen=True)
 class RosterLayout:
-    """The listed hosts by name. ``derived`` names the options whose value is the roster's rank count."""
+    """The listed hosts by name. ``derived`` names the options that defaulted to their total rank count."""
 
     hosts: Mapping[str, ListedHost] = field(default_factory=dict)
     derived: frozenset[str] = frozenset()

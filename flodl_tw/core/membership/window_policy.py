@@ -12,7 +12,7 @@ from flodl_tw.core.formatting import format_count, format_fraction
 from flodl_tw.core.json_fields import Fields
 
 DEFAULT_CAP: Final = 600
-"""The default hard cap in seconds, unless the window itself is longer."""
+"""The default hard cap (``--max-join-timeout``) in seconds, unless ``--join-timeout`` is longer."""
 
 
 class StartMode(Enum):
@@ -38,7 +38,7 @@ class Phase(Enum):
 class WindowSettings:
     """The conditions that close the join window.
 
-    ``window_secs`` and ``cap_secs`` are ``join_timeout`` and ``max_join_timeout`` after scaling.
+    ``window_secs`` and ``cap_secs`` are ``join_timeout`` and ``max_join_timeout`` times the timeout scale.
     ``max_rejects`` limits the number of authenticated hosts that are refused; 0 means unlimited.
     """
 
@@ -62,15 +62,15 @@ class WindowSettings:
         """Raise SettingError if settings conflict. ``source`` maps an option name to where it was set."""
         target = self.target_ranks
         if target is not None and self.start_mode is StartMode.MANUAL:
-            limit = "it has no effect with --start manual"
-            raise SettingError(source("target-ranks"), target, limit, "remove it, or use --start hybrid")
+            problem = "it has no effect with --start manual"
+            raise SettingError(source("target-ranks"), target, problem, "remove it, or use --start hybrid")
         if target is not None and target < self.min_rank_start:
-            limit = f"the minimum is --min-rank-start, {self.min_rank_start}"
-            raise SettingError(source("target-ranks"), target, limit, "raise it, or lower --min-rank-start")
+            problem = f"the minimum is --min-rank-start, {self.min_rank_start}"
+            raise SettingError(source("target-ranks"), target, problem, "raise it, or lower --min-rank-start")
         if self.max_join_timeout < self.join_timeout:
-            limit = f"the minimum is --join-timeout, {self.join_timeout} s"
+            problem = f"the minimum is --join-timeout, {self.join_timeout} s"
             hint = "raise it, or lower --join-timeout"
-            raise SettingError(source("max-join-timeout"), self.max_join_timeout, limit, hint)
+            raise SettingError(source("max-join-timeout"), self.max_join_timeout, problem, hint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +189,7 @@ def decide_window(settings: WindowSettings, now: WindowStatus) -> WindowDecision
     if quorum:
         return Failed(
             f"the run was not started within the hard cap ({format_cap(settings)}), with "
-            f"{format_count(now.joined_ranks, 'rank')} staged; start it sooner, or raise --max-join-timeout"
+            f"{format_count(now.joined_ranks, 'rank')} waiting; start it sooner, or raise --max-join-timeout"
         )
     return Failed(
         f"quorum not met: {format_fraction(now.joined_ranks, settings.min_rank_start, 'rank')} joined "

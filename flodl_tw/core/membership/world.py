@@ -1,4 +1,4 @@
-"""The formed world, and the envelope and relay spec that each host receives."""
+"""The formed world, and the rank assignment (envelope) and relay settings that each host receives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules that name the rank which stalls or slows a world."""
+"""Rules that identify the rank that stalls or slows a world."""
 
 from __future__ import annotations
 

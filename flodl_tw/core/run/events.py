@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import ClassVar, Final
 
+from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.membership.window_policy import DecisionInputs
 from flodl_tw.core.run.coordinator import CoordinatorState
@@ -67,9 +68,9 @@ class WindowOpened(RunEvent):
 
     @property
     def text(self) -> str:
-        admission = "credentialed" if self.credentialed else "open"
+        admission = "by token" if self.credentialed else "open"
         return (
-            f"the join window is {self.until}, with a hard cap of {self.cap_secs:g} s, start {self.start}, "
+            f"the join window is {self.until}, with a hard cap of {self.cap_secs:g} s, start mode {self.start}, "
             f"admission {admission}: {self.standing}; {self.forms}"
         )
 
@@ -143,7 +144,7 @@ class HostLeft(RunEvent):
     @property
     def text(self) -> str:
         when = "as a spare" if self.waited else "during the join window"
-        return f"{self.host!r} left {when} (connection {self.end}): {self.standing}"
+        return f"{self.host!r} left {when} ({describe_link_close(self.end)}): {self.standing}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -275,7 +276,7 @@ class HostLost(RunEvent):
 
     @property
     def detail(self) -> str:
-        status = "stopped responding" if self.end == "silent" else f"disconnected (connection {self.end})"
+        status = "stopped responding" if self.end == "silent" else f"disconnected ({describe_link_close(self.end)})"
         return f"{status} before {format_ranks(self.ranks)} reported an exit"
 
     @property
@@ -547,7 +548,8 @@ class HostAway(RunEvent):
 
     @property
     def text(self) -> str:
-        return f"{self.host!r} is away (connection {self.end}); waiting up to {self.timeout_secs} s for it to resume"
+        reason = describe_link_close(self.end)
+        return f"{self.host!r} disconnected ({reason}); waiting up to {self.timeout_secs} s for it to resume"
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,7 +54,7 @@ class HangDetector:
         self._links = links
         self._publish = publish
         self._query: _StackQuery | None = None
-        self._is_declared = False
+        self._is_hang_declared = False
 
     def record(self, member: Member, message: ProgressReport | RankLocation, now: float) -> bool:
         """Apply a host's message, and return whether ``evaluate`` or ``deadlines`` must be called."""
@@ -62,7 +62,7 @@ class HangDetector:
             return False
         if isinstance(message, RankLocation):
             return self._record_location(member, message)
-        return not self._is_declared and self._record_report(member, message, now)
+        return not self._is_hang_declared and self._record_report(member, message, now)
 
     def _record_report(self, member: Member, report: ProgressReport, now: float) -> bool:
         progress, stall, pause = self._progress, self.stall, self._progress.pause_secs
@@ -92,16 +92,16 @@ class HangDetector:
     def deadlines(self) -> list[float]:
         if self._query is None:
             return []
-        settle_secs = 0 if self._is_declared else SETTLE_SECS
+        settle_secs = 0 if self._is_hang_declared else SETTLE_SECS
         return [self._query.sent_at + (STACK_WAIT_SECS if self._query.pending else settle_secs)]
 
     def evaluate(self, now: float) -> RunFailure | None:
-        """Conclude a finished stack query. Return the failure if the round must end."""
+        """Process a stack query that has completed or timed out. Return the failure if the round must end."""
         query = self._query
         if query is None or now < self.deadlines()[0]:
             return None
         self._query = None
-        if self._is_declared:
+        if self._is_hang_declared:
             assert self.stall is not None
             self.stall = _add_location(self.stall, query.locations)
             return self._create_failure(self.stall)
@@ -109,7 +109,7 @@ class HangDetector:
         if is_new:
             self._publish(self.stall)
         if self._has_timed_out():
-            self._is_declared, rank = True, self.stall.rank
+            self._is_hang_declared, rank = True, self.stall.rank
             self._query = _StackQuery(now, set() if rank is None else {rank})
             self._broadcast(HangDeclared(self._round.world.round, rank))
         return None
@@ -119,7 +119,7 @@ class HangDetector:
         stall, error = self.stall, failure.error or ""
         # NCCL's watchdog aborts the process.
         is_peer_error = failure.exit_code == -SIGABRT or is_consequence(failure)
-        if failure.kind is not FailureKind.RANK_EXIT or not (is_peer_error or self._is_declared):
+        if failure.kind is not FailureKind.RANK_EXIT or not (is_peer_error or self._is_hang_declared):
             return failure
         if stall is None and _TIMEOUT.search(error) and self._progress.pause_secs >= MIN_TORCH_TIMEOUT_SECS:
             # torch's timeout is shorter than the stall limit, so only the counters are available.

@@ -63,7 +63,7 @@ class JoinWindow:
         self.stopping: dict[Member, float] = {}
         """Members that are still stopping the previous round's ranks, with their deadlines."""
         self.awaited: Collection[str] = ()
-        """The fence: hosts that are out of contact and may resume or still have ranks."""
+        """Hosts that delay the next world because they may reconnect or still have running ranks."""
         self.is_probing_model = False
         """Whether the coordinator's model signature is still being determined."""
         self._coordinator_secs = 0 if settings.coordinator is None else settings.coordinator.start_secs
@@ -78,7 +78,7 @@ class JoinWindow:
         self._closed = False
         self._layout = settings.launch.layout
         self._surplus = 0
-        """Ranks that members offer beyond those in the roster."""
+        """Ranks that members offer beyond those in the cluster file."""
         self._counted_moves = -1
 
     def open(self, age: float = 0) -> None:
@@ -133,7 +133,7 @@ class JoinWindow:
         self.settings = replace(initial, target_ranks=target, start_mode=StartMode.AUTO)
         self.promote_spares()
         self._recount_surplus()
-        # torchrun's last call waits for missing hosts, which exist only after a failure.
+        # torchrun's last-call timeout waits for missing hosts, which exist only after a failure.
         self.torchrun.reopen(has_last_call=after_failure)
         self.settings = replace(
             self.settings,
@@ -228,7 +228,7 @@ class JoinWindow:
         return None if decision is None or self._torchrun_grace() > 0 else decision
 
     def _decide_without_grace(self) -> WindowDecision:
-        # A window that stays open with all ranks also does with the usable ones, which take linear time to count.
+        # Counting the usable ranks takes linear time, so skip it if even all ranks would leave the window open.
         all_ranks = WindowStatus(self.ledger.world_ranks, self.elapsed, self.armed, self.refused)
         if decide_window(self.settings, all_ranks) is None:
             return None
@@ -245,7 +245,7 @@ class JoinWindow:
         return self.torchrun.grace_remaining(self.settings, self._opened, self._last_join_at, self._seconds())
 
     def check_offer(self, offer: Offer, phase: Phase | None = None) -> Refusal | None:
-        """Update the ledger's rank limit and return the offer's refusal, if any. ``phase`` is None while open."""
+        """Update the rank limit and return a refusal or None. ``phase`` is None while the window is open."""
         if offer.options.unhealthy:
             return Refusal(RefusalCode.UNHEALTHY, offer.options.unhealthy, "repair or replace the host")
         decision = self._decide_for_admission() if phase is None else None
@@ -327,7 +327,7 @@ class JoinWindow:
         if member in self.ledger.spares:
             return SPARE_WAIT_SECS
         if self.rounds.rank_multiple > 1 or self.awaited or (self.stopping and self.rounds.resume_secs):
-            # Any host may become a spare when the world forms, and a fence can outlast the window.
+            # Any host may become a spare when the world forms, and waiting for a lost host can outlast the window.
             return SPARE_WAIT_SECS - 1
         return max(countdown(self.settings.cap_secs, self.elapsed) or 0, int(self.hold_secs)) + self._coordinator_secs
 

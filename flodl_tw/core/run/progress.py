@@ -47,7 +47,7 @@ class WorldProgress:
         """
         if report.first % RANKS_PER_REPORT or len(report.probes) != min(RANKS_PER_REPORT, member.size - report.first):
             raise ViolationError(f"a progress report from local rank {report.first} does not match the host's ranks")
-        if report.states.strip("Tt"):
+        if report.states.strip("Tt"):  # At least one rank is not stopped.
             gap, self._reported_at = now - self._reported_at, now
             secs = gap if gap <= MAX_REPORT_GAP_SECS else 1
             self.elapsed_secs += secs

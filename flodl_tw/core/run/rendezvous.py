@@ -1,4 +1,4 @@
-"""The native rendezvous, in which ranks agree on a communicator's unique ID.
+"""flodl's rendezvous, in which ranks agree on an NCCL communicator's unique ID.
 
 Once every rank has sent Hello, one generates the ID and the others receive it.
 Each input returns effects for the caller to apply in order. A peer is an opaque connection handle.
@@ -10,6 +10,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from flodl_tw.core.formatting import join_truncated
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.wire.messages import RendezvousHello, RendezvousMessage, Role, RoleGiven, Uid
@@ -120,7 +121,7 @@ class Rendezvous:
         return [*effects, Complete()]
 
     def protocol_error(self, peer: Peer, reason: str) -> list[Effect]:
-        """Close a peer that violated the protocol. This fails the rendezvous if the peer already has a role."""
+        """Close a peer that violated the protocol. Losing a rank while the ID is being generated is fatal."""
         return [Close(peer, reason), *self.peer_closed(peer)]
 
     def peer_closed(self, peer: Peer) -> list[Effect]:
@@ -141,11 +142,9 @@ class Rendezvous:
             return self._fail(
                 f"{self._describe(self._generator)} timed out generating the communicator ID", can_restart=True
             )
-        missing = self.missing
-        named = ", ".join(f"{rank} of {self._owner[rank]!r}" for rank in missing[:8])
-        more = f" and {len(missing) - 8} more" if len(missing) > 8 else ""
+        missing = join_truncated([f"{rank} of {self._owner[rank]!r}" for rank in self.missing], max_items=8)
         progress = f"{len(self._peers)} of {len(self._owner)} ranks"
-        return self._fail(f"timed out with {progress} connected; missing: {named}{more}", can_restart=True)
+        return self._fail(f"timed out with {progress} connected; missing: {missing}", can_restart=True)
 
     def _register(self, rank: int, peer: Peer) -> list[Effect]:
         effects: list[Effect] = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from signal import SIGABRT
 from typing import Final
 
 from flodl_tw.core.run.failure import FailureKind, RunFailure
@@ -14,7 +15,6 @@ _PEER_ERROR: Final = re.compile(
     r"|DistNetworkError|DistStoreError|monitoredBarrier|ProcessGroupNCCL.*(timeout|timed out)",
     re.IGNORECASE,
 )
-_SIGABRT: Final = -6
 
 
 def is_consequence(failure: RunFailure) -> bool:
@@ -33,5 +33,5 @@ def choose_cause(first: RunFailure, other: RunFailure) -> RunFailure:
 def find_culprit(failure: RunFailure) -> str | None:
     """Return the host that caused the failure, for quarantine, or None if that is unclear."""
     # NCCL's watchdog aborts the ranks that wait, and torchrun requests a restart on healthy hosts too.
-    is_unclear = failure.exit_code == _SIGABRT or failure.kind is FailureKind.TORCHRUN or is_consequence(failure)
+    is_unclear = failure.exit_code == -SIGABRT or failure.kind is FailureKind.TORCHRUN or is_consequence(failure)
     return None if is_unclear or failure.kind in (FailureKind.PREEMPTED, FailureKind.LEASE_EXPIRED) else failure.host

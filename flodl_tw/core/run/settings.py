@@ -28,7 +28,7 @@ class AfterRun(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RoundSettings:
-    """Restart and scale-up settings. Durations include the timeout scale."""
+    """Restart and scale-up settings. Durations are already multiplied by the timeout scale."""
 
     max_restarts: int | None = None
     """None leaves the limit to torchrun if it manages every host, and otherwise means 0."""
@@ -52,7 +52,7 @@ class RoundSettings:
 
 @dataclass(frozen=True, slots=True)
 class HangSettings:
-    """Limits on the time without a collective, in seconds. None never ends a round."""
+    """Limits on the time without a collective, in seconds. None disables a limit."""
 
     timeout_secs: float | None = None
     startup_secs: float | None = None
@@ -72,7 +72,7 @@ class RunSettings:
     on_loss: OnLoss = OnLoss.ABORT
     launch: LaunchSettings = field(default_factory=LaunchSettings)
     one_salt: bool = False
-    """Whether ranks use the session salt, the only one that a forwarded channel's backend knows."""
+    """Whether ranks sign frames with the run's key instead of a per-world key, which a backend would not know."""
     store: StoreLimits | None = None
     """None disables the PyTorch store."""
     store_by_agent: bool = False

@@ -15,7 +15,7 @@ from flodl_tw.core.run.failure import RunFailure
 RUN_ID_BYTES: Final = 8
 MAX_ROUND_HISTORY: Final = 64
 OPEN: Final = None
-"""The join window is open. It derives ``waiting`` or ``staging`` from its members, so neither is stored."""
+"""The value of ``closed_phase`` while the join window is open. ``waiting`` and ``staging`` are computed, not stored."""
 TRANSITIONS: Final[dict[Phase | None, tuple[Phase | None, ...]]] = {
     OPEN: (Phase.FORMING, Phase.FAILED),
     Phase.FORMING: (Phase.TRAINING, Phase.FAILED),
@@ -59,7 +59,7 @@ class RunState:
     """The identity, phase, result and restart history of a run. The ledger holds its members."""
 
     session_salt: bytes = field(repr=False)
-    """The key of the control connections."""
+    """The key that authenticates control connections."""
     run_id: str = field(default_factory=lambda: secrets.token_hex(RUN_ID_BYTES))
     closed_phase: Phase | None = OPEN
     has_ended: bool = False

@@ -15,7 +15,7 @@ from flodl_tw.core.wire.extensions import STOP_GRACE, Torchrun
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
 GRACE_SECS: Final = 1.0
-"""Time for a host to send its Torchrun frame if its hello would otherwise close the window."""
+"""How long a window that is ready to close waits for the newest host's torchrun settings."""
 
 
 class TorchrunPolicy:
@@ -106,15 +106,15 @@ class TorchrunPolicy:
     def derive_window(self, window: WindowSettings, ledger: Ledger, elapsed: float) -> WindowSettings:
         """Convert the run's ``--nnodes`` into a quorum and a target in ranks, given the current members."""
         assert self.nodes is not None
-        nodes, each = self.nodes, self.nodes.local_world_size
+        nodes, ranks_per_host = self.nodes, self.nodes.local_world_size
         hosts, ranks = ledger.world_hosts, ledger.world_ranks
         if hosts < nodes.min_nodes:
             self._quorum_at = None
-            quorum = ranks + (nodes.min_nodes - hosts) * each
+            quorum = ranks + (nodes.min_nodes - hosts) * ranks_per_host
         else:
             self._quorum_at = elapsed if self._quorum_at is None else self._quorum_at
-            quorum = min(ranks, nodes.min_nodes * each)
+            quorum = min(ranks, nodes.min_nodes * ranks_per_host)
         cap = window.cap_secs
         last_call = cap if self._quorum_at is None else min(cap, self._quorum_at + self._settings.rounds.rejoin_secs)
-        target = max(1, ranks + (nodes.max_nodes - hosts) * each)
+        target = max(1, ranks + (nodes.max_nodes - hosts) * ranks_per_host)
         return replace(window, min_rank_start=quorum, target_ranks=target, window_secs=last_call)

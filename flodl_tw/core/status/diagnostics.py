@@ -273,10 +273,10 @@ def _check_early_exits(run: Document) -> Iterator[Diagnostic]:
     hosts = {
         member["host"]: [item["rank"] for item in member["exits"] if not item["code"]] for member in run["members"]
     }
-    left = {host: ranks for host, ranks in hosts.items() if ranks}
-    if left:
-        ranks = format_ranks(sorted(rank for ranks in left.values() for rank in ranks))
+    exited = {host: ranks for host, ranks in hosts.items() if ranks}
+    if exited:
+        ranks = format_ranks(sorted(rank for ranks in exited.values() for rank in ranks))
         hint = "if the other ranks are not about to finish, check why these exited"
         yield replace(
-            _create_diagnostic(list(left), f"{ranks} exited while others are still training", hint), harmless=True
+            _create_diagnostic(list(exited), f"{ranks} exited while others are still training", hint), harmless=True
         )

@@ -22,10 +22,5 @@ def format_json_line(at: float, level: str, logger: str, text: str, **fields: ob
 
 def format_event_line(event: Event) -> str:
     fields = event.as_json()
-    head = {
-        "time": fields.pop("time"),
-        "level": fields.pop("level"),
-        "logger": EVENT_LOGGER,
-        "text": fields.pop("text"),
-    }
+    head = {"time": fields["time"], "level": fields["level"], "logger": EVENT_LOGGER, "text": fields["text"]}
     return redact_known_tokens(_encode({**head, **fields}))

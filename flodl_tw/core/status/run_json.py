@@ -7,7 +7,7 @@ from math import ceil
 from typing import Final, Literal, TypeAlias, get_args
 
 from flodl_tw.core.close_reasons import LinkCloseReason
-from flodl_tw.core.membership.constraints import format_value, gpu_vendor
+from flodl_tw.core.membership.constraints import format_unquoted, gpu_vendor
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.round import Round
@@ -100,7 +100,7 @@ def constraints_view(ledger: Ledger) -> list[dict[str, object]]:
     for constraint, expectation in ledger.constraints():
         setter = ledger.setter(constraint)
         source = setter.host if setter is not None else None if expectation is None else expectation.source
-        expected = None if expectation is None else format_value(expectation.value)
+        expected = None if expectation is None else format_unquoted(expectation.value)
         rows.append(
             {
                 "fact": constraint.name,

@@ -28,7 +28,7 @@ class StackGroups:
 
     def add(self, host: str, ranks: Collection[int], stack: RankStack) -> None:
         if not stack.frames:
-            self.add_error(host, ranks, "the probe is absent or blocked; install py-spy on the host")
+            self.add_error(host, ranks, "the rank did not report its stack; install py-spy on the host")
         elif stack.frames in self._groups or len(self._groups) < MAX_GROUPS or self._suspect in ranks:
             self._extend(stack.frames, _Group(stack, None), host, ranks)
         else:

@@ -85,5 +85,5 @@ def _format_hosts(names: Sequence[str]) -> str:
     if len(names) == 1:
         return f"host {names[0]}"
     last = names[-1] if len(names) <= MAX_LISTED_HOSTS else f"{len(names) - MAX_LISTED_HOSTS} more"
-    shown = names[:-1] if len(names) <= MAX_LISTED_HOSTS else names[:MAX_LISTED_HOSTS]
-    return f"hosts {', '.join(shown)} and {last}"
+    listed = names[:-1] if len(names) <= MAX_LISTED_HOSTS else names[:MAX_LISTED_HOSTS]
+    return f"hosts {', '.join(listed)} and {last}"

@@ -20,7 +20,7 @@ VALIDATE_MAGIC: Final = 0x3C85F7CE
 GATHER_BYTES: Final = 16 * 1024  # Longer values are buffered in chunks of at least this size, then joined once.
 
 
-# Field types. _KEY and _VALUE are also indexes into QueryReader._caps.
+# Field types. _KEY and _VALUE are also indexes into QueryReader._max_sizes.
 _KEY, _VALUE, _I64, _U32, _COUNT = range(5)
 _NUMBERS: Final = {_I64: struct.Struct("<q"), _U32: struct.Struct("<I"), _COUNT: struct.Struct("<Q")}
 _length_at: Final = struct.Struct("<Q").unpack_from
@@ -79,12 +79,12 @@ class QueryReader:
     """A parser for one connection. Call ``feed``, then ``next_query`` until it returns None."""
 
     __slots__ = (
-        *("_offset", "_is_validated", "_caps", "_data", "_max_keys", "_kind", "_missing"),
+        *("_offset", "_is_validated", "_max_sizes", "_data", "_max_keys", "_kind", "_missing"),
         *("_number", "_opcode", "_in_query", "_parts", "_pieces", "_fields", "_consumed"),
     )
 
     def __init__(self, limits: StoreLimits) -> None:
-        self._caps = (limits.key_bytes, limits.value_bytes)
+        self._max_sizes = (limits.key_bytes, limits.value_bytes)
         self._max_keys = limits.keys_a_query
         self._data = b""
         self._offset = 0
@@ -122,7 +122,7 @@ class QueryReader:
             self._start_query(data[self._offset])
         elif self._missing:
             return None
-        offset, kind, fields, parts, caps = self._offset, self._kind, self._fields, self._parts, self._caps
+        offset, kind, fields, parts, max_sizes = self._offset, self._kind, self._fields, self._parts, self._max_sizes
         while kind is not None:
             if kind > _VALUE:
                 layout = _NUMBERS[kind]
@@ -137,9 +137,9 @@ class QueryReader:
                 if body > end:
                     break
                 length = _length_at(data, offset)[0]
-                if length > caps[kind]:
+                if length > max_sizes[kind]:
                     label = "key" if kind == _KEY else "value"
-                    raise StoreError(f"a {label} of {length} bytes is over the limit of {caps[kind]}")
+                    raise StoreError(f"a {label} of {length} bytes is over the limit of {max_sizes[kind]}")
                 stop = body + length
                 if stop > end:
                     break

@@ -45,7 +45,7 @@ class WorldStore:
         self._world_size = world_size
         self._stalled: set[str] = set()  # Missing keys that were already reported.
         self.refusal_reason = AGENTS_ONLY if by_agent else MEMBERS_ONLY
-        self._nonces: set[bytes] = set()  # From rank preambles, to detect replays.
+        self._nonces: set[bytes] = set()  # From tunneled rank connections, to detect replays.
         self._addresses: set[str] = set()
         self._loopback = False
         self._unseen_hosts: dict[str, str] = {}  # The last host at each address that has not connected yet.

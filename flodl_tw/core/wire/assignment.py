@@ -10,6 +10,7 @@ from flodl_tw.core.addresses import is_address
 from flodl_tw.core.environ import find_environ_error
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_hex_object, encode_json
 from flodl_tw.core.sanitize import MAX_TEXT_BYTES, make_printable
+from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.core.wire.messages import WorldFormed
 
 CLUSTER_VARIABLE: Final = "FLODL_INTERNAL_CLUSTER_JSON"
@@ -18,7 +19,6 @@ GROUP_KEY: Final = "flodl_tw"  # flodl-tw's extension to the envelope; flodl's l
 
 MAX_DIGEST_CHARS: Final = 64
 MAX_WORLD: Final = 1 << 31
-SALT_BYTES: Final = 16
 MAX_VARIABLE: Final = 128 * 1024  # Linux's limit for one environment variable, including its name.
 
 
@@ -45,7 +45,7 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """A host's validated share of the world.
+    """A host's validated rank assignment.
 
     ``ranks`` are the final global ranks, one per device. ``controller`` is the address that the host connected to.
     ``envelope_hex`` (for ranks) and ``relay_hex`` include local overrides, and contain the world's secret salt.

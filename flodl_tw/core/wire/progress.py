@@ -17,11 +17,11 @@ from flodl_tw.core.sanitize import make_printable
 
 RANKS_PER_REPORT: Final = 8
 MAX_GROUPS: Final = 32
-"""Counters reported per rank. Further process groups count as progress, but not as evidence."""
+"""Counters reported per rank. Further process groups count as progress, but cannot identify a lagging rank."""
 MAX_FRAMES: Final = 64
 MAX_NAME_CHARS: Final = 300
 
-# Probe states.
+# The states of a rank, as reported by the probe that runs inside it.
 NO_SIGNAL: Final = "-"
 IDLE: Final = "i"  # It has not called init_process_group.
 STARTING: Final = "s"  # It has not issued a collective, or is importing or compiling.

@@ -16,6 +16,8 @@ from flodl_tw.core.sanitize import truncate
 MAX_ERROR_FILE: Final = 4 << 20  # Bytes to read; a typical traceback is a few KiB.
 MAX_FIELD_CHARS: Final = {"type": 120, "message": 580, "line": 300}
 """1,000 characters in total, which fit in a frame even at four bytes each."""
+NO_EXCEPTION: Final = "its last line"
+"""The ``type`` of an error that is only the last line of stderr. Agents and JSON documents use this exact value."""
 CODE_INDENT: Final = "    "
 _FRAME = re.compile(r'\s*File "(?P<file>[^"\n]*)", line (?P<number>[0-9]+), in (?P<name>.*)')
 _TRACEBACK = "Traceback (most recent call last)"
@@ -35,7 +37,8 @@ class RankError:
 
     @property
     def text(self) -> str:
-        summary = f"{self.type}: {self.message}" if self.message else self.type
+        label = "stderr's last line" if self.type == NO_EXCEPTION else self.type
+        summary = f"{label}: {self.message}" if self.message else label
         return f"{summary}, at {self.line}" if self.line else summary
 
 
@@ -94,7 +97,7 @@ def parse_stderr_tail(stderr: bytes) -> RankError | None:
             return RankError(
                 "panic", sanitize_field("message", panic["message"]), sanitize_field("line", panic["location"])
             )
-        return RankError("its last line", sanitize_field("message", lines[-1]), "")
+        return RankError(NO_EXCEPTION, sanitize_field("message", lines[-1]), "")
     location = format_innermost_frame("\n".join(stack[: stack.index(match[0])]))
     return RankError(
         sanitize_field("type", match["type"]),

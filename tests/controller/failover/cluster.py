@@ -157,7 +157,7 @@ class FakeChildren:
 
 @implementer(IRunStore)
 class ControllerProcess(FileIoExecutor):
-    """One life of the controller, with its disk. After a crash, its writes and sends have no effect."""
+    """One controller process and its disk. After a crash, its writes and sends have no effect."""
 
     location = "the record"
 
@@ -279,7 +279,7 @@ class ClusterTestCase(SynchronousTestCase):
 
     def check_start(self, rank: Rank, environ: dict[str, str]) -> None:
         if any(other.world != rank.world for host in self.hosts for other in host.alive):
-            self.violations.append(f"{rank.world} started beside another round")
+            self.violations.append(f"{rank.world} started while another round was running")
         if (rank.world, environ["RANK"]) in self.started:
             self.violations.append(f"a rank of {rank.world} started twice")
         if self.record.run is not None and environ["MASTER_PORT"] == str(ADDRESS.port):

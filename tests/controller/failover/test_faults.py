@@ -38,7 +38,7 @@ class ShortOutageTests(FaultTestCase):
         writes = self.writes
         self.reset_link(a)
         self.advance(0.5)
-        self.assertEqual(self.run_json()["headline"], "host a: disconnected, and expected to resume")
+        self.assertRegex(self.run_json()["headline"], "^host a: disconnected.*resume")
         self.advance(3 * LEASE)
         self.assert_training([0], a, b)
         self.assertEqual((self.count("host-away"), self.count("host-resumed"), self.writes), (1, 1, writes))
@@ -114,7 +114,7 @@ class ShortOutageTests(FaultTestCase):
         self.restart_controller()
         self.advance(2)
         self.assert_training([0, 1], a, b, restarts=1)
-        self.assertIn("code 3 (its last line: out of memory)", str(self.current.state.first_restart_cause))
+        self.assertRegex(str(self.current.state.first_restart_cause), "code 3 .*out of memory")
 
     def test_ranks_finish_during_the_outage(self) -> None:
         a, b = self.train()

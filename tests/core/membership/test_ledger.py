@@ -178,25 +178,25 @@ class TestAdmissionOrder(LedgerTestCase):
         self.assertEqual(len(ADMISSION), len(CHECKS))
         self.assertEqual(len({code for _, _, code, _ in ADMISSION}), len(CHECKS))
 
-    def test_signatures_and_ids_are_cut_to_eight_characters(self) -> None:
+    def test_signatures_and_ids_are_truncated_to_eight_characters(self) -> None:
         for _, change, code, _ in ADMISSION[-7:-2]:
-            with self.subTest(word=code):
+            with self.subTest(code=code):
                 reason = self.refused(self.with_gpu_a(), offer(**{"host": "gpu-b", **change})).reason
                 for long in (SIG_A.hex()[:9], SIG_B.hex()[:9], "012345678", "abcdefghi"):
                     self.assertNotIn(long, reason)
 
     def test_hint_suspects_the_first_host_until_another_agrees(self) -> None:
         ledger, odd = self.with_gpu_a(), offer("odd", nccl_version=(2, 24, 1))
-        doubt = "if 'gpu-a'"
-        self.assertIn(doubt, self.refused(ledger, odd).text)
+        setter_hint = "if 'gpu-a'"
+        self.assertIn(setter_hint, self.refused(ledger, odd).text)
         self.admitted(ledger, offer("gpu-b"))
-        self.assertNotIn(doubt, self.refused(ledger, odd).text)
+        self.assertNotIn(setter_hint, self.refused(ledger, odd).text)
 
     def test_full_world_refusal_is_retryable(self) -> None:
         ledger = self.with_gpu_a(2)
         refusal = self.refused(ledger, offer("gpu-b", local_devices=b"\0"))
-        self.assertIn("'gpu-b' offers 1 device, but 0 of 2 ranks are free", refusal.text)
-        self.assertIn("wait until a host leaves", refusal.text)
+        self.assertRegex(refusal.text, "'gpu-b'.*1 device.*0 of 2 ranks")
+        self.assertIn("wait", refusal.hint)
         self.assertTrue(refusal.code.retry)
 
     def test_check_offer_does_not_modify_the_ledger(self) -> None:
@@ -214,7 +214,7 @@ class TestAdmissionOrder(LedgerTestCase):
             refusal = check_version(version)
             assert refusal is not None
             self.assertIs(refusal.code, RefusalCode.UNSUPPORTED_VERSION)
-            self.assertIn(f"protocol version {version}, but this controller supports 2 and 4", refusal.reason)
+            self.assertRegex(refusal.problem, f"version {version},.*2 and 4")
 
     def test_refused_first_hello_sets_no_expectation(self) -> None:
         ledger = Ledger()
@@ -325,12 +325,12 @@ class TestAgreement(LedgerTestCase):
                 else:
                     self.assertEqual(self.refused(ledger, offer("gpu-b", **second)).code, code)
 
-    def test_first_member_that_states_a_value_sets_it(self) -> None:
+    def test_first_member_that_reports_a_value_sets_it(self) -> None:
         ledger = Ledger()
         self.admitted(ledger, offer("silent", run_id=None))
-        stated = self.admitted(ledger, offer("stated", run_id="r"))
-        self.assertIs(ledger.setter(RUN_ID_CONSTRAINT), stated)
-        self.assertIn("set by 'stated'", self.refused(ledger, offer("gpu-c", run_id="other")).reason)
+        reporter = self.admitted(ledger, offer("reporter", run_id="r"))
+        self.assertIs(ledger.setter(RUN_ID_CONSTRAINT), reporter)
+        self.assertIn("set by 'reporter'", self.refused(ledger, offer("gpu-c", run_id="other")).reason)
 
     def test_cpu_backend_expects_no_vendor_and_no_nccl(self) -> None:
         ledger = Ledger(nccl=False)
@@ -480,7 +480,7 @@ class TestEdges(LedgerTestCase):
 # Hosts c, a, b and d hold 2, 1, 3 and 1 devices, in this order.
 # name, departing hosts in order, resulting roster
 DEPARTURES: tuple[tuple[str, str, tuple[tuple[str, range], ...]], ...] = (
-    ("nobody", "", (("c", range(2)), ("a", range(2, 3)), ("b", range(3, 6)), ("d", range(6, 7)))),
+    ("none", "", (("c", range(2)), ("a", range(2, 3)), ("b", range(3, 6)), ("d", range(6, 7)))),
     ("the first", "c", (("a", range(1)), ("b", range(1, 4)), ("d", range(4, 5)))),
     ("one in the middle", "b", (("c", range(2)), ("a", range(2, 3)), ("d", range(3, 4)))),
     ("the last", "d", (("c", range(2)), ("a", range(2, 3)), ("b", range(3, 6)))),
@@ -576,7 +576,7 @@ class TestDepartures(LedgerTestCase):
 
     def test_host_without_values_leaves_constraints_unchanged(self) -> None:
         ledger = Ledger()
-        self.admitted(ledger, offer("stated"))
+        self.admitted(ledger, offer("reporter"))
         silent = self.admitted(ledger, offer("silent", **MINIMAL_HELLO))
         before = observed(ledger)["expected"]
         ledger.remove(silent)

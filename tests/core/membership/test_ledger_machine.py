@@ -71,11 +71,11 @@ class Machine(RuleBasedStateMachine):
         self.ledger = Ledger(**self.options)
         self.now = 0.0
 
-    def gates(self, constraint: Constraint) -> bool:
+    def is_enforced(self, constraint: Constraint) -> bool:
         return self.options["nccl"] or not constraint.nccl_only
 
     def held(self, constraint: Constraint) -> set[Any]:
-        if not self.gates(constraint):
+        if not self.is_enforced(constraint):
             return set()
         values = {
             self.configured.get(constraint.name),
@@ -101,7 +101,7 @@ class Machine(RuleBasedStateMachine):
         return list(ledger.roster()), ledger.joined_ranks, ledger.joined_hosts, ledger.moves, expected
 
     @rule(offer=OFFERS, passed=st.integers(0, 3))
-    def offers_itself(self, offer: Offer, passed: int) -> None:
+    def joins(self, offer: Offer, passed: int) -> None:
         self.now += passed / 2
         before = self.observed()
         outcome = self.ledger.check_offer(offer, self.now) or self.ledger.admit(offer, self.now)
@@ -167,7 +167,7 @@ class Machine(RuleBasedStateMachine):
                 )
 
     @invariant()
-    def a_formed_world_stays_as_it_was(self) -> None:
+    def formed_world_is_unchanged(self) -> None:
         for world, assignments in self.worlds:
             assert [(member.host, list(ranks)) for member, ranks in world.assignments] == assignments
             assert world.world_size == sum(len(ranks) for _, ranks in assignments)
@@ -177,5 +177,5 @@ class TestLedgerMachine(unittest.TestCase):
     """A wrapper, because trial does not discover ``Machine.TestCase``."""
 
     def test_ledger_matches_the_model(self) -> None:
-        modest = settings(stateful_step_count=25, deadline=None, database=None)
-        run_state_machine_as_test(Machine, settings=modest)
+        options = settings(stateful_step_count=25, deadline=None, database=None)
+        run_state_machine_as_test(Machine, settings=options)

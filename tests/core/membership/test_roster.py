@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from flodl_tw.core.run.events import DevicesDiffer
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
@@ -43,9 +44,10 @@ class RosterTests(ClusterFileTestCase):
         envelope = json.loads(bytes.fromhex(formed.envelope_hex))
         self.assertEqual((envelope["worker"]["ranks"], envelope["worker"]["nccl_socket_ifname"]), ([1, 2], "ib0"))
         self.assertEqual(envelope["flodl_tw"]["environ"], {"A": "b"})
-        log = "\n".join(event.payload.text for event in self.clocked.controller.journal.since(0) or ())
-        self.assertIn("'node-a' will use devices 0,1, but its local_devices are 1", log)
-        self.assertNotIn("'node-b' will use", log)
+        events = [event.payload for event in self.clocked.controller.journal.since(0) or ()]
+        (warning,) = (event for event in events if isinstance(event, DevicesDiffer))
+        self.assertEqual(warning, DevicesDiffer("node-a", (0, 1), (1,)))
+        self.assertIn("--devices 1", warning.text)
 
     def test_goal_drops_when_the_host_leaves(self) -> None:
         self.start({})

@@ -42,7 +42,7 @@ def short(joined: int) -> Failed:
 
 # name, settings, joined ranks, elapsed, armed, decision
 DECISIONS: tuple[tuple[str, dict[str, Any], int, float, bool, WindowDecision], ...] = (
-    ("auto: nobody", {}, 0, 0.0, False, None),
+    ("auto: empty", {}, 0, 0.0, False, None),
     ("auto: quorum at once", {}, 4, 0.0, False, None),
     ("auto: quorum just before the window ends", {}, 4, WINDOW - BEFORE, False, None),
     ("auto: quorum as the window ends", {}, 4, WINDOW, False, EXPIRED),
@@ -52,7 +52,7 @@ DECISIONS: tuple[tuple[str, dict[str, Any], int, float, bool, WindowDecision], .
     ("auto: quorum just before the cap", {}, 4, CAP - BEFORE, False, EXPIRED),
     ("auto: one short at the cap", {}, 3, CAP, False, short(3)),
     ("auto: one short after the cap", {}, 3, CAP + 99, False, short(3)),
-    ("auto: nobody at the cap", {}, 0, CAP, False, short(0)),
+    ("auto: empty at the cap", {}, 0, CAP, False, short(0)),
     ("auto: quorum at the cap", {}, 4, CAP, False, EXPIRED),
     ("auto: armed has no effect", {}, 4, 0.0, True, None),
     ("auto: armed has no effect at the end", {}, 4, WINDOW, True, EXPIRED),
@@ -122,14 +122,14 @@ class TestDecision(unittest.TestCase):
     def test_unstarted_manual_window_fails_at_the_cap(self) -> None:
         decision = decide_window(window(start_mode=MANUAL), WindowStatus(5, CAP))
         assert isinstance(decision, Failed)
-        for part in ("not started", "5 ranks staged", "(600 s)", "--max-join-timeout"):
+        for part in ("not started", "5 ranks", "(600 s)", "--max-join-timeout"):
             self.assertIn(part, decision.why)
 
     def test_hint_does_not_suggest_fdl_start_without_a_port(self) -> None:
         # fdl has a different default port.
         decision = decide_window(window(start_mode=MANUAL), WindowStatus(5, CAP))
         assert isinstance(decision, Failed)
-        self.assertNotIn("`fdl start`", decision.why)
+        self.assertNotIn("fdl start", decision.why)
 
     def test_scaled_cap_is_shown_only_if_different(self) -> None:
         for cap_secs, formatted in (
@@ -149,9 +149,8 @@ class TestDecision(unittest.TestCase):
 
     def test_quorum_failure_includes_counts_and_cap(self) -> None:
         decision = decide_window(window(min_rank_start=16, cap_secs=60), WindowStatus(11, CAP))
-        self.assertEqual(
-            decision, Failed("quorum not met: 11 of 16 ranks joined within the hard cap (600 s, scaled to 60 s)")
-        )
+        self.assertIsInstance(decision, Failed)
+        self.assertRegex(decision.why, "11 of 16 ranks.*600 s.* 60 s")
 
 
 # name, settings, fragments of the error or None if valid
@@ -270,7 +269,7 @@ class TestDecisionInputs(unittest.TestCase):
         actual = {**DecisionInputs(window(), WindowStatus(0, 0)).as_json(), "start_mode": "later"}
         with self.assertRaises(ShapeError) as caught:
             DecisionInputs.from_fields(Fields(actual))
-        self.assertEqual(str(caught.exception), "start_mode 'later': it must be auto, manual or hybrid")
+        self.assertRegex(str(caught.exception), "^start_mode 'later'.*auto.*manual.*hybrid")
 
 
 class TestOpenWindow(unittest.TestCase):

@@ -57,7 +57,7 @@ class RendezvousTestCase(unittest.TestCase):
 
 
 class SuccessTests(RendezvousTestCase):
-    def test_three_ranks_meet_in_every_order(self) -> None:
+    def test_ranks_may_connect_in_any_order(self) -> None:
         for order in permutations(OWNERS):
             with self.subTest(order=order):
                 rendezvous = Rendezvous(world(*THREE), "elsewhere")
@@ -114,13 +114,13 @@ class ReconnectTests(RendezvousTestCase):
         (close,) = rendezvous.handle_hello("new", hello(0, "a"))
         self.assertIsInstance(close, Close)
         self.assertEqual((close.peer, "reconnected" in (close.reason or "")), ("old", True))
-        self.assertEqual(rendezvous.peer_closed("old"), [], "the old connection's end frees nothing")
+        self.assertEqual(rendezvous.peer_closed("old"), [], "closing the old connection has no effect")
         rendezvous.handle_hello(1, hello(1, "a"))
         effects = rendezvous.handle_hello(2, hello(2, "b"))
         self.assertIn(Send("new", RoleGiven(Role.GENERATE)), effects)
         self.assertNotIn(Send("old", RoleGiven(Role.GENERATE)), effects)
 
-    def test_slotted_rank_that_vanishes_frees_its_slot(self) -> None:
+    def test_disconnected_rank_frees_its_slot(self) -> None:
         rendezvous = Rendezvous(world(*THREE), "elsewhere")
         rendezvous.handle_hello(0, hello(0, "a"))
         rendezvous.handle_hello(1, hello(1, "a"))

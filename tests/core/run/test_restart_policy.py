@@ -22,15 +22,15 @@ FAILURE = RunFailure(FailureKind.RANK_EXIT, host="a", rank=0, exit_code=1)
 class Row:
     """The state of hosts ``a`` and ``b``, and the expected decision (None to continue)."""
 
-    what: str
+    name: str
     expected: RestartDecision | RunFailure | None
     settings: RoundSettings = GROWS
     now: float = 100.0
     has_failure: bool = False
     restartable: str = "ab"
     finished: str = ""
-    linked: str = "ab"
-    waits: bool = False
+    connected: str = "ab"
+    has_spare: bool = False
     restart_request: str | None = None
     continues: bool = False
 
@@ -43,17 +43,17 @@ TABLE = (
     Row("failure while CanRestart may be in flight", None, has_failure=True, restartable="a", now=4.9),
     Row("failure without CanRestart", FAILURE.with_notes("cannot restart host 'b'"), has_failure=True, restartable="a"),
     Row(
-        "failure, and b is gone, too",
+        "failure, and b disconnected",
         RestartDecision(RestartCause.FAILURE, FAILURE),
         has_failure=True,
         restartable="a",
-        linked="a",
+        connected="a",
     ),
     Row(
         "failure after b had finished", FAILURE.with_notes("host 'b' already finished"), has_failure=True, finished="b"
     ),
     Row("restart request", RestartDecision(RestartCause.OPERATOR, "new code"), restart_request="new code"),
-    Row("restart request, and b finished in the same turn", None, restart_request="new code", finished="b"),
+    Row("restart request, and b finished simultaneously", None, restart_request="new code", finished="b"),
     Row(
         "failure and restart request",
         RestartDecision(RestartCause.FAILURE, FAILURE),
@@ -61,13 +61,13 @@ TABLE = (
         restart_request="new code",
     ),
     Row(
-        "a host to grow by",
+        "spare that fits",
         RestartDecision(RestartCause.GROWTH, "scaling up to include new hosts"),
-        waits=True,
+        has_spare=True,
     ),
-    Row("one that came just now", None, waits=True, now=20.0),
-    Row("one that is too many", None, RoundSettings(max_restarts=1, max_ranks=2, spare_ranks=1), waits=True),
-    Row("one to grow by, when a rank has begun to finish", None, waits=True, finished="b"),
+    Row("spare that joined too recently", None, has_spare=True, now=20.0),
+    Row("spare beyond --max-ranks", None, RoundSettings(max_restarts=1, max_ranks=2, spare_ranks=1), has_spare=True),
+    Row("spare after a rank finished", None, has_spare=True, finished="b"),
 )
 
 
@@ -85,17 +85,17 @@ class TestRounds(unittest.TestCase):
         for name in row.finished:
             world.exits.record_exit(members[name], members[name].accepted_from, 0)
         world.first_failure = FAILURE if row.has_failure else None
-        if row.waits:
+        if row.has_spare:
             window.close()
             window.admit(self.offer("c"))
-        return rounds.evaluate(world, {members[name] for name in row.linked}, row.now)
+        return rounds.evaluate(world, {members[name] for name in row.connected}, row.now)
 
     def offer(self, name: str) -> Offer:
         return Offer(Hello(name, b"\0", (), "cpu", bytes(32)), 4, "10.0.0.1")
 
     def test_decision_table(self) -> None:
         for row in TABLE:
-            with self.subTest(row.what):
+            with self.subTest(row.name):
                 decision: Any = self.decision(row)
                 if isinstance(row.expected, RunFailure):
                     self.assertIsInstance(decision, RunFailure)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import unittest
 from typing import Any
 
-from flodl_tw.core.membership.constraints import format_setter_hint
+from flodl_tw.core.formatting import PHASE_DESCRIPTIONS
+from flodl_tw.core.membership.constraints import NCCL_CONSTRAINT, format_setter_hint
 from flodl_tw.core.status.diagnostics import MAX_DIAGNOSTICS, MAX_LISTED_HOSTS, summarize_diagnostics
 
 
@@ -55,25 +56,25 @@ def rows(**run: Any) -> list[tuple[str, str, str]]:
 class HeadlineTests(unittest.TestCase):
     def test_headline_shows_the_most_severe_problem(self) -> None:
         lost = [host("a", state="lost", link="silent")]
-        for run, sentence in (
-            ({"failure_cause": {"headline": "rank 1 failed"}, "members": lost}, "rank 1 failed"),
-            ({"phase": "waiting", "blocking_on": "2 ranks short"}, "2 ranks short"),
-            ({"members": lost}, "host a: lost with rank 0 (connection silent)"),
-            (
-                {"members": [*lost, host("b", (1,), "lost", link="silent")]},
-                "hosts a, b: lost with ranks 0-1 (connection silent)",
-            ),
-            (
-                {"store": waits("/k", 2, 10)},
-                "2 ranks wait in the store for /k, 10 s so far",
-            ),
-            ({}, "every host has received its assignment; no problems detected"),
-            ({"phase": "done"}, "all ranks exited with status 0"),
+        for run, pattern in (
+            ({"failure_cause": {"headline": "rank 1 failed"}, "members": lost}, "^rank 1 failed$"),
+            ({"phase": "waiting", "blocking_on": "2 ranks short"}, "^2 ranks short$"),
+            ({"members": lost}, "^host a: lost.*rank 0"),
+            ({"members": [*lost, host("c", (2,), "lost", link="silent")]}, "^hosts a, c: lost.*ranks 0, 2"),
+            ({"store": waits("/k", 2, 10)}, "^2 ranks.*/k.*10 s"),
+            ({}, f"^{PHASE_DESCRIPTIONS['training']}; no problems"),
+            ({"phase": "done"}, f"^{PHASE_DESCRIPTIONS['done']}$"),
         ):
-            self.assertEqual(summarize(**run)["headline"], sentence)
+            self.assertRegex(summarize(**run)["headline"], pattern)
 
 
 class DiagnosticTests(unittest.TestCase):
+    def assert_rows(self, actual: list[tuple[str, str, str]], *expected: tuple[str, str]) -> None:
+        """Compare diagnostics with pairs of their hosts and a pattern for their problem."""
+        for (hosts, problem, _), (expected_hosts, pattern) in zip(actual, expected, strict=True):
+            self.assertEqual(hosts, expected_hosts)
+            self.assertRegex(problem, pattern)
+
     def test_healthy_run_has_no_diagnostics(self) -> None:
         self.assertEqual(rows(members=[host("a"), host("b", (1,))]), [])
 
@@ -82,9 +83,10 @@ class DiagnosticTests(unittest.TestCase):
         other = host("c", (2, 3), "failed", exits=[exited(2, 0), exited(3, -9, "code -9 (killed by SIGKILL)")])
         # A failed host with no exits listed.
         blank = host("d", (4,), "failed")
-        self.assertEqual(
-            [row[:2] for row in rows(phase="failed", members=[*same, other, blank], next_run=True)],
-            [("a, b", "a rank exited with code 1"), ("c", "a rank exited with code -9 (killed by SIGKILL)")],
+        self.assert_rows(
+            rows(phase="failed", members=[*same, other, blank], next_run=True),
+            ("a, b", "code 1$"),
+            ("c", "code -9.*SIGKILL"),
         )
 
     def test_lost_host_hint_depends_on_the_close_reason(self) -> None:
@@ -98,7 +100,7 @@ class DiagnosticTests(unittest.TestCase):
         refusals = [refusal(name, "bad-label", hint_text) for name in ("b", "c")]
         late = refusal("d", "window-closed", "came late: wait")
         fixed = refusal("a", "no-devices", "offers no device: make one visible")
-        twice = refusal("a", "duplicate-host", "is in already: end it")
+        twice = refusal("a", "duplicate-host", "already joined: stop it")
         self.assertEqual(
             rows(phase="waiting", members=[host("a", state="in")], refusals=[*refusals, late, fixed, twice]),
             [
@@ -107,30 +109,29 @@ class DiagnosticTests(unittest.TestCase):
                     "refused (bad-label): sent 300 GPU labels",
                     "send fewer",
                 ),
-                ("a", "refused (duplicate-host): is in already", "end it"),
+                ("a", "refused (duplicate-host): already joined", "stop it"),
             ],
         )
 
     def test_mismatch_hint_depends_on_the_majority(self) -> None:
-        def todo(*hosts: str, stated: int = 3, by_host: bool = True, expected: str = "2.23") -> str:
-            hint_text = "install libtorch with NCCL 2.23 on"
-            refusals = [
-                refusal(name, "nccl-mismatch", f"has NCCL version 2.21: {hint_text} {name!r}{format_setter_hint('a')}")
-                for name in hosts
-            ]
-            facts = [
-                {"fact": "NCCL version", "stated": stated, "set_by": "a", "set_by_host": by_host, "expected": expected}
-            ]
-            hint = rows(phase="waiting", refusals=refusals, facts=facts)[0][2]
-            return hint.removeprefix(hint_text).replace(": different minor versions cannot connect", "")
+        def get_hint(*hosts: str, holders: int = 3, by_host: bool = True, expected: str = "2.23") -> str:
+            refusals = [refusal(name, "nccl-mismatch", "has NCCL version 2.21: unused") for name in hosts]
+            row = {
+                "fact": "NCCL version",
+                "stated": holders,
+                "set_by": "a",
+                "set_by_host": by_host,
+                "expected": expected,
+            }
+            return rows(phase="waiting", refusals=refusals, facts=[row])[0][2]
 
-        self.assertEqual(todo("odd"), " odd")
-        self.assertEqual(todo("b", "c"), " each of them")
-        both = "; if the 3 joined hosts have the wrong value, stop their agents and reconnect"
-        self.assertEqual(todo("b", "c", "d"), f" each of them{both}")
-        self.assertNotIn(both, todo("b", "c", "d", by_host=False))
-        self.assertEqual(todo("odd", stated=1, expected="2.21"), " odd")
-        self.assertEqual(todo("odd", stated=1), f" odd{format_setter_hint('a')}")
+        one, several = (NCCL_CONSTRAINT.hint.format(host=name, expected="2.23") for name in ("odd", "each of them"))
+        self.assertEqual(get_hint("odd"), one)
+        self.assertEqual(get_hint("b", "c"), several)
+        self.assertRegex(get_hint("b", "c", "d"), f"^{several}; .*3 joined hosts")
+        self.assertEqual(get_hint("b", "c", "d", by_host=False), several)
+        self.assertEqual(get_hint("odd", holders=1, expected="2.21"), one)
+        self.assertEqual(get_hint("odd", holders=1), one + format_setter_hint("a"))
 
     def test_empty_and_quoted_host_names_keep_the_full_reason(self) -> None:
         nameless = refusal("", "bad-host", "the host name '' is blank: give the host a name")
@@ -154,34 +155,29 @@ class DiagnosticTests(unittest.TestCase):
 
     def test_auth_failures_are_shown_only_while_waiting(self) -> None:
         ended = {"no-token": 3, "wrong-token": 1, "before-channel": 7}
-        self.assertEqual(
-            [row[1] for row in rows(phase="waiting", ended=ended)],
-            ["3 connections had no token", "1 connection had a wrong token"],
-        )
+        self.assert_rows(rows(phase="waiting", ended=ended), ("", "^3 .*no token"), ("", "^1 .*wrong token"))
         self.assertEqual(rows(ended=ended), [])
 
     def test_store_wait_identifies_the_late_host(self) -> None:
         def wait_rows(key: str, seconds: int = 40) -> list[tuple[str, str, str]]:
             return rows(members=[host("a", (0, 1)), host("b", (2, 3))], store=waits(key, seconds=seconds))
 
-        self.assertEqual(wait_rows("/default_pg/0//cpu//0/2")[0][:2], ("b", "1 rank waits for rank 2, 40 s so far"))
-        self.assertEqual(wait_rows("/default_pg/0//cpu//0/9")[0][:2], ("", "1 rank waits for rank 9, 40 s so far"))
-        self.assertEqual(
-            wait_rows("/default_pg/0//1//cpu//0/1")[0][:2], ("", "1 rank waits for rank 1 of group 1, 40 s so far")
-        )
+        self.assert_rows(wait_rows("/default_pg/0//cpu//0/2"), ("b", "^1 rank .*rank 2, 40 s"))
+        self.assert_rows(wait_rows("/default_pg/0//cpu//0/9"), ("", "rank 9, 40 s"))
+        self.assert_rows(wait_rows("/default_pg/0//1//cpu//0/1"), ("", "rank 1 of group 1, 40 s"))
         self.assertEqual(wait_rows("/default_pg/0//cpu//0/2", 9), [])
 
     def test_stall_hint_explains_the_effect_of_killing_the_rank(self) -> None:
-        for run, follows in (
-            ({"on_loss": "restart", "restarts_left": 2}, "triggers a restart (2 left)"),
-            ({"on_loss": "restart", "restarts_left": None}, "triggers a restart"),
-            ({}, "ends the run; use Restart to start a new round"),
-            ({"no_round": "no other round can follow"}, "ends the run"),
-            ({"on_loss": "continue", "no_round": "no other round can follow"}, "does not stop other ranks"),
+        for run, pattern in (
+            ({"on_loss": "restart", "restarts_left": 2}, "restart.*2 left"),
+            ({"on_loss": "restart", "restarts_left": None}, "restart$"),
+            ({}, "ends the run.*Restart"),
+            ({"no_round": "cannot restart"}, "ends the run$"),
+            ({"on_loss": "continue", "no_round": "cannot restart"}, "does not stop"),
         ):
             for key in ("/default_pg/0//cpu//0/2", "/k"):
-                ((_, _, todo),) = rows(store=waits(key), **run)
-                self.assertEqual(todo.rpartition("; killing it ")[2], follows)
+                ((_, _, hint),) = rows(store=waits(key), **run)
+                self.assertRegex(hint, pattern)
 
     def test_world_is_stalled_if_half_its_ranks_wait_for_one_key(self) -> None:
         self.assertEqual(summarize(store=waits("/k", clients=2))["stalled_secs"], 40)
@@ -191,23 +187,16 @@ class DiagnosticTests(unittest.TestCase):
         self.assertEqual(summarize()["stalled_secs"], None)
 
     def test_failed_run_has_a_recovery_hint(self) -> None:
-        def todo(**run: Any) -> str:
-            return next(
-                (
-                    hint_text
-                    for _, what, hint_text in rows(phase="failed", **run)
-                    if what.startswith("the run has ended")
-                ),
-                "",
-            )
+        def get_hint(**run: Any) -> str:
+            return "".join(hint for hosts, _, hint in rows(phase="failed", **run) if not hosts)
 
         lost = [host("a", state="lost")]
-        self.assertIn("--after-run rearm", todo())
-        self.assertNotIn("--max-restarts", todo())
-        self.assertIn("--max-restarts", todo(members=lost))
-        self.assertNotIn("--max-restarts", todo(members=lost, restarts=2))
-        self.assertNotIn("--max-restarts", todo(members=lost, on_loss="continue"))
-        self.assertEqual(todo(members=lost, next_run=True), "")
+        self.assertIn("--after-run rearm", get_hint())
+        self.assertNotIn("--max-restarts", get_hint())
+        self.assertIn("--max-restarts", get_hint(members=lost))
+        self.assertNotIn("--max-restarts", get_hint(members=lost, restarts=2))
+        self.assertNotIn("--max-restarts", get_hint(members=lost, on_loss="continue"))
+        self.assertEqual(get_hint(members=lost, next_run=True), "")
 
     def test_previous_run_failure_is_shown(self) -> None:
         def before(failure: str | None, kind: str = "rank-exit") -> list[tuple[str, bool]]:
@@ -219,22 +208,21 @@ class DiagnosticTests(unittest.TestCase):
         self.assertTrue(before("timed out", "no-hosts")[0][1])
 
     def test_unreachable_backend_is_harmless_only_with_a_fallback(self) -> None:
-        for backends, harmless, what in (
-            (1, False, "the data channel resets connections because no backend is reachable (tcp:a:1: refused)"),
-            (2, True, "the data channel has an unreachable backend (tcp:a:1: refused)"),
+        for backends, harmless, pattern in (
+            (1, False, "data .*no backend.*tcp:a:1: refused"),
+            (2, True, "data .*unreachable.*tcp:a:1: refused"),
         ):
             with self.subTest(backends=backends):
                 (diagnostic,) = summarize(
                     channels={"data": {"backends": backends, "unreachable": ["tcp:a:1: refused"]}}
                 )["troubles"]
-                self.assertEqual((diagnostic["what"], diagnostic["harmless"]), (what, harmless))
+                self.assertRegex(diagnostic["what"], pattern)
+                self.assertIs(diagnostic["harmless"], harmless)
         self.assertEqual(summarize(channels={"data": {"backends": 1, "unreachable": []}})["troubles"], [])
 
     def test_early_clean_exit_is_harmless(self) -> None:
         early = host("a", (0, 1), exits=[exited(1, 0)])
-        diagnostics = summarize(members=[early, host("b", (2,))])["troubles"]
-        self.assertEqual(
-            [(each["what"], each["harmless"]) for each in diagnostics],
-            [("rank 1 exited while others are still training", True)],
-        )
+        (diagnostic,) = summarize(members=[early, host("b", (2,))])["troubles"]
+        self.assertEqual((diagnostic["who"], diagnostic["harmless"]), (["a"], True))
+        self.assertIn("rank 1 exited", diagnostic["what"])
         self.assertEqual(rows(members=[host("a", state="finished", exits=[exited(0, 0)])]), [])

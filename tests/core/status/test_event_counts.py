@@ -20,10 +20,10 @@ from flodl_tw.core.status.event_counts import EXIT_LABELS, RUN_RESULT_LABELS, Ev
 
 
 def count_events(*events: RunEvent) -> EventCounts:
-    tally = EventCounts()
-    for seq, what in enumerate(events):
-        tally.record(Event(seq, 0.0, "run", what))
-    return tally
+    counter = EventCounts()
+    for seq, payload in enumerate(events):
+        counter.record(Event(seq, 0.0, "run", payload))
+    return counter
 
 
 class EventCountsTests(unittest.TestCase):
@@ -33,9 +33,9 @@ class EventCountsTests(unittest.TestCase):
         self.assertEqual({name: count for name, count in events.items() if count}, {"host-ready": 2, "world-trains": 1})
 
     def test_exits_are_labelled_clean_failed_or_signal(self) -> None:
-        tally = count_events(*(RankExitReported("a", 0, 0, code, "") for code in (0, 0, 0, 1, 137, -9)))
-        self.assertEqual(tally.count_by_label(RankExitReported, EXIT_LABELS), {"clean": 3, "failed": 2, "signal": 1})
-        self.assertEqual(tally.count_by_name()["rank-exited"], 6)
+        counter = count_events(*(RankExitReported("a", 0, 0, code, "") for code in (0, 0, 0, 1, 137, -9)))
+        self.assertEqual(counter.count_by_label(RankExitReported, EXIT_LABELS), {"clean": 3, "failed": 2, "signal": 1})
+        self.assertEqual(counter.count_by_name()["rank-exited"], 6)
 
     def test_empty_run_is_not_counted_as_failed(self) -> None:
         ended = RunEnded("done", None, False), RunEnded("failed", "why", True), RunEnded("failed", "why", False)
@@ -44,9 +44,11 @@ class EventCountsTests(unittest.TestCase):
         )
 
     def test_refusals_are_labelled_by_code_and_rounds_by_cause(self) -> None:
-        tally = count_events(HostRefused("a", "b", "bad-host", ""), RoundOver(0, "loss", "why", 1, 0))
-        self.assertEqual(tally.count_by_label(HostRefused, ("bad-host", "bad-label")), {"bad-host": 1, "bad-label": 0})
+        counter = count_events(HostRefused("a", "b", "bad-host", ""), RoundOver(0, "loss", "why", 1, 0))
         self.assertEqual(
-            tally.count_by_label(RoundOver, (cause.value for cause in RestartCause)),
+            counter.count_by_label(HostRefused, ("bad-host", "bad-label")), {"bad-host": 1, "bad-label": 0}
+        )
+        self.assertEqual(
+            counter.count_by_label(RoundOver, (cause.value for cause in RestartCause)),
             {"loss": 1, "growth": 0, "operator": 0, "preemption": 0},
         )

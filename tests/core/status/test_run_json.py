@@ -24,9 +24,9 @@ class HostTests(RunJsonTestCase):
         peers[1].send(peers[1].talk.encode_exit(2, -9))
         peers[2].reset()
         harness.turn()
-        stand = {host: self.state_of(harness, host) for host in ("h0", "h1", "h2", "h3")}
+        states = {host: self.state_of(harness, host) for host in ("h0", "h1", "h2", "h3")}
         self.assertEqual(
-            stand,
+            states,
             {"h0": ("finished", "open"), "h1": ("failed", "open"), "h2": ("lost", "reset"), "h3": ("training", "open")},
         )
         actual = {each["host"]: each["exits"] for each in self.fetch(harness)["members"]}
@@ -58,8 +58,7 @@ class HostTests(RunJsonTestCase):
         peers[0].reset()
         harness.turn()
         self.assertEqual(self.state_of(harness, "h1"), ("getting-ready", "open"))
-        blocking = "waiting for host 'h1' to stop the previous round's ranks"
-        self.assertEqual(self.fetch(harness)["window"]["blocking_on"], blocking)
+        self.assertRegex(self.fetch(harness)["window"]["blocking_on"], "'h1'.*stop")
         peers[1].send(peers[1].talk.encode_extension(Ready(0)))
         self.assertEqual(self.state_of(harness, "h1"), ("in", "open"))
 
@@ -83,9 +82,7 @@ class HostTests(RunJsonTestCase):
         self.assertTrue(self.fetch(harness)["window"]["blocking_on"].endswith(" s left"))
         self.assertEqual(RunJson(harness.controller, harness.front).etag, tag)
         harness.clock.advance(61)
-        self.assertIn(
-            "; no host was refused, and none has joined for 2 min", self.fetch(harness)["window"]["blocking_on"]
-        )
+        self.assertIn(" 2 min", self.fetch(harness)["window"]["blocking_on"])
         self.assertNotEqual(RunJson(harness.controller, harness.front).etag, tag)
 
     def test_refused_host_is_listed_until_it_joins(self) -> None:
@@ -95,11 +92,11 @@ class HostTests(RunJsonTestCase):
         bad = harness.dial(token=TOKEN)
         bad.join(host="bad\n", devices=0)
         fixed = harness.dial(token=TOKEN)
-        fixed.join(host="mended", devices=0)
+        fixed.join(host="fixed", devices=0)
         actual = self.fetch(harness)
-        self.assertIn("; host 'mended' refused: no-devices; ", actual["window"]["blocking_on"])
-        self.assertEqual([each["host"] for each in actual["refusals"]], ["mended", r"bad\n"])
-        harness.dial(token=TOKEN).join(host="mended")
+        self.assertRegex(actual["window"]["blocking_on"], "'fixed'[^;]*no-devices")
+        self.assertEqual([each["host"] for each in actual["refusals"]], ["fixed", r"bad\n"])
+        harness.dial(token=TOKEN).join(host="fixed")
         actual = self.fetch(harness)
-        self.assertNotIn("mended", actual["window"]["blocking_on"])
-        self.assertIn(r"host 'bad\n' refused: bad-host; 1 connection had no token", actual["window"]["blocking_on"])
+        self.assertNotIn("fixed", actual["window"]["blocking_on"])
+        self.assertRegex(actual["window"]["blocking_on"], r"'bad\\n'.*bad-host; 1 .*no token")

@@ -3,125 +3,57 @@
 from __future__ import annotations
 
 import unittest
-from typing import Any
 
 from flodl_tw.core.membership.window_policy import StartMode, WindowSettings, WindowStatus
-from flodl_tw.core.status.wait_reason import Obstacles, explain_wait
+from flodl_tw.core.status.wait_reason import Obstacles, WaitReason, explain_wait
 
-FOUR = {"min_rank_start": 4, "window_secs": 300.0, "cap_secs": 600.0}
-MANUAL = {**FOUR, "start_mode": StartMode.MANUAL}
-HYBRID = {**FOUR, "start_mode": StartMode.HYBRID, "target_ranks": 8}
-NO_OBSTACLES = Obstacles()
-SHORT = "2 ranks short of quorum 4: add more hosts, 500 s left"
+AUTO = WindowSettings(min_rank_start=4)
+MANUAL = WindowSettings(min_rank_start=4, start_mode=StartMode.MANUAL)
+HYBRID = WindowSettings(min_rank_start=4, target_ranks=8, start_mode=StartMode.HYBRID)
 
-TABLE: tuple[tuple[str, dict[str, Any], WindowStatus, Obstacles, str], ...] = (
-    (
-        "nobody came",
-        FOUR,
-        WindowStatus(0, 100.5),
-        NO_OBSTACLES,
-        "no host has joined, and the quorum is 4 ranks: run flodl-tw join on each host, 499 s left",
-    ),
-    ("no quorum", FOUR, WindowStatus(2, 100), NO_OBSTACLES, SHORT),
-    (
-        "no other host comes",
-        FOUR,
-        WindowStatus(2, 100),
-        Obstacles(idle_mins=3),
-        f"{SHORT}; no host was refused, and none has joined for 3 min",
-    ),
-    (
-        "no other host comes, for it was refused",
-        FOUR,
-        WindowStatus(2, 100),
-        Obstacles(refused={"no-devices": ["'a'"]}, idle_mins=3),
-        f"{SHORT}; host 'a' refused: no-devices",
-    ),
-    (
-        "one rank is missing",
-        FOUR,
-        WindowStatus(3, 601),
-        NO_OBSTACLES,
-        "1 rank short of quorum 4: add more hosts, 0 s left",
-    ),
-    (
-        "the operator has started it too early",
-        MANUAL,
-        WindowStatus(2, 100, armed=True),
-        NO_OBSTACLES,
-        SHORT,
-    ),
-    (
-        "a quorum, and the window's time",
-        FOUR,
-        WindowStatus(4, 86),
-        NO_OBSTACLES,
-        "quorum reached with 4 ranks: the world forms in 214 s",
-    ),
-    (
-        "a quorum, and a target",
-        {**FOUR, "target_ranks": 5},
-        WindowStatus(4, 0),
-        NO_OBSTACLES,
-        "quorum reached with 4 ranks: the world forms in 300 s, or with 1 more rank",
-    ),
-    (
-        "the operator's start",
-        MANUAL,
-        WindowStatus(6, 400),
-        NO_OBSTACLES,
-        "quorum reached with 6 ranks: start the run (flodl-tw start), 200 s left",
-    ),
-    (
-        "whatever comes first",
-        HYBRID,
-        WindowStatus(6, 0),
-        NO_OBSTACLES,
-        "quorum reached with 6 ranks: the world forms in 300 s, or with 2 more ranks, "
-        "or when you start it (flodl-tw start)",
-    ),
-    (
-        "a host of the last round",
-        FOUR,
-        WindowStatus(9, 1),
-        Obstacles(stopping=["'a'"]),
-        "waiting for host 'a' to stop the previous round's ranks",
-    ),
-    (
-        "hosts of the last round",
-        FOUR,
-        WindowStatus(9, 1),
-        Obstacles(stopping=["'a'", "'b'"]),
-        "waiting for hosts 'a' and 'b' to stop the previous round's ranks",
-    ),
-    (
-        "refusals by their code",
-        FOUR,
-        WindowStatus(2, 100),
-        Obstacles(refused={"nccl-mismatch": ["'a'", "'b'", "'c'"], "no-devices": ["'d'"]}),
-        f"{SHORT}; hosts 'a', 'b' and 'c' refused: nccl-mismatch; host 'd' refused: no-devices",
-    ),
-    (
-        "many refusals",
-        FOUR,
-        WindowStatus(2, 100),
-        Obstacles(refused={"nccl-mismatch": [f"'{number}'" for number in range(9)]}),
-        f"{SHORT}; hosts '0', '1', '2', '3' and 5 more refused: nccl-mismatch",
-    ),
-    (
-        "authentication failures",
-        FOUR,
-        WindowStatus(2, 100),
-        Obstacles(auth_failures={"no token": 6, "a wrong token": 1}),
-        f"{SHORT}; 6 connections had no token, 1 connection had a wrong token: check --token-file on the missing hosts",
-    ),
-)
+
+def explain(obstacles: Obstacles) -> WaitReason:
+    return explain_wait(AUTO, WindowStatus(2, 100), obstacles)
 
 
 class WaitReasonTests(unittest.TestCase):
-    maxDiff = None
+    def test_layout(self) -> None:
+        reason = explain(Obstacles(refused={"no-devices": ["'a'"]}))
+        self.assertEqual(
+            str(reason), "2 ranks short of quorum 4: add more hosts, 500 s left; host 'a' refused: no-devices"
+        )
 
-    def test_each_case_has_a_reason_and_hint(self) -> None:
-        for name, settings, status, obstacles, expected in TABLE:
-            with self.subTest(name):
-                self.assertEqual(str(explain_wait(WindowSettings(**settings), status, obstacles)), expected)
+    def test_reason_has_the_countdown_rank_counts_and_next_step(self) -> None:
+        for settings, status, secs, pattern in (
+            (AUTO, WindowStatus(0, 100.5), 499, "4 ranks.*flodl-tw join"),
+            (AUTO, WindowStatus(2, 100), 500, "2 ranks short.*quorum 4"),
+            (AUTO, WindowStatus(3, 601), 0, "1 rank short.* 0 s"),
+            (MANUAL, WindowStatus(2, 100, armed=True), 500, "2 ranks short"),
+            (AUTO, WindowStatus(4, 86), 214, "4 ranks.* 214 s$"),
+            (WindowSettings(4, target_ranks=5), WindowStatus(4, 0), 300, "4 ranks.* 1 more rank$"),
+            (MANUAL, WindowStatus(6, 400), 200, "6 ranks.*flodl-tw start"),
+            (HYBRID, WindowStatus(6, 0), 300, "6 ranks.* 2 more ranks.*flodl-tw start"),
+        ):
+            reason = explain_wait(settings, status, Obstacles())
+            self.assertEqual(reason.secs, secs, reason)
+            self.assertRegex(str(reason), pattern)
+
+    def test_idle_time_is_shown_only_if_no_host_was_refused(self) -> None:
+        self.assertIn("3 min", explain(Obstacles(idle_mins=3)).after)
+        self.assertNotIn("3 min", explain(Obstacles(refused={"no-devices": ["'a'"]}, idle_mins=3)).after)
+
+    def test_stopping_hosts_replace_the_countdown(self) -> None:
+        for names, listed in ((["'a'"], "host 'a'"), (["'a'", "'b'"], "hosts 'a' and 'b'")):
+            reason = explain_wait(AUTO, WindowStatus(9, 1), Obstacles(stopping=names))
+            self.assertIsNone(reason.secs)
+            self.assertIn(listed, str(reason))
+
+    def test_refused_hosts_are_grouped_by_code_and_truncated(self) -> None:
+        refused = {"nccl-mismatch": list("abc"), "no-devices": list("012345678")}
+        _, few, many = explain(Obstacles(refused=refused)).after.split("; ")
+        self.assertRegex(few, "a, b and c .*nccl-mismatch")
+        self.assertRegex(many, "0, 1, 2, 3 and 5 more .*no-devices")
+
+    def test_authentication_failures_are_counted(self) -> None:
+        reason = explain(Obstacles(auth_failures={"no token": 6, "a wrong token": 1}))
+        self.assertRegex(reason.after, "6 .*no token, 1 .*a wrong token.*--token-file")

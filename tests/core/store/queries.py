@@ -38,14 +38,14 @@ def sent(outcome: StoreEffects) -> bytes:
     return b"".join(outcome.replies)
 
 
-def full_response(client: StoreSession, asked: bytes) -> bytes:
+def full_response(client: StoreSession, request: bytes) -> bytes:
     """Send a query and return the complete response."""
-    outcome = client.feed(asked)
-    answer = sent(outcome)
+    outcome = client.feed(request)
+    response = sent(outcome)
     while outcome.has_more:
         outcome = client.feed(b"")
-        answer += sent(outcome)
-    return answer
+        response += sent(outcome)
+    return response
 
 
 @dataclass
@@ -64,11 +64,11 @@ def calls(path: Path) -> Iterator[Call]:
                 yield call
             call = Call(line[3:], [])
         elif call is not None and line.startswith(("   > ", "   < ")):
-            brought = bytes.fromhex(line[5:].partition("   |")[0])
+            data = bytes.fromhex(line[5:].partition("   |")[0])
             if line[3] == ">":
-                call.turns.append((brought, b""))
+                call.turns.append((data, b""))
             else:
-                call.turns[-1] = (call.turns[-1][0], call.turns[-1][1] + brought)
+                call.turns[-1] = (call.turns[-1][0], call.turns[-1][1] + data)
     if call is not None:
         yield call
 
@@ -85,19 +85,19 @@ def conversations(path: Path) -> Iterator[tuple[bytes, list[Call]]]:
     yield up, part
 
 
-def is_same_response(call: Call, answer: bytes, recorded: bytes) -> bool:
+def is_same_response(call: Call, response: bytes, recorded: bytes) -> bool:
     """Compare responses, ignoring the hash-dependent order of listed keys."""
     if call.name.startswith("list_keys"):
-        return listed(answer) == listed(recorded)
-    return answer == recorded
+        return listed(response) == listed(recorded)
+    return response == recorded
 
 
-def listed(answer: bytes) -> list[bytes]:
+def listed(response: bytes) -> list[bytes]:
     """Return the sorted keys of a LIST_KEYS response."""
-    count, at, keys = struct.unpack_from("<q", answer)[0], 8, []
+    count, at, keys = struct.unpack_from("<q", response)[0], 8, []
     for _ in range(count):
-        end = at + 8 + struct.unpack_from("<Q", answer, at)[0]
-        keys.append(answer[at + 8 : end])
+        end = at + 8 + struct.unpack_from("<Q", response, at)[0]
+        keys.append(response[at + 8 : end])
         at = end
-    assert at == len(answer)
+    assert at == len(response)
     return sorted(keys)

@@ -43,26 +43,26 @@ class Machine(RuleBasedStateMachine):
     def step(self, index: int, request: bytes, cuts: list[int], response: bytes = b"") -> None:
         """Send a query in chunks and compare all clients' responses with the model."""
         self.due[index] += response
-        got = [b""] * 4
+        received = [b""] * 4
         for piece in pieces(request, cuts):
             outcome = self.clients[index].feed(piece)
             assert (outcome.close, outcome.has_more) == (None, False)
-            got[index] += sent(outcome)
-            for client, what in outcome.wakeups:
-                got[self.clients.index(client)] += what
-        assert got == self.due
+            received[index] += sent(outcome)
+            for client, reply in outcome.wakeups:
+                received[self.clients.index(client)] += reply
+        assert received == self.due
         self.due = [b""] * 4
 
     def exists(self, key: bytes) -> bool:
         return key in self.values or key in self.queues
 
-    def notify(self, key: bytes, for_one: bool = False) -> None:
+    def notify(self, key: bytes, only_first: bool = False) -> None:
         for wait in [wait for wait in self.waits if key in wait[1]]:
             wait[1].remove(key)
             if not wait[1]:
                 self.waits.remove(wait)
                 self.due[wait[0]] += b"\0"
-                if for_one:
+                if only_first:
                     return
 
     def store(self, key: bytes, value: bytes) -> None:
@@ -133,7 +133,7 @@ class Machine(RuleBasedStateMachine):
         self.step(index, many(Opcode.WAIT, *keys), cuts, b"" if missing else b"\0")
 
     @rule(index=CLIENTS, key=KEYS, world=st.integers(0, 4), cuts=CUTS)
-    def meets(self, index: int, key: bytes, world: int, cuts: list[int]) -> None:
+    def enters_barrier(self, index: int, key: bytes, world: int, cuts: list[int]) -> None:
         number = self.number(key)
         if number is None or not self.may_wait(index):
             return
@@ -153,7 +153,7 @@ class Machine(RuleBasedStateMachine):
     @rule(index=CLIENTS, key=KEYS, item=VALUES, cuts=CUTS)
     def pushes(self, index: int, key: bytes, item: bytes, cuts: list[int]) -> None:
         self.queues.setdefault(key, []).append(item)
-        self.notify(key, for_one=True)
+        self.notify(key, only_first=True)
         self.step(index, q(Opcode.QUEUE_PUSH, key, item), cuts)
 
     @rule(index=CLIENTS, key=KEYS, cuts=CUTS)
@@ -217,44 +217,44 @@ STREAMS = st.lists(
     ),
     max_size=8,
 )
-TURNS = st.lists(st.tuples(st.integers(0, 2), st.integers(1, 60)), max_size=40)
+SCHEDULES = st.lists(st.tuples(st.integers(0, 2), st.integers(1, 60)), max_size=40)
 
 
 class TestStoreMachine(unittest.TestCase):
     """A wrapper, because trial does not discover ``Machine.TestCase``."""
 
     def test_store_matches_the_model(self) -> None:
-        modest = settings(stateful_step_count=25, deadline=None, database=None)
-        run_state_machine_as_test(Machine, settings=modest)
+        options = settings(stateful_step_count=25, deadline=None, database=None)
+        run_state_machine_as_test(Machine, settings=options)
 
-    @given(st.lists(STREAMS, min_size=3, max_size=3), TURNS)
-    def test_interleaved_queries_are_atomic(self, streams: list[list[bytes]], turns: list[tuple[int, int]]) -> None:
+    @given(st.lists(STREAMS, min_size=3, max_size=3), SCHEDULES)
+    def test_interleaved_queries_are_atomic(self, streams: list[list[bytes]], schedule: list[tuple[int, int]]) -> None:
         cut, complete = ClientGroup(len(streams)), ClientGroup(len(streams))
         unread = [b"".join(stream) for stream in streams]
-        unfed = [list(stream) for stream in streams]
+        pending = [list(stream) for stream in streams]
         passed = [0] * len(streams)
-        for index, limit in [*turns, *enumerate(map(len, unread))]:
+        for index, limit in [*schedule, *enumerate(map(len, unread))]:
             size = min(limit, len(unread[index]))
             cut.feed(index, unread[index][:size])
             unread[index] = unread[index][size:]
             passed[index] += size
-            while unfed[index] and passed[index] >= len(unfed[index][0]):
-                passed[index] -= len(unfed[index][0])
-                complete.feed(index, unfed[index].pop(0))
-        self.assertEqual(cut.got, complete.got)
+            while pending[index] and passed[index] >= len(pending[index][0]):
+                passed[index] -= len(pending[index][0])
+                complete.feed(index, pending[index].pop(0))
+        self.assertEqual(cut.received, complete.received)
 
 
 class ClientGroup:
     def __init__(self, size: int) -> None:
         space = KeySpace(lambda: 0.0)
         self.clients = [StoreSession(space, index) for index in range(size)]
-        self.got = [b""] * size
+        self.received = [b""] * size
         for index in range(size):
             self.feed(index, HELLO)
 
     def feed(self, index: int, piece: bytes) -> None:
         outcome = self.clients[index].feed(piece)
-        self.got[index] += sent(outcome)
-        for client, what in outcome.wakeups:
+        self.received[index] += sent(outcome)
+        for client, reply in outcome.wakeups:
             assert isinstance(client.peer, int)
-            self.got[client.peer] += what
+            self.received[client.peer] += reply

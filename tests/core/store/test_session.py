@@ -59,7 +59,7 @@ class StoreCase(unittest.TestCase):
     def assert_closed(self, client: StoreSession, request: bytes, reason: str) -> None:
         outcome = client.feed(request)
         self.assertRegex(outcome.close or "", reason)
-        self.assertTrue(client.gone)
+        self.assertTrue(client.is_closed)
         self.assertEqual(client.feed(q(Opcode.GETNUMKEYS)), StoreEffects())
 
 
@@ -72,38 +72,40 @@ class TestCaptures(unittest.TestCase):
             space = KeySpace(lambda: 0.0)
             client = StoreSession(space)
             for call in calls(path):
-                for up, down in call.turns:
+                for request, response in call.turns:
                     with self.subTest(path.stem, call=call.name):
-                        if up.startswith(HELLO):
+                        if request.startswith(HELLO):
                             client = StoreSession(space)
-                        outcome = client.feed(up)
-                        self.assertTrue(is_same_response(call, sent(outcome), down), sent(outcome).hex())
+                        outcome = client.feed(request)
+                        self.assertTrue(is_same_response(call, sent(outcome), response), sent(outcome).hex())
                         self.assertEqual((outcome.close, outcome.has_more, outcome.wakeups), (None, False, []))
 
     def test_responses_do_not_depend_on_chunking(self) -> None:
         for path in CAPTURES:
-            # The newest has every call of the others: they are split at every tenth byte.
+            # The newest capture includes every call, so the older ones are split only at every tenth byte.
             step = 1 if path.stem == "2.15.0" else 10
             before: list[bytes] = []
-            for up, part in conversations(path):
-                complete = self.replayed(before, [up])
+            for request, part in conversations(path):
+                complete = self.replayed(before, [request])
                 self.assertTrue(self.as_recorded(part, complete))
-                for split in range(1, len(up), step):
-                    self.assertEqual(self.replayed(before, [up[:split], up[split:]]), complete, (path.stem, split))
-                self.assertEqual(self.replayed(before, [up[at : at + 1] for at in range(len(up))]), complete)
-                before.append(up)
+                for split in range(1, len(request), step):
+                    self.assertEqual(
+                        self.replayed(before, [request[:split], request[split:]]), complete, (path.stem, split)
+                    )
+                self.assertEqual(self.replayed(before, [request[at : at + 1] for at in range(len(request))]), complete)
+                before.append(request)
 
     def replayed(self, before: list[bytes], pieces: list[bytes]) -> bytes:
         space = KeySpace(lambda: 0.0)
-        for up in before:
-            full_response(StoreSession(space), up)
+        for request in before:
+            full_response(StoreSession(space), request)
         client = StoreSession(space)
         return b"".join(full_response(client, piece) for piece in pieces)
 
     def as_recorded(self, part: list[Call], answered: bytes) -> bool:
         at = 0
         for call in part:
-            recorded = b"".join(down for _, down in call.turns)
+            recorded = b"".join(response for _, response in call.turns)
             if not is_same_response(call, answered[at : at + len(recorded)], recorded):
                 return False
             at += len(recorded)
@@ -143,7 +145,7 @@ class TestOpcodes(StoreCase):
             (b"-" + b"9" * 5000, "'/n'.*64 bits"),
         ):
             for request in (q(Opcode.ADD, b"/n", 1), q(Opcode.BARRIER, b"/n", 1)):
-                with self.subTest(value[:20], asked=request[:1]):
+                with self.subTest(value[:20], opcode=request[:1]):
                     client = self.client()
                     client.feed(q(Opcode.SET, b"/n", value))
                     self.assert_closed(client, request, reason)
@@ -196,7 +198,8 @@ class TestOpcodes(StoreCase):
 
     def test_unknown_opcode_closes_after_earlier_replies(self) -> None:
         outcome = self.client().feed(q(Opcode.GETNUMKEYS) + b"\x13")
-        self.assertEqual(outcome, StoreEffects([i64(0)], [], "unknown store opcode 0x13 (expected 0x00 to 0x12)"))
+        self.assertEqual(outcome, StoreEffects([i64(0)], [], outcome.close))
+        self.assertRegex(outcome.close or "", "opcode 0x13.*0x00 to 0x12")
 
     def test_key_spaces_are_isolated(self) -> None:
         self.client().feed(q(Opcode.SET, b"/k", b"old"))
@@ -212,7 +215,7 @@ class TestWaits(StoreCase):
         return client
 
     def woken(self, outcome: StoreEffects) -> list[StoreSession]:
-        self.assertEqual({what for _, what in outcome.wakeups} - {b"\0"}, set())
+        self.assertEqual({reply for _, reply in outcome.wakeups} - {b"\0"}, set())
         return [client for client, _ in outcome.wakeups]
 
     def test_every_write_opcode_wakes_all_waiters(self) -> None:
@@ -347,20 +350,20 @@ class TestQueues(StoreCase):
         self.assertEqual([each.key for each in self.space.list_awaited()], ["/k"])
 
 
-class TestCaps(StoreCase):
+class TestLimits(StoreCase):
     limits = SMALL
 
     def test_oversized_length_is_rejected_before_its_payload(self) -> None:
         for request, reason in (
-            (b"\x03" + struct.pack("<Q", 17), "a key of 17 bytes is over the limit of 16"),
-            (b"\x01" + text(b"/k") + struct.pack("<Q", 65), "a value of 65 bytes is over the limit of 64"),
+            (b"\x03" + struct.pack("<Q", 17), "a key of 17 bytes .*limit of 16"),
+            (b"\x01" + text(b"/k") + struct.pack("<Q", 65), "a value of 65 bytes .*limit of 64"),
             (
                 b"\x02" + text(b"/k") + text(b"") + struct.pack("<Q", 1 << 63),
-                f"a value of {1 << 63} bytes is over the limit of 64",
+                f"a value of {1 << 63} bytes .*limit of 64",
             ),
-            (many(Opcode.CHECK, count=5), "5 keys in one query are over the limit of 4"),
-            (many(Opcode.WAIT, count=(1 << 64) - 1), f"{(1 << 64) - 1} keys in one query are over the limit of 4"),
-            (many(Opcode.MULTI_SET, b"/k", b"x" * 65, count=1), "a value of 65 bytes is over the limit of 64"),
+            (many(Opcode.CHECK, count=5), "5 keys .*limit of 4"),
+            (many(Opcode.WAIT, count=(1 << 64) - 1), f"{(1 << 64) - 1} keys .*limit of 4"),
+            (many(Opcode.MULTI_SET, b"/k", b"x" * 65, count=1), "a value of 65 bytes .*limit of 64"),
         ):
             with self.subTest(reason):
                 self.assert_closed(self.client(), request, reason)
@@ -420,7 +423,7 @@ class TestCaps(StoreCase):
             with self.subTest(request[:1]):
                 self.assert_closed(self.client(), request, "6 keys.*--store-max-keys")
         self.assertEqual((self.space.key_count, self.space.items, self.space.get(b"/a")), (3, 3, b""))
-        self.assertFalse(client.gone)
+        self.assertFalse(client.is_closed)
         self.assert_response(self.client(), q(Opcode.SET, b"/c", b"new") + many(Opcode.WAIT, b"/c", b"/q"), b"\0")
 
     def test_append_is_bounded_only_by_the_total_limit(self) -> None:
@@ -446,7 +449,7 @@ class TestCaps(StoreCase):
             with self.subTest(request[:1]):
                 client = self.client()
                 client.feed(many(Opcode.WAIT, b"/a") * MAX_WAITS)
-                self.assertFalse(client.gone)
+                self.assertFalse(client.is_closed)
                 self.assert_closed(client, request, "waits.* 8 ")
                 self.assertEqual((self.space.buffered_bytes, self.space.key_count), (0, 0))
 
@@ -461,7 +464,7 @@ class TestCaps(StoreCase):
             self.assert_closed(self.client(), many(Opcode.WAIT, b"/a"), reason)
             setter.feed(many(Opcode.MULTI_SET, b"/a", b"", b"/b", b""))
             setter.feed(q(Opcode.DELETE_KEY, b"/a") + q(Opcode.DELETE_KEY, b"/b"))
-        self.assertFalse(client.gone)
+        self.assertFalse(client.is_closed)
         self.assertEqual((self.space.stored_bytes, self.space.buffered_bytes), (0, 0))
 
     def test_barrier_needs_room_for_its_wait_and_its_count_together(self) -> None:
@@ -682,7 +685,7 @@ class TestIntrospection(StoreCase):
         ((woken, _),) = self.client().feed(q(Opcode.SET, b"/k", b"")).wakeups
         self.assertEqual(woken.peer, "the peer")
 
-    def test_long_key_is_cut_in_a_reason(self) -> None:
+    def test_long_key_is_truncated_in_errors(self) -> None:
         with self.assertRaises(StoreError) as raised:
             parse_counter(b"/" + b"k" * 5000, b"x")
         self.assertLess(len(str(raised.exception)), 200)

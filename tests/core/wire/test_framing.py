@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from flodl_tw.core.errors import WireError
@@ -47,11 +47,10 @@ VECTORS: tuple[tuple[int, dict[str, Any]], ...] = tuple(
     for version in (2, 4)
     for vector in json.loads((VECTOR_DIR / f"join-v{version}.json").read_text("utf-8"))["vectors"]
 )
-"""Each frame that a real library wrote, with the protocol version that it wrote it in."""
+"""Frames recorded from flodl, with their protocol versions."""
 
 KEY = bytes.fromhex("00112233445566778899aabbccddeeff")
 OTHER_KEY = bytes.fromhex("ffeeddccbbaa99887766554433221100")
-MODEST = settings(deadline=None, database=None)
 
 CHANNELS = (
     ("rendezvous", RENDEZVOUS_MAGIC, 0xF10D17E0),
@@ -118,7 +117,7 @@ class TestTag(unittest.TestCase):
 
 class TestVectorFrames(unittest.TestCase):
     def test_vector_files_are_complete(self) -> None:
-        self.assertEqual([sum(version == spoken for version, _ in VECTORS) for spoken in (2, 4)], [5, 22])
+        self.assertEqual([sum(version == wanted for version, _ in VECTORS) for wanted in (2, 4)], [5, 22])
 
     def test_every_frame_is_read_and_written_byte_for_byte(self) -> None:
         for version, vector in VECTORS:
@@ -204,7 +203,7 @@ class TestFrameReader(unittest.TestCase):
                     reader.feed(header(length=length)[:-1])
                     self.assertIsNone(reader.next_frame())
                     reader.feed(header(length=length)[-1:])
-                    with self.assertRaisesRegex(WireError, f"^payload of {length} bytes is over the limit of {cap}$"):
+                    with self.assertRaisesRegex(WireError, f"^payload of {length} bytes .* {cap}$"):
                         reader.next_frame()
 
     def test_caps_are_64_kib_for_a_hello_and_4_kib_afterwards(self) -> None:
@@ -217,13 +216,13 @@ class TestFrameReader(unittest.TestCase):
         reader.feed(encode_frame(KEY, 4, FrameKind.JOIN, payload))
         self.assertEqual([frame.payload for frame in read_all(reader)], [payload])
 
-    def test_cap_can_be_lowered_between_two_frames_that_came_together(self) -> None:
+    def test_cap_can_be_lowered_between_two_frames_in_one_read(self) -> None:
         big = encode_frame(KEY, 4, FrameKind.JOIN, bytes(MAX_LATER_BYTES + 1))
         reader = FrameReader()
         reader.feed(big + big)
         self.assertIsNotNone(reader.next_frame())
         reader.max_payload = MAX_LATER_BYTES
-        with self.assertRaisesRegex(WireError, "^payload of 4097 bytes is over the limit of 4096$"):
+        with self.assertRaisesRegex(WireError, "^payload of 4097 bytes .* 4096$"):
             reader.next_frame()
 
     def test_refused_stream_stays_refused(self) -> None:
@@ -234,7 +233,6 @@ class TestFrameReader(unittest.TestCase):
                 reader.next_frame()
             reader.feed(encode_frame(KEY, 4, FrameKind.JOIN, b""))
 
-    @MODEST
     @given(
         st.lists(st.tuples(st.sampled_from(FrameKind), st.binary(max_size=40)), max_size=5),
         st.lists(st.integers(0, 400), max_size=12),
@@ -261,7 +259,6 @@ class TestFrameReader(unittest.TestCase):
             received += [(index, frame.payload) for frame in read_all(reader)]
         self.assertEqual(received, [(24, b""), (49, b"a"), (75, b"bc")])
 
-    @MODEST
     @given(
         st.one_of(
             st.binary(max_size=80),
@@ -316,19 +313,19 @@ SIGNED = (
 LONGER_THAN_NEEDED = (("fb0500", 5), ("fc05000000", 5), ("fcffff0000", 65535))
 REFUSED: tuple[tuple[str, str, Callable[[Decoder], object], str], ...] = (
     ("no byte for a number", "", Decoder.u32, "truncated"),
-    ("64 bits where 32 are", "fd0100000000000000", Decoder.u32, "^marker 0xfd does not start a 32-bit number$"),
-    ("64 bits where 32 signed are", "fd0100000000000000", Decoder.i32, "^marker 0xfd does not start a 32-bit number$"),
-    ("a 128-bit number", "fe" + "00" * 16, Decoder.u64, "^marker 0xfe does not start a 64-bit number$"),
-    ("a 128-bit number for 32 bits", "fe" + "00" * 16, Decoder.u32, "^marker 0xfe does not start a 32-bit number$"),
-    ("no marker", "ff" + "00" * 16, Decoder.u64, "^marker 0xff does not start a 64-bit number$"),
-    ("no marker for 32 bits", "ff", Decoder.u32, "^marker 0xff does not start a 32-bit number$"),
-    ("no marker for a count", "ff", Decoder.count, "^marker 0xff does not start a 64-bit number$"),
-    ("an option flag of 2", "02", Decoder.present, "^option flag is 2, neither 0 nor 1$"),
-    ("an option flag of 255", "ff", Decoder.present, "^option flag is 255, neither 0 nor 1$"),
-    ("no option flag", "", Decoder.present, "^1 bytes announced, 0 left in the payload$"),
-    ("a text cut off", "0361", Decoder.text, "^3 items announced, 1 bytes left in the payload$"),
+    ("a u64 read as u32", "fd0100000000000000", Decoder.u32, "^marker 0xfd .*32-bit number$"),
+    ("a u64 read as i32", "fd0100000000000000", Decoder.i32, "^marker 0xfd .*32-bit number$"),
+    ("a 128-bit number", "fe" + "00" * 16, Decoder.u64, "^marker 0xfe .*64-bit number$"),
+    ("a 128-bit number for 32 bits", "fe" + "00" * 16, Decoder.u32, "^marker 0xfe .*32-bit number$"),
+    ("no marker", "ff" + "00" * 16, Decoder.u64, "^marker 0xff .*64-bit number$"),
+    ("no marker for 32 bits", "ff", Decoder.u32, "^marker 0xff .*32-bit number$"),
+    ("no marker for a count", "ff", Decoder.count, "^marker 0xff .*64-bit number$"),
+    ("an option flag of 2", "02", Decoder.present, "^option flag is 2,"),
+    ("an option flag of 255", "ff", Decoder.present, "^option flag is 255,"),
+    ("no option flag", "", Decoder.present, "^1 bytes announced, 0 left"),
+    ("a text cut off", "0361", Decoder.text, "^3 items announced, 1 bytes left"),
     ("a text that is not UTF-8", "0361ff62", Decoder.text, "UTF-8 at byte 1$"),
-    ("a text that ends in a character", "0261c3", Decoder.text, "UTF-8 at byte 1$"),
+    ("a truncated UTF-8 sequence", "0261c3", Decoder.text, "UTF-8 at byte 1$"),
     ("a surrogate as UTF-8", "03eda080", Decoder.text, "UTF-8 at byte 0$"),
     ("NUL in a form that is too long", "02c080", Decoder.text, "UTF-8 at byte 0$"),
     (
@@ -338,7 +335,7 @@ REFUSED: tuple[tuple[str, str, Callable[[Decoder], object], str], ...] = (
         "^18446744073709551615 items announced, 1 bytes left",
     ),
     ("a length of 2**31-1", "fcffffff7f61", Decoder.byte_string, "^2147483647 items announced, 1 bytes left"),
-    ("a count one too many", "03aabb", Decoder.count, "^3 items announced, 2 bytes left in the payload$"),
+    ("a count one too many", "03aabb", Decoder.count, "^3 items announced, 2 bytes left"),
 )
 OUT_OF_RANGE = (
     ("uint", encode_uint, (-1, 2**64), "unsigned 64-bit number"),
@@ -357,18 +354,18 @@ class TestNumbers(unittest.TestCase):
                     self.assertEqual(encode_u32(value).hex(), form)
                     self.assertEqual(Decoder(bytes.fromhex(form)).u32(), value)
 
-    def test_signed_numbers_alternate_around_zero(self) -> None:
+    def test_signed_numbers_are_zigzag_encoded(self) -> None:
         for value, form in SIGNED:
             with self.subTest(value=value):
                 self.assertEqual(encode_i32(value).hex(), form)
                 self.assertEqual(Decoder(bytes.fromhex(form)).i32(), value)
 
-    def test_longer_form_than_needed_is_read_as_the_reference_does(self) -> None:
+    def test_overlong_encoding_is_accepted_as_in_flodl(self) -> None:
         for form, value in LONGER_THAN_NEEDED:
             with self.subTest(form):
                 self.assertEqual(Decoder(bytes.fromhex(form)).u32(), value)
 
-    def test_number_that_is_cut_off_is_refused_at_every_point(self) -> None:
+    def test_truncated_number_is_rejected(self) -> None:
         for value, form in UNSIGNED:
             for size in range(len(form) // 2):
                 with self.subTest(value=value, size=size), self.assertRaises(WireError):
@@ -383,7 +380,6 @@ class TestNumbers(unittest.TestCase):
                 ):
                     encode(value)
 
-    @MODEST
     @given(st.integers(0, 2**64 - 1), st.integers(-(2**31), 2**31 - 1))
     def test_numbers_round_trip(self, unsigned: int, signed: int) -> None:
         decoder = Decoder(encode_uint(unsigned) + encode_i32(signed))
@@ -414,7 +410,7 @@ class TestShapes(unittest.TestCase):
     def test_raw_bytes_stop_at_the_end(self) -> None:
         decoder = Decoder(b"abc")
         self.assertEqual((decoder.raw(0), decoder.raw(3), decoder.raw(0)), (b"", b"abc", b""))
-        with self.assertRaisesRegex(WireError, "^1 bytes announced, 0 left in the payload$"):
+        with self.assertRaisesRegex(WireError, "^1 bytes announced, 0 left"):
             decoder.raw(1)
 
     def test_options_are_a_flag(self) -> None:

@@ -13,7 +13,7 @@ from flodl_tw.core.wire.framing import FRAME_MAGIC, JOIN_MAGIC, ZERO_KEY, FrameK
 from flodl_tw.core.wire.join_client import MAX_REPLY_BYTES, JoinClient, describe_foreign_server
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, JoinMessage, RankExited, Reject, WorldFormed, encode_join
 from flodl_tw.core.wire.rank_errors import RankError, encode_report
-from tests.core.wire.test_framing import KEY, MODEST, OTHER_KEY, VECTORS, header
+from tests.core.wire.test_framing import KEY, OTHER_KEY, VECTORS, header
 from tests.core.wire.test_messages import described_join
 
 JOIN_VECTORS = [(version, vector) for version, vector in VECTORS if vector["kind"] == FrameKind.JOIN]
@@ -89,12 +89,12 @@ class TestVectors(unittest.TestCase):
 
 
 class TestKeys(unittest.TestCase):
-    def test_with_a_token_everything_is_keyed_by_it(self) -> None:
+    def test_token_signs_every_frame(self) -> None:
         client = JoinClient(token=KEY)
         self.assertEqual(client.feed(session(KEY)), [ACCEPT, WORLD, ABORT])
         self.assertEqual((client.ranks, client.salt), ((3, 4), KEY))
 
-    def test_under_open_admission_the_accept_brings_the_key(self) -> None:
+    def test_accept_supplies_the_key_under_open_admission(self) -> None:
         client = JoinClient()
         self.assertIsNone(client.salt)
         self.assertEqual(client.feed(session(None)), [OPEN_ACCEPT, WORLD, ABORT])
@@ -153,13 +153,13 @@ class TestProtocolErrors(unittest.TestCase):
         self.refused(JoinClient(token=KEY), frame, "unexpected rendezvous frame")
 
     def test_message_in_another_version_is_refused(self) -> None:
-        for ours, theirs in ((4, 2), (2, 4), (4, 6)):
-            with self.subTest(ours=ours, theirs=theirs):
-                frame = encode_join(KEY, theirs, ACCEPT)
-                self.refused(JoinClient(ours, KEY), frame, f"version {theirs}, expected {ours}")
+        for local, remote in ((4, 2), (2, 4), (4, 6)):
+            with self.subTest(local=local, remote=remote):
+                frame = encode_join(KEY, remote, ACCEPT)
+                self.refused(JoinClient(local, KEY), frame, f"version {remote}, expected {local}")
 
-    def test_accept_of_an_open_run_must_bring_a_salt(self) -> None:
-        self.refused(JoinClient(), encode_join(ZERO_KEY, 4, ACCEPT), "an Accept under open admission has no salt")
+    def test_accept_needs_a_salt_under_open_admission(self) -> None:
+        self.refused(JoinClient(), encode_join(ZERO_KEY, 4, ACCEPT), "no salt")
 
     def test_salt_is_32_hex_digits(self) -> None:
         for salt in BAD_SALTS:
@@ -170,7 +170,7 @@ class TestProtocolErrors(unittest.TestCase):
                 )
                 self.assertIsNone(client.salt)
 
-    def test_salt_is_not_repeated_by_an_error(self) -> None:
+    def test_salt_is_omitted_from_errors(self) -> None:
         with self.assertRaises(WireError) as caught:
             JoinClient().feed(encode_join(ZERO_KEY, 4, Accept((0,), SALT + "0", 1)))
         self.assertNotIn(SALT[:8], str(caught.exception))
@@ -205,7 +205,6 @@ class TestProtocolErrors(unittest.TestCase):
 
 class TestSplits(unittest.TestCase):
     @given(st.booleans(), st.lists(st.integers(0, 200), max_size=12))
-    @MODEST
     def test_any_split_gives_the_same_messages(self, opened: bool, cuts: list[int]) -> None:
         data = session(None if opened else KEY)
         offsets = sorted({min(cut, len(data)) for cut in cuts} | {0, len(data)})
@@ -221,7 +220,6 @@ class TestSplits(unittest.TestCase):
         self.assertEqual(received, [ends[0] - 1, ends[1] - 1, len(data) - 1])
 
     @given(st.binary(max_size=200), st.booleans())
-    @MODEST
     def test_arbitrary_bytes_raise_only_wire_error(self, noise: bytes, framed: bool) -> None:
         client = joined()
         data = encode_frame(KEY, 4, FrameKind.JOIN, noise) if framed else noise

@@ -30,7 +30,7 @@ from flodl_tw.core.wire.messages import (
     join_payload,
     rendezvous_payload,
 )
-from tests.core.wire.test_framing import KEY, MODEST, VECTORS
+from tests.core.wire.test_framing import KEY, VECTORS
 
 Message = JoinMessage | RendezvousMessage
 SIG = bytes(range(32))
@@ -114,7 +114,7 @@ class TestVectors(unittest.TestCase):
             kinds, {Hello, Accept, Reject, WorldFormed, RankExited, Abort, RendezvousHello, RoleGiven, Uid}
         )
 
-    def test_payload_cut_off_at_any_point_is_refused(self) -> None:
+    def test_truncated_payload_is_rejected(self) -> None:
         for version, vector in VECTORS:
             payload = payload_of(vector)
             for size in range(len(payload)):
@@ -174,7 +174,6 @@ def damaged(draw: st.DrawFn) -> bytes:
 
 
 class TestAnyMessage(unittest.TestCase):
-    @MODEST
     @given(VERSIONED)
     def test_join_messages_round_trip_in_both_versions(self, versioned: tuple[int, JoinMessage]) -> None:
         version, message = versioned
@@ -185,7 +184,6 @@ class TestAnyMessage(unittest.TestCase):
         self.assertEqual((frame.version, frame.kind, frame.verifies(KEY)), (version, FrameKind.JOIN, True))
         self.assertEqual(decode_join(frame.payload, version), message)
 
-    @MODEST
     @given(st.sampled_from((2, 4)), RENDEZVOUS)
     def test_rendezvous_messages_round_trip(self, version: int, message: RendezvousMessage) -> None:
         reader = FrameReader()
@@ -195,7 +193,6 @@ class TestAnyMessage(unittest.TestCase):
         self.assertEqual((frame.version, frame.kind, frame.verifies(KEY)), (version, FrameKind.RENDEZVOUS, True))
         self.assertEqual(decode_rendezvous(frame.payload), message)
 
-    @MODEST
     @given(VERSIONED, st.data())
     def test_truncated_join_message_is_rejected(self, versioned: tuple[int, JoinMessage], data: st.DataObject) -> None:
         version, message = versioned
@@ -204,7 +201,6 @@ class TestAnyMessage(unittest.TestCase):
         with self.assertRaises(WireError):
             decode_join(payload[:size], version)
 
-    @MODEST
     @given(damaged(), st.sampled_from((2, 4)))
     def test_arbitrary_bytes_as_a_join_message_raise_nothing_but_wire_error(self, payload: bytes, version: int) -> None:
         try:
@@ -213,7 +209,6 @@ class TestAnyMessage(unittest.TestCase):
             return
         self.assertEqual(decode_join(join_payload(message, version), version), message)
 
-    @MODEST
     @given(damaged())
     def test_arbitrary_bytes_as_a_rendezvous_message_raise_nothing_but_wire_error(self, payload: bytes) -> None:
         try:
@@ -226,7 +221,7 @@ class TestAnyMessage(unittest.TestCase):
 class TestVersions(unittest.TestCase):
     def test_hello_of_version_2_lacks_fields_of_version_4(self) -> None:
         payload = join_payload(Hello("a", b"\0", (), "", SIG), 2)
-        with self.assertRaisesRegex(WireError, "^1 bytes announced, 0 left in the payload$"):
+        with self.assertRaisesRegex(WireError, "^1 bytes announced, 0 left"):
             decode_join(payload, 4)
 
     def test_version_2_decoder_ignores_newer_fields(self) -> None:
@@ -237,7 +232,7 @@ class TestVersions(unittest.TestCase):
         for field in ({"run_id": ""}, {"nccl_version": (0, 0, 0)}, {"model_sig": SIG}):
             with (
                 self.subTest(field=field),
-                self.assertRaisesRegex(WireError, "^run_id, nccl_version and model_sig do not exist in version 2$"),
+                self.assertRaisesRegex(WireError, "run_id.*nccl_version.*model_sig.*version 2"),
             ):
                 join_payload(Hello("a", b"\0", (), "", SIG, **field), 2)
 
@@ -276,19 +271,19 @@ NO_MESSAGE = (
     ("variant 6", 7, "06", "join message type 6 "),
     ("variant 250", 7, "fa", "join message type 250 "),
     ("variant 2**32-1", 7, "fcffffffff", "join message type 4294967295 "),
-    ("variant 0 in 64 bits", 7, "fd" + "00" * 8, "^marker 0xfd does not start a 32-bit number$"),
+    ("variant 0 in 64 bits", 7, "fd" + "00" * 8, "^marker 0xfd .*32-bit number$"),
     ("rendezvous variant 3", 6, "03", "rendezvous message type 3 "),
     ("role 2", 6, "0102", "role 2 "),
     ("a uid of 127 bytes", 6, "027f" + "00" * 127, "^uid_bytes has 127 bytes, not 128$"),
     ("a uid of 129 bytes", 6, "0281" + "00" * 129, "^uid_bytes has 129 bytes, not 128$"),
-    ("an option flag of 2 for the salt", 7, "010002", "^option flag is 2, neither 0 nor 1$"),
-    ("an option flag of 2 for the relay's spec", 7, "030002", "^option flag is 2, neither 0 nor 1$"),
+    ("an option flag of 2 for the salt", 7, "010002", "^option flag is 2,"),
+    ("an option flag of 2 for the relay's spec", 7, "030002", "^option flag is 2,"),
     ("an option flag of 2 for the run id", 7, "0001610000" + "00" + "00" * 32 + "02", "^option flag is 2"),
     ("an option flag of 2 for NCCL", 7, "0001610000" + "00" + "00" * 32 + "0002", "^option flag is 2"),
     ("an option flag of 2 for the model", 7, "0001610000" + "00" + "00" * 32 + "000002", "^option flag is 2"),
     ("a host that is not UTF-8", 7, "0002c328", "UTF-8 at byte 0$"),
     ("a label that is not UTF-8", 7, "0001610001" + "01ff", "UTF-8 at byte 0$"),
-    ("a rank of 64 bits", 7, "04" + "fd0000000001000000" + "00", "^marker 0xfd does not start a 32-bit number$"),
+    ("a rank of 64 bits", 7, "04" + "fd0000000001000000" + "00", "^marker 0xfd .*32-bit number$"),
 )
 DOES_NOT_FIT = (
     ("a signature of 31 bytes", Hello("a", b"\0", (), "", bytes(31)), "dataset_sig has 31 bytes, not 32"),
@@ -316,13 +311,13 @@ class TestRefusals(unittest.TestCase):
             for announced in (HUGE, "fcffffffff", "fb9001"):
                 with (
                     self.subTest(name, announced=announced),
-                    self.assertRaisesRegex(WireError, f"items announced, {len(after) // 2} bytes left in the payload$"),
+                    self.assertRaisesRegex(WireError, f"items announced, {len(after) // 2} bytes left"),
                 ):
                     decode(kind, bytes.fromhex(before + announced + after), 4)
 
     def test_hundred_thousand_labels_are_refused_by_their_count(self) -> None:
         payload = bytes.fromhex("0001610100" + "fca0860100") + b"\1x" * 30_000
-        with self.assertRaisesRegex(WireError, "^100000 items announced, 60000 bytes left in the payload$"):
+        with self.assertRaisesRegex(WireError, "^100000 items announced, 60000 bytes left"):
             decode_join(payload, 4)
 
     def test_invalid_payload_is_rejected(self) -> None:

@@ -113,21 +113,24 @@ class TestWrite(unittest.TestCase):
         self,
         source: ipaddress.IPv4Address | ipaddress.IPv6Address,
         target: ipaddress.IPv4Address | ipaddress.IPv6Address,
-        here: int,
-        there: int,
+        target_port: int,
+        source_port: int,
     ) -> None:
-        header = write_header((str(source), there), (str(target), here))
+        header = write_header((str(source), source_port), (str(target), target_port))
         self.assertLessEqual(len(header), MAX_V1_BYTES)
         found = read_header(header)
         assert found is not None
-        if (str(source), there) == UNKNOWN:
+        if (str(source), source_port) == UNKNOWN:
             return
         assert found.source is not None
         assert found.target is not None
-        for given_host, port, (host, read_port) in ((source, there, found.source), (target, here, found.target)):
+        for written_host, port, (host, read_port) in (
+            (source, source_port, found.source),
+            (target, target_port, found.target),
+        ):
             address = ipaddress.ip_address(host)
             mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
-            self.assertIn(given_host, (address, mapped))
+            self.assertIn(written_host, (address, mapped))
             self.assertEqual(read_port, port)
 
     def test_missing_source_is_written_as_unknown(self) -> None:

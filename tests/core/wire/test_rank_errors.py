@@ -62,12 +62,15 @@ class TestStderrTail(unittest.TestCase):
     def test_rank_prefixes_and_ansi_colors_are_stripped(self) -> None:
         marked = "".join(f"[rank3]: {line}\n" for line in STACK.splitlines())
         self.assertEqual(self.parse_text(marked), f"ValueError: no such shard: 7, at {WHERE}")
-        self.assertEqual(self.parse_text("\x1b[1;31mboom\x1b[0m\n"), "its last line: boom")
+        self.assertRegex(self.parse_text("\x1b[1;31mboom\x1b[0m\n"), "^stderr.*: boom$")
 
     def test_last_line_is_used_without_a_traceback(self) -> None:
-        self.assertEqual(self.parse_text("first\nlast \x07\n\n  \n"), "its last line: last ?")
-        self.assertEqual(self.parse_text("10%\r20%\r"), "its last line: 20%")
-        self.assertEqual(self.parse_text("Traceback (most recent call last):\n  cut"), "its last line: cut")
+        for stderr, line in (
+            (b"first\nlast \x07\n\n  \n", "last ?"),
+            (b"10%\r20%\r", "20%"),
+            (b"Traceback (most recent call last):\n  cut", "cut"),
+        ):
+            self.assertEqual(parse_stderr_tail(stderr), RankError("its last line", line, ""))
 
     def test_blank_output_returns_none(self) -> None:
         self.assertIsNone(parse_stderr_tail(b""))
