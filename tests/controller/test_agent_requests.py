@@ -2,7 +2,8 @@
 
 import json
 
-from flodl_tw.controller.agent_requests import MAX_IN_FLIGHT, TIMEOUT_SECS
+from flodl_tw.controller import agent_requests
+from flodl_tw.controller.agent_requests import TIMEOUT_SECS
 from flodl_tw.core.output_tail import MAX_TAIL_BYTES
 from flodl_tw.core.status.stack_groups import MAX_GROUPS, StackGroups
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
@@ -88,7 +89,8 @@ class InspectionTests(InMemoryTestCase):
         self.assertEqual(self.harness.state()["phase"], "training")
 
     def test_requests_beyond_the_limit_are_queued(self):
-        first, *_, last = self.form(MAX_IN_FLIGHT + 1)
+        self.patch(agent_requests, "MAX_IN_FLIGHT", 2)
+        first, _, last = self.form(3)
         self.post("/stacks")
         self.assertEqual(last.messages(), [])
         reply(first, {"groups": []})

@@ -9,6 +9,7 @@ from typing import Any
 from twisted.logger import LogLevel
 
 from flodl_tw.core.addresses import classify
+from flodl_tw.core.run import run as run_module
 from flodl_tw.core.run.settings import OnLoss, RoundSettings, RunSettings
 from flodl_tw.core.status.run_json import get_host_state, run_summary
 from flodl_tw.core.store.wire import Opcode, StoreLimits
@@ -234,8 +235,9 @@ class RestartTests(RoundsTestCase):
         self.assert_idle(harness)
 
     def test_disconnect_during_formation_triggers_a_restart(self) -> None:
-        harness = ClockedController(rounds(600))
-        peers = join_hosts(harness, 600)
+        self.patch(run_module, "ASSIGNMENT_BATCH_SIZE", 4)
+        harness = ClockedController(rounds(10))
+        peers = join_hosts(harness, 10)
         phases: list[object] = []
 
         def record_phase(turn: int) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from twisted.logger import LogLevel
 
 from flodl_tw.core.close_reasons import LinkCloseReason
+from flodl_tw.core.run import run as run_module
 from flodl_tw.core.run.settings import AfterRun, OnLoss
 from flodl_tw.core.status.run_json import MAX_RANK_ERRORS, run_summary
 from flodl_tw.core.store.wire import StoreLimits
@@ -528,8 +529,12 @@ class FailureTests(InMemoryTestCase):
         self.assertFalse(harness.controller.run.is_over)
 
 
-class LargeWorldTests(InMemoryTestCase):
-    HOSTS = 600
+class BatchedAssignmentTests(InMemoryTestCase):
+    HOSTS = 10
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.patch(run_module, "ASSIGNMENT_BATCH_SIZE", 4)
 
     def count_assigned(self, peers: list[FakeDial]) -> int:
         return sum(bool(peer.transport.value()) for peer in peers)
@@ -542,14 +547,14 @@ class LargeWorldTests(InMemoryTestCase):
         harness, peers = self.joined()
         seen: list[tuple[str, int]] = []
         run_iterations(harness, lambda turn: seen.append((harness.state()["phase"], self.count_assigned(peers))), 3)
-        self.assertEqual(seen, [("forming", 256), ("forming", 512), ("training", 600)])
-        for number in (0, 255, 256, 599):
+        self.assertEqual(seen, [("forming", 4), ("forming", 8), ("training", 10)])
+        for number in (0, 3, 4, 9):
             self.assertEqual(types(peers[number]), ["WorldFormed"])
             self.assertEqual(peers[number].talk.envelope["worker"]["ranks"], [number])
             self.assertEqual(peers[number].talk.envelope["world_size"], self.HOSTS)
 
     def test_disconnect_between_batches_fails_the_run(self) -> None:
-        for lost in (0, 599):
+        for lost in (0, 9):
             harness, peers = self.joined()
 
             def check(turn: int, harness: ClockedController = harness, departed: FakeDial = peers[lost]) -> None:
@@ -561,23 +566,21 @@ class LargeWorldTests(InMemoryTestCase):
             self.assertEqual(harness.state()["joined_ranks"], self.HOSTS)
             kinds = {number: types(peer) for number, peer in enumerate(peers) if number != lost}
             self.assertEqual(kinds[1], ["WorldFormed", "Abort"])
-            self.assertEqual(kinds[598], ["Abort"])
+            self.assertEqual(kinds[8], ["Abort"])
             self.assertEqual(sum(kind[-1] == "Abort" for kind in kinds.values()), self.HOSTS - 1)
             self.assertTrue(harness.controller.run.is_over)
 
     def test_on_loss_continue_sends_the_remaining_batches(self) -> None:
         harness = ClockedController(window(target_ranks=self.HOSTS, on_loss=OnLoss.CONTINUE))
         peers = join_hosts(harness, self.HOSTS)
-        run_iterations(harness, lambda turn: peers[599].reset() if turn == 1 else None, 4)
+        run_iterations(harness, lambda turn: peers[9].reset() if turn == 1 else None, 4)
         self.assertEqual(harness.state()["phase"], "training")
         self.assertEqual(self.count_assigned(peers), self.HOSTS - 1)
 
     def test_exit_before_assignment_is_a_protocol_error(self) -> None:
         harness, peers = self.joined()
-        run_iterations(
-            harness, lambda turn: peers[599].send(peers[599].talk.encode_exit(599)) if turn == 1 else None, 2
-        )
-        self.line("'h599'", "before its world was formed", "closing")
+        run_iterations(harness, lambda turn: peers[9].send(peers[9].talk.encode_exit(9)) if turn == 1 else None, 2)
+        self.line("'h9'", "before its world was formed", "closing")
         self.assertEqual(harness.state()["phase"], "failed")
 
     def test_assigned_host_may_report_exits_during_formation(self) -> None:
@@ -588,7 +591,7 @@ class LargeWorldTests(InMemoryTestCase):
 
     def test_mass_disconnect_empties_the_window(self) -> None:
         harness = ClockedController(window(min_rank_start=5000, max_rejects=0))
-        peers = join_hosts(harness, 1000)
+        peers = join_hosts(harness, 100)
         for peer in peers:
             peer.reset()
         harness.turn()

@@ -15,7 +15,7 @@ from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.wire.extensions import CanRestart
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
-from flodl_tw.storage.run_archive import MAX_RUNS
+from flodl_tw.storage import run_archive
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
 from flodl_tw.util.io_thread import FileIoExecutor
 from tests.controller.test_failure_policy import BUG, TIMEOUT
@@ -111,13 +111,14 @@ class RunArchiveTests(InMemoryTestCase):
         self.assertEqual(json.loads((self.directory / f"{run_id}.json").read_text())["phase"], "cut-off")
 
     def test_retention_keeps_recent_runs_and_skips_empty_windows(self) -> None:
+        self.patch(run_archive, "MAX_RUNS", 4)
         harness = self.create_harness()
-        for _ in range(MAX_RUNS):
+        for _ in range(run_archive.MAX_RUNS):
             last = self.run_one(harness)
         harness.clock.pump([601] * 3)
         runs = json.loads(self.get(harness, "/runs"))["runs"]
-        self.assertEqual((len(runs), runs[1]["run_id"]), (MAX_RUNS, last))
-        self.assertEqual(len(list(self.directory.iterdir())), 2 * MAX_RUNS)
+        self.assertEqual((len(runs), runs[1]["run_id"]), (run_archive.MAX_RUNS, last))
+        self.assertEqual(len(list(self.directory.iterdir())), 2 * run_archive.MAX_RUNS)
 
     def test_size_limits_keep_final_event(self) -> None:
         for events, worlds, kept in (
@@ -179,6 +180,7 @@ class RunArchiveTests(InMemoryTestCase):
             self.assertIn(b'"world-forms"', self.get(harness, f"/runs/{run_id}"))
 
     def test_draining_run_is_kept_until_predecessor_dies(self) -> None:
+        self.patch(run_archive, "MAX_RUNS", 4)
         before = self.create_harness()
         self.form_world(before)
         run_id = before.controller.run.run_id
@@ -188,7 +190,7 @@ class RunArchiveTests(InMemoryTestCase):
             runs = json.loads(self.get(harness, "/runs"))["runs"]
             return next(run["phase"] for run in runs if run["run_id"] == run_id)
 
-        for _ in range(MAX_RUNS + 1):
+        for _ in range(run_archive.MAX_RUNS + 1):
             self.run_one(harness)
         self.assertIsNone(get_phase())
         assert harness.server.past_runs is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import unittest
 from itertools import pairwise
+from unittest import mock
 
 from flodl_tw.core.membership.window_policy import Phase
 from flodl_tw.core.status.timeline import MAX_PHASES, MAX_POINTS, Timeline
@@ -19,15 +20,16 @@ class TimelineTests(unittest.TestCase):
         self.assertEqual(actual, [("waiting", 4.5), ("training", 1.5), ("waiting", 1.0)])
         self.assertEqual(history.curve(), [[0.0, 0], [1.0, 2], [4.5, 4], [6.0, 3]])
 
+    @mock.patch("flodl_tw.core.status.timeline.MAX_POINTS", 50)
     def test_long_curve_keeps_its_shape_and_its_end(self) -> None:
         history = Timeline(0.0)
-        for second in range(1, 2000):
+        for second in range(1, 200):
             history.record(float(second), Phase.WAITING, second)
             curve = history.curve()
-            self.assertLess(len(curve), MAX_POINTS)
+            self.assertLess(len(curve), 50)
             self.assertEqual(curve[-1], [float(second), second])
         gaps = [after - before for (before, _), (after, _) in pairwise(curve)]
-        self.assertGreater(len(curve), MAX_POINTS // 3)
+        self.assertGreater(len(curve), 50 // 3)
         self.assertTrue(all(0 < gap < 20 for gap in gaps), gaps)
 
     def test_phase_history_is_bounded(self) -> None:

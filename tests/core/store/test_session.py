@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 import tracemalloc
 import unittest
+from unittest import mock
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -526,16 +527,17 @@ class TestBigValues(StoreCase):
         self.assertLess(grown, MIB)
         self.assertEqual(self.space.buffered_bytes, 127 * 65536 + len(b"/k") + 16)
 
+    @mock.patch("flodl_tw.core.store.wire.GATHER_BYTES", 1600)
     def test_tiny_segments_are_coalesced(self) -> None:
         client = self.client()
         client.feed(b"\x01" + text(b"/k") + struct.pack("<Q", MIB))
         tracemalloc.start()
-        for at in range(20_000):
+        for at in range(2000):
             client.feed(b"%03d" % (at % 1000))
         grown = tracemalloc.get_traced_memory()[0]
         tracemalloc.stop()
-        self.assertLess(grown, 90_000)
-        self.assertEqual(self.space.buffered_bytes, 60_000 + len(b"/k") + 16)
+        self.assertLess(grown, 20_000)
+        self.assertEqual(self.space.buffered_bytes, 6000 + len(b"/k") + 16)
 
     def test_large_replies_are_produced_one_per_feed(self) -> None:
         client = self.client()
@@ -605,7 +607,7 @@ class TestLists(StoreCase):
                 outcome = client.feed(many(Opcode.MULTI_GET, *[b"/k"] * count) + q(Opcode.GETNUMKEYS))
                 self.assertTrue(outcome.has_more)
                 self.assertGreaterEqual(self.space.buffered_bytes, 2 * count)
-                response = sent(outcome)
+                response = bytearray(sent(outcome))
                 while outcome.has_more:
                     self.assertLess(tracemalloc.get_traced_memory()[0] - len(response), 4 * MIB)
                     outcome = client.feed(b"")

@@ -118,8 +118,11 @@ class TestVectors(unittest.TestCase):
         for version, vector in VECTORS:
             payload = payload_of(vector)
             for size in range(len(payload)):
-                with self.assertRaises(WireError, msg=f"{vector['name']} cut to {size} bytes"):
+                try:
                     decode(vector["kind"], payload[:size], version)
+                except WireError:
+                    continue
+                self.fail(f"{vector['name']} was decoded from {size} bytes")
 
     def test_bytes_after_the_last_field_are_ignored(self) -> None:
         for version, vector in VECTORS:
