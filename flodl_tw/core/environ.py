@@ -41,9 +41,11 @@ _STORE = frozenset({"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE"
 
 def is_per_rank(name: str) -> bool:
     """Return whether the agent sets or removes this variable for each rank."""
-    return (
-        name in _SET_BY_AGENT or name in _RESERVED or name.startswith(_RESERVED_PREFIXES) or is_launcher_variable(name)
-    )
+    return name in _SET_BY_AGENT or _is_removed(name)
+
+
+def _is_removed(name: str) -> bool:
+    return name in _RESERVED or name.startswith(_RESERVED_PREFIXES) or is_launcher_variable(name)
 
 
 def is_launcher_variable(name: str) -> bool:
@@ -54,11 +56,7 @@ def is_launcher_variable(name: str) -> bool:
 
 def inheritable_environ(base: Mapping[str, str]) -> dict[str, str]:
     """Return ``base`` without flodl's internals, flodl-tw's settings and credentials, and other launchers' state."""
-    return {
-        name: value
-        for name, value in base.items()
-        if not (name in _RESERVED or name.startswith(_RESERVED_PREFIXES) or is_launcher_variable(name))
-    }
+    return {name: value for name, value in base.items() if not _is_removed(name)}
 
 
 MAX_ENVIRON_BYTES: Final = 16 * 1024

@@ -164,12 +164,10 @@ class RunArchive(Service):
                 # Empty join windows would evict real runs from the history.
                 self._delete_run(event.run_id)
                 return
-            case CauseRevised() if summary["failure"]:
+            case CauseRevised() | CoordinatorChanged(error=str()) if summary["failure"]:
                 summary["failure"] = self._controller.run.failure
             case CauseRevised() if summary["rounds"]:
                 summary["rounds"][-1]["why"] = payload.reason
-            case CoordinatorChanged() if payload.error and summary["failure"]:
-                summary["failure"] = self._controller.run.failure
             case WindowOpened() | RunResumed():
                 pass
             case _:

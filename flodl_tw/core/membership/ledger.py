@@ -297,10 +297,8 @@ def check_labels(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
 def check_has_devices(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
     if offer.hello.local_devices:
         return None
-    problem = "offers no device"
-    return Refusal(
-        RefusalCode.NO_DEVICES, problem, "make at least one visible to the agent", quote_name(offer.hello.host)
-    )
+    problem, hint = "offers no device", "make at least one visible to the agent"
+    return Refusal(RefusalCode.NO_DEVICES, problem, hint, quote_name(offer.hello.host))
 
 
 def check_device_count(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
@@ -355,9 +353,8 @@ def build_constraint_check(constraint: Constraint[object]) -> Check:
         host, wanted = quote_name(offer.hello.host), quote_value(expected)
         hint = constraint.hint.format(host=host, expected=wanted)
         problem = f"has {constraint.name} {quote_value(offered)}, this run has {wanted}, set by {source}"
-        return Refusal(
-            constraint.code, problem, hint + caveat, host, format_unquoted(offered), format_unquoted(expected)
-        )
+        values = format_unquoted(offered), format_unquoted(expected)
+        return Refusal(constraint.code, problem, hint + caveat, host, *values)
 
     return check
 

@@ -250,13 +250,10 @@ class RankExitReported(RunEvent):
     error: str
 
     @property
-    def status_text(self) -> str:
-        return format_exit_code(self.code) + (f" ({self.error})" if self.error else "")
-
-    @property
     def text(self) -> str:
+        status = format_exit_code(self.code) + (f" ({self.error})" if self.error else "")
         alias = "" if self.rank == self.accepted_rank else f" (rank {self.accepted_rank} to its agent)"
-        return f"{self.host!r}: rank {self.rank}{alias} exited with {self.status_text}"
+        return f"{self.host!r}: rank {self.rank}{alias} exited with {status}"
 
     @property
     def level(self) -> Level:

@@ -99,9 +99,9 @@ def _create_diagnostic(hosts: Sequence[str], problem: str, hint: str) -> Diagnos
 def _check_failed_ranks(run: Document) -> Iterator[Diagnostic]:
     hosts: dict[str, list[str]] = {}
     for member in run["members"]:
-        bad = [item for item in member["exits"] if item["code"]] if member["state"] == "failed" else ()
-        if bad:
-            hosts.setdefault(bad[0]["text"], []).append(member["host"])
+        failed = [item for item in member["exits"] if item["code"]] if member["state"] == "failed" else ()
+        if failed:
+            hosts.setdefault(failed[0]["text"], []).append(member["host"])
     for text, names in hosts.items():
         yield _create_diagnostic(names, f"a rank exited with {text}", "check its agent's output")
 

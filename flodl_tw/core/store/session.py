@@ -48,23 +48,12 @@ class StoreEffects:
 class StoreSession:
     """One client's state. ``peer`` is an opaque value that the caller uses to route wakeups."""
 
-    __slots__ = (
-        "_budget",
-        "_buffered",
-        "_out",
-        "_reader",
-        "_rest",
-        "_rest_bytes",
-        "_waits",
-        "is_closed",
-        "peer",
-        "space",
-    )
+    __slots__ = ("_budget", "_buffered", "_out", "_reader", "_rest", "_rest_bytes", "_waits", "closed", "peer", "space")
 
     def __init__(self, space: KeySpace, peer: object = None) -> None:
         self.space = space
         self.peer = peer
-        self.is_closed = False
+        self.closed = False
         self._reader = QueryReader(space.limits)
         self._buffered = 0
         self._waits: dict[Wait, None] = {}
@@ -77,7 +66,7 @@ class StoreSession:
 
     def feed(self, data: bytes) -> StoreEffects:
         out = self._out = StoreEffects()
-        if self.is_closed:
+        if self.closed:
             return out
         reader = self._reader
         self._budget, left = MAX_BYTES_PER_FEED, MAX_QUERIES_PER_FEED
@@ -101,7 +90,7 @@ class StoreSession:
 
     def close(self) -> None:
         """Release the client's waits and buffers. Its stored values remain."""
-        self.is_closed = True
+        self.closed = True
         self._cancel()
         self._set_buffered(0)
         self._reader = QueryReader(self.space.limits)

@@ -49,6 +49,10 @@ def sanitize_field(name: str, text: str) -> str:
     return truncate(line, MAX_FIELD_CHARS[name])
 
 
+def _create_error(kind: str, message: str, line: str) -> RankError:
+    return RankError(sanitize_field("type", kind), sanitize_field("message", message), sanitize_field("line", line))
+
+
 def read_error_file(data: bytes) -> RankError | None:
     """Return the exception in a torch error file, or None if the file is malformed."""
     try:
@@ -65,7 +69,7 @@ def read_error_file(data: bytes) -> RankError | None:
     match = _EXCEPTION.fullmatch(content.strip())
     kind, message = (match["type"], match["message"] or "") if match else ("error", content)
     location = format_innermost_frame(stack) if isinstance(stack, str) else ""
-    return RankError(sanitize_field("type", kind), sanitize_field("message", message), sanitize_field("line", location))
+    return _create_error(kind, message, location)
 
 
 def format_innermost_frame(stack: str) -> str:
@@ -94,16 +98,10 @@ def parse_stderr_tail(stderr: bytes) -> RankError | None:
     if match is None:
         if panic := _PANIC.search(text):
             # Rust prints a note or a backtrace after the message.
-            return RankError(
-                "panic", sanitize_field("message", panic["message"]), sanitize_field("line", panic["location"])
-            )
-        return RankError(NO_EXCEPTION, sanitize_field("message", lines[-1]), "")
+            return _create_error("panic", panic["message"], panic["location"])
+        return _create_error(NO_EXCEPTION, lines[-1], "")
     location = format_innermost_frame("\n".join(stack[: stack.index(match[0])]))
-    return RankError(
-        sanitize_field("type", match["type"]),
-        sanitize_field("message", match["message"] or ""),
-        sanitize_field("line", location),
-    )
+    return _create_error(match["type"], match["message"] or "", location)
 
 
 def encode_report(rank: int, error: RankError) -> bytes:

@@ -60,7 +60,7 @@ class StoreCase(unittest.TestCase):
     def assert_closed(self, client: StoreSession, request: bytes, reason: str) -> None:
         outcome = client.feed(request)
         self.assertRegex(outcome.close or "", reason)
-        self.assertTrue(client.is_closed)
+        self.assertTrue(client.closed)
         self.assertEqual(client.feed(q(Opcode.GETNUMKEYS)), StoreEffects())
 
 
@@ -424,7 +424,7 @@ class TestLimits(StoreCase):
             with self.subTest(request[:1]):
                 self.assert_closed(self.client(), request, "6 keys.*--store-max-keys")
         self.assertEqual((self.space.key_count, self.space.items, self.space.get(b"/a")), (3, 3, b""))
-        self.assertFalse(client.is_closed)
+        self.assertFalse(client.closed)
         self.assert_response(self.client(), q(Opcode.SET, b"/c", b"new") + many(Opcode.WAIT, b"/c", b"/q"), b"\0")
 
     def test_append_is_bounded_only_by_the_total_limit(self) -> None:
@@ -450,7 +450,7 @@ class TestLimits(StoreCase):
             with self.subTest(request[:1]):
                 client = self.client()
                 client.feed(many(Opcode.WAIT, b"/a") * MAX_WAITS)
-                self.assertFalse(client.is_closed)
+                self.assertFalse(client.closed)
                 self.assert_closed(client, request, "waits.* 8 ")
                 self.assertEqual((self.space.buffered_bytes, self.space.key_count), (0, 0))
 
@@ -465,7 +465,7 @@ class TestLimits(StoreCase):
             self.assert_closed(self.client(), many(Opcode.WAIT, b"/a"), reason)
             setter.feed(many(Opcode.MULTI_SET, b"/a", b"", b"/b", b""))
             setter.feed(q(Opcode.DELETE_KEY, b"/a") + q(Opcode.DELETE_KEY, b"/b"))
-        self.assertFalse(client.is_closed)
+        self.assertFalse(client.closed)
         self.assertEqual((self.space.stored_bytes, self.space.buffered_bytes), (0, 0))
 
     def test_barrier_needs_room_for_its_wait_and_its_count_together(self) -> None:
