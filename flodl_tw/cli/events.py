@@ -10,12 +10,10 @@ from typing import Final
 
 from twisted.internet.task import deferLater
 
-from flodl_tw.agent.settings import read_trust
-from flodl_tw.cli import terminal
 from flodl_tw.cli.client import MAX_CHARS, REFUSED, ControllerClient, RequestError, UnreachableError
-from flodl_tw.cli.operator import OK, LineWriter, run_operation
+from flodl_tw.cli.operator import OK, LineWriter, run_with_color
 from flodl_tw.cli.run_text import get_resume_secs
-from flodl_tw.cli.screen import LEVEL_COLORS, choose_colorizer, colorize
+from flodl_tw.cli.screen import LEVEL_COLORS, StyledLine
 from flodl_tw.cli.status import fetch_run
 from flodl_tw.cli.status_text import escape_json
 from flodl_tw.config import command_options as opt
@@ -55,24 +53,21 @@ class EventReader:
 
 def events(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
-    as_json = options[opt.JSON]
-    coloured = choose_colorizer(sys.stdout, options, plain=as_json) is not str
-    show = _as_json if as_json else partial(_as_text, use_color=coloured)
-    conversation = partial(show_events, show=show, follow=options[opt.FOLLOW])
-    return run_operation(terminal.read_controller_address(options), None, conversation, read_trust(options))
+    show = _as_json if options[opt.JSON] else _as_text
+    return run_with_color(options, partial(show_events, show=show, follow=options[opt.FOLLOW]))
 
 
 def _as_json(name: str, data: str) -> str:
     return escape_json(data, sys.stdout)
 
 
-def _as_text(name: str, data: str, *, use_color: bool) -> str:
+def _as_text(name: str, data: str) -> str:
     event = Fields(decode_object(data.encode(), f"the event {make_printable(name, 40)}"), "an event's ")
     if "text" not in event:
         return "(some events have been discarded)" if name == "gap" else f"({make_printable(name, 40)})"
     when = time.strftime("%H:%M:%S", time.localtime(event.get_number("time")))
-    line, color = f"{when} {make_printable(event.get_str('text'), MAX_CHARS)}", LEVEL_COLORS.get(event.get_str("level"))
-    return colorize(line, color) if use_color and color else line
+    text = make_printable(event.get_str("text"), MAX_CHARS)
+    return StyledLine(f"{when} {text}", LEVEL_COLORS.get(event.get_str("level")))
 
 
 async def show_events(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -10,6 +11,7 @@ from flodl_tw.agent.connector import create_tls_wrapper
 from flodl_tw.agent.settings import read_trust
 from flodl_tw.cli import terminal
 from flodl_tw.cli.client import MAX_CHARS, REFUSED, ControllerClient, RequestError, create_client
+from flodl_tw.cli.screen import choose_colorizer
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.config.token_file import load_token
@@ -24,8 +26,6 @@ if TYPE_CHECKING:
     from flodl_tw.agent.settings import AgentSettings
 
 OK: Final = 0
-REFUSED_PERMANENTLY: Final = 2
-"""Exit status of ``join --check`` if retrying cannot help."""
 
 LineWriter = Callable[[str], object]
 ClientOperation = Callable[[ControllerClient, LineWriter], Awaitable[int]]
@@ -61,6 +61,12 @@ def run_with_token(options: OptionReader, send: ClientOperation) -> int:
     )
 
 
+def run_with_color(options: OptionReader, show: ClientOperation) -> int:
+    """Run a read-only command, which needs no token, and color its output on a terminal."""
+    paint = choose_colorizer(sys.stdout, options)
+    return run_operation(terminal.read_controller_address(options), None, show, read_trust(options), paint)
+
+
 def check(settings: AgentSettings, choice: DeviceSelection) -> int:
     """Check whether the controller would admit this host, without joining."""
     hello = hello_to_json(settings.hello(choice.devices, choice.libtorch), 4)
@@ -68,12 +74,16 @@ def check(settings: AgentSettings, choice: DeviceSelection) -> int:
 
 
 def run_operation(
-    controller: tuple[str, int], token: bytes | None, operation: ClientOperation, trust: ClientTls | None
+    controller: tuple[str, int],
+    token: bytes | None,
+    operation: ClientOperation,
+    trust: ClientTls | None,
+    paint: Callable[[str], str] = str,
 ) -> int:
     """Run the reactor until ``operation`` returns an exit status. Use TLS if ``trust`` is set."""
     reactor = terminal.prepare_reactor()
     client = create_client(reactor, *controller, token, create_tls_wrapper(trust, controller[0]))
-    printer = terminal.Printer()
+    printer = terminal.Printer(paint)
     # There is nothing to clean up, so signals keep their default actions.
     status = terminal.run_reactor(reactor, lambda: call_and_report(client, operation, printer.show, terminal.log))
     return 1 if printer.failed else status
@@ -102,7 +112,8 @@ async def send_start(client: ControllerClient, write: LineWriter) -> int:
 
 async def send_abort(client: ControllerClient, write: LineWriter, *, reason: str | None) -> int:
     fields = await post(client, "/abort", None if reason is None else {"reason": reason})
-    write(f"aborted the run at {client.address}: {format_count(fields.get_int('joined_hosts'), 'host')} notified")
+    hosts = fields.get_int("joined_hosts") - (fields.get_optional("disconnected_hosts", fields.get_int) or 0)
+    write(f"aborted the run at {client.address}: {format_count(hosts, 'host')} notified")
     return OK
 
 
@@ -139,7 +150,7 @@ async def send_check(client: ControllerClient, write: LineWriter, *, hello: dict
     retry = decision.get_bool("retry")
     hint = "a later attempt may be admitted" if retry else "retrying will not help"
     write(f"{client.address} would refuse this host: {make_printable(decision.get_str('reason'), MAX_CHARS)} ({hint})")
-    return REFUSED if retry else REFUSED_PERMANENTLY
+    return REFUSED if retry else terminal.PERMANENT
 
 
 async def post(client: ControllerClient, path: str, body: object = None, permanent: tuple[int, ...] = ()) -> Fields:
@@ -154,7 +165,7 @@ async def post(client: ControllerClient, path: str, body: object = None, permane
     if code == 200:
         return fields
     reason = make_printable(fields.get_str("error"), MAX_CHARS)
-    needs_hint = code == 403 and "in a job without a token" not in reason
+    needs_hint = code == 403 and not fields.get_bool("local_only")
     hint = "; pass the token with --token-file FILE or FLODL_JOIN_TOKEN" if needs_hint else ""
     text = f"{client.address} refused the request: {reason}{hint}"
-    raise RequestError(text, REFUSED_PERMANENTLY if code in permanent else REFUSED)
+    raise RequestError(text, terminal.PERMANENT if code in permanent else REFUSED)

@@ -7,11 +7,8 @@ import time
 from collections.abc import Mapping
 from functools import partial
 
-from flodl_tw.agent.settings import read_trust
-from flodl_tw.cli import terminal
 from flodl_tw.cli.client import MAX_CHARS, ControllerClient, RequestError
-from flodl_tw.cli.operator import OK, ClientOperation, LineWriter, run_operation
-from flodl_tw.cli.screen import choose_colorizer
+from flodl_tw.cli.operator import OK, LineWriter, run_with_color
 from flodl_tw.cli.status_text import escape_json, format_table
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
@@ -25,11 +22,7 @@ HEADER = ("STARTED", "DURATION", "RUN", "ROUNDS", "HOSTS", "RANKS", "DIGEST", "R
 
 def runs(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
-    as_json = options[opt.JSON]
-    paint = choose_colorizer(sys.stdout, options, plain=as_json)
-    show = partial(show_runs, as_json=as_json)
-    painted: ClientOperation = lambda client, write: show(client, lambda line: write(paint(line)))  # noqa: E731
-    return run_operation(terminal.read_controller_address(options), None, painted, read_trust(options))
+    return run_with_color(options, partial(show_runs, as_json=options[opt.JSON]))
 
 
 async def show_runs(client: ControllerClient, write: LineWriter, *, as_json: bool) -> int:
@@ -37,12 +30,15 @@ async def show_runs(client: ControllerClient, write: LineWriter, *, as_json: boo
     if code != 200:
         raise RequestError(f"{client.address} has no GET /runs: it is an older controller, or flodl's own launcher")
     history = Fields(decode_object(body, "runs"), "runs' ")
-    if history.get_optional("runs", history.get_objects) is None:
-        raise RequestError(f"run history is off at {client.address}; start it with --state-dir and a fixed --port")
+    past = history.get_optional("runs", history.get_objects)
+    if past is None:
+        raise RequestError(
+            f"run history is off at {client.address}; start the controller with --state-dir and a fixed --port"
+        )
     if as_json:
         write(escape_json(body.decode("utf-8"), sys.stdout))
         return OK
-    for line in format_table([HEADER, *map(_format_row, history.get_objects("runs"))]):
+    for line in format_table([HEADER, *map(_format_row, past)], [run.values.get("phase") for run in past]):
         write(line)
     return OK
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable, Sequence
 from textwrap import wrap
 from typing import Final, TextIO
@@ -15,35 +14,40 @@ from flodl_tw.config.reader import OptionReader
 BOLD, DIM, RED, GREEN, YELLOW = 1, 2, 31, 32, 33
 PHASE_COLORS: Final = {"done": GREEN, "training": GREEN, "failed": RED}
 LEVEL_COLORS: Final = {"warn": YELLOW, "error": RED, "critical": RED}
-_PHASE: Final = re.compile(r"(?<= is )[a-z-]+")
-_LABEL: Final = re.compile(r"^  [a-z][a-z ]{0,9}(?= )")
-_FAILED_ROW: Final = re.compile(r"  (failed|lost|aborted|cut-off)(: .*)?$")
 
 
-def choose_colorizer(stream: TextIO, options: OptionReader, *, plain: bool = False) -> Callable[[str], str]:
-    """Return a function that colors lines, or ``str`` if the stream is not a terminal or color is disabled."""
-    is_disabled = options[opt.NO_COLOR] or bool(options.get_env("NO_COLOR")) or plain
-    return colorize_line if is_terminal(stream, options.environ) and not is_disabled else str
+class StyledLine(str):
+    """A sanitized line whose ``span`` has ``color`` on a terminal. Table rows are never wrapped."""
+
+    color: int | None
+    span: slice
+    is_row: bool
+
+    def __new__(cls, text: str, color: int | None, span: slice = slice(None), *, is_row: bool = False) -> StyledLine:
+        self = super().__new__(cls, text)
+        self.color, self.span, self.is_row = color, span, is_row
+        return self
 
 
-def colorize(text: str, color: int) -> str:
-    return f"\x1b[{color}m{text}\x1b[0m"
+def choose_colorizer(stream: TextIO, options: OptionReader) -> Callable[[str], str]:
+    """Return ``colorize``, or ``str`` if the stream is not a terminal or color is disabled."""
+    is_disabled = options[opt.NO_COLOR] or bool(options.get_env("NO_COLOR"))
+    return colorize if is_terminal(stream, options.environ) and not is_disabled else str
 
 
-def colorize_line(line: str) -> str:
-    """Color an already sanitized line of ``status`` or ``runs``."""
-    if line.startswith("The run at "):
-        return _PHASE.sub(lambda match: colorize(match[0], PHASE_COLORS.get(match[0], YELLOW)), line, count=1)
-    if line.startswith(("HOST  ", "STARTED  ")):
-        return colorize(line, BOLD)
-    if _FAILED_ROW.search(line):
-        return colorize(line, RED)
-    return _LABEL.sub(lambda match: colorize(match[0], DIM), line, count=1) if line.startswith("  ") else line
+def colorize(line: str) -> str:
+    """Add ANSI color codes to a StyledLine. Return any other line unchanged."""
+    if not isinstance(line, StyledLine) or line.color is None:
+        return line
+    start, stop, _ = line.span.indices(len(line))
+    return f"{line[:start]}\x1b[{line.color}m{line[start:stop]}\x1b[0m{line[stop:]}"
 
 
-def _wrap_prose(line: str, columns: int) -> list[str]:
-    """Wrap a line unless it is a table row."""
-    return [line] if "  " in line.lstrip() or not line else wrap(line, max(20, columns), subsequent_indent="    ")
+def _wrap_line(line: str, columns: int) -> list[str]:
+    first, *rest = wrap(line, max(20, columns), subsequent_indent="    ") or [""]
+    if not isinstance(line, StyledLine):
+        return [first, *rest]
+    return [line] if line.is_row else [StyledLine(first, line.color, line.span), *rest]
 
 
 class Screen:
@@ -58,7 +62,7 @@ class Screen:
         """Draw as many lines as fit. The terminal truncates wide table rows."""
         size = os.get_terminal_size(self._stream.fileno())
         height = max(1, (size.lines or 24) - 1)
-        lines = [part for line in lines for part in _wrap_prose(line, size.columns or 80)]
+        lines = [part for line in lines for part in _wrap_line(line, size.columns or 80)]
         if len(lines) > height:
             lines = [*lines[: height - 1], f"… {len(lines) - height + 1} more lines: enlarge the window"]
         start = "" if self._has_drawn else "\n" * height

@@ -24,7 +24,7 @@ from flodl_tw.cli.client import (
     RequestError,
     UnreachableError,
 )
-from flodl_tw.cli.operator import OK, ClientOperation, LineWriter, run_operation
+from flodl_tw.cli.operator import OK, LineWriter, run_operation, run_with_color
 from flodl_tw.cli.run_text import (
     format_coordinator,
     format_failover,
@@ -61,14 +61,11 @@ LONG_POLL_SECS: Final = 30.0
 def status(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
     as_json = options[opt.JSON]
-    show: ClientOperation = partial(show_status, as_json=as_json)
-    paint = choose_colorizer(sys.stdout, options, plain=as_json)
-    if options[opt.WATCH]:
-        screen = Screen(sys.stdout, paint) if not as_json and is_terminal(sys.stdout, environ) else None
-        show = partial(watch, as_json=as_json, screen=screen)
-    # The status is public, so no token is read.
-    painted: ClientOperation = lambda client, write: show(client, lambda line: write(paint(line)))  # noqa: E731
-    return run_operation(terminal.read_controller_address(options), None, painted, read_trust(options))
+    if not options[opt.WATCH]:
+        return run_with_color(options, partial(show_status, as_json=as_json))
+    can_redraw = not as_json and is_terminal(sys.stdout, environ)
+    screen = Screen(sys.stdout, choose_colorizer(sys.stdout, options)) if can_redraw else None
+    return run_with_color(options, partial(watch, as_json=as_json, screen=screen))
 
 
 def wait(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, TextIO
 
+from flodl_tw.cli.screen import BOLD, DIM, PHASE_COLORS, RED, YELLOW, StyledLine
 from flodl_tw.core.formatting import (
     PHASE_DESCRIPTIONS,
     collapse_repeats,
@@ -29,6 +30,8 @@ CELL_CHARS: Final = {"HOST": 40, "RANKS": 30, "DEVICES": 30, "GPUS": 80, "LIBTOR
 LAST_COLUMNS: Final = ("JOINED AFTER", "STATE")
 OPEN_PHASES: Final = ("waiting", "staging")
 FINAL_PHASES: Final = ("done", "failed")
+FAILED_STATES: Final = ("failed", "lost", "aborted", "cut-off")
+"""The states of hosts and past runs whose table rows are red."""
 COUNTDOWNS: Final = ("window_remaining_secs", "cap_remaining_secs")
 TIME_DEPENDENT_KEYS: Final = (*COUNTDOWNS, "blocking_on")
 MAX_ERRORS: Final = 8
@@ -38,7 +41,7 @@ _SPECIAL = re.compile(r"[^ -~\t\n]")
 
 
 def strip_countdowns(state: Fields) -> dict[str, object]:
-    """Return a state for change detection: a countdown counts as changed only when it expires."""
+    """Reduce each countdown to whether it has expired, so that its ticking does not count as a change."""
     return {key: value is None if key in TIME_DEPENDENT_KEYS else value for key, value in state.values.items()}
 
 
@@ -51,23 +54,24 @@ def _format_row(member: Fields) -> tuple[str, ...]:
         make_printable(member.get_str("libtorch")) or "-",
     )
     cells = (truncate(text, max_chars) for text, max_chars in zip(values, CELL_CHARS.values(), strict=True))
-    now = make_printable(member.get_optional("state", member.get_str) or "", 20)
-    return (*cells, format_duration(member.get_int("joined_at_secs")), now)
+    state = make_printable(member.get_optional("state", member.get_str) or "", 20)
+    return (*cells, format_duration(member.get_int("joined_at_secs")), state)
 
 
-def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+def format_table(rows: Sequence[Sequence[str]], states: Sequence[object]) -> Iterator[str]:
+    """Align the columns. The first row is the header; ``states`` has one item for each of the others."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+    for row, color in zip(rows, (BOLD, *(RED if state in FAILED_STATES else None for state in states)), strict=True):
+        yield StyledLine("  ".join(map(str.ljust, row, widths)).rstrip(), color, is_row=True)
 
 
 def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
     ranks, min_ranks = state.get_int("joined_ranks"), state.get_int("min_rank_start")
     quorum = ranks >= min_ranks
-    wanted = format_goal(
+    goal = format_goal(
         min_ranks, state.get_optional("target_ranks", state.get_int), " (met)" if quorum else " (not met)"
     )
-    yield "joined", f"{format_count(ranks, 'rank')} on {format_count(state.get_int('joined_hosts'), 'host')}; {wanted}"
+    yield "joined", f"{format_count(ranks, 'rank')} on {format_count(state.get_int('joined_hosts'), 'host')}; {goal}"
     # Launchers before flodl 0.8 do not report the start mode.
     mode = state.get_optional("start_mode", state.get_str)
     if state.get_str("phase") in OPEN_PHASES:
@@ -86,7 +90,10 @@ def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
 def format_headline(address: str, phase: str, failure: str | None = None) -> str:
     """Return the headline: the phase, followed by the failure or else a description of the phase."""
     meaning = make_printable(failure, 1000) if failure else PHASE_DESCRIPTIONS.get(phase)
-    return f"The run at {address} is {make_printable(phase, 40)}" + (f": {meaning}." if meaning else ".")
+    subject = f"The run at {address} {'has' if phase == 'failed' else 'is'} "
+    text = subject + make_printable(phase, 40)
+    span = slice(len(subject), len(text))
+    return StyledLine(f"{text}: {meaning}." if meaning else f"{text}.", PHASE_COLORS.get(phase, YELLOW), span)
 
 
 def format_result(address: str, run: Fields) -> list[str]:
@@ -118,12 +125,13 @@ def format_state(address: str, state: Fields, failure: str | None = None) -> lis
     lines = [
         format_headline(address, state.get_str("phase"), failure or state.get_optional("blocking_on", state.get_str))
     ]
-    lines += [f"  {label:<10}{text}" for label, text in _summarize_window(state)]
+    lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in _summarize_window(state)]
     members = state.get_objects("members")
     if members:
         rows = list(map(_format_row, members[:MAX_HOSTS]))
         columns = len(rows[0]) if any(row[-1] for row in rows) else -1
-        lines += ["", *format_table([row[:columns] for row in ((*CELL_CHARS, *LAST_COLUMNS), *rows)])]
+        table = [row[:columns] for row in ((*CELL_CHARS, *LAST_COLUMNS), *rows)]
+        lines += ["", *format_table(table, [row[-1] for row in rows])]
     more = len(members) - MAX_HOSTS + (state.get_optional("more_members", state.get_int) or 0)
     if more > 0:
         lines.append(f"and {format_count(more, 'more host')}; use --json to list all")

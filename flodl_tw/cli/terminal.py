@@ -50,10 +50,13 @@ def _discard_output(descriptor: int) -> None:
 class Printer:
     """A stdout writer that escapes unencodable characters and records write errors in ``failed``."""
 
-    failed = False
+    def __init__(self, paint: Callable[[str], str] = str) -> None:
+        self._paint = paint
+        self.failed = False
 
     def show(self, line: str) -> None:
         """Print a line. Terminate with SIGPIPE if the reader has closed the pipe."""
+        line = self._paint(line)
         try:
             print(line, flush=True)
         except UnicodeEncodeError:

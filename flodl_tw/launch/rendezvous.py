@@ -12,6 +12,7 @@ from flodl_tw.config.command_options import CONNECT_TIMEOUT, NODE_RANK
 from flodl_tw.config.reader import OptionReader, parse_value
 from flodl_tw.config.value_types import Duration, Flag, Integer
 from flodl_tw.core.addresses import parse_endpoint
+from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value
 from flodl_tw.core.wire.extensions import MAX_NODES
 
@@ -89,7 +90,7 @@ def _read_endpoint(options: OptionReader, max_nodes: int, warn: Callable[[str], 
     try:
         return parse_endpoint(text or options[opt.MASTER_ADDR], C10D_PORT if text else options[opt.MASTER_PORT])
     except ValueError as error:
-        raise options.error(source, str(error), "use the address of one of the nodes") from None
+        raise SettingError(options.source(source), "", str(error), "use the address of one of the nodes") from None
 
 
 def _read_conf(options: OptionReader, warn: Callable[[str], None]) -> dict[str, str]:

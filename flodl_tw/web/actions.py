@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeVar
 
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.json_fields import Fields, decode_object
@@ -16,6 +17,7 @@ from flodl_tw.limits import MAX_REASON_BYTES
 from flodl_tw.web.auth import HttpError
 from flodl_tw.web.hello_json import hello_from_json
 
+T = TypeVar("T")
 NO_REASON: Final = "no reason given"
 
 
@@ -34,21 +36,18 @@ def start_run(run: Run, address: str, body: bytes) -> dict[str, object]:
 
 
 def abort_run(run: Run, address: str, body: bytes) -> dict[str, object]:
-    try:
-        reason = read_reason(body)
-    except ValueError as error:
-        raise HttpError(400, str(error)) from None
+    reason = _parse_body(_read_reason, body)
     if run.phase in (Phase.DONE, Phase.FAILED):
         raise HttpError(409, f"cannot abort: the run is already {run.phase.value}")
     run.abort(reason, address)
-    return {"aborted": True, "joined_hosts": run.ledger.joined_hosts}
+    response: dict[str, object] = {"aborted": True, "joined_hosts": run.ledger.joined_hosts}
+    if disconnected := sum(member not in run.links for member, _ in run.ledger.roster()):
+        response["disconnected_hosts"] = disconnected
+    return response
 
 
 def restart_run(run: Run, address: str, body: bytes) -> dict[str, object]:
-    try:
-        reason = read_reason(body)
-    except ValueError as error:
-        raise HttpError(400, str(error)) from None
+    reason = _parse_body(_read_reason, body)
     blocker = run.restart_blocker()
     if blocker is not None:
         raise HttpError(409, blocker)
@@ -57,7 +56,7 @@ def restart_run(run: Run, address: str, body: bytes) -> dict[str, object]:
 
 
 def exclude_host(run: Run, address: str, body: bytes) -> dict[str, object]:
-    host, reason = _read_host(body)
+    host, reason = _parse_body(_read_host, body)
     if host not in run.window.quarantine and len(run.window.quarantine) >= MAX_QUARANTINED:
         raise HttpError(
             409, f"the limit of {MAX_QUARANTINED} quarantined hosts is reached: release some with flodl-tw include"
@@ -68,27 +67,31 @@ def exclude_host(run: Run, address: str, body: bytes) -> dict[str, object]:
 
 
 def include_host(run: Run, address: str, body: bytes) -> dict[str, object]:
-    host, _ = _read_host(body)
+    host, _ = _parse_body(_read_host, body)
     if host not in run.window.quarantine:
         raise HttpError(409, f"host {host!r} is not quarantined: flodl-tw status lists those that are")
     run.include(host, address)
     return {"host": host}
 
 
-def _read_host(body: bytes) -> tuple[str, str]:
-    """Return the host name and the reason in a request body."""
+def _parse_body(parse: Callable[[bytes], T], body: bytes) -> T:
     try:
-        fields = Fields(decode_object(body, "the body"))
-        fields.check_keys(("host",), ("reason",))
-        host = fields.get_str("host")
-        if not host.strip() or not host.isprintable() or is_too_long(host):
-            raise fields.make_error("host", f"a printable name of at most {MAX_TEXT_BYTES} bytes")
-        return host, _validate_reason(fields.get_str("reason")) if "reason" in fields else NO_REASON
+        return parse(body)
     except ValueError as error:
         raise HttpError(400, str(error)) from None
 
 
-def read_reason(body: bytes) -> str:
+def _read_host(body: bytes) -> tuple[str, str]:
+    """Return the host name and the reason in a request body."""
+    fields = Fields(decode_object(body, "the body"))
+    fields.check_keys(("host",), ("reason",))
+    host = fields.get_str("host")
+    if not host.strip() or not host.isprintable() or is_too_long(host):
+        raise fields.make_error("host", f"a printable name of at most {MAX_TEXT_BYTES} bytes")
+    return host, _validate_reason(fields.get_str("reason")) if "reason" in fields else NO_REASON
+
+
+def _read_reason(body: bytes) -> str:
     """Return the reason in a request body, or a default for an empty body. Raise ValueError if it is invalid."""
     if not body:
         return NO_REASON
@@ -112,10 +115,7 @@ def _validate_reason(text: str) -> str:
 
 def check_hello(run: Run, address: str, body: bytes) -> dict[str, object]:
     """Report whether the hello in ``body`` would be admitted now, without changing the run."""
-    try:
-        hello, version = hello_from_json(body)
-    except ValueError as error:
-        raise HttpError(400, str(error)) from None
+    hello, version = _parse_body(hello_from_json, body)
     offer = Offer(hello, version, address)
     refusal = check_version(version) or run.check_offer(offer)
     if refusal is None:

@@ -15,11 +15,12 @@ from flodl_tw.limits import MAX_WRONG_TOKENS
 
 
 class HttpError(Exception):
-    """A refused request, with the status code and message for the client."""
+    """A refused request, with the status code, the message and any other ``fields`` of the JSON response."""
 
-    def __init__(self, code: int, error: str) -> None:
+    def __init__(self, code: int, error: str, **fields: object) -> None:
         super().__init__(error)
         self.code = code
+        self.body = {"error": error, **fields}
 
 
 @dataclass(frozen=True, slots=True)

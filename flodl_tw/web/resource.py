@@ -289,7 +289,8 @@ class StatusResource:
         if self._mux.private_only and attempt.remote_reason:
             # Without a token, any host that joins learns the salt, so it proves nothing.
             hint = "use localhost on the controller's machine, or launch with --token-file"
-            raise HttpError(403, f"{noun} {attempt.remote_reason} is not allowed in a job without a token: {hint}")
+            problem = f"{noun} {attempt.remote_reason} is not allowed in a job without a token"
+            raise HttpError(403, f"{problem}: {hint}", local_only=True)
         salt, limiter = self.controller.salt.hex(), self._auth_limiter
         authorize(verb, noun, attempt, salt, self._own_names, limiter, needs_token=needs_token)
         return attempt.address
@@ -297,7 +298,7 @@ class StatusResource:
     @app.handle_errors(HttpError)
     def declined(self, request: IRequest, failure: Failure) -> Response:
         assert isinstance(failure.value, HttpError)
-        return respond_json(request, failure.value.code, {"error": str(failure.value)})
+        return respond_json(request, failure.value.code, failure.value.body)
 
     @app.handle_errors(NotFound)
     def unknown(self, request: IRequest, failure: Failure) -> Response:

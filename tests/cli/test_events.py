@@ -16,6 +16,7 @@ from flodl_tw.cli.client import RequestError
 from flodl_tw.cli.events import MAX_EVENT_BYTES, EventReader, show_events
 from flodl_tw.cli.events import _as_text as as_text
 from flodl_tw.cli.runs import show_runs
+from flodl_tw.cli.screen import RED
 from flodl_tw.testing import ClockedController
 from flodl_tw.web.event_stream import encode_event
 from tests.cli.test_operator import NOT_A_CONTROLLER, FailingAgent, OperatorTestCase, Pages
@@ -46,8 +47,7 @@ class EventsTests(OperatorTestCase):
         return Pages({b"/run.json": json.dumps({"seq": journal.seq}).encode(), b"/events": payload})
 
     def run_events(self, http: Any, *, follow: bool = False) -> int:
-        show = partial(as_text, use_color=False)
-        return self.command(self.client(http), partial(show_events, show=show, follow=follow))
+        return self.command(self.client(http), partial(show_events, show=as_text, follow=follow))
 
     def test_prints_timestamped_events(self) -> None:
         server = self.create_server()
@@ -65,8 +65,7 @@ class EventsTests(OperatorTestCase):
         server.turn()
         http = StubTreq(self.site(server))
         client = self.client(http)
-        show = partial(as_text, use_color=False)
-        following = Deferred.fromCoroutine(show_events(client, self.output.append, show=show, follow=True))
+        following = Deferred.fromCoroutine(show_events(client, self.output.append, show=as_text, follow=True))
         self.assertNoResult(following)
         self.assertIn("the run is done", self.output[-1])
         http.request = HTTPClient(FailingAgent()).request
@@ -75,8 +74,8 @@ class EventsTests(OperatorTestCase):
 
     def test_control_characters_are_escaped(self) -> None:
         payload = {"time": 0, "level": "info", "text": "\x1b[2J"}
-        self.assertTrue(as_text("x", json.dumps(payload), use_color=False).endswith(" \\x1b[2J"))
-        self.assertEqual(as_text("\x1b", "{}", use_color=False), "(\\x1b)")
+        self.assertTrue(as_text("x", json.dumps(payload)).endswith(" \\x1b[2J"))
+        self.assertEqual(as_text("\x1b", "{}"), "(\\x1b)")
 
     def test_missing_event_stream_fails(self) -> None:
         self.assertEqual(self.run_events(StubTreq(Pages({}))), 1)
@@ -103,6 +102,7 @@ class RunsTests(OperatorTestCase):
         head, row = self.output
         run = server.controller.run
         assert run.round is not None
+        self.assertEqual(row.color, RED)
         self.assertEqual(head.split()[:3], ["STARTED", "DURATION", "RUN"])
         self.assertIn(
             f"{run.run_id}  1       2      2      {run.round.world.receipt}  failed: rank 1 of host 'h1'", row

@@ -15,6 +15,7 @@ from twisted.web.resource import Resource
 
 from flodl_tw.cli import operator
 from flodl_tw.cli.client import ControllerClient
+from flodl_tw.core.run.settings import OnLoss
 from flodl_tw.core.wire.extensions import CanRestart, RoundEnded
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.hello_json import hello_to_json
@@ -118,9 +119,9 @@ class StartTests(OperatorTestCase):
         self.assertEqual(server.state()["phase"], "training")
 
     def test_job_without_a_token_does_not_ask_for_one(self) -> None:
-        reason = "a start from another host is not allowed in a job without a token: use localhost"
-        self.assertEqual(self.start(self.canned(403, {"error": reason})), 1)
-        self.assertEqual(self.output, [f"127.0.0.1:29500 refused the request: {reason}"])
+        self.assertEqual(self.start(self.http(self.create_server(private_only=True)), *NAMED), 1)
+        self.assert_line("ctl:29500", "localhost")
+        self.assertNotIn(HINT, self.output[0])
 
     def test_refused_start_prints_reason(self) -> None:
         auto = self.create_server(settings=window())
@@ -199,6 +200,15 @@ class AbortTests(OperatorTestCase):
         self.assert_line("aborted", "2 hosts")
         self.assertEqual(server.state()["phase"], "failed")
         self.assertIn("wrong data set ü", server.controller.run.failure or "")
+
+    def test_disconnected_host_is_not_counted(self) -> None:
+        server = self.create_server(settings=window(target_ranks=3, on_loss=OnLoss.CONTINUE))
+        connections = join_hosts(server, 3)
+        server.turn()
+        connections[0].reset()
+        server.turn()
+        self.assertEqual(self.abort(self.http(server), None), 0)
+        self.assert_line("2 hosts")
 
     def test_body_is_empty_without_reason(self) -> None:
         resource = Canned(200, b'{"aborted":true,"joined_hosts":1}')

@@ -35,7 +35,7 @@ from tests.cli.test_operator import (
 from tests.core.store.queries import HELLO, many
 from tests.in_memory import join_hosts, window
 
-FAILED = "The run at 127.0.0.1:29500 is failed:"
+FAILED = "The run at 127.0.0.1:29500 has failed:"
 
 
 class StatusTests(OperatorTestCase):
@@ -119,7 +119,9 @@ class StatusTests(OperatorTestCase):
         server = self.create_server()
         server.clock.advance(600)
         self.assertEqual(self.status(self.http(server)), 0)
-        first = "The run at 127.0.0.1:29500 is failed: quorum not met: 0 of 2 ranks joined within the hard cap (600 s)."
+        first = (
+            "The run at 127.0.0.1:29500 has failed: quorum not met: 0 of 2 ranks joined within the hard cap (600 s)."
+        )
         self.assertEqual(self.output[0], first)
 
     def test_error_shared_by_many_ranks_is_printed_once(self) -> None:
@@ -174,7 +176,7 @@ class StatusTests(OperatorTestCase):
 
         http.request = request
         self.assertEqual(self.status(http), 0)
-        self.assertTrue(self.output[0].startswith("The run at 127.0.0.1:29500 is failed"))
+        self.assertTrue(self.output[0].startswith("The run at 127.0.0.1:29500 has failed"))
 
     def test_json_omits_failure_details(self) -> None:
         server = self.failed()

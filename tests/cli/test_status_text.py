@@ -239,7 +239,7 @@ class RankErrorTests(unittest.TestCase):
         for line in lines:
             self.assertTrue(line.isprintable(), line)
             self.assertLessEqual(len(line), 1040)
-        self.assertTrue(lines[-1].startswith("The run at gpu-a:1 is failed: \\x1b[2Jxxx"))
+        self.assertTrue(lines[-1].startswith("The run at gpu-a:1 has failed: \\x1b[2Jxxx"))
 
     def test_error_identifies_invalid_field(self) -> None:
         for body, where in (

@@ -62,6 +62,11 @@ class OptionTests(unittest.TestCase):
         for line in ("--node-rank 1", "--nnodes 2 --standalone", "--rdzv x", "--rdzv-conf token_file=x", "--token x"):
             self.assertRaisesRegex(SettingError, line.split()[0], self.read, line)
 
+    def test_invalid_endpoint_is_shown_once(self) -> None:
+        with self.assertRaisesRegex(SettingError, "^--rdzv-endpoint") as caught:
+            self.read("--rdzv-endpoint head:x")
+        self.assertEqual(str(caught.exception).count("head:x"), 1)
+
     def test_shared_options_reach_the_controller(self) -> None:
         job = self.read("--rank_multiple 2 --rdzv-conf join_timeout=9 --shutdown-timeout 7", PET_MAX_RESTARTS="3")
         run = build_controller_settings(self.options, job, None).run
