@@ -18,12 +18,12 @@ MAX_DEADLINE: Final = 10 * 366 * 24 * 3600  # Ten years: still fits timers and s
 _NUMBER = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?")
 
 HEARTBEAT_SECS: Final = 5.0  # Shorter than proxies' idle timeouts.
-MISSED_HEARTBEATS: Final = 3  # Minimum before a host times out, at any scale.
+MISSED_HEARTBEATS: Final = 3  # A host may miss at least this many, however small the timeout scale.
 CLOSE_GRACE: Final = 2.0  # Seconds before a graceful close becomes an abort.
 STOP_GRACE: Final = 2.0  # Seconds to flush frames after SIGTERM; the process exits within 3.
 EVICTION_GRACE: Final = 1.0  # Seconds for which a new pending connection is exempt from eviction.
-EVICTION_GRACE_FACTOR: Final = 8  # That exemption stops at this multiple of the pending limit.
-FULL_GRACE: Final = 0.01  # Seconds for pending connections to pick a channel once descriptors run out.
+EVICTION_GRACE_FACTOR: Final = 8  # No exemption once pending connections reach this multiple of their limit.
+FULL_GRACE: Final = 0.01  # Seconds for pending connections to send their magic once descriptors run out.
 
 BACKLOG: Final = 4096
 KEEPALIVE_PROBES: Final = 3
@@ -41,7 +41,7 @@ MAX_REASON_BYTES: Final = 512  # UTF-8 size of an abort reason, which is sent to
 MAX_WRONG_TOKENS: Final = 5  # HTTP authentication failures per address per minute.
 MAX_WARNED_ADDRESSES: Final = 64  # Public peers logged individually; an exposed port sees thousands of scanners.
 SPARE_DESCRIPTORS: Final = 320  # Reserved for two accept batches, the pipes and the process's own files.
-MAX_PIPES: Final = 32  # Linux limits large pipes per user. A stream without a pipe is copied, not spliced.
+MAX_PIPES: Final = 32  # Pipes for splice(), which Linux limits per user. Further streams are copied instead.
 SKIP_SECS: Final = 30  # How long a backend is tried last after a failed connection attempt.
 
 

@@ -88,7 +88,7 @@ def _create_failover(controller: Controller, settings: ControllerSettings, store
         store = FileRunStore(settings.state_dir, settings.port)
     if store is None or not controller.credentialed:
         raise SettingError("--resume-timeout", "", "it needs a token and a state directory", "set both")
-    # The record has its own thread, so that a slow log cannot delay a round.
+    # The run record has its own I/O thread, so that a slow log cannot delay a round.
     return FailoverService(controller, store, create_io_executor(controller.clock))
 
 

@@ -217,7 +217,7 @@ def _read_window(options: OptionReader, scale: float, default_quorum: int) -> Wi
         max_rejects=options[opt.MAX_REJECTS],
         window_secs=scaled(join_timeout, scale),
         cap_secs=scaled(cap, scale),
-        # As in flodl, a default or a value from a cluster file never refuses extra capacity.
+        # As in flodl, the world may exceed the target if the quorum or target is a default or from a cluster file.
         can_exceed_target=options[opt.TARGET_RANKS] is not None
         and any(
             option not in options or options.is_from_file(option) for option in (opt.MIN_RANK_START, opt.TARGET_RANKS)

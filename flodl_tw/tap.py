@@ -73,7 +73,7 @@ class Options(usage.Options):
         self["allowed-host"].append(name)
 
     def parseArgs(self, *args: str) -> None:  # noqa: N802  Twisted's name
-        """Reject positional arguments by name, which Twisted's own error omits."""
+        """Reject positional arguments. Unlike Twisted's error, this one shows the argument."""
         if args:
             raise usage.UsageError(
                 f"unexpected argument {redact_token_like(format_value(args[0]))}: options start with --"

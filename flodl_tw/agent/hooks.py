@@ -12,7 +12,7 @@ class AgentHooks:
 
     @property
     def has_local_controller(self) -> bool:
-        """Whether the controller runs in this process, and so is frozen whenever the agent is."""
+        """Whether the controller runs in this process, so that suspending the agent suspends it too."""
         return False
 
     def format_line(self, line: str) -> str:

@@ -73,20 +73,20 @@ class ControllerClient:
     ) -> Deferred[tuple[int, bytes]]:
         """Send ``body`` as JSON. Fire with the response status and body within ``secs``, or fail with RequestError."""
 
-        def too_slow(result: object, seconds: float) -> NoReturn:
+        def on_timeout(result: object, seconds: float) -> NoReturn:
             raise self._unreachable_error(f"no complete response within {seconds:g} s")
 
         response = Deferred.fromCoroutine(self._fetch(method, path, body))
-        return response.addTimeout(secs, self.clock, too_slow)
+        return response.addTimeout(secs, self.clock, on_timeout)
 
     async def stream(self, path: str, on_data: Callable[[bytes], bool]) -> None:
         """Stream a response to ``on_data`` until it returns False or the stream closes. May raise RequestError."""
         response = await self._request("GET", path, None)
         if response.code != 200:
             raise self.protocol_error(f"GET {path} returned status {response.code}")
-        listener = _StreamReader(self.clock, on_data)
-        response.deliverBody(listener)
-        await listener.ended
+        reader = _StreamReader(self.clock, on_data)
+        response.deliverBody(reader)
+        await reader.ended
 
     def protocol_error(self, problem: str) -> RequestError:
         """Return the error for a response that no controller would send."""
@@ -108,10 +108,10 @@ class ControllerClient:
             headers.addRawHeader("Content-Type", "application/json")
             payload = json.dumps(body).encode()
         try:
-            # The zone of a link-local address is only meaningful on this host.
+            # An IPv6 zone (%eth0) is only meaningful on this host.
             host = self._host.partition("%")[0] if ":" in self._host else self._host.encode("idna").decode("ascii")
             if path == "/check" and self._token is None:
-                # A join works under any name, but the controller's DNS rebinding check accepts only names it knows.
+                # Without a token, the DNS rebinding check could refuse a name that would work for a real join.
                 host = "localhost"
             headers.addRawHeader("Host", format_endpoint(host, self._port))
             # The URL's host is a placeholder, because treq cannot parse IPv6 zones. A redirect could leak the token.

@@ -27,7 +27,7 @@ RECONNECT_SECS: Final = 2.0
 """Delay before reconnecting to a closed stream."""
 MAX_EVENT_BYTES: Final = 1 << 20
 HISTORY_MARGIN: Final = 96
-"""Margin for events that occur between fetching ``run.json`` and opening the stream."""
+"""Number of oldest events to skip, because the controller may discard them before the stream opens."""
 
 
 class EventReader:

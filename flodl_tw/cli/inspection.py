@@ -36,7 +36,7 @@ def logs(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
 
 
 async def print_stacks(client: ControllerClient, write: LineWriter, *, rank: int | None) -> int:
-    """Print the groups of stacks. Fail if no stack is available."""
+    """Print each distinct stack with the ranks that share it. Return 1 if no stack is available."""
     groups = (await post(client, "/stacks", {"rank": rank})).get_objects("groups")
     write("\n\n".join(map(_format_group, groups)))
     return OK if any(group.get_objects("frames") for group in groups) else REFUSED

@@ -25,7 +25,8 @@ from flodl_tw.config.shared_options import RANK_MULTIPLE
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.arguments import describe_unused, read_variables
 from flodl_tw.launch.host_name import NameReservation
-from flodl_tw.launch.node import LOOPBACK, Node, build_controller_settings, find_controller_flags
+from flodl_tw.launch.local_controller import LOOPBACK
+from flodl_tw.launch.node import Node, build_controller_settings, find_controller_flags
 from flodl_tw.launch.ranks import build_program, choose_devices, read_rank_setups
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.launch.slurm import read_slurm_defaults
@@ -109,7 +110,7 @@ def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, c
         if number in STOP_SIGNALS:
             stop_status = stopped(number).status
             node.interrupt()
-            # A launcher that starts while these ranks save is a replacement, and needs the same name.
+            # Free the host name now: a replacement launcher may start while these ranks save a checkpoint.
             reservation.release()
 
     async def main() -> int:

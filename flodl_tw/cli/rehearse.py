@@ -8,7 +8,7 @@ from functools import cache, partial
 from typing import Final, NoReturn
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, FirstError, gatherResults, succeed
-from twisted.internet.defer import TimeoutError as NoAnswerError
+from twisted.internet.defer import TimeoutError as DeferredTimeoutError
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
@@ -34,7 +34,7 @@ from flodl_tw.testing import HostEndedError, SimulatedHost, make_hello
 HOST_PREFIX: Final = "rehearsal"
 """Prefix that distinguishes simulated host names from real ones."""
 MAX_CONCURRENT_JOINS: Final = 64
-"""Maximum concurrent connection attempts, well below the controller's limit per address."""
+"""Well below the default of the controller's ``--max-pending-per-host``."""
 BAD_KINDS: Final[Mapping[str, tuple[RefusalCode, Callable[[Hello], Hello]]]] = {
     "nccl": (RefusalCode.NCCL_MISMATCH, lambda hello: replace(hello, nccl_version=(2, 26, 5))),
     "vendor": (
@@ -86,7 +86,7 @@ class RehearsalPlan:
         return [RehearsalHost(make_hello(name, self.gpus, nccl_version=(2, 27, 3))) for name in names]
 
     def bad_hosts(self) -> list[RehearsalHost]:
-        """Return the hosts to be refused. Each has one GPU, so that admitting it by mistake won't fill the world."""
+        """Return the hosts to be refused. Each has one GPU, in case it is admitted and counts toward the target."""
         first = self.good_hosts()[0].hello
         template = replace(first, local_devices=b"\0", gpus=first.gpus[:1])
         names = {kind: first.host if kind == "duplicate" else f"{HOST_PREFIX}-bad-{kind}" for kind in self.bad}
@@ -97,7 +97,7 @@ def rehearse(options: Mapping[str, object], program: list[str], environ: Mapping
     plan = read_plan(options, environ)
     sockets.raise_descriptor_limit()
     reactor = prepare_reactor()
-    dialer = Connector(
+    connector = Connector(
         reactor,
         *plan.controller,
         attempts=scaled(ATTEMPTS, plan.scale),
@@ -107,7 +107,7 @@ def rehearse(options: Mapping[str, object], program: list[str], environ: Mapping
         log=cache(log),
     )
     printer = Printer()
-    rehearsal = Rehearsal(reactor, plan, dialer.connect, printer.show, log)
+    rehearsal = Rehearsal(reactor, plan, connector.connect, printer.show, log)
     status = run_reactor(reactor, rehearsal.run, on_signal=lambda number: rehearsal.stop(signal_name(number)))
     return 1 if printer.failed else status
 
@@ -130,7 +130,7 @@ def read_plan(args: Mapping[str, object], environ: Mapping[str, str]) -> Rehears
 
 
 def _read_bad_kinds(options: OptionReader) -> tuple[str, ...]:
-    kinds = tuple(dict.fromkeys(word.strip() for word in (options[opt.BAD] or "").split(",")))
+    kinds = tuple(dict.fromkeys(kind.strip() for kind in (options[opt.BAD] or "").split(",")))
     if kinds == ("",):
         return ()
     if not set(kinds) <= set(BAD_KINDS):
@@ -254,7 +254,7 @@ class Rehearsal:
             accept = await host.link.when_accepted().addTimeout(self._reply_secs, self.clock)
         except ConnectFailedError as error:
             await self._fail(f"{error}: {CONNECT_HINT}")
-        except NoAnswerError:
+        except DeferredTimeoutError:
             await self._fail(f"{self._endpoint} accepted the connection but did not reply in time")
         except HostEndedError as reason:
             if not isinstance(reason.event, Reject):
@@ -275,12 +275,13 @@ class Rehearsal:
             for link in members:
                 left = max(0.0, deadline - self.clock.seconds())
                 world = await link.when_formed().addTimeout(left, self.clock)
-        except NoAnswerError:
+        except DeferredTimeoutError:
             await self._fail("timed out waiting for the controller to form the world")
         others = world.world_size - sum(len(link.ranks) for link in members)
+        note = f", including {format_count(others, 'rank')} from outside this rehearsal" if others else ""
         self.log(
             f"world formed: {format_count(world.world_size, 'rank')} on {format_count(world.num_workers, 'host')}"
-            f"{f', {others} of the ranks external' if others else ''}; training for {self.plan.secs:g} s"
+            f"{note}; training for {self.plan.secs:g} s"
         )
 
     async def _finish_ranks(self) -> None:

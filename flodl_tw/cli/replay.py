@@ -44,7 +44,7 @@ def replay(options: Mapping[str, object], program: list[str], environ: Mapping[s
 def replay_decisions(
     lines: Iterable[bytes], warn: Callable[[str], object] = lambda line: None
 ) -> tuple[int, list[str]]:
-    """Return the number of decisions and a description of each that changed."""
+    """Return the number of logged decisions, and a line for each that this version would make differently."""
     count, differences = 0, []
     for number, line in enumerate(lines, 1):
         try:

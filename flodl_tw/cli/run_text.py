@@ -17,7 +17,7 @@ def includes_state(run: Fields) -> bool:
 
 
 def to_state(run: Fields) -> Fields:
-    """Convert ``run.json`` to the format of ``state.json``, plus ``explain_wait``, ``more_members`` and host states."""
+    """Convert ``run.json`` to the format of ``state.json``, plus ``blocking_on``, ``more_members`` and host states."""
     window = run.get_object("window")
     members = [
         {

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final
 
 from twisted.internet import defer
 
@@ -29,15 +28,13 @@ from flodl_tw.core.run.settings import HangSettings, RoundSettings, RunSettings
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.tokens import TOKEN_VARIABLE
-from flodl_tw.launch.local_controller import LocalController
+from flodl_tw.launch.local_controller import LOOPBACK, LocalController
 from flodl_tw.limits import SCALE_VARIABLE, STOP_GRACE, Limits, parse_scale
 from flodl_tw.logs.notices import log_notice
 from flodl_tw.net import sockets
 from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings, read_hangs, read_rounds
 from flodl_tw.util.reactor import IReactor
-
-LOOPBACK: Final = "127.0.0.1"
 
 
 def filter_environ(environ: Mapping[str, str]) -> dict[str, str]:
@@ -90,11 +87,11 @@ def run_world(
     args: Mapping[str, object],
     program: list[str],
     environ: Mapping[str, str],
-    choose: Callable[[], DeviceSelection],
+    choose_devices: Callable[[], DeviceSelection],
 ) -> int:
     """Form and run the world, and return its exit status. ``environ`` comes from ``filter_environ``."""
     options = OptionReader({**args, "controller": LOOPBACK}, environ)
-    choice = choose()
+    choice = choose_devices()
     hosts = options[opt.HOSTS]
     ranks = len(choice.devices)
     if hosts > ranks:

@@ -86,14 +86,14 @@ async def show_status(client: ControllerClient, write: LineWriter, *, as_json: b
 async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, screen: Screen | None = None) -> int:
     """Print the current run's status on every change, or redraw ``screen``. Return 0 if the run succeeds, else 1."""
     run = await track_current_run(client)
-    ending = Deferred.fromCoroutine(run.wait_for_result())
+    pending_result = Deferred.fromCoroutine(run.wait_for_result())
     last: Fields | None = None
     try:
-        while not ending.called:
+        while not pending_result.called:
             try:
                 snapshot = await fetch_json_snapshot(client) if as_json else await fetch_snapshot(client)
             except UnreachableError:
-                # ``ending`` reports an unreachable controller.
+                # ``pending_result`` reports an unreachable controller.
                 pass
             else:
                 if snapshot.run_id != run.run_id:
@@ -108,14 +108,14 @@ async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, s
                 if run.phase in FINAL_PHASES:
                     return _exit_status(snapshot.state)
             await deferLater(client.clock, WATCH_SECS if screen is None else DRAW_SECS)
-        end = await ending
+        result = await pending_result
     finally:
-        ending.addErrback(lambda _: None)
-        ending.cancel()
+        pending_result.addErrback(lambda _: None)
+        pending_result.cancel()
     if not as_json:
-        for line in format_result(client.address, end):
+        for line in format_result(client.address, result):
             write(line)
-    return _exit_status(end)
+    return _exit_status(result)
 
 
 async def wait_for_end(client: ControllerClient, write: LineWriter) -> int:
@@ -123,14 +123,14 @@ async def wait_for_end(client: ControllerClient, write: LineWriter) -> int:
     run = await track_current_run(client)
     if not run.run_id:
         raise RequestError(f"{client.address} does not report run IDs; use status --watch")
-    end = await run.wait_for_result()
-    for line in format_result(client.address, end):
+    result = await run.wait_for_result()
+    for line in format_result(client.address, result):
         write(line)
-    return _exit_status(end)
+    return _exit_status(result)
 
 
-def _exit_status(end: Fields) -> int:
-    return OK if end.get_str("phase") == "done" else REFUSED
+def _exit_status(result: Fields) -> int:
+    return OK if result.get_str("phase") == "done" else REFUSED
 
 
 @dataclass
@@ -159,9 +159,9 @@ class TrackedRun:
                     raise UnreachableError(f"{problem}: {error}; see its log for the result") from None
             else:
                 misses = 0
-                end = self._find_result(run)
-                if end is not None:
-                    return end
+                result = self._find_result(run)
+                if result is not None:
+                    return result
             await deferLater(clock, max(0.0, requested_at + WATCH_SECS - clock.seconds()))
 
     def _find_result(self, run: Fields) -> Fields | None:
@@ -187,12 +187,12 @@ async def fetch_state(client: ControllerClient) -> tuple[bytes, Fields]:
     if code != 200:
         raise client.protocol_error(f"GET /state.json returned status {code}")
     state = Fields(decode_object(body, "its state"), "its state's ")
-    state.get_str("phase")
+    state.get_str("phase")  # Raises ShapeError if the server is not a controller.
     return body, state
 
 
 async def fetch_run(client: ControllerClient, wait: str | None = None) -> Fields:
-    """Fetch ``run.json``, long-polling for the end of run ``wait`` if set. Old controllers get an empty ``run_id``."""
+    """Fetch ``run.json``, long-polling for the end of the run with ID ``wait``. ``run_id`` is empty if unsupported."""
     path = "/run.json" if wait is None else f"/run.json?wait={quote(wait, safe='')}"
     code, body = await client.request("GET", path, secs=REQUEST_TIMEOUT_SECS if wait is None else LONG_POLL_SECS)
     values = decode_object(body, "run.json") if code == 200 else {}
@@ -218,7 +218,8 @@ async def fetch_json_snapshot(client: ControllerClient) -> StatusSnapshot:
 async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) -> StatusSnapshot:
     """Fetch and format the status from ``run.json``.
 
-    Fall back to ``state.json`` for older controllers and flodl's launcher, with details if ``detailed`` or finished.
+    Older controllers and flodl's launcher need a request for ``state.json`` too. For them, errors, rounds and the store
+    are included only if ``detailed`` is true or the run has ended.
     """
     try:
         run = await fetch_run(client)

@@ -112,24 +112,24 @@ def run_reactor(
             status[0] = result
         reactor.stop()
 
-    def begin() -> None:
+    def start() -> None:
         if on_signal is not None:
             _install_handlers(reactor, signals, on_signal)
         Deferred.fromCoroutine(main()).addBoth(finished)
 
-    reactor.callWhenRunning(begin)
+    reactor.callWhenRunning(start)
     reactor.run(installSignalHandlers=on_signal is not None)
     return status[0]
 
 
-def _install_handlers(reactor: IReactor, signals: Iterable[int], signalled: Callable[[int], None]) -> None:
+def _install_handlers(reactor: IReactor, signals: Iterable[int], handler: Callable[[int], None]) -> None:
     """Replace the reactor's signal handlers. Signals ignored at startup, as under nohup, stay ignored."""
     last: dict[int, float] = {}
 
     def on_signal(number: int) -> None:
         previous, last[number] = last.get(number, -math.inf), reactor.seconds()
         if number not in STOP_SIGNALS or last[number] >= previous + SIGNAL_DEBOUNCE_SECS:
-            signalled(number)
+            handler(number)
 
     for number in signals:
         if signal.getsignal(number) is not signal.SIG_IGN:

@@ -151,8 +151,8 @@ def _exec_program(argv: tuple[str, ...], environ: Mapping[str, str]) -> None:
 
 
 @contextmanager
-def _lean_imports() -> Iterator[None]:
-    """Hide OpenSSL while importing Twisted. This saves a quarter of an agent's memory and startup time."""
+def _without_openssl_or_gc() -> Iterator[None]:
+    """Hide OpenSSL and pause GC while Twisted is imported, saving a quarter of an agent's memory and startup time."""
     absent = "OpenSSL" not in sys.modules
     if absent:
         sys.modules["OpenSSL"] = None  # type: ignore[assignment]
@@ -166,7 +166,7 @@ def _lean_imports() -> Iterator[None]:
 
 
 def _run_agent(settings: AgentSettings, choice: DeviceSelection, environ: Mapping[str, str]) -> int:
-    with _lean_imports():
+    with _without_openssl_or_gc():
         from flodl_tw.agent.runner import AgentRunner
         from flodl_tw.agent.workers.spawn import SIGNALS
         from flodl_tw.util.systemd import SystemdNotifier

@@ -14,7 +14,7 @@ from flodl_tw.config.controller_options import NAMES
 from flodl_tw.config.reader import SourcedValue
 from flodl_tw.config.value_types import DeviceList, enum_type
 from flodl_tw.config.yaml_document import read_document
-from flodl_tw.config.yaml_nodes import Block, YamlValue, list_unexpanded
+from flodl_tw.config.yaml_nodes import Block, YamlValue, list_inheritance_warnings, list_unexpanded
 from flodl_tw.core.addresses import FDL_PORT, parse_endpoint
 from flodl_tw.core.environ import find_environ_error, is_per_rank
 from flodl_tw.core.membership.roster import ListedHost, RosterLayout
@@ -66,8 +66,8 @@ def read_cluster_file(path: str, start: str | None = None) -> ClusterFile:
     """Read the file or raise SettingError. ``start`` is ``--start``. Only the port, quorum and target get defaults."""
     root = read_document(path, "--cluster", "cluster")
     cluster = _cluster_block(root)
-    needed = cluster.require("controller", "add it, with the host, port and join block")
-    controller = needed.block(KNOWN_KEYS["controller"], FLAGS)
+    section = cluster.require("controller", "add it, with the host, port and join block")
+    controller = section.block(KNOWN_KEYS["controller"], FLAGS)
     advertised, port = _read_address(controller)
     join = controller.get("join", lambda value: value.block(KNOWN_KEYS["join"], FLAGS))
     join = join or Block(controller.location.child("join", controller.location.line), {})
@@ -100,7 +100,10 @@ def read_cluster_file(path: str, start: str | None = None) -> ClusterFile:
             root, cluster, [(controller, IGNORED_CONTROLLER_KEYS), *((item, IGNORED_WORKER_KEYS) for item in workers)]
         )
     )
-    notes += (*_list_misplaced(root), *islice(_list_literals([cluster, controller, *workers]), MAX_IGNORED_SHOWN))
+    notes += (
+        *_list_misplaced(root),
+        *islice(_list_unexpanded_values([cluster, controller, *workers]), MAX_IGNORED_SHOWN),
+    )
     layout = RosterLayout(listed, frozenset(name for name, value in options.items() if value is ranks))
     return ClusterFile(
         options, roster, join.get("token", YamlValue.as_token), open_admission, walk_in, advertised, notes, layout
@@ -111,7 +114,7 @@ def _read_address(controller: Block) -> tuple[str, SourcedValue]:
     """Return the advertised host, and the port from either ``port`` or ``host: NAME:PORT``."""
     value = controller.require("host", "set the name or address that hosts connect to")
     host, port = value.as_str(), 0
-    # A literal ${VAR:-default} causes a warning instead.
+    # The colon in ${VAR:-default} is not a port separator.
     if ":" in host and "$" not in host:
         try:
             host, port = parse_endpoint(host, 0)
@@ -151,7 +154,7 @@ def _list_misplaced(root: YamlValue) -> Iterator[str]:
                 yield f"{value.location}: the controller ignores it outside cluster:; move it under cluster.controller"
 
 
-def _list_literals(blocks: Sequence[Block]) -> Iterator[str]:
+def _list_unexpanded_values(blocks: Sequence[Block]) -> Iterator[str]:
     values = [block.values.get(key) for block in blocks for key in ("host", "path", "data_path", "nccl_socket_ifname")]
     return list_unexpanded(chain(values, *((block.get("env", _environ_entries) or {}).values() for block in blocks)))
 
@@ -166,9 +169,7 @@ def _read_environ(value: YamlValue) -> dict[str, str]:
 
 def _list_ignored(root: YamlValue, cluster: Block, blocks: Sequence[tuple[Block, Sequence[str]]]) -> Iterator[str]:
     """Yield warnings about ignored keys, with their line numbers."""
-    inherits = root.entries().get("inherit-from")
-    if inherits is not None and inherits.kind != "null":
-        yield f"{inherits.location}: not supported; put all controller settings in this file"
+    yield from list_inheritance_warnings(root)
     unused = [block.values[key].location for block, keys in blocks for key in keys if key in block.values]
     for block in (cluster, *(block for block, _ in blocks)):
         named = block.get("env", _environ_entries) or {}

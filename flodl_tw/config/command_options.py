@@ -41,7 +41,7 @@ STOP_GRACE = RANKS.add(
     extensions.STOP_GRACE,
     "Time between SIGTERM and SIGKILL when stopping ranks.",
 )
-NO_PROBE = RANKS.add("no-probe", Flag(), False, "Do not load the progress probe into Python ranks: no hang detection.")
+NO_PROBE = RANKS.add("no-probe", Flag(), False, "Disable the progress probe in Python ranks, and so hang detection.")
 
 WARM_RESTARTS = Group("Restarts")
 WARM_RESTART = WARM_RESTARTS.add(
@@ -152,7 +152,10 @@ SIMULATION = Group("Simulation")
 SIMULATED_HOSTS = SIMULATION.add("hosts", Integer(1, 4096), 4, "Number of hosts to simulate.")
 GPUS = SIMULATION.add("gpus", Integer(1, 256), 8, "Number of GPUs that each host reports.")
 BAD = SIMULATION.add(
-    "bad", Text("KINDS"), None, "Add one host that must be refused for each kind: nccl,vendor,dataset,duplicate."
+    "bad",
+    Text("KINDS"),
+    None,
+    "Add a host that should be refused, for each listed defect: nccl,vendor,dataset,duplicate.",
 )
 SECS = SIMULATION.add("secs", FractionalDuration(7 * 24 * 3600), 60.0, "Duration of the simulated training.")
 
@@ -227,7 +230,7 @@ COMMANDS = {
         _ADDRESS,
     ),
     "replay": Command(
-        "Replay an event log and report decisions that changed.",
+        "Check a log's join window decisions against this version.",
         "events.jsonl",
         argument=Argument("file", "FILE", "Log from --event-log or GET /runs/RUN_ID.", is_required=True),
     ),

@@ -1,4 +1,4 @@
-"""The options of ``twistd flodl-controller``. Defaults of public settings classes are taken from those classes."""
+"""The options of ``twistd flodl-controller``. Most defaults come from the settings classes."""
 
 from flodl_tw.config import shared_options as shared
 from flodl_tw.config.option import Command, Group
@@ -87,7 +87,7 @@ STATE_DIR = LIFECYCLE.add(
     default_help="$STATE_DIRECTORY",
 )
 DRAIN = LIFECYCLE.add(
-    "drain", Flag(), False, "Take over the port from another --drain controller, which then finishes its run."
+    "drain", Flag(), False, "Take over the port from a controller started with --drain, and let it finish its run."
 )
 
 NETWORK = Group("Network")
@@ -100,7 +100,7 @@ NCCL_SOCKET_IFNAME = NETWORK.add(
     "nccl-socket-ifname",
     Utf8("NAME"),
     None,
-    "Network interface for ranks on hosts that the cluster file does not list.",
+    "Network interface for ranks, unless the cluster file sets one for their host.",
 )
 PROXY_PROTOCOL_FROM = NETWORK.add(
     "proxy-protocol-from", Text("NETWORKS"), None, "Trusted proxies that send a PROXY header, such as 10.0.0.0/24,::1."
@@ -119,7 +119,7 @@ ALLOWED_HOST = SECURITY.add(
     "allowed-host",
     Repeated("NAME"),
     None,
-    "Host name accepted for check requests and, with the token, start and abort.",
+    "Extra name that passes the DNS rebinding check of HTTP requests. Operator commands still need the token.",
 )
 TLS_CERT = SECURITY.add("tls-cert", Text("FILE"), None, "PEM certificate for TLS on the same port. Reloaded on change.")
 TLS_KEY = SECURITY.add("tls-key", Text("FILE"), None, "PEM private key for --tls-cert, without a passphrase.")
@@ -200,7 +200,10 @@ SEND_PROXY = FORWARDING.add(
     "Send a PROXY header to the backends of these channels: rendezvous,data,control.",
 )
 FRAME_CEILING = FORWARDING.add(
-    "frame-ceiling", Size(4096), RelaySettings().frame_ceiling, "Largest frame that relays forward, with --control."
+    "frame-ceiling",
+    Size(4096),
+    RelaySettings().frame_ceiling,
+    "Largest frame that flodl's relays forward, with --control.",
 )
 
 CONTROLLER = Command(

@@ -24,7 +24,7 @@ def read_resume_timeout(options: OptionReader, forwarded: Collection[str], *, op
         return 0
     if secs < MIN_RESUME_SECS:
         raise options.error(opt.RESUME_TIMEOUT, f"it must be 0 or at least {MIN_RESUME_SECS} s", "try 60")
-    proxied = "its rank connections end with the controller"
+    proxied = "forwarded connections close when the controller exits"
     conflicts = (
         (opt.COORDINATOR in options, "--coordinator", "the coordinator exits with the controller"),
         *((True, f"--{name}", proxied) for name in forwarded),

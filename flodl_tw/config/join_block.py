@@ -17,7 +17,7 @@ from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.reader import SourcedValue
 from flodl_tw.config.token_file import token_permission_warning
 from flodl_tw.config.yaml_document import read_document
-from flodl_tw.config.yaml_nodes import Block, YamlValue, list_unexpanded
+from flodl_tw.config.yaml_nodes import Block, YamlValue, list_inheritance_warnings, list_unexpanded
 from flodl_tw.core.addresses import FDL_PORT, MAX_PORT, parse_endpoint
 from flodl_tw.core.tokens import REDACTED
 
@@ -76,17 +76,13 @@ def read_join_file(path: str, option: str) -> JoinFile:
     warning = token_permission_warning(option, path) if "token" in block.values else None
     unused = [key for key in block.values if key in IGNORED_KEYS]
     note = f"{block.location}: flodl-tw ignores {', '.join(unused)}" if unused else None
-    inherits = root.entries().get("inherit-from")
-    merged = None
-    if inherits is not None and inherits.kind != "null":
-        merged = f"{inherits.location}: not supported; put all of this host's settings in this file"
     args = block.get("args", lambda value: value.items() if value.scalar is None else [value]) or []
     literals = list_unexpanded([*map(block.values.get, ("controller", "host", "data_path")), *args])
     return JoinFile(
         block=block,
         options=block.options(_OPTIONS),
         args=block.get("args", _read_args) or (),
-        notes=tuple(line for line in (note, merged, warning, *literals) if line is not None),
+        notes=tuple(line for line in (note, *list_inheritance_warnings(root), warning, *literals) if line is not None),
         reload=partial(read_join_file, path, option),
     )
 

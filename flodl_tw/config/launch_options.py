@@ -6,7 +6,9 @@ from flodl_tw.config.value_types import Flag, Integer, OneOf, Text, Utf8
 NODES = Group("Rendezvous")
 NNODES = NODES.add("nnodes", Text("MIN[:MAX]"), "1", "Number of nodes.")
 NPROC_PER_NODE = NODES.add("nproc-per-node", Text("N"), "1", "Ranks on this node: a number, gpu, cpu or auto.")
-RDZV_ENDPOINT = NODES.add("rdzv-endpoint", Text("HOST[:PORT]"), None, "Node that runs the controller (port 29400).")
+RDZV_ENDPOINT = NODES.add(
+    "rdzv-endpoint", Text("HOST[:PORT]"), None, "Node that runs the controller (default port: 29400)."
+)
 RDZV_ID = NODES.add("rdzv-id", Utf8("ID"), "none", "Job ID, which all nodes must share.")
 RDZV_BACKEND = NODES.add("rdzv-backend", Text("NAME"), "static", "With static, node 0 always starts the controller.")
 RDZV_CONF = NODES.add("rdzv-conf", Text("KEY=VALUE,..."), None, "join_timeout, timeout, last_call_timeout, is_host.")
@@ -29,9 +31,15 @@ NUMA_BINDING = SCRIPT.add(
 
 CONSOLE = Group("Logging")
 REDIRECTS = CONSOLE.add(
-    "redirects", Text("STREAMS"), "0", "Write only to files: 1 (stdout), 2, 3 (both) or LOCAL_RANK:N,...", short="r"
+    "redirects",
+    Text("STREAMS"),
+    "0",
+    "Streams to write only to files: 1 (stdout), 2 (stderr), 3 (both) or LOCAL_RANK:N,...",
+    short="r",
 )
-TEE = CONSOLE.add("tee", Text("STREAMS"), "0", "Write to files and, with a prefix, to the console.", short="t")
+TEE = CONSOLE.add(
+    "tee", Text("STREAMS"), "0", "Like --redirects, but also print to the console with a prefix.", short="t"
+)
 LOCAL_RANKS_FILTER = CONSOLE.add("local-ranks-filter", Text("LIST"), None, "Local ranks to show on the console.")
 PREFIX_TEMPLATE = CONSOLE.add(
     "log-line-prefix-template", Text("TEXT"), "[${role_name}${local_rank}]:", "Line prefix for --tee."
@@ -57,7 +65,7 @@ TORCHRUN_NAMES = frozenset(
     | {option.name for group in _GROUPS for option in group.options}
 )
 NOT_INHERITED = frozenset({"nproc", "hosts", "master-addr", "run-id", "persist", "check", "fdl-yml"})
-"""Options of ``run`` and ``join`` that torchrun's replace, or that do not apply to a single job."""
+"""Options of ``run`` and ``join`` that ``launch`` omits: torchrun has an equivalent, or they do not apply."""
 
 
 def build_launch_command(*parents: Command) -> Command:

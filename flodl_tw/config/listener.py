@@ -55,7 +55,7 @@ def _absolute(path: str | None) -> str | None:
 
 
 def key_permission_warnings(options: OptionReader) -> tuple[str, ...]:
-    """Return a warning if others can read the key. It is not an error, because a mounted secret's mode is fixed."""
+    """Return a warning if others can read the key. It is not an error, because a mounted secret is read-only."""
     path = options[opt.TLS_KEY]
     with contextlib.suppress(OSError):
         if path is not None and os.stat(path).st_mode & 0o077:

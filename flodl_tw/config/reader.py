@@ -29,7 +29,7 @@ def environment_name(option: str) -> str:
 
 
 def normalize_flags(argv: Iterable[str], options: Iterable[AnyOption]) -> list[str]:
-    """Respell known flags with dashes, so that ``--max_restarts`` means ``--max-restarts``."""
+    """Replace underscores in known flags, so that ``--max_restarts`` means ``--max-restarts``."""
     known = {f"--{option.name}" for option in options}
     normalized = []
     for argument in argv:

@@ -22,7 +22,7 @@ RESTART_BACKOFF = RESTARTS.add(
     "restart-backoff",
     FractionalDuration(24 * 3600),
     60.0,
-    "Longest delay after repeated quick failures; 0 disables it.",
+    "Maximum restart delay after repeated quick failures; 0 disables the delay.",
 )
 FATAL_EXIT_CODES = RESTARTS.add(
     "fatal-exit-codes", ExitCodes(), None, "Rank exit codes that end the run without a restart, such as 2,42."
@@ -40,7 +40,7 @@ HANG_STARTUP_TIMEOUT = RESTARTS.add(
     "hang-startup-timeout",
     Duration(0),
     600,
-    "The same limit before a rank's first collective and while it imports or compiles; 0 disables it.",
+    "Replaces --hang-timeout before a rank's first collective and while it imports or compiles; 0 disables it.",
     default_help="--hang-timeout, if set, but at least 600",
 )
 

@@ -36,13 +36,13 @@ def read_token_file(
 ) -> bytes:
     """Return the token in a file, or raise a SettingError that names ``option``.
 
-    A file that others can read is refused if its mode can be fixed. Mounted secrets, including those in systemd's
+    A file that others can read is refused if chmod could correct it. Mounted secrets, including those in systemd's
     ``credentials`` directory, only cause a warning.
     """
     shown = format_path(path)
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-        # Opening must not wait for a pipe's writer; reading may.
+        # O_NONBLOCK only keeps open() from blocking on a FIFO that has no writer.
         os.set_blocking(descriptor, True)
         with open(descriptor, "rb") as file:
             status = os.fstat(file.fileno())

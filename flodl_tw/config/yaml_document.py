@@ -11,7 +11,7 @@ from typing import Final
 
 import yaml
 
-from flodl_tw.config.yaml_nodes import TAG, Location, YamlValue, line_of, safe_text
+from flodl_tw.config.yaml_nodes import TAG, Location, YamlValue, line_of, sanitize_text
 from flodl_tw.core.encoding import detect_encoding
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.tokens import format_path
@@ -100,7 +100,7 @@ def _compose(text: str, start: Location) -> yaml.Node | None:
         line = text.count("\n", 0, error.position) + 1
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        problem, line = safe_text(f"{error.problem}", quoted=False), mark.line + 1 if mark else 1
+        problem, line = sanitize_text(f"{error.problem}", quoted=False), mark.line + 1 if mark else 1
     except (ValueError, OverflowError):
         problem = "invalid escape sequence"
     # A tag handle quotes the file's contents, which may be secret.
@@ -109,7 +109,7 @@ def _compose(text: str, start: Location) -> yaml.Node | None:
 
 
 def _suggest_syntax_fix(text: str, line: int) -> str:
-    """Name the characters that copying and pasting tends to introduce."""
+    """Return a hint for a syntax error, recognizing common copy-and-paste mistakes."""
     lines = text.split("\n", line)[:line]
     if lines[-1].startswith("```"):
         return "remove the Markdown code fence"

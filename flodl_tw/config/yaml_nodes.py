@@ -1,6 +1,6 @@
 """Typed access to YAML nodes. Every error is a one-line SettingError with the key's path and line.
 
-Aliases are never expanded: traversal only goes as deep as the known keys.
+Only known keys are traversed, so nested aliases cannot expand exponentially.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ _KINDS: Final = {
     "seq": "a list",
     "map": "a mapping",
 }
-_BARE: Final = ("int", "float", "bool", "merge")
+_UNQUOTED_KINDS: Final = ("int", "float", "bool", "merge")
 MAX_MERGES: Final = 64
 
 
-def safe_text(text: str, quoted: bool = True) -> str:
+def sanitize_text(text: str, quoted: bool = True) -> str:
     """Sanitize ``text`` for an error message: one short line, with tokens redacted."""
     text = redact_token_like(text)
     return format_value(text) if quoted or not text.isprintable() else truncate(text, MAX_VALUE_CHARS)
@@ -58,7 +58,7 @@ class Location:
         return SettingError(str(self), value, problem, hint)
 
     def child(self, key: str, line: int) -> Location:
-        key = key if re.fullmatch(r"[\w-]+", key) and redact_token_like(key) == key else safe_text(key)
+        key = key if re.fullmatch(r"[\w-]+", key) and redact_token_like(key) == key else sanitize_text(key)
         return replace(self, path=f"{self.path}.{key}" if self.path else key, line=line)
 
 
@@ -84,7 +84,7 @@ class YamlValue:
 
     def error(self, problem: str, hint: str) -> SettingError:
         if self.scalar is not None:
-            value = safe_text(self.scalar, quoted=self.kind not in _BARE)
+            value = sanitize_text(self.scalar, quoted=self.kind not in _UNQUOTED_KINDS)
         else:
             value = "a mapping" if isinstance(self.node, yaml.MappingNode) else "a list"
         return self.location.error(problem, hint, f"is {value}")
@@ -99,7 +99,7 @@ class YamlValue:
 
     def as_scalar_str(self) -> str:
         """Return a string. Like flodl, also accept a number or boolean as written."""
-        return self._text(self.kind if self.kind in _BARE else "str")
+        return self._text(self.kind if self.kind in _UNQUOTED_KINDS else "str")
 
     def _text(self, kind: str) -> str:
         text = self._scalar(kind, "put it in quotes")
@@ -181,7 +181,7 @@ class YamlValue:
         return tuple(numbers)
 
     def entries(self) -> dict[str, YamlValue]:
-        """Return a mapping's values by key. Its own keys override those merged with ``<<``, first source first."""
+        """Return a mapping's values by key. With ``<<`` merges, its own keys win, then those of earlier sources."""
         found: dict[str, YamlValue] = {}
         pending = [self]
         for _ in range(MAX_MERGES + 1):
@@ -229,6 +229,12 @@ class YamlValue:
                 raise value.location.error("unknown key", hint)
         # A null value counts as unset.
         return Block(self.location, {name: value for name, value in found.items() if value.kind != "null"})
+
+
+def list_inheritance_warnings(root: YamlValue) -> Iterator[str]:
+    value = root.entries().get("inherit-from")
+    if value is not None and value.kind != "null":
+        yield f"{value.location}: not supported; put all settings in this file"
 
 
 def list_unexpanded(values: Iterable[YamlValue | None]) -> Iterator[str]:

@@ -5,7 +5,8 @@ No connection is refused meanwhile. Each controller has a datagram socket in the
 1. The successor requests copies of the listening socket and the directory lock.
 2. It builds its services. If that fails, the predecessor is unaffected.
 3. When it starts, it claims the port. Only then does the predecessor stop listening.
-4. It accepts all connections, and passes back those of unknown ranks, as a descriptor plus the bytes already read.
+4. It accepts all connections. If one is from a rank outside its own world, it sends the descriptor and the bytes
+   already read to the predecessor.
 
 If the successor exits first, a third controller can get the lock from the predecessor and bind the port again.
 """
@@ -50,7 +51,7 @@ ACTIVE_SOCKET: Final = "next"
 DRAINING_SOCKET: Final = "last"
 COPY: Final = b"copy"
 CLAIM: Final = b"claim"
-YES: Final = b"yes "
+YES: Final = b"reply "
 """Prefix of a successful reply; the run id follows."""
 REPLY_TIMEOUT_SECS: Final = 10.0
 MAX_DATAGRAM_BYTES: Final = 1 << 17
@@ -188,7 +189,7 @@ class RankRouter:
         return self._predecessor.sock.fileno()
 
     def logPrefix(self) -> str:
-        return "LateRanks"
+        return "RankRouter"
 
     def connectionLost(self, reason: Failure) -> None:
         """Do nothing: the reactor closes the queued connections at shutdown."""
@@ -299,10 +300,10 @@ class Handover(Service):
         if refusal is not None:
             _send_reply(sock, refusal.encode())
             return
-        yes = YES + self._server.controller.run.run_id.encode()
+        reply = YES + self._server.controller.run.run_id.encode()
         if request == COPY:
             copies = get_lock(self._directory), self._server.listener() if self._name == ACTIVE_SOCKET else None
-            _send_reply(sock, yes, *(fd for fd in copies if fd is not None))
+            _send_reply(sock, reply, *(fd for fd in copies if fd is not None))
             return
         # Rename first, because the successor takes the name as soon as it gets the reply.
         try:
@@ -310,7 +311,7 @@ class Handover(Service):
         except OSError as error:
             _send_reply(sock, f"it cannot write to its state directory ({error.strerror})".encode())
             return
-        if _send_reply(sock, yes):
+        if _send_reply(sock, reply):
             self._server.give_up_port()
             self._on_handover()
         else:

@@ -1,4 +1,4 @@
-"""Builds the service tree for twistd. Anything that can refuse the start runs before the process forks."""
+"""Builds the service tree for twistd. Checks that can fail run before the process daemonizes."""
 
 from __future__ import annotations
 
@@ -49,9 +49,9 @@ _log = Logger()
 
 
 class StartRefusedError(SystemExit, Exception):
-    """A refused start. twistd reports only an ``Exception`` to a daemon's parent, which would otherwise hang."""
+    """A startup error. twistd reports only an ``Exception`` to a daemon's parent, which would otherwise hang."""
 
-    # twistd truncates that report to 100 bytes. Python omits this module name, which leaves room for the reason.
+    # twistd truncates that report to 100 bytes. Tracebacks omit "builtins.", which leaves room for the reason.
     __module__ = "builtins"
 
     def __init__(self, line: object) -> None:
@@ -96,11 +96,11 @@ class StartupBanner(Service):
         pin = "" if tls is None else tls.identity.pin
         command, *others = format_join_commands(self._settings.join_endpoint(host, port), source is not None, pin=pin)
         more = "".join(f" (or: {other})" for other in others)
-        _log.info("{needs}join with: {ours}{more}", needs=needs, ours=command, more=more)
+        _log.info("{needs}join with: {command}{more}", needs=needs, command=command, more=more)
 
 
 def build_services(settings: ControllerSettings, log: LogOutput | None, token_file: TokenFile | None) -> MultiService:
-    # The imports below would otherwise trigger a full collection.
+    # The imports below would otherwise trigger a full garbage collection.
     tune_gc()
     # Importing the reactor installs it, so wait until twistd has handled --reactor.
     from twisted.internet import reactor
@@ -156,10 +156,10 @@ def _find_predecessor(settings: ControllerSettings) -> PredecessorClient | None:
     return find_predecessor(state_dir_path(settings.state_dir or default_state_dir(os.environ), settings.port))
 
 
-def _check_interface(settings: ControllerSettings, taken: socket.socket) -> tuple[str, ...]:
-    if sockets.is_bound_to(taken, settings.interface):
+def _check_interface(settings: ControllerSettings, inherited: socket.socket) -> tuple[str, ...]:
+    if sockets.is_bound_to(inherited, settings.interface):
         return ()
-    problem = f"--drain reuses the existing socket, which listens on {sockets.format_binding(taken)}"
+    problem = f"--drain reuses the existing socket, which listens on {sockets.format_binding(inherited)}"
     hint = "to change the interface, stop the old controller before starting the new one"
     return (f"--interface {settings.interface or '(all)'}: {problem}; {hint}",)
 
@@ -208,7 +208,7 @@ def _load_state(settings: ControllerSettings, bound: socket.socket) -> Controlle
     warnings, port = list(settings.warnings), bound.getsockname()[1]
     base = explicit_dir or default_state_dir(os.environ)
     if keeps_runs:
-        # Not for the default location: machines often share a home directory.
+        # Reuse state saved under another host name, but not in the default location: hosts often share a home.
         adopt_state_dir(base, port, warnings.append)
     # During a handover, the predecessor has already passed the lock.
     drained = settings.drained_run is not None

@@ -31,7 +31,7 @@ _UNUSED_VARIABLES: Final = {
 
 
 def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the launcher's arguments in their declared spelling, ending with the script, and the script's own."""
+    """Split ``argv`` after the script name, and rewrite the options before it as ``--full-name[=VALUE]``."""
     own, rest, argument = [], deque(argv), ""
     while rest and rest[0].startswith("-") and (argument := rest.popleft()) != "--":
         if argument in ("-h", "--help"):
@@ -46,7 +46,7 @@ def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     if rest:
         own.append(rest.popleft())
     if rest and rest[0] == "--" and argument != "--":
-        # argparse drops the first separator for torchrun too.
+        # torchrun also drops the first --.
         rest.popleft()
     return own, list(rest)
 
@@ -77,7 +77,7 @@ def read_variables(args: Mapping[str, object], environ: Mapping[str, str]) -> di
 
 
 def describe_unused(options: OptionReader) -> Iterator[str]:
-    """Yield a warning for each option or variable that has no meaning here."""
+    """Yield a warning for each option or variable that ``launch`` ignores."""
     for option in opt.UNUSED.options:
         if option in options:
             yield f"{options.source(option)} has no effect. {option.help}"

@@ -17,7 +17,7 @@ def add_suffix(host: str) -> str:
 class NameReservation:
     """Holds a name as an abstract Unix socket, which the kernel frees even if the launcher is killed.
 
-    The controller cannot distinguish a second launcher from the replacement of a dead one, so it asks both to wait.
+    A second launcher with the same name would be mistaken for the first one's replacement, and would have to wait.
     """
 
     def __init__(self) -> None:

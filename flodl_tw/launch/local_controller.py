@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from flodl_tw.agent.hooks import AgentHooks
 
 if TYPE_CHECKING:
     from flodl_tw.core.run.failure import RunFailure
     from flodl_tw.server import ControllerServer
+
+LOOPBACK: Final = "127.0.0.1"
 
 
 class LocalController(AgentHooks):

@@ -28,7 +28,6 @@ from flodl_tw.net import sockets
 from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings
 
-LOOPBACK: Final = "127.0.0.1"
 RETRY_SECS: Final = 2.0
 NO_TOKEN_WARNING: Final = (
     "no token: any machine on a private network can join with this --rdzv-id; "  # noqa: S105
@@ -108,7 +107,7 @@ class Node(LocalController):
         local = next(filter(is_local_address, addresses), None)
         if job.is_host is False or not (job.is_host or local):
             return
-        # With several nodes, a name that resolves to loopback here may still be reached from other machines.
+        # With several nodes, listen on all interfaces: the name may resolve to loopback only on this machine.
         interface = local if local and job.nnodes[1] == 1 and classify(local).loopback else ""
         try:
             server = self.start_controller(interface, job.endpoint[1])
@@ -145,7 +144,7 @@ class Node(LocalController):
         run = self.server.controller.run
         if run.is_open and not run.links:
             return
-        notice = self._clock.callLater(RETRY_SECS, self._log, "the controller stays until all nodes finish", "info")
+        notice = self._clock.callLater(RETRY_SECS, self._log, "keeping the controller up for the other nodes", "info")
         self._waiting = self.server.when_over().addCallback(lambda result: None)
         with suppress(CancelledError):
             await self._waiting

@@ -1,4 +1,4 @@
-"""Reads where the nodes of a job meet, and how long they wait for each other."""
+"""Parses torchrun's rendezvous options: the endpoint, the node count and the timeouts."""
 
 from __future__ import annotations
 

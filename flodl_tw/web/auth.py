@@ -121,7 +121,7 @@ def authorize(
     *,
     needs_token: bool | None,
 ) -> None:
-    """Raise HttpError unless the request is authorized. The token is the session salt.
+    """Raise HttpError unless the request is authorized. ``salt_hex``, the session salt, is the expected token.
 
     ``verb`` and ``noun`` name the action in errors. If ``needs_token`` is None, only remote requests need the token.
     """

@@ -152,7 +152,7 @@ class StatusProtocol(HTTPChannel):
         return False
 
     def loseConnection(self) -> None:
-        """Close after a response. If still reading, Twisted's parser has sent a bare 400."""
+        """Close after a response. A call during the request means that Twisted's parser has sent its own 400."""
         if self._reading:
             self._stop_reading()
             self._peeker.log_drop(DropReason.HTTP_400, "malformed HTTP request")

@@ -129,7 +129,7 @@ class EventStream:
         """Ignore data after the request."""
 
     def readConnectionLost(self) -> None:
-        self._leave()
+        self._unsubscribe()
         self._peeker.close()
 
     def connectionLost(self, reason: Failure) -> None:
@@ -146,7 +146,7 @@ class EventStream:
             send(self._transport, _HEARTBEAT)
         elif self._stalled:
             self._peeker.log_drop(DropReason.UNREAD_RESPONSE, "the client is not reading its event stream")
-            self._leave()
+            self._unsubscribe()
             self._transport.write(encode_event("dropped", {"seq": self.seq, "why": "client too slow: reconnect"}))
             self._peeker.close()
         self._stalled = self.paused
@@ -160,13 +160,13 @@ class EventStream:
         self.paused = self._stalled = False
         if self._transport.disconnecting:
             # A closing transport waits until its producer is unregistered.
-            self._leave()
+            self._unsubscribe()
         else:
             self.send_pending()
 
     def stopProducing(self) -> None:
         """Do nothing: ``connectionLost`` cleans up."""
 
-    def _leave(self) -> None:
+    def _unsubscribe(self) -> None:
         self._streams.remove(self)
         self._transport.unregisterProducer()

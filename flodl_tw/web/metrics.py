@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final
 
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, CollectorRegistry, ProcessCollector, generate_latest
@@ -86,22 +87,22 @@ class ControllerCollector(Collector):
 
     def _collect_events(self) -> Iterator[Metric]:
         """Yield counters derived from the journal, so that they agree with the log."""
-        tally = self._controller.event_counts
-        events = tally.count_by_name()
+        counts = self._controller.event_counts
+        events = counts.count_by_name()
         yield _counter("admissions", "Hosts admitted, counted once across restarts.", events[HostJoined.NAME])
         text = "Hosts refused, by refusal code. A host that keeps retrying counts once per minute."
         yield _counters(
-            "refusals", text, "code", tally.count_by_label(HostRefused, (code.value for code in RefusalCode))
+            "refusals", text, "code", counts.count_by_label(HostRefused, (code.value for code in RefusalCode))
         )
         yield _counter("hosts_lost", "Host failures, whether or not the run restarted.", events[HostLost.NAME])
         text = "Rank exits: with status 0, another status, or a signal. The dashboard shows the errors."
-        yield _counters("rank_exits", text, "how", tally.count_by_label(RankExitReported, EXIT_LABELS))
+        yield _counters("rank_exits", text, "how", counts.count_by_label(RankExitReported, EXIT_LABELS))
         text = "Rounds that ended in a restart. A failure that ends the run counts only in hosts_lost or rank_exits."
         yield _counters(
-            "rounds_ended", text, "cause", tally.count_by_label(RoundOver, (cause.value for cause in RestartCause))
+            "rounds_ended", text, "cause", counts.count_by_label(RoundOver, (cause.value for cause in RestartCause))
         )
         yield _counters(
-            "runs_ended", "Finished runs, by result.", "how", tally.count_by_label(RunEnded, RUN_RESULT_LABELS)
+            "runs_ended", "Finished runs, by result.", "how", counts.count_by_label(RunEnded, RUN_RESULT_LABELS)
         )
         yield _counters("events", "Logged events, by name.", "event", events)
 
@@ -110,7 +111,7 @@ class ControllerCollector(Collector):
         yield _gauge("connections", "Open connections from hosts, ranks and HTTP clients.", len(mux))
         text = "Connections awaiting a handshake. A high value suggests a port scan or packet loss."
         yield _gauge("pending_connections", text, len(mux.pending))
-        dropped = {end.value: mux.close_counts[end] for end in DropReason}
+        dropped = {reason.value: mux.close_counts[reason] for reason in DropReason}
         yield _counters("dropped_connections", "Dropped connections; the log has their addresses.", "reason", dropped)
         remaining = None if mux.tls is None else mux.tls.identity.seconds_until_expiry()
         yield _gauge("certificate_remaining_seconds", "Time until the --tls-cert certificate expires.", remaining)
@@ -128,8 +129,8 @@ class ControllerCollector(Collector):
                 unreachable.add_metric((route.name,), len(route.backends.unreachable()))
                 forwarded.add_metric((route.name, "to-backend"), route.bytes_up)
                 forwarded.add_metric((route.name, "from-backend"), route.bytes_down)
-                for end in ForwardCloseReason:
-                    ended.add_metric((route.name, end.value), route.close_counts[end])
+                for reason in ForwardCloseReason:
+                    ended.add_metric((route.name, reason.value), route.close_counts[reason])
         yield from (forwarded, ended, unreachable)
 
     def _collect_process(self) -> Iterator[Metric]:
@@ -158,7 +159,9 @@ def _collect_run(run: Run) -> Iterator[Metric]:
     yield _gauges(
         "ranks", "Ranks, by the state of their host.", "state", {state: ranks[state] for state in HOST_STATES}
     )
-    yield _gauge("quarantined_hosts", "Hosts kept out of all worlds; status names them.", len(run.window.quarantine))
+    yield _gauge(
+        "quarantined_hosts", "Hosts kept out of training; flodl-tw status lists them.", len(run.window.quarantine)
+    )
     yield _gauge("preemptions_left", "Remaining --max-preemptions; absent if unset.", run.rounds.preemptions_left)
     yield _gauge("restarts_used", "Restarts after a failure, limited by --max-restarts.", run.state.restarts)
     yield _gauge(
@@ -222,20 +225,19 @@ def _gauge(name: str, text: str, value: float | None) -> Metric:
     return GaugeMetricFamily(f"flodl_{name}", text, value=value)
 
 
-def _gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
-    metric = GaugeMetricFamily(f"flodl_{name}", text, labels=(label,))
-    for label_value, value in values.items():
-        metric.add_metric((label_value,), value)
-    return metric
-
-
 def _counter(name: str, text: str, value: int) -> Metric:
     return CounterMetricFamily(f"flodl_{name}", text, value=value)
 
 
-def _counters(name: str, text: str, label: str, values: Mapping[str, int]) -> Metric:
-    """Build a labelled counter. Include zeros, because Prometheus sees no increase in a series that starts at 1."""
-    metric = CounterMetricFamily(f"flodl_{name}", text, labels=(label,))
+def _build_labelled(
+    family: type[GaugeMetricFamily | CounterMetricFamily], name: str, text: str, label: str, values: Mapping[str, float]
+) -> Metric:
+    """Build a metric with one label. Include zeros: Prometheus sees no increase in a series that starts at 1."""
+    metric = family(f"flodl_{name}", text, labels=(label,))
     for label_value, value in values.items():
         metric.add_metric((label_value,), value)
     return metric
+
+
+_gauges = partial(_build_labelled, GaugeMetricFamily)
+_counters = partial(_build_labelled, CounterMetricFamily)

@@ -1,4 +1,4 @@
-"""The dashboard at ``/``, rendered from ``run.json``. It works without scripts, which add live updates.
+"""The dashboard at ``/``, rendered from ``run.json``. JavaScript is optional and adds live updates.
 
 The HTML is built from escaped strings: a template engine blocks the reactor for a second with thousands of hosts.
 """

@@ -49,15 +49,8 @@ Response = Awaitable[bytes | None]
 Action = Callable[[Run, str, bytes], dict[str, object]]
 
 ENDPOINTS: Final = (
-    *(
-        "GET /state.json",
-        "POST /start",
-        "POST /abort",
-        "POST /restart",
-        "POST /check",
-        "POST /exclude",
-        "POST /include",
-    ),
+    *("GET /state.json", "POST /start", "POST /abort", "POST /restart", "POST /check"),
+    *("POST /exclude", "POST /include"),
     *("GET /run.json", "GET /events", "GET /store.json", "GET /healthz", "GET /readyz", "GET /metrics"),
     *("GET /runs", "GET /runs/<run_id>", "POST /stacks", "POST /logs"),
 )
@@ -287,7 +280,7 @@ class StatusResource:
             needs_token, noun = True, noun + self._token_qualifier
         attempt = parse_auth_request(request)
         if self._mux.private_only and attempt.remote_reason:
-            # Without a token, any host that joins learns the salt, so it proves nothing.
+            # Any host can join such a job and learn the session salt, so the salt cannot authenticate an operator.
             hint = "use localhost on the controller's machine, or launch with --token-file"
             problem = f"{noun} {attempt.remote_reason} is not allowed in a job without a token"
             raise HttpError(403, f"{problem}: {hint}", local_only=True)

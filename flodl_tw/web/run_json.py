@@ -27,7 +27,7 @@ from flodl_tw.util.timers import PendingCall, after
 MAX_LISTED_HOSTS: Final = 2000
 WAIT_STEP_SECS: Final = 5
 COOLDOWN_FACTOR: Final = 8
-"""Pause between renders, as a multiple of the render time (at most 1 s), which leaves time to serve hosts."""
+"""The pause after a render is this multiple of its duration, up to 1 s. It leaves the reactor time to serve hosts."""
 
 
 class RunJson:
@@ -60,13 +60,13 @@ class RunJson:
         unreachable = sum(len(channel.backends.unreachable()) for channel in self._forwarded())
         waits = [] if run.store is None else run.store.keys.list_awaited(1)
         wait_steps = int(waits[0].seconds) // WAIT_STEP_SECS + 1 if waits else 0
-        quiet = run.window.idle_mins if run.is_open else 0
+        idle = run.window.idle_mins if run.is_open else 0
         progress = 0 if current_round is None else math.ceil(current_round.progress.elapsed_secs / WAIT_STEP_SECS)
         seq, links = self._controller.journal.seq, len(run.links)
         sessions = self._controller.sessions
         failover = f"-{len(sessions.awaited)}-{bool(sessions.save_error)}" if sessions else ""
         return (
-            f"{run.run_id}-{seq}-{links}-{reported}-{rejected}-{unreachable}-{wait_steps}-{quiet}{failover}-{progress}"
+            f"{run.run_id}-{seq}-{links}-{reported}-{rejected}-{unreachable}-{wait_steps}-{idle}{failover}-{progress}"
         )
 
     def body(self) -> bytes:
@@ -106,8 +106,8 @@ class RunJson:
         views = {member.host: _live_view(run, member, ranks) for member, ranks in roster}
         head = self._head()
         head |= summarize_diagnostics({**head, "members": [{"host": host, **view} for host, view in views.items()]})
-        both = zip(self._hosts.values(), views.values(), strict=True)
-        members = (f"{static[:-1]},{encode_json(view)[1:]}" for static, view in both)
+        parts = zip(self._hosts.values(), views.values(), strict=True)
+        members = (f"{static[:-1]},{encode_json(view)[1:]}" for static, view in parts)
         return f'{encode_json(head)[:-1]},"members":[{",".join(members)}]}}'
 
     def _head(self) -> dict[str, object]:
@@ -146,7 +146,7 @@ class RunJson:
         return {
             "open": len(mux),
             "pending": len(mux.pending),
-            "ended": {end.value: count for end, count in mux.close_counts.items()},
+            "ended": {reason.value: count for reason, count in mux.close_counts.items()},
             "strangers": dict(mux.foreign_protocols),
             "strangers_from": list(mux.foreign_peers),
         }
@@ -177,12 +177,12 @@ def _coordinator_view(run: Run) -> dict[str, object] | None:
 
 def _live_view(run: Run, member: Member, ranks: range) -> dict[str, object]:
     current_round, link = run.round, run.links.get(member)
-    end = None if current_round is None else current_round.close_reasons.get(member)
+    reason = None if current_round is None else current_round.close_reasons.get(member)
     rtt = None if link is None else link.rtt_ms()
     return {
         "ranks": list(ranks),
         "state": run_json.get_host_state(member, run.window, current_round),
-        "link": "open" if link is not None else "closed" if end is None else end.value,
+        "link": "open" if link is not None else "closed" if reason is None else reason.value,
         "rtt_ms": None if rtt is None else round(rtt, 3),
         "exits": run_json.exits_view(member, current_round),
     }

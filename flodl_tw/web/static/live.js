@@ -2,10 +2,10 @@
 
 const IDLE_TIMEOUT_MS = 40_000; // The controller sends a line every 15 s.
 const RETRY_MS = 1_000;
-const FULL_MS = 30_000; // Retry delay when the controller is at its stream limit.
+const STREAM_LIMIT_RETRY_MS = 30_000;
 const POLL_MS = 5_000; // Store waits and round-trip times change without events.
 const COOLDOWN_FACTOR = 8; // Pause between reloads, as a multiple of the render time.
-const LOOK_BACK = 50; // Events from before the page was opened.
+const LOOK_BACK = 50; // Number of past events to show when the page opens.
 
 /** Call `show` with each document, `onEvent` with each event, and `onConnection` with a status (null if disconnected). */
 export function follow({ show, onEvent, onConnection }) {
@@ -52,7 +52,7 @@ export function follow({ show, onEvent, onConnection }) {
       if (!response.ok) {
         clearTimeout(watchdog);
         onConnection(`every ${POLL_MS / 1000} s`);
-        await sleep(FULL_MS);
+        await sleep(STREAM_LIMIT_RETRY_MS);
         return;
       }
       onConnection("live");
