@@ -6,6 +6,7 @@ import re
 import shlex
 import unittest
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ CONTROLLER = "twistd -n --pidfile= flodl-controller"
 COMMAND = re.compile(rf"({CONTROLLER}|flodl-tw (?:join|launch|token|abort)) (.*?)(?= -- | [&|>]|$)", re.MULTILINE)
 
 
+@cache
 def documents() -> list[dict[str, Any]]:
     """Return the objects in the Kubernetes manifests."""
     return [each for path in sorted(DEPLOY.glob("kubernetes/*.yaml")) for each in yaml.safe_load_all(path.read_text())]
@@ -59,7 +61,7 @@ class DeploymentTests(unittest.TestCase):
                     ControllerSettings.from_options(options)
                 else:
                     own_args = split_arguments(argv)[0] if name == "launch" else argv
-                    build_parser().parse_args([name, *own_args])
+                    build_parser(name).parse_args([name, *own_args])
         self.assertEqual(count, {"flodl-controller": 4, "join": 3, "launch": 1, "token": 2, "abort": 1})
 
     def test_files_use_default_port(self) -> None:

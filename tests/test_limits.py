@@ -44,7 +44,7 @@ ROUNDED = (
     (0.2, 1.0, 1),
     (300, 0.5, 150),
 )
-AT = (
+SCALED_LIMITS = (
     (1.0, Limits()),
     (0.1, Limits(1, 1, 1, 1, 3, 3, 3, 1, 1, 3, 12, 1, 30, 1, 3, 6, 6)),
     (2.5, Limits(13, 13, 25, 13, 75, 75, 63, 25, 13, 75, 300, 13, 750, 13, 75, 150, 150)),
@@ -81,7 +81,7 @@ class TestLimits(unittest.TestCase):
         self.assertEqual((base.keepalive_idle, base.keepalive_interval, limits.KEEPALIVE_PROBES), (10, 5, 3))
 
     def test_all_deadlines_scale_together(self) -> None:
-        for scale, expected in AT:
+        for scale, expected in SCALED_LIMITS:
             with self.subTest(scale=scale):
                 self.assertEqual(Limits.at(scale), expected)
 

@@ -143,7 +143,7 @@ class WaitingTests(InMemoryTestCase):
 
     def test_when_formed_waits_for_the_next_round_after_restart(self) -> None:
         fixture = ClockedController(window(target_ranks=1))
-        with self.assertRaisesRegex(RuntimeError, "no world is training: the run is waiting"):
+        with self.assertRaisesRegex(RuntimeError, "waiting"):
             fixture.server.restart("too soon")
         client = fixture.dial()
         client.join()

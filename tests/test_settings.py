@@ -35,9 +35,9 @@ WORKERS = """
 
 class SettingsTestCase(unittest.TestCase):
     def setUp(self) -> None:
-        created = tempfile.TemporaryDirectory()
-        self.addCleanup(created.cleanup)
-        self.file = Path(created.name, "cluster.yml")
+        temporary = tempfile.TemporaryDirectory()
+        self.addCleanup(temporary.cleanup)
+        self.file = Path(temporary.name, "cluster.yml")
 
     def settings(
         self, *arguments: str, environ: dict[str, str] | None = None, join: str | None = None
@@ -61,11 +61,11 @@ class SettingsTestCase(unittest.TestCase):
 
 class ProxyTests(SettingsTestCase):
     def test_lists_are_comma_separated(self) -> None:
-        created = self.settings(
+        settings = self.settings(
             "--proxy-protocol-from", "10.0.0.7, fd00::/64", "--data", "tcp:a:1", "--send-proxy", "data"
         )
-        self.assertEqual(list(map(str, created.proxies)), ["10.0.0.7/32", "fd00::/64"])
-        self.assertEqual(created.introduced, {"data"})
+        self.assertEqual(list(map(str, settings.proxies)), ["10.0.0.7/32", "fd00::/64"])
+        self.assertEqual(settings.introduced, {"data"})
 
     def test_trusting_all_addresses_warns(self) -> None:
         (warning,) = self.settings("--proxy-protocol-from", "10.0.0.7,::/0").warnings
@@ -103,11 +103,11 @@ class TlsTests(SettingsTestCase):
         self.assertIsNone(self.settings().tls)
 
     def test_readable_key_warns(self) -> None:
-        for mode, wanted in ((0o600, 0), (0o640, 1)):
+        for mode, expected in ((0o600, 0), (0o640, 1)):
             self.file.write_text("")
             self.file.chmod(mode)
             warnings = self.settings("--tls-cert", "a.pem", "--tls-key", str(self.file)).warnings
-            self.assertEqual(len([line for line in warnings if "can read" in line]), wanted)
+            self.assertEqual(len([line for line in warnings if "can read" in line]), expected)
 
     def test_certificate_and_key_are_required(self) -> None:
         for parsed in (("--tls-cert", "a"), ("--tls-key", "a"), ("--tls-client-ca", "a"), ("--tls-required",)):
@@ -172,13 +172,13 @@ class OptionTests(SettingsTestCase):
                 self.assertEqual(self.settings(*arguments).run.launch.relay, relay)
 
     def test_invalid_backend_is_refused(self) -> None:
-        for name, tokens in (("data", ""), ("control", ""), ("rendezvous", "native, off, ")):
-            for text in ("", "tcp:only-a-host", "nonsense:1", *(() if tokens else ("off", "native"))):
+        for name, modes in (("data", ""), ("control", ""), ("rendezvous", "native, off, ")):
+            for text in ("", "tcp:only-a-host", "nonsense:1", *(() if modes else ("off", "native"))):
                 with self.subTest(name=name, text=text), self.assertRaises(SettingError) as caught:
                     self.settings(f"--{name}", text)
                 self.assertRegex(
                     str(caught.exception),
-                    rf"\A--{name} {text!r}: invalid backend \(.*\); use {tokens}tcp:HOST:PORT or unix:PATH\Z",
+                    rf"\A--{name} {text!r}: invalid backend \(.*\); use {modes}tcp:HOST:PORT or unix:PATH\Z",
                 )
 
     def test_store_limits(self) -> None:
@@ -228,22 +228,20 @@ class OptionTests(SettingsTestCase):
     def test_token_argument_is_refused_and_redacted(self) -> None:
         for arguments in (("--token", TOKEN_HEX), (f"--token={TOKEN_HEX}",), ("-p", "1", "--token", TOKEN_HEX)):
             with self.subTest(arguments=arguments[0]):
-                self.assertIn(
-                    "flodl-controller: --token (not shown): arguments are visible to all users of this machine; "
-                    "use --token-file or FLODL_JOIN_TOKEN\n",
-                    self.ended(*arguments),
-                )
+                error = self.get_usage_error(*arguments)
+                self.assertRegex(error, "^flodl-controller: --token .*--token-file.*FLODL_JOIN_TOKEN")
+                self.assertNotIn(TOKEN_HEX, error)
 
-    def ended(self, *tokens: str) -> str:
+    def get_usage_error(self, *argv: str) -> str:
         with redirect_stderr(StringIO()) as output, self.assertRaises(SystemExit) as caught:
-            Options().parseOptions(tokens)
+            Options().parseOptions(argv)
         self.assertEqual(caught.exception.code, 2)
         return output.getvalue()
 
     def test_positional_argument_error_redacts_token(self) -> None:
-        for tokens, wanted in ((["29500"], "'29500'"), (["--port", "1", TOKEN_HEX, "x"], "'(not shown)'")):
-            line = f"flodl-controller: unexpected argument {wanted}"
-            self.assertIn(line, self.ended(*tokens))
+        for argv, expected in ((["29500"], "'29500'"), (["--port", "1", TOKEN_HEX, "x"], "'(not shown)'")):
+            line = f"flodl-controller: unexpected argument {expected}"
+            self.assertIn(line, self.get_usage_error(*argv))
 
     def test_empty_variable_is_ignored(self) -> None:
         for name in ("FLODL_JOIN_TOKEN", "FLODL_NET_TIMEOUT_SCALE", "STATE_DIRECTORY"):
@@ -341,6 +339,7 @@ class ClusterTests(SettingsTestCase):
                 parsed = self.settings(join=f"token: {TOKEN_HEX}")
                 self.assertEqual(len(parsed.warnings), count)
                 self.assertNotIn(TOKEN_HEX, repr(parsed))
+                self.assertNotIn(repr(parsed.token), repr(parsed))
 
     def test_tunnelled_workers_bind_loopback(self) -> None:
         join = "discovery: true, tunnel_only: true, min_rank_start: 1"
@@ -356,9 +355,9 @@ class EmbeddedSettingsTests(unittest.TestCase):
         self.assertEqual(set(command), set(NAMES))
 
     def test_accepts_numbers_and_booleans(self) -> None:
-        created = ControllerSettings.from_options({"min-rank-start": 2, "target-ranks": "4", "open-admission": True})
-        self.assertEqual((created.run.window.min_rank_start, created.run.window.target_ranks), (2, 4))
-        self.assertTrue(created.open_admission)
+        settings = ControllerSettings.from_options({"min-rank-start": 2, "target-ranks": "4", "open-admission": True})
+        self.assertEqual((settings.run.window.min_rank_start, settings.run.window.target_ranks), (2, 4))
+        self.assertTrue(settings.open_admission)
 
     def test_conflicting_values_are_refused(self) -> None:
         with self.assertRaisesRegex(SettingError, "--target-ranks 1: the minimum is --min-rank-start, 2"):

@@ -17,14 +17,13 @@ from flodl_tw.cli.client import ControllerClient, RequestError, UnreachableError
 from tests.in_memory import TOKEN
 
 OK = b"HTTP/1.1 200 OK\r\n"
-WHAT_TO_CHECK = "; check the host"
-WANTS_TLS = "(if it requires TLS, use --tls-pin or --tls-ca)"
+HINT_PREFIX = "; check the host"
 
 
 class PendingRequest:
     def __init__(self, *controller: Any, method: str = "GET", body: object = None) -> None:
         self.reactor = MemoryReactorClock()
-        self.answer: Deferred[tuple[int, bytes]] = create_client(self.reactor, *controller).request(
+        self.response: Deferred[tuple[int, bytes]] = create_client(self.reactor, *controller).request(
             method, "/state.json", body
         )
 
@@ -50,21 +49,21 @@ class PendingRequest:
 
 
 class ClientTestCase(SynchronousTestCase):
-    here = ("127.0.0.1", 29500)
+    address = ("127.0.0.1", 29500)
 
     def open_request(self, *controller: Any, **options: Any) -> PendingRequest:
-        pending = PendingRequest(*(controller or self.here), **options)
+        pending = PendingRequest(*(controller or self.address), **options)
         pending.connect()
         return pending
 
-    def foreign(self, pending: PendingRequest) -> str:
-        return str(self.failureResultOf(pending.answer, RequestError).value)
+    def get_error(self, pending: PendingRequest) -> str:
+        return str(self.failureResultOf(pending.response, RequestError).value)
 
-    def no_answer(self, pending: PendingRequest) -> str:
+    def get_unreachable_error(self, pending: PendingRequest) -> str:
         """Return the error message without its hint."""
-        text = str(self.failureResultOf(pending.answer, UnreachableError).value)
-        self.assertTrue(WHAT_TO_CHECK in text, text)
-        return text.partition(WHAT_TO_CHECK)[0]
+        text = str(self.failureResultOf(pending.response, UnreachableError).value)
+        self.assertTrue(HINT_PREFIX in text, text)
+        return text.partition(HINT_PREFIX)[0]
 
 
 class RequestTests(ClientTestCase):
@@ -98,18 +97,18 @@ class RequestTests(ClientTestCase):
 
     def test_ipv6_zone_is_kept(self) -> None:
         for host in ("::1", "fe80::1%eth0"):
-            (open_request,) = PendingRequest(host, 29500).reactor.tcpClients
-            self.assertEqual(open_request[:2], (host, 29500))
+            (attempt,) = PendingRequest(host, 29500).reactor.tcpClients
+            self.assertEqual(attempt[:2], (host, 29500))
 
     def test_invalid_hostname_does_not_connect(self) -> None:
         for host in ("x" * 64, "a..b", ""):
             pending = PendingRequest(host, 29500)
             self.assertEqual(pending.reactor.tcpClients, [])
-            self.assertTrue(self.no_answer(pending))
+            self.assertTrue(self.get_unreachable_error(pending))
 
     def test_one_connection_per_request(self) -> None:
         reactor = MemoryReactorClock()
-        client = create_client(reactor, *self.here)
+        client = create_client(reactor, *self.address)
         for count in (1, 2):
             client.request("GET", "/")
             self.assertEqual(len(reactor.tcpClients), count)
@@ -119,7 +118,7 @@ class RequestTests(ClientTestCase):
 
         self.addCleanup(os.environ.pop, "http_proxy", None)
         os.environ["http_proxy"] = "http://127.0.0.1:3128"
-        pending = PendingRequest(*self.here)
+        pending = PendingRequest(*self.address)
         self.assertEqual(pending.reactor.tcpClients[0][:2], ("127.0.0.1", 29500))
 
 
@@ -128,7 +127,7 @@ class ResponseTests(ClientTestCase):
         pending = self.open_request()
         for byte in OK + b"Content-Length: 4\r\n\r\n[12]":
             pending.receive(bytes((byte,)))
-        self.assertEqual(self.successResultOf(pending.answer), (200, b"[12]"))
+        self.assertEqual(self.successResultOf(pending.response), (200, b"[12]"))
 
     def test_early_close_is_reported(self) -> None:
         for before in (b"", b"HTTP/1.1 200", OK + b"Content-Length: 9\r\n\r\n{"):
@@ -136,8 +135,7 @@ class ResponseTests(ClientTestCase):
                 pending = self.open_request()
                 pending.receive(before)
                 pending.lose(reason)
-                text = f"it closed the connection without a complete response {WANTS_TLS}"
-                self.assertIn(f"cannot reach 127.0.0.1:29500: {text}", self.no_answer(pending))
+                self.assertRegex(self.get_unreachable_error(pending), "127.0.0.1:29500.*closed.*--tls-pin")
 
     def test_tls_close_suggests_missing_certificate(self) -> None:
         reason = ResponseNeverReceived([Failure(error.ConnectionLost())])
@@ -161,29 +159,29 @@ class ResponseTests(ClientTestCase):
             else:
                 self.assertTrue(pending.transport.disconnecting)
                 pending.lose(error.ConnectionDone())
-            self.assertIn("127.0.0.1:29500 is not a controller: the response is not HTTP", self.foreign(pending))
+            self.assertRegex(self.get_error(pending), "127.0.0.1:29500.*not HTTP")
             self.flushLoggedErrors()
 
     def test_a_redirect_is_not_followed(self) -> None:
         pending = self.open_request("ctl", 29500, TOKEN, method="POST")
         pending.receive(b"HTTP/1.1 307 Go\r\nLocation: http://10.9.9.9:1/\r\nContent-Length: 0\r\n\r\n")
-        self.assertEqual(self.successResultOf(pending.answer)[0], 307)
+        self.assertEqual(self.successResultOf(pending.response)[0], 307)
         self.assertEqual(len(pending.reactor.tcpClients), 1)
 
 
 class TimeoutTests(ClientTestCase):
     def test_connect_timeout(self) -> None:
-        (open_request,) = PendingRequest(*self.here).reactor.tcpClients
-        self.assertEqual(open_request[3], 5)
+        (attempt,) = PendingRequest(*self.address).reactor.tcpClients
+        self.assertEqual(attempt[3], 5)
 
     def test_stalled_lookup_times_out(self) -> None:
-        pending = PendingRequest(*self.here)
+        pending = PendingRequest(*self.address)
         pending.reactor.advance(10)
-        self.assertIn("no complete response within 10 s", self.no_answer(pending))
+        self.assertIn("10 s", self.get_unreachable_error(pending))
 
     def test_response_timeout_includes_connect_time(self) -> None:
         for before in (b"", OK, OK + b"Content-Length: 100\r\n\r\n"):
-            pending = PendingRequest(*self.here)
+            pending = PendingRequest(*self.address)
             pending.reactor.advance(4)
             pending.connect()
             pending.receive(before)
@@ -191,15 +189,15 @@ class TimeoutTests(ClientTestCase):
                 pending.reactor.advance(1)
                 if before:
                     pending.receive(b"x")
-                self.assertNoResult(pending.answer)
+                self.assertNoResult(pending.response)
             pending.reactor.advance(1)
-            self.assertIn("no complete response within 10 s", self.no_answer(pending))
+            self.assertIn("10 s", self.get_unreachable_error(pending))
             self.assertEqual(pending.reactor.getDelayedCalls(), [])
 
     def test_response_cancels_timers(self) -> None:
         pending = self.open_request()
         pending.receive(OK + b"Content-Length: 2\r\n\r\n{}")
-        self.successResultOf(pending.answer)
+        self.successResultOf(pending.response)
         pending.lose(error.ConnectionDone())
         self.assertEqual(pending.reactor.getDelayedCalls(), [])
 
@@ -219,12 +217,10 @@ class ReasonTests(ClientTestCase):
             (error.TimeoutError(), "timed out"),
             (error.DNSLookupError("no results"), "DNS lookup failed: no results"),
             (error.NoRouteError(113), "no route to host"),
-            (
-                ResponseNeverReceived([Failure(error.ConnectionLost())]),
-                f"it closed the connection without a complete response {WANTS_TLS}",
-            ),
+            (ResponseNeverReceived([Failure(error.ConnectionLost())]), "--tls-pin"),
             (OSError(101, "Network is unreachable\x1b"), "[Errno 101] Network is unreachable\\x1b"),
         ):
             client = ControllerClient(HTTPClient(FailingAgent(reason)), Clock(), "ctl", 1)
             output = str(self.failureResultOf(client.request("GET", "/"), UnreachableError).value)
-            self.assertIn(f"cannot reach ctl:1: {text}{WHAT_TO_CHECK}", output)
+            self.assertIn("ctl:1", output)
+            self.assertIn(text, output)

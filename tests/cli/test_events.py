@@ -82,7 +82,7 @@ class EventsTests(OperatorTestCase):
         self.assertIn("no event stream", self.output[0])
         self.output.clear()
         self.assertEqual(self.run_events(StubTreq(Pages({b"/run.json": b'{"seq":1}'}))), 1)
-        self.assertEqual(self.output, [f"{NOT_A_CONTROLLER}GET /events?since=0 returned status 404"])
+        self.assert_line(NOT_A_CONTROLLER, "/events?since=0", "404")
 
 
 class RunsTests(OperatorTestCase):

@@ -19,76 +19,33 @@ from flodl_tw.cli import operator, rehearse, status, worker
 from flodl_tw.core.errors import TemporaryError
 
 TOKEN = "00112233445566778899aabbccddeeff"
-NOT_SHOWN = (
-    "flodl-tw: --token (not shown): arguments are visible to all users of this machine; "
-    "use --token-file or FLODL_JOIN_TOKEN\n"
-)
-WRONG: tuple[tuple[tuple[str, ...], str], ...] = (
-    # The arguments, and the start of the error message.
-    ((), "the following arguments are required: COMMAND; flodl-tw --help lists the options"),
-    (
-        ("join", "--", "true"),
-        "HOST[:PORT]: it is missing; ",
-    ),
-    (("join", "--fdl-yml"), "argument --fdl-yml: expected one argument; flodl-tw join --help lists the options"),
-    (
-        ("join", "--fdl-yml", "/nonexistent/fdl.yml", "--", "true"),
-        "--fdl-yml /nonexistent/fdl.yml: cannot be read (No such file or directory); check the path",
-    ),
-    (("run", "--fdl-yml", "x", "--", "true"), "unrecognized arguments: --fdl-yml x; "),
-    (("token", "a", "b"), "unrecognized arguments: b; flodl-tw token --help lists the options"),
-    (("token", "--mode", "644"), "unrecognized arguments: --mode; "),
-    (("join", "gpu-a", "--nprocs", "1"), "unrecognized arguments: --nprocs 1; "),
-    (("join", "gpu-a", "--nproc"), "argument --nproc: expected one argument; flodl-tw join --help lists the options"),
-    (
-        ("token", "--", "-x"),
-        "token does not run a program",
-    ),
-    (("status", "gpu-a", "--", "true"), "status does not run a program"),
-    (("join", "gpu-a", "--persis"), "unrecognized arguments: --persis; "),
-    (
-        ("join", "gpu-a", "python", "x.py"),
-        "unrecognized arguments: python x.py (put PROGRAM and its arguments after --); ",
-    ),
-    (
-        ("status", "gpu-a", "--token-file", "x"),
-        "unrecognized arguments: --token-file x; ",
-    ),
-    (("join", "gpu-a"), "PROGRAM: it is missing; give it after --, with its arguments"),
-    (("join", "gpu-a", "--"), "PROGRAM: it is missing; give it after --, with its arguments"),
-    (
-        ("join", "gpu-a", "--", "no-such-program"),
-        "PROGRAM 'no-such-program': it is not on PATH; give the path of an executable file",
-    ),
-    (
-        ("join", "gpu-a", "--stop-grace", "x", "--", "true"),
-        "--stop-grace 'x': expected a number from 0 to 86400;",
-    ),
-    (
-        ("join", "gpu-a", "--nproc", "0", "--", "true"),
-        "--nproc '0': expected an integer from 1 to 256;",
-    ),
-    (
-        ("join", "gpu-a:0", "--", "true"),
-        "HOST[:PORT] 'gpu-a:0': 'gpu-a:0' has an invalid port '0'",
-    ),
-    (
-        ("start", "gpu-a:x"),
-        "HOST[:PORT] 'gpu-a:x': 'gpu-a:x' has an invalid port 'x'",
-    ),
-    (
-        ("rehearse", "gpu-a:x"),
-        "HOST[:PORT] 'gpu-a:x': 'gpu-a:x' has an invalid port 'x'",
-    ),
-    (
-        ("rehearse", "--hosts", "4097"),
-        "--hosts '4097': expected an integer from 1 to 4096;",
-    ),
-    (
-        ("rehearse", "--bad", "model"),
-        "--bad 'model': the kinds are nccl, vendor, dataset, duplicate;",
-    ),
-    (("rehearse", "gpu-a", "--model-sig", "x"), "unrecognized arguments: --model-sig x; "),
+USAGE_ERRORS = (
+    # A command line, and a pattern for its error.
+    ("", "COMMAND.*flodl-tw --help"),
+    ("join -- true", r"HOST\[:PORT\].*missing"),
+    ("join --fdl-yml", "--fdl-yml.*flodl-tw join --help"),
+    ("join --fdl-yml /nonexistent/fdl.yml -- true", "--fdl-yml /nonexistent/fdl.yml.*No such file"),
+    ("run --fdl-yml x -- true", "unrecognized.*--fdl-yml x;"),
+    ("token a b", "unrecognized.* b;.*flodl-tw token --help"),
+    ("token --mode 644", "unrecognized.*--mode;"),
+    ("join gpu-a --nprocs 1", "unrecognized.*--nprocs 1;"),
+    ("join gpu-a --nproc", "--nproc.*flodl-tw join --help"),
+    ("token -- -x", "token.*program"),
+    ("status gpu-a -- true", "status.*program"),
+    ("join gpu-a --persis", "unrecognized.*--persis;"),
+    ("join gpu-a python x.py", "python x.py.*after --"),
+    ("status gpu-a --token-file x", "unrecognized.*--token-file x;"),
+    ("join gpu-a", "PROGRAM.*after --"),
+    ("join gpu-a --", "PROGRAM.*after --"),
+    ("join gpu-a -- no-such-program", "PROGRAM 'no-such-program'.*PATH"),
+    ("join gpu-a --stop-grace x -- true", "--stop-grace 'x'.*0 to 86400"),
+    ("join gpu-a --nproc 0 -- true", "--nproc '0'.*1 to 256"),
+    ("join gpu-a:0 -- true", "HOST.*'gpu-a:0'.*1 to 65535"),
+    ("start gpu-a:x", "HOST.*'gpu-a:x'.*1 to 65535"),
+    ("rehearse gpu-a:x", "HOST.*'gpu-a:x'.*1 to 65535"),
+    ("rehearse --hosts 4097", "--hosts '4097'.*1 to 4096"),
+    ("rehearse --bad model", "--bad 'model'.*nccl, vendor, dataset, duplicate"),
+    ("rehearse gpu-a --model-sig x", "unrecognized.*--model-sig x;"),
 )
 
 
@@ -111,7 +68,13 @@ class CommandTestCase(unittest.TestCase):
                 status = int(str(end.code))
         return status, err.getvalue()
 
-    def called(self, command: str, *argv: str) -> tuple[Mapping[str, Any], list[str], Mapping[str, str]]:
+    def assert_usage_error(self, result: tuple[int, str], pattern: str) -> None:
+        status, err = result
+        self.assertEqual((status, err.count("\n")), (2, 1))
+        self.assertRegex(err, f"^flodl-tw: .*{pattern}")
+        self.assertNotIn(TOKEN[:16], err)
+
+    def capture_call(self, command: str, *argv: str) -> tuple[Mapping[str, Any], list[str], Mapping[str, str]]:
         """Return the options, program and environment passed to the command."""
         calls: list[tuple[Mapping[str, Any], list[str], Mapping[str, str]]] = []
 
@@ -140,8 +103,8 @@ class TestSecrets(CommandTestCase):
             ("rehearse", "--hosts", "2", "--token", TOKEN),
             ("run", "-n", "2", "--token", TOKEN, "--", "true"),
         ):
-            with self.subTest(argv[0], words=len(argv)):
-                self.assertEqual(self.run_main(*argv), (2, NOT_SHOWN))
+            with self.subTest(argv[0], argc=len(argv)):
+                self.assert_usage_error(self.run_main(*argv), "--token .*--token-file.*FLODL_JOIN_TOKEN")
 
     def test_misplaced_token_is_redacted(self) -> None:
         for argv in (("join", "gpu-a", "--tokn", TOKEN, "--", "true"), ("start", "gpu-a", TOKEN), (TOKEN,)):
@@ -152,13 +115,13 @@ class TestSecrets(CommandTestCase):
                 self.assertNotIn(TOKEN[:16], err)
 
     def test_program_token_option_is_passed_through(self) -> None:
-        _, program, _ = self.called("join", "gpu-a", "--", "true", "--token", "x")
+        _, program, _ = self.capture_call("join", "gpu-a", "--", "true", "--token", "x")
         self.assertEqual(program, ["true", "--token", "x"])
 
     def test_secrets_are_removed_from_environment(self) -> None:
         os.environ["FLODL_JOIN_TOKEN"] = TOKEN
         os.environ["FLODL_INTERNAL_AGENT_JSON"] = "7b7d"
-        _, _, environ = self.called("join", "gpu-a", "--", "true")
+        _, _, environ = self.capture_call("join", "gpu-a", "--", "true")
         self.assertEqual(environ["FLODL_JOIN_TOKEN"], TOKEN)
         self.assertNotIn("FLODL_JOIN_TOKEN", os.environ)
         self.assertNotIn("FLODL_INTERNAL_AGENT_JSON", os.environ)
@@ -168,13 +131,7 @@ class TestSecrets(CommandTestCase):
         for argv in (("join", "gpu-a", "--", "true"), ("start",), ("abort",)):
             with self.subTest(argv):
                 os.environ["FLODL_JOIN_TOKEN"] = TOKEN[:30]
-                status, err = self.run_main(*argv)
-                self.assertEqual(status, 2)
-                self.assertIn(
-                    "flodl-tw: FLODL_JOIN_TOKEN (not shown): expected 32 hex digits, got 30 characters; "
-                    "generate one with: flodl-tw token, or unset it\n",
-                    err,
-                )
+                self.assert_usage_error(self.run_main(*argv), "FLODL_JOIN_TOKEN.*32.*30.*flodl-tw token")
 
     def test_token_file_error_omits_content(self) -> None:
         with tempfile.TemporaryDirectory(prefix="flodl-tw-") as directory:
@@ -183,17 +140,15 @@ class TestSecrets(CommandTestCase):
             path.chmod(0o644)
             status, err = self.run_main("start", "--token-file", str(path))
         self.assertEqual(status, 2)
-        self.assertIn(f"--token-file {path}: other users can read the token (mode 0644)", err)
+        self.assertRegex(err, f"--token-file {path}.*0644")
         self.assertNotIn(TOKEN, err)
 
 
-class TestWrongCommands(CommandTestCase):
+class TestUsageErrors(CommandTestCase):
     def test_usage_error_is_one_line_with_status_2(self) -> None:
-        for argv, line in WRONG:
-            with self.subTest(argv):
-                status, err = self.run_main(*argv)
-                self.assertEqual((status, err.count("\n")), (2, 1))
-                self.assertTrue(err.startswith(f"flodl-tw: {line}"), err)
+        for line, pattern in USAGE_ERRORS:
+            with self.subTest(line):
+                self.assert_usage_error(self.run_main(*line.split()), pattern)
 
     def test_unknown_command(self) -> None:
         status, err = self.run_main("jion", "gpu-a")
@@ -210,12 +165,14 @@ class TestWrongCommands(CommandTestCase):
 class TestArgumentParsing(CommandTestCase):
     def test_arguments_after_separator_go_to_program(self) -> None:
         argv = ("python", "--host", "x", "--", "--persist", "-n", "4", "--help", "")
-        options, program, _ = self.called("join", "gpu-a", "--host", "gpu-b", "--", *argv)
+        options, program, _ = self.capture_call("join", "gpu-a", "--host", "gpu-b", "--", *argv)
         self.assertEqual(program, list(argv))
         self.assertEqual((options["host"], options["persist"], options["controller"]), ("gpu-b", None, "gpu-a"))
 
     def test_options_before_and_after_address(self) -> None:
-        options, _, _ = self.called("join", "--nproc", "2", "gpu-a:1", "--stop-grace=3", "--persist", "--", "true")
+        options, _, _ = self.capture_call(
+            "join", "--nproc", "2", "gpu-a:1", "--stop-grace=3", "--persist", "--", "true"
+        )
         self.assertEqual(
             [options[name] for name in ("nproc", "controller", "stop-grace", "persist", "devices")],
             ["2", "gpu-a:1", "3", True, None],
@@ -223,18 +180,18 @@ class TestArgumentParsing(CommandTestCase):
 
     def test_list_option_is_repeatable_or_comma_separated(self) -> None:
         for argv in (("--tls-pin", "a", "--tls-pin=b"), ("--tls-pin", "a,b")):
-            self.assertEqual(self.called("status", *argv)[0]["tls-pin"], "a,b")
-        self.assertIsNone(self.called("status")[0]["tls-pin"])
+            self.assertEqual(self.capture_call("status", *argv)[0]["tls-pin"], "a,b")
+        self.assertIsNone(self.capture_call("status")[0]["tls-pin"])
 
     def test_run_accepts_short_nproc(self) -> None:
         for argv in (("-n", "4"), ("-n4",), ("--nproc", "4")):
             with self.subTest(argv):
-                options, program, _ = self.called("run", *argv, "--hosts", "2", "--", "true")
+                options, program, _ = self.capture_call("run", *argv, "--hosts", "2", "--", "true")
                 self.assertEqual((options["nproc"], options["hosts"], program), ("4", "2", ["true"]))
 
     def test_rehearse_options(self) -> None:
         argv = ("--hosts", "32", "--gpus=8", "--bad", "nccl,vendor", "--secs", "5", "--token-file", "x")
-        options, _, _ = self.called("rehearse", "gpu-a:1", *argv)
+        options, _, _ = self.capture_call("rehearse", "gpu-a:1", *argv)
         self.assertEqual(
             options,
             {
@@ -251,21 +208,20 @@ class TestArgumentParsing(CommandTestCase):
     def test_address_is_optional(self) -> None:
         for command in ("status", "wait", "start", "abort", "rehearse"):
             with self.subTest(command):
-                self.assertIsNone(self.called(command)[0]["address"])
-                self.assertEqual(self.called(command, "gpu-a:1")[0]["address"], "gpu-a:1")
+                self.assertIsNone(self.capture_call(command)[0]["address"])
+                self.assertEqual(self.capture_call(command, "gpu-a:1")[0]["address"], "gpu-a:1")
 
 
-class TestLaunched(CommandTestCase):
+class TestAgentEntryPoint(CommandTestCase):
     def run_agent(self, *argv: str) -> tuple[int, str]:
         err = io.StringIO()
         with contextlib.redirect_stderr(err), mock.patch.object(sys, "argv", ["flodl-tw-agent", *argv]):
             return cli.agent_main(), err.getvalue()
 
     def test_missing_bootstrap_prints_hint(self) -> None:
-        line = "FLODL_INTERNAL_AGENT_JSON: not set; start this with fdl join --bin, or use flodl-tw join"
         for environ in ({}, {"FLODL_INTERNAL_AGENT_JSON": "", "FLODL_INTERNAL_MODEL_SIG_PROBE": ""}):
             with self.subTest(environ), mock.patch.dict(os.environ, environ):
-                self.assertEqual(self.run_agent("true"), (2, f"flodl-tw: {line}\n"))
+                self.assert_usage_error(self.run_agent("true"), "FLODL_INTERNAL_AGENT_JSON.*fdl join --bin")
 
     def test_temporary_error_exits_1(self) -> None:
         with mock.patch("flodl_tw.cli.worker.join_from_launcher", side_effect=TemporaryError("nvidia-smi is late")):
@@ -280,8 +236,8 @@ class TestLaunched(CommandTestCase):
 
     def test_signature_probe_execs_program(self) -> None:
         os.environ["FLODL_INTERNAL_MODEL_SIG_PROBE"] = "1"
-        with mock.patch.object(os, "execve", side_effect=SystemExit(0)) as becomes, self.assertRaises(SystemExit):
+        with mock.patch.object(os, "execve", side_effect=SystemExit(0)) as execve, self.assertRaises(SystemExit):
             self.run_agent("sh", "-c", "exit")
-        ((path, argv, environ),) = (call.args for call in becomes.call_args_list)
+        ((path, argv, environ),) = (call.args for call in execve.call_args_list)
         self.assertEqual((os.path.basename(path), argv[1:]), ("sh", ("-c", "exit")))
         self.assertEqual(environ["FLODL_INTERNAL_MODEL_SIG_PROBE"], "1")

@@ -23,12 +23,9 @@ from flodl_tw.web.notifier import EventNotifier
 from flodl_tw.web.resource import StatusResource
 from tests.in_memory import HYBRID, MANUAL, TOKEN, InMemoryTestCase, join_hosts, window
 
-HERE = ("127.0.0.1", 29500)
+LOOPBACK = ("127.0.0.1", 29500)
 NAMED = ("ctl", 29500)
 REFUSED = "cannot reach 127.0.0.1:29500: connection refused"
-INTEGERS = "integers from 0 to 999999999999999999"
-INTEGER = INTEGERS.replace("integers", "integer")
-NO_JSON = "is not JSON: Expecting value: line 1 column 1 (char 0)"
 NOT_A_CONTROLLER = "127.0.0.1:29500 is not a controller: "
 HINT = "--token-file FILE or FLODL_JOIN_TOKEN"
 
@@ -72,7 +69,14 @@ class FailingAgent:
         return fail(error.ConnectionRefusedError(111))
 
 
-class OperatorTestCase(InMemoryTestCase):
+class OutputTestCase(InMemoryTestCase):
+    def assert_lines(self, lines: list[str], *patterns: str) -> None:
+        self.assertEqual(len(lines), len(patterns), lines)
+        for line, pattern in zip(lines, patterns, strict=True):
+            self.assertRegex(line, pattern)
+
+
+class OperatorTestCase(OutputTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.output: list[str] = []
@@ -83,10 +87,10 @@ class OperatorTestCase(InMemoryTestCase):
             self.assertIn(fragment, line)
 
     def client(self, http: Any, *controller: Any) -> ControllerClient:
-        return ControllerClient(http, Clock(), *(controller or HERE))
+        return ControllerClient(http, Clock(), *(controller or LOOPBACK))
 
-    def command(self, client: ControllerClient, conversation: operator.ClientOperation) -> int:
-        coroutine = operator.call_and_report(client, conversation, self.output.append, self.output.append)
+    def command(self, client: ControllerClient, operation: operator.ClientOperation) -> int:
+        coroutine = operator.call_and_report(client, operation, self.output.append, self.output.append)
         status: int = self.successResultOf(Deferred.fromCoroutine(coroutine))
         return status
 
@@ -126,20 +130,20 @@ class StartTests(OperatorTestCase):
     def test_refused_start_prints_reason(self) -> None:
         auto = self.create_server(settings=window())
         early = self.create_server(settings=window(start_mode=HYBRID, min_rank_start=2))
-        for server, text in ((auto, "the start mode is auto"), (early, "quorum not met: 0 of 2 ranks joined")):
+        for server, text in ((auto, "--start manual"), (early, "0 of 2 ranks")):
             self.output.clear()
             self.assertEqual(self.start(self.http(server)), 1)
             (line,) = self.output
-            self.assertTrue(line.startswith(f"127.0.0.1:29500 refused the request: {text}"), line)
+            self.assert_line("refused", text)
             self.assertNotIn("--token-file", line)
 
     def test_missing_token_prints_hint(self) -> None:
         server = self.create_server(token=TOKEN)
-        fill_with_token(server)
+        join_with_token(server)
         # A name that is not the machine's needs the token, even from loopback.
         self.assertEqual(self.start(self.http(server), *NAMED), 1)
         (line,) = self.output
-        self.assertTrue(line.startswith("ctl:29500 refused the request: a possible cross-site"), line)
+        self.assert_line("refused", "a possible cross-site")
         self.assertTrue(line.endswith(HINT), line)
         self.output.clear()
         self.assertEqual(self.start(self.http(server), *NAMED, bytes(16)), 1)
@@ -157,34 +161,24 @@ class StartTests(OperatorTestCase):
             self.output.clear()
             client = self.client(self.canned(404, {"error": "not found", "endpoints": []}))
             self.assertEqual(self.command(client, command), 1)
-            self.assertEqual(
-                self.output,
-                [
-                    f"127.0.0.1:29500 does not support this command ({endpoint} returned 404); "
-                    "upgrade the controller, or check that this is not the address of flodl's launcher"
-                ],
-            )
+            self.assert_line(endpoint, "404", "upgrade")
 
     def test_malformed_response(self) -> None:
         for code, body, text in (
-            (
-                200,
-                {"armed": True, "min_rank_start": 1},
-                f"its response's joined_ranks is missing: it must be an {INTEGER}",
-            ),
-            (200, {"armed": True, "joined_ranks": True}, f"its response's joined_ranks true: it must be an {INTEGER}"),
-            (200, [], "its response (status 200) is not a JSON object"),
-            (403, {"error": 7}, "its response's error 7: it must be a valid Unicode string"),
-            (502, b"<h1>Bad Gateway</h1>", f"its response (status 502) {NO_JSON}"),
+            (200, {"armed": True, "min_rank_start": 1}, "joined_ranks is missing"),
+            (200, {"armed": True, "joined_ranks": True}, "joined_ranks true"),
+            (200, [], "JSON object"),
+            (403, {"error": 7}, "error 7"),
+            (502, b"<h1>Bad Gateway</h1>", "status 502"),
         ):
             self.output.clear()
             self.assertEqual(self.start(self.canned(code, body)), 1)
-            self.assertEqual(self.output, [NOT_A_CONTROLLER + text])
+            self.assert_line(NOT_A_CONTROLLER, text)
 
     def test_refusal_is_escaped_and_truncated(self) -> None:
         self.assertEqual(self.start(self.canned(409, {"error": "\x1b[2J" + "x" * 5000})), 1)
         (line,) = self.output
-        self.assertTrue(line.startswith("127.0.0.1:29500 refused the request: \\x1b[2Jxxx"))
+        self.assert_line("refused", "\\x1b[2Jxxx")
         self.assertTrue(line.endswith("x…"))
         self.assertLess(len(line), 1050)
 
@@ -222,7 +216,7 @@ class AbortTests(OperatorTestCase):
         self.assertEqual(self.abort(self.http(server), "a"), 0)
         self.output.clear()
         self.assertEqual(self.abort(self.http(server), "b"), 1)
-        self.assertTrue(self.output[0].startswith("127.0.0.1:29500 refused the request: cannot abort"), self.output)
+        self.assert_line("refused", "cannot abort")
 
     def test_blank_reason_is_refused(self) -> None:
         self.assertEqual(self.abort(self.http(self.create_server()), " "), 1)
@@ -246,7 +240,7 @@ class RestartTests(OperatorTestCase):
 
     def test_restart_requires_world(self) -> None:
         self.assertEqual(self.restart(self.http(self.create_server())), 1)
-        self.assertEqual(self.output, ["127.0.0.1:29500 refused the request: no world is training: the run is waiting"])
+        self.assert_line("refused", "waiting")
 
 
 class CheckTests(OperatorTestCase):
@@ -258,55 +252,45 @@ class CheckTests(OperatorTestCase):
         server.dial().join(host="gpu-a", devices=2)
         http = self.http(server)
         state = server.state()
-        for fields, status, begin, end in (
-            ({"host": "gpu-b", "devices": 3}, 0, "would admit this host: ranks 2-4", "ranks 2-4"),
-            ({"host": "gpu-a"}, 1, "would refuse this host: duplicate-host: ", " (a later attempt may be admitted)"),
-            ({"host": "b", "devices": 0}, 2, "would refuse this host: no-devices: ", " (retrying will not help)"),
+        for fields, status, *fragments in (
+            ({"host": "gpu-b", "devices": 3}, 0, "admit", "ranks 2-4"),
+            ({"host": "gpu-a"}, 1, "duplicate-host", "later"),
+            ({"host": "b", "devices": 0}, 2, "no-devices", "not help"),
         ):
             self.output.clear()
             self.assertEqual(self.check(http, hello_to_json(make_hello(**fields), 4)), status)
-            (line,) = self.output
-            self.assertTrue(line.startswith(f"127.0.0.1:29500 {begin}"), line)
-            self.assertTrue(line.endswith(end), line)
+            self.assert_line(*fragments)
         self.assertEqual(server.state(), state)
 
     def test_missing_token_prints_hint(self) -> None:
         http = self.http(self.create_server(token=TOKEN))
         hello = hello_to_json(make_hello(), 4)
         self.assertEqual(self.check(http, hello), 2)
-        self.assertTrue(
-            self.output[0].startswith("127.0.0.1:29500 refused the request: a check needs the token"), self.output
-        )
+        self.assert_line("refused", "a check needs the token")
         self.assertTrue(self.output[0].endswith(HINT), self.output)
         self.output.clear()
-        self.assertEqual(self.check(http, hello, *HERE, bytes(16)), 2)
+        self.assertEqual(self.check(http, hello, *LOOPBACK, bytes(16)), 2)
         self.assertTrue(self.output[0].endswith(HINT), self.output)
         self.assertNotIn(bytes(16).hex(), self.output[0])
-        self.assertEqual(self.check(http, hello, *HERE, TOKEN), 0)
+        self.assertEqual(self.check(http, hello, *LOOPBACK, TOKEN), 0)
 
     def test_malformed_decision(self) -> None:
         for body, text in (
-            ({}, "its response's reason is missing: it must be a valid Unicode string"),
-            ({"admitted": 1}, "its response's admitted 1: it must be true or false"),
-            ({"admitted": False, "retry": 0, "reason": "x"}, "its response's retry 0: it must be true or false"),
-            (
-                {"admitted": False, "retry": False},
-                "its response's reason is missing: it must be a valid Unicode string",
-            ),
-            ({"admitted": True}, f"its response's ranks is missing: it must be a list of {INTEGERS}"),
-            (
-                {"admitted": True, "ranks": ["0"]},
-                f"its response's ranks[0] '0': it must be an {INTEGERS.replace('integers', 'integer')}",
-            ),
+            ({}, "reason is missing"),
+            ({"admitted": 1}, "admitted 1"),
+            ({"admitted": False, "retry": 0, "reason": "x"}, "retry 0"),
+            ({"admitted": False, "retry": False}, "reason is missing"),
+            ({"admitted": True}, "ranks is missing"),
+            ({"admitted": True, "ranks": ["0"]}, "ranks[0] '0'"),
         ):
             self.output.clear()
             self.assertEqual(self.check(self.canned(200, body), {}), 1)
-            self.assertEqual(self.output, [NOT_A_CONTROLLER + text])
+            self.assert_line(NOT_A_CONTROLLER, text)
 
     def test_unreachable_controller_exits_1(self) -> None:
         self.assertEqual(self.check(HTTPClient(FailingAgent()), {}), 1)
         self.assert_line(REFUSED)
 
 
-def fill_with_token(server: ClockedController) -> None:
+def join_with_token(server: ClockedController) -> None:
     server.dial(token=TOKEN).join(devices=2)

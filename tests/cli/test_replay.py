@@ -30,7 +30,7 @@ class ReplayTests(InMemoryTestCase):
         self.addCleanup(server.server.event_log.close)
         return server
 
-    def replayed(self) -> tuple[int, list[str]]:
+    def run_replay(self) -> tuple[int, list[str]]:
         with contextlib.redirect_stdout(io.StringIO()) as out:
             status = replay({"file": self.path}, [], {})
         return status, out.getvalue().splitlines()
@@ -60,39 +60,35 @@ class ReplayTests(InMemoryTestCase):
         self.create_server(start_mode=MANUAL, max_rejects=0).clock.pump([300] * 2)
         with self.path.open("a") as file:
             file.write('{"event":"world-forms","jud\n[]\n2026-12-17 a log of text\n')
-        self.assertEqual(self.replayed(), (0, ["5 decisions replayed: none changed"]))
+        self.assertEqual(self.run_replay(), (0, ["5 decisions replayed: none changed"]))
 
     def test_changed_decision_is_reported(self) -> None:
         server = self.create_server(target_ranks=2)
         join_hosts(server, 2)
         server.turn()
-        self.change(lambda judged: judged.update(joined_ranks=1))
-        status, lines = self.replayed()
+        self.change(lambda inputs: inputs.update(joined_ranks=1))
+        status, lines = self.run_replay()
         run_id = server.controller.run.run_id
         self.assertEqual(status, 1)
-        self.assertEqual(
-            lines,
-            [
-                f"line 4, run {run_id}: formed: target reached; now the window stays open",
-                "1 decision replayed: 1 changed",
-            ],
-        )
+        difference, summary = lines
+        self.assertRegex(difference, f"line 4.*{run_id}.*formed.*target.*open")
+        self.assertRegex(summary, "1 decision.*1 changed")
 
     def test_unknown_start_mode_is_refused(self) -> None:
         server = self.create_server(target_ranks=1)
         join_hosts(server, 1)
         server.turn()
-        self.change(lambda judged: judged.update(start_mode="later"))
+        self.change(lambda inputs: inputs.update(start_mode="later"))
         with self.assertRaises(SettingError):
-            self.replayed()
+            self.run_replay()
 
     def test_log_without_decisions_is_refused(self) -> None:
-        for text, limit in ((None, "cannot be read (No such file or directory)"), ("x\n", "no decisions")):
+        for text, problem in ((None, "cannot be read (No such file or directory)"), ("x\n", "no decisions")):
             if text is not None:
                 self.path.write_text(text)
             with self.assertRaises(SettingError) as caught:
-                self.replayed()
-            self.assertIn(limit, str(caught.exception))
+                self.run_replay()
+            self.assertIn(problem, str(caught.exception))
 
 
 class DamagedLogTests(unittest.TestCase):

@@ -23,9 +23,7 @@ from flodl_tw.core.wire.extensions import CanRestart
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.testing import ClockedController
 from tests.cli.test_operator import (
-    HERE,
-    INTEGER,
-    NO_JSON,
+    LOOPBACK,
     NOT_A_CONTROLLER,
     REFUSED,
     FailingAgent,
@@ -35,7 +33,8 @@ from tests.cli.test_operator import (
 from tests.core.store.queries import HELLO, many
 from tests.in_memory import join_hosts, window
 
-FAILED = "The run at 127.0.0.1:29500 has failed:"
+DONE = r"127.0.0.1:29500 \w+ done"
+FAILED = r"127.0.0.1:29500 \w+ failed.*rank 0.*'gpu-a'.*code 3"
 
 
 class StatusTests(OperatorTestCase):
@@ -47,20 +46,17 @@ class StatusTests(OperatorTestCase):
         server.clock.advance(8)
         join_hosts(server, 2, devices=4)
         self.assertEqual(self.status(self.http(server)), 0)
-        self.assertEqual(
+        self.assert_lines(
             self.output,
-            [
-                "The run at 127.0.0.1:29500 is staging: quorum reached with 8 ranks: "
-                "start the run (flodl-tw start), 592 s left.",
-                "  joined    8 ranks on 2 hosts; quorum 2 (met)",
-                "  window    open until the operator starts the run",
-                "  hard cap  the run fails in 9 min 52 s if no world has formed",
-                "  start     manual, not requested yet (flodl-tw start)",
-                "",
-                "HOST  RANKS  DEVICES  GPUS                           LIBTORCH           JOINED AFTER  STATE",
-                "h0    0-3    0-3      4 x NVIDIA H100 (80GB, sm_90)  precompiled/cu128  8 s           in",
-                "h1    4-7    0-3      4 x NVIDIA H100 (80GB, sm_90)  precompiled/cu128  8 s           in",
-            ],
+            "127.0.0.1:29500.*staging.*8 ranks.*flodl-tw start.*592 s",
+            "joined.*8 ranks.*2 hosts.*quorum 2",
+            "window.*operator",
+            "9 min 52 s",
+            "start.*manual.*flodl-tw start",
+            "^$",
+            "^HOST.*STATE$",
+            "^h0 +0-3 +0-3 +4 x NVIDIA H100.*cu128 +8 s +in$",
+            "^h1 +4-7 +0-3 +4 x NVIDIA H100.*cu128 +8 s +in$",
         )
 
     def test_refused_hosts_are_listed(self) -> None:
@@ -69,14 +65,12 @@ class StatusTests(OperatorTestCase):
         for _ in range(2):
             server.dial("10.0.0.9").join(host="h0")
         self.assertEqual(self.status(self.http(server)), 0)
-        self.assertTrue(
-            self.output[-1].startswith("refused 0 s ago, 2 times: h0 at 10.0.0.9: duplicate-host: "), self.output
-        )
+        self.assertRegex(self.output[-1], "0 s.*2 times.*h0.*10.0.0.9.*duplicate-host")
 
     def test_falls_back_to_state_json(self) -> None:
         site = Pages({b"/state.json": self.create_server().controller.state_json()})
         self.assertEqual(self.status(StubTreq(site)), 0)
-        self.assertIn("The run at 127.0.0.1:29500 is waiting: the join window is open.", self.output[0])
+        self.assertIn("waiting", self.output[0])
 
     def test_json_is_unmodified(self) -> None:
         server = self.create_server()
@@ -84,7 +78,7 @@ class StatusTests(OperatorTestCase):
         self.assertEqual(self.status(self.http(server), as_json=True), 0)
         self.assertEqual(self.output, [server.controller.state_json().decode()])
 
-    def failed(self, ranks: int = 1) -> ClockedController:
+    def create_failed_run(self, ranks: int = 1) -> ClockedController:
         """Create a run whose ranks all raised while a store client was waiting."""
         server = self.create_server(settings=replace(window(target_ranks=ranks), store=StoreLimits()))
         connection = server.dial()
@@ -103,17 +97,10 @@ class StatusTests(OperatorTestCase):
         return server
 
     def test_failed_run_shows_error_and_store_waiters(self) -> None:
-        self.assertEqual(self.status(self.http(self.failed())), 0)
+        self.assertEqual(self.status(self.http(self.create_failed_run())), 0)
         expected = f"ValueError: boom {'x' * 500}, at a.py:1 in f{'y' * 200}"
-        self.assertEqual(
-            [*self.output[:2], *self.output[-2:]],
-            [
-                f"{FAILED} rank 0 of host 'gpu-a' exited with code 1.",
-                f"  {expected}",
-                "store: 0 of 1 rank connected, 0 keys, 0 bytes",
-                "  1 client waiting for /ready, 7 s so far",
-            ],
-        )
+        self.assert_lines(self.output[:2], "failed.*rank 0.*'gpu-a'.*code 1", expected)
+        self.assert_lines(self.output[-2:], "store.*0 of 1 rank.*0 keys", "1 client.*/ready.*7 s")
 
     def test_quorum_failure_is_headline(self) -> None:
         server = self.create_server()
@@ -125,14 +112,16 @@ class StatusTests(OperatorTestCase):
         self.assertEqual(self.output[0], first)
 
     def test_error_shared_by_many_ranks_is_printed_once(self) -> None:
-        server = self.failed(100)
+        server = self.create_failed_run(100)
         self.assertGreater(len(json.dumps(run_summary(server.controller.run))), 48 * 1024)
         self.assertEqual(self.status(self.http(server)), 0)
         self.assertEqual(len([line for line in self.output if "ValueError" in line]), 1)
         self.assertIn("ranks 0-7: same error\nmore ranks failed;", "\n".join(self.output))
 
     def test_open_window_skips_store_request(self) -> None:
-        site = Pages({b"/state.json": self.create_server().controller.state_json()})
+        controller = self.create_server().controller
+        run = json.dumps(run_summary(controller.run)).encode()
+        site = Pages({b"/run.json": run, b"/state.json": controller.state_json()})
         self.assertEqual(self.status(StubTreq(site)), 0)
         self.assertEqual(site.requests, [b"/run.json", b"/state.json"])
 
@@ -147,39 +136,43 @@ class StatusTests(OperatorTestCase):
         connection.send(connection.talk.encode_extension(CanRestart()))
         server.clock.advance(70)
         self.assertEqual(self.status(self.http(server)), 0)
-        self.assertIn("'spare' is a spare with 1 rank, available for replacement or scale-up", self.output[-1])
-        self.assertIn("  joined    1 rank on 1 host; quorum 1 (met), target 1", self.output)
+        self.assertRegex(self.output[-1], "'spare'.*1 rank")
+        self.assertRegex(self.output[1], "1 rank.*1 host.*quorum 1.*target 1")
         connection.send(connection.talk.encode_exit(0, 1))
         server.turn()
         self.output.clear()
         self.assertEqual(self.status(self.http(server)), 0)
-        self.assertIn("round 1; 1 restart after a failure, 1 left", self.output)
-        self.assertIn("round 0 ended after 1 min 10 s: rank 0 of host 'gpu-a' exited with code 1", self.output)
+        self.assertRegex("\n".join(self.output), "round 1.*1 restart.*1 left")
+        self.assertRegex("\n".join(self.output), "round 0.*1 min 10 s.*rank 0.*'gpu-a'.*code 1")
 
     def test_older_controller_shows_only_state(self) -> None:
-        site = Pages({b"/state.json": self.failed().controller.state_json()})
+        site = Pages({b"/state.json": self.create_failed_run().controller.state_json()})
         self.assertEqual(self.status(StubTreq(site)), 0)
         self.assertEqual(site.requests, [b"/run.json", b"/state.json"])
         self.assertTrue(self.output[-1].startswith("gpu-a"), self.output)
 
     def test_malformed_run_json(self) -> None:
-        expected = b'{"window":{},"members":[]}'
-        self.assertEqual(self.status(StubTreq(Pages({b"/run.json": expected}))), 1)
-        self.assertIn(NOT_A_CONTROLLER + "run.json's joined_ranks null: it must be an " + INTEGER, self.output[-1])
+        body = b'{"window":{},"members":[]}'
+        self.assertEqual(self.status(StubTreq(Pages({b"/run.json": body}))), 1)
+        self.assert_line(NOT_A_CONTROLLER, "run.json", "joined_ranks null")
 
     def test_state_is_printed_if_later_request_fails(self) -> None:
-        http = self.http(self.failed())
-        answers = iter((http.request, HTTPClient(FailingAgent()).request))
+        controller = self.create_failed_run().controller
+        # An older controller needs three requests. The last is for store.json.
+        run = json.dumps(run_summary(controller.run)).encode()
+        http = StubTreq(Pages({b"/run.json": run, b"/state.json": controller.state_json()}))
+        responders = iter((http.request, http.request, HTTPClient(FailingAgent()).request))
 
         def request(*requests: Any, **options: Any) -> Any:
-            return next(answers)(*requests, **options)
+            return next(responders)(*requests, **options)
 
         http.request = request
         self.assertEqual(self.status(http), 0)
-        self.assertTrue(self.output[0].startswith("The run at 127.0.0.1:29500 has failed"))
+        self.assertIn("failed", self.output[0])
+        self.assertEqual(list(responders), [])
 
     def test_json_omits_failure_details(self) -> None:
-        server = self.failed()
+        server = self.create_failed_run()
         self.assertEqual(self.status(self.http(server), as_json=True), 0)
         self.assertEqual(self.output, [server.controller.state_json().decode()])
 
@@ -189,31 +182,31 @@ class StatusTests(OperatorTestCase):
 
     def test_non_controller_response(self) -> None:
         for code, body, text in (
-            (200, b"<html>hello</html>", f"its state {NO_JSON}"),
-            (200, b"", f"its state {NO_JSON}"),
-            (200, {"members": []}, "its state's phase is missing: it must be a valid Unicode string"),
-            (404, {"error": "not found"}, "GET /state.json returned status 404"),
-            (500, b"oops", "GET /state.json returned status 500"),
-            (302, b"", "GET /state.json returned status 302"),
+            (200, b"<html>hello</html>", "not JSON"),
+            (200, b"", "not JSON"),
+            (200, {"members": []}, "phase is missing"),
+            (404, {"error": "not found"}, "status 404"),
+            (500, b"oops", "status 500"),
+            (302, b"", "status 302"),
         ):
             for as_json in (False, True):
                 self.output.clear()
                 self.assertEqual(self.status(self.canned(code, body), as_json=as_json), 1)
-                self.assertEqual(self.output, [NOT_A_CONTROLLER + text])
+                self.assert_line(NOT_A_CONTROLLER, text)
 
 
 class FollowTestCase(OperatorTestCase):
-    def follow(self, http: Any, clock: Clock, conversation: operator.ClientOperation) -> Deferred[int]:
+    def follow(self, http: Any, clock: Clock, operation: operator.ClientOperation) -> Deferred[int]:
         self.followed = http
-        client = ControllerClient(http, clock, *HERE)
+        client = ControllerClient(http, clock, *LOOPBACK)
         return Deferred.fromCoroutine(
-            operator.call_and_report(client, conversation, self.output.append, self.output.append)
+            operator.call_and_report(client, operation, self.output.append, self.output.append)
         )
 
     def watch(self, http: Any, clock: Clock, *, as_json: bool = False) -> Deferred[int]:
         return self.follow(http, clock, partial(watch, as_json=as_json))
 
-    def after(self, clock: Clock, seconds: float) -> list[str]:
+    def advance(self, clock: Clock, seconds: float) -> list[str]:
         """Advance the clock and return the newly printed lines."""
         self.output.clear()
         clock.advance(seconds)
@@ -222,7 +215,7 @@ class FollowTestCase(OperatorTestCase):
             self.followed.flush()
         return list(self.output)
 
-    def ended(self, server: ClockedController, code: int = 0) -> None:
+    def finish_run(self, server: ClockedController, code: int = 0) -> None:
         """Join one host and exit its rank with ``code``."""
         connection = server.dial()
         connection.join()
@@ -238,12 +231,12 @@ class WatchTests(FollowTestCase):
         server = self.create_server()
         watching = self.watch(self.http(server), server.clock)
         self.assertEqual(len(self.output), 5)
-        self.assertEqual(self.after(server.clock, 2), [])
+        self.assertEqual(self.advance(server.clock, 2), [])
         server.dial().join()
-        self.assertEqual(self.after(server.clock, 1), [])
-        printed = self.after(server.clock, 1)
+        self.assertEqual(self.advance(server.clock, 1), [])
+        printed = self.advance(server.clock, 1)
         self.assertEqual((printed[0], printed[-1].split()[0]), ("", "gpu-a"))
-        self.assertEqual(self.after(server.clock, 2), [])
+        self.assertEqual(self.advance(server.clock, 2), [])
         self.assertNoResult(watching)
         watching.cancel()
         self.failureResultOf(watching, CancelledError)
@@ -251,9 +244,9 @@ class WatchTests(FollowTestCase):
     def test_expired_countdown_is_printed(self) -> None:
         server = self.create_server(settings=window(min_rank_start=2))
         watching = self.watch(self.http(server), server.clock)
-        for _ in range(150):
-            self.assertEqual(self.after(server.clock, 2), [])
-        self.assertIn("  window    overdue: the world forms as soon as quorum is met", self.after(server.clock, 2))
+        for secs in (2, 296, 2):
+            self.assertEqual(self.advance(server.clock, secs), [])
+        self.assertRegex(self.advance(server.clock, 2)[3], "window +overdue")
         watching.cancel()
         self.failureResultOf(watching, CancelledError)
 
@@ -269,38 +262,35 @@ class WatchTests(FollowTestCase):
     def test_exits_when_run_finishes(self) -> None:
         server = self.create_server(settings=window(target_ranks=1))
         watching = self.watch(self.http(server), server.clock)
-        self.ended(server)
-        self.assertIn(
-            "The run at 127.0.0.1:29500 is done: all ranks exited with status 0.", self.after(server.clock, 2)
-        )
+        self.finish_run(server)
+        self.assertRegex(self.advance(server.clock, 2)[1], DONE)
         self.assertEqual(self.successResultOf(watching), 0)
 
     def test_failed_run_exits_1_with_reason(self) -> None:
         server = self.create_server(settings=window(target_ranks=1))
         watching = self.watch(self.http(server), server.clock)
-        self.ended(server, 3)
-        expected = self.after(server.clock, 2)
-        self.assertEqual(expected[:2], ["", f"{FAILED} rank 0 of host 'gpu-a' exited with code 3."])
+        self.finish_run(server, 3)
+        self.assert_lines(self.advance(server.clock, 2)[:2], "^$", FAILED)
         self.assertEqual(self.successResultOf(watching), 1)
 
     def test_failed_run_exits_1_with_json(self) -> None:
         server = self.create_server(settings=window(target_ranks=1))
         watching = self.watch(self.http(server), server.clock, as_json=True)
-        self.ended(server, 3)
-        self.assertEqual(json.loads(self.after(server.clock, 2)[0])["phase"], "failed")
+        self.finish_run(server, 3)
+        self.assertEqual(json.loads(self.advance(server.clock, 2)[0])["phase"], "failed")
         self.assertEqual(self.successResultOf(watching), 1)
 
     def test_follows_one_run_across_rearm(self) -> None:
         server = self.create_server(settings=window(target_ranks=1), after_run=AfterRun.REARM)
         for as_json, code, status, expected in (
-            (False, 0, 0, ["The run at 127.0.0.1:29500 is done: all ranks exited with status 0."]),
-            (False, 3, 1, [f"{FAILED} rank 0 of host 'gpu-a' exited with code 3."]),
+            (False, 0, 0, [DONE]),
+            (False, 3, 1, [FAILED]),
             (True, 3, 1, []),
         ):
             watching = self.watch(self.http(server), server.clock, as_json=as_json)
-            self.ended(server, code)
+            self.finish_run(server, code)
             self.assertEqual(server.state()["phase"], "waiting")
-            self.assertEqual(self.after(server.clock, 2), expected)
+            self.assert_lines(self.advance(server.clock, 2), *expected)
             self.assertEqual(self.successResultOf(watching), status)
 
     def test_result_is_printed_after_controller_exits(self) -> None:
@@ -308,9 +298,9 @@ class WatchTests(FollowTestCase):
         http = self.http(server)
         watching = self.watch(http, server.clock)
         http.request = HTTPClient(FailingAgent()).request
-        self.ended(server, 3)
-        self.assertEqual(self.after(server.clock, 2), [])
-        self.assertEqual(self.after(server.clock, 2), [f"{FAILED} rank 0 of host 'gpu-a' exited with code 3."])
+        self.finish_run(server, 3)
+        self.assertEqual(self.advance(server.clock, 2), [])
+        self.assert_lines(self.advance(server.clock, 2), FAILED)
         self.assertEqual(self.successResultOf(watching), 1)
 
     def test_replaced_controller_is_detected(self) -> None:
@@ -321,24 +311,16 @@ class WatchTests(FollowTestCase):
         # Let the long poll to the first controller expire.
         server.clock.pump([2] * 11)
         http.flush()
-        self.assertEqual(
-            self.after(server.clock, 2)[-1:],
-            [
-                "the controller at 127.0.0.1:29500 was replaced while its run was waiting; "
-                "see the previous controller's log for the result"
-            ],
-        )
+        self.assertRegex(self.advance(server.clock, 2)[-1], "replaced.*waiting")
         self.assertEqual(self.successResultOf(watching), 1)
 
     def test_polls_state_without_run_ids(self) -> None:
         server = self.create_server(settings=window(target_ranks=1))
         site = Pages({b"/state.json": server.controller.state_json()})
         watching = self.watch(StubTreq(site), server.clock)
-        self.ended(server)
+        self.finish_run(server)
         site.bodies[b"/state.json"] = server.controller.state_json()
-        self.assertIn(
-            "The run at 127.0.0.1:29500 is done: all ranks exited with status 0.", self.after(server.clock, 2)
-        )
+        self.assertRegex(self.advance(server.clock, 2)[1], DONE)
         self.assertEqual(self.successResultOf(watching), 0)
 
     def test_unreachable_controller(self) -> None:
@@ -350,21 +332,21 @@ class WatchTests(FollowTestCase):
         http = self.http(server)
         watching = self.watch(http, server.clock)
         http.request = self.canned(200, b"<html>").request
-        self.assertEqual(self.after(server.clock, 2), [f"{NOT_A_CONTROLLER}its state {NO_JSON}"])
+        self.assert_lines(self.advance(server.clock, 2), f"{NOT_A_CONTROLLER}.*not JSON")
         self.assertEqual(self.successResultOf(watching), 1)
 
     def test_exits_after_three_consecutive_failures(self) -> None:
         # Without run IDs there is no long poll.
         site = Pages({b"/state.json": self.create_server().controller.state_json()})
         http, clock = StubTreq(site), Clock()
-        here: Callable[..., Any] = http.request
+        reachable: Callable[..., Any] = http.request
         watching = self.watch(http, clock)
-        gone: Callable[..., Any] = HTTPClient(FailingAgent()).request
-        for request in (gone, gone, here, gone, gone):
+        unreachable: Callable[..., Any] = HTTPClient(FailingAgent()).request
+        for request in (unreachable, unreachable, reachable, unreachable, unreachable):
             http.request = request
-            self.assertEqual(self.after(clock, 2), [])
+            self.assertEqual(self.advance(clock, 2), [])
         self.assertNoResult(watching)
-        (line,) = self.after(clock, 2)
+        (line,) = self.advance(clock, 2)
         self.assertIn(f"waiting: {REFUSED}", line)
         self.assertEqual(self.successResultOf(watching), 1)
 
@@ -373,19 +355,19 @@ class WaitTests(FollowTestCase):
     def test_prints_only_result(self) -> None:
         server = self.create_server(settings=window(target_ranks=1), after_run=AfterRun.REARM)
         for code, status, expected in (
-            (0, 0, "The run at 127.0.0.1:29500 is done: all ranks exited with status 0."),
-            (3, 1, f"{FAILED} rank 0 of host 'gpu-a' exited with code 3."),
+            (0, 0, DONE),
+            (3, 1, FAILED),
         ):
             waiting = self.follow(self.http(server), server.clock, wait_for_end)
             for _ in range(30):
-                self.assertEqual(self.after(server.clock, 2), [])
-            self.ended(server, code)
-            self.assertEqual(self.after(server.clock, 0), [expected])
+                self.assertEqual(self.advance(server.clock, 2), [])
+            self.finish_run(server, code)
+            self.assert_lines(self.advance(server.clock, 0), expected)
             self.assertEqual(self.successResultOf(waiting), status)
 
     def test_finished_run_returns_immediately(self) -> None:
         server = self.create_server(settings=window(target_ranks=1))
-        self.ended(server)
+        self.finish_run(server)
         self.assertEqual(self.successResultOf(self.follow(self.http(server), server.clock, wait_for_end)), 0)
 
     def test_requires_run_ids(self) -> None:

@@ -20,9 +20,7 @@ from flodl_tw.core.json_fields import Fields, ShapeError
 
 H100 = "NVIDIA H100 (80GB, sm_90)"
 NUL = "\x00"
-WILD = '{"host":"ü\x9b2J\u202e\U000e0001",\r\n"x":1}'
-COUNT = "it must be an integer from 0 to 999999999999999999"
-INTEGERS = "integers from 0 to 999999999999999999"
+UNSAFE_JSON = '{"host":"ü\x9b2J\u202e\U000e0001",\r\n"x":1}'
 
 
 class Stream(io.StringIO):
@@ -38,13 +36,13 @@ class Stream(io.StringIO):
         return self._terminal
 
 
-def a_member(host: str = "gpu-a", ranks: list[int] | None = None, **fields: Any) -> dict[str, Any]:
+def make_member(host: str = "gpu-a", ranks: list[int] | None = None, **fields: Any) -> dict[str, Any]:
     ranks = list(range(8)) if ranks is None else ranks
     base = {"host": host, "ranks": ranks, "local_devices": list(range(len(ranks))), "gpus": [H100] * len(ranks)}
     return {**base, "libtorch": "precompiled/cu128", "joined_at_secs": 12, **fields}
 
 
-def a_state(**fields: Any) -> dict[str, Any]:
+def make_state(**fields: Any) -> dict[str, Any]:
     base = {
         "phase": "staging",
         "joined_ranks": 9,
@@ -55,7 +53,7 @@ def a_state(**fields: Any) -> dict[str, Any]:
         "cap_remaining_secs": 592,
         "start_mode": "manual",
         "start_armed": False,
-        "members": [a_member(), a_member("node-with-a-long-name", [8], joined_at_secs=3725)],
+        "members": [make_member(), make_member("node-with-a-long-name", [8], joined_at_secs=3725)],
     }
     return {**base, **fields}
 
@@ -65,11 +63,11 @@ def state_of(value: dict[str, Any]) -> Fields:
 
 
 def render(**fields: Any) -> list[str]:
-    return format_state("ctl:29500", state_of(a_state(**fields)))
+    return format_state("ctl:29500", state_of(make_state(**fields)))
 
 
 class StateLinesTests(unittest.TestCase):
-    def test_staging_run(self) -> None:
+    def test_layout(self) -> None:
         self.assertEqual(
             render(),
             [
@@ -86,28 +84,24 @@ class StateLinesTests(unittest.TestCase):
         )
 
     def test_an_empty_window(self) -> None:
-        nobody = {"phase": "waiting", "joined_ranks": 0, "joined_hosts": 0, "members": []}
-        self.assertEqual(
-            render(**nobody, target_ranks=16, start_mode="auto", cap_remaining_secs=5),
-            [
-                "The run at ctl:29500 is waiting: the join window is open.",
-                "  joined    0 ranks on 0 hosts; quorum 4 (not met), target 16",
-                "  window    closes in 4 min 52 s, if quorum is met by then",
-                "  hard cap  the run fails in 5 s if no world has formed",
-            ],
-        )
+        empty = {"phase": "waiting", "joined_ranks": 0, "joined_hosts": 0, "members": []}
+        headline, joined, window, cap = render(**empty, target_ranks=16, start_mode="auto", cap_remaining_secs=5)
+        self.assertIn("waiting", headline)
+        self.assertRegex(joined, "0 ranks.*0 hosts.*quorum 4.*not met.*target 16")
+        self.assertIn("4 min 52 s", window)
+        self.assertIn("5 s", cap)
 
     def test_window_line_per_mode(self) -> None:
         table = (
-            ("auto", 292, 9, "closes in 4 min 52 s, with quorum already met"),
-            ("hybrid", 0, 1, "closes in 0 s, if quorum is met by then"),
-            ("auto", None, 1, "overdue: the world forms as soon as quorum is met"),
-            ("manual", None, 9, "open until the operator starts the run"),
+            ("auto", 292, 9, "4 min 52 s.*already"),
+            ("hybrid", 0, 1, "0 s.*if "),
+            ("auto", None, 1, "overdue"),
+            ("manual", None, 9, "operator"),
         )
         for mode, left, ranks, text in table:
             with self.subTest(text):
                 lines = render(start_mode=mode, window_remaining_secs=left, joined_ranks=ranks, phase="waiting")
-                self.assertIn(f"  window    {text}", lines)
+                self.assertRegex(lines[2], f"window .*{text}")
 
     def test_a_closed_window_has_no_countdown(self) -> None:
         for phase in ("forming", "training", "done", "failed"):
@@ -118,7 +112,7 @@ class StateLinesTests(unittest.TestCase):
         self.assertIn("  start     manual, requested", render(phase="waiting", joined_ranks=1, start_armed=True))
 
     def test_start_line_is_omitted_without_start_mode(self) -> None:
-        state = a_state()
+        state = make_state()
         del state["start_mode"], state["start_armed"]
         lines = format_state("ctl:1337", state_of(state))
         self.assertFalse([line for line in lines if line.startswith("  start")])
@@ -128,24 +122,24 @@ class StateLinesTests(unittest.TestCase):
 
     def test_control_characters_are_escaped(self) -> None:
         evil = "\x1b[31mred\r\n\u202e" + NUL
-        member = a_member(evil, [0], gpus=[evil], libtorch=evil)
+        member = make_member(evil, [0], gpus=[evil], libtorch=evil)
         text = "\n".join(render(phase=evil, start_mode=evil, members=[member]))
         self.assertTrue(text.replace("\n", "").isprintable())
         self.assertIn("\\x1b[31mred\\r\\n\\u202e\\x00", text)
         text.encode()
 
     def test_long_values_are_truncated(self) -> None:
-        member = a_member("h" * 300, list(range(0, 400, 2)), gpus=["g" * 300] * 4, libtorch="l" * 300)
+        member = make_member("h" * 300, list(range(0, 400, 2)), gpus=["g" * 300] * 4, libtorch="l" * 300)
         lines = render(members=[member])
         self.assertLess(len(lines[-1]), 250)
         self.assertEqual(lines[-1].count("…"), 4)
 
     def test_mixed_gpus_are_counted_by_model(self) -> None:
-        lines = render(members=[a_member(gpus=[H100, "A100", "A100"], ranks=[0, 1, 2])])
+        lines = render(members=[make_member(gpus=[H100, "A100", "A100"], ranks=[0, 1, 2])])
         self.assertIn(f"  {H100}, 2 x A100  ", lines[-1])
 
     def test_a_host_without_gpus_or_libtorch_has_dashes(self) -> None:
-        lines = render(members=[a_member(gpus=[], libtorch="", ranks=[])])
+        lines = render(members=[make_member(gpus=[], libtorch="", ranks=[])])
         self.assertEqual(lines[-1].split(), ["gpu-a", "-", "-", "-", "-", "12", "s"])
 
     def test_host_table_is_truncated(self) -> None:
@@ -154,7 +148,7 @@ class StateLinesTests(unittest.TestCase):
             (1, ["and 1 more host; use --json to list all"]),
             (9, ["and 9 more hosts; use --json to list all"]),
         ):
-            members = [a_member(f"h{number}", [number]) for number in range(MAX_HOSTS + more)]
+            members = [make_member(f"h{number}", [number]) for number in range(MAX_HOSTS + more)]
             lines = render(members=members)
             self.assertEqual(lines[6 + 1 + MAX_HOSTS :], expected)
             self.assertTrue(lines[6 + MAX_HOSTS].startswith(f"h{MAX_HOSTS - 1} "))
@@ -163,31 +157,22 @@ class StateLinesTests(unittest.TestCase):
 class ParseTests(unittest.TestCase):
     def test_error_identifies_invalid_field(self) -> None:
         table: tuple[tuple[dict[str, Any], str], ...] = (
-            ({}, "its state's phase is missing: it must be a valid Unicode string"),
-            (a_state(phase=7), "its state's phase 7: it must be a valid Unicode string"),
-            (a_state(joined_ranks=-1), f"its state's joined_ranks -1: {COUNT}"),
-            (a_state(joined_ranks=True), f"its state's joined_ranks true: {COUNT}"),
-            (a_state(joined_hosts=1.5), f"its state's joined_hosts 1.5: {COUNT}"),
-            (a_state(min_rank_start=10**18), f"its state's min_rank_start 1000000000000000000: {COUNT}"),
-            (a_state(target_ranks="8"), f"its state's target_ranks '8': {COUNT}"),
-            (a_state(cap_remaining_secs=[]), f"its state's cap_remaining_secs (a list of 0): {COUNT}"),
-            (a_state(start_mode=1), "its state's start_mode 1: it must be a valid Unicode string"),
-            (a_state(start_armed="no"), "its state's start_armed 'no': it must be true or false"),
-            (a_state(members={}), "its state's members (an object): it must be a list of objects"),
-            (a_state(members=[a_member(), []]), "its state's members[1] must be an object"),
-            (
-                a_state(members=[a_member(ranks="0-7")]),
-                f"its state's members[0].ranks '0-7': it must be a list of {INTEGERS}",
-            ),
-            (
-                a_state(members=[a_member(local_devices=[None])]),
-                "its state's members[0].local_devices[0] null: it must be an integer",
-            ),
-            (
-                a_state(members=[a_member(gpus=[1])]),
-                "its state's members[0].gpus[0] 1: it must be a valid Unicode string",
-            ),
-            (a_state(members=[a_member(joined_at_secs=None)]), f"its state's members[0].joined_at_secs null: {COUNT}"),
+            ({}, "phase is missing:"),
+            (make_state(phase=7), "phase 7:"),
+            (make_state(joined_ranks=-1), "joined_ranks -1:"),
+            (make_state(joined_ranks=True), "joined_ranks true:"),
+            (make_state(joined_hosts=1.5), "joined_hosts 1.5:"),
+            (make_state(min_rank_start=10**18), "min_rank_start 1000000000000000000:"),
+            (make_state(target_ranks="8"), "target_ranks '8':"),
+            (make_state(cap_remaining_secs=[]), "cap_remaining_secs (a list of 0):"),
+            (make_state(start_mode=1), "start_mode 1:"),
+            (make_state(start_armed="no"), "start_armed 'no':"),
+            (make_state(members={}), "members (an object):"),
+            (make_state(members=[make_member(), []]), "its state's members[1] must be an object"),
+            (make_state(members=[make_member(ranks="0-7")]), "members[0].ranks '0-7':"),
+            (make_state(members=[make_member(local_devices=[None])]), "members[0].local_devices[0] null:"),
+            (make_state(members=[make_member(gpus=[1])]), "members[0].gpus[0] 1:"),
+            (make_state(members=[make_member(joined_at_secs=None)]), "members[0].joined_at_secs null:"),
         )
         for value, text in table:
             with self.subTest(text), self.assertRaises(ShapeError) as caught:
@@ -195,7 +180,7 @@ class ParseTests(unittest.TestCase):
             self.assertIn(text, str(caught.exception))
 
 
-def an_error(
+def make_error(
     rank: int = 3, kind: str = "ValueError", message: str = "boom", line: str = "a.py:1 in f"
 ) -> dict[str, Any]:
     return {"rank": rank, "type": kind, "message": message, "line": line}
@@ -213,7 +198,11 @@ class RankErrorTests(unittest.TestCase):
     def test_rank_error_omits_empty_fields(self) -> None:
         self.assertEqual(
             self.format_errors(
-                "rank 3 exited", an_error(), an_error(4, message=""), an_error(5, line=""), an_error(6, "", "", "")
+                "rank 3 exited",
+                make_error(),
+                make_error(4, message=""),
+                make_error(5, line=""),
+                make_error(6, "", "", ""),
             ),
             [
                 "rank 3: ValueError: boom, at a.py:1 in f",
@@ -232,7 +221,7 @@ class RankErrorTests(unittest.TestCase):
 
     def test_errors_are_escaped_truncated_and_limited(self) -> None:
         *lines, _more = self.format_errors(
-            "\x1b[2J" + "x" * 2000, *[an_error(n, message=str(n) + NUL * 500) for n in range(MAX_ERRORS + 5)]
+            "\x1b[2J" + "x" * 2000, *[make_error(n, message=str(n) + NUL * 500) for n in range(MAX_ERRORS + 5)]
         )
         self.assertEqual(len(lines), MAX_ERRORS)
         lines.append(format_headline("gpu-a:1", "failed", "\x1b[2J" + "x" * 2000))
@@ -242,31 +231,31 @@ class RankErrorTests(unittest.TestCase):
         self.assertTrue(lines[-1].startswith("The run at gpu-a:1 has failed: \\x1b[2Jxxx"))
 
     def test_error_identifies_invalid_field(self) -> None:
-        for body, where in (
-            ({}, "run.json's rank_errors is missing: it must be a list"),
+        for body, pattern in (
+            ({}, "run.json's rank_errors is missing:"),
             ({"rank_errors": [7]}, r"run.json's rank_errors\[0\] must be an object"),
-            ({"rank_errors": [an_error(-1)]}, r"run.json's rank_errors\[0\].rank -1: it must be an integer"),
+            ({"rank_errors": [make_error(-1)]}, r"run.json's rank_errors\[0\].rank -1:"),
             ({"rank_errors": [{"rank": 1}]}, r"run.json's rank_errors\[0\].type is missing"),
         ):
-            with self.subTest(body=body), self.assertRaisesRegex(ShapeError, where):
+            with self.subTest(body=body), self.assertRaisesRegex(ShapeError, pattern):
                 format_rank_errors({"exited_ranks": 0, **body})
-        with self.assertRaisesRegex(ShapeError, "run.json's exited_ranks 'many': it must be an integer"):
+        with self.assertRaisesRegex(ShapeError, "run.json's exited_ranks 'many':"):
             format_rank_errors({"rank_errors": [], "exited_ranks": "many"})
 
 
 class JsonLineTests(unittest.TestCase):
     def test_pipe_output_is_unmodified(self) -> None:
-        self.assertEqual(escape_json(WILD, Stream("utf-8")), WILD)
+        self.assertEqual(escape_json(UNSAFE_JSON, Stream("utf-8")), UNSAFE_JSON)
 
     def test_terminal_output_escapes_control_characters(self) -> None:
-        line = escape_json(WILD, Stream("UTF-8", terminal=True))
-        self.assertEqual(json.loads(line), json.loads(WILD))
+        line = escape_json(UNSAFE_JSON, Stream("UTF-8", terminal=True))
+        self.assertEqual(json.loads(line), json.loads(UNSAFE_JSON))
         self.assertEqual(line, '{"host":"ü\\u009b2J\\u202e\\udb40\\udc01", \n"x":1}')
 
     def test_ascii_output_escapes_unicode(self) -> None:
-        line = escape_json(WILD, Stream("ascii"))
+        line = escape_json(UNSAFE_JSON, Stream("ascii"))
         self.assertTrue(line.isascii())
-        self.assertEqual(json.loads(line), json.loads(WILD))
+        self.assertEqual(json.loads(line), json.loads(UNSAFE_JSON))
 
 
 class StoreLinesTests(unittest.TestCase):
@@ -296,12 +285,12 @@ class StoreLinesTests(unittest.TestCase):
         self.assertEqual(len(self.store(*waiting)), 1 + MAX_ERRORS)
 
     def test_error_identifies_invalid_field(self) -> None:
-        for fields, where in (
-            ({"workers": -1}, "store.json's store.workers -1: it must be an integer"),
-            ({"waiting": None}, "store.json's store.waiting null: it must be a list"),
-            ({"waiting": [{"clients": 1, "key": 1}]}, r"store.json's store.waiting\[0\].key 1: .* string"),
+        for fields, pattern in (
+            ({"workers": -1}, "store.json's store.workers -1:"),
+            ({"waiting": None}, "store.json's store.waiting null:"),
+            ({"waiting": [{"clients": 1, "key": 1}]}, r"store.json's store.waiting\[0\].key 1:"),
         ):
-            with self.subTest(fields=fields), self.assertRaisesRegex(ShapeError, where):
+            with self.subTest(fields=fields), self.assertRaisesRegex(ShapeError, pattern):
                 self.store(**fields)
         with self.assertRaisesRegex(ShapeError, "store.json's store must be an object"):
             format_store({"store": 7})

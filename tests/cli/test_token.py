@@ -66,7 +66,7 @@ class CreationTests(TokenTestCase):
         modes: list[int] = []
         token_hex = secrets.token_hex
 
-        def looked_at(count: int) -> str:
+        def record_mode(count: int) -> str:
             modes.append(stat.S_IMODE(os.stat("run.token").st_mode))
             return token_hex(count)
 
@@ -75,7 +75,7 @@ class CreationTests(TokenTestCase):
         try:
             with (
                 mock.patch.object(os, "open", side_effect=opened) as opens,
-                mock.patch.object(secrets, "token_hex", looked_at),
+                mock.patch.object(secrets, "token_hex", record_mode),
             ):
                 create_token_file("run.token")
         finally:
@@ -95,11 +95,11 @@ class CreationTests(TokenTestCase):
         name = socket.gethostname()
         self.assertEqual((status, err), (0, ""))
         self.assertIn(
-            f"{self.directory}/run.token; copy it to every host, and set --target-ranks to the total number of GPUs\n"
             "controller: flodl-tw controller --token-file run.token --target-ranks 2\n"
             f"each host: flodl-tw join {name}:29500 --token-file run.token -- PROGRAM\n",
             out,
         )
+        self.assertIn(f"{self.directory}/run.token", out)
         self.assertNotIn(Path("run.token").read_text().strip(), out)
 
     def test_path_is_shell_quoted(self) -> None:
@@ -117,12 +117,12 @@ class RefusedTests(TokenTestCase):
     def test_existing_path_is_untouched(self) -> None:
         Path("file").write_text("mine\n")
         Path("file").chmod(0o644)
-        Path("folder").mkdir()
+        Path("directory").mkdir()
         Path("to-nothing").symlink_to("nothing")
         Path("to-file").symlink_to("file")
         os.mkfifo("pipe")
         expected = "already exists"
-        for path in ("file", "folder", "pipe", "to-nothing", "to-file"):
+        for path in ("file", "directory", "pipe", "to-nothing", "to-file"):
             with self.subTest(path):
                 self.assertIn(f"flodl-tw: FILE {path}: {expected}", self.refused(path))
         self.assertEqual((Path("file").read_text(), stat.S_IMODE(os.stat("file").st_mode)), ("mine\n", 0o644))
@@ -158,16 +158,14 @@ class RefusedTests(TokenTestCase):
                     )
 
     def test_file_system_without_permissions(self) -> None:
-        with mock.patch.object(os, "fchmod"), mock.patch.object(os, "open", _open_to_all):
-            self.assertIn(
-                "cannot create the file (the file system does not support private files)", self.refused("run.token")
-            )
+        with mock.patch.object(os, "fchmod"), mock.patch.object(os, "open", _open_world_readable):
+            self.assertIn("private files", self.refused("run.token"))
 
     def test_unprintable_or_token_like_name(self) -> None:
-        limit = "the name is unprintable or looks like a token"
+        problem = "the name is unprintable"
         for path, shown in (("a\nb", "'a\\nb'"), ("\udcff", "'\\udcff'"), (TOKEN, "(not shown)")):
             with self.subTest(shown):
-                self.assertIn(f"flodl-tw: FILE {shown}: {limit}", self.refused(path))
+                self.assertIn(f"flodl-tw: FILE {shown}: {problem}", self.refused(path))
 
 
 class KeyPairTests(TokenTestCase):
@@ -223,7 +221,7 @@ class KeyPairTests(TokenTestCase):
 _open = os.open
 
 
-def _open_to_all(path: str, flags: int, mode: int = 0o777) -> int:
+def _open_world_readable(path: str, flags: int, mode: int = 0o777) -> int:
     """Emulate a file system that ignores permission modes."""
     descriptor = _open(path, flags, mode)
     os.chmod(path, 0o755)

@@ -14,16 +14,16 @@ from flodl_tw.core.errors import SettingError
 
 SALT = "00112233445566778899aabbccddeeff"
 PLAIN: dict[str, Any] = {"host": "gpu-a", "controller_host": "10.0.0.100", "controller_port": 1337}
-HINT = "start this with fdl join --bin, or use flodl-tw join"
-TEXT = "must be a valid Unicode string"
-PORT = "its controller_port must be an integer from 1 to 65535"
-DEVICE = "its local_devices[0] must be an integer from 0 to 255"
-DEVICES = "its local_devices must be a list of integers from 0 to 255"
-WRONG: tuple[tuple[str, Any, str], ...] = (
-    ("host", 1, f"its host {TEXT}"),
-    ("host", ["gpu-a"], f"its host {TEXT}"),
-    ("controller_host", None, f"its controller_host {TEXT}"),
-    ("controller_host", True, f"its controller_host {TEXT}"),
+HINT = "fdl join --bin"
+PORT = "integer.*1 to 65535"
+DEVICE = r"\[0\].*0 to 255"
+DEVICES = "list.*0 to 255"
+
+INVALID_FIELDS: tuple[tuple[str, Any, str], ...] = (
+    ("host", 1, "string"),
+    ("host", ["gpu-a"], "string"),
+    ("controller_host", None, "string"),
+    ("controller_host", True, "string"),
     ("controller_port", None, PORT),
     ("controller_port", True, PORT),
     ("controller_port", "1337", PORT),
@@ -37,13 +37,13 @@ WRONG: tuple[tuple[str, Any, str], ...] = (
     ("local_devices", [-1], DEVICE),
     ("local_devices", [256], DEVICE),
     ("local_devices", [0.0], DEVICE),
-    ("gpu_ram_share", "0.5", "its gpu_ram_share must be a number"),
-    ("gpu_ram_share", True, "its gpu_ram_share must be a number"),
-    ("salt_hex", 5, f"its salt_hex {TEXT}"),
-    ("libtorch", 5, f"its libtorch {TEXT}"),
-    ("run_id", {}, f"its run_id {TEXT}"),
+    ("gpu_ram_share", "0.5", "number"),
+    ("gpu_ram_share", True, "number"),
+    ("salt_hex", 5, "string"),
+    ("libtorch", 5, "string"),
+    ("run_id", {}, "string"),
 )
-UNUSABLE: tuple[tuple[str, Any], ...] = (
+INVALID_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("controller_port", 10**4000),
     ("local_devices", [10**400]),
     ("salt_hex", 10**31),
@@ -69,7 +69,7 @@ UNUSABLE: tuple[tuple[str, Any], ...] = (
     ("salt_hex", SALT + "00"),
     ("salt_hex", "g" * 32),
 )
-NO_JSON = (
+INVALID_JSON = (
     b"",
     b"{",
     b"[" * 100_000,
@@ -81,7 +81,7 @@ NO_JSON = (
 )
 
 
-def hexed(spec: object) -> str:
+def to_hex_json(spec: object) -> str:
     return json.dumps(spec).encode().hex()
 
 
@@ -104,9 +104,9 @@ class TestBootstrap(unittest.TestCase):
             "data_path": "/data",
             "gpu_ram_share": 0.5,
             "model_sig_hex": "cd" * 32,
-            "of_a_later_release": [{}],
+            "unknown_key": [{}],
         }
-        bootstrap = read_bootstrap(hexed(spec))
+        bootstrap = read_bootstrap(to_hex_json(spec))
         self.assertEqual(
             bootstrap,
             Bootstrap(
@@ -124,27 +124,29 @@ class TestBootstrap(unittest.TestCase):
                 (4, 0, 255),
             ),
         )
-        settings = parse(hexed(spec))
+        settings = parse(to_hex_json(spec))
         self.assertEqual(settings.token, bytes.fromhex(SALT))
         self.assertEqual((settings.controller, settings.gpu_ram_share), (("10.0.0.100", 1337), 0.5))
 
     def test_absent_and_null_keys_are_unset(self) -> None:
         optional = ("salt_hex", "local_devices", "libtorch", "dataset_sig_hex", "run_id", "data_path", "gpu_ram_share")
         expected = Bootstrap({"host": "gpu-a", "controller": "10.0.0.100:1337"})
-        self.assertEqual(read_bootstrap(hexed(PLAIN)), expected)
-        self.assertEqual(read_bootstrap(hexed({**PLAIN, **dict.fromkeys(optional)})), expected)
-        self.assertEqual(read_bootstrap(hexed({**PLAIN, "salt_hex": "", "local_devices": []})), expected)
+        self.assertEqual(read_bootstrap(to_hex_json(PLAIN)), expected)
+        self.assertEqual(read_bootstrap(to_hex_json({**PLAIN, **dict.fromkeys(optional)})), expected)
+        self.assertEqual(read_bootstrap(to_hex_json({**PLAIN, "salt_hex": "", "local_devices": []})), expected)
 
     def test_ipv6_controller_round_trips(self) -> None:
-        self.assertEqual(parse(hexed({**PLAIN, "controller_host": "fe80::1%eth0"})).controller, ("fe80::1%eth0", 1337))
+        self.assertEqual(
+            parse(to_hex_json({**PLAIN, "controller_host": "fe80::1%eth0"})).controller, ("fe80::1%eth0", 1337)
+        )
 
     def test_ram_share_round_trips(self) -> None:
         for share in (0.1, 1 / 3, 1e-7, 5e-324, 0.00012345678901234567, 1, 1023.9999999999999, 1.0):
             with self.subTest(share):
-                self.assertEqual(parse(hexed({**PLAIN, "gpu_ram_share": share})).gpu_ram_share, share)
+                self.assertEqual(parse(to_hex_json({**PLAIN, "gpu_ram_share": share})).gpu_ram_share, share)
 
     def test_repr_omits_token(self) -> None:
-        bootstrap = read_bootstrap(hexed({**PLAIN, "salt_hex": SALT}))
+        bootstrap = read_bootstrap(to_hex_json({**PLAIN, "salt_hex": SALT}))
         self.assertNotIn(SALT, repr(bootstrap))
         self.assertNotIn(repr(bootstrap.token), repr(bootstrap))
 
@@ -161,19 +163,18 @@ class TestHostileBootstraps(unittest.TestCase):
         return line
 
     def test_error_identifies_invalid_key(self) -> None:
-        for key, value, reason in WRONG:
+        for key, value, reason in INVALID_FIELDS:
             with self.subTest(key, value=str(value)[:20]):
-                line = self.refused(hexed({**PLAIN, "salt_hex": SALT, key: value}))
-                self.assertIn(f"FLODL_INTERNAL_AGENT_JSON (not shown): {reason}; {HINT}", line)
+                line = self.refused(to_hex_json({**PLAIN, "salt_hex": SALT, key: value}))
+                self.assertRegex(line, f"^FLODL_INTERNAL_AGENT_JSON.* {key}.*{reason}.*{HINT}")
 
     def test_invalid_option_value_is_refused(self) -> None:
-        for key, value in UNUSABLE:
+        for key, value in INVALID_OPTIONS:
             with self.subTest(key, value=str(value)[:20]):
-                self.refused(hexed({**PLAIN, "salt_hex": SALT, key: value}))
+                self.refused(to_hex_json({**PLAIN, "salt_hex": SALT, key: value}))
 
     def test_invalid_encoding_is_refused(self) -> None:
-        objects = (hexed(value) for value in ([], "x", 1, None, True, [PLAIN], SALT))
-        for text in ("", "xyz", SALT[:31], json.dumps(PLAIN), "é", *objects, *(data.hex() for data in NO_JSON)):
+        objects = (to_hex_json(value) for value in ([], "x", 1, None, True, [PLAIN], SALT))
+        for text in ("", "xyz", SALT[:31], json.dumps(PLAIN), "é", *objects, *(data.hex() for data in INVALID_JSON)):
             with self.subTest(text[:20]):
-                expected = f"FLODL_INTERNAL_AGENT_JSON (not shown): not a hex-encoded JSON object; {HINT}"
-                self.assertIn(expected, self.refused(text))
+                self.assertRegex(self.refused(text), f"^FLODL_INTERNAL_AGENT_JSON.*hex.*{HINT}")

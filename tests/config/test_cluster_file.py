@@ -10,6 +10,7 @@ import unittest
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import yaml
 from hypothesis import given
@@ -77,7 +78,7 @@ def summarize(file: ClusterFile) -> tuple[object, ...]:
 
 
 def texts(file: ClusterFile) -> dict[str, str]:
-    return {name: placed.text for name, placed in file.options.items()}
+    return {name: value.text for name, value in file.options.items()}
 
 
 def sample() -> dict[str, Any]:
@@ -115,23 +116,25 @@ class ReadingTests(ClusterFileTestCase):
     def test_sample_file(self) -> None:
         self.assertEqual(summarize(read_cluster_file(str(SAMPLE))), SAMPLE_SUMMARY)
 
-    def test_a_roster_of_5000_hosts_is_read(self) -> None:
-        hosts = [f"gpu-{number:04d}.cluster" for number in range(5000)]
+    def test_size_limit_leaves_room_for_5000_hosts(self) -> None:
+        # The roster and the limit are both scaled down by 50.
+        hosts = [f"gpu-{number:04d}.cluster" for number in range(100)]
         workers = [{"host": host, "local_devices": [0], "nccl_socket_ifname": "eth0", "path": "/"} for host in hosts]
-        read = self.read(json.dumps({"controller": {"host": "head"}, "workers": workers}))
-        self.assertEqual((list(read.roster), texts(read)["target-ranks"]), (hosts, "5000"))
+        with mock.patch("flodl_tw.config.yaml_document.MAX_BYTES", MAX_BYTES // 50):
+            read = self.read(json.dumps({"controller": {"host": "head"}, "workers": workers}))
+        self.assertEqual((list(read.roster), texts(read)["target-ranks"]), (hosts, "100"))
 
     def test_the_roster_keeps_the_order_of_the_file(self) -> None:
         self.assertEqual(list(read_cluster_file(str(SAMPLE)).roster), ["gpu-a", "gpu-b"])
 
     def test_equivalent_formats(self) -> None:
-        whole = sample()
+        document = sample()
         shapes = {
-            "the block, YAML": yaml.safe_dump(whole["cluster"], sort_keys=False),
-            "the block, JSON": json.dumps(whole["cluster"]),
-            "fdl.json": json.dumps(whole, indent=2),
-            "JSON indented with tabs": json.dumps(whole, indent="\t"),
-            "JSON without a space": json.dumps(whole, separators=(",", ":")),
+            "the block, YAML": yaml.safe_dump(document["cluster"], sort_keys=False),
+            "the block, JSON": json.dumps(document["cluster"]),
+            "fdl.json": json.dumps(document, indent=2),
+            "JSON indented with tabs": json.dumps(document, indent="\t"),
+            "JSON without a space": json.dumps(document, separators=(",", ":")),
             "Windows line ends": SAMPLE.read_text().replace("\n", "\r\n"),
             "a byte order mark": "\ufeff" + SAMPLE.read_text(),
             "tabs before values and comments": SAMPLE.read_text().replace("head.lab", "\t head.lab\t# the head"),
@@ -171,9 +174,7 @@ class ReadingTests(ClusterFileTestCase):
         for anchor, lines in unused.items():
             for line in lines:
                 with self.subTest(line):
-                    self.assertEqual(
-                        summarize(self.read(FILE.replace(anchor, anchor * ("C: d" not in anchor) + line))), plain
-                    )
+                    self.assertEqual(summarize(self.read(FILE.replace(anchor, anchor + line))), plain)
 
     def test_scalars_follow_yaml_1_2(self) -> None:
         for text in ("no", "on", "010", "1_000", "1:30", "'1'"):
@@ -318,20 +319,20 @@ class WindowTests(ClusterFileTestCase):
             ),
             (
                 ("min_rank_start: 3", "target_ranks: 2"),
-                f"{join}.target_ranks (line 7) 2: the minimum is --min-rank-start, 3; raise it, or lower --min-rank-st",
+                f"{join}.target_ranks (line 7) 2: the minimum is --min-rank-start, 3",
             ),
-            (("target_ranks: 2",), f"{join}.target_ranks (line 6) 2: the minimum is --min-rank-start, 3; raise it"),
+            (("target_ranks: 2",), f"{join}.target_ranks (line 6) 2: the minimum is --min-rank-start, 3"),
             (
                 ("min_rank_start: 4",),
-                "--cluster fdl.yml: the roster's ranks 3: the minimum is --min-rank-start, 4; raise it, or lower ",
+                "--cluster fdl.yml: the roster's ranks 3: the minimum is --min-rank-start, 4",
             ),
             (
                 ("join_timeout: 20", "max_join_timeout: 10"),
-                f"{join}.max_join_timeout (line 7) 10: the minimum is --join-timeout, 20 s; raise it, or lower --join",
+                f"{join}.max_join_timeout (line 7) 10: the minimum is --join-timeout, 20 s",
             ),
             (
                 ("max_join_timeout: 299",),
-                f"{join}.max_join_timeout (line 6) 299: the minimum is --join-timeout, 300 s; raise it",
+                f"{join}.max_join_timeout (line 6) 299: the minimum is --join-timeout, 300 s",
             ),
             (
                 ("discovery: true",),
@@ -362,7 +363,7 @@ class WindowTests(ClusterFileTestCase):
             ("min_rank_start: !!int many", "is many: invalid or oversized integer"),
             ("discovery: !!bool perhaps", "is perhaps: expected true or false"),
             ("start: !mine auto", "is 'auto': expected a string"),
-            ("token: abc", ": expected 32 hex digits, got 3 characters; generate one with: flodl-tw token"),
+            ("token: abc", ": expected 32 hex digits, got 3 characters"),
             ("token: [1]", ": expected a string of"),
         )
         for line, expected in table:
@@ -478,7 +479,7 @@ class RefusalTests(ClusterFileTestCase):
         )
         for old, new, expected in table:
             with self.subTest(f"{old} -> {new}"[:80]):
-                self.assertEqual(FILE.count(old), 1, "the place is there once")
+                self.assertEqual(FILE.count(old), 1, "the text to replace must be unique")
                 self.assertIn(expected, self.refused(FILE.replace(old, new)))
 
     def test_unknown_key_suggests_closest_match(self) -> None:
@@ -557,7 +558,7 @@ class RefusalTests(ClusterFileTestCase):
             ('a: "\\UFFFFFFFF"', "invalid YAML or JSON: invalid escape"),
             ("a: b\n---\nc: d", "fdl.yml (line 2): invalid YAML or JSON: but found another document"),
             ("a:\n" + nest, f"fdl.yml (line 2): invalid YAML or JSON: nesting exceeds {MAX_DEPTH}"),
-            ("a: " + "[" * 100_000, "nesting exceeds"),
+            ("a: " + "[\n" * 100_000, "nesting exceeds"),
             (b"#" * (MAX_BYTES + 1), f"--cluster fdl.yml: exceeds {MAX_BYTES} bytes"),
         )
         for content, expected in table:

@@ -43,7 +43,7 @@ class DeclarationTests(unittest.TestCase):
         Options().parseOptions(shlex.split(CONTROLLER.example))
         for name, command in COMMANDS.items():
             argv = shlex.split(command.example.partition(" -- ")[0])
-            self.assertEqual(build_parser().parse_args([name, *argv]).command, name)
+            self.assertEqual(build_parser(name).parse_args([name, *argv]).command, name)
 
     def test_twistd_accepts_every_declared_option(self) -> None:
         self.assertEqual({name.rstrip("=") for name in Options().longOpt}, NAMES | {"help", "version"})

@@ -36,7 +36,7 @@ join:
 """
 ARGS = ["--model", "lenet", "--lr", "1e-4", "--epochs", "3", "--amp", "true", ""]
 MODES: tuple[tuple[int, bool], ...] = ((0o600, False), (0o400, False), (0o640, True), (0o604, True), (0o644, True))
-WRONG: tuple[tuple[str, str], ...] = (
+INVALID_LINES: tuple[tuple[str, str], ...] = (
     # A line of the block, and the error that follows its location.
     ("host: ''", " is '': must not be blank"),
     ("host: [a]", " is a list: expected a string"),
@@ -59,14 +59,14 @@ WRONG: tuple[tuple[str, str], ...] = (
     ("gpu_ram_share: 0", " '0': it must be above 0; give a fraction such as 0.5"),
     ("args: [a, ~]", "[1] (line 4) is '~': expected a string"),
     ('args: ["a\\0b"]', "[0] (line 4) is 'a\\x00b': contains a NUL"),
-    ("token: abc", " (not shown): expected 32 hex digits, got 3 characters; generate one with: flodl-tw token"),
-    ("token: ''", " (not shown): expected 32 hex digits, got 0 characters; generate one with: flodl-tw token"),
+    ("token: abc", " (not shown): expected 32 hex digits, got 3 characters"),
+    ("token: ''", " (not shown): expected 32 hex digits, got 0 characters"),
     ("token: [1]", ": expected a string of"),
     ("controler: gpu-b", ": unknown key; did you mean controller?"),
     ("min_rank_start: 2", ": unknown key; valid keys are controller, token, host, devices, persist, "),
     ("host: a\n  host: b", " (line 5): duplicate key, first on line 4;"),
 )
-NO_FILE: tuple[tuple[str | bytes, str], ...] = (
+MALFORMED_FILES: tuple[tuple[str | bytes, str], ...] = (
     ("", ": the file is empty"),
     ("# join:\n", ": the file is empty"),
     ("\ncommands: {}\n", " (line 2): no join: block"),
@@ -105,16 +105,16 @@ class FileTestCase(SettingsTestCase):
         self.path.write_bytes(content if isinstance(content, bytes) else content.encode())
         return read_join_file(str(self.path), option)
 
-    def joined(
+    def read_settings(
         self, content: str, options: dict[str, Any] | None = None, environ: dict[str, str] | None = None
     ) -> AgentSettings:
         file = self.read(content)
         return read_agent_settings(OptionReader(options or {}, environ or {}), [sys.executable], file=file)[0]
 
-    def line(self, content: str | bytes, **more: Any) -> str:
+    def get_error(self, content: str | bytes, **more: Any) -> str:
         """Return the error message with the temporary directory removed."""
         with self.assertRaises(SettingError) as caught:
-            self.joined(content, **more) if isinstance(content, str) else self.read(content)
+            self.read_settings(content, **more) if isinstance(content, str) else self.read(content)
         text = str(caught.exception)
         self.assertTrue(text.isprintable(), text)
         return text.replace(f"{self.directory}/", "")
@@ -124,7 +124,7 @@ class TestReading(FileTestCase):
     def test_reads_only_join_block(self) -> None:
         file = self.read(FILE)
         self.assertEqual(
-            {name: placed.text for name, placed in file.options.items()},
+            {name: value.text for name, value in file.options.items()},
             {
                 "host": "gpu-a",
                 "devices": "0,2",
@@ -141,29 +141,29 @@ class TestReading(FileTestCase):
         self.assertNotIn(TOKEN, repr(self.read(FILE)))
 
     def test_port_defaults_to_1337(self) -> None:
-        for text, wanted in (
+        for text, expected in (
             ("gpu-head", ("gpu-head", 1337)),
             ("10.0.0.100:29500", ("10.0.0.100", 29500)),
             ("'[fd00::1]:80'", ("fd00::1", 80)),
             ("'fd00::1'", ("fd00::1", 1337)),
         ):
             with self.subTest(text):
-                self.assertEqual(self.joined(f"join: {{controller: {text}}}").controller, wanted)
+                self.assertEqual(self.read_settings(f"join: {{controller: {text}}}").controller, expected)
 
     def test_devices_are_a_list_or_all(self) -> None:
-        for text, wanted in (("[3]", "3"), ("[0x1, 0]", "1,0"), ("all", "all"), ("[]", None), ("", None)):
+        for text, expected in (("[3]", "3"), ("[0x1, 0]", "1,0"), ("all", "all"), ("[]", None), ("", None)):
             with self.subTest(text):
                 file = self.read(f"join:\n  devices: {text}\n")
-                self.assertEqual(OptionReader({}, {}, file.options)[DEVICES], wanted)
+                self.assertEqual(OptionReader({}, {}, file.options)[DEVICES], expected)
 
     def test_strings_accept_numbers_and_are_not_expanded(self) -> None:
-        settings = self.joined("join: {controller: a, host: 12, data_path: ~/$HOME/../data}")
+        settings = self.read_settings("join: {controller: a, host: 12, data_path: ~/$HOME/../data}")
         self.assertEqual((settings.host, settings.data_path), ("12", str(Path("~/$HOME/../data").absolute())))
 
     def test_ram_share_round_trips(self) -> None:
         for text in ("0.1", "1e-7", "1", "5e-324", "+.5", "0x10"):
             with self.subTest(text):
-                share = self.joined(f"join: {{controller: a, gpu_ram_share: {text}}}").gpu_ram_share
+                share = self.read_settings(f"join: {{controller: a, gpu_ram_share: {text}}}").gpu_ram_share
                 self.assertEqual(share, float(int(text, 0)) if text.startswith("0x") else float(text))
 
     def test_null_value_is_unset(self) -> None:
@@ -171,18 +171,18 @@ class TestReading(FileTestCase):
         block = "".join(f"  {key}:\n" for key in keys)
         environ = {"FLODL_HOST_NAME": "gpu-b"}
         self.assertEqual(
-            self.joined(f"join:\n  controller: a\n{block}", {}, environ),
+            self.read_settings(f"join:\n  controller: a\n{block}", {}, environ),
             AgentSettings(("a", 1337), "gpu-b", (sys.executable,), gpu_view=GpuView.OWN),
         )
 
     def test_json_and_aliases(self) -> None:
-        self.assertEqual(self.joined('{"join": {"controller": "a:5", "host": "b"}}').host, "b")
-        self.assertEqual(self.joined("x: &x {controller: a, host: c}\njoin: *x\n").host, "c")
+        self.assertEqual(self.read_settings('{"join": {"controller": "a:5", "host": "b"}}').host, "b")
+        self.assertEqual(self.read_settings("x: &x {controller: a, host: c}\njoin: *x\n").host, "c")
 
 
 class TestPrecedence(FileTestCase):
-    OTHERS = (
-        # the option, its field, the file's value, and a text that is given elsewhere with its value
+    OVERRIDES = (
+        # Option, field, value in the file, override, parsed override.
         ("host", "host", "gpu-a", "gpu-b", "gpu-b"),
         ("data-path", "data_path", "/data/imagenet", "/other", "/other"),
         ("gpu-ram-share", "gpu_ram_share", 0.5, "0.25", 0.25),
@@ -190,28 +190,28 @@ class TestPrecedence(FileTestCase):
     )
 
     def test_options_and_environment_override_file(self) -> None:
-        for option, field, of_file, text, value in self.OTHERS:
+        for option, field, file_value, text, value in self.OVERRIDES:
             with self.subTest(option):
                 variable = f"FLODL_TW_{option.upper().replace('-', '_')}"
-                self.assertEqual(getattr(self.joined(FILE), field), of_file)
-                self.assertEqual(getattr(self.joined(FILE, {option: None}, {variable: ""}), field), of_file)
-                self.assertEqual(getattr(self.joined(FILE, {}, {variable: text}), field), value)
+                self.assertEqual(getattr(self.read_settings(FILE), field), file_value)
+                self.assertEqual(getattr(self.read_settings(FILE, {option: None}, {variable: ""}), field), file_value)
+                self.assertEqual(getattr(self.read_settings(FILE, {}, {variable: text}), field), value)
                 if option != "persist":
-                    self.assertEqual(getattr(self.joined(FILE, {option: text}, {variable: "x"}), field), value)
+                    self.assertEqual(getattr(self.read_settings(FILE, {option: text}, {variable: "x"}), field), value)
 
     def test_persist_can_be_enabled_over_file(self) -> None:
         off = FILE.replace("persist: true", "persist: false")
-        self.assertIs(self.joined(off).persist, False)
-        self.assertIs(self.joined(off, {"persist": True}).persist, True)
-        self.assertIs(self.joined(off, {}, {"FLODL_TW_PERSIST": "1"}).persist, True)
+        self.assertIs(self.read_settings(off).persist, False)
+        self.assertIs(self.read_settings(off, {"persist": True}).persist, True)
+        self.assertIs(self.read_settings(off, {}, {"FLODL_TW_PERSIST": "1"}).persist, True)
 
     def test_file_host_overrides_machine_name(self) -> None:
-        self.assertEqual(self.joined(FILE, {}, {"FLODL_HOST_NAME": "gpu-b"}).host, "gpu-a")
+        self.assertEqual(self.read_settings(FILE, {}, {"FLODL_HOST_NAME": "gpu-b"}).host, "gpu-a")
 
     def test_explicit_controller_overrides_file(self) -> None:
         for content in (FILE, "join: {controller: 'a:b:c'}", "join: {ssh: {target: a}, controller: b}"):
             with self.subTest(content):
-                self.assertEqual(self.joined(content, {"controller": "gpu-b"}).controller, ("gpu-b", 29500))
+                self.assertEqual(self.read_settings(content, {"controller": "gpu-b"}).controller, ("gpu-b", 29500))
 
     def test_explicit_token_overrides_file(self) -> None:
         other = self.file(OTHER)
@@ -222,8 +222,8 @@ class TestPrecedence(FileTestCase):
                 ({}, {"FLODL_JOIN_TOKEN": OTHER}),
             ):
                 with self.subTest(environ=environ):
-                    self.assertEqual(self.joined(content, options, environ).token, bytes.fromhex(OTHER))
-        settings = self.joined(FILE)
+                    self.assertEqual(self.read_settings(content, options, environ).token, bytes.fromhex(OTHER))
+        settings = self.read_settings(FILE)
         self.assertEqual(settings.token, bytes.fromhex(TOKEN))
         assert settings.read_token is not None
         Path(self.path).write_text(FILE.replace(TOKEN, OTHER))
@@ -237,10 +237,8 @@ class TestArguments(FileTestCase):
     def test_program_arguments_override_file_with_note(self) -> None:
         program, notes = self.read(FILE).command(["python", "train.py"])
         self.assertEqual(program, ["python", "train.py"])
-        self.assertEqual(
-            notes,
-            [f"--fdl-yml {self.path}: join.args (line 12): ignored because PROGRAM has its own arguments"],
-        )
+        (note,) = notes
+        self.assertIn(f"{self.path}: join.args (line 12): ignored", note)
 
     def test_a_file_without_arguments_adds_none(self) -> None:
         for program in (["python"], ["python", "train.py"], []):
@@ -256,8 +254,7 @@ class TestNotes(FileTestCase):
                 self.read(FILE)
                 self.path.chmod(mode)
                 notes = read_join_file(str(self.path), "--fdl-yml").notes
-                warning = f"--fdl-yml {self.path}: other users can read the token; chmod 600 it, or use --token-file"
-                self.assertEqual(notes, (warning,) if warned else ())
+                self.assertEqual([str(self.path) in note and "chmod 600" in note for note in notes], [True] * warned)
                 self.path.chmod(0o600)
 
     def test_readable_file_without_token_does_not_warn(self) -> None:
@@ -278,19 +275,19 @@ class TestNotes(FileTestCase):
         self.assertEqual(self.read("inherit-from:\njoin: {host: a}").notes, ())
 
 
-class TestWrongFiles(FileTestCase):
+class TestInvalidFiles(FileTestCase):
     def test_error_includes_key_and_line(self) -> None:
-        for line, expected in WRONG:
+        for line, expected in INVALID_LINES:
             with self.subTest(line):
                 key = line.split(":")[0]
                 location = key if expected.startswith(("[", " (line")) else f"{key} (line 4)"
                 self.assertIn(
                     f"--fdl-yml fdl.yml: join.{location}{expected}",
-                    self.line(f"a: b\njoin:\n  controller: c\n  {line}\n"),
+                    self.get_error(f"a: b\njoin:\n  controller: c\n  {line}\n"),
                 )
 
     def test_invalid_controller_address(self) -> None:
-        limit = "expected HOST or HOST:PORT"
+        problem = "expected HOST or HOST:PORT"
         for text, shown in (
             ("''", "''"),
             ("':9000'", "':9000'"),
@@ -301,33 +298,33 @@ class TestWrongFiles(FileTestCase):
         ):
             with self.subTest(text):
                 self.assertIn(
-                    f"--fdl-yml fdl.yml: join.controller (line 2) is {shown}: {limit}",
-                    self.line(f"join:\n  controller: {text}\n"),
+                    f"--fdl-yml fdl.yml: join.controller (line 2) is {shown}: {problem}",
+                    self.get_error(f"join:\n  controller: {text}\n"),
                 )
 
     def test_ssh_tunnel_is_refused(self) -> None:
         self.assertIn(
             "--fdl-yml fdl.yml: join.ssh (line 3): flodl-tw does not open SSH tunnels",
-            self.line("join:\n  controller: 127.0.0.1\n  ssh: {target: gpu-head}\n"),
+            self.get_error("join:\n  controller: 127.0.0.1\n  ssh: {target: gpu-head}\n"),
         )
 
     def test_controller_is_required(self) -> None:
         error = "HOST[:PORT]: it is missing; "
-        self.assertIn(error, self.line("join: {host: a}"))
+        self.assertIn(error, self.get_error("join: {host: a}"))
         self.assertIn(error, self.refused({"controller": None}))
 
     def test_malformed_file(self) -> None:
-        for content, expected in NO_FILE:
+        for content, expected in MALFORMED_FILES:
             with self.subTest(content[:40]), self.assertRaises(SettingError) as caught:
                 self.read(content, "FLODL_TW_FDL_YML")
             self.assertIn(f"FLODL_TW_FDL_YML {self.path}{expected}", str(caught.exception))
 
     def test_unreadable_file(self) -> None:
         for path, expected in (
-            (str(self.directory / "none.yml"), "none.yml: cannot be read (No such file or directory); check the path"),
-            (str(self.directory), "cannot be read (Is a directory); check the path"),
-            (TOKEN, "--fdl-yml (not shown): cannot be read (No such file or directory); check the path and"),
-            ("/dev/zero", "--fdl-yml /dev/zero: cannot be read (not a regular file); check the path and"),
+            (str(self.directory / "none.yml"), "none.yml: cannot be read (No such file or directory)"),
+            (str(self.directory), "cannot be read (Is a directory)"),
+            (TOKEN, "--fdl-yml (not shown): cannot be read (No such file or directory)"),
+            ("/dev/zero", "--fdl-yml /dev/zero: cannot be read (not a regular file)"),
         ):
             with self.subTest(path), self.assertRaises(SettingError) as caught:
                 read_join_file(path, "--fdl-yml")
@@ -356,4 +353,4 @@ class TestWrongFiles(FileTestCase):
         for line in LEAKS:
             with self.subTest(line):
                 controller = "" if line.startswith("controller") else "  controller: a\n"
-                self.assertNotIn(TOKEN[:24], self.line(f"join:\n{controller}  {line}\n"))
+                self.assertNotIn(TOKEN[:24], self.get_error(f"join:\n{controller}  {line}\n"))

@@ -21,9 +21,9 @@ def read(**options: object) -> OptionReader:
 
 
 class OptionTestCase(unittest.TestCase):
-    def refused(self, ask: Callable[[], object]) -> str:
+    def refused(self, read_value: Callable[[], object]) -> str:
         with self.assertRaises(SettingError) as caught:
-            ask()
+            read_value()
         return str(caught.exception)
 
 
@@ -31,7 +31,7 @@ class SourceTests(OptionTestCase):
     def test_precedence_and_error_source(self) -> None:
         location = "--fdl-yml fdl.yml: join.nproc (line 3)"
         file = {"nproc": SourcedValue("0", location)}
-        for options, environ, text, source, by_file in (
+        for options, environ, text, source, is_from_file in (
             ({}, {}, "0", location, True),
             ({"nproc": None}, {"FLODL_TW_NPROC": ""}, "0", location, True),
             ({}, {"FLODL_TW_NPROC": "-1"}, "-1", "FLODL_TW_NPROC", False),
@@ -41,15 +41,15 @@ class SourceTests(OptionTestCase):
             with self.subTest(options=options, environ=environ):
                 reader = OptionReader(options, environ).with_file(file)
                 self.assertEqual(reader.source(NPROC), source)
-                self.assertIs(reader.is_from_file(NPROC), by_file)
+                self.assertIs(reader.is_from_file(NPROC), is_from_file)
                 error = f"{source} {text!r}: expected an integer from 1 to 256;"
                 self.assertIn(error, self.refused(lambda reader=reader: reader[NPROC]))
         self.assertIsNone(OptionReader({}, {}, file)[HOST])
 
     def test_boolean_variable_overrides_file(self) -> None:
-        for text, of_file, expected in (("0", "1", False), ("1", "0", True), ("", "1", True), ("", "0", False)):
-            with self.subTest(text, file=of_file):
-                file = {"persist": SourcedValue(of_file, "fdl.yml")}
+        for text, file_value, expected in (("0", "1", False), ("1", "0", True), ("", "1", True), ("", "0", False)):
+            with self.subTest(text, file=file_value):
+                file = {"persist": SourcedValue(file_value, "fdl.yml")}
                 self.assertIs(OptionReader({}, {"FLODL_TW_PERSIST": text}, file)[PERSIST], expected)
 
     def test_environment_options_can_be_disabled(self) -> None:

@@ -88,4 +88,4 @@ class JoinTests(FileTestCase):
         self.assertEqual(read.args, ("--name", "a b"))
         self.assertEqual([read.options[name].text for name in ("devices", "persist")], ["0,1", "True"])
         self.assertIn("~ is not expanded", read.notes[0])
-        self.assertIn("pass --nproc", self.line("join: {nproc: 2}"))
+        self.assertIn("pass --nproc", self.get_error("join: {nproc: 2}"))

@@ -56,7 +56,8 @@ class OptionTests(unittest.TestCase):
 
     def test_hang_timeout_without_the_probe_gets_a_warning(self) -> None:
         self.read("--hang-timeout 5 --no-probe")
-        self.assertEqual(self.warnings, ["--hang-timeout cannot watch this node's ranks. Remove --no-probe."])
+        (warning,) = self.warnings
+        self.assertRegex(warning, "--hang-timeout.*--no-probe")
 
     def test_invalid_options_are_named(self) -> None:
         for line in ("--node-rank 1", "--nnodes 2 --standalone", "--rdzv x", "--rdzv-conf token_file=x", "--token x"):

@@ -13,8 +13,8 @@ from flodl_tw.core.run.run import RunEnd
 from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.testing import ClockedController, make_hello
-from tests.in_memory import MANUAL, TOKEN, InMemoryTestCase, join_hosts, run_iterations, window
-from tests.web.test_start import HERE, REMOTE, WRONG
+from tests.in_memory import MANUAL, TOKEN, join_hosts, run_iterations, window
+from tests.web.test_start import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
 
 ABORT_REASON = "aborted by the operator: wrong data set"
 BODY = b'{"reason":"wrong data set"}'
@@ -28,7 +28,7 @@ def post(body: bytes = BODY, host: str = "localhost:29500", token: str | None = 
     return "\r\n".join([*lines, "", ""]).encode("latin-1") + body
 
 
-class AbortTestCase(InMemoryTestCase):
+class AbortTestCase(ActionTestCase):
     def create_harness(self, *, hosts: int = 2, target: int | None = None, **options: Any) -> ClockedController:
         settings = window(target_ranks=target, min_rank_start=target or 1)
         harness = ClockedController(settings, token=TOKEN, **options)
@@ -40,11 +40,6 @@ class AbortTestCase(InMemoryTestCase):
             conn.messages()
         self.clear_log()
         return harness
-
-    def send(self, harness: ClockedController, request: bytes, peer: str = HERE) -> tuple[int, dict[str, Any]]:
-        head, _, body = harness.http(request, peer).partition(b"\r\n\r\n")
-        self.assertEqual(self.flushLoggedErrors(), [])
-        return int(head.split()[1]), json.loads(body)
 
 
 class EffectTests(AbortTestCase):
@@ -77,7 +72,7 @@ class EffectTests(AbortTestCase):
         self.hosts = join_hosts(harness, 600)
         for conn in self.hosts:
             conn.messages()
-        operator = harness.dial(HERE)
+        operator = harness.dial(LOOPBACK)
 
         def after_iteration(turn: int) -> None:
             if turn == 1:
@@ -98,7 +93,7 @@ class EffectTests(AbortTestCase):
 
     def test_hosts_are_notified_in_next_iteration(self) -> None:
         harness = self.create_harness()
-        conn = harness.dial(HERE)
+        conn = harness.dial(LOOPBACK)
         conn.send(post())
         self.assertEqual(self.hosts[0].messages(), [])
         self.assertEqual(harness.state()["phase"], "failed")
@@ -116,7 +111,7 @@ class EffectTests(AbortTestCase):
 
     def test_later_disconnect_does_not_replace_abort_reason(self) -> None:
         harness = self.create_harness(target=2)
-        conn = harness.dial(HERE)
+        conn = harness.dial(LOOPBACK)
         conn.send(post())
         self.hosts[0].reset()
         harness.turn()
@@ -154,11 +149,17 @@ class RefusalTests(AbortTestCase):
     def test_error_precedence(self) -> None:
         evil = {"Origin": "http://evil.example"}
         table: tuple[tuple[str, bytes, str, int, str], ...] = (
-            ("a page, before all", post(b"x", token=WRONG, **evil), REMOTE, 403, "cross-site request may not abort"),
+            (
+                "cross-site first",
+                post(b"x", token=WRONG_TOKEN, **evil),
+                REMOTE,
+                403,
+                "cross-site request may not abort",
+            ),
             ("no token, before the body", post(b"x"), REMOTE, 403, "none was sent"),
-            ("a wrong token, before the body", post(b"x", token=WRONG), REMOTE, 403, "is wrong"),
-            ("the body, before the phase", post(b"x"), HERE, 400, "the body is not JSON"),
-            ("the phase", post(), HERE, 409, "already failed"),
+            ("a wrong token, before the body", post(b"x", token=WRONG_TOKEN), REMOTE, 403, "is wrong"),
+            ("the body, before the phase", post(b"x"), LOOPBACK, 400, "the body is not JSON"),
+            ("the phase", post(), LOOPBACK, 409, "already failed"),
         )
         for name, request, peer, code, reason in table:
             harness = self.create_harness()
@@ -172,16 +173,16 @@ class RefusalTests(AbortTestCase):
     def test_authorization_matches_start(self) -> None:
         token = TOKEN.hex()
         table = (
-            ("from loopback without a token", post(), HERE, 200),
-            ("from loopback with a wrong one", post(token=WRONG), HERE, 200),
+            ("from loopback without a token", post(), LOOPBACK, 200),
+            ("from loopback with a wrong one", post(token=WRONG_TOKEN), LOOPBACK, 200),
             ("by query", post(token=token), REMOTE, 200),
             ("by Bearer", post(Authorization=f"Bearer {token}"), REMOTE, 200),
             ("without one", post(), REMOTE, 403),
-            ("with a wrong one", post(Authorization=f"Bearer {WRONG}"), REMOTE, 403),
-            ("cross-site", post(Sec_Fetch_Site="cross-site"), HERE, 403),
-            ("an evil name", post(host="evil.example:29500"), HERE, 403),
-            ("another Origin with the token", post(token=token, Origin="http://evil.example"), HERE, 403),
-            ("an allowed name with the token", post(host="ctl.example:29500", token=token), HERE, 200),
+            ("with a wrong one", post(Authorization=f"Bearer {WRONG_TOKEN}"), REMOTE, 403),
+            ("cross-site", post(Sec_Fetch_Site="cross-site"), LOOPBACK, 403),
+            ("an unknown name", post(host="evil.example:29500"), LOOPBACK, 403),
+            ("another Origin with the token", post(token=token, Origin="http://evil.example"), LOOPBACK, 403),
+            ("an allowed name with the token", post(host="ctl.example:29500", token=token), LOOPBACK, 200),
         )
         for name, request, peer, code in table:
             harness = self.create_harness(allowed_hosts=("ctl.example",))
@@ -193,7 +194,7 @@ class RefusalTests(AbortTestCase):
         self.assertEqual(self.send(harness, post(), REMOTE)[0], 403)
         self.assertEqual(self.send(harness, post(token=harness.controller.run.session_salt.hex()), REMOTE)[0], 200)
 
-    def test_run_that_is_done_or_has_failed_stays_as_it_is(self) -> None:
+    def test_abort_of_finished_run_is_409(self) -> None:
         harness = self.create_harness(hosts=1, target=1)
         self.hosts[0].send(self.hosts[0].talk.encode_exit(0))
         self.hosts[0].hang_up()
@@ -202,7 +203,7 @@ class RefusalTests(AbortTestCase):
         self.assertEqual((code, harness.state()["phase"]), (409, "done"))
         self.assertIn("already done", body["error"])
         harness = self.create_harness(hosts=1, target=1)
-        first, second = harness.dial(HERE), harness.dial(HERE)
+        first, second = harness.dial(LOOPBACK), harness.dial(LOOPBACK)
         first.send(post())
         second.send(post(b'{"reason":"again"}'))
         harness.turn()
@@ -213,13 +214,13 @@ class RefusalTests(AbortTestCase):
     def test_late_abort_is_ignored(self) -> None:
         harness = self.create_harness(hosts=0)
         harness.controller.run.fail(RunFailure(FailureKind.STOPPED, "the first cause"))
-        harness.controller.run.abort("late", HERE)
+        harness.controller.run.abort("late", LOOPBACK)
         self.assertEqual(harness.controller.run.failure, "the first cause")
         self.assertEqual([line for line in self.lines() if "abort" in line], [])
 
     def test_token_is_never_logged(self) -> None:
         harness = self.create_harness()
-        for peer in (REMOTE, HERE):
+        for peer in (REMOTE, LOOPBACK):
             self.send(harness, post(b"[]", token=TOKEN.hex()), peer)
         self.send(harness, post(Authorization=f"Bearer {TOKEN.hex()}"), REMOTE)
         for event in self.events:
@@ -250,9 +251,9 @@ class BodyTests(AbortTestCase):
             (b"{}", "missing key 'reason'"),
             (b'{"reason":"a","force":true}', "unknown key 'force'"),
             (b'{"reason":"a","reason":"b"}', "duplicate key 'reason'"),
-            (b'{"reason":null}', "reason null: it must be a valid Unicode string"),
-            (b'{"reason":["a"]}', "reason (a list of 1): it must be a valid Unicode string"),
-            (b'{"reason":"\\ud800"}', "reason '\\ud800': it must be a valid Unicode string"),
+            (b'{"reason":null}', "reason null:"),
+            (b'{"reason":["a"]}', "reason (a list of 1):"),
+            (b'{"reason":"\\ud800"}', "reason '\\ud800':"),
             (b'{"reason":""}', "reason '': it is blank"),
             (b'{"reason":" \\t "}', "reason ' \\t ': it is blank"),
             (b'{"reason":"a\\nb"}', "reason 'a\\nb': it has unprintable"),

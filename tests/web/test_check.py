@@ -11,8 +11,9 @@ from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.wire.messages import Accept, Hello, Reject
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.hello_json import hello_to_json
-from tests.in_memory import TOKEN, InMemoryTestCase, window
-from tests.web.test_start import HERE, REMOTE, WRONG
+from tests.in_memory import TOKEN, window
+from tests.web.test_abort import post as abort_request
+from tests.web.test_start import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
 
 VALID = make_hello("gpu-b", 2)
 FIRST = make_hello("gpu-a", 2, nccl_version=(2, 27, 3), run_id="publish-7", model_sig=bytes(range(32)))
@@ -40,19 +41,15 @@ REFUSED: tuple[tuple[Hello, int, str], ...] = (
 )
 
 
-def post(body: bytes, host: str = "localhost:29500", token: str | None = None, **headers: str) -> bytes:
-    """Build a request. Underscores in header names become hyphens."""
-    target = "/check" if token is None else f"/check?token={token}"
-    lines = [f"POST {target} HTTP/1.1", f"Host: {host}", f"Content-Length: {len(body)}"]
-    lines += [f"{name.replace('_', '-')}: {value}" for name, value in headers.items()]
-    return "\r\n".join([*lines, "", ""]).encode("latin-1") + body
+def post(body: bytes, **options: Any) -> bytes:
+    return abort_request(body, **options).replace(b"/abort", b"/check", 1)
 
 
 def body_of(hello: Hello = VALID, version: int = 4) -> bytes:
     return json.dumps(hello_to_json(hello, version)).encode()
 
 
-def observed(harness: ClockedController) -> tuple[Any, ...]:
+def snapshot_state(harness: ClockedController) -> tuple[Any, ...]:
     """Return the run state that a hello could change."""
     run = harness.controller.run
     return (
@@ -66,7 +63,7 @@ def observed(harness: ClockedController) -> tuple[Any, ...]:
     )
 
 
-class CheckTestCase(InMemoryTestCase):
+class CheckTestCase(ActionTestCase):
     def create_harness(self, settings: RunSettings | None = None, **options: Any) -> ClockedController:
         harness = ClockedController(settings or window(min_rank_start=99), **options)
         credentials = {"token": options["token"]} if "token" in options else {}
@@ -75,11 +72,6 @@ class CheckTestCase(InMemoryTestCase):
         harness.turn()
         self.clear_log()
         return harness
-
-    def send(self, harness: ClockedController, request: bytes, peer: str = HERE) -> tuple[int, dict[str, Any]]:
-        head, _, body = harness.http(request, peer).partition(b"\r\n\r\n")
-        self.assertEqual(self.flushLoggedErrors(), [])
-        return int(head.split()[1]), json.loads(body)
 
 
 class ResponseTests(CheckTestCase):
@@ -107,10 +99,10 @@ class ResponseTests(CheckTestCase):
 
     def test_check_has_no_side_effects(self) -> None:
         harness = self.create_harness()
-        before = observed(harness)
+        before = snapshot_state(harness)
         for hello, version in [(VALID, 4), *((hello, version) for hello, version, _ in REFUSED)]:
             self.assertEqual(self.send(harness, post(body_of(hello, version)))[0], 200)
-            self.assertEqual(observed(harness), before, hello)
+            self.assertEqual(snapshot_state(harness), before, hello)
         self.assertEqual(self.lines(), [])
 
     def test_check_sets_no_constraints(self) -> None:
@@ -142,7 +134,7 @@ class ResponseTests(CheckTestCase):
     def test_window_is_closed_as_soon_as_target_is_reached(self) -> None:
         harness = ClockedController(window(target_ranks=1))
         harness.dial().join(host="gpu-a")
-        conn = harness.dial(HERE)
+        conn = harness.dial(LOOPBACK)
         conn.send(post(body_of()))
         self.assertIn(b'"word":"window-closed"', conn.received())
 
@@ -152,14 +144,14 @@ class ResponseTests(CheckTestCase):
         full = body_of(make_hello("gpu-b", gpus=gpus))
         complete = full[:-1] + b" " * (65_536 - len(full)) + b"}"
         self.assertEqual(self.send(harness, post(complete)), (200, {"admitted": True, "ranks": [2]}))
-        conn = harness.dial(HERE)
+        conn = harness.dial(LOOPBACK)
         conn.send(post(complete + b" ")[:-65_537])
         self.assertIn(b" 413 ", conn.received()[:20])
 
     def test_fragmented_and_chunked_bodies_are_accepted(self) -> None:
         harness = self.create_harness()
         body = body_of()
-        conn = harness.dial(HERE)
+        conn = harness.dial(LOOPBACK)
         for byte in post(body):
             conn.send(bytes((byte,)))
         harness.turn()
@@ -172,7 +164,7 @@ class ResponseTests(CheckTestCase):
 
     def test_invalid_body_is_400(self) -> None:
         harness = self.create_harness()
-        before = observed(harness)
+        before = snapshot_state(harness)
         for body, error in (
             (b"", "the body is not JSON"),
             (b"[" * 65_536, "the body is nested deeper than 64"),
@@ -185,41 +177,41 @@ class ResponseTests(CheckTestCase):
             code, result = self.send(harness, post(body))
             self.assertEqual((code, list(result)), (400, ["error"]), body[:40])
             self.assertIn(error, result["error"])
-        self.assertEqual(observed(harness), before)
+        self.assertEqual(snapshot_state(harness), before)
 
 
 class AccessTests(CheckTestCase):
     def test_open_admission_needs_no_token(self) -> None:
         harness = self.create_harness()
         for peer, request in (
-            (HERE, post(body_of())),
+            (LOOPBACK, post(body_of())),
             (REMOTE, post(body_of(), host="10.0.0.100:29500")),
-            (REMOTE, post(body_of(), token=WRONG)),
+            (REMOTE, post(body_of(), token=WRONG_TOKEN)),
         ):
             self.assertEqual(self.send(harness, request, peer)[0], 200)
 
     def test_token_is_required_even_from_loopback(self) -> None:
         token = TOKEN.hex()
         harness = self.create_harness(token=TOKEN)
-        for peer in (HERE, "::1", REMOTE):
+        for peer in (LOOPBACK, "::1", REMOTE):
             for request, code in (
                 (post(body_of(), token=token), 200),
                 (post(body_of(), Authorization=f"Bearer {token}"), 200),
                 (post(body_of()), 403),
-                (post(body_of(), token=WRONG), 403),
-                (post(body_of(), Authorization=f"Bearer {WRONG}"), 403),
+                (post(body_of(), token=WRONG_TOKEN), 403),
+                (post(body_of(), Authorization=f"Bearer {WRONG_TOKEN}"), 403),
             ):
                 self.assertEqual(self.send(harness, request, peer)[0], code, (peer, request))
 
     def test_unauthorized_response_reveals_no_state(self) -> None:
         formed = self.create_harness(window(target_ranks=2), token=TOKEN)
         harnesses = (self.create_harness(token=TOKEN), ClockedController(token=TOKEN), formed)
-        for token, fragment in ((None, "none was sent"), (WRONG, "the one sent is wrong")):
+        for token, fragment in ((None, "none was sent"), (WRONG_TOKEN, "the one sent is wrong")):
             responses = {
                 # The Date header may differ between responses.
                 re.sub(rb"Date: [^\r]+\r\n", b"", harness.http(post(body, token=token), peer))
                 for harness in harnesses
-                for peer in (HERE, REMOTE)
+                for peer in (LOOPBACK, REMOTE)
                 for body in (body_of(), body_of(make_hello("gpu-a")), body_of(version=3), b"", b"[" * 60_000)
             }
             self.assertEqual(len(responses), 1, responses)
@@ -231,7 +223,7 @@ class AccessTests(CheckTestCase):
             for request in (
                 post(body_of(), token=token, Origin="http://evil.example"),
                 post(body_of(), token=token, Sec_Fetch_Site="cross-site"),
-                post(body_of(), host="evil.example:29500", token=WRONG),
+                post(body_of(), host="evil.example:29500", token=WRONG_TOKEN),
             ):
                 code, result = self.send(harness, request)
                 self.assertEqual((code, list(result)), (403, ["error"]))

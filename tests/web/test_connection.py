@@ -41,7 +41,7 @@ WITHIN_LIMITS = (
     ("escaped UTF-8", b"GET /%C3%BC HTTP/1.1\r\n" + HOST + b"\r\n", 404),
     ("a header that is not UTF-8", b"GET / HTTP/1.1\r\nHost: \xff\r\n\r\n", 200),
     ("headers that only look like Host", b"GET / HTTP/1.1\r\nHost: x\r\nX-Host: y\r\nHosts: z\r\n\r\n", 200),
-    ("a second Host that goes on another header", b"GET / HTTP/1.1\r\nHost: a\r\nX: y\r\n Host: b\r\n\r\n", 200),
+    ("Host in a folded header line", b"GET / HTTP/1.1\r\nHost: a\r\nX: y\r\n Host: b\r\n\r\n", 200),
 )
 REJECTED = (
     ("a start line of 2,049 bytes", line_of(2049) + b"\r\n" + HOST + b"\r\n", 414),
@@ -60,9 +60,9 @@ REJECTED = (
     ("the same, with Expect", b"POST / HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 4097\r\n\r\n", 413),
     ("a check's body of 64 KiB + 1", post(b"/check", b"65537"), 413),
     ("an abort's body of 4,097", post(b"/abort", b"4097"), 413),
-    ("a check spelled otherwise", post(b"/%63heck", b"4097"), 413),
+    ("a percent-encoded /check", post(b"/%63heck", b"4097"), 413),
     ("a check in the query", post(b"/start?/check", b"4097"), 413),
-    ("a path that begins like it", post(b"/checks", b"4097"), 413),
+    ("a path with the prefix /check", post(b"/checks", b"4097"), 413),
     ("two Hosts", b"GET / HTTP/1.1\r\nHost: a\r\nHOST: b\r\n\r\n", 400),
     ("the same Host twice", b"GET / HTTP/1.1\r\nHost: a\r\nHost: a\r\n\r\n", 400),
     ("an escaped path that is not UTF-8", b"GET /%ff HTTP/1.1\r\n" + HOST + b"\r\n", 400),
@@ -73,7 +73,7 @@ UNPARSED = (
     ("a path that is not ASCII", b"GET /\xff HTTP/1.1\r\n" + HOST + b"\r\n"),
     ("no path at all", b"POST\r\nContent-Length: 4097\r\n\r\n"),
     ("a header that has no colon", b"GET / HTTP/1.1\r\nno colon\r\n\r\n"),
-    ("a length that is no number", post(b"/start", b"x")),
+    ("a non-numeric length", post(b"/start", b"x")),
     ("two lengths", b"POST / HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 1\r\n\r\n"),
     ("both length and chunking", b"POST / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n"),
     ("an invalid chunk size", b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n"),
@@ -141,10 +141,10 @@ class RequestTests(ConnectionTestCase):
     def test_pipelined_request_is_ignored(self) -> None:
         smuggled = b"POST /abort HTTP/1.1\r\nHost: localhost\r\n\r\n"
         for name, request, code in (
-            ("behind no body", b"GET /nope HTTP/1.1\r\nHost: localhost\r\n\r\n", 404),
-            ("behind a body", post(b"/start", b"3", b"abc"), 409),
-            ("in its chunked body's place", b"PUT /start HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 405),
-            ("behind a refused one", post(b"/start", b"4097"), 413),
+            ("after an empty body", b"GET /nope HTTP/1.1\r\nHost: localhost\r\n\r\n", 404),
+            ("after a body", post(b"/start", b"3", b"abc"), 409),
+            ("after a chunked body", b"PUT /start HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 405),
+            ("after a refused request", post(b"/start", b"4097"), 413),
         ):
             for size in (1 << 16, 1):
                 with self.subTest(name, size=size):

@@ -104,9 +104,9 @@ class ListeningTests(StreamTestCase):
     def test_shutdown_flushes_run_ended(self) -> None:
         conn = self.listen()
         conn.received()
-        gone = self.harness.server.stopService()
+        stopped = self.harness.server.stopService()
         self.harness.turn()
-        self.successResultOf(gone)
+        self.successResultOf(stopped)
         self.assertEqual(self.read_events(conn), [("2", "run-ended")])
         self.assertTrue(conn.closed)
         self.assert_idle(self.harness)

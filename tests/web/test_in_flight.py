@@ -22,10 +22,10 @@ STATE = b"GET /state.json HTTP/1.1\r\nHost: ctl\r\n\r\n"
 
 class Reader:
     def __init__(self) -> None:
-        self.cut = False
+        self.is_evicted = False
 
     def evict(self) -> None:
-        self.cut = True
+        self.is_evicted = True
 
 
 class UnreadTests(InMemoryTestCase):
@@ -45,8 +45,8 @@ class UnreadTests(InMemoryTestCase):
         for conn in stuck:
             conn.send(STATE)
         harness.turn()
-        cut = [conn.closed for conn in stuck]
-        self.assertEqual(cut, [True] * (500 - MAX_RESPONSES) + [False] * MAX_RESPONSES)
+        is_evicted = [conn.closed for conn in stuck]
+        self.assertEqual(is_evicted, [True] * (500 - MAX_RESPONSES) + [False] * MAX_RESPONSES)
         self.assertEqual(harness.ends(), {"unread-answer": 500 - MAX_RESPONSES})
         self.assertTrue(harness.http(STATE).startswith(b"HTTP/1.1 200 "))
         join_hosts(harness, 1)
@@ -122,9 +122,9 @@ class UnreadTests(InMemoryTestCase):
         self.assertEqual(len(responses), 5)
         other, last = Reader(), Reader()
         responses.add(other, b"o" * 60)
-        self.assertTrue(all(reader.cut for reader in many))
+        self.assertTrue(all(reader.is_evicted for reader in many))
         responses.add(last, b"l" * 1000)
-        self.assertEqual((other.cut, last.cut, len(responses)), (True, False, 1))
+        self.assertEqual((other.is_evicted, last.is_evicted, len(responses)), (True, False, 1))
         responses.remove(last)
         responses.remove(last)
         self.assertEqual(len(responses), 0)

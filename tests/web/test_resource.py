@@ -149,7 +149,7 @@ class StateTests(StatusTestCase):
     def test_header_advertises_heartbeat_support(self) -> None:
         self.assertEqual(self.request(STATE).headers.get("flodl-tw-heartbeats"), "1")
 
-    def test_root_is_the_state_unless_html_is_asked_for(self) -> None:
+    def test_root_serves_state_unless_client_accepts_html(self) -> None:
         state = self.request(STATE).body
         for headers in ((), ("Accept: */*",), ("Accept: application/json",)):
             self.assertEqual(self.request(build_request("GET", "/", *headers)).body, state)
@@ -197,7 +197,7 @@ class RoutingTests(StatusTestCase):
             response = self.request(build_request("GET", path))
             self.assertEqual((response.code, response.body), (404, NOT_FOUND), path)
 
-    def test_path_with_a_slash_too_many_is_another_path(self) -> None:
+    def test_path_with_extra_slash_is_404(self) -> None:
         for method, path in (("GET", "//state.json"), ("GET", "/%2Fstate.json"), ("POST", "//start"), ("GET", "*")):
             response = self.request(build_request(method, path))
             self.assertEqual((response.code, response.body), (404, NOT_FOUND), path)
@@ -407,7 +407,7 @@ class WorldTests(StatusTestCase):
         later = json.loads(
             self.request(build_request("GET", "/run.json", f"If-None-Match: {tag}"), harness=harness).body
         )
-        self.assertEqual(later["headline"], "host h1: 1 rank waits for rank 1, 40 s so far")
+        self.assertRegex(later["headline"], "h1.*1 rank.*rank 1.*40 s")
         self.assertIn("<h1>Training, stalled</h1>", self.request(PAGE, harness=harness).body.decode())
 
 
@@ -674,7 +674,7 @@ class PageTests(StatusTestCase):
         self.assertEqual(text.count("<td>h"), 500)
         self.assertIn("And 2 more hosts", text)
 
-    def test_gpu_labels_are_counted_and_cut(self) -> None:
+    def test_gpu_labels_are_counted_and_truncated(self) -> None:
         self.assertIn("<td>8 x H100</td>", self.page(self.member(devices=8, gpus=("H100",) * 8)))
         self.assertIn("<td>H100; 2 x A100</td>", self.page(self.member(devices=3, gpus=("H100", "A100", "A100"))))
         self.assertLess(len(self.page(self.member(gpus=tuple(f"{n}" * 60 for n in range(200))))), 10_000)

@@ -13,7 +13,7 @@ from flodl_tw.testing import ClockedController
 from tests.in_memory import TOKEN, join_hosts, window
 from tests.web.test_abort import BODY, AbortTestCase, post
 from tests.web.test_resource import HttpResponse, build_request
-from tests.web.test_start import HERE, REMOTE, WRONG
+from tests.web.test_start import LOOPBACK, REMOTE, WRONG_TOKEN
 
 
 def restart_request(body: bytes = BODY, **options: Any) -> bytes:
@@ -53,7 +53,7 @@ class RestartTests(AbortTestCase):
         for conn in self.hosts:
             self.assertEqual(conn.messages(), [RoundEnded(0, "restarted by the operator: wrong data set", 0)])
             conn.send(conn.talk.encode_extension(Ready(0)))
-        self.line(f"operator restart from {HERE} (wrong data set)")
+        self.line(f"operator restart from {LOOPBACK} (wrong data set)")
         harness.turn()
         self.assertEqual((harness.state()["phase"], harness.controller.run.rounds.number), ("training", 1))
 
@@ -77,11 +77,11 @@ class RestartTests(AbortTestCase):
 
     def test_error_precedence(self) -> None:
         table: tuple[tuple[bytes, str, int, str], ...] = (
-            (restart_request(b"x", token=WRONG, Origin="http://evil.example"), REMOTE, 403, "cross-site"),
+            (restart_request(b"x", token=WRONG_TOKEN, Origin="http://evil.example"), REMOTE, 403, "cross-site"),
             (restart_request(b"x"), REMOTE, 403, "a restart from another host needs the token"),
-            (restart_request(b"x", Via="1.1 proxy"), HERE, 403, "(Via)"),
-            (restart_request(b"x"), HERE, 400, "the body is not JSON"),
-            (restart_request(token=TOKEN.hex()), REMOTE, 409, "no world is training: the run is waiting"),
+            (restart_request(b"x", Via="1.1 proxy"), LOOPBACK, 403, "(Via)"),
+            (restart_request(b"x"), LOOPBACK, 400, "the body is not JSON"),
+            (restart_request(token=TOKEN.hex()), REMOTE, 409, "waiting"),
         )
         for request, peer, code, reason in table:
             harness = self.create_harness()

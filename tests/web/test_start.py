@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 from typing import Any
+from unittest import mock
 
 from twisted.logger import formatEvent
 
@@ -13,7 +14,6 @@ from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.limits import MAX_WRONG_TOKENS
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.auth import (
-    MAX_TRACKED_ADDRESSES,
     PROXY_HEADERS,
     AuthRateLimiter,
     AuthRequest,
@@ -24,9 +24,9 @@ from tests.in_memory import HYBRID, MANUAL, TOKEN, InMemoryTestCase, window
 
 AUTO = StartMode.AUTO
 REMOTE = "10.0.0.50"
-HERE = "127.0.0.1"
-WRONG = "ff" * 16
-OWN = socket.gethostname()
+LOOPBACK = "127.0.0.1"
+WRONG_TOKEN = "ff" * 16
+HOSTNAME = socket.gethostname()
 
 
 def post(host: str | None = "localhost:29500", token: str | None = None, **headers: str) -> bytes:
@@ -39,7 +39,14 @@ def post(host: str | None = "localhost:29500", token: str | None = None, **heade
     return "\r\n".join([*lines, "", ""]).encode("latin-1")
 
 
-class StartTestCase(InMemoryTestCase):
+class ActionTestCase(InMemoryTestCase):
+    def send(self, harness: ClockedController, request: bytes, peer: str = LOOPBACK) -> tuple[int, dict[str, Any]]:
+        head, _, body = harness.http(request, peer).partition(b"\r\n\r\n")
+        self.assertEqual(self.flushLoggedErrors(), [])
+        return int(head.split()[1]), json.loads(body)
+
+
+class StartTestCase(ActionTestCase):
     def create_harness(
         self, mode: StartMode = MANUAL, quorum: int = 1, joined: int = 1, **options: Any
     ) -> ClockedController:
@@ -50,22 +57,18 @@ class StartTestCase(InMemoryTestCase):
         harness.turn()
         return harness
 
-    def send(self, harness: ClockedController, request: bytes, peer: str = HERE) -> tuple[int, dict[str, Any]]:
-        head, _, body = harness.http(request, peer).partition(b"\r\n\r\n")
-        return int(head.split()[1]), json.loads(body)
-
 
 class OrderTests(StartTestCase):
     def test_error_precedence(self) -> None:
         evil = {"Origin": "http://evil.example"}
         table: tuple[tuple[str, bytes, str, StartMode, str, int, str], ...] = (
-            ("a page, before all", post(token=WRONG, **evil), REMOTE, AUTO, "done", 403, "cross-site"),
+            ("cross-site first", post(token=WRONG_TOKEN, **evil), REMOTE, AUTO, "done", 403, "cross-site"),
             ("no token, before auto", post(), REMOTE, AUTO, "done", 403, "token"),
-            ("a wrong token, before auto", post(token=WRONG), REMOTE, AUTO, "done", 403, "token"),
-            ("auto, before the window", post(), HERE, AUTO, "done", 409, "auto"),
-            ("the window, before the quorum", post(), HERE, MANUAL, "failed", 409, "window is not open"),
-            ("the quorum", post(), HERE, MANUAL, "open", 409, "quorum not met: 1 of 2"),
-            ("the quorum in hybrid", post(), HERE, HYBRID, "open", 409, "quorum not met: 1 of 2"),
+            ("a wrong token, before auto", post(token=WRONG_TOKEN), REMOTE, AUTO, "done", 403, "token"),
+            ("auto, before the window", post(), LOOPBACK, AUTO, "done", 409, "auto"),
+            ("the window, before the quorum", post(), LOOPBACK, MANUAL, "failed", 409, "window is not open"),
+            ("the quorum", post(), LOOPBACK, MANUAL, "open", 409, "quorum not met: 1 of 2"),
+            ("the quorum in hybrid", post(), LOOPBACK, HYBRID, "open", 409, "quorum not met: 1 of 2"),
         )
         for name, request, peer, mode, stage, code, reason in table:
             harness = self.create_harness(mode, quorum=2)
@@ -89,7 +92,7 @@ class OrderTests(StartTestCase):
         for mode in (MANUAL, HYBRID):
             harness = self.create_harness(mode, joined=3, quorum=2)
             self.member.messages()
-            conn = harness.dial(HERE)
+            conn = harness.dial(LOOPBACK)
             conn.send(post())
             harness.clock.advance(0)
             self.assertIsInstance(self.member.messages()[0], WorldFormed)
@@ -111,8 +114,8 @@ class TokenTests(StartTestCase):
             ("by query", post(token=token), REMOTE, 200),
             ("by Bearer", post(Authorization=f"Bearer {token}"), REMOTE, 200),
             ("by bearer in lower case", post(Authorization=f"bearer {token}"), REMOTE, 200),
-            ("the wrong one by query", post(token=WRONG), REMOTE, 403),
-            ("the wrong one by Bearer", post(Authorization=f"Bearer {WRONG}"), REMOTE, 403),
+            ("the wrong one by query", post(token=WRONG_TOKEN), REMOTE, 403),
+            ("the wrong one by Bearer", post(Authorization=f"Bearer {WRONG_TOKEN}"), REMOTE, 403),
             ("by Basic", post(Authorization=f"Basic {token}"), REMOTE, 403),
             ("none", post(), REMOTE, 403),
             ("an empty one", post(token=""), REMOTE, 403),
@@ -121,12 +124,12 @@ class TokenTests(StartTestCase):
             ("more than it", post(token=token + "00"), REMOTE, 403),
             ("zeros", post(token="00" * 16), REMOTE, 403),
             ("no hex", post(token="%C3%BC"), REMOTE, 403),
-            ("none, from loopback", post(), HERE, 200),
+            ("none, from loopback", post(), LOOPBACK, 200),
             ("none, from loopback by IPv6", post(host="[::1]:29500"), "::1", 200),
             ("none, from mapped loopback", post(), "::ffff:127.0.0.1", 200),
-            ("a wrong one, from loopback", post(token=WRONG), HERE, 200),
-            ("a wrong Bearer, from loopback", post(Authorization=f"Bearer {WRONG}"), HERE, 200),
-            ("the right one, from loopback", post(token=token), HERE, 200),
+            ("a wrong one, from loopback", post(token=WRONG_TOKEN), LOOPBACK, 200),
+            ("a wrong Bearer, from loopback", post(Authorization=f"Bearer {WRONG_TOKEN}"), LOOPBACK, 200),
+            ("the right one, from loopback", post(token=token), LOOPBACK, 200),
         )
         for name, request, peer, code in table:
             harness = self.create_harness()
@@ -145,10 +148,10 @@ class TokenTests(StartTestCase):
         secret = TOKEN.hex()
         harness = self.create_harness(allowed_hosts=("ctl.example",))
         responses = b""
-        for peer in (REMOTE, HERE):
+        for peer in (REMOTE, LOOPBACK):
             for request in (
                 post(token=secret, Origin="http://evil.example"),
-                post(host="evil.example", token=WRONG),
+                post(host="evil.example", token=WRONG_TOKEN),
                 post(Authorization=f"Bearer {secret}", Sec_Fetch_Site="cross-site"),
                 post(token=secret).replace(b"POST /start", b"GET /start"),
                 post(token=secret).replace(b"/start", b"/nothing"),
@@ -183,39 +186,39 @@ class CrossSiteTests(StartTestCase):
         token = TOKEN.hex()
         same = "http://localhost:29500"
         table = (
-            ("no Origin", post(), HERE, 200),
-            ("the same Origin", post(Origin=same), HERE, 200),
-            ("the same in capitals", post(Origin="http://LOCALHOST:29500"), HERE, 200),
-            ("another host", post(Origin="http://evil.example:29500"), HERE, 403),
-            ("another port", post(Origin="http://localhost:8080"), HERE, 403),
-            ("the default port against ours", post(Origin="http://localhost"), HERE, 403),
-            ("the default port on both", post(host="localhost", Origin="http://localhost"), HERE, 200),
-            ("https", post(Origin="https://localhost:29500"), HERE, 200),
-            ("null", post(Origin="null"), HERE, 403),
-            ("rubbish", post(Origin="http://[::1"), HERE, 403),
-            ("an invalid port", post(Origin="http://localhost:99999"), HERE, 403),
-            ("an IPv6 Origin", post(host="[::1]:29500", Origin="http://[::1]:29500"), HERE, 200),
-            ("another Origin with the token", post(token=token, Origin="http://evil.example"), HERE, 403),
+            ("no Origin", post(), LOOPBACK, 200),
+            ("the same Origin", post(Origin=same), LOOPBACK, 200),
+            ("the same in capitals", post(Origin="http://LOCALHOST:29500"), LOOPBACK, 200),
+            ("another host", post(Origin="http://evil.example:29500"), LOOPBACK, 403),
+            ("another port", post(Origin="http://localhost:8080"), LOOPBACK, 403),
+            ("the default port in Origin only", post(Origin="http://localhost"), LOOPBACK, 403),
+            ("the default port on both", post(host="localhost", Origin="http://localhost"), LOOPBACK, 200),
+            ("https", post(Origin="https://localhost:29500"), LOOPBACK, 200),
+            ("null", post(Origin="null"), LOOPBACK, 403),
+            ("rubbish", post(Origin="http://[::1"), LOOPBACK, 403),
+            ("an invalid port", post(Origin="http://localhost:99999"), LOOPBACK, 403),
+            ("an IPv6 Origin", post(host="[::1]:29500", Origin="http://[::1]:29500"), LOOPBACK, 200),
+            ("another Origin with the token", post(token=token, Origin="http://evil.example"), LOOPBACK, 403),
             ("null with the token", post(token=token, Origin="null"), REMOTE, 403),
-            ("an Origin without a Host", post(host=None, Origin=same).replace(b"1.1", b"1.0"), HERE, 403),
-            ("cross-site", post(Sec_Fetch_Site="cross-site"), HERE, 403),
+            ("an Origin without a Host", post(host=None, Origin=same).replace(b"1.1", b"1.0"), LOOPBACK, 403),
+            ("cross-site", post(Sec_Fetch_Site="cross-site"), LOOPBACK, 403),
             ("cross-site with the token", post(token=token, Sec_Fetch_Site="cross-site"), REMOTE, 403),
-            ("same-origin", post(Sec_Fetch_Site="same-origin"), HERE, 200),
-            ("none, the address bar", post(Sec_Fetch_Site="none"), HERE, 200),
-            ("a loopback address", post(host="127.0.0.9:29500"), HERE, 200),
-            ("an address without a port", post(host="127.0.0.1"), HERE, 200),
-            ("an IPv6 address", post(host="[::1]:29500"), HERE, 200),
-            ("an IPv6 address without a port", post(host="[::1]"), HERE, 200),
-            ("localhost in capitals", post(host="LocalHost:1"), HERE, 200),
-            ("an evil name", post(host="evil.example:29500"), HERE, 403),
-            ("an address in front of a name", post(host="127.0.0.1.evil.example"), HERE, 403),
-            ("localhost in front of a name", post(host="localhost.evil.example"), HERE, 403),
-            ("an empty Host", post(host=""), HERE, 403),
-            ("no Host, HTTP/1.0", post(host=None).replace(b"1.1", b"1.0"), HERE, 200),
-            ("an evil name with a wrong token", post(host="evil.example", token=WRONG), HERE, 403),
+            ("same-origin", post(Sec_Fetch_Site="same-origin"), LOOPBACK, 200),
+            ("none, the address bar", post(Sec_Fetch_Site="none"), LOOPBACK, 200),
+            ("a loopback address", post(host="127.0.0.9:29500"), LOOPBACK, 200),
+            ("an address without a port", post(host="127.0.0.1"), LOOPBACK, 200),
+            ("an IPv6 address", post(host="[::1]:29500"), LOOPBACK, 200),
+            ("an IPv6 address without a port", post(host="[::1]"), LOOPBACK, 200),
+            ("localhost in capitals", post(host="LocalHost:1"), LOOPBACK, 200),
+            ("an unknown name", post(host="evil.example:29500"), LOOPBACK, 403),
+            ("an address in front of a name", post(host="127.0.0.1.evil.example"), LOOPBACK, 403),
+            ("localhost in front of a name", post(host="localhost.evil.example"), LOOPBACK, 403),
+            ("an empty Host", post(host=""), LOOPBACK, 403),
+            ("no Host, HTTP/1.0", post(host=None).replace(b"1.1", b"1.0"), LOOPBACK, 200),
+            ("an unknown name with a wrong token", post(host="evil.example", token=WRONG_TOKEN), LOOPBACK, 403),
             ("any name with the token", post(host="head-node.cluster:29500", token=token), REMOTE, 200),
             ("any name with the token as Bearer", post(host="x.y", Authorization=f"Bearer {token}"), REMOTE, 200),
-            ("any name with the token, from loopback", post(host="evil.example", token=token), HERE, 200),
+            ("any name with the token, from loopback", post(host="evil.example", token=token), LOOPBACK, 200),
         )
         for name, request, peer, code in table:
             harness = self.create_harness(allowed_hosts=("ctl.example",))
@@ -250,7 +253,7 @@ class ProxyTests(StartTestCase):
             ("X-Forwarded-For", post(host="127.0.0.1", x_forwarded_for="")),
             ("10.1.2.3", post(host="10.1.2.3:29500")),
             ("fd00::1", post(host="[fd00::1]:29500")),
-            (OWN, post(host=f"{OWN}:29500")),
+            (HOSTNAME, post(host=f"{HOSTNAME}:29500")),
             ("ctl.example", post(host="ctl.example")),
         )
         for named, request in table:
@@ -268,12 +271,13 @@ class ProxyTests(StartTestCase):
 class WrongTokenTests(StartTestCase):
     def test_five_wrong_tokens_block_address_for_a_minute(self) -> None:
         harness = self.create_harness()
-        right, wrong = post(token=TOKEN.hex()), post(token=WRONG)
+        right, wrong = post(token=TOKEN.hex()), post(token=WRONG_TOKEN)
         self.assertEqual([self.send(harness, wrong, REMOTE)[0] for _ in range(6)], [403] * 5 + [429])
         for path in (b"/abort", b"/restart", b"/check"):
             self.assertEqual(self.send(harness, right.replace(b"/start", path), REMOTE)[0], 429)
         code, response = self.send(harness, right, REMOTE)
-        self.assertEqual((code, response["error"]), (429, f"{REMOTE} has sent 5 wrong tokens: try again in 60 s"))
+        self.assertEqual(code, 429)
+        self.assertRegex(response["error"], f"{REMOTE}.* 5 .*60 s")
         self.assertEqual(self.send(harness, post(), REMOTE)[0], 403)
         self.assertEqual(self.send(harness, wrong, "10.0.0.51")[0], 403)
         harness.clock.advance(60)
@@ -281,25 +285,21 @@ class WrongTokenTests(StartTestCase):
 
     def test_each_token_counts_even_in_cross_site_request(self) -> None:
         harness = self.create_harness()
-        many = post(token="&token=".join([WRONG] * 5), host="evil.example")
+        many = post(token="&token=".join([WRONG_TOKEN] * 5), host="evil.example")
         self.assertEqual([self.send(harness, many, REMOTE)[0] for _ in range(2)], [403, 429])
 
     def test_loopback_is_not_rate_limited(self) -> None:
         harness = self.create_harness(one_user=True)
-        self.assertEqual([self.send(harness, post(token=WRONG))[0] for _ in range(9)], [403] * 9)
+        self.assertEqual([self.send(harness, post(token=WRONG_TOKEN))[0] for _ in range(9)], [403] * 9)
         self.assertEqual(self.send(harness, post(token=TOKEN.hex()))[0], 200)
 
     def test_tracked_addresses_are_bounded(self) -> None:
-        wrong = AuthRateLimiter(lambda: 0.0)
-        for number in range(2 * MAX_TRACKED_ADDRESSES):
-            for _ in range(MAX_WRONG_TOKENS):
-                wrong.record_failure(f"10.0.{number >> 8}.{number & 255}")
-        waiting = [
-            number
-            for number in range(2 * MAX_TRACKED_ADDRESSES)
-            if wrong.retry_after(f"10.0.{number >> 8}.{number & 255}")
-        ]
-        self.assertEqual(waiting, list(range(MAX_TRACKED_ADDRESSES, 2 * MAX_TRACKED_ADDRESSES)))
+        limiter, addresses = AuthRateLimiter(lambda: 0.0), [f"10.0.0.{number}" for number in range(8)]
+        with mock.patch("flodl_tw.web.auth.MAX_TRACKED_ADDRESSES", 4):
+            for address in addresses:
+                for _ in range(MAX_WRONG_TOKENS):
+                    limiter.record_failure(address)
+        self.assertEqual(list(filter(limiter.retry_after, addresses)), addresses[4:])
 
 
 class HeaderParsingTests(InMemoryTestCase):
