@@ -31,10 +31,12 @@ def count_calls(calls: Counter[str]) -> Iterator[None]:
     """Count the Python calls that the package makes, except its test doubles. Coverage uses another hook."""
 
     def record(frame: FrameType, event: str, arg: object) -> None:
-        caller = frame.f_back.f_code.co_filename if event == "call" and frame.f_back else ""
+        if event != "call" or frame.f_back is None:
+            return
+        caller = frame.f_back.f_code.co_filename
+        is_counted = caller.startswith(PACKAGE) and not caller.startswith(f"{PACKAGE}testing/")
         # Coverage's tracer makes calls of its own from the traced frame.
-        is_tracer = frame.f_globals.get("__name__", "").startswith("coverage.")
-        if caller.startswith(PACKAGE) and not caller.startswith(f"{PACKAGE}testing/") and not is_tracer:
+        if is_counted and not frame.f_globals.get("__name__", "").startswith("coverage."):
             calls[frame.f_code.co_qualname] += 1
 
     previous, was_collecting = sys.getprofile(), gc.isenabled()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import sys
 import unittest
+from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -31,13 +32,21 @@ def get_layer(module: str) -> str:
     return ".".join(parts[:2]) if ".".join(parts[:2]) in LAYERS else parts[0]
 
 
+def walk_statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield nodes like ``ast.walk``, but skip expressions, which cannot contain an import."""
+    yield node
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.expr):
+            yield from walk_statements(child)
+
+
 @cache
 def imports() -> dict[str, set[str]]:
     """Map each module to the dotted names that it imports, including inside functions."""
     found = {}
     for path in (ROOT / "flodl_tw").rglob("*.py"):
         names = found[get_module_name(path)] = set[str]()
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in walk_statements(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):
                 names.update(alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):

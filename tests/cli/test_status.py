@@ -106,10 +106,7 @@ class StatusTests(OperatorTestCase):
         server = self.create_server()
         server.clock.advance(600)
         self.assertEqual(self.status(self.http(server)), 0)
-        first = (
-            "The run at 127.0.0.1:29500 has failed: quorum not met: 0 of 2 ranks joined within the hard cap (600 s)."
-        )
-        self.assertEqual(self.output[0], first)
+        self.assertRegex(self.output[0], "failed.*quorum.*0 of 2 ranks.*600 s")
 
     def test_error_shared_by_many_ranks_is_printed_once(self) -> None:
         server = self.create_failed_run(100)

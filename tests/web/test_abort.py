@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest import mock
 
 from twisted.logger import LogLevel
 
@@ -67,9 +68,10 @@ class EffectTests(AbortTestCase):
         self.assertEqual(self.send(harness, post()), (200, {"aborted": True, "joined_hosts": 2}))
         self.assert_aborted(harness)
 
+    @mock.patch("flodl_tw.core.run.run.ASSIGNMENT_BATCH_SIZE", 2)
     def test_abort_during_formation_stops_assignments(self) -> None:
-        harness = ClockedController(window(target_ranks=600))
-        self.hosts = join_hosts(harness, 600)
+        harness = ClockedController(window(target_ranks=5))
+        self.hosts = join_hosts(harness, 5)
         for conn in self.hosts:
             conn.messages()
         operator = harness.dial(LOOPBACK)
@@ -80,9 +82,9 @@ class EffectTests(AbortTestCase):
                 operator.send(post())
 
         run_iterations(harness, after_iteration, 4)
-        self.assertTrue(operator.received().endswith(b'{"aborted":true,"joined_hosts":600}'))
+        self.assertTrue(operator.received().endswith(b'{"aborted":true,"joined_hosts":5}'))
         self.assertEqual([type(message).__name__ for message in self.hosts[0].messages()], ["WorldFormed", "Abort"])
-        self.assertEqual(self.hosts[599].messages(), [Abort(ABORT_REASON)])
+        self.assertEqual(self.hosts[-1].messages(), [Abort(ABORT_REASON)])
         self.assertTrue(harness.controller.run.is_over)
 
     def test_empty_window_fails_too(self) -> None:

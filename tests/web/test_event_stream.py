@@ -8,7 +8,6 @@ from unittest import mock
 
 from flodl_tw.core.run.events import TrainingStarted
 from flodl_tw.core.run.settings import RunSettings
-from flodl_tw.logs.journal import MAX_RECENT_EVENTS
 from flodl_tw.testing import ClockedController, FakeDial
 from tests.in_memory import InMemoryTestCase, join_hosts, window
 from tests.web.test_resource import HttpResponse, build_request
@@ -78,12 +77,14 @@ class ListeningTests(StreamTestCase):
         for conn in (self.listen("/events?since=2"), self.listen("/events?since=0", "Last-Event-ID: 2")):
             self.assertEqual(self.read_events(conn), [("3", "host-joined"), ("4", "host-joined")])
 
+    @mock.patch("flodl_tw.logs.journal.MAX_RECENT_EVENTS", 8)
     def test_expired_or_future_id_yields_gap(self) -> None:
-        for _ in range(MAX_RECENT_EVENTS):
+        self.harness = ClockedController()
+        for _ in range(8):
             self.harness.controller.journal.publish("run", TrainingStarted(0))
         for since in ("0", "999999"):
             conn = self.listen(f"/events?since={since}")
-            self.assertEqual(parse_events(conn.received()), [("4097", "gap", {"seq": 4097})])
+            self.assertEqual(parse_events(conn.received()), [("9", "gap", {"seq": 9})])
             self.assertFalse(conn.closed)
 
     def test_non_numeric_id_is_400(self) -> None:
@@ -145,12 +146,15 @@ class LifetimeTests(StreamTestCase):
         first.hang_up()
         self.assertTrue(self.listen().received().startswith(b"HTTP/1.1 200 "))
 
+    @mock.patch("flodl_tw.web.factory.MAX_RESPONSES", 2)
     def test_streams_are_exempt_from_response_eviction(self) -> None:
-        conns = [self.listen() for _ in range(300)]
-        for _ in range(300):
+        self.harness = ClockedController()
+        conns = [self.listen() for _ in range(5)]
+        for _ in range(5):
             self.harness.dial("10.0.0.9", reads=False).send(build_request("GET", "/state.json"))
         self.harness.turn()
-        self.assertEqual([conn.closed for conn in conns], [False] * 300)
+        self.assertEqual([conn.closed for conn in conns], [False] * 5)
+        self.assertEqual(self.harness.ends(), {"unread-answer": 3})
 
 
 class SlowClientTests(StreamTestCase):

@@ -7,7 +7,6 @@ import sys
 from unittest import mock
 
 from flodl_tw.core.run.settings import OnLoss
-from flodl_tw.limits import MAX_RESPONSES
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.testing.memory import FakeTransport
 from flodl_tw.web.in_flight import InFlightResponses
@@ -39,22 +38,23 @@ class UnreadTests(InMemoryTestCase):
         conns[0].reset()
         self.assertEqual(len(harness.state()["members"]), 2)
 
+    @mock.patch("flodl_tw.web.factory.MAX_RESPONSES", 4)
     def test_unread_responses_are_limited_and_do_not_block_joins(self) -> None:
         harness = ClockedController(window(min_rank_start=99))
-        stuck = [harness.dial("10.0.0.9", reads=False) for _ in range(500)]
+        stuck = [harness.dial("10.0.0.9", reads=False) for _ in range(9)]
         for conn in stuck:
             conn.send(STATE)
         harness.turn()
         is_evicted = [conn.closed for conn in stuck]
-        self.assertEqual(is_evicted, [True] * (500 - MAX_RESPONSES) + [False] * MAX_RESPONSES)
-        self.assertEqual(harness.ends(), {"unread-answer": 500 - MAX_RESPONSES})
+        self.assertEqual(is_evicted, [True] * 5 + [False] * 4)
+        self.assertEqual(harness.ends(), {"unread-answer": 5})
         self.assertTrue(harness.http(STATE).startswith(b"HTTP/1.1 200 "))
         join_hosts(harness, 1)
         self.assertEqual(harness.state()["joined_hosts"], 1)
 
     def test_disconnect_frees_body_without_gc(self) -> None:
         harness = ClockedController(window(min_rank_start=99999))
-        join_hosts(harness, 1000)
+        join_hosts(harness, 20, 256)
         harness.http(STATE)
         self.addCleanup(gc.enable)
         gc.disable()

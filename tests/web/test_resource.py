@@ -23,7 +23,7 @@ from flodl_tw.limits import Limits
 from flodl_tw.mux.tls import CERTIFICATE_POLL_SECS
 from flodl_tw.net.tls_context import read_pin
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
-from flodl_tw.web.resource import HOLD_SECS, MAX_HELD
+from flodl_tw.web.resource import HOLD_SECS
 from tests.certificates import issue_certificate, write_pair
 from tests.core.store.queries import HELLO, many, q
 from tests.in_memory import FIRST_ROUND, MANUAL, TOKEN, InMemoryTestCase, window
@@ -458,9 +458,10 @@ class LongPollTests(StatusTestCase):
             conns = [self.long_poll(harness) for _ in range(3)]
             self.assertEqual([bool(conn.received()) for conn in conns], [False, False, True])
 
+    @mock.patch("flodl_tw.web.resource.MAX_HELD", 2)
     def test_requests_beyond_the_hold_limit_leave_no_deferred(self) -> None:
         harness = ClockedController()
-        for _ in range(MAX_HELD + 5):
+        for _ in range(7):
             self.long_poll(harness)
         self.assertTrue(harness.controller._ended._waiting)
         harness.clock.advance(HOLD_SECS)
@@ -666,12 +667,13 @@ class PageTests(StatusTestCase):
         for name in ("nothing.js", "..%2fpage.py", "%2e%2e", ""):
             self.assertEqual(self.request(build_request("GET", f"/static/{name}")).code, 404, name)
 
+    @mock.patch("flodl_tw.web.page.MAX_HOST_ROWS", 5)
     def test_host_table_is_truncated(self) -> None:
         harness = ClockedController(window(min_rank_start=9999))
-        for number in range(502):
+        for number in range(7):
             harness.dial().join(host=f"h{number}.")
         text = self.page(harness)
-        self.assertEqual(text.count("<td>h"), 500)
+        self.assertEqual(text.count("<td>h"), 5)
         self.assertIn("And 2 more hosts", text)
 
     def test_gpu_labels_are_counted_and_truncated(self) -> None:
