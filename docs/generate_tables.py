@@ -33,7 +33,9 @@ def list_rows() -> Iterator[tuple[str, ...]]:
         yield "Close reason", code(close.value), close.meaning
     for metric in everything().values():
         labels = code(*(label for sample in metric.samples for label in sample.labels))
-        yield "Metric", code(*(sample.name for sample in metric.samples)), metric.type, labels, metric.documentation
+        # A gauge whose value is unknown has no samples.
+        names = [sample.name for sample in metric.samples] or [metric.name]
+        yield "Metric", code(*names), metric.type, labels, metric.documentation
     for path in sorted(ROOT.glob("flodl_tw/*/**/__init__.py")):
         summary = (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n")[0]
         yield "Package", code(f"{path.parent.relative_to(ROOT / 'flodl_tw')}/"), summary

@@ -67,6 +67,10 @@ class DocumentationTests(unittest.TestCase):
         for page, text in generator["format_pages"]().items():
             self.assertEqual(page.read_text(), text, "run `make docs`")
 
+    def test_every_metric_row_has_a_name(self) -> None:
+        for name, *rest in table("docs/reference/metrics.md", "Metric"):
+            self.assertRegex(name, "^flodl_", rest)
+
     def test_join_block_keys(self) -> None:
         documented = [key for row in table("docs/agent.md", "Key") for key in row[0].split(", ")]
         self.assertEqual(documented, list(KEYS))
