@@ -25,7 +25,7 @@ from flodl_tw.core.formatting import format_count
 from flodl_tw.core.sanitize import make_printable, truncate
 from flodl_tw.core.wire.join_policy import REPLY_SECS
 from flodl_tw.core.wire.messages import SIGNATURE_BYTES, Hello, Reject
-from flodl_tw.core.wire.refusals import RefusalCode
+from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.limits import SCALE_VARIABLE, Limits, parse_scale, scaled
 from flodl_tw.net import sockets
 from flodl_tw.net.resolver import ThreadResolver
@@ -229,7 +229,7 @@ class Rehearsal:
         expected = BAD_KINDS[host.bad or ""][0].value
         if host.is_admitted:
             self._report_problem(f"{host.name} was admitted; expected a refusal with {expected}")
-        elif host.refusal.partition(":")[0] == expected:
+        elif read_refusal_code(host.refusal) == expected:
             self.log(make_printable(f"{host.name} was refused as expected: {host.refusal}"))
         else:
             self._report_problem(f"{host.name} was refused, but not with {expected}: {host.refusal}")

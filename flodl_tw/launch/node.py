@@ -144,7 +144,7 @@ class Node(LocalController):
         run = self.server.controller.run
         if run.is_open and not run.links:
             return
-        notice = self._clock.callLater(RETRY_SECS, self._log, "keeping the controller up for the other nodes", "info")
+        notice = self._clock.callLater(RETRY_SECS, self._log, "the controller stays up until all nodes finish", "info")
         self._waiting = self.server.when_over().addCallback(lambda result: None)
         with suppress(CancelledError):
             await self._waiting
