@@ -57,39 +57,31 @@ __all__ = [
 ]
 __version__ = VERSION
 _EXPORTS = {
-    "NoWorldError": "controller.controller",
-    "SettingError": "core.errors",
-    "Member": "core.membership.ledger",
-    "Phase": "core.membership.window_policy",
-    "StartMode": "core.membership.window_policy",
-    "WindowSettings": "core.membership.window_policy",
-    "LaunchSettings": "core.membership.world",
-    "RelaySettings": "core.membership.world",
-    "WorkerFields": "core.membership.world",
-    "World": "core.membership.world",
-    "CoordinatorSettings": "core.run.coordinator",
-    "FailureKind": "core.run.failure",
-    "RunFailure": "core.run.failure",
-    "RunEnd": "core.run.run",
-    "AfterRun": "core.run.settings",
-    "ForwardSettings": "core.run.settings",
-    "OnLoss": "core.run.settings",
-    "RoundSettings": "core.run.settings",
-    "RunSettings": "core.run.settings",
-    "StoreLimits": "core.store.wire",
-    "ServerTls": "core.tls",
-    "Assignment": "core.wire.assignment",
-    "Limits": "limits",
-    "ControllerServer": "server",
-    "ControllerSettings": "settings",
+    "controller.controller": ("NoWorldError",),
+    "core.errors": ("SettingError",),
+    "core.membership.ledger": ("Member",),
+    "core.membership.window_policy": ("Phase", "StartMode", "WindowSettings"),
+    "core.membership.world": ("LaunchSettings", "RelaySettings", "WorkerFields", "World"),
+    "core.run.coordinator": ("CoordinatorSettings",),
+    "core.run.failure": ("FailureKind", "RunFailure"),
+    "core.run.run": ("RunEnd",),
+    "core.run.settings": ("AfterRun", "ForwardSettings", "OnLoss", "RoundSettings", "RunSettings"),
+    "core.store.wire": ("StoreLimits",),
+    "core.tls": ("ServerTls",),
+    "core.wire.assignment": ("Assignment",),
+    "limits": ("Limits",),
+    "server": ("ControllerServer",),
+    "settings": ("ControllerSettings",),
 }
+
 _compat.install()
 
 
 def __getattr__(name: str) -> object:
     # Exports are lazy so that commands that need no server do not import Twisted.
-    if name in _EXPORTS:
-        return getattr(import_module(f"{__name__}.{_EXPORTS[name]}"), name)
+    for module, names in _EXPORTS.items():
+        if name in names:
+            return getattr(import_module(f"{__name__}.{module}"), name)
     if name in _compat.MOVED_MODULES:
         return import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -29,12 +29,8 @@ def replay(options: Mapping[str, object], program: list[str], environ: Mapping[s
         hint = "pass an --event-log file or a saved response of GET /runs/RUN_ID"
         raise SettingError("FILE", make_printable(path), f"it cannot be read ({error.strerror})", hint) from None
     if not count:
-        raise SettingError(
-            "FILE",
-            make_printable(path),
-            "it contains no decisions",
-            "pass a JSON event log (--event-log), one object per line",
-        )
+        hint = "pass a JSON event log (--event-log), one object per line"
+        raise SettingError("FILE", make_printable(path), "it contains no decisions", hint)
     for line in differences:
         printer.show(line)
     printer.show(f"{format_count(count, 'decision')} replayed: {len(differences) or 'none'} changed")

@@ -231,19 +231,9 @@ async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) ->
         lines = format_state(client.address, state)
         if run.get_optional("failure", run.get_str):
             lines[:1] = format_result(client.address, run)
-        return StatusSnapshot(
-            run_id,
-            state,
-            [
-                *lines,
-                *format_coordinator(run),
-                *format_progress(run),
-                *format_policy(run),
-                *format_failover(run),
-                *format_refusals(run),
-                *_format_details(run.values),
-            ],
-        )
+        for format_section in (format_coordinator, format_progress, format_policy, format_failover, format_refusals):
+            lines += format_section(run)
+        return StatusSnapshot(run_id, state, lines + _format_details(run.values))
     _, state = await fetch_state(client)
     phase = state.get_str("phase")
     lines = format_state(client.address, state, run.get_optional("failure", run.get_str))

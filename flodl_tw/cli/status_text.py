@@ -76,10 +76,8 @@ def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
     mode = state.get_optional("start_mode", state.get_str)
     if state.get_str("phase") in OPEN_PHASES:
         left, cap = (state.get_optional(key, state.get_int) for key in COUNTDOWNS)
-        yield (
-            "window",
-            describe_window(None if left is None else format_duration(left), manual=mode == "manual", quorum=quorum),
-        )
+        remaining = None if left is None else format_duration(left)
+        yield "window", describe_window(remaining, manual=mode == "manual", quorum=quorum)
         if cap is not None:
             yield "hard cap", describe_hard_cap(format_duration(cap))
         if mode is not None and mode != "auto":

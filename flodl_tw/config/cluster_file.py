@@ -95,11 +95,8 @@ def read_cluster_file(path: str, start: str | None = None) -> ClusterFile:
     if join.get("tunnel_only", YamlValue.as_bool) or (tunnels and all(tunnels)):
         options["interface"] = SourcedValue("127.0.0.1", str(join.location))
     open_admission = bool(join.get("open_admission", YamlValue.as_bool))
-    notes = tuple(
-        _list_ignored(
-            root, cluster, [(controller, IGNORED_CONTROLLER_KEYS), *((item, IGNORED_WORKER_KEYS) for item in workers)]
-        )
-    )
+    ignored = [(controller, IGNORED_CONTROLLER_KEYS), *((worker, IGNORED_WORKER_KEYS) for worker in workers)]
+    notes = tuple(_list_ignored(root, cluster, ignored))
     notes += (
         *_list_misplaced(root),
         *islice(_list_unexpanded_values([cluster, controller, *workers]), MAX_IGNORED_SHOWN),
@@ -254,11 +251,8 @@ def _read_window(join: Block, ranks: SourcedValue | None, start: str | None) -> 
     if ranks is not None:
         options.setdefault("min-rank-start", ranks)
     if "min-rank-start" not in options:
-        reason = (
-            "with discovery: true"
-            if join.get("discovery", YamlValue.as_bool)
-            else "with local_devices: all and no ranks"
-        )
+        discovery = join.get("discovery", YamlValue.as_bool)
+        reason = "with discovery: true" if discovery else "with local_devices: all and no ranks"
         raise join.missing("min_rank_start", f"set the minimum number of ranks; it cannot be inferred {reason}")
     if start == StartMode.MANUAL.value:
         options.pop("target-ranks", None)

@@ -50,18 +50,16 @@ class RunJson:
         """The ETag. It ignores clocks, byte counts and store keys, but tracks store waits, progress and idle time."""
         run = self._controller.run
         current_round = run.round
-        reported = (
-            0
-            if current_round is None
-            else current_round.exits.count + len(current_round.exits.errors) + len(current_round.restartable)
-        )
+        reported = progress = 0
+        if current_round is not None:
+            reported = current_round.exits.count + len(current_round.exits.errors) + len(current_round.restartable)
+            progress = math.ceil(current_round.progress.elapsed_secs / WAIT_STEP_SECS)
         # Repeated refusals and dropped connections do not always produce events.
         rejected = sum(self._mux.close_counts.values()) + run.window.refused_hosts.count
         unreachable = sum(len(channel.backends.unreachable()) for channel in self._forwarded())
         waits = [] if run.store is None else run.store.keys.list_awaited(1)
         wait_steps = int(waits[0].seconds) // WAIT_STEP_SECS + 1 if waits else 0
         idle = run.window.idle_mins if run.is_open else 0
-        progress = 0 if current_round is None else math.ceil(current_round.progress.elapsed_secs / WAIT_STEP_SECS)
         seq, links = self._controller.journal.seq, len(run.links)
         sessions = self._controller.sessions
         failover = f"-{len(sessions.awaited)}-{bool(sessions.save_error)}" if sessions else ""
