@@ -1,6 +1,6 @@
 """Runs Python programs as forks of an interpreter that has already imported their modules, to save CPU time.
 
-usage: fork_server.py serve SOCKET MODULE...    serve until the end of stdin
+usage: fork_server.py serve SOCKET MODULE...    serve until stdin closes
        fork_server.py run SOCKET ARGUMENT...    a stand-in for ``python ARGUMENT...``
 
 A client sends one JSON request with three standard streams, and receives the PID and then the exit status. The program
@@ -39,7 +39,7 @@ def run_stand_in(path: str, args: list[str]) -> None:
 
 
 def preload(modules: list[str]) -> None:
-    """Import the modules. ``package.*`` includes submodules, and ``-name`` hides a module meanwhile."""
+    """Import the modules. ``package.*`` includes submodules, and ``-name`` hides a module during these imports."""
     import importlib
     import pkgutil
 
@@ -68,8 +68,8 @@ def report_exits(running: dict[socket.socket, int]) -> None:
                 client.send(b"%d" % (result.si_status if result.si_code == os.CLD_EXITED else -result.si_status))
 
 
-def serve(path: str) -> tuple[dict, list[int]]:
-    """Handle requests. Return only in a forked child, with its request and streams."""
+def serve(path: str) -> dict:
+    """Handle requests. Return only in a forked child, with its request."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     listener.bind(path)
     listener.listen()
@@ -95,31 +95,41 @@ def serve(path: str) -> tuple[dict, list[int]]:
         if listener in readable:
             client = listener.accept()[0]
             request, streams, _, _ = socket.recv_fds(client, 1 << 18, 3)
+            ready_read, ready_write = os.pipe()
             if not (pid := os.fork()):
                 break
             children[client] = running[client] = pid
-            for descriptor in streams:
+            for descriptor in (*streams, ready_write):
                 os.close(descriptor)
+            # Like Popen, report the PID only once the child has its own session and has closed inherited descriptors.
+            os.read(ready_read, 1)
+            os.close(ready_read)
+            with suppress(OSError):
+                client.send(b"%d" % pid)
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.setsid()
-    client.send(b"%d" % os.getpid())
     for inherited in (listener, exits, wakeup, client, *children):
         inherited.close()
-    return json.loads(request), streams
+    for target, descriptor in enumerate(streams):
+        os.dup2(descriptor, target)
+    for descriptor in (*streams, ready_read, ready_write):
+        os.close(descriptor)
+    # The request is empty if the client was killed before it could send one.
+    return json.loads(request) if request else os._exit(1)
 
 
-def run_program(request: dict, streams: list[int]) -> None:
+def run_program(request: dict) -> None:
     """Start as a new interpreter would, including PYTHONPATH and sitecustomize, then run a script or ``-c CODE``."""
     import runpy
     import site
 
-    for target, descriptor in enumerate(streams):
-        os.dup2(descriptor, target)
-        os.close(descriptor)
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
+    if tempfile := sys.modules.get("tempfile"):
+        # Importing torch._dynamo caches the server's temporary directory, which would override TMPDIR.
+        tempfile.tempdir = None
     sys.stdout.reconfigure(line_buffering="PYTHONUNBUFFERED" in os.environ)
     if "PYTHONPATH" in os.environ:
         sys.path[:0] = os.environ["PYTHONPATH"].split(os.pathsep)
@@ -137,4 +147,4 @@ if __name__ == "__main__":
     if mode == "run":
         run_stand_in(socket_path, arguments)
     preload(arguments)
-    run_program(*serve(socket_path))
+    run_program(serve(socket_path))

@@ -2,7 +2,8 @@
 
 Imports take most of the CPU time of a short process test. A forked program has its own session, reactor, signal
 handlers and exit status, but ``/proc`` shows the server's command line and environment, and its resident size grows as
-it touches inherited pages. Tests of those properties, or of imports, pass ``fresh=True`` to ``Twistd`` or ``Command``.
+it touches inherited pages. All forks also share the server's hash seed and warning filters. Tests of those properties,
+or of imports, pass ``fresh=True`` to ``Twistd`` or ``Command``.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ def start_server(*modules: str, python: str = sys.executable, **environ: str) ->
     directory = tempfile.mkdtemp(prefix="flodl-tw-")
     atexit.register(shutil.rmtree, directory)
     argv = [python, "-P", fork_server.__file__, "serve", f"{directory}/socket", *modules]
-    server = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"LANG": "C.UTF-8", **environ})
+    env = {"LANG": "C.UTF-8", **environ}
+    # In its own session, the server survives Ctrl-C and kills its children when the test runner exits.
+    server = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env, start_new_session=True)
     atexit.register(server.communicate)
     assert server.stdout.readline(), "the fork server failed to start; see its traceback on stderr"
     return f"{directory}/socket"

@@ -12,16 +12,17 @@ class LaunchTests(AgentTestCase):
     def setUp(self) -> None:
         self.port = free_port()
 
-    def start_node(self, options: str, script: str, **environ: str) -> Command:
+    def start_node(self, options: str, script: str, *, fresh: bool = False, **environ: str) -> Command:
         argv = f"--rdzv-endpoint 127.0.0.1:{self.port} {options} --no-python".split()
-        return self.command("launch", *argv, *SH, script, environ=environ)
+        return self.command("launch", *argv, *SH, script, environ=environ, fresh=fresh)
 
     def test_controller_outlives_its_own_ranks_and_a_second_job_waits(self) -> None:
         done = self.create_temp_dir() / "done"
         script = f"echo $RANK; until [ -e {done} ]; do sleep 0.1; done"
         early = self.start_node("--nnodes 2 --node-rank 1 --rdzv-conf is_host=0", script)
         early.wait_for_log("trying up to 600 s")
-        owner = self.start_node("--nnodes 2 --node-rank 0", "echo $RANK")
+        # A new interpreter covers the launcher's real import order.
+        owner = self.start_node("--nnodes 2 --node-rank 0", "echo $RANK", fresh=True)
         owner.wait_for_log("the controller stays")
         second = self.start_node("--rdzv-id other", "echo $TORCHELASTIC_RUN_ID")
         second.wait_for_log("another --rdzv-id")

@@ -18,8 +18,13 @@ class RecordedHello(ProcessTestCase):
         self.addCleanup(temp_dir.cleanup)
         directory, port = Path(temp_dir.name), free_port()
         for start in range(2):
+            # The restart uses a new interpreter, so that the stored cache cannot depend on the hash seed.
             controller = self.start(
-                *("--target-ranks", "9"), port=port, folder=directory, environ={"FLODL_JOIN_TOKEN": TOKEN.hex()}
+                *("--target-ranks", "9"),
+                port=port,
+                folder=directory,
+                environ={"FLODL_JOIN_TOKEN": TOKEN.hex()},
+                fresh=start > 0,
             )
             if not start:
                 host = self.connect_client(controller, token=TOKEN)

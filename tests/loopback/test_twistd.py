@@ -216,7 +216,8 @@ class Daemonised(ProcessTestCase):
                 self.assertIn(outcome, controller.log)
 
     def test_pidfile_is_removed_on_sigterm(self) -> None:
-        controller = self.start("--min-rank-start", "2", daemonised=True)
+        # A new interpreter covers the real order of imports and daemonization.
+        controller = self.start("--min-rank-start", "2", daemonised=True, fresh=True)
         host = self.joined(controller, "gpu-a")
         controller.send_signal(signal.SIGTERM)
         (abort,) = host.rest()
