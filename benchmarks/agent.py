@@ -89,15 +89,15 @@ class ProcessGroup:
     """The child processes of one measurement."""
 
     def __init__(self, directory: str) -> None:
-        self._folder = Path(directory)
+        self._directory = Path(directory)
         self.programs: list[Program] = []
 
     def start(self, *argv: str, env: dict[str, str] | None = None) -> Program:
         """Start a program whose output and errors go to a file."""
-        output = self._folder / f"{len(self.programs)}.txt"
+        output = self._directory / f"{len(self.programs)}.txt"
         with output.open("wb") as file:
             process = subprocess.Popen(
-                argv, stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.STDOUT, cwd=self._folder, env=env
+                argv, stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.STDOUT, cwd=self._directory, env=env
             )
         self.programs.append(Program(process, output))
         return self.programs[-1]

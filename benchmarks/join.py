@@ -41,7 +41,7 @@ from flodl_tw.core.wire.framing import FRAME_MAGIC, HTTP_MAGICS
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.testing import SimulatedClient, make_hello
 
-FLOOR = "bare Twisted"
+BASELINE = "bare Twisted"
 
 
 @contextlib.contextmanager
@@ -167,14 +167,14 @@ def stop_secs(*, reads: bool) -> float:
 
 
 def start_server(name: str, trees: dict[str, Path], count: int) -> contextlib.AbstractContextManager[Server]:
-    if name == FLOOR:
+    if name == BASELINE:
         return baseline(count)
     return controller(f"--target-ranks={count}", f"--max-pending={4 * count}", tree=trees[name])
 
 
 def compare_bursts(table: Comparison, trees: dict[str, Path], sizes: list[int], rounds: int) -> None:
     # Sizes alternate too, so that they can be compared with each other.
-    for name in interleave([FLOOR, *trees], rounds):
+    for name in interleave([BASELINE, *trees], rounds):
         for count in sizes:
             with start_server(name, trees, count) as server:
                 secs, cpu, memory = measure_burst(count, server)
@@ -183,13 +183,13 @@ def compare_bursts(table: Comparison, trees: dict[str, Path], sizes: list[int], 
             table.add(f"{count:,} hosts: CPU per host", "µs", name, cpu)
             if count == max(sizes):
                 table.add(f"{count:,} hosts: memory per host", "KiB", name, memory)
-        if name != FLOOR:
+        if name != BASELINE:
             cpu = measure_agent_burst(min(sizes), trees[name])
             table.add(f"{min(sizes):,} agents with a token and 8 GPUs: CPU per host", "µs", name, cpu)
 
 
 def compare_latency(table: Comparison, trees: dict[str, Path], rounds: int) -> None:
-    for name in interleave([FLOOR, *trees], rounds):
+    for name in interleave([BASELINE, *trees], rounds):
         with start_server(name, trees, 10_000) as server:
             table.add("memory at startup", "MiB", name, server.rss_kib() / 1024)
             table.add("single join", "ms", name, statistics.median(single_joins(server, 300)))

@@ -3,7 +3,7 @@
 Monitoring clients run in a separate process on loopback. Each scraper fetches three documents per second. Join latency
 is measured from the scheduled start time, to avoid coordinated omission.
 
-usage: observe.py [--rounds N] [--hosts N] [--a-second N]
+usage: observe.py [--rounds N] [--hosts N] [--join-rate N]
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def watch(port: int) -> None:
 # Joins
 
 
-def joins(server: Server, count: int, a_second: int) -> tuple[float, float, float]:
+def measure_joins(server: Server, count: int, join_rate: int) -> tuple[float, float, float]:
     """Return the p99 join latency in wall and server CPU milliseconds, and the server's CPU percentage."""
     walls, cpus = [], []
     started, used = time.perf_counter(), server.cpu_secs()
@@ -97,13 +97,13 @@ def joins(server: Server, count: int, a_second: int) -> tuple[float, float, floa
     def host(index: int, cpu: float) -> socket.socket:
         sock = join(server.port, connect_plain, index)
         cpus.append((server.cpu_secs() - cpu) * 1e3)
-        walls.append((time.perf_counter() - started - index / a_second) * 1e3)
+        walls.append((time.perf_counter() - started - index / join_rate) * 1e3)
         return sock
 
     with ThreadPoolExecutor(CONCURRENCY) as pool:
         hosts = []
         for index in range(count):
-            time.sleep(max(0.0, started + index / a_second - time.perf_counter()))
+            time.sleep(max(0.0, started + index / join_rate - time.perf_counter()))
             hosts.append(pool.submit(host, index, server.cpu_secs()))
     share = (server.cpu_secs() - used) / (time.perf_counter() - started) * 100
     close_all([each.result() for each in hosts])
@@ -114,7 +114,7 @@ def p99(values: list[float]) -> float:
     return statistics.quantiles(values, n=100)[98]
 
 
-def watched_joins(count: int, a_second: int) -> tuple[tuple[float, float, float], dict[str, float]]:
+def measure_monitored_joins(count: int, join_rate: int) -> tuple[tuple[float, float, float], dict[str, float]]:
     """Measure joins under monitoring load, and the renders per change of each document."""
     command = (sys.executable, __file__, "--watch")
     with (
@@ -124,7 +124,7 @@ def watched_joins(count: int, a_second: int) -> tuple[tuple[float, float, float]
         assert watchers.stdout is not None
         watchers.stdout.readline()
         started = time.perf_counter()
-        joined = joins(server, count, a_second)
+        joined = measure_joins(server, count, join_rate)
         # Include the clients' warm-up time.
         secs = time.perf_counter() - started + 2
         seen = json.loads(watchers.communicate()[0])
@@ -206,7 +206,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--hosts", type=int, default=2000)
-    parser.add_argument("--a-second", type=int, default=200, help="joins per second")
+    parser.add_argument("--join-rate", type=int, default=200, help="joins per second")
     parser.add_argument("--watch", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -222,8 +222,8 @@ def main() -> None:
     unmonitored, watched = [], []
     for _ in rounds:
         with controller("--min-rank-start=1000000") as server:
-            unmonitored.append(joins(server, arguments.hosts, arguments.a_second))
-        watched.append(watched_joins(arguments.hosts, arguments.a_second))
+            unmonitored.append(measure_joins(server, arguments.hosts, arguments.join_rate))
+        watched.append(measure_monitored_joins(arguments.hosts, arguments.join_rate))
     columns = (
         ("join p99, wall", "ms", "50"),
         ("join p99, server CPU", "ms", "50"),

@@ -100,7 +100,7 @@ class Scenario:
         """Read each host's WorldFormed and reply with CanRestart."""
         for client in clients:
             client.next()
-            client.socket.sendall(client.talk.encode_extension(CanRestart()))
+            client.socket.sendall(client.protocol.encode_extension(CanRestart()))
 
     def send_raw(self, data: bytes) -> socket.socket:
         """Open a connection and send ``data``."""
@@ -183,7 +183,7 @@ def rounds(reactor: Any) -> Scenario:
         ended = client.next()
         assert isinstance(ended, RoundEnded), ended
         client.exit_all(-15)
-        client.socket.sendall(client.talk.encode_extension(Ready(ended.round)))
+        client.socket.sendall(client.protocol.encode_extension(Ready(ended.round)))
     members.append(scenario.hosts["gpu-09"])
     scenario.send_can_restart(members)
     scenario.advance(4900)
@@ -198,7 +198,7 @@ def fleet(reactor: Any) -> Scenario:
     scenario.advance(60)
     client = scenario.hosts["gpu-1234"]
     client.next()
-    client.socket.sendall(client.talk.encode_exit(client.talk.ranks[3], 1))
+    client.socket.sendall(client.protocol.encode_exit(client.protocol.ranks[3], 1))
     scenario.hosts["gpu-77"].socket.shutdown(socket.SHUT_RDWR)
     scenario.advance(600)
     return scenario
@@ -272,15 +272,15 @@ def cost(reactor: Any, browser: Browser, secs: str = "20") -> None:
         browser.driver.get(f"http://127.0.0.1:{scenario.server.port}/")
         until(lambda: browser.run("return document.querySelectorAll('#grid > div').length") == 2000, "the grid")
         time.sleep(3)
-        began, spent = time.monotonic(), browser.cpu_secs()
+        started_at, spent = time.monotonic(), browser.cpu_secs()
         for event in range(10 * int(secs)):
             host = f"gpu-{event // 2 * 7 + 1:02}"
             if event % 2:
                 scenario.join(host)
             else:
                 scenario.hosts[host].close()
-            time.sleep(max(0.0, began + event / 10 - time.monotonic()))
-        wall, cpu = time.monotonic() - began, browser.cpu_secs() - spent
+            time.sleep(max(0.0, started_at + event / 10 - time.monotonic()))
+        wall, cpu = time.monotonic() - started_at, browser.cpu_secs() - spent
         print(f"longest task, including page load: {leave(browser):.0f} ms")
         print(f"all processes of the browser: {cpu / wall:.0%} of a core over {wall:.0f} s")
 

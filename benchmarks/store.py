@@ -73,19 +73,19 @@ pathlib.Path("part").write_text(str(store.port))
 pathlib.Path("part").rename("port")
 sys.stdin.read()
 """
-FLOOR_SERVER = """
+BASELINE_SERVER = """
 import pathlib
 from twisted.internet import protocol, reactor
 
 class Baseline(protocol.Protocol):
-    answer = b"echo"
+    reply = b"echo"
 
     def connectionMade(self):
         self.transport.setTcpNoDelay(True)
 
     def dataReceived(self, data):
-        self.transport.write(self.answer)
-        self.answer = b"\\0"
+        self.transport.write(self.reply)
+        self.reply = b"\\0"
 
 factory = protocol.Factory.forProtocol(Baseline)
 port = reactor.listenTCP(0, factory, backlog=4096, interface="127.0.0.1")
@@ -169,7 +169,7 @@ def torch_store(python: Path) -> Iterator[tuple[Server, str]]:
 @contextlib.contextmanager
 def baseline() -> Iterator[Server]:
     """Run a minimal Twisted server that replies to each query as to a successful WAIT."""
-    command = (sys.executable, "-I", "-c", FLOOR_SERVER)
+    command = (sys.executable, "-I", "-c", BASELINE_SERVER)
     with tempfile.TemporaryDirectory() as directory, run_server(*command, directory=directory) as server:
         yield server
 

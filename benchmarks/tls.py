@@ -2,7 +2,7 @@
 
 Each workload uses a new controller on loopback. Clients use Python's ``ssl`` module.
 
-usage: tls.py [--rounds N] [--joins N] [--crowd N]
+usage: tls.py [--rounds N] [--joins N] [--burst N]
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def handshakes(port: int, count: int) -> None:
 
 def joins_under_load(server: Server, count: int, first: int) -> list[float]:
     """Return plaintext join latencies in milliseconds while a subprocess performs ``count`` handshakes."""
-    command = (sys.executable, __file__, "--shake", str(server.port), "--crowd", str(count))
+    command = (sys.executable, __file__, "--client-of", str(server.port), "--burst", str(count))
     elapsed = []
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None
@@ -133,7 +133,7 @@ def joins_under_load(server: Server, count: int, first: int) -> list[float]:
             join(server.port, connect_plain, first + len(elapsed)).close()
             elapsed.append((time.perf_counter() - started) * 1e3)
     if process.returncode:
-        raise SystemExit("the concurrent handshakes failed: use an idle machine or a smaller --crowd")
+        raise SystemExit("the concurrent handshakes failed: use an idle machine or a smaller --burst")
     return elapsed
 
 
@@ -160,11 +160,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--joins", type=int, default=300)
-    parser.add_argument("--crowd", type=int, default=500)
-    parser.add_argument("--shake", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--burst", type=int, default=500)
+    parser.add_argument("--client-of", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    if arguments.shake:
-        run_handshakes(arguments.shake, arguments.crowd)
+    if arguments.client_of:
+        run_handshakes(arguments.client_of, arguments.burst)
         return
     raise_descriptor_limit()
     figures: dict[str, list[float]] = {}
@@ -185,7 +185,7 @@ def main() -> None:
                 idle.append((time.perf_counter() - started) * 1e3)
                 first += 1
             record("idle", statistics.quantiles(idle, n=100)[98])
-            elapsed = joins_under_load(server, arguments.crowd, first)
+            elapsed = joins_under_load(server, arguments.burst, first)
             first += len(elapsed)
             record("loaded", statistics.quantiles(elapsed, n=100)[98])
             record("loaded, median", statistics.median(elapsed))
@@ -204,7 +204,7 @@ def main() -> None:
     print_row("server CPU per store query", figures["query tls"], figures["query clear"], "µs", "1.6 x")
     print_row("store query latency", figures["wall tls"], figures["wall clear"], "µs", "1.6 x")
     print_row(
-        f"plaintext join during {arguments.crowd} handshakes, p99; baseline: idle",
+        f"plaintext join during {arguments.burst} handshakes, p99; baseline: idle",
         figures["loaded"],
         figures["idle"],
         "ms",

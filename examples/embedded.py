@@ -19,7 +19,7 @@ def create_site(server):
     app = Klein()
 
     @app.route("/")
-    def notice(request):
+    def show_status(request):
         state = server.state()
         return f"{state['phase']}: {state['joined_ranks']} ranks\n"
 
@@ -32,8 +32,8 @@ async def main(reactor):
     server = ControllerServer(reactor, settings, serverFromString(reactor, "tcp:0:interface=127.0.0.1"))
     server.startService()
     await server.when_listening()
-    notice = await serverFromString(reactor, "tcp:0:interface=127.0.0.1").listen(create_site(server))
-    print(f"controller on port {server.port}, notice on port {notice.getHost().port}")
+    site_port = await serverFromString(reactor, "tcp:0:interface=127.0.0.1").listen(create_site(server))
+    print(f"controller on port {server.port}, site on port {site_port.getHost().port}")
 
     # Simulated hosts need no GPUs or processes, and report success after one second.
     controller = clientFromString(reactor, f"tcp:127.0.0.1:{server.port}")
@@ -42,12 +42,12 @@ async def main(reactor):
 
     world = await server.when_formed()
     print(f"the world has formed: {world.world_size} ranks")
-    response = await treq.get(f"http://127.0.0.1:{notice.getHost().port}/")
-    print(f"notice: {(await response.text()).strip()}")
+    response = await treq.get(f"http://127.0.0.1:{site_port.getHost().port}/")
+    print(f"site: {(await response.text()).strip()}")
     result = await server.when_over()
     print(f"the run is {result.phase.value}" + (f": {result.failure}" if result.failure else ""))
 
-    await notice.stopListening()
+    await site_port.stopListening()
     await server.stopService()
 
 

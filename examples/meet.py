@@ -42,7 +42,7 @@ def listen(port_file: Path, others: int) -> None:
     for connection in connections:
         connection.settimeout(TIMEOUT_SECS)
         lines.append(connection.makefile().readline().strip())
-    print("everybody is here:")
+    print("all ranks have connected:")
     for line in sorted(lines, key=lambda line: int(line.split()[1])):
         print(f"  {line}")
     for connection in connections:

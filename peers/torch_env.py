@@ -57,17 +57,17 @@ def recipe(version: str) -> str:
     return "\n".join([f"Python {platform.python_version()}", f"torch=={version}", *DEPENDENCIES, ""])
 
 
-def folder(version: str) -> Path:
+def get_directory(version: str) -> Path:
     """Return the environment's directory, which may not exist yet."""
     return CACHE / f"torch-{version}"
 
 
 def python_with(version: str) -> Path | None:
     """Return the environment's interpreter, or None if it is missing or outdated."""
-    marker = folder(version) / "complete"
+    marker = get_directory(version) / "complete"
     if not marker.exists() or marker.read_text() != recipe(version):
         return None
-    return folder(version) / "bin" / "python"
+    return get_directory(version) / "bin" / "python"
 
 
 def ensure_environment(version: str) -> Path:
@@ -84,7 +84,7 @@ def ensure_environment(version: str) -> Path:
     with build_lock(version):
         if python_with(version) is None:
             build(version)
-    return folder(version) / "bin" / "python"
+    return get_directory(version) / "bin" / "python"
 
 
 @contextmanager
@@ -98,7 +98,7 @@ def build_lock(version: str) -> Iterator[None]:
 def build(version: str) -> None:
     """Build and test the environment in a temporary directory, then move it into place."""
     part = CACHE / f"torch-{version}.part"
-    print(f"building an environment with torch {version} at {folder(version)}, once", flush=True)
+    print(f"building an environment with torch {version} at {get_directory(version)}, once", flush=True)
     steps = Steps()
     try:
         steps.run("venv creation", sys.executable, "-m", "venv", "--clear", "--without-pip", str(part))
@@ -113,8 +113,8 @@ def build(version: str) -> None:
         steps.run("CUDA stubs", sys.executable, str(STUBS), str(site))
         steps.run("single-rank test", python, "-I", "-W", "ignore", "-c", PROBE)
         (part / "complete").write_text(recipe(version))
-        shutil.rmtree(folder(version), ignore_errors=True)
-        part.rename(folder(version))
+        shutil.rmtree(get_directory(version), ignore_errors=True)
+        part.rename(get_directory(version))
     finally:
         shutil.rmtree(part, ignore_errors=True)
 
@@ -129,7 +129,7 @@ class Steps:
 
     def run(self, label: str, *command: str) -> None:
         """Run a command. On failure, raise BuildError with its last lines of output."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -140,7 +140,7 @@ class Steps:
             start_new_session=True,
         )
         try:
-            output, _ = process.communicate(timeout=max(self._deadline - began, 1.0))
+            output, _ = process.communicate(timeout=max(self._deadline - started_at, 1.0))
         except subprocess.TimeoutExpired:
             raise BuildError(f"{label} exceeded the build timeout of {BUILD_TIMEOUT_SECS:g} s") from None
         finally:
@@ -151,7 +151,7 @@ class Steps:
         if process.returncode:
             tail = " / ".join(output.strip().splitlines()[-3:])
             raise BuildError(f"{label} failed with {process.returncode}: {tail}")
-        print(f"  {label}: {time.monotonic() - began:.0f} s", flush=True)
+        print(f"  {label}: {time.monotonic() - started_at:.0f} s", flush=True)
 
 
 def main() -> int:

@@ -114,22 +114,28 @@ class Command:
         stdout: int | None = None,
         stdin: int | None = None,
         name: str = "flodl-tw",
-        wrapped: tuple[str, ...] = (),
+        wrapper: tuple[str, ...] = (),
         fresh: bool = False,
     ) -> None:
         self._temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
-        self.folder = Path(self._temp_dir.name)
-        self._out, self._err = self.folder / "out", self.folder / "err"
+        self.directory = Path(self._temp_dir.name)
+        self._out, self._err = self.directory / "out", self.directory / "err"
         self.started_at = time.monotonic()
         env = {**BASE, **(environ or {})}
         server = None
-        if not (wrapped or fresh) and can_fork(environ):
+        if not (wrapper or fresh) and can_fork(environ):
             is_agent = argv[:1] == ("join",) and "--check" not in argv
-            wrapped, server = (sys.executable,), start_server(*(AGENT_MODULES if is_agent else TWISTD_MODULES))
+            wrapper, server = (sys.executable,), start_server(*(AGENT_MODULES if is_agent else TWISTD_MODULES))
         out = self._out if stdout is None else stdout
         self._out.touch()
         self.process = spawn(
-            [*wrapped, script(name), *argv], server, cwd=self.folder, env=env, stdin=stdin, stdout=out, stderr=self._err
+            [*wrapper, script(name), *argv],
+            server,
+            cwd=self.directory,
+            env=env,
+            stdin=stdin,
+            stdout=out,
+            stderr=self._err,
         )
 
     @property
@@ -226,12 +232,12 @@ def envelope(host: str, ranks: list[int], world_size: int, **more: Any) -> dict[
     }
 
 
-def hexed(value: Any) -> str:
+def encode_hex_json(value: Any) -> str:
     """Encode a value as hex-encoded JSON."""
     return json.dumps(value).encode().hex()
 
 
-def unhexed(text: str) -> Any:
+def decode_hex_json(text: str) -> Any:
     """Decode hex-encoded JSON."""
     return json.loads(bytes.fromhex(text))
 
@@ -264,7 +270,7 @@ class LauncherConnection:
                 self._messages.append(decode_join(frame.payload, frame.version))
         return self._messages.popleft()
 
-    def rest(self) -> list[JoinMessage]:
+    def read_remaining(self) -> list[JoinMessage]:
         """Return all remaining messages until EOF."""
         messages = []
         while True:
@@ -285,7 +291,7 @@ class LauncherConnection:
     def form(self, ranks: list[int], world_size: int = 4, relay: Any = None, **more: Any) -> None:
         """Send WorldFormed, adding the keys in ``more`` to the envelope."""
         assignment = envelope(self.hello.host, ranks, world_size, **more)
-        formed = WorldFormed(hexed(assignment), None if relay is None else hexed(relay))
+        formed = WorldFormed(encode_hex_json(assignment), None if relay is None else encode_hex_json(relay))
         self.socket.sendall(encode_join(SALT, 4, formed))
 
     def run(self, count: int = 1, relay: Any = None) -> None:
@@ -309,7 +315,7 @@ class Launcher:
         self.port: int = self._listening.getsockname()[1]
         self._connections: list[socket.socket] = []
 
-    def host(self) -> LauncherConnection:
+    def accept_host(self) -> LauncherConnection:
         """Accept the next connection and read its hello."""
         connection, _ = self._listening.accept()
         connection.settimeout(COMMAND_TIMEOUT)
@@ -320,9 +326,9 @@ class Launcher:
         """Return whether a connection is waiting to be accepted."""
         return bool(select.select([self._listening], [], [], 0)[0])
 
-    def hosts(self, count: int) -> dict[str, LauncherConnection]:
+    def accept_hosts(self, count: int) -> dict[str, LauncherConnection]:
         """Accept ``count`` connections and return them by host name."""
-        found = [self.host() for _ in range(count)]
+        found = [self.accept_host() for _ in range(count)]
         return {each.hello.host: each for each in found}
 
     def close(self) -> None:
@@ -342,7 +348,7 @@ class AgentTestCase(ProcessTestCase):
     def command(self, *argv: str, **kwargs: Any) -> Command:
         command = Command(*argv, **kwargs)
         self.addCleanup(command.close)
-        self.addCleanup(self._no_fault, command)
+        self.addCleanup(self.assert_no_internal_error, command)
         return command
 
     def join(self, port: int, host: str, *argv: str, program: tuple[str, ...] = ("true",), **kwargs: Any) -> Command:
@@ -350,7 +356,7 @@ class AgentTestCase(ProcessTestCase):
         ranks = () if {"--nproc", "--devices"} & set(argv) else ("--nproc", "1")
         return self.command("join", f"{LOOPBACK}:{port}", "--host", host, *ranks, *argv, "--", *program, **kwargs)
 
-    def launcher(self) -> Launcher:
+    def start_launcher(self) -> Launcher:
         launcher = Launcher()
         self.addCleanup(launcher.close)
         return launcher
@@ -362,12 +368,12 @@ class AgentTestCase(ProcessTestCase):
     def wait_for_exits(self, pids: Iterable[int], seconds: float = COMMAND_TIMEOUT) -> None:
         """Wait for all of these processes to exit."""
         wanted = list(pids)
-        until(lambda: not any(map(alive, wanted)), f"the end of {wanted}", seconds)
+        until(lambda: not any(map(alive, wanted)), f"processes {wanted} to exit", seconds)
 
-    def file(self, path: Path, seconds: float = COMMAND_TIMEOUT) -> str:
+    def wait_for_file(self, path: Path, seconds: float = COMMAND_TIMEOUT) -> str:
         """Wait for a file that is written atomically, and return its text."""
         return until(lambda: path.exists() and path.read_text(), str(path), seconds)
 
-    def _no_fault(self, command: Command) -> None:
+    def assert_no_internal_error(self, command: Command) -> None:
         for marker in ("Traceback", "Unhandled", "internal error"):
             self.assertNotIn(marker, command.err)

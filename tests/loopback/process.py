@@ -23,13 +23,13 @@ from pathlib import Path
 from sys import executable
 from typing import Any, Protocol, TypeVar, cast
 
-from flodl_tw.core.wire.messages import JoinMessage
+from flodl_tw.core.wire.messages import Abort, JoinMessage
 from flodl_tw.testing import SimulatedClient, make_hello
 from tests.loopback.forking import can_fork, spawn, start_server
 
 WAIT = 60.0
 """Default timeout in seconds, generous enough for a loaded machine."""
-SLOWNESS = 10.0
+SLACK_SECS = 10.0
 """Scheduling slack in seconds for assertions about short delays."""
 NO_TIMEOUT_SCALE = 100.0
 """A timeout scale at which no controller deadline expires within ``WAIT``."""
@@ -55,13 +55,13 @@ TWISTD_MODULES = (
 Value = TypeVar("Value")
 
 
-def until(condition: Callable[[], Value], what: str, seconds: float = WAIT) -> Value:
+def until(condition: Callable[[], Value], description: str, seconds: float = WAIT) -> Value:
     """Poll ``condition`` and return its first truthy value. Raise AssertionError on timeout."""
     deadline = time.monotonic() + seconds
     delay = 0.01
     while not (value := condition()):
         if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {seconds} s waiting for {what}")
+            raise AssertionError(f"timed out after {seconds} s waiting for {description}")
         time.sleep(delay)
         # Many conditions make an HTTP request or scan /proc, so long waits poll less often.
         delay = min(delay * 1.2, 0.1)
@@ -105,7 +105,7 @@ def environment(extra: Mapping[str, str]) -> dict[str, str]:
 class Twistd:
     """A ``twistd flodl-controller`` process.
 
-    Passing None for ``interface`` or ``state_dir`` omits that option. ``command`` replaces ``twistd``, and ``folder``
+    Passing None for ``interface`` or ``state_dir`` omits that option. ``command`` replaces ``twistd``. ``directory``
     is the working directory (temporary by default). ``fresh`` starts a new interpreter instead of forking.
     """
 
@@ -114,33 +114,33 @@ class Twistd:
         *options: str,
         port: int = 0,
         interface: str | None = LOOPBACK,
-        daemonised: bool = False,
+        daemonize: bool = False,
         scale: float | None = None,
         environ: Mapping[str, str] | None = None,
-        folder: Path | None = None,
+        directory: Path | None = None,
         state_dir: str | None = "state",
         command: tuple[str, ...] = TWISTD,
         fresh: bool = False,
     ) -> None:
-        self._temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-") if folder is None else None
-        self.folder = Path(self._temp_dir.name) if self._temp_dir is not None else folder or Path()
-        self.daemonised = daemonised
-        self.pidfile = self.folder / "twistd.pid"
-        self.port_file = self.folder / "port"
+        self._temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-") if directory is None else None
+        self.directory = Path(self._temp_dir.name) if self._temp_dir is not None else directory or Path()
+        self.is_daemon = daemonize
+        self.pidfile = self.directory / "twistd.pid"
+        self.port_file = self.directory / "port"
         self.port_file.unlink(missing_ok=True)
-        self._out = self.folder / "out"
-        self._err = self.folder / "err"
+        self._out = self.directory / "out"
+        self._err = self.directory / "err"
         self._daemon: int | None = None
-        argv = [*command, *(() if daemonised else ("-n",)), "flodl-controller"]
+        argv = [*command, *(() if daemonize else ("-n",)), "flodl-controller"]
         argv += ["--port", str(port), "--port-file", str(self.port_file)]
         argv += [] if state_dir is None else ["--state-dir", state_dir]
         argv += [] if interface is None else ["--interface", interface]
         scaling = {} if scale is None else {"FLODL_NET_TIMEOUT_SCALE": str(scale)}
         self.started_at = time.monotonic()
-        env = environment({"HOME": str(self.folder), **scaling, **(environ or {})})
+        env = environment({"HOME": str(self.directory), **scaling, **(environ or {})})
         is_forked = not fresh and command[:2] == TWISTD and can_fork(environ)
         server = start_server(*TWISTD_MODULES) if is_forked else None
-        self.process = spawn([*argv, *options], server, cwd=self.folder, env=env, stdout=self._out, stderr=self._err)
+        self.process = spawn([*argv, *options], server, cwd=self.directory, env=env, stdout=self._out, stderr=self._err)
 
     # Startup
 
@@ -149,13 +149,13 @@ class Twistd:
         until(lambda: self.port_file.exists() or self._failed(), "the port file")
         if not self.port_file.exists():
             raise AssertionError(f"the controller exited with {self.process.returncode}: {self.stderr}{self.log}")
-        if self.daemonised:
+        if self.is_daemon:
             self._daemon = int(until(self._pid_text, "the pidfile"))
         return self
 
     def _failed(self) -> bool:
         status = self.process.poll()
-        return status is not None and (status != 0 or not self.daemonised)
+        return status is not None and (status != 0 or not self.is_daemon)
 
     def _pid_text(self) -> str:
         return self.pidfile.read_text().strip() if self.pidfile.exists() else ""
@@ -170,7 +170,7 @@ class Twistd:
 
     @property
     def log(self) -> str:
-        return (self.folder / "twistd.log" if self.daemonised else self._out).read_text()
+        return (self.directory / "twistd.log" if self.is_daemon else self._out).read_text()
 
     @property
     def stderr(self) -> str:
@@ -201,7 +201,7 @@ class Twistd:
         """Wait for the server to exit, even if it has daemonized."""
         if self._daemon is None:
             self.wait(seconds)
-        until(lambda: not alive(self.pid), "the end of the server", seconds)
+        until(lambda: not alive(self.pid), "the server to exit", seconds)
 
     def send_signal(self, number: int) -> None:
         os.kill(self.pid, number)
@@ -213,7 +213,7 @@ class Twistd:
 
     def close(self) -> None:
         """Kill the process and remove its temporary directory."""
-        if self.daemonised and self._daemon is None and self._pid_text().isdigit():
+        if self.is_daemon and self._daemon is None and self._pid_text().isdigit():
             self._daemon = int(self._pid_text())
         if self._daemon is not None and alive(self._daemon):
             os.kill(self._daemon, signal.SIGKILL)
@@ -280,13 +280,13 @@ class Client:
     def __init__(
         self, port: int, address: str = LOOPBACK, *, token: bytes | None = None, version: int = 4, source: str = ""
     ) -> None:
-        self.talk = SimulatedClient(version, token)
+        self.protocol = SimulatedClient(version, token)
         self.socket = socket.create_connection((address, port), WAIT, (source, 0) if source else None)
         self._messages: deque[JoinMessage] = deque()
 
     def join(self, host: str, devices: int = 1, **fields: Any) -> JoinMessage:
         """Send a hello and return the reply."""
-        self.socket.sendall(self.talk.hello(make_hello(host, devices, **fields)))
+        self.socket.sendall(self.protocol.hello(make_hello(host, devices, **fields)))
         return self.next()
 
     def next(self) -> JoinMessage:
@@ -295,10 +295,10 @@ class Client:
             data = self.socket.recv(65536)
             if not data:
                 raise EOFError("the controller closed the connection")
-            self._messages.extend(self.talk.feed(data))
+            self._messages.extend(self.protocol.feed(data))
         return self._messages.popleft()
 
-    def rest(self) -> list[JoinMessage]:
+    def read_remaining(self) -> list[JoinMessage]:
         """Return all remaining messages until EOF."""
         messages = []
         while True:
@@ -309,8 +309,8 @@ class Client:
 
     def exit_all(self, code: int = 0) -> None:
         """Report an exit for every local rank."""
-        for rank in self.talk.ranks:
-            self.socket.sendall(self.talk.encode_exit(rank, code))
+        for rank in self.protocol.ranks:
+            self.socket.sendall(self.protocol.encode_exit(rank, code))
 
     def close(self) -> None:
         self.socket.close()
@@ -324,7 +324,7 @@ Shareable = TypeVar("Shareable", bound=_Closable)
 _shared: dict[type, _Closable] = {}
 
 
-def shared(test: unittest.TestCase, make: Callable[[], Shareable]) -> Shareable:
+def shared(test: unittest.TestCase, create: Callable[[], Shareable]) -> Shareable:
     """Return a per-class fixture, closed when another class requests one or when the process exits.
 
     Call this from ``setUp``, because trial does not run ``setUpClass``.
@@ -332,7 +332,7 @@ def shared(test: unittest.TestCase, make: Callable[[], Shareable]) -> Shareable:
     owner = type(test)
     if owner not in _shared:
         _close_shared()
-        _shared[owner] = make()
+        _shared[owner] = create()
         # Registered after any fork server that the fixture started, so that the fixture is closed first.
         atexit.register(_close_shared)
     return cast(Shareable, _shared[owner])
@@ -371,7 +371,13 @@ class ProcessTestCase(unittest.TestCase):
             for marker in ("Traceback", "Unhandled", "internal error"):
                 at = text.find(marker)
                 if at >= 0:
-                    self.fail(f"the log has a fault: {text[max(0, at - 200) : at + 1500]}")
+                    self.fail(f"the controller logged an internal error: {text[max(0, at - 200) : at + 1500]}")
+
+    def assert_aborted(self, host: Client, reason_pattern: str) -> None:
+        """Assert that the host's only remaining message is an Abort with a matching reason."""
+        (message,) = host.read_remaining()
+        self.assertIsInstance(message, Abort)
+        self.assertRegex(message.reason, reason_pattern)
 
     def connect(self, controller: Twistd, address: str = LOOPBACK, data: bytes = b"") -> socket.socket:
         """Open a raw connection and send ``data``."""
@@ -381,13 +387,13 @@ class ProcessTestCase(unittest.TestCase):
             client.sendall(data)
         return client
 
-    def connect_client(self, controller: Twistd, address: str = LOOPBACK, **talk: Any) -> Client:
+    def connect_client(self, controller: Twistd, address: str = LOOPBACK, **options: Any) -> Client:
         """Connect a join client."""
-        client = Client(controller.port, address, **talk)
+        client = Client(controller.port, address, **options)
         self.addCleanup(client.close)
         return client
 
-    def joined(self, controller: Twistd, host: str, devices: int = 1, **fields: Any) -> Client:
+    def admit_host(self, controller: Twistd, host: str, devices: int = 1, **fields: Any) -> Client:
         """Join a host, assert that it is accepted, and return its client."""
         client = self.connect_client(controller)
         response = client.join(host, devices, **fields)

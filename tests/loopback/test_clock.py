@@ -37,12 +37,12 @@ class ClockJumpTests(ProcessTestCase):
     def step(self, controller: Twistd, number: int) -> None:
         """Trigger a clock jump and wait until it has taken effect."""
         controller.send_signal(number)
-        until(Path(controller.folder / "stepped").exists, "the step")
+        until(Path(controller.directory / "stepped").exists, "the clock jump")
 
     def test_forward_jump_does_not_expire_window_or_pending_connection(self) -> None:
         # The scaled window is shorter than the jump but much longer than the test.
         controller = self.start_steppable("--join-timeout", "25", "--min-rank-start", "2", scale=NO_TIMEOUT_SCALE)
-        self.joined(controller, "gpu-a")
+        self.admit_host(controller, "gpu-a")
         silent = self.connect(controller)
         self.step(controller, FORWARD)
         state = controller.state()
@@ -52,7 +52,7 @@ class ClockJumpTests(ProcessTestCase):
 
     def test_backward_jump_does_not_delay_window_or_connection_timeout(self) -> None:
         controller = self.start_steppable("--join-timeout", "20", "--min-rank-start", "1", scale=0.1)
-        host = self.joined(controller, "gpu-a")
+        host = self.admit_host(controller, "gpu-a")
         silent = self.connect(controller)
         self.step(controller, BACK)
         # A wall-clock deadline would now be an hour away.

@@ -23,7 +23,7 @@ class StartFailureTests(ProcessTestCase):
         return host
 
     def failure(self):
-        (abort,) = self.form().rest()
+        (abort,) = self.form().read_remaining()
         self.assertEqual(self.controller.wait(), 1)
         return abort.reason
 
@@ -51,7 +51,7 @@ class StartFailureTests(ProcessTestCase):
                 self.start_with("trap '' TERM; sleep 60 & echo $$ $! > pids; echo started; wait")
                 self.form()
                 self.controller.wait_for_log("[coordinator] started")
-                pids = [int(pid) for pid in (self.controller.folder / "pids").read_text().split()]
+                pids = [int(pid) for pid in (self.controller.directory / "pids").read_text().split()]
                 self.assertTrue(all(map(alive, pids)))
                 self.controller.stop(number)
                 until(lambda pids=pids: not any(map(alive, pids)), "the coordinator's exit")

@@ -17,7 +17,7 @@ class DeployTests(unittest.TestCase):
 
     def test_controller_unit_has_low_systemd_exposure_score(self) -> None:
         if shutil.which("systemd-analyze") is None:
-            self.skipTest("there is no systemd-analyze")
+            self.skipTest("systemd-analyze is not installed")
         unit = DEPLOY / "systemd" / "flodl-controller.service"
         # A threshold of 20 is an exposure of 2.0.
         argv = ["systemd-analyze", "security", "--offline=true", "--threshold=20", unit]

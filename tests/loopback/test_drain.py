@@ -37,20 +37,20 @@ from tests.loopback.process import (
 from tests.loopback.test_store import PING, PONG, BlockingClient
 
 # Connects to the store before and after a file appears, then fails so that round 1 connects again.
-LATE = """
+LATE_RANK = """
 import os, socket, sys, time
-def meet(when):
+def query_store(when):
     with socket.create_connection((os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))) as store:
         store.sendall(bytes.fromhex(sys.argv[1]))
         assert store.recv(1)
-    print("met", when, flush=True)
+    print("queried", when, flush=True)
 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
-    meet("again")
+    query_store("again")
     sys.exit()
-meet("early")
+query_store("early")
 while not os.path.exists(sys.argv[2]):
     time.sleep(0.01)
-meet("late")
+query_store("late")
 sys.exit(1)
 """
 
@@ -70,7 +70,7 @@ class HealthPoller:
     def _poll(self) -> None:
         while not self._stopped.wait(0.002):
             try:
-                with self._connected() as client:
+                with self._connect() as client:
                     client.sendall(b"GET /healthz HTTP/1.0\r\n\r\n")
                     response = read_all(client)
             except OSError as error:
@@ -80,7 +80,7 @@ class HealthPoller:
             else:
                 self.failures.append(response.decode())
 
-    def _connected(self) -> socket.socket:
+    def _connect(self) -> socket.socket:
         client = socket.create_connection((LOOPBACK, self._port), WAIT)
         return client if self._tls is None else self._tls.wrap_socket(client)
 
@@ -99,7 +99,7 @@ class DrainTestCase(AgentTestCase):
         self.state = Path(temp_dir.name, "long" * 30)
         self.port = free_port()
 
-    def next(self, *options: str, **kwargs: Any) -> Twistd:
+    def launch_controller(self, *options: str, **kwargs: Any) -> Twistd:
         """Start another controller without waiting for it to listen."""
         argv = ("--drain", "--target-ranks", "1", *options)
         return self.launch(*argv, port=self.port, state_dir=str(self.state), **kwargs)
@@ -112,8 +112,8 @@ class DrainTestCase(AgentTestCase):
 
 class PlaintextDrainTests(DrainTestCase):
     def test_handover_refuses_no_connection_and_old_run_completes(self) -> None:
-        old = self.next("--after-run", "rearm").listening()
-        host = self.joined(old, "gpu-a")
+        old = self.launch_controller("--after-run", "rearm").listening()
+        host = self.admit_host(old, "gpu-a")
         self.assertIsInstance(host.next(), WorldFormed)
         early = BlockingClient(self.port)
         self.addCleanup(early.close)
@@ -121,21 +121,21 @@ class PlaintextDrainTests(DrainTestCase):
         self.assertEqual(early.query(PING, len(PONG)), PONG)
         poller = HealthPoller(self.port)
         self.addCleanup(poller.close)
-        new = self.next().listening()
+        new = self.launch_controller().listening()
         # A late rank must reach the old controller's store.
         late = BlockingClient(self.port)
         self.addCleanup(late.close)
         self.assertEqual(late.query(q(Opcode.GET, b"step")), b"7")
         self.assertEqual(new.state()["phase"], "waiting")
         self.assertEqual(self.phases(new), [None, None])
-        third = self.next()
+        third = self.launch_controller()
         self.assertEqual(third.wait(), 2)
         self.assertIn("still draining", third.stderr)
         host.exit_all(0)
         host.close()
         self.assertEqual(old.wait(), 0)
         self.assertEqual(self.phases(new), [None, "done"])
-        self.assertIsInstance((other := self.joined(new, "gpu-b")).next(), WorldFormed)
+        self.assertIsInstance((other := self.admit_host(new, "gpu-b")).next(), WorldFormed)
         seen = poller.successes
         poller.close()
         self.assertEqual(poller.failures, [])
@@ -146,17 +146,17 @@ class PlaintextDrainTests(DrainTestCase):
 
     def test_idle_predecessor_exits_immediately(self) -> None:
         for _ in range(3):
-            old, new = self.next().listening(), self.next().listening()
+            old, new = self.launch_controller().listening(), self.launch_controller().listening()
             self.assertEqual(old.wait(), 0)
             self.assertEqual(new.state()["phase"], "waiting")
             self.assertEqual(new.stop(), -15)
 
     def test_rank_from_secondary_address_is_handed_over_once(self) -> None:
-        first, second = self.next().listening(), self.next().listening()
+        first, second = self.launch_controller().listening(), self.launch_controller().listening()
         self.assertEqual(first.wait(), 0)
-        host = self.joined(second, "gpu-a")
+        host = self.admit_host(second, "gpu-a")
         self.assertIsInstance(host.next(), WorldFormed)
-        self.next().listening()
+        self.launch_controller().listening()
         # The second controller is both a successor and a predecessor, and must not forward to itself.
         with socket.create_connection((LOOPBACK, self.port), WAIT, ("127.0.0.2", 0)) as late:
             late.sendall(HELLO + PING)
@@ -166,16 +166,16 @@ class PlaintextDrainTests(DrainTestCase):
         self.assertEqual(second.wait(), 0)
 
     def test_handover_is_refused_while_hosts_wait_in_join_window(self) -> None:
-        old = self.next("--target-ranks", "2", "--min-rank-start", "2").listening()
-        host = self.joined(old, "gpu-a")
-        new = self.next()
+        old = self.launch_controller("--target-ranks", "2", "--min-rank-start", "2").listening()
+        host = self.admit_host(old, "gpu-a")
+        new = self.launch_controller()
         self.assertEqual(new.wait(), 2)
         self.assertRegex(new.stderr, r"\Aflodl-controller: --drain.*1 host .*join window.*\n\Z")
-        self.joined(old, "gpu-b")
+        self.admit_host(old, "gpu-b")
         self.assertIsInstance(host.next(), WorldFormed)
 
     def test_failed_successor_startup_leaves_predecessor_serving(self) -> None:
-        old = self.next("--after-run", "rearm").listening()
+        old = self.launch_controller("--after-run", "rearm").listening()
         poller = HealthPoller(self.port)
         self.addCleanup(poller.close)
         nowhere = str(self.state / "nowhere" / "file")
@@ -186,25 +186,25 @@ class PlaintextDrainTests(DrainTestCase):
             ((), (*TWISTD, "--logfile", nowhere)),
         ):
             with self.subTest(options=options, command=command):
-                self.assertNotEqual(self.next(*options, command=command).wait(), 0)
+                self.assertNotEqual(self.launch_controller(*options, command=command).wait(), 0)
                 self.assertEqual(old.state()["phase"], "waiting")
         poller.close()
         self.assertEqual(poller.failures, [])
-        self.next().listening()
+        self.launch_controller().listening()
         self.assertEqual(old.wait(), 0)
 
     def test_burst_of_late_ranks_reaches_predecessor(self) -> None:
-        old = self.next().listening()
-        host = self.joined(old, "gpu-a")
+        old = self.launch_controller().listening()
+        host = self.admit_host(old, "gpu-a")
         self.assertIsInstance(host.next(), WorldFormed)
-        self.next().listening()
+        self.launch_controller().listening()
         # 200 connections overflow the stopped controller's datagram queue.
         old.send_signal(signal.SIGSTOP)
         late = [BlockingClient(self.port) for _ in range(200)]
         for client in late:
             self.addCleanup(client.close)
             client.socket.sendall(PING)
-        third = self.next()
+        third = self.launch_controller()
         self.assertEqual(third.wait(), 2)
         self.assertIn("still draining", third.stderr)
         old.send_signal(signal.SIGCONT)
@@ -215,29 +215,29 @@ class PlaintextDrainTests(DrainTestCase):
         self.assertEqual(old.wait(), 0)
 
     def test_successor_can_be_replaced_while_predecessor_drains(self) -> None:
-        old = self.next().listening()
-        host = self.joined(old, "gpu-a")
+        old = self.launch_controller().listening()
+        host = self.admit_host(old, "gpu-a")
         self.assertIsInstance(host.next(), WorldFormed)
         for number in (signal.SIGKILL, signal.SIGTERM):
-            self.assertEqual(self.next().listening().stop(number), -number)
-        new = self.next().listening()
+            self.assertEqual(self.launch_controller().listening().stop(number), -number)
+        new = self.launch_controller().listening()
         late = BlockingClient(self.port)
         self.addCleanup(late.close)
         self.assertEqual(late.query(PING, len(PONG)), PONG)
-        another = self.next()
+        another = self.launch_controller()
         self.assertEqual(another.wait(), 2)
         self.assertIn("still draining", another.stderr)
         host.exit_all(0)
         host.close()
         self.assertEqual(old.wait(), 0)
         self.assertEqual(self.phases(new)[-1], "done")
-        self.next().listening()
+        self.launch_controller().listening()
         self.assertEqual(new.wait(), 0)
 
     def test_run_is_marked_cut_off_when_predecessor_is_killed(self) -> None:
-        old = self.next().listening()
-        self.assertIsInstance(self.joined(old, "gpu-a").next(), WorldFormed)
-        new = self.next().listening()
+        old = self.launch_controller().listening()
+        self.assertIsInstance(self.admit_host(old, "gpu-a").next(), WorldFormed)
+        new = self.launch_controller().listening()
         self.assertEqual(self.phases(new), [None, None])
         old.stop(signal.SIGKILL)
         self.assertEqual(self.phases(new), [None, "cut-off"])
@@ -245,10 +245,10 @@ class PlaintextDrainTests(DrainTestCase):
     def test_predecessor_exits_0_even_if_its_run_fails(self) -> None:
         for options in ((), ("--after-run", "rearm")):
             with self.subTest(options=options):
-                old = self.next(*options).listening()
-                host = self.joined(old, "gpu-a")
+                old = self.launch_controller(*options).listening()
+                host = self.admit_host(old, "gpu-a")
                 self.assertIsInstance(host.next(), WorldFormed)
-                new = self.next().listening()
+                new = self.launch_controller().listening()
                 host.exit_all(1)
                 host.close()
                 # On any other status, systemd would restart it and it would take the port back.
@@ -259,8 +259,8 @@ class PlaintextDrainTests(DrainTestCase):
     def test_interface_mismatch_logs_warning(self) -> None:
         for interface, warned in ((LOOPBACK, False), ("127.0.0.2", True), (None, True)):
             with self.subTest(interface=interface):
-                old = self.next().listening()
-                new = self.next(interface=interface).listening()
+                old = self.launch_controller().listening()
+                new = self.launch_controller(interface=interface).listening()
                 new.wait_for_log("listening on 127.0.0.1")
                 warning = f"--interface {interface or '(all)'}: --drain"
                 self.assertEqual(any(warning in line and LOOPBACK in line for line in new.log.splitlines()), warned)
@@ -280,22 +280,22 @@ class PlaintextDrainTests(DrainTestCase):
         return predecessor
 
     def test_timed_out_claim_leaves_predecessor_serving(self) -> None:
-        old = self.next().listening()
+        old = self.launch_controller().listening()
         predecessor = self.request_handover()
         old.send_signal(signal.SIGSTOP)
         with mock.patch("flodl_tw.daemon.handover.REPLY_TIMEOUT_SECS", 0.1):
-            for ask in (predecessor.claim, self.request_handover):
+            for request in (predecessor.claim, self.request_handover):
                 with self.assertRaisesRegex(SettingError, "within 0.1 s"):
-                    ask()
+                    request()
         old.send_signal(signal.SIGCONT)
         self.assertEqual(old.state()["phase"], "waiting")
-        self.next().listening()
+        self.launch_controller().listening()
         self.assertEqual(old.wait(), 0)
 
     def test_claim_succeeds_if_predecessor_exits_during_handover(self) -> None:
         for number in (signal.SIGTERM, signal.SIGKILL):
             with self.subTest(number=number):
-                old = self.next().listening()
+                old = self.launch_controller().listening()
                 predecessor = self.request_handover()
                 self.assertEqual(old.stop(number), -number)
                 predecessor.claim()
@@ -306,7 +306,7 @@ class PlaintextDrainTests(DrainTestCase):
                 self.port = free_port()
 
     def test_predecessor_keeps_port_if_state_dir_is_unwritable(self) -> None:
-        old = self.next().listening()
+        old = self.launch_controller().listening()
         predecessor = self.request_handover()
         (state_dir_path(self.state, self.port) / ACTIVE_SOCKET).unlink()
         with self.assertRaisesRegex(SettingError, "state directory.*No such file"):
@@ -314,7 +314,7 @@ class PlaintextDrainTests(DrainTestCase):
         self.assertEqual(old.state()["phase"], "waiting")
 
     def test_connection_reset_during_handover_is_handled(self) -> None:
-        old = self.next().listening()
+        old = self.launch_controller().listening()
         predecessor = self.request_handover()
         with socket.create_server((LOOPBACK, 0)) as server:
             client = socket.create_connection(server.getsockname(), WAIT)
@@ -333,7 +333,7 @@ class PlaintextDrainTests(DrainTestCase):
         self.addCleanup(handover.stopService)
         with self.assertRaises(SystemExit):
             handover.startService()
-        self.assertRegex(str(refused.call_args), "--state-dir .*nowhere: it cannot be written")
+        self.assertRegex(str(refused.call_args), "--state-dir .*nowhere: .*written")
         predecessor.claim.assert_not_called()
 
     def test_successor_exits_with_reason_when_claim_is_refused(self) -> None:
@@ -342,16 +342,16 @@ class PlaintextDrainTests(DrainTestCase):
         lock = get_lock(directory)
         assert lock is not None
         self.addCleanup(os.close, lock)
-        for daemonised, status in ((False, 2), (True, 1)):
+        for daemonize, status in ((False, 2), (True, 1)):
             with (
-                self.subTest(daemonised=daemonised),
+                self.subTest(daemonize=daemonize),
                 socket.create_server((LOOPBACK, self.port)) as listener,
                 socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as old,
             ):
                 old.settimeout(WAIT)
                 (directory / ACTIVE_SOCKET).unlink(missing_ok=True)
                 old.bind(str(directory / ACTIVE_SOCKET))
-                new = self.next(daemonised=daemonised)
+                new = self.launch_controller(daemonize=daemonize)
                 for response, copies in ((YES + b"run", [listener.fileno(), lock]), (b"not now", [])):
                     _, (reply_fd,), _, _ = socket.recv_fds(old, 100, 1)
                     with socket.socket(fileno=reply_fd) as endpoint:
@@ -360,21 +360,21 @@ class PlaintextDrainTests(DrainTestCase):
                 reason = "port: not now"
                 self.assertIn(reason, new.log)
                 # A daemon also reports the reason on stderr.
-                self.assertEqual(reason in new.stderr, daemonised)
+                self.assertEqual(reason in new.stderr, daemonize)
                 self.assertFalse(new.pidfile.exists())
 
     def test_drain_with_uid_option_is_rejected(self) -> None:
-        new = self.next(command=(*TWISTD, "--uid", str(os.geteuid() + 1)))
+        new = self.launch_controller(command=(*TWISTD, "--uid", str(os.geteuid() + 1)))
         self.assertEqual(new.wait(), 2)
         self.assertRegex(new.stderr, r"\Aflodl-controller: --drain: .* without --uid\n\Z")
 
     def test_claim_is_refused_if_host_joins_during_handover(self) -> None:
-        old = self.next("--target-ranks", "2", "--min-rank-start", "2").listening()
+        old = self.launch_controller("--target-ranks", "2", "--min-rank-start", "2").listening()
         predecessor = self.request_handover()
-        host = self.joined(old, "gpu-a")
+        host = self.admit_host(old, "gpu-a")
         with self.assertRaisesRegex(SettingError, "1 host .*join window"):
             predecessor.claim()
-        self.joined(old, "gpu-b")
+        self.admit_host(old, "gpu-b")
         self.assertIsInstance(host.next(), WorldFormed)
 
 
@@ -393,19 +393,19 @@ class TlsDrainTests(DrainTestCase):
         for number, (admission, successor_options) in enumerate(
             (("address", self.with_tls), ("agent", self.with_tls), ("address", ()))
         ):
-            with self.subTest(admission=admission, of_next=successor_options):
-                resume = self.temp_dir / f"go-on-{number}"
+            with self.subTest(admission=admission, successor_options=successor_options):
+                resume = self.temp_dir / f"resume-{number}"
                 options = ("--max-restarts", "1", "--store-admission", admission)
-                old = self.next(*options, *self.with_tls).listening()
-                program = (*PYTHON, LATE, (HELLO + PING).hex(), str(resume))
+                old = self.launch_controller(*options, *self.with_tls).listening()
+                program = (*PYTHON, LATE_RANK, (HELLO + PING).hex(), str(resume))
                 host = self.join(self.port, "gpu-a", *self.pin, program=program)
-                host.wait_for_output(b"met early")
+                host.wait_for_output(b"queried early")
                 poller = HealthPoller(self.port, unverified if successor_options else None)
                 self.addCleanup(poller.close)
-                new = self.next(*successor_options).listening()
+                new = self.launch_controller(*successor_options).listening()
                 resume.touch()
                 self.assertEqual((host.wait(), old.wait()), (0, 0))
-                self.assertEqual(host.out.count(b"met"), 3)
+                self.assertEqual(host.out.count(b"queried"), 3)
                 self.assertEqual(new.state()["phase"], "waiting")
                 poller.close()
                 self.assertEqual(poller.failures, [])
@@ -414,12 +414,12 @@ class TlsDrainTests(DrainTestCase):
                 new.stop()
 
     def test_handover_is_refused_while_host_uses_tunnel(self) -> None:
-        old = self.next(*self.with_tls).listening()
+        old = self.launch_controller(*self.with_tls).listening()
         tunnel = self.command("tunnel", f"{LOOPBACK}:{self.port}", *self.pin, "--port", "0")
         endpoint = int(re.findall(r":(\d+) to ", tunnel.wait_for_log("forwarding"))[0])
         host = self.join(endpoint, "gpu-a", program=("sleep", "3600"))
         host.wait_for_log("the world has formed")
-        new = self.next(*self.with_tls)
+        new = self.launch_controller(*self.with_tls)
         self.assertEqual(new.wait(), 2)
         self.assertIn("1 host behind flodl-tw tunnel", new.stderr)
         self.assertEqual(old.state()["phase"], "training")

@@ -24,8 +24,8 @@ class EmbeddingTests(unittest.TestCase):
         )
         self.assertEqual((ended.returncode, ended.stderr), (0, ""))
         first, *rest = ended.stdout.splitlines()
-        self.assertRegex(first, r"^controller on port [0-9]+, notice on port [0-9]+$")
-        self.assertEqual(rest, ["the world has formed: 4 ranks", "notice: training: 4 ranks", "the run is done"])
+        self.assertRegex(first, r"^controller on port [0-9]+, site on port [0-9]+$")
+        self.assertEqual(rest, ["the world has formed: 4 ranks", "site: training: 4 ranks", "the run is done"])
 
     def test_docs_include_example_verbatim(self) -> None:
         page = (ROOT / "docs" / "embedding.md").read_text()

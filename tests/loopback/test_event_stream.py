@@ -59,7 +59,7 @@ class ControllerProcessTests(ProcessTestCase):
     def test_stream_covers_entire_run_and_member_reports_rtt(self) -> None:
         controller = self.start("--target-ranks", "1")
         with self.connect(controller, data=LISTEN) as listener:
-            host = self.joined(controller, "gpu-a")
+            host = self.admit_host(controller, "gpu-a")
             host.next()
             body = controller.http(b"GET /run.json HTTP/1.0\r\n\r\n").partition(b"\r\n\r\n")[2]
             (member,) = json.loads(body)["members"]

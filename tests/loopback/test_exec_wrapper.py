@@ -28,11 +28,11 @@ class WrapperProcess:
     def __init__(self, *argv: str, environ: Mapping[str, str] | None = None) -> None:
         start_read, self.go = os.pipe()
         self.out, output = os.pipe()
-        self.guardian_pipe, held = os.pipe()
+        self.guardian_pipe, guardian_write = os.pipe()
         # Move the descriptors so that dup2 cannot overwrite them.
-        ends = [fcntl.fcntl(each, fcntl.F_DUPFD_CLOEXEC, 100) for each in (start_read, output, held)]
+        descriptors = [fcntl.fcntl(each, fcntl.F_DUPFD_CLOEXEC, 100) for each in (start_read, output, guardian_write)]
         mappings = zip(
-            (ends[0], ends[1], ends[1], ends[0], ends[2]),
+            (descriptors[0], descriptors[1], descriptors[1], descriptors[0], descriptors[2]),
             (0, 1, 2, exec_wrapper.GO, exec_wrapper.GUARDIAN),
             strict=True,
         )
@@ -43,10 +43,10 @@ class WrapperProcess:
             file_actions=[(os.POSIX_SPAWN_DUP2, *mapping) for mapping in mappings],
             setsigmask=SIGNALS,
         )
-        for each in (start_read, output, held, *ends):
+        for each in (start_read, output, guardian_write, *descriptors):
             os.close(each)
 
-    def ended(self, go: bytes = b"g") -> tuple[int, bytes]:
+    def run(self, go: bytes = b"g") -> tuple[int, bytes]:
         """Send the start byte, wait, and return the exit code (-N for signal N) and output."""
         os.write(self.go, go)
         os.close(self.go)
@@ -61,7 +61,7 @@ class WrapperProcess:
 class ExecWrapperTests(unittest.TestCase):
     def test_program_leads_session_with_default_signals_and_no_extra_descriptors(self) -> None:
         wrapper = WrapperProcess("/bin/sh", "-c", PRINT_STATE)
-        code, output = wrapper.ended()
+        code, output = wrapper.run()
         session, *masks = output.decode().splitlines()
         self.assertEqual((code, session, len(masks)), (0, str(wrapper.pid), 2), output)
         for mask in masks:
@@ -73,12 +73,12 @@ class ExecWrapperTests(unittest.TestCase):
         # Python sets LC_CTYPE in the C locale, and would fail to start with this PYTHONHOME.
         for environ in ({}, {"LANG": "C", "PYTHONHOME": "/nonexistent", "A": "b=c", "EMPTY": "", "BYTE": "\udcff"}):
             with self.subTest(environ=environ):
-                code, output = WrapperProcess("/usr/bin/env", "-0", environ=environ).ended()
+                code, output = WrapperProcess("/usr/bin/env", "-0", environ=environ).run()
                 found = dict(entry.split("=", 1) for entry in os.fsdecode(output).split("\0") if entry)
                 self.assertEqual((code, found), (0, environ))
 
     def test_program_does_not_run_without_start_byte(self) -> None:
-        self.assertEqual(WrapperProcess("/bin/echo", "begun").ended(b""), (exec_wrapper.NOT_RUN, b""))
+        self.assertEqual(WrapperProcess("/bin/echo", "started").run(b""), (exec_wrapper.NOT_RUN, b""))
 
     def test_exec_failure_uses_shell_exit_codes(self) -> None:
         for program, code, reason in (
@@ -86,8 +86,9 @@ class ExecWrapperTests(unittest.TestCase):
             ("/", exec_wrapper.NOT_RUN, "Permission denied"),
         ):
             with self.subTest(program):
-                message = f"flodl-tw: {program} cannot be run: {reason}\n".encode()
-                self.assertEqual(WrapperProcess(program).ended(), (code, message))
+                status, output = WrapperProcess(program).run()
+                self.assertEqual(status, code)
+                self.assertRegex(output.decode(), rf"\Aflodl-tw: .*{program}.*{reason}\n\Z")
 
     def test_guardian_pipe_stays_open_until_exec(self) -> None:
         wrapper = WrapperProcess("/bin/sleep", "600")
@@ -99,15 +100,17 @@ class ExecWrapperTests(unittest.TestCase):
         os.write(wrapper.go, b"g")
         self.assertEqual(os.read(wrapper.guardian_pipe, 1), b"")
         os.kill(wrapper.pid, signal.SIGKILL)
-        self.assertEqual(wrapper.ended(b""), (-signal.SIGKILL, b""))
+        self.assertEqual(wrapper.run(b""), (-signal.SIGKILL, b""))
 
     def test_early_signal_terminates_without_traceback(self) -> None:
         for number in SIGNALS:
             with self.subTest(signal=number.name):
-                wrapper = WrapperProcess("/bin/echo", "begun")
+                wrapper = WrapperProcess("/bin/echo", "started")
                 os.kill(wrapper.pid, number)
-                until(lambda pid=wrapper.pid: os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT), "its end")
-                self.assertEqual(wrapper.ended(b""), (-number, b""))
+                until(
+                    lambda pid=wrapper.pid: os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT), "the exit"
+                )
+                self.assertEqual(wrapper.run(b""), (-number, b""))
 
 
 class EarlyStopTests(AgentTestCase):

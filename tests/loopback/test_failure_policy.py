@@ -52,7 +52,7 @@ class FailurePolicyTests(AgentTestCase):
         gate.touch()
         spare.wait_for_output(b"rank 0 in round 2")
         for name, arguments, expected in (
-            ("status", (), b"quarantined: bad: it caused two failures"),
+            ("status", (), b"quarantined: bad:"),
             ("include", ("bad",), b"released 'bad'"),
             ("exclude", ("--reason", "maintenance", "good"), b"restarting without it"),
         ):

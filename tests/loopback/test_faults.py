@@ -39,9 +39,9 @@ class DiskTests(ProcessTestCase):
 
     def setUp(self) -> None:
         if subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False).returncode:
-            self.skipTest("mount namespaces need more rights than this user has")
+            self.skipTest("this user cannot create a mount namespace")
 
-    def on_disk(self, mode: str, *options: str) -> Twistd:
+    def launch_on_tmpfs(self, mode: str, *options: str) -> Twistd:
         mounted = f'mkdir disk && mount -t tmpfs -o size=256k,{mode} none disk && exec "$@"'
         command = ("unshare", "-m", *SH, mounted, "sh", *TWISTD, *options)
         environ = {"FLODL_JOIN_TOKEN": TOKEN}
@@ -50,8 +50,8 @@ class DiskTests(ProcessTestCase):
         )
 
     def test_run_survives_full_disk_and_logging_resumes(self) -> None:
-        controller = self.on_disk("rw", "--logfile=disk/log").listening()
-        disk = Path(f"/proc/{controller.pid}/root{controller.folder}/disk")
+        controller = self.launch_on_tmpfs("rw", "--logfile=disk/log").listening()
+        disk = Path(f"/proc/{controller.pid}/root{controller.directory}/disk")
         with self.assertRaises(OSError), (disk / "full").open("wb", buffering=0) as file:
             while file.write(bytes(512)):
                 pass
@@ -72,7 +72,7 @@ class DiskTests(ProcessTestCase):
         self.assertIn("the run is done", log.read())
 
     def test_read_only_state_dir_is_rejected_in_one_line(self) -> None:
-        controller = self.on_disk("ro")
+        controller = self.launch_on_tmpfs("ro")
         self.assertEqual(controller.wait(), 2)
         self.assertRegex(controller.stderr, r"\Aflodl-controller: --state-dir .*Read-only file system.*\n\Z")
 
@@ -87,26 +87,26 @@ class BrokenDiskTests(ProcessTestCase):
         with tempfile.TemporaryDirectory() as directory:
             command = ("unshare", "-m", *SH, mounted)
             if subprocess.run(command, cwd=directory, capture_output=True, check=False).returncode:
-                self.skipTest("to mount a file as a disk needs root, loop devices and mkfs.ext4")
+                self.skipTest("mounting a disk image needs root, loop devices and mkfs.ext4")
         self.controller = self.launch(
             *("--target-ranks=2", "--after-run=rearm", "--event-log=disk/events"),
             command=("unshare", "-m", *SH, f'{mounted} && exec "$@"', "sh", *TWISTD),
             port=free_port(),
             state_dir="disk/state",
         ).listening()
-        self.disk = Path(f"/proc/{self.controller.pid}/root{self.controller.folder}/disk")
+        self.disk = Path(f"/proc/{self.controller.pid}/root{self.controller.directory}/disk")
 
     def run_one(self) -> None:
         """Complete one run and assert that it did not block on the disk."""
-        since = time.monotonic()
-        hosts = [self.joined(self.controller, name) for name in ("gpu-a", "gpu-b")]
+        started_at = time.monotonic()
+        hosts = [self.admit_host(self.controller, name) for name in ("gpu-a", "gpu-b")]
         for host in hosts:
             self.assertIsInstance(host.next(), WorldFormed)
             host.exit_all(0)
         for host in hosts:
             host.close()
         self.controller.wait_for_state(phase="waiting", joined_ranks=0)
-        self.assertLess(time.monotonic() - since, WAIT / 2)
+        self.assertLess(time.monotonic() - started_at, WAIT / 2)
 
     def events(self) -> list[str]:
         return [json.loads(line)["event"] for line in (self.disk / "events").read_text().splitlines()]
@@ -118,8 +118,8 @@ class BrokenDiskTests(ProcessTestCase):
         Path(f"/sys/fs/ext4/{name}/trigger_fs_error").write_text("a test")
         for _ in range(2):
             self.run_one()
-        for what in ("/disk/events", "/runs/"):
-            self.controller.wait_for_log(what)
+        for path in ("/disk/events", "/runs/"):
+            self.controller.wait_for_log(path)
         lines = [line for line in self.controller.log.splitlines() if "/disk/" in line]
         # At most one line per file: the event log, the run record and the run summary.
         self.assertLessEqual(len(lines), 3, lines)
@@ -129,13 +129,13 @@ class BrokenDiskTests(ProcessTestCase):
 
     def test_hung_disk_does_not_block_run_or_lose_events(self) -> None:
         # The shell thaws the disk at EOF on stdin, even if this process is killed.
-        hold = f"fsfreeze -f {self.disk} && echo holds && cat; fsfreeze -u {self.disk}"
-        holds = subprocess.Popen((*SH, hold), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        self.addCleanup(holds.communicate)
-        assert holds.stdout is not None
-        self.assertEqual(holds.stdout.readline(), b"holds\n")
+        script = f"fsfreeze -f {self.disk} && echo frozen && cat; fsfreeze -u {self.disk}"
+        freezer = subprocess.Popen((*SH, script), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.addCleanup(freezer.communicate)
+        assert freezer.stdout is not None
+        self.assertEqual(freezer.stdout.readline(), b"frozen\n")
         self.run_one()
         self.assertEqual(self.events(), ["window-opened"])
-        holds.communicate()
-        until(lambda: self.events().count("window-opened") == 2, "what was to be written")
+        freezer.communicate()
+        until(lambda: self.events().count("window-opened") == 2, "the queued events")
         self.assertEqual(self.events().count("host-joined"), 2)

@@ -35,7 +35,7 @@ from flodl_tw.net import sockets
 from tests.loopback.process import (
     LOOPBACK,
     NO_TIMEOUT_SCALE,
-    SLOWNESS,
+    SLACK_SECS,
     TWISTD,
     WAIT,
     ProcessTestCase,
@@ -55,7 +55,7 @@ TCP_REPAIR = 19
 CLOSE_WAIT = "08"
 SCALE = 0.1
 MAGICS = {"rendezvous": RENDEZVOUS_MAGIC, "data": DATA_MAGIC, "control": CONTROL_MAGIC}
-BUDGET = 20.0
+MAX_DETECTION_SECS = 20.0
 """Seconds allowed for a 3 s scaled deadline plus kernel timers and load; less than the unscaled 30 s."""
 GROWTH_KIB = 20 * 1024
 """Allowed memory growth for a stalled connection."""
@@ -83,12 +83,12 @@ def read_exactly(sock: socket.socket, count: int) -> bytes:
     while len(parts) < count:
         part = sock.recv(min(count - len(parts), MIB))
         if not part:
-            raise EOFError(f"the end came after {len(parts)} of {count} bytes")
+            raise EOFError(f"EOF after {len(parts)} of {count} bytes")
         parts += part
     return bytes(parts)
 
 
-def quiet(seconds: float, *socks: socket.socket) -> bool:
+def are_idle(seconds: float, *socks: socket.socket) -> bool:
     """Return whether no socket receives data or EOF within ``seconds``."""
     return not select.select(socks, [], [], seconds)[0]
 
@@ -108,19 +108,19 @@ def was_reset(sock: socket.socket, seconds: float = WAIT) -> bool:
 def push(sock: socket.socket, seconds: float, seed: int = 1) -> tuple[int, str]:
     """Send to a stalled reader for ``seconds``. Return the count and digest of the bytes sent."""
     block = random.Random(seed).randbytes(MIB)
-    digest, taken, at, deadline = hashlib.sha256(), 0, 0, time.monotonic() + seconds
+    digest, total_sent, offset, deadline = hashlib.sha256(), 0, 0, time.monotonic() + seconds
     sock.setblocking(False)
     while (left := deadline - time.monotonic()) > 0:
         if not select.select([], [sock], [], left)[1]:
             break
         try:
-            sent = sock.send(block[at : at + 65536])
+            sent = sock.send(block[offset : offset + 65536])
         except BlockingIOError:
             continue
-        digest.update(block[at : at + sent])
-        taken, at = taken + sent, (at + sent) % MIB
+        digest.update(block[offset : offset + sent])
+        total_sent, offset = total_sent + sent, (offset + sent) % MIB
     sock.settimeout(WAIT)
-    return taken, digest.hexdigest()
+    return total_sent, digest.hexdigest()
 
 
 def fill(socks: list[socket.socket]) -> None:
@@ -136,7 +136,7 @@ def fill(socks: list[socket.socket]) -> None:
         sock.settimeout(WAIT)
 
 
-def digest_of(sock: socket.socket, count: int) -> str:
+def read_digest(sock: socket.socket, count: int) -> str:
     """Read ``count`` bytes and return their digest."""
     digest = hashlib.sha256()
     while count:
@@ -148,13 +148,13 @@ def digest_of(sock: socket.socket, count: int) -> str:
     return digest.hexdigest()
 
 
-def vanish(sock: socket.socket) -> None:
+def close_silently(sock: socket.socket) -> None:
     """Close without FIN or RST, like a host that loses power. Requires CAP_NET_ADMIN."""
     sock.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
     sock.close()
 
 
-def can_vanish() -> bool:
+def can_close_silently() -> bool:
     with socket.socket() as trial:
         try:
             trial.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
@@ -163,14 +163,14 @@ def can_vanish() -> bool:
     return True
 
 
-def close_waits(local: set[int], remote: set[int]) -> int:
+def count_close_waits(local: set[int], remote: set[int]) -> int:
     """Count CLOSE_WAIT sockets with one of these local or remote ports."""
     found = 0
     for name in ("tcp", "tcp6"):
         for row in Path(f"/proc/net/{name}").read_text().splitlines()[1:]:
             fields = row.split()
-            here, there = (int(fields[column].rpartition(":")[2], 16) for column in (1, 2))
-            found += fields[3] == CLOSE_WAIT and (here in local or there in remote)
+            local_port, remote_port = (int(fields[column].rpartition(":")[2], 16) for column in (1, 2))
+            found += fields[3] == CLOSE_WAIT and (local_port in local or remote_port in remote)
     return found
 
 
@@ -227,12 +227,12 @@ class ForwardCase(ProcessTestCase):
     kind: Callable[[], Forwarder] = Forwarder
 
     def setUp(self) -> None:
-        self.rig = shared(self, type(self).kind)
-        self.controller = self.rig.controller
+        self.forwarder = shared(self, type(self).kind)
+        self.controller = self.forwarder.controller
         self.addCleanup(self.assert_no_traceback, self.controller, len(self.controller.log))
 
     def pair(self, name: str = "data", **kwargs: Any) -> tuple[socket.socket, socket.socket]:
-        client, accepted = self.rig.pair(name, **kwargs)
+        client, accepted = self.forwarder.pair(name, **kwargs)
         self.addCleanup(client.close)
         self.addCleanup(accepted.close)
         return client, accepted
@@ -243,13 +243,13 @@ class TransferTests(ForwardCase):
         for name, magic in MAGICS.items():
             with self.subTest(name=name):
                 client = self.connect(self.controller, data=magic + b"hello " + name.encode())
-                accepted, _ = self.rig.backends[name].accept()
+                accepted, _ = self.forwarder.backends[name].accept()
                 self.addCleanup(accepted.close)
                 accepted.settimeout(WAIT)
                 self.assertEqual(read_exactly(accepted, 10 + len(name)), magic + b"hello " + name.encode())
                 accepted.sendall(b"and back")
                 self.assertEqual(read_exactly(client, 8), b"and back")
-                self.assertTrue(quiet(0, *self.rig.backends.values()), "another backend was dialed, too")
+                self.assertTrue(are_idle(0, *self.forwarder.backends.values()), "another backend also got a connection")
 
     def test_magic_can_arrive_byte_by_byte(self) -> None:
         client = self.connect(self.controller)
@@ -258,7 +258,7 @@ class TransferTests(ForwardCase):
             client.sendall(bytes([byte]))
             # An HTTP round trip ensures that the server has read the byte.
             self.controller.state()
-        accepted, _ = self.rig.backends["data"].accept()
+        accepted, _ = self.forwarder.backends["data"].accept()
         self.addCleanup(accepted.close)
         accepted.settimeout(WAIT)
         self.assertEqual(read_exactly(accepted, 12), DATA_MAGIC + b"dribbled")
@@ -266,7 +266,7 @@ class TransferTests(ForwardCase):
     def test_partial_magic_does_not_open_backend_connection(self) -> None:
         self.connect(self.controller, data=DATA_MAGIC[:3])
         self.controller.state()
-        self.assertTrue(quiet(0.1, *self.rig.backends.values()))
+        self.assertTrue(are_idle(0.1, *self.forwarder.backends.values()))
 
     def test_64_mib_echo_is_intact(self) -> None:
         for name in ("data", "control"):
@@ -281,15 +281,15 @@ class TransferTests(ForwardCase):
                     end.shutdown(socket.SHUT_WR)
 
                 def send(end: socket.socket = client, data: bytes = data) -> None:
-                    sizes, at = random.Random(5), 0
-                    while at < len(data):
+                    sizes, offset = random.Random(5), 0
+                    while offset < len(data):
                         size = sizes.choice((1, 100, 65536, 300_000, MIB))
-                        end.sendall(data[at : at + size])
-                        at += size
+                        end.sendall(data[offset : offset + size])
+                        offset += size
                     end.shutdown(socket.SHUT_WR)
 
                 with run_in_threads(echo, send):
-                    self.assertEqual(digest_of(client, len(data)), hashlib.sha256(data).hexdigest())
+                    self.assertEqual(read_digest(client, len(data)), hashlib.sha256(data).hexdigest())
                     self.assertEqual(client.recv(1), b"")
                 self.assertLess(self.controller.resident_kib() - before, GROWTH_KIB)
 
@@ -301,7 +301,7 @@ class TransferTests(ForwardCase):
                 with run_in_threads(lambda end=client, data=request: (end.sendall(data), end.shutdown(socket.SHUT_WR))):
                     self.assertEqual(hashlib.sha256(read_all(accepted)).digest(), hashlib.sha256(request).digest())
                 # A slow backend must not cause the connection to close.
-                self.assertTrue(quiet(0.5, client))
+                self.assertTrue(are_idle(0.5, client))
                 with run_in_threads(lambda end=accepted, data=response: (end.sendall(data), end.close())):
                     self.assertEqual(hashlib.sha256(read_all(client)).digest(), hashlib.sha256(response).digest())
 
@@ -309,10 +309,10 @@ class TransferTests(ForwardCase):
         for name in MAGICS:
             with self.subTest(name=name):
                 client, accepted = self.pair(name)
-                accepted.sendall(b"all that I have to say")
+                accepted.sendall(b"complete response")
                 accepted.shutdown(socket.SHUT_WR)
-                self.assertEqual(read_all(client), b"all that I have to say")
-                self.assertTrue(quiet(0.2, accepted))
+                self.assertEqual(read_all(client), b"complete response")
+                self.assertTrue(are_idle(0.2, accepted))
                 data = random.Random(8).randbytes(500_000)
                 with run_in_threads(lambda end=client, data=data: (end.sendall(data), end.close())):
                     self.assertEqual(hashlib.sha256(read_all(accepted)).digest(), hashlib.sha256(data).digest())
@@ -325,7 +325,7 @@ class TransferTests(ForwardCase):
 
     def test_backend_can_send_first(self) -> None:
         client = self.connect(self.controller, data=DATA_MAGIC)
-        accepted, _ = self.rig.backends["data"].accept()
+        accepted, _ = self.forwarder.backends["data"].accept()
         self.addCleanup(accepted.close)
         accepted.sendall(b"220 ready")
         self.assertEqual(read_exactly(client, 9), b"220 ready")
@@ -334,10 +334,10 @@ class TransferTests(ForwardCase):
         data = random.Random(9).randbytes(16 * MIB)
         client = self.connect(self.controller)
         with run_in_threads(lambda: client.sendall(DATA_MAGIC + data)):
-            accepted, _ = self.rig.backends["data"].accept()
+            accepted, _ = self.forwarder.backends["data"].accept()
             self.addCleanup(accepted.close)
             accepted.settimeout(WAIT)
-            self.assertEqual(digest_of(accepted, 4 + len(data)), hashlib.sha256(DATA_MAGIC + data).hexdigest())
+            self.assertEqual(read_digest(accepted, 4 + len(data)), hashlib.sha256(DATA_MAGIC + data).hexdigest())
 
     def test_random_chunk_sizes_and_pauses_preserve_data(self) -> None:
         for seed in range(12):
@@ -358,7 +358,7 @@ class TransferTests(ForwardCase):
             self.assertEqual(pair[1 - first].recv(1), b"")
             pair[1 - first].close()
             self.assertEqual(pair[first].recv(1), b"")
-        until(lambda: self.controller.descriptors() <= before, "the descriptors of the closed")
+        until(lambda: self.controller.descriptors() <= before, "the descriptors to close")
 
 
 def chunks(seed: int) -> Iterator[bytes]:
@@ -450,7 +450,7 @@ class ResetTests(ForwardCase):
         client, accepted = self.pair()
         client.close()
         self.assertEqual(accepted.recv(1), b"")
-        accepted.sendall(b"an answer that nobody waits for")
+        accepted.sendall(b"unread response")
         self.assertTrue(poll_for_reset(accepted))
 
     def test_client_reset_with_data_in_flight_reaches_reading_backend(self) -> None:
@@ -484,29 +484,29 @@ class BackPressureTests(ForwardCase):
     def test_stalled_backend_throttles_client_without_data_loss(self) -> None:
         client, accepted = self.pair()
         before = self.controller.resident_kib()
-        taken, digest = push(client, 1.5)
+        total_sent, digest = push(client, 1.5)
         self.assertLess(self.controller.resident_kib() - before, GROWTH_KIB)
-        self.assertGreater(taken, 0)
-        self.assertEqual(digest_of(accepted, taken), digest)
+        self.assertGreater(total_sent, 0)
+        self.assertEqual(read_digest(accepted, total_sent), digest)
         accepted.sendall(b"and now?")
         self.assertEqual(read_exactly(client, 8), b"and now?")
 
     def test_stalled_client_throttles_backend_without_data_loss(self) -> None:
         client, accepted = self.pair()
         before = self.controller.resident_kib()
-        taken, digest = push(accepted, 1.5)
+        total_sent, digest = push(accepted, 1.5)
         self.assertLess(self.controller.resident_kib() - before, GROWTH_KIB)
-        self.assertGreater(taken, 0)
+        self.assertGreater(total_sent, 0)
         accepted.close()
-        self.assertEqual(digest_of(client, taken), digest)
+        self.assertEqual(read_digest(client, total_sent), digest)
         self.assertEqual(client.recv(1), b"")
 
     def test_both_directions_resume_after_stall(self) -> None:
         client, accepted = self.pair()
         up, up_digest = push(client, 0.5, seed=2)
         down, down_digest = push(accepted, 0.5, seed=3)
-        self.assertEqual(digest_of(client, down), down_digest)
-        self.assertEqual(digest_of(accepted, up), up_digest)
+        self.assertEqual(read_digest(client, down), down_digest)
+        self.assertEqual(read_digest(accepted, up), up_digest)
 
     def test_256_mib_transfer_uses_bounded_memory(self) -> None:
         client, accepted = self.pair()
@@ -542,32 +542,32 @@ class BackPressureTests(ForwardCase):
                 for number in range(20):
                     started_at = time.monotonic()
                     self.controller.state()
-                    host = self.joined(self.controller, f"beside-{number}")
+                    host = self.admit_host(self.controller, f"host-{number}")
                     longest = max(longest, time.monotonic() - started_at)
                     host.close()
             finally:
                 stop.set()
-        self.assertLess(longest, SLOWNESS)
+        self.assertLess(longest, SLACK_SECS)
 
 
 class BackendCleanupTests(ForwardCase):
-    batches, at_once = 2, 20
+    batches, batch_size = 2, 20
 
-    def check(self, killed: Callable[[socket.socket], None], stalled: Callable[[list[Any]], None]) -> None:
+    def check(self, close_backend: Callable[[socket.socket], None], stalled: Callable[[list[Any]], None]) -> None:
         """Close backends under stalled clients, then assert that no descriptor or CLOSE_WAIT socket remains."""
         before = self.controller.descriptors()
         for _ in range(self.batches):
-            pairs = [self.rig.pair(rcvbuf=4096) for _ in range(self.at_once)]
+            pairs = [self.forwarder.pair(rcvbuf=4096) for _ in range(self.batch_size)]
             stalled(pairs)
             for _, accepted in pairs:
-                killed(accepted)
+                close_backend(accepted)
             # Let the server notice the closed backends before the clients close.
             self.controller.state()
             for client, _ in pairs:
                 client.close()
-        until(lambda: self.controller.descriptors() <= before, "the descriptors of the dead")
-        port = self.rig.backends["data"].getsockname()[1]
-        self.assertEqual(close_waits({self.controller.port}, {port}), 0)
+        until(lambda: self.controller.descriptors() <= before, "the descriptors to close")
+        port = self.forwarder.backends["data"].getsockname()[1]
+        self.assertEqual(count_close_waits({self.controller.port}, {port}), 0)
 
     @staticmethod
     def clients_send(pairs: list[Any]) -> None:
@@ -618,7 +618,7 @@ class IdleForwarder(ShortTimeoutForwarder):
 
     def __init__(self) -> None:
         super().__init__()
-        # The longest: keepalive 1 s + 3 x 1 s, a stalled write 3 s; the native rendezvous is not in use.
+        # The longest deadlines that apply are keepalive (1 s + 3 probes of 1 s) and a stalled write (3 s).
         self.idle = [self.pair(name) for name in MAGICS]
         self.shut = [self.pair() for _ in range(2)]
         for number, pair in enumerate(self.shut):
@@ -627,7 +627,7 @@ class IdleForwarder(ShortTimeoutForwarder):
         self.stalled = self.pair()
         push(self.stalled[0], 0.3)
         waiting = [self.shut[0][0], self.shut[1][1], *(end for pair in self.idle for end in pair)]
-        self.were_quiet = quiet(6.2, *waiting)
+        self.stayed_idle = are_idle(6.2, *waiting)
 
     def close(self) -> None:
         for pair in (*self.idle, *self.shut, self.stalled):
@@ -638,29 +638,29 @@ class IdleForwarder(ShortTimeoutForwarder):
 
 class IdleTests(ForwardCase):
     kind = IdleForwarder
-    rig: IdleForwarder
+    forwarder: IdleForwarder
 
     def test_idle_forward_outlives_every_deadline(self) -> None:
-        self.assertTrue(self.rig.were_quiet)
-        for client, accepted in self.rig.idle:
+        self.assertTrue(self.forwarder.stayed_idle)
+        for client, accepted in self.forwarder.idle:
             client.sendall(b"still there?")
             self.assertEqual(read_exactly(accepted, 12), b"still there?")
             accepted.sendall(b"yes")
             self.assertEqual(read_exactly(client, 3), b"yes")
 
     def test_half_closed_connection_outlives_every_deadline(self) -> None:
-        (shut, accepted), (client, shut_backend) = self.rig.shut
-        accepted.sendall(b"late answer")
+        (shut, accepted), (client, shut_backend) = self.forwarder.shut
+        accepted.sendall(b"late response")
         accepted.close()
-        self.assertEqual(read_all(shut), b"late answer")
-        client.sendall(b"late question")
+        self.assertEqual(read_all(shut), b"late response")
+        client.sendall(b"late request")
         client.close()
-        self.assertEqual(read_all(shut_backend), b"late question")
+        self.assertEqual(read_all(shut_backend), b"late request")
 
     def test_stalled_write_timeout_resets_both_peers(self) -> None:
         # Only a write with no progress times out. Idle connections and slow readers do not.
-        client, accepted = self.rig.stalled
-        self.assertTrue(poll_for_reset(client, BUDGET))
+        client, accepted = self.forwarder.stalled
+        self.assertTrue(poll_for_reset(client, MAX_DETECTION_SECS))
         # TCP_USER_TIMEOUT sends no RST, so the reader sees the reset only when it resumes.
         self.assertTrue(was_reset(accepted))
 
@@ -668,21 +668,21 @@ class IdleTests(ForwardCase):
 class KeepaliveTests(ForwardCase):
     kind = ShortTimeoutForwarder
 
-    def vanishing(self) -> tuple[socket.socket, socket.socket]:
+    def pair_or_skip(self) -> tuple[socket.socket, socket.socket]:
         """Return a socket pair, or skip the test if TCP_REPAIR is not permitted."""
-        if not can_vanish():
-            self.skipTest("closing a socket in silence needs more rights than this user has")
+        if not can_close_silently():
+            self.skipTest("TCP_REPAIR needs CAP_NET_ADMIN")
         return self.pair()
 
     def test_unreachable_client_resets_backend(self) -> None:
-        client, accepted = self.vanishing()
-        vanish(client)
-        self.assertTrue(was_reset(accepted, BUDGET))
+        client, accepted = self.pair_or_skip()
+        close_silently(client)
+        self.assertTrue(was_reset(accepted, MAX_DETECTION_SECS))
 
     def test_unreachable_backend_resets_client(self) -> None:
-        client, accepted = self.vanishing()
-        vanish(accepted)
-        self.assertTrue(was_reset(client, BUDGET))
+        client, accepted = self.pair_or_skip()
+        close_silently(accepted)
+        self.assertTrue(was_reset(client, MAX_DETECTION_SECS))
 
     def test_closed_client_resets_idle_backend(self) -> None:
         # A close looks like a half-close until the client's kernel drops the socket a second later.
@@ -690,11 +690,11 @@ class KeepaliveTests(ForwardCase):
         client.setsockopt(socket.IPPROTO_TCP, TCP_LINGER2, 1)
         client.close()
         self.assertEqual(accepted.recv(1), b"")
-        self.assertTrue(poll_for_reset(accepted, BUDGET))
+        self.assertTrue(poll_for_reset(accepted, MAX_DETECTION_SECS))
 
 
 class UnavailableBackendTests(ProcessTestCase):
-    def full(self) -> socket.socket:
+    def create_full_backend(self) -> socket.socket:
         """Return a backend with a full accept queue, so that connection attempts hang."""
         backend = listener(0)
         self.addCleanup(backend.close)
@@ -705,10 +705,10 @@ class UnavailableBackendTests(ProcessTestCase):
             self.assertEqual(filler.connect_ex(backend.getsockname()), errno.EINPROGRESS)
             self.addCleanup(filler.close)
             self.fillers.append(filler)
-        self.assertEqual(len(select.select([], self.fillers, [], 0.1)[1]), 1, "the queue is no queue of one")
+        self.assertEqual(len(select.select([], self.fillers, [], 0.1)[1]), 1, "the backlog must hold one connection")
         return backend
 
-    def drained(self, backend: socket.socket) -> None:
+    def drain_backlog(self, backend: socket.socket) -> None:
         """Empty the backend's accept queue."""
         for filler in self.fillers:
             filler.close()
@@ -730,7 +730,7 @@ class UnavailableBackendTests(ProcessTestCase):
         self.assertIn("No such file", lines[1])
 
     def test_unresponsive_backend_times_out(self) -> None:
-        backend = self.full()
+        backend = self.create_full_backend()
         controller = self.start("--data", endpoint(backend), scale=SCALE)
         controller.state()
         before = controller.descriptors()
@@ -744,19 +744,19 @@ class UnavailableBackendTests(ProcessTestCase):
         self.assertNotIn("Address(", line)
         self.assertNotIn("()", line)
         self.assertIn("1 s", line)
-        until(lambda: controller.descriptors() <= before, "the descriptors of the attempt")
+        until(lambda: controller.descriptors() <= before, "the descriptors to close")
 
     def test_early_data_stays_in_kernel_until_backend_connects(self) -> None:
-        backend = self.full()
+        backend = self.create_full_backend()
         controller = self.start("--data", endpoint(backend), scale=NO_TIMEOUT_SCALE, fresh=True)
         controller.state()
         before = controller.resident_kib()
         client = self.connect(controller, data=DATA_MAGIC)
-        taken, digest = push(client, 0.5)
+        total_sent, digest = push(client, 0.5)
         client.shutdown(socket.SHUT_WR)
-        self.assertGreater(taken, 100_000)
+        self.assertGreater(total_sent, 100_000)
         self.assertLess(controller.resident_kib() - before, 2048)
-        self.drained(backend)
+        self.drain_backlog(backend)
         while True:
             accepted, _ = backend.accept()
             self.addCleanup(accepted.close)
@@ -764,15 +764,15 @@ class UnavailableBackendTests(ProcessTestCase):
             # Skip filler connections, which send no data.
             if accepted.recv(4) == DATA_MAGIC:
                 break
-        self.assertEqual(digest_of(accepted, taken), digest)
+        self.assertEqual(read_digest(accepted, total_sent), digest)
         # The early half-close is forwarded too, and the other direction stays open.
         self.assertEqual(accepted.recv(1), b"")
-        accepted.sendall(b"answer")
+        accepted.sendall(b"response")
         accepted.close()
-        self.assertEqual(read_all(client), b"answer")
+        self.assertEqual(read_all(client), b"response")
 
     def test_no_leak_when_clients_disconnect_before_backend_connects(self) -> None:
-        backend = self.full()
+        backend = self.create_full_backend()
         controller = self.start("--data", endpoint(backend), scale=SCALE)
         controller.state()
         before = controller.descriptors()
@@ -780,8 +780,8 @@ class UnavailableBackendTests(ProcessTestCase):
             client = self.connect(controller, data=DATA_MAGIC + b"x" * 1000)
             controller.state()
             (reset if number % 2 else socket.socket.close)(client)
-        until(lambda: controller.descriptors() <= before, "the descriptors of those who left")
-        self.assertEqual(close_waits({controller.port}, {backend.getsockname()[1]}), 0)
+        until(lambda: controller.descriptors() <= before, "the descriptors to close")
+        self.assertEqual(count_close_waits({controller.port}, {backend.getsockname()[1]}), 0)
 
     def test_full_unix_backend_resets_clients_without_leak(self) -> None:
         directory = tempfile.TemporaryDirectory(prefix="flodl-tw-")
@@ -798,17 +798,17 @@ class UnavailableBackendTests(ProcessTestCase):
             self.assertTrue(was_reset(self.connect(controller, data=DATA_MAGIC)))
         controller.wait_for_log("unreachable")
         self.assertEqual(controller.log.count("unreachable"), 1)
-        until(lambda: controller.descriptors() <= before, "the descriptors of the attempts")
+        until(lambda: controller.descriptors() <= before, "the descriptors to close")
 
     def test_pending_backend_connections_do_not_delay_sigterm(self) -> None:
-        backend = self.full()
+        backend = self.create_full_backend()
         controller = self.start("--data", endpoint(backend), scale=NO_TIMEOUT_SCALE)
         for _ in range(3):
             self.connect(controller, data=DATA_MAGIC)
         controller.state()
         started_at = time.monotonic()
         self.assertEqual(controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started_at, STOP_GRACE + SLOWNESS)
+        self.assertLess(time.monotonic() - started_at, STOP_GRACE + SLACK_SECS)
 
     def test_channel_without_a_backend_is_closed_and_the_log_names_it(self) -> None:
         controller = self.start("--rendezvous", "off")
@@ -826,44 +826,44 @@ class UnavailableBackendTests(ProcessTestCase):
 
 class ShutdownTests(ProcessTestCase):
     def test_stalled_connections_do_not_delay_sigterm(self) -> None:
-        rig = Forwarder()
-        self.addCleanup(rig.close)
-        pairs = [rig.pair(name) for name in ("data", "control", "rendezvous") for _ in range(2)]
+        forwarder = Forwarder()
+        self.addCleanup(forwarder.close)
+        pairs = [forwarder.pair(name) for name in ("data", "control", "rendezvous") for _ in range(2)]
         for pair in pairs:
             for end in pair:
                 self.addCleanup(end.close)
         fill([pair[number % 2] for number, pair in enumerate(pairs)])
-        idle = rig.pair()
+        idle = forwarder.pair()
         for end in idle:
             self.addCleanup(end.close)
         started_at = time.monotonic()
-        self.assertEqual(rig.controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started_at, STOP_GRACE + SLOWNESS)
-        self.assert_no_traceback(rig.controller)
+        self.assertEqual(forwarder.controller.stop(signal.SIGTERM), -signal.SIGTERM)
+        self.assertLess(time.monotonic() - started_at, STOP_GRACE + SLACK_SECS)
+        self.assert_no_traceback(forwarder.controller)
         for end in idle:
             self.assertTrue(is_closed_by_peer(end))
 
 
 class RelaySpecTests(ProcessTestCase):
-    def formed(self, *options: str) -> tuple[Twistd, dict[str, Any], dict[str, Any] | None, str]:
+    def form_world(self, *options: str) -> tuple[Twistd, dict[str, Any], dict[str, Any] | None, str]:
         """Form a single-host world. Return the controller, envelope, relay spec and session salt."""
         controller = self.start("--target-ranks", "2", *options)
-        host = self.joined(controller, "gpu-a", 2)
+        host = self.admit_host(controller, "gpu-a", 2)
         world = host.next()
         assert isinstance(world, WorldFormed)
-        assert host.talk.envelope is not None
-        assert host.talk.salt is not None
+        assert host.protocol.envelope is not None
+        assert host.protocol.salt is not None
         spec = None if world.relay_spec_hex is None else json.loads(bytes.fromhex(world.relay_spec_hex))
-        return controller, host.talk.envelope, spec, host.talk.salt.hex()
+        return controller, host.protocol.envelope, spec, host.protocol.salt.hex()
 
     def test_control_backend_enables_relay(self) -> None:
-        some = f"tcp:{LOOPBACK}:{free_port()}"
+        backend = f"tcp:{LOOPBACK}:{free_port()}"
         for options, data, ceiling in (
             ((), False, 1073741824),
-            (("--data", some, "--frame-ceiling", "65536"), True, 65536),
+            (("--data", backend, "--frame-ceiling", "65536"), True, 65536),
         ):
             with self.subTest(options=options):
-                controller, envelope, spec, session = self.formed("--control", some, *options)
+                controller, envelope, spec, session = self.form_world("--control", backend, *options)
                 self.assertEqual(
                     spec,
                     {
@@ -883,12 +883,12 @@ class RelaySpecTests(ProcessTestCase):
     def test_data_or_rendezvous_backend_shares_session_salt_without_relay(self) -> None:
         for option in ("--data", "--rendezvous"):
             with self.subTest(option=option):
-                _, envelope, spec, session = self.formed(option, f"tcp:{LOOPBACK}:{free_port()}")
+                _, envelope, spec, session = self.form_world(option, f"tcp:{LOOPBACK}:{free_port()}")
                 self.assertIsNone(spec)
                 self.assertEqual(envelope["salt"], session)
 
     def test_world_has_separate_salt_without_backends(self) -> None:
-        _, envelope, spec, session = self.formed()
+        _, envelope, spec, session = self.form_world()
         self.assertIsNone(spec)
         self.assertRegex(envelope["salt"], r"\A[0-9a-f]{32}\Z")
         self.assertNotEqual(envelope["salt"], session)
@@ -897,7 +897,7 @@ class RelaySpecTests(ProcessTestCase):
 class InProcessTests(ReactorTestCase):
     """Inspects the forwarder's sockets and counters, with splice and with transports."""
 
-    async def opened(
+    async def open_connection(
         self, context_type: type[SpliceContext] | None
     ) -> tuple[ForwardFactory, Any, socket.socket, socket.socket]:
         """Open a forwarded connection. Return the channel, protocol, client socket and backend socket."""
@@ -925,23 +925,23 @@ class InProcessTests(ReactorTestCase):
         client = socket.create_connection((LOOPBACK, self.port.getHost().port))
         self.addCleanup(client.close)
         client.sendall(DATA_MAGIC)
-        while quiet(0, backend):
+        while are_idle(0, backend):
             await next_iteration(running)
         accepted, _ = backend.accept()
         self.addCleanup(accepted.close)
-        while quiet(0, accepted):
+        while are_idle(0, accepted):
             await next_iteration(running)
         return channel, created[0], client, accepted
 
-    async def closed(self) -> None:
-        gone = self.mux.close_all()
+    async def close_mux(self) -> None:
+        all_closed = self.mux.close_all()
         await self.port.stopListening()
-        await gone
+        await all_closed
 
     @waits
     async def test_both_sockets_have_keepalive_and_a_limit_on_stalled_writes(self) -> None:
         for context_type in (SpliceContext, None):
-            _, forward, _, _ = await self.opened(context_type)
+            _, forward, _, _ = await self.open_connection(context_type)
             if isinstance(forward, SplicedConnection):
                 both = [forward.up.source, forward.down.source]
             else:
@@ -956,33 +956,33 @@ class InProcessTests(ReactorTestCase):
                     (socket.TCP_USER_TIMEOUT, 3000),
                 ):
                     self.assertEqual(handle.getsockopt(socket.IPPROTO_TCP, option), value, (context_type, option))
-            await self.closed()
+            await self.close_mux()
 
     @waits
     async def test_next_round_resets_both_ends(self) -> None:
         for context_type in (SpliceContext, None):
-            channel, _, client, accepted = await self.opened(context_type)
+            channel, _, client, accepted = await self.open_connection(context_type)
             channel.abort_all()
             while channel.open_count:
                 await next_iteration(self.mux.clock)
             self.assertEqual(channel.close_counts, {ForwardCloseReason.OLD_ROUND: 1})
             self.assertTrue(poll_for_reset(client) and poll_for_reset(accepted))
-            await self.closed()
+            await self.close_mux()
 
     @waits
     async def test_byte_counters_include_open_and_closed_connections(self) -> None:
         for context_type in (SpliceContext, None):
-            channel, _, client, accepted = await self.opened(context_type)
-            accepted.sendall(b"answer")
-            while quiet(0, client):
+            channel, _, client, accepted = await self.open_connection(context_type)
+            accepted.sendall(b"response")
+            while are_idle(0, client):
                 await next_iteration(self.mux.clock)
-            self.assertEqual((channel.open_count, channel.bytes_up, channel.bytes_down), (1, 4, 6))
+            self.assertEqual((channel.open_count, channel.bytes_up, channel.bytes_down), (1, 4, 8))
             client.close()
             accepted.close()
             while channel.open_count:
                 await next_iteration(self.mux.clock)
-            self.assertEqual((channel.bytes_up, channel.bytes_down), (4, 6))
-            await self.closed()
+            self.assertEqual((channel.bytes_up, channel.bytes_down), (4, 8))
+            await self.close_mux()
 
 
 def next_iteration(clock: Any) -> Deferred[None]:

@@ -12,7 +12,7 @@ from flodl_tw.core.wire.framing import DATA_MAGIC
 from tests.loopback.process import (
     LOOPBACK,
     NO_TIMEOUT_SCALE,
-    SLOWNESS,
+    SLACK_SECS,
     TWISTD,
     WAIT,
     ProcessTestCase,
@@ -88,9 +88,9 @@ class SpliceOptionTests(ProcessTestCase):
         self.assertRegex(controller.wait_for_log("--max-forwards"), "data channel.* 2 connections")
         for end in first:
             end.close()
-        until(lambda: self.admitted(controller, backend), "room for another")
+        until(lambda: self.is_admitted(controller, backend), "a free connection slot")
 
-    def admitted(self, controller: Twistd, backend: socket.socket) -> bool:
+    def is_admitted(self, controller: Twistd, backend: socket.socket) -> bool:
         """Return whether a new connection reaches the backend."""
         client = self.connect(controller, data=DATA_MAGIC)
         backend.settimeout(0.2)
@@ -126,7 +126,7 @@ class SpliceOptionTests(ProcessTestCase):
         accepted.close()
         started_at = time.monotonic()
         self.assertEqual(controller.wait(), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started_at, SLOWNESS)
+        self.assertLess(time.monotonic() - started_at, SLACK_SECS)
 
     def test_connection_is_closed_when_forward_grace_expires(self) -> None:
         backend = self.backend()

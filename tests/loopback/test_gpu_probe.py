@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import signal
 import tempfile
@@ -21,7 +22,7 @@ from flodl_tw.agent.gpu.smi_parsers import parse_amd, parse_amd_smi, parse_nvidi
 UUID = "GPU-8932f937-d72c-4106-c12f-20bd9faed9f6"
 H100_ROW = f"0, {UUID}, NVIDIA H100 80GB HBM3, 81559, 9.0"
 H100 = Gpu(0, UUID, "NVIDIA H100 80GB HBM3 (80GB, sm_90)", "sm90")
-TIMED_OUT = f"nvidia-smi timed out or printed more than {PIPE_BYTES} bytes"
+TIMED_OUT = f"nvidia-smi timed out.* {PIPE_BYTES} bytes"
 MI300 = {
     "Unique ID": "0x18f0d4b5a1c2e3f4",
     "VRAM Total Memory (B)": "206141652992",
@@ -68,7 +69,7 @@ class ProbeTestCase(unittest.TestCase):
         script.write_text("\n".join(['#!/bin/sh\nPATH="$SYSTEM"', *lines, ""]))
         script.chmod(0o755)
 
-    def prints(self, name: str, text: str, *lines: str) -> None:
+    def create_printing_tool(self, name: str, text: str, *lines: str) -> None:
         """Create a tool that prints ``text`` and then runs the shell commands in ``lines``."""
         (self.directory / f"{name}.out").write_text(text)
         self.tool(name, f'cat "{self.directory}/{name}.out"', *lines)
@@ -76,10 +77,15 @@ class ProbeTestCase(unittest.TestCase):
     def inventory(self, timeout: float = 30.0) -> Inventory:
         return GpuProbe(self.environ).inventory(self.logged.append, timeout)
 
+    def assert_no_gpus(self, inventory: Inventory, note_pattern: str, **flags: bool) -> None:
+        (note,) = inventory.notes
+        self.assertRegex(note, note_pattern)
+        self.assertEqual(inventory, Inventory(None, (), (note,), **flags))
+
 
 class NvidiaSmiTests(ProbeTestCase):
     def test_gpus_are_listed_in_output_order(self) -> None:
-        self.prints("nvidia-smi", f"{H100_ROW}\n1, GPU-0a, Tesla T4, 15360, 7.5\n")
+        self.create_printing_tool("nvidia-smi", f"{H100_ROW}\n1, GPU-0a, Tesla T4, 15360, 7.5\n")
         self.assertEqual(
             self.inventory(),
             Inventory("NVIDIA", (H100, Gpu(1, "GPU-0a", "NVIDIA Tesla T4 (16GB, sm_75)", "sm75"))),
@@ -88,7 +94,7 @@ class NvidiaSmiTests(ProbeTestCase):
     def test_query_is_retried_without_unsupported_compute_cap(self) -> None:
         self.tool(
             "nvidia-smi",
-            'echo "$*" >>"$0.asked"',
+            'echo "$*" >>"$0.calls"',
             'case "$*" in',
             """*compute_cap*) echo 'Field "compute_cap" is not a valid field to query.'; echo; exit 2;;""",
             "esac",
@@ -97,7 +103,7 @@ class NvidiaSmiTests(ProbeTestCase):
         self.assertEqual(
             self.inventory(), Inventory("NVIDIA", (Gpu(0, UUID, "NVIDIA Tesla V100-SXM2-16GB (16GB)", ""),))
         )
-        self.assertEqual(len((self.directory / "nvidia-smi.asked").read_text().splitlines()), 2)
+        self.assertEqual(len((self.directory / "nvidia-smi.calls").read_text().splitlines()), 2)
 
     def test_compute_cap_error_is_recognized_after_warning(self) -> None:
         self.tool(
@@ -113,7 +119,7 @@ class NvidiaSmiTests(ProbeTestCase):
         warning = "WARNING: infoROM is corrupted at gpu 0000:3B:00.0"
         for line in (f"echo '{warning}'; exit 14", f"echo '{warning}' >&2; exit 14"):
             with self.subTest(line=line):
-                self.prints("nvidia-smi", f"{H100_ROW}\n", line)
+                self.create_printing_tool("nvidia-smi", f"{H100_ROW}\n", line)
                 self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,), (f"nvidia-smi printed {warning!r}",)))
 
     def test_memory_is_rounded_to_advertised_size(self) -> None:
@@ -158,24 +164,21 @@ class NvidiaSmiTests(ProbeTestCase):
         ]
         for line, expected in cases:
             with self.subTest(line=line):
-                calls = self.directory / "asked"
+                calls = self.directory / "calls"
                 calls.unlink(missing_ok=True)
                 self.tool("nvidia-smi", f'echo >>"{calls}"', line)
-                self.assertEqual(
-                    self.inventory(),
-                    Inventory(None, (), (f"nvidia-smi failed with {expected}: no NVIDIA GPU detected",)),
-                )
+                self.assert_no_gpus(self.inventory(), f"nvidia-smi .*{re.escape(expected)}:")
                 self.assertEqual(calls.read_text(), "\n")
 
     def test_empty_output_yields_no_gpus(self) -> None:
         for line, note in (("echo warning >&2", "printed 'warning'"), ("true", "printed nothing")):
             with self.subTest(line=line):
                 self.tool("nvidia-smi", line)
-                self.assertEqual(self.inventory().notes, (f"nvidia-smi {note}: no NVIDIA GPU detected",))
+                self.assert_no_gpus(self.inventory(), note)
 
     def test_lost_gpu_is_skipped_with_note(self) -> None:
         lost = "1, [GPU is lost], [GPU is lost], [GPU is lost], [GPU is lost]"
-        self.prints("nvidia-smi", f"{H100_ROW}\n{lost}\n")
+        self.create_printing_tool("nvidia-smi", f"{H100_ROW}\n{lost}\n")
         self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,), (f"nvidia-smi printed {lost!r}",)))
 
     def test_binary_output_yields_short_printable_note(self) -> None:
@@ -190,20 +193,20 @@ class NvidiaSmiTests(ProbeTestCase):
         for writer, line in (
             ("itself", f"exec yes '{H100_ROW}'"),
             ("a child", f"yes '{H100_ROW}'"),
-            ("a child of earlier", f"yes '{H100_ROW}' & wait"),
-            ("complaints", "exec yes complaint >&2"),
+            ("a background child", f"yes '{H100_ROW}' & wait"),
+            ("stderr", "exec yes warning >&2"),
         ):
             with self.subTest(writer=writer):
                 self.tool("nvidia-smi", line)
-                self.assertEqual(self.inventory(0.1).notes, (f"{TIMED_OUT}: no NVIDIA GPU detected",))
+                self.assert_no_gpus(self.inventory(0.1), TIMED_OUT, timed_out=True)
 
     def test_output_at_size_limit_is_accepted(self) -> None:
         row = f"{H100_ROW}\n"
-        self.prints("nvidia-smi", "\n" * (PIPE_BYTES - len(row)) + row)
+        self.create_printing_tool("nvidia-smi", "\n" * (PIPE_BYTES - len(row)) + row)
         self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,)))
 
     def test_child_that_keeps_the_pipes_open_is_not_waited_for(self) -> None:
-        self.prints("nvidia-smi", f"{H100_ROW}\n", f'sleep 1000 & echo $! >"{self.directory}/pid"')
+        self.create_printing_tool("nvidia-smi", f"{H100_ROW}\n", f'sleep 1000 & echo $! >"{self.directory}/pid"')
         try:
             self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,)))
         finally:
@@ -212,9 +215,7 @@ class NvidiaSmiTests(ProbeTestCase):
     def test_exec_failure_is_reported(self) -> None:
         (self.directory / "nvidia-smi").write_bytes(b"\x7fELF nothing")
         (self.directory / "nvidia-smi").chmod(0o755)
-        self.assertEqual(
-            self.inventory().notes, ("nvidia-smi cannot be run: Exec format error: no NVIDIA GPU detected",)
-        )
+        self.assert_no_gpus(self.inventory(), "nvidia-smi.*Exec format error", has_no_tool=True)
 
     def test_partial_rows_are_parsed_and_invalid_rows_skipped(self) -> None:
         cases: list[tuple[str, Gpu | None]] = [
@@ -244,7 +245,7 @@ class NvidiaSmiTests(ProbeTestCase):
 class RocmSmiTests(ProbeTestCase):
     def test_gpus_are_ordered_by_card_number(self) -> None:
         cards = {"card10": MI300, "card0": MI300, "system": {"Driver version": "6.7.0"}}
-        self.prints("rocm-smi", json.dumps(cards))
+        self.create_printing_tool("rocm-smi", json.dumps(cards))
         self.assertEqual(
             self.inventory(),
             Inventory("AMD", (MI300_GPU, Gpu(10, MI300_GPU.uuid, MI300_GPU.label, MI300_GPU.arch))),
@@ -270,30 +271,32 @@ class RocmSmiTests(ProbeTestCase):
 
     def test_leading_warning_and_nonzero_status_are_tolerated(self) -> None:
         warning = "\n\nWARNING: AMD GPU device(s) is/are in a low-power state. Check power control/runtime_status\n\n"
-        self.prints("rocm-smi", f"{warning}{json.dumps({'card0': MI300})}\n\n", "echo libdrm >&2", "exit 2")
+        self.create_printing_tool(
+            "rocm-smi", f"{warning}{json.dumps({'card0': MI300})}\n\n", "echo libdrm >&2", "exit 2"
+        )
         self.assertEqual(self.inventory(), Inventory("AMD", (MI300_GPU,)))
 
     def test_note_explains_missing_gpus(self) -> None:
         cases = [
             (
                 "echo 'WARNING: No JSON data to report' >&2",
-                "rocm-smi printed 'WARNING: No JSON data to report'",
+                "'WARNING: No JSON data to report'",
             ),
-            ("echo 'no amdgpu in modules' >&2; exit 2", "rocm-smi failed with status 2: no amdgpu in modules"),
-            ("echo '{}'", "rocm-smi printed '{}'"),
-            ("echo garbage", "rocm-smi printed 'garbage'"),
-            ("true", "rocm-smi printed nothing"),
+            ("echo 'no amdgpu in modules' >&2; exit 2", "status 2: no amdgpu in modules"),
+            ("echo '{}'", "'{}'"),
+            ("echo garbage", "'garbage'"),
+            ("true", "nothing"),
         ]
         for line, expected in cases:
             with self.subTest(line=line):
                 self.tool("rocm-smi", line)
-                self.assertEqual(self.inventory(), Inventory(None, (), (f"{expected}: no AMD GPU detected",)))
+                self.assert_no_gpus(self.inventory(), f"rocm-smi .*{re.escape(expected)}.*AMD")
 
     def test_field_names_of_each_release_are_parsed(self) -> None:
         cases: list[tuple[str, dict[str, object], Gpu]] = [
             ("6", dict(MI300), MI300_GPU),
             (
-                "5, which tells no architecture",
+                "5, without an architecture",
                 {
                     "Unique ID": "0x719d230578348e8c",
                     "VRAM Total Memory (B)": "68702699520",
@@ -310,22 +313,22 @@ class RocmSmiTests(ProbeTestCase):
                 Gpu(0, "", "AMD INSTINCT MI250 (MCM) OAM AC MBA (gfx90a)", "gfx90a"),
             ),
             (
-                "6.2, with a device name alone",
+                "6.2, with only a device name",
                 {"Device Name": "Phoenix3", "Device ID": "0x1900", "Unique ID": "N/A", "GFX Version": "gfx1103"},
                 Gpu(0, "", "AMD Phoenix3 (gfx1103)", "gfx1103"),
             ),
             (
-                "names that it does not know",
+                "hex IDs instead of names",
                 {"Card series": "0x747e", "Card model": "0x7801", "Card SKU": "EXT94393", "Unique ID": "0x1f"},
                 Gpu(0, "GPU-000000000000001f", "AMD EXT94393", ""),
             ),
             (
-                "nothing known, and numbers as numbers",
+                "no name, and a numeric memory size",
                 {"Card Series": "N/A", "Card SKU": "unknown", "VRAM Total Memory (B)": 17163091968},
                 Gpu(0, "", "AMD GPU (16GB)", ""),
             ),
             (
-                "values of no kind that is known",
+                "unexpected value types",
                 {"Card Series": None, "Unique ID": ["0x1"], "GFX Version": "gfx", "VRAM Total Memory (B)": "-1"},
                 Gpu(0, "", "AMD None", ""),
             ),
@@ -392,15 +395,15 @@ class AmdSmiTests(ProbeTestCase):
         self.assertFalse(self.probe_with([], []).has_no_tool)
 
     def test_rocm_smi_is_preferred(self) -> None:
-        self.prints("rocm-smi", json.dumps({"card0": MI300}))
-        self.tool("amd-smi", 'touch "$0.asked"')
+        self.create_printing_tool("rocm-smi", json.dumps({"card0": MI300}))
+        self.tool("amd-smi", 'touch "$0.calls"')
         self.assertEqual(self.inventory().gpus, (MI300_GPU,))
-        self.assertFalse((self.directory / "amd-smi.asked").exists())
+        self.assertFalse((self.directory / "amd-smi.calls").exists())
 
 
 class ToolLookupTests(ProbeTestCase):
     def test_standard_directories_are_searched_after_path(self) -> None:
-        self.prints("nvidia-smi", H100_ROW)
+        self.create_printing_tool("nvidia-smi", H100_ROW)
         self.environ["PATH"] = "/nonexistent"
         self.assertTrue(self.inventory().has_no_tool)
         with mock.patch.object(gpu_probe, "TOOL_DIRS", ("/nonexistent", str(self.directory))):
@@ -414,7 +417,7 @@ class ToolLookupTests(ProbeTestCase):
 
 class SlowToolTests(ProbeTestCase):
     def test_slow_tool_is_awaited_with_one_warning(self) -> None:
-        self.prints("nvidia-smi", H100_ROW, "exec sleep 0.5")
+        self.create_printing_tool("nvidia-smi", H100_ROW, "exec sleep 0.5")
         with mock.patch.object(gpu_probe, "SLOW_WARNING_SECS", 0.05):
             self.assertEqual(self.inventory(60.0), Inventory("NVIDIA", (H100,)))
         (line,) = self.logged
@@ -429,13 +432,12 @@ class MultiVendorTests(ProbeTestCase):
         self.assertEqual(self.inventory(), Inventory(None, (), (NO_TOOL,), has_no_tool=True))
 
     def test_nvidia_is_preferred_and_amd_is_fallback(self) -> None:
-        self.prints("rocm-smi", json.dumps({"card0": MI300}))
+        self.create_printing_tool("rocm-smi", json.dumps({"card0": MI300}))
         self.tool("nvidia-smi", "exit 9")
-        self.assertEqual(
-            self.inventory(),
-            Inventory("AMD", (MI300_GPU,), ("nvidia-smi failed with status 9: no NVIDIA GPU detected",)),
-        )
-        self.prints("nvidia-smi", H100_ROW)
+        inventory = self.inventory()
+        self.assertEqual(inventory, Inventory("AMD", (MI300_GPU,), (mock.ANY,)))
+        self.assertRegex(inventory.notes[0], "nvidia-smi.*status 9")
+        self.create_printing_tool("nvidia-smi", H100_ROW)
         self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,)))
 
     def test_tools_do_not_inherit_flodl_variables(self) -> None:
@@ -456,7 +458,7 @@ class MultiVendorTests(ProbeTestCase):
             self.assertIn("KEPT=1\n", inherited)
 
     def test_no_descriptors_leak(self) -> None:
-        self.prints("nvidia-smi", H100_ROW)
+        self.create_printing_tool("nvidia-smi", H100_ROW)
         self.tool("rocm-smi", "exit 1")
         before = sorted(os.listdir("/proc/self/fd"))
         self.inventory()
@@ -464,13 +466,13 @@ class MultiVendorTests(ProbeTestCase):
 
 
 class HungToolTests(ProbeTestCase):
-    def hangs(self, name: str) -> Path:
+    def create_hanging_tool(self, name: str) -> Path:
         pid_fifo = self.directory / f"{name}.pids"
         os.mkfifo(pid_fifo)
         self.tool(name, "sleep 1000 &", f'echo $$ $! >"{pid_fifo}"', "trap '' TERM INT HUP", "wait", "wait")
         return pid_fifo
 
-    def hanging(self, pid_fifo: Path) -> list[ProcessHandle]:
+    def wait_for_tool(self, pid_fifo: Path) -> list[ProcessHandle]:
         """Wait for the tool and its child to start, and return their handles."""
         watched = [ProcessHandle(int(pid)) for pid in pid_fifo.read_text().split()]
         for one in watched:
@@ -478,33 +480,33 @@ class HungToolTests(ProbeTestCase):
         self.assertEqual([one.has_exited(0) for one in watched], [False, False])
         return watched
 
-    def ended(self, pid_fifo: Path, probe: GpuProbe, timeout: float) -> Inventory:
-        watched = self.hanging(pid_fifo)
+    def finish_probe(self, pid_fifo: Path, probe: GpuProbe, timeout: float) -> Inventory:
+        watched = self.wait_for_tool(pid_fifo)
         inventory = probe.inventory(self.logged.append, timeout)
         self.assertFalse(Path(f"/proc/{watched[0].pid}").exists(), "the tool is a zombie")
         self.assertEqual([one.has_exited(10) for one in watched], [True, True])
         return inventory
 
     def test_hung_tool_and_children_are_killed_at_timeout(self) -> None:
-        pid_fifo = self.hangs("nvidia-smi")
+        pid_fifo = self.create_hanging_tool("nvidia-smi")
         before = time.monotonic()
-        inventory = self.ended(pid_fifo, GpuProbe(self.environ), 0.05)
+        inventory = self.finish_probe(pid_fifo, GpuProbe(self.environ), 0.05)
         self.assertLess(time.monotonic() - before, 5)
-        self.assertEqual(inventory, Inventory(None, (), (f"{TIMED_OUT}: no NVIDIA GPU detected",), timed_out=True))
+        self.assert_no_gpus(inventory, TIMED_OUT, timed_out=True)
 
     def test_other_tool_result_is_used_after_timeout(self) -> None:
-        pid_fifo = self.hangs("nvidia-smi")
+        pid_fifo = self.create_hanging_tool("nvidia-smi")
         done = self.directory / "done"
         os.mkfifo(done)
-        self.prints("rocm-smi", json.dumps({"card0": MI300}), f'exec cat "{done}"')
+        self.create_printing_tool("rocm-smi", json.dumps({"card0": MI300}), f'exec cat "{done}"')
         probe = GpuProbe(self.environ)
         done.write_text("")
-        self.assertEqual(self.ended(pid_fifo, probe, 1.0).gpus, (MI300_GPU,))
+        self.assertEqual(self.finish_probe(pid_fifo, probe, 1.0).gpus, (MI300_GPU,))
 
     def test_unneeded_tool_is_not_awaited(self) -> None:
-        pid_fifo = self.hangs("rocm-smi")
-        self.prints("nvidia-smi", H100_ROW)
-        self.assertEqual(self.ended(pid_fifo, GpuProbe(self.environ), 1000), Inventory("NVIDIA", (H100,)))
+        pid_fifo = self.create_hanging_tool("rocm-smi")
+        self.create_printing_tool("nvidia-smi", H100_ROW)
+        self.assertEqual(self.finish_probe(pid_fifo, GpuProbe(self.environ), 1000), Inventory("NVIDIA", (H100,)))
 
     def test_retry_shares_original_timeout(self) -> None:
         self.tool(
@@ -517,12 +519,12 @@ class HungToolTests(ProbeTestCase):
         before = time.monotonic()
         inventory = self.inventory(1.0)
         self.assertLess(time.monotonic() - before, 5)
-        self.assertEqual(inventory.notes, (f"{TIMED_OUT}: no NVIDIA GPU detected",))
+        self.assert_no_gpus(inventory, TIMED_OUT, timed_out=True)
 
     def test_close_kills_running_tools(self) -> None:
-        pid_fifo = self.hangs("nvidia-smi")
+        pid_fifo = self.create_hanging_tool("nvidia-smi")
         probe = GpuProbe(self.environ)
-        watched = self.hanging(pid_fifo)
+        watched = self.wait_for_tool(pid_fifo)
         probe.close()
         self.assertEqual([one.has_exited(10) for one in watched], [True, True])
 

@@ -27,8 +27,8 @@ from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, AgentTestCase, is_sto
 from tests.loopback.process import WAIT, alive, until
 
 SLEEP = ("sleep", "60")
-STUBBORN = ("sh", "-c", "trap '' TERM; echo ready; sleep 60; sleep 60")
-FAMILY = ("sh", "-c", "sleep 60 & echo $!; wait")
+IGNORES_SIGTERM = ("sh", "-c", "trap '' TERM; echo ready; sleep 60; sleep 60")
+WITH_CHILD = ("sh", "-c", "sleep 60 & echo $!; wait")
 """Prints its child's PID and waits."""
 ORPHAN = ("sh", "-c", "sleep 60 >/dev/null & echo $!")
 """Prints its child's PID and exits."""
@@ -64,14 +64,14 @@ class SessionTestCase(unittest.TestCase):
         if process.stdout is not None:
             process.stdout.close()
 
-    def line(self, process: subprocess.Popen[str]) -> str:
+    def read_line(self, process: subprocess.Popen[str]) -> str:
         assert process.stdout is not None
         return process.stdout.readline().strip()
 
-    def family(self, argv: tuple[str, ...]) -> tuple[subprocess.Popen[str], int]:
+    def start_with_child(self, argv: tuple[str, ...]) -> tuple[subprocess.Popen[str], int]:
         """Start a process and return it with its child's PID."""
         process = self.start(*argv)
-        child = int(self.line(process))
+        child = int(self.read_line(process))
         self.addCleanup(self.kill, child)
         return process, child
 
@@ -88,7 +88,7 @@ class SessionTestCase(unittest.TestCase):
         if alive(pid):
             os.kill(pid, signal.SIGKILL)
 
-    def recorded(self, *processes: subprocess.Popen[str]) -> Sessions:
+    def record_sessions(self, *processes: subprocess.Popen[str]) -> Sessions:
         sessions = Sessions()
         for process in processes:
             sessions.record(process.pid)
@@ -97,9 +97,9 @@ class SessionTestCase(unittest.TestCase):
 
 class SessionsTests(SessionTestCase):
     def test_session_includes_leader_and_children(self) -> None:
-        first, (second, child) = self.start(*SLEEP), self.family(FAMILY)
+        first, (second, child) = self.start(*SLEEP), self.start_with_child(WITH_CHILD)
         self.start(*SLEEP)
-        found = self.recorded(first, second).processes()
+        found = self.record_sessions(first, second).processes()
         self.assertEqual(
             {session: set(pids) for session, pids in found.items()},
             {
@@ -117,29 +117,29 @@ class SessionsTests(SessionTestCase):
     def test_zombie_is_ignored(self) -> None:
         process = self.start("true")
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-        self.assertEqual(self.recorded(process).processes(), {})
+        self.assertEqual(self.record_sessions(process).processes(), {})
 
     def test_process_name_with_parentheses_and_newline_is_parsed(self) -> None:
-        process = self.start(sys.executable, "-c", NAMED)
-        self.assertEqual(self.line(process), "ready")
-        self.assertEqual(self.recorded(process).processes(), {process.pid: [process.pid]})
+        process = self.start(sys.executable, "-c", SETS_ODD_NAME)
+        self.assertEqual(self.read_line(process), "ready")
+        self.assertEqual(self.record_sessions(process).processes(), {process.pid: [process.pid]})
 
     def test_session_outlives_its_leader(self) -> None:
-        process, child = self.family(ORPHAN)
+        process, child = self.start_with_child(ORPHAN)
         process.wait(WAIT)
-        sessions = self.recorded(process)
+        sessions = self.record_sessions(process)
         sessions.mark_reaped(process.pid)
         self.assertEqual(sessions.processes(), {process.pid: [child]})
         sessions.signal(signal.SIGKILL)
-        until(lambda: not sessions.processes(), "the end of what was left")
+        until(lambda: not sessions.processes(), "the orphan to exit")
 
     def test_repeatedly_forking_process_is_terminated(self) -> None:
         for _ in range(5):
             process = self.start(*PYTHON, FORK_LOOP)
-            self.assertEqual(self.line(process), "ready")
+            self.assertEqual(self.read_line(process), "ready")
             process.wait(WAIT)
             self.addCleanup(self.kill_group, process.pid)
-            sessions = self.recorded(process)
+            sessions = self.record_sessions(process)
             sessions.mark_reaped(process.pid)
             terminate_sessions(sessions, 0.1)
             assert process.stdout is not None
@@ -149,7 +149,7 @@ class SessionsTests(SessionTestCase):
 
     def test_reused_pid_is_not_signalled(self) -> None:
         process = self.start(*SLEEP)
-        sessions = self.recorded(process)
+        sessions = self.record_sessions(process)
         sessions.mark_reaped(process.pid)
         sessions.signal(signal.SIGKILL)
         self.assertEqual(len(sessions), 0)
@@ -157,7 +157,7 @@ class SessionsTests(SessionTestCase):
 
     def test_signal_can_target_subset_of_sessions(self) -> None:
         first, second = self.start(*SLEEP), self.start(*SLEEP)
-        sessions = self.recorded(first, second)
+        sessions = self.record_sessions(first, second)
         self.assertEqual([each for each, _ in sessions.known()], [first.pid, second.pid])
         sessions.signal(signal.SIGKILL, {second.pid})
         self.assertEqual(second.wait(WAIT), -signal.SIGKILL)
@@ -165,14 +165,14 @@ class SessionsTests(SessionTestCase):
 
     def test_forgotten_session_is_ignored(self) -> None:
         process = self.start(*SLEEP)
-        sessions = self.recorded(process)
+        sessions = self.record_sessions(process)
         sessions.forget(process.pid)
         sessions.forget(process.pid)
         sessions.mark_reaped(process.pid)
         self.assertEqual((len(sessions), sessions.processes()), (0, {}))
 
 
-NAMED = """
+SETS_ODD_NAME = """
 import time
 with open("/proc/self/comm", "w") as name:
     name.write("a) Z 1 (b\\n")
@@ -211,22 +211,22 @@ class TerminateSessionsTests(SessionTestCase):
     def test_returns_early_when_process_exits_on_sigterm(self) -> None:
         process = self.start(*SLEEP)
         started_at = time.monotonic()
-        terminate_sessions(self.recorded(process), NEVER)
+        terminate_sessions(self.record_sessions(process), NEVER)
         self.assertLess(time.monotonic() - started_at, COMMAND_TIMEOUT)
         self.assertEqual(process.wait(WAIT), -signal.SIGTERM)
 
     def test_stopped_process_exits_on_sigterm(self) -> None:
         process = self.start(*SLEEP)
         process.send_signal(signal.SIGSTOP)
-        until(lambda: is_stopped(process.pid), "that it has stopped")
-        terminate_sessions(self.recorded(process), NEVER)
+        until(lambda: is_stopped(process.pid), "the process to stop")
+        terminate_sessions(self.record_sessions(process), NEVER)
         self.assertEqual(process.wait(WAIT), -signal.SIGTERM)
 
     def test_sigkill_is_sent_only_after_grace_period(self) -> None:
-        process = self.start(*STUBBORN)
-        self.assertEqual(self.line(process), "ready")
+        process = self.start(*IGNORES_SIGTERM)
+        self.assertEqual(self.read_line(process), "ready")
         started_at = time.monotonic()
-        terminate_sessions(self.recorded(process), 0.4)
+        terminate_sessions(self.record_sessions(process), 0.4)
         self.assertGreaterEqual(time.monotonic() - started_at, 0.4)
         self.assertEqual(process.wait(WAIT), -signal.SIGKILL)
 
@@ -244,9 +244,9 @@ class ErrorDirTestCase(unittest.TestCase):
         self.addCleanup(temp_dir.cleanup)
         self.base = Path(temp_dir.name)
         self.prefix = str(self.base / f"{ERROR_DIR_PREFIX}0123abcd-")
-        self.first, self.second = (self.folder(f"0123abcd-{name}") for name in ("one", "two"))
+        self.first, self.second = (self.create_error_dir(f"0123abcd-{name}") for name in ("one", "two"))
 
-    def folder(self, name: str) -> Path:
+    def create_error_dir(self, name: str) -> Path:
         """Create an error directory that contains one file."""
         directory = self.base / f"{ERROR_DIR_PREFIX}{name}"
         directory.mkdir(0o700)
@@ -265,7 +265,7 @@ class RemoveErrorDirsTests(ErrorDirTestCase):
         self.assertEqual(self.remaining(), [])
 
     def test_other_agents_directories_are_kept(self) -> None:
-        other = self.folder("89ef-one")
+        other = self.create_error_dir("89ef-one")
         (self.base / f"{ERROR_DIR_PREFIX}0123abcd-file").touch()
         remove_error_dirs(self.prefix)
         self.assertEqual(self.remaining(), [f"{ERROR_DIR_PREFIX}0123abcd-file", other.name])
@@ -289,7 +289,7 @@ class RemoveErrorDirsTests(ErrorDirTestCase):
 
     def test_other_users_directory_is_kept(self) -> None:
         if os.geteuid():
-            self.skipTest("only root can give a folder to another user")
+            self.skipTest("chown needs root")
         os.chown(self.first, 65534, 65534)
         remove_error_dirs(self.prefix)
         self.assertEqual(self.remaining(), [self.first.name])
@@ -335,71 +335,75 @@ class GuardianProcessTests(SessionTestCase, ErrorDirTestCase):
         self.guardian.stdin.write("".join(f"{line}\n" for line in lines))
         self.guardian.stdin.flush()
 
-    def ended(self) -> str:
+    def close_stdin_and_wait(self) -> str:
         """Close the guardian's stdin, wait for it to exit, and return its stderr."""
         _, err = self.guardian.communicate(timeout=WAIT)
         self.assertEqual(self.guardian.returncode, 0)
         return err
 
-    def ignores(self, number: int) -> bool:
+    def is_blocked(self, number: int) -> bool:
         """Return whether the guardian has blocked the signal yet."""
         status = Path(f"/proc/{self.guardian.pid}/status").read_text()
         masks = (line.split()[1] for line in status.splitlines() if line.startswith("SigBlk:"))
         return any(int(mask, 16) >> (number - 1) & 1 for mask in masks)
 
-    def gone(self, pid: int) -> Callable[[], bool]:
+    def has_exited(self, pid: int) -> Callable[[], bool]:
         return lambda: not alive(pid)
 
     def test_eof_terminates_only_recorded_sessions(self) -> None:
-        obeys, (family, child), stubborn = self.start(*SLEEP), self.family(FAMILY), self.start(*STUBBORN)
-        bystander, forgotten = self.start(*SLEEP), self.start(*SLEEP)
-        self.assertEqual(self.line(stubborn), "ready")
-        self.send_commands(
-            *(f"+{process.pid}" for process in (obeys, family, stubborn, forgotten)), f"-{forgotten.pid}"
+        sleeper, (family, child), stubborn = (
+            self.start(*SLEEP),
+            self.start_with_child(WITH_CHILD),
+            self.start(*IGNORES_SIGTERM),
         )
-        self.assertIsNone(obeys.poll())
-        stderr = self.ended()
+        bystander, forgotten = self.start(*SLEEP), self.start(*SLEEP)
+        self.assertEqual(self.read_line(stubborn), "ready")
+        self.send_commands(
+            *(f"+{process.pid}" for process in (sleeper, family, stubborn, forgotten)), f"-{forgotten.pid}"
+        )
+        self.assertIsNone(sleeper.poll())
+        stderr = self.close_stdin_and_wait()
         self.assertRegex(stderr, r"\Aflodl-tw: .* 3 process sessions .*\n\Z")
-        ends = [process.wait(WAIT) for process in (obeys, family, stubborn)]
-        self.assertEqual(ends, [-signal.SIGTERM, -signal.SIGTERM, -signal.SIGKILL])
-        until(self.gone(child), "the end of the grandchild")
+        statuses = [process.wait(WAIT) for process in (sleeper, family, stubborn)]
+        self.assertEqual(statuses, [-signal.SIGTERM, -signal.SIGTERM, -signal.SIGKILL])
+        until(self.has_exited(child), "the grandchild to exit")
         self.assertEqual((bystander.poll(), forgotten.poll()), (None, None))
 
     def test_orphans_are_terminated(self) -> None:
-        process, child = self.family(ORPHAN)
+        process, child = self.start_with_child(ORPHAN)
         process.wait(WAIT)
         self.send_commands(f"+{process.pid}", f".{process.pid}")
-        self.ended()
-        until(self.gone(child), "the end of what was left")
+        self.close_stdin_and_wait()
+        until(self.has_exited(child), "the orphan to exit")
 
     def test_reused_pid_is_not_signalled(self) -> None:
         process = self.start(*SLEEP)
         self.send_commands(f"+{process.pid}", f".{process.pid}")
-        self.assertEqual(self.ended(), "")
+        self.assertEqual(self.close_stdin_and_wait(), "")
         self.assertIsNone(process.poll())
 
     def test_prints_nothing_if_no_sessions_remain(self) -> None:
         process = self.start("true")
         process.wait(WAIT)
         self.send_commands(f"+{process.pid}", f".{process.pid}", f"-{process.pid}")
-        self.assertEqual(self.ended(), "")
+        self.assertEqual(self.close_stdin_and_wait(), "")
 
     def test_error_dirs_are_removed_only_after_eof(self) -> None:
         process = self.start("true")
         process.wait(WAIT)
         self.send_commands(f"+{process.pid}", f".{process.pid}", f"-{process.pid}")
         # Blocked signals show that the guardian has finished starting.
-        until(lambda: self.ignores(signal.SIGUSR2), "that SIGUSR2 is ignored")
+        until(lambda: self.is_blocked(signal.SIGUSR2), "SIGUSR2 to be blocked")
         self.assertEqual(self.remaining(), [self.first.name, self.second.name])
-        self.assertEqual(self.ended(), "")
+        self.assertEqual(self.close_stdin_and_wait(), "")
         self.assertEqual(self.remaining(), [])
 
     def test_error_dirs_remain_until_sessions_exit(self) -> None:
         self.start_guardian(NEVER)
         process = self.start("sh", "-c", WRITE_ON_SIGTERM, "sh", str(self.first))
-        self.assertEqual(self.line(process), "ready")
+        self.assertEqual(self.read_line(process), "ready")
         self.send_commands(f"+{process.pid}")
-        self.assertIn(" 1 process session ", self.ended())
+        self.assertIn(" 1 process session ", self.close_stdin_and_wait())
         # Status 7 means that the error file was written.
         self.assertEqual(process.wait(WAIT), 7)
         self.assertEqual(self.remaining(), [])
@@ -409,7 +413,7 @@ class GuardianProcessTests(SessionTestCase, ErrorDirTestCase):
         self.start_guardian(NEVER)
         process = self.start(*SLEEP)
         self.send_commands(f"+{process.pid}")
-        self.ended()
+        self.close_stdin_and_wait()
         self.assertEqual(process.wait(WAIT), -signal.SIGTERM)
         self.assertEqual(self.remaining(), [self.first.name, self.second.name])
 
@@ -418,10 +422,10 @@ class GuardianProcessTests(SessionTestCase, ErrorDirTestCase):
         self.send_commands(f"+{process.pid}")
         numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
         for number in numbers:
-            until(lambda number=number: self.ignores(number), f"that {number.name} is ignored")  # type: ignore[misc]
+            until(lambda number=number: self.is_blocked(number), f"{number.name} to be blocked")  # type: ignore[misc]
             self.guardian.send_signal(number)
         self.assertIsNone(self.guardian.poll())
-        self.assertIn(" 1 process session ", self.ended())
+        self.assertIn(" 1 process session ", self.close_stdin_and_wait())
         self.assertEqual(process.wait(WAIT), -signal.SIGTERM)
 
 
@@ -430,7 +434,7 @@ WRITE_ERROR = """
 import os, time
 with open(os.environ["TORCHELASTIC_ERROR_FILE"], "w") as file:
     file.write("{}")
-print("left", flush=True)
+print("written", flush=True)
 while True:
     time.sleep(1)
 """
@@ -443,7 +447,7 @@ class KilledAgentTests(AgentTestCase):
         agent = self.join(
             controller.port, "gpu-a", "--nproc", "2", program=(*PYTHON, WRITE_ERROR), environ={"TMPDIR": str(base)}
         )
-        until(lambda: agent.out.count(b"left\n") == 2, "two error files", COMMAND_TIMEOUT)
+        until(lambda: agent.out.count(b"written\n") == 2, "two error files", COMMAND_TIMEOUT)
         (directory,) = base.iterdir()
         self.assertEqual(sorted(path.name for path in directory.iterdir()), ["rank.000.json", "rank.001.json"])
         children = agent.children()

@@ -24,7 +24,7 @@ class HalfCloseTests(ProcessTestCase):
         self.controller = self.share("--min-rank-start", "1000000", scale=NO_TIMEOUT_SCALE)
         self.controller.wait_for_state(joined_hosts=0)
 
-    def half_closed(self, data: bytes) -> socket.socket:
+    def send_and_half_close(self, data: bytes) -> socket.socket:
         """Connect, send ``data``, and shut down the write side."""
         client = self.connect(self.controller, data=data)
         client.shutdown(socket.SHUT_WR)
@@ -33,14 +33,16 @@ class HalfCloseTests(ProcessTestCase):
     def test_http_client_receives_complete_response(self) -> None:
         for path, status in (("/state.json", 200), ("/", 200), ("/nowhere", 404)):
             with self.subTest(path=path):
-                response = read_all(self.half_closed(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()))
+                response = read_all(
+                    self.send_and_half_close(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+                )
                 self.assertEqual(int(head_of(response).split()[1]), status)
                 self.assertIn(f"content-length: {len(body_of(response))}", head_of(response).lower())
                 self.assertTrue(body_of(response).endswith(b"}"))
 
     def test_large_response_is_not_truncated(self) -> None:
         for number in range(50):
-            self.joined(self.controller, f"gpu-{number}", 1, gpus=("x" * 250,) * 200)
+            self.admit_host(self.controller, f"gpu-{number}", 1, gpus=("x" * 250,) * 200)
         # A small receive window keeps the response in flight long after the FIN.
         client = socket.socket()
         self.addCleanup(client.close)
@@ -67,39 +69,39 @@ class HalfCloseTests(ProcessTestCase):
             b"GET / HTTP/1.1\r\nHost: x",
         ):
             with self.subTest(data=data):
-                self.assertTrue(is_closed_by_peer(self.half_closed(data)))
+                self.assertTrue(is_closed_by_peer(self.send_and_half_close(data)))
 
     def test_joined_host_is_removed_from_window(self) -> None:
-        host = self.joined(self.controller, "gpu-a", 2)
+        host = self.admit_host(self.controller, "gpu-a", 2)
         self.assertEqual(self.controller.state()["joined_ranks"], 2)
         host.socket.shutdown(socket.SHUT_WR)
-        self.assertEqual(host.rest(), [])
+        self.assertEqual(host.read_remaining(), [])
         self.controller.wait_for_state(joined_ranks=0, joined_hosts=0)
-        self.joined(self.controller, "gpu-a", 1)
+        self.admit_host(self.controller, "gpu-a", 1)
 
     def test_hello_followed_by_eof_is_accepted_then_removed(self) -> None:
         host = self.connect_client(self.controller)
-        host.socket.sendall(host.talk.hello(make_hello("gpu-a")))
+        host.socket.sendall(host.protocol.hello(make_hello("gpu-a")))
         host.socket.shutdown(socket.SHUT_WR)
-        (response,) = host.rest()
+        (response,) = host.read_remaining()
         self.assertIsInstance(response, Accept)
         self.controller.wait_for_state(joined_hosts=0)
 
     def test_reject_reaches_its_peer_before_the_close(self) -> None:
-        self.joined(self.controller, "gpu-a")
-        for after in (b"", b"more that nobody asked for" * 1000):
+        self.admit_host(self.controller, "gpu-a")
+        for after in (b"", b"unexpected trailing bytes." * 1000):
             with self.subTest(after=len(after)):
                 host = self.connect_client(self.controller)
-                host.socket.sendall(host.talk.hello(make_hello("gpu-a")) + after)
+                host.socket.sendall(host.protocol.hello(make_hello("gpu-a")) + after)
                 response = host.next()
                 assert isinstance(response, Reject)
                 self.assertTrue(response.reason.startswith("duplicate-host: "), response.reason)
                 self.assertTrue(is_closed_by_peer(host.socket))
 
     def test_rejected_peer_that_never_reads_is_disconnected(self) -> None:
-        self.joined(self.controller, "gpu-a")
+        self.admit_host(self.controller, "gpu-a")
         self.controller.state()
-        quiet = self.controller.descriptors()
+        baseline = self.controller.descriptors()
         before = self.controller.log.count("refused host 'none-")
         stuck = []
         for number in range(10):
@@ -110,33 +112,33 @@ class HalfCloseTests(ProcessTestCase):
             client.sendall(SimulatedClient().hello(make_hello(f"none-{number}", 0, gpus=("w" * 255,) * 100)))
             stuck.append(client)
         until(lambda: self.controller.log.count("refused host 'none-") == before + 10, "the refusals")
-        until(lambda: self.controller.descriptors() <= quiet, "the refused are gone")
+        until(lambda: self.controller.descriptors() <= baseline, "the refused connections to close")
 
     def test_unread_response_hits_write_stall_timeout(self) -> None:
         controller = self.start("--min-rank-start", "1000000", scale=0.1)
         for number in range(60):
             # Join one host at a time, because idle connections time out quickly at this scale.
-            self.joined(controller, f"gpu-{number}", gpus=("x" * 255,) * 200)
-        quiet = controller.descriptors()
+            self.admit_host(controller, f"gpu-{number}", gpus=("x" * 255,) * 200)
+        baseline = controller.descriptors()
         client = socket.socket()
         self.addCleanup(client.close)
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         client.connect((LOOPBACK, controller.port))
         client.sendall(b"GET /state.json HTTP/1.0\r\n\r\n")
-        until(lambda: controller.descriptors() > quiet, "the client")
+        until(lambda: controller.descriptors() > baseline, "the client")
         # TCP_USER_TIMEOUT is 3 s here, but the kernel checks it only at the next window probe.
         # Unscaled it would be 30 s.
-        until(lambda: controller.descriptors() <= quiet, "the end of the client", 25)
+        until(lambda: controller.descriptors() <= baseline, "the connection to close", 25)
 
 
 class HalfCloseAfterFormationTests(ProcessTestCase):
     def test_half_close_before_ranks_exit_fails_run(self) -> None:
         controller = self.start("--target-ranks", "2")
-        hosts = [self.joined(controller, name) for name in ("gpu-a", "gpu-b")]
+        hosts = [self.admit_host(controller, name) for name in ("gpu-a", "gpu-b")]
         for host in hosts:
             self.assertIsInstance(host.next(), WorldFormed)
         hosts[0].socket.shutdown(socket.SHUT_WR)
-        (abort,) = hosts[1].rest()
+        (abort,) = hosts[1].read_remaining()
         assert isinstance(abort, Abort)
         self.assertIn("'gpu-a'", abort.reason)
         self.assertIn("closed", abort.reason)
@@ -144,9 +146,9 @@ class HalfCloseAfterFormationTests(ProcessTestCase):
 
     def test_half_close_after_exit_reports_completes_run(self) -> None:
         controller = self.start("--target-ranks", "2")
-        host = self.joined(controller, "gpu-a", 2)
+        host = self.admit_host(controller, "gpu-a", 2)
         self.assertIsInstance(host.next(), WorldFormed)
-        host.socket.sendall(host.talk.encode_exit(0, 0) + host.talk.encode_exit(1, 0))
+        host.socket.sendall(host.protocol.encode_exit(0, 0) + host.protocol.encode_exit(1, 0))
         host.socket.shutdown(socket.SHUT_WR)
-        self.assertEqual(host.rest(), [])
+        self.assertEqual(host.read_remaining(), [])
         self.assertEqual(controller.wait(), 0)

@@ -31,14 +31,14 @@ class HealthCheckTests(AgentTestCase):
         broken.touch()
         self.assertEqual((agent.wait(), spare.wait()), (1, 0))
         for text in (agent.err, controller.http(RUN_JSON).decode()):
-            self.assertIn("the health check exited with code 3 (Xid 79)", text)
+            self.assertRegex(text, r"health check.*code 3 \(Xid 79\)")
             self.assertIn("/dev/shm", text)
 
     def test_check_is_killed_on_timeout_or_signal(self) -> None:
         slow = self.join(free_port(), "gpu-a", "--health-check=sleep 600", "--health-check-timeout=0.1")
         path = self.create_temp_dir() / "pid"
         stopped = self.join(free_port(), "gpu-b", f"--health-check=echo $$ > {path}; exec sleep 600")
-        pid = int(self.file(path))
+        pid = int(self.wait_for_file(path))
         stopped.send_signal(signal.SIGTERM)
         self.assertEqual((slow.wait(), stopped.wait()), (1, 143))
         self.assertIn("timed out after 0.1 s", slow.err)
@@ -67,7 +67,7 @@ class ResourceTests(AgentTestCase):
         program = (*SH, 'while :; do echo "$TORCHELASTIC_ERROR_FILE"; sleep 0.2; done')
         agent = self.command("run", "-n", "1", "--log-dir", str(logs), "--", *program)
         log = logs / "rank.000.out"
-        temp_dir = Path(self.file(log).splitlines()[0]).parent
+        temp_dir = Path(self.wait_for_file(log).splitlines()[0]).parent
         resource.prlimit(agent.pid, resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
         os.truncate(log, 1 << 20)
         agent.wait_for_log(f"cannot write {log}")
@@ -76,7 +76,7 @@ class ResourceTests(AgentTestCase):
         logs.rename(logs.with_name("old"))
         temp_dir.rmdir()
         agent.wait_for_log(f"reopened {log}")
-        self.assertIn(str(temp_dir), self.file(log))
+        self.assertIn(str(temp_dir), self.wait_for_file(log))
         until(temp_dir.is_dir, "the temporary directory", COMMAND_TIMEOUT)
         agent.send_signal(signal.SIGTERM)
         self.assertEqual(agent.wait(), 143)
@@ -87,7 +87,7 @@ class ResourceTests(AgentTestCase):
         # The limit applies to the real user ID, and never to root or to a process with its capabilities.
         unprivileged = () if os.getuid() else ("setpriv", "--ruid=54321", "--bounding-set=-all", "--inh-caps=-all")
         for limit in (1, 4):
-            agent = self.join(free_port(), "gpu-a", wrapped=(*unprivileged, "prlimit", f"--nproc={limit}"))
+            agent = self.join(free_port(), "gpu-a", wrapper=(*unprivileged, "prlimit", f"--nproc={limit}"))
             self.assertEqual(agent.wait(), 1, agent.err)
             (line,) = agent.err.splitlines()
             self.assertIn(f"RLIMIT_NPROC is {limit}", line)

@@ -25,8 +25,8 @@ from tests.loopback.agents import (
     AgentTestCase,
     Command,
     Launcher,
-    hexed,
-    unhexed,
+    decode_hex_json,
+    encode_hex_json,
 )
 from tests.loopback.process import LOOPBACK, alive, free_port, shared, until
 
@@ -52,12 +52,12 @@ SECRET = {
     "GPU_DEVICE_ORDINAL": "0",
     "FLODL_INTERNAL_FULL_CLUSTER_JSON": "00",
 }
-ORDINARY = (1 << 31) - 1
+STANDARD_SIGNALS = (1 << 31) - 1
 """A mask of signals 1 to 31. The test runner may ignore higher ones, some of which libc reserves."""
 KEPT = {"MASTER_ADDR": "old", "MASTER_PORT": "1234", "SLURM_JOB_ID": "77", "MINE": "a=b"}
 
 
-def environ_in(path: Path) -> dict[str, str]:
+def read_environ(path: Path) -> dict[str, str]:
     """Parse a copy of /proc/PID/environ."""
     entries = path.read_text().split("\0")[:-1]
     return {name: value for name, _, value in (entry.partition("=") for entry in entries)}
@@ -78,10 +78,10 @@ def flodl_variables(index: int, host: str, mask: str) -> dict[str, str]:
 class RankEnvironmentTests(AgentTestCase):
     def rank_environ(self, directory: Path, host: str, index: int) -> tuple[dict[str, str], dict[str, Any]]:
         """Return a rank's environment and, separately, its decoded envelope."""
-        environ = environ_in(directory / f"env.{host}.{index}")
+        environ = read_environ(directory / f"env.{host}.{index}")
         self.assertNotIn(TOKEN, str(environ))
         text = environ.pop("FLODL_INTERNAL_CLUSTER_JSON")
-        envelope: dict[str, Any] = unhexed(text)
+        envelope: dict[str, Any] = decode_hex_json(text)
         self.assertNotIn(TOKEN, json.dumps(envelope))
         return environ, envelope
 
@@ -197,13 +197,13 @@ class RankEnvironmentTests(AgentTestCase):
             (("--devices", "1,0", "--virtual-local-rank"), [("4", "0"), ("6", "0")]),
             (("--devices", "all", "--nproc", "1"), [("6,4,2", "0")]),
         ):
-            with self.subTest(words=argv):
+            with self.subTest(argv=argv):
                 directory = self.create_temp_dir()
                 controller = self.start("--target-ranks", str(len(seen)))
                 program = (*DUMP_ENVIRON, "sh", str(directory))
                 agent = self.join(controller.port, "gpu-a", *argv, program=program, environ=environ)
                 self.assertEqual(agent.wait(), 0, agent.err)
-                rank_environ = [environ_in(directory / f"env.gpu-a.{index}") for index in range(len(seen))]
+                rank_environ = [read_environ(directory / f"env.gpu-a.{index}") for index in range(len(seen))]
                 self.assertEqual([(each["CUDA_VISIBLE_DEVICES"], each["LOCAL_RANK"]) for each in rank_environ], seen)
 
     def test_ranks_get_cluster_file_variables_and_rank0_master_addr(self) -> None:
@@ -232,7 +232,7 @@ class RankEnvironmentTests(AgentTestCase):
             ("gpu-a", ["WARN", "0", "eth1", LOOPBACK, "29501"]),
             ("gpu-b", ["INFO", "", "ib0", LOOPBACK, "29501"]),
         ):
-            environ = environ_in(directory / f"env.{host}.0")
+            environ = read_environ(directory / f"env.{host}.0")
             self.assertEqual([environ[name] for name in names], expected)
             self.assertNotIn("TORCHELASTIC_USE_AGENT_STORE", environ)
 
@@ -249,18 +249,18 @@ class RankEnvironmentTests(AgentTestCase):
 
     def test_flodl_launcher_yields_only_flodl_variables_and_final_ranks(self) -> None:
         directory = self.create_temp_dir()
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         argv = (*SH, f"{DUMP_ENVIRON[2]}; echo here", "sh", str(directory))
         agent = self.join(
             launcher.port, "gpu-a", "--nproc", "2", program=argv, environ={**STALE, **KEPT, "OMP_NUM_THREADS": "3"}
         )
-        host = launcher.host()
+        host = launcher.accept_host()
         self.assertEqual((host.hello.host, host.hello.local_devices, host.hello.gpus), ("gpu-a", b"\0\1", ()))
         self.assertEqual(host.hello.libtorch, "cpu")
         host.accept(8, 9)
         host.form([2, 3], 4, unknown={"kept": True})
         # Exit reports use the rank numbers from the Accept.
-        self.assertEqual(sorted(host.rest(), key=str), [RankExited(8, 0), RankExited(9, 0)])
+        self.assertEqual(sorted(host.read_remaining(), key=str), [RankExited(8, 0), RankExited(9, 0)])
         self.assertEqual(agent.wait(), 0)
         for index in (0, 1):
             environ, envelope = self.rank_environ(directory, "gpu-a", index)
@@ -271,15 +271,15 @@ class RankEnvironmentTests(AgentTestCase):
         self.assertEqual(sorted(agent.out.splitlines()), [b"[gpu-a:r2] here", b"[gpu-a:r3] here"])
 
     def test_rank_inherits_no_signal_masks_or_extra_descriptors(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         program = (*SH, "grep -E '^Sig(Blk|Ign)' /proc/self/status; exec ls /proc/self/fd")
         agent = self.join(launcher.port, "gpu-a", program=program)
-        host = launcher.host()
+        host = launcher.accept_host()
         host.run()
-        host.rest()
+        host.read_remaining()
         self.assertEqual(agent.wait(), 0)
         lines = [line.removeprefix(b"[gpu-a:r0] ") for line in agent.out.splitlines()]
-        blocked, ignored = (int(line.split()[1], 16) & ORDINARY for line in lines[:2])
+        blocked, ignored = (int(line.split()[1], 16) & STANDARD_SIGNALS for line in lines[:2])
         # Descriptor 3 is the directory that ls is listing.
         self.assertEqual((blocked, ignored, lines[2:]), (0, 0, [b"0", b"1", b"2", b"3"]), agent.out)
 
@@ -289,9 +289,9 @@ class RankEnvironmentTests(AgentTestCase):
 RELAYED = """
 import os, sys, time
 kind = "relay" if "FLODL_INTERNAL_RELAY_JSON" in os.environ else "rank"
-begun = open("/proc/self/stat").read().rpartition(")")[2].split()[19]
+started = open("/proc/self/stat").read().rpartition(")")[2].split()[19]
 path = f"{sys.argv[1]}/{kind}"
-for name, data in ((".begun", f"{begun} {os.getpid()}".encode()), ("", open("/proc/self/environ", "rb").read())):
+for name, data in ((".started", f"{started} {os.getpid()}".encode()), ("", open("/proc/self/environ", "rb").read())):
     with open(path + ".part", "wb") as file:
         file.write(data)
     os.rename(path + ".part", path + name)
@@ -306,18 +306,18 @@ class RelayHost:
 
     def __init__(self, launcher: Launcher, host: str) -> None:
         self._temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
-        self.folder = Path(self._temp_dir.name)
+        self.directory = Path(self._temp_dir.name)
         argv = ("join", f"{LOOPBACK}:{launcher.port}", "--host", host, "--nproc", "1", "--stop-grace", "600")
         self.agent = Command(*argv, "--", *PYTHON, RELAYED, self._temp_dir.name, environ=STALE)
-        self.link = launcher.host()
+        self.link = launcher.accept_host()
         self.link.accept(0)
         self.link.form([0], 1, relay=SPEC)
         for kind in ("relay", "rank"):
-            until((self.folder / kind).exists, f"the {kind}", COMMAND_TIMEOUT)
+            until((self.directory / kind).exists, f"the {kind}", COMMAND_TIMEOUT)
 
     def start_info(self, kind: str) -> tuple[int, int]:
         """Return the start time and PID of the relay or the rank."""
-        ticks, pid = (self.folder / f"{kind}.begun").read_text().split()
+        ticks, pid = (self.directory / f"{kind}.started").read_text().split()
         return int(ticks), int(pid)
 
     def close(self) -> None:
@@ -331,11 +331,11 @@ class SlowScenarios:
     def __init__(self) -> None:
         self.launcher = Launcher()
         self.relayed = RelayHost(self.launcher, "relayed")
-        (self.relayed.folder / "release").touch()
+        (self.relayed.directory / "release").touch()
         address = f"{LOOPBACK}:{self.launcher.port}"
         one = ("--nproc", "1")
         self.persistent = Command("join", address, *one, "--persist", "--", *SH, "exit 2")
-        self.link = self.launcher.host()
+        self.link = self.launcher.accept_host()
         self.link.run()
         self.unreachable = Command(
             "join", f"{LOOPBACK}:{free_port()}", *one, "--", "true", environ={"FLODL_NET_TIMEOUT_SCALE": "0.1"}
@@ -353,23 +353,23 @@ class TimerTests(AgentTestCase):
     def test_relay_starts_first_with_minimal_environment_and_stops_last(self) -> None:
         relayed, port = self.slow.relayed, self.slow.launcher.port
         self.assertLess(relayed.start_info("relay"), relayed.start_info("rank"))
-        environ = environ_in(relayed.folder / "relay")
-        spec = unhexed(environ.pop("FLODL_INTERNAL_RELAY_JSON"))
+        environ = read_environ(relayed.directory / "relay")
+        spec = decode_hex_json(environ.pop("FLODL_INTERNAL_RELAY_JSON"))
         self.assertEqual(environ, {**BASE, "FLODL_HOST_NAME": "relayed"})
         self.assertEqual(spec, {**SPEC, "controller_host": LOOPBACK, "controller_port": port})
-        rank = environ_in(relayed.folder / "rank")
+        rank = read_environ(relayed.directory / "rank")
         self.assertNotIn("FLODL_INTERNAL_RELAY_JSON", rank)
         self.assertEqual(rank["FLODL_INTERNAL_LOCAL_RANK"], "0")
         # The relay's exit is not reported as a rank exit.
-        self.assertEqual(relayed.link.rest(), [RankExited(0, 0)])
+        self.assertEqual(relayed.link.read_remaining(), [RankExited(0, 0)])
         self.assertEqual(relayed.agent.wait(), 0, relayed.agent.err)
         self.assertFalse(alive(relayed.start_info("relay")[1]))
 
     def test_persist_retries_after_rank_exit_2_but_not_after_permanent_refusal(self) -> None:
         agent = self.slow.persistent
-        self.assertEqual(self.slow.link.rest(), [RankExited(0, 2)])
+        self.assertEqual(self.slow.link.read_remaining(), [RankExited(0, 2)])
         agent.wait_for_log("5 s (--persist)")
-        self.slow.launcher.host().reject("dataset-mismatch: another one")
+        self.slow.launcher.accept_host().reject("dataset-mismatch: another one")
         self.assertEqual(agent.wait(), 2, agent.err)
         self.assertGreaterEqual(agent.elapsed, 5.0)
 
@@ -382,13 +382,13 @@ class TimerTests(AgentTestCase):
         self.assertTrue(last.endswith("(status 1)"), last)
 
 
-WAITS = (*SH, 'trap "exit 0" TERM INT; echo begun; while :; do sleep 0.05; done')
+WAITING_RANK = (*SH, 'trap "exit 0" TERM INT; echo started; while :; do sleep 0.05; done')
 """A rank that runs until SIGTERM or SIGINT, then exits with 0."""
 
 
 class ExitStatusTests(AgentTestCase):
     def test_status_follows_rank_exit_code(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         programs = {
             "clean": (0, "exit 0", 0),
             "three": (3, "exit 3", 3),
@@ -396,36 +396,36 @@ class ExitStatusTests(AgentTestCase):
             "segv": (139, "kill -SEGV $$", -11),
         }
         agents = {name: self.join(launcher.port, name, program=(*SH, text)) for name, (_, text, _) in programs.items()}
-        links = launcher.hosts(len(agents))
+        links = launcher.accept_hosts(len(agents))
         for link in links.values():
             link.run()
         for name, (status, _, code) in programs.items():
             with self.subTest(name):
-                self.assertEqual(links[name].rest(), [RankExited(0, code)])
+                self.assertEqual(links[name].read_remaining(), [RankExited(0, code)])
                 self.assertEqual(agents[name].wait(), status, agents[name].err)
 
     def test_first_failing_rank_determines_status(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         directory = self.create_temp_dir()
         text = (
             'if [ "$FLODL_INTERNAL_LOCAL_RANK" = 1 ]; then touch "$1/first"; exit 5; fi; '
             'while ! [ -e "$1/second" ]; do sleep 0.02; done; exit 6'
         )
         agent = self.join(launcher.port, "gpu-a", "--nproc", "2", program=(*SH, text, "sh", str(directory)))
-        link = launcher.host()
+        link = launcher.accept_host()
         link.run(2)
         self.assertEqual(link.next(), RankExited(1, 5))
         # The agent keeps running, because the controller decides when to stop the other ranks.
         self.assertIsNone(agent.process.poll())
         (directory / "second").touch()
-        self.assertEqual(link.rest(), [RankExited(0, 6)])
+        self.assertEqual(link.read_remaining(), [RankExited(0, 6)])
         self.assertEqual(agent.wait(), 5)
 
     def test_abort_disconnect_and_temporary_refusal_exit_1(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         names = ("abort", "early-abort", "link", "early-link", "foreign", "window", "reject")
-        agents = {name: self.join(launcher.port, name, program=WAITS) for name in names}
-        links = launcher.hosts(len(names))
+        agents = {name: self.join(launcher.port, name, program=WAITING_RANK) for name in names}
+        links = launcher.accept_hosts(len(names))
         links["window"].reject("window-closed: no join window is open")
         links["reject"].reject("come back on monday")
         for name in ("abort", "link"):
@@ -436,10 +436,10 @@ class ExitStatusTests(AgentTestCase):
         links["early-link"].close()
         links["foreign"].socket.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n" + bytes(64))
         for name in ("abort", "link"):
-            agents[name].wait_for_output(b"[%s:r0] begun\n" % name.encode())
+            agents[name].wait_for_output(b"[%s:r0] started\n" % name.encode())
         links["abort"].abort("enough")
         links["link"].close()
-        self.assertEqual(links["abort"].rest(), [])
+        self.assertEqual(links["abort"].read_remaining(), [])
         for name, text in (
             ("abort", "aborted: enough"),
             ("early-abort", "aborted: not today"),
@@ -454,15 +454,15 @@ class ExitStatusTests(AgentTestCase):
                 self.assertIn(text, agents[name].err)
 
     def test_signal_exits_128_plus_number_at_every_stage(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         stages = (("greeting", 15), ("waiting", 2), ("running", 15), ("running", 2))
         signals = {f"{stage}-{number}": (stage, number) for stage, number in stages}
-        agents = {name: self.join(launcher.port, name, program=WAITS) for name in signals}
-        links = launcher.hosts(len(agents))
+        agents = {name: self.join(launcher.port, name, program=WAITING_RANK) for name in signals}
+        links = launcher.accept_hosts(len(agents))
         for name, (stage, _) in signals.items():
             if stage == "running":
                 links[name].run()
-                agents[name].wait_for_output(b"begun")
+                agents[name].wait_for_output(b"started")
             elif stage == "waiting":
                 links[name].accept(0)
                 agents[name].wait_for_log("waiting for the world")
@@ -471,27 +471,27 @@ class ExitStatusTests(AgentTestCase):
         for name, (_, number) in signals.items():
             with self.subTest(name):
                 self.assertEqual(agents[name].wait(), 128 + number, agents[name].err)
-                self.assertEqual(links[name].rest(), [])
+                self.assertEqual(links[name].read_remaining(), [])
 
     def test_configuration_errors_exit_2_before_connecting(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         directory = self.create_temp_dir()
         plain = directory / "plain"
         plain.write_text("no program")
         open_file = directory / "open"
         open_file.write_text(TOKEN)
         open_file.chmod(0o644)
-        nothing = {"PATH": str(directory)}
+        empty_path = {"PATH": str(directory)}
         one = ("--nproc", "1")
         table: dict[str, tuple[tuple[str, ...], tuple[str, ...], dict[str, str], str]] = {
-            "no-devices": ((), ("/bin/true",), nothing, "--nproc N"),
+            "no-devices": ((), ("/bin/true",), empty_path, "--nproc N"),
             "grace": ((*one, "--stop-grace", "soon"), ("true",), {}, "--stop-grace 'soon'"),
             "signature": ((*one, "--dataset-sig", "ab"), ("true",), {}, "--dataset-sig 'ab'"),
             "readable": ((*one, "--token-file", str(open_file)), ("true",), {}, "--token-file"),
             "token": (one, ("true",), {"FLODL_JOIN_TOKEN": TOKEN[:-1]}, "FLODL_JOIN_TOKEN"),
             "argument": ((*one, "--token", TOKEN), ("true",), {}, "visible to all users"),
-            "absent": (one, ("no-such-program",), {}, "PROGRAM 'no-such-program': it is not on PATH"),
-            "plain": (one, (str(plain),), {}, "it cannot be executed"),
+            "absent": (one, ("no-such-program",), {}, "'no-such-program': it is not on PATH"),
+            "plain": (one, (str(plain),), {}, "be executed"),
             "none": (one, (), {}, "PROGRAM"),
         }
         address = f"{LOOPBACK}:{launcher.port}"
@@ -509,20 +509,20 @@ class ExitStatusTests(AgentTestCase):
         self.assertFalse(launcher.has_pending_connection())
 
     def test_rank_outlives_a_relay_that_exits_cleanly(self) -> None:
-        relayed = RelayHost(self.launcher(), "gpu-a")
+        relayed = RelayHost(self.start_launcher(), "gpu-a")
         self.addCleanup(relayed.close)
-        (relayed.folder / "disconnect").touch()
+        (relayed.directory / "disconnect").touch()
         relay = Path(f"/proc/{relayed.start_info('relay')[1]}")
         until(lambda: not relay.exists(), "the agent to reap the relay", COMMAND_TIMEOUT)
-        (relayed.folder / "release").touch()
-        self.assertEqual(relayed.link.rest(), [RankExited(0, 0)])
+        (relayed.directory / "release").touch()
+        self.assertEqual(relayed.link.read_remaining(), [RankExited(0, 0)])
         self.assertEqual(relayed.agent.wait(), 0, relayed.agent.err)
 
     def test_relay_crash_stops_ranks_and_exits_1(self) -> None:
-        relayed = RelayHost(self.launcher(), "gpu-a")
+        relayed = RelayHost(self.start_launcher(), "gpu-a")
         self.addCleanup(relayed.close)
         os.kill(relayed.start_info("relay")[1], signal.SIGKILL)
-        self.assertEqual(relayed.link.rest(), [RankExited(0, -signal.SIGTERM)])
+        self.assertEqual(relayed.link.read_remaining(), [RankExited(0, -signal.SIGTERM)])
         self.assertEqual(relayed.agent.wait(), 1, relayed.agent.err)
         self.assertIn("relay exited with code -9", relayed.agent.err)
 
@@ -530,10 +530,10 @@ class ExitStatusTests(AgentTestCase):
 class RealControllerTests(AgentTestCase):
     def test_failure_reason_names_host_and_agent_signal(self) -> None:
         controller = self.start("--target-ranks", "2", "--after-run", "hold")
-        program = (*SH, "echo begun; exec sleep 600")
+        program = (*SH, "echo started; exec sleep 600")
         agent, other = (self.join(controller.port, name, program=program) for name in ("gpu-a", "gpu-b"))
         for each in (agent, other):
-            each.wait_for_output(b"begun\n")
+            each.wait_for_output(b"started\n")
         agent.send_signal(signal.SIGINT)
         self.assertEqual((agent.wait(), other.wait()), (130, 1))
         reason = re.compile(r"rank [01] of host 'gpu-a'.*code -2 .*agent received SIGINT")
@@ -601,7 +601,7 @@ join:
   host: gpu-a
   devices: [0, 1]
   data_path: /data
-  args: [-c, '{text}', sh, "{folder}"]
+  args: [-c, '{text}', sh, "{directory}"]
 """
 
 
@@ -612,7 +612,7 @@ class ConfigFileTests(AgentTestCase):
             "--target-ranks", "2", "--after-run", "hold", "--store", "off", environ={"FLODL_JOIN_TOKEN": TOKEN}
         )
         path = directory / "fdl.yml"
-        path.write_text(FDL_YML.format(port=controller.port, token=TOKEN, text=DUMP_ENVIRON[2], folder=directory))
+        path.write_text(FDL_YML.format(port=controller.port, token=TOKEN, text=DUMP_ENVIRON[2], directory=directory))
         path.chmod(0o644)
         # --nproc requests CPU ranks, which overrides the file's devices.
         agent = self.command("join", "--nproc", "2", "--", "sh", environ={"FLODL_TW_FDL_YML": str(path)})
@@ -620,8 +620,8 @@ class ConfigFileTests(AgentTestCase):
         controller.wait_for_state(phase="done", joined_hosts=1)
         self.assertEqual(len(agent.lines("chmod 600")), 1)
         for index in (0, 1):
-            environ = environ_in(directory / f"env.gpu-a.{index}")
-            worker = unhexed(environ["FLODL_INTERNAL_CLUSTER_JSON"])["worker"]
+            environ = read_environ(directory / f"env.gpu-a.{index}")
+            worker = decode_hex_json(environ["FLODL_INTERNAL_CLUSTER_JSON"])["worker"]
             self.assertEqual((environ["RANK"], worker["host"], worker["data_path"]), (str(index), "gpu-a", "/data"))
             names = {name for name in environ if name.startswith("FLODL_TW_")}
             self.assertEqual(names, {"FLODL_TW_RANK0_ADDR", "FLODL_TW_PROBE_SOCKET"})
@@ -634,13 +634,13 @@ class ConfigFileTests(AgentTestCase):
         text = "import sys; from flodl_tw.cli.main import main; main(sys.argv[1:]); print('yaml' in sys.modules)"
         for argv, imported in (((), b"False"), (("--fdl-yml", str(path)), b"True")):
             with self.subTest(imported):
-                ended = subprocess.run(
+                result = subprocess.run(
                     [sys.executable, "-c", text, "join", *argv, "--nproc", "1", "--", "true"],
                     capture_output=True,
                     env=BASE,
                     timeout=COMMAND_TIMEOUT,
                 )
-                self.assertEqual(ended.stdout.strip(), imported, ended.stderr)
+                self.assertEqual(result.stdout.strip(), imported, result.stderr)
 
     def test_generated_token_admits_only_matching_hosts(self) -> None:
         directory = self.create_temp_dir()
@@ -677,7 +677,7 @@ class FdlAgentTests(AgentTestCase):
         }
         agent = self.command(
             *(*DUMP_ENVIRON, "sh", str(directory)),
-            environ={"FLODL_INTERNAL_AGENT_JSON": hexed(bootstrap)},
+            environ={"FLODL_INTERNAL_AGENT_JSON": encode_hex_json(bootstrap)},
             name="flodl-tw-agent",
         )
         self.assertEqual(agent.wait(), 0, agent.err)
@@ -687,8 +687,8 @@ class FdlAgentTests(AgentTestCase):
             (member["host"], member["local_devices"], member["libtorch"]), ("gpu-z", [4, 6], "precompiled/cu128")
         )
         for index, mask in enumerate(("4", "6")):
-            environ = environ_in(directory / f"env.gpu-z.{index}")
-            envelope = unhexed(environ["FLODL_INTERNAL_CLUSTER_JSON"])
+            environ = read_environ(directory / f"env.gpu-z.{index}")
+            envelope = decode_hex_json(environ["FLODL_INTERNAL_CLUSTER_JSON"])
             self.assertEqual((environ["CUDA_VISIBLE_DEVICES"], environ["HIP_VISIBLE_DEVICES"]), (mask, mask))
             self.assertNotIn("FLODL_INTERNAL_AGENT_JSON", environ)
             self.assertEqual(envelope["worker"]["data_path"], "/data")
@@ -704,7 +704,7 @@ class FdlAgentTests(AgentTestCase):
         self.assertEqual(agent.err, "")
         first_line, ignored = agent.out.splitlines()
         self.assertEqual(first_line, b"%d --flag 1" % agent.pid)
-        self.assertEqual(int(ignored.split()[1], 16) & ORDINARY, 0)
+        self.assertEqual(int(ignored.split()[1], 16) & STANDARD_SIGNALS, 0)
         self.assertEqual(neither.wait(), 2)
         self.assertIn("FLODL_INTERNAL_AGENT_JSON", neither.err)
         self.assertEqual(garbled.wait(), 2)

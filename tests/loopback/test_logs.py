@@ -11,7 +11,7 @@ from tests.loopback.agents import SH, AgentTestCase, Command, children_of
 from tests.loopback.process import LOOPBACK, Twistd, body_of, free_port, until
 
 TOKEN = "5ec4e75ec4e75ec4e75ec4e75ec4e75e"
-HEAD = ["time", "level", "logger", "text"]
+COMMON_KEYS = ["time", "level", "logger", "text"]
 PAGES = ("/", "/state.json", "/run.json", "/runs", "/store.json", "/nothing")
 
 
@@ -29,19 +29,19 @@ def command_lines(*pids: int) -> bytes:
 class JsonLogTests(AgentTestCase):
     def setUp(self) -> None:
         self.files = self.create_temp_dir()
-        self.token, self.go = self.files / "token", self.files / "go"
+        self.token, self.release = self.files / "token", self.files / "go"
         self.token.write_text(TOKEN)
         self.token.chmod(0o600)
 
     def controller(self, *options: str) -> Twistd:
         """Start a controller on a fixed port, so that it keeps a run history."""
         argv = ("--target-ranks", "2", "--token-file", str(self.token), "--log-format", "json", *options)
-        return self.start(*argv, port=free_port(), folder=self.files, fresh=True)
+        return self.start(*argv, port=free_port(), directory=self.files, fresh=True)
 
     def agent(self, controller: Twistd, host: str) -> Command:
-        """Start an agent whose rank runs until ``self.go`` exists."""
+        """Start an agent whose rank runs until ``self.release`` exists."""
         argv = ("--token-file", str(self.token), "--log-format", "json")
-        program = (*SH, f"echo says hello; until [ -e {self.go} ]; do sleep 0.1; done")
+        program = (*SH, f"echo started; until [ -e {self.release} ]; do sleep 0.1; done")
         return self.join(controller.port, host, *argv, program=program, fresh=True)
 
     def test_logs_share_schema_and_digest_and_omit_token(self) -> None:
@@ -49,7 +49,7 @@ class JsonLogTests(AgentTestCase):
         follower = self.command("events", f"{LOOPBACK}:{controller.port}", "--follow", "--json")
         agents = [self.agent(controller, "a"), self.agent(controller, "b")]
         for agent in agents:
-            agent.wait_for_output(b"says hello")
+            agent.wait_for_output(b"started")
         seen = command_lines(controller.pid, *(agent.pid for agent in agents))
         self.assertEqual(seen.count(str(self.token).encode()), 3)
         self.assertIn(b"guardian.py", seen)
@@ -59,7 +59,7 @@ class JsonLogTests(AgentTestCase):
         record = body_of(controller.http(f"GET /runs/{run_id} HTTP/1.0\r\n\r\n".encode())).decode()
         # The follower must connect before the run ends and the controller exits.
         follower.wait_for_output(b"window-opened")
-        self.go.touch()
+        self.release.touch()
         self.assertEqual([agent.wait() for agent in agents], [0, 0])
         self.assertEqual(controller.wait(), 0)
         self.assertEqual(follower.wait(), 0, follower.err)
@@ -67,7 +67,7 @@ class JsonLogTests(AgentTestCase):
         digests = set()
         for log in logs:
             lines = parse_lines(log)
-            self.assertEqual({tuple(line)[:4] for line in lines}, {tuple(HEAD)})
+            self.assertEqual({tuple(line)[:4] for line in lines}, {tuple(COMMON_KEYS)})
             digests |= {line["text"].partition(" digest ")[2] for line in lines if " digest " in line["text"]}
         self.assertEqual(len(digests), 1, digests)
         self.assertEqual(
@@ -77,18 +77,18 @@ class JsonLogTests(AgentTestCase):
         for path in self.files.rglob("*"):
             if path.is_file() and path != self.token:
                 seen += path.read_bytes()
-        at = (seen + "".join(logs).encode()).find(TOKEN.encode())
-        self.assertEqual(at, -1, seen[max(0, at - 200) : at + 100])
+        offset = (seen + "".join(logs).encode()).find(TOKEN.encode())
+        self.assertEqual(offset, -1, seen[max(0, offset - 200) : offset + 100])
 
     def test_sighup_reopens_event_log_and_sigkill_marks_run_cut_off(self) -> None:
         controller, events = self.controller("--event-log", "events"), self.files / "events"
         moved = events.rename(self.files / "events.1")
         controller.send_signal(signal.SIGHUP)
-        until(events.exists, "another file")
+        until(events.exists, "a new event log")
         self.assertEqual([line["event"] for line in parse_lines(moved.read_text())], ["window-opened"])
         port = controller.port
         controller.stop(signal.SIGKILL)
-        again = self.start("--token-file", str(self.token), port=port, folder=self.files)
+        again = self.start("--token-file", str(self.token), port=port, directory=self.files)
         runs = json.loads(body_of(again.http(b"GET /runs HTTP/1.0\r\n\r\n")))["runs"]
         self.assertEqual([run["phase"] for run in runs], [None, "cut-off"])
         self.assertNotIn("{", again.log)

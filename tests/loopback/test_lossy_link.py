@@ -16,12 +16,12 @@ import unittest
 from flodl_tw.core.wire.messages import Accept, WorldFormed
 from flodl_tw.testing import SimulatedClient, make_hello
 from tests.loopback.process import TWISTD, WAIT, ProcessTestCase
-from tests.loopback.test_silence import FAR, MISSING, NEAR, Namespace
+from tests.loopback.test_silence import FAR, NEAR, SKIP_REASON, Namespace
 
 TUNSETIFF = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
 HOSTS = 200
-LOSS, DELAY = 0.02, 0.3
+DROP_RATE, DELAY = 0.02, 0.3
 
 
 def open_tun() -> int:
@@ -32,7 +32,7 @@ def open_tun() -> int:
 
 
 class LossyLink:
-    """Forwards packets between two TUN devices after ``DELAY`` seconds, dropping the fraction ``LOSS``."""
+    """Forwards packets between two TUN devices after ``DELAY`` seconds, dropping the fraction ``DROP_RATE``."""
 
     def __init__(self, one: int, other: int) -> None:
         self._peers = {one: other, other: one}
@@ -53,7 +53,7 @@ class LossyLink:
             for end in ready:
                 number += 1
                 packet = os.read(end, 1 << 16)
-                if self._rng.random() < LOSS:
+                if self._rng.random() < DROP_RATE:
                     self.lost += 1
                 else:
                     heapq.heappush(due, (time.monotonic() + DELAY, number, self._peers[end], packet))
@@ -68,14 +68,14 @@ class LossyLink:
             os.close(descriptor)
 
 
-@unittest.skipIf(MISSING or not os.path.exists("/dev/net/tun"), MISSING or "this kernel has no TUN devices")
+@unittest.skipIf(SKIP_REASON or not os.path.exists("/dev/net/tun"), SKIP_REASON or "this kernel has no TUN devices")
 class LossyLinkTests(ProcessTestCase):
     def setUp(self) -> None:
         self.near, self.far = Namespace(), Namespace()
         ends = []
         for space, own, peer in ((self.near, NEAR, FAR), (self.far, FAR, NEAR)):
             self.addCleanup(space.close)
-            ends.append(space.inside(open_tun))
+            ends.append(space.call_inside(open_tun))
             space.ip("address", "add", own, "peer", peer, "dev", "tun0")
             space.ip("link", "set", "tun0", "up")
         self.link = LossyLink(*ends)
@@ -94,7 +94,7 @@ class LossyLinkTests(ProcessTestCase):
         options = ("--open-admission", "--target-ranks", str(HOSTS))
         # Repeated retransmissions exceed the default timeouts about once in a thousand runs.
         controller = self.start(*options, interface="0.0.0.0", scale=3.0, command=(*self.near.enter, *TWISTD))
-        socks = self.far.inside(lambda: self.connect_all(controller.port))
+        socks = self.far.call_inside(lambda: self.connect_all(controller.port))
         clients = {sock: SimulatedClient() for sock in socks}
         pending = set(socks)
         while pending:

@@ -59,10 +59,10 @@ def log_lines(controller: Twistd) -> list[str]:
 
 def drop_counts(controller: Twistd) -> dict[str, int]:
     """Return the number of dropped connections by reason."""
-    ended: dict[str, int] = json.loads(body_of(controller.http(b"GET /run.json HTTP/1.0\r\n\r\n")))["connections"][
+    counts: dict[str, int] = json.loads(body_of(controller.http(b"GET /run.json HTTP/1.0\r\n\r\n")))["connections"][
         "ended"
     ]
-    return ended
+    return counts
 
 
 class DescriptorLimitTests(ProcessTestCase):
@@ -75,18 +75,18 @@ class DescriptorLimitTests(ProcessTestCase):
                     self.connect(controller)
                 # The idle connections never time out at this scale, so only eviction frees descriptors.
                 self.assertEqual(controller.state()["joined_hosts"], 0)
-                self.joined(controller, "gpu-a")
+                self.admit_host(controller, "gpu-a")
                 self.assertIn("crowded-out", drop_counts(controller))
 
 
 class MisbehavingClientTests(ProcessTestCase):
-    names = 0
+    host_count = 0
 
     def setUp(self) -> None:
         self.controller = self.share("--target-ranks", "1000000", "--min-rank-start", "1000000", scale=NO_TIMEOUT_SCALE)
-        self.quiet_descriptors = self.settled()
+        self.idle_descriptors = self.wait_until_idle()
 
-    def settled(self) -> int:
+    def wait_until_idle(self) -> int:
         """Wait for the hosts of earlier tests to leave, and return the descriptor count."""
         self.controller.wait_for_state(joined_hosts=0)
         # Logging is asynchronous, and tests compare the log before and after.
@@ -98,22 +98,22 @@ class MisbehavingClientTests(ProcessTestCase):
         """Return the last log line that reports the rank count."""
         return next(line for line in reversed(self.controller.log.splitlines()) if "(quorum" in line)
 
-    def assert_descriptors_are_back(self) -> None:
-        until(lambda: self.controller.descriptors() <= self.quiet_descriptors, "descriptors are back")
+    def assert_descriptors_released(self) -> None:
+        until(lambda: self.controller.descriptors() <= self.idle_descriptors, "the descriptors to close")
 
     def join_secs(self) -> float:
         """Join a new host and return the seconds from connect to Accept."""
-        type(self).names += 1
-        name = f"host-{self.names}"
+        type(self).host_count += 1
+        name = f"host-{self.host_count}"
         started_at = time.perf_counter()
         client = Client(self.controller.port)
         response = client.join(name)
-        took = time.perf_counter() - started_at
+        elapsed = time.perf_counter() - started_at
         self.addCleanup(client.close)
         self.assertIsInstance(response, Accept)
-        return took
+        return elapsed
 
-    def hang_up(self, data: bytes, how: str) -> None:
+    def send_and_close(self, data: bytes, how: str) -> None:
         """Connect, send ``data``, and close with FIN or RST."""
         client = socket.create_connection((LOOPBACK, self.controller.port), WAIT)
         if data:
@@ -137,8 +137,8 @@ class MisbehavingClientTests(ProcessTestCase):
         parts += [JOIN_MAGIC, b"GET ", b"POST", hello[:28], hello[:-1]]
         before, lines = self.controller.state(), log_lines(self.controller)
         for number in range(1000):
-            self.hang_up(parts[number % len(parts)], "RST" if number % 2 else "FIN")
-        self.assert_descriptors_are_back()
+            self.send_and_close(parts[number % len(parts)], "RST" if number % 2 else "FIN")
+        self.assert_descriptors_released()
         self.assertEqual(log_lines(self.controller), lines)
         after = self.controller.state()
         for key in ("window_remaining_secs", "cap_remaining_secs"):
@@ -149,8 +149,8 @@ class MisbehavingClientTests(ProcessTestCase):
         lines = log_lines(self.controller)
         before = drop_counts(self.controller).get("before-channel", 0)
         for number in range(600):
-            self.hang_up(b"", "RST" if number % 2 else "FIN")
-        self.assert_descriptors_are_back()
+            self.send_and_close(b"", "RST" if number % 2 else "FIN")
+        self.assert_descriptors_released()
         until(lambda: drop_counts(self.controller).get("before-channel", 0) - before == 600, "600 counts")
         self.assertEqual(log_lines(self.controller), lines)
 
@@ -168,7 +168,7 @@ class MisbehavingClientTests(ProcessTestCase):
         self.assertLess(self.controller.resident_kib() - warm, SLACK_KIB)
         for client in silent:
             client.close()
-        self.assert_descriptors_are_back()
+        self.assert_descriptors_released()
 
     def test_hello_with_too_many_labels_or_devices_is_rejected(self) -> None:
         many_labels = b"\0\x05never\x01\0" + b"\xfc" + (100_000).to_bytes(4, "little")
@@ -180,10 +180,10 @@ class MisbehavingClientTests(ProcessTestCase):
         for round_ in range(2):
             warm = self.controller.resident_kib()
             for code, frame in rows:
-                with self.subTest(word=code):
+                with self.subTest(code=code):
                     client = self.connect_client(self.controller)
                     client.socket.sendall(JOIN_MAGIC + frame)
-                    (response,) = client.rest()
+                    (response,) = client.read_remaining()
                     assert isinstance(response, Reject)
                     self.assertEqual(response.reason.partition(":")[0], code)
             if round_:
@@ -287,7 +287,7 @@ class DeadlineTests(ProcessTestCase):
 
     def test_trickling_bytes_does_not_extend_request_deadline(self) -> None:
         self.controller.state()
-        quiet = self.controller.descriptors()
+        idle_descriptors = self.controller.descriptors()
         left = {self.connect(self.controller, data=b"GET / HT") for _ in range(50)}
         started_at = time.monotonic()
         joins = 0
@@ -302,11 +302,11 @@ class DeadlineTests(ProcessTestCase):
                     readable.append(client)
             left -= set(readable)
             host = self.connect_client(self.controller)
-            self.assertIsInstance(host.join(f"beside-{joins}"), Accept)
+            self.assertIsInstance(host.join(f"host-{joins}"), Accept)
             host.close()
             joins += 1
         self.assertGreater(time.monotonic() - started_at, 0.9)
-        until(lambda: self.controller.descriptors() <= quiet, "descriptors are back")
+        until(lambda: self.controller.descriptors() <= idle_descriptors, "the descriptors to close")
 
 
 class HttpClientTests(ProcessTestCase):
@@ -322,7 +322,7 @@ class HttpClientTests(ProcessTestCase):
         return int(head_of(response).split()[1]), json.loads(body_of(response))
 
     def test_start_refuses_cross_site_requests_and_accepts_local_ones(self) -> None:
-        host = self.joined(self.controller, "gpu-a")
+        host = self.admit_host(self.controller, "gpu-a")
         port = self.controller.port
         for headers in (
             ("Host: evil.example:29500",),
@@ -355,16 +355,16 @@ class HttpClientTests(ProcessTestCase):
         self.assertEqual(type(host.next()).__name__, "WorldFormed")
 
     def test_token_is_accepted_with_any_host_header(self) -> None:
-        host = self.joined(self.controller, "gpu-a")
-        assert host.talk.salt is not None
-        status, _ = self.post("Host: evil.example:29500", query=f"?token={host.talk.salt.hex()}")
+        host = self.admit_host(self.controller, "gpu-a")
+        assert host.protocol.salt is not None
+        status, _ = self.post("Host: evil.example:29500", query=f"?token={host.protocol.salt.hex()}")
         self.assertEqual(status, 200)
-        self.assertNotIn(host.talk.salt.hex(), self.controller.log)
+        self.assertNotIn(host.protocol.salt.hex(), self.controller.log)
 
     def test_curl_gets_the_state(self) -> None:
         curl = shutil.which("curl")
         if curl is None:
-            self.skipTest("no curl here")
+            self.skipTest("curl is not installed")
         url = f"http://127.0.0.1:{self.controller.port}/state.json"
         for options in ((), ("--http1.0",), ("--head",)):
             with self.subTest(options=options):

@@ -9,7 +9,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from flodl_tw.core.wire.messages import Abort
 from flodl_tw.testing import make_hello
 from flodl_tw.web.hello_json import hello_to_json
 from tests.loopback.agents import Command
@@ -21,9 +20,9 @@ def post(path: str, body: bytes, *headers: str) -> bytes:
     return "\r\n".join(lines).encode() + body
 
 
-SILENT_RESOLVER = """
+HUNG_RESOLVER = """
 import socket, time
-socket.getaddrinfo = lambda *asked, **options: time.sleep(600)
+socket.getaddrinfo = lambda *args, **options: time.sleep(600)
 """
 
 
@@ -43,23 +42,23 @@ class OperatorTests(ProcessTestCase):
     def test_commands_time_out_if_the_resolver_hangs(self) -> None:
         directory = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(directory.cleanup)
-        Path(directory.name, "sitecustomize.py").write_text(SILENT_RESOLVER)
+        Path(directory.name, "sitecustomize.py").write_text(HUNG_RESOLVER)
         commands = [
             self.command(*argv, "ctl", PYTHONPATH=directory.name)
             for argv in (("status",), ("wait",), ("abort",), ("join", "--check", "--nproc", "1"))
         ]
         for command in commands:
-            # The look-up sleeps for 600 s.
+            # The lookup sleeps for 600 s.
             self.assertEqual(command.wait(90), 1)
             self.assertRegex(command.err, "ctl:29500: .* within 10 s")
 
     def test_abort_responds_notifies_hosts_and_exits_1(self) -> None:
         controller = self.start("--min-rank-start", "9")
-        host = self.joined(controller, "gpu-a", 2)
+        host = self.admit_host(controller, "gpu-a", 2)
         response = controller.http(post("/abort", b'{"reason":"wrong data set"}'))
         self.assertTrue(head_of(response).startswith("HTTP/1.1 200 "), response)
         self.assertEqual(json.loads(body_of(response)), {"aborted": True, "joined_hosts": 1})
-        self.assertEqual(host.rest(), [Abort("aborted by the operator: wrong data set")])
+        self.assert_aborted(host, "operator.*wrong data set")
         self.assertEqual(controller.wait(), 1)
         self.assertRegex(controller.log, "abort from 127.0.0.1 .*wrong data set.*2 ranks .*quorum 9")
 
@@ -67,17 +66,17 @@ class OperatorTests(ProcessTestCase):
         for code, status, expected in ((0, 0, "is done"), (3, 1, "code 3")):
             controller = self.start("--target-ranks", "1")
             address = f"http://127.0.0.1:{controller.port}/"
-            waits = self.command("wait", address)
-            until(partial(self.is_connected, waits), "the connection")
-            watches = self.command("status", "--watch", address)
-            watches.wait_for_output(b"is waiting")
-            host = self.joined(controller, "gpu-a", 1)
+            wait = self.command("wait", address)
+            until(partial(self.is_connected, wait), "the connection")
+            watch = self.command("status", "--watch", address)
+            watch.wait_for_output(b"is waiting")
+            host = self.admit_host(controller, "gpu-a", 1)
             host.exit_all(code)
             host.close()
-            for command in (waits, watches):
+            for command in (wait, watch):
                 self.assertEqual(command.wait(), status, command.err)
                 self.assertIn(expected, command.out.decode().splitlines()[-1])
-            self.assertEqual(len(waits.out.splitlines()), 1)
+            self.assertEqual(len(wait.out.splitlines()), 1)
 
     def test_large_check_request_supports_expect_100_continue(self) -> None:
         controller = self.start("--min-rank-start", "9")

@@ -74,7 +74,7 @@ BAD_OPTIONS: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("--drain",), ("--drain", "--port 0", "fixed --port")),
     (("--state-dir", "short"), ("--state-dir", "/short/", "directory")),
     (("--state-dir", "/proc/nowhere"), ("--state-dir /proc/nowhere", "directory")),
-    (("--port-file", "no-such-folder/port"), ("--port-file", "no-such-folder/port", "No such file")),
+    (("--port-file", "no-such-directory/port"), ("--port-file", "no-such-directory/port", "No such file")),
 )
 
 BAD_ENVIRONMENTS: tuple[tuple[str, tuple[str, ...]], ...] = (
@@ -91,12 +91,12 @@ def write(path: Path, text: str, mode: int = 0o600) -> None:
 
 @dataclass(frozen=True)
 class ProcessResult:
-    """The result of a ``twistd`` process. ``left`` lists the files that a daemon created."""
+    """The result of a ``twistd`` process. ``created_files`` is filled only for a daemon."""
 
     status: int
     stdout: str
     stderr: str
-    left: list[str]
+    created_files: list[str]
 
 
 class RefusalTestCase(unittest.TestCase):
@@ -111,12 +111,12 @@ class RefusalTestCase(unittest.TestCase):
         write(self.directory / "open-mode", TOKEN, 0o644)
         write(self.directory / "group-mode", TOKEN, 0o640)
 
-    def refuse(
-        self, *options: str, environ: Mapping[str, str] | None = None, daemonised: bool = False
+    def run_twistd(
+        self, *options: str, environ: Mapping[str, str] | None = None, daemonize: bool = False
     ) -> ProcessResult:
         """Run ``twistd`` until it exits. A daemon gets its own directory."""
-        directory = Path(tempfile.mkdtemp(dir=self.directory)) if daemonised else self.directory
-        argv = (*(() if daemonised else ("-n", "--pidfile=")), "flodl-controller", *options)
+        directory = Path(tempfile.mkdtemp(dir=self.directory)) if daemonize else self.directory
+        argv = (*(() if daemonize else ("-n", "--pidfile=")), "flodl-controller", *options)
         env = environment({"HOME": str(self.directory), **(environ or {})})
         with tempfile.TemporaryDirectory(prefix="flodl-tw-") as output:
             out, err = Path(output, "out"), Path(output, "err")
@@ -125,10 +125,10 @@ class RefusalTestCase(unittest.TestCase):
             )
             self.addCleanup(process.kill)
             result = process.wait(WAIT), out.read_text(), err.read_text()
-        left = sorted(path.name for path in directory.iterdir()) if daemonised else []
-        if "twistd.pid" in left:
+        created_files = sorted(path.name for path in directory.iterdir()) if daemonize else []
+        if "twistd.pid" in created_files:
             os.kill(int((directory / "twistd.pid").read_text()), signal.SIGKILL)
-        return ProcessResult(*result, left)
+        return ProcessResult(*result, created_files)
 
     def assert_one_line(self, result: ProcessResult, parts: tuple[str, ...]) -> None:
         self.assertEqual(
@@ -140,17 +140,17 @@ class RefusalTestCase(unittest.TestCase):
             self.assertIn(part, result.stderr)
 
 
-class BadSettings(RefusalTestCase):
+class InvalidSettingTests(RefusalTestCase):
     def test_each_bad_option_is_refused_with_one_line(self) -> None:
         for options, parts in BAD_OPTIONS:
             with self.subTest(options=options):
-                self.assert_one_line(self.refuse(*self.with_defaults(options)), parts)
+                self.assert_one_line(self.run_twistd(*self.with_defaults(options)), parts)
 
     def test_error_is_identical_in_a_fresh_interpreter(self) -> None:
         fresh = subprocess.run(
             [*TWISTD, "-n", "flodl-controller", "--port", "65536"], cwd=self.directory, capture_output=True, text=True
         )
-        result = self.refuse("--port", "65536")
+        result = self.run_twistd("--port", "65536")
         self.assert_one_line(result, ("--port '65536'",))
         self.assertEqual((fresh.returncode, fresh.stdout, fresh.stderr), (2, "", result.stderr))
 
@@ -172,30 +172,30 @@ class BadSettings(RefusalTestCase):
     def test_a_bad_token_in_the_environment_is_refused_and_not_shown(self) -> None:
         for token, parts in BAD_ENVIRONMENTS:
             with self.subTest(token=token):
-                result = self.refuse(*self.with_defaults(()), environ={"FLODL_JOIN_TOKEN": token})
+                result = self.run_twistd(*self.with_defaults(()), environ={"FLODL_JOIN_TOKEN": token})
                 self.assert_one_line(result, parts)
                 self.assertNotIn("s3cret", result.stderr)
 
-    def test_a_bad_token_file_is_not_shown(self) -> None:
+    def test_error_omits_the_contents_of_an_invalid_token_file(self) -> None:
         for name in ("short", "not-hex", "open-mode"):
             with self.subTest(file=name):
-                result = self.refuse(*self.with_defaults(("--token-file", name)))
+                result = self.run_twistd(*self.with_defaults(("--token-file", name)))
                 self.assertEqual(result.status, 2)
                 self.assertNotIn(TOKEN[1:5], result.stderr)
 
     def test_token_variable_conflicts_with_open_admission(self) -> None:
-        result = self.refuse(*self.with_defaults(("--open-admission",)), environ={"FLODL_JOIN_TOKEN": TOKEN})
+        result = self.run_twistd(*self.with_defaults(("--open-admission",)), environ={"FLODL_JOIN_TOKEN": TOKEN})
         self.assert_one_line(result, ("--open-admission", "FLODL_JOIN_TOKEN", "remove"))
 
     def test_ambiguous_interface_name_lists_its_addresses(self) -> None:
         addresses = sorted({info[4][0] for info in socket.getaddrinfo("localhost", None, type=socket.SOCK_STREAM)})
         if len(addresses) < 2:
             self.skipTest("localhost has one address here")
-        result = self.refuse("--port", "0", "--port-file", "port", "--interface", "localhost")
+        result = self.run_twistd("--port", "0", "--port-file", "port", "--interface", "localhost")
         self.assert_one_line(result, ("--interface localhost", *map(str, addresses), "choose one"))
 
     def test_unknown_option_exits_2(self) -> None:
-        self.assertEqual(self.refuse("--no-such-option").status, 2)
+        self.assertEqual(self.run_twistd("--no-such-option").status, 2)
 
     def test_invalid_stored_token_is_refused_with_its_path(self) -> None:
         port = free_port()
@@ -204,11 +204,11 @@ class BadSettings(RefusalTestCase):
                 directory = self.directory / "state" / str(port)
                 directory.mkdir(parents=True, exist_ok=True)
                 write(directory / "token", text, mode)
-                result = self.refuse("--port", str(port), "--state-dir", "state")
+                result = self.run_twistd("--port", str(port), "--state-dir", "state")
                 self.assert_one_line(result, (str(directory / "token"), part))
 
 
-class BusyPort(RefusalTestCase):
+class BusyPortTests(RefusalTestCase):
     """A busy port is reported before ``twistd`` daemonizes."""
 
     def occupy(self, family: socket.AddressFamily, address: str) -> int:
@@ -229,12 +229,12 @@ class BusyPort(RefusalTestCase):
             (socket.AF_INET, LOOPBACK),
             (socket.AF_INET6, "::1"),
         ):
-            for daemonised in (False, True):
-                with self.subTest(address=address, daemonised=daemonised):
+            for daemonize in (False, True):
+                with self.subTest(address=address, daemonize=daemonize):
                     port = self.occupy(family, address)
-                    result = self.refuse("--port", str(port), "--state-dir", "state", daemonised=daemonised)
+                    result = self.run_twistd("--port", str(port), "--state-dir", "state", daemonize=daemonize)
                     self.assert_one_line(result, (f"--port {port}", "in use", f"ss -ltnp 'sport = :{port}'", "choose"))
-                    self.assertEqual(result.left, [])
+                    self.assertEqual(result.created_files, [])
 
     def test_port_in_use_on_another_interface_is_available(self) -> None:
         port = self.occupy(socket.AF_INET, "127.0.0.2")
@@ -246,9 +246,9 @@ class BusyPort(RefusalTestCase):
         first = Twistd("--min-rank-start", "8")
         self.addCleanup(first.close)
         port = first.listening().port
-        for daemonised in (False, True):
-            with self.subTest(daemonised=daemonised):
-                result = self.refuse("--port", str(port), "--interface", LOOPBACK, daemonised=daemonised)
+        for daemonize in (False, True):
+            with self.subTest(daemonize=daemonize):
+                result = self.run_twistd("--port", str(port), "--interface", LOOPBACK, daemonize=daemonize)
                 self.assert_one_line(result, (f"--port {port}", "in use"))
         self.assertEqual(first.state()["phase"], "waiting")
 
@@ -258,18 +258,18 @@ class BusyPort(RefusalTestCase):
         directory.mkdir(parents=True)
         with (directory / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            for daemonised in (False, True):
-                with self.subTest(daemonised=daemonised):
-                    result = self.refuse(
-                        *("--port", str(port), "--state-dir", str(self.directory / "state")), daemonised=daemonised
+            for daemonize in (False, True):
+                with self.subTest(daemonize=daemonize):
+                    result = self.run_twistd(
+                        *("--port", str(port), "--state-dir", str(self.directory / "state")), daemonize=daemonize
                     )
                     self.assert_one_line(result, ("--state-dir", str(directory), "lock", "each its own --state-dir"))
 
     def test_daemon_holds_the_lock_until_it_exits(self) -> None:
-        controller = Twistd("--min-rank-start", "8", daemonised=True, interface=None)
+        controller = Twistd("--min-rank-start", "8", daemonize=True, interface=None)
         self.addCleanup(controller.close)
         self.assertEqual(controller.listening().wait(), 0)
-        with (controller.folder / "state" / f"{socket.gethostname()}-{controller.port}" / "lock").open("w") as lock:
+        with (controller.directory / "state" / f"{socket.gethostname()}-{controller.port}" / "lock").open("w") as lock:
             with self.assertRaises(OSError) as held:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             self.assertEqual(held.exception.errno, errno.EWOULDBLOCK)
@@ -278,25 +278,25 @@ class BusyPort(RefusalTestCase):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-class Restart(ProcessTestCase):
+class RestartTests(ProcessTestCase):
     def test_killed_controller_can_rebind_its_port(self) -> None:
         temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(temp_dir.cleanup)
         port = free_port()
-        first = self.start("--min-rank-start", "8", port=port, folder=Path(temp_dir.name))
-        host = self.joined(first, "gpu-a")
+        first = self.start("--min-rank-start", "8", port=port, directory=Path(temp_dir.name))
+        host = self.admit_host(first, "gpu-a")
         silent = self.connect(first)
         self.assertEqual(first.stop(signal.SIGKILL), -signal.SIGKILL)
         self.assertTrue(first.pidfile.exists())
         self.assertTrue(is_closed_by_peer(silent))
         with self.assertRaises(EOFError):
             host.next()
-        second = self.start("--min-rank-start", "8", port=port, folder=Path(temp_dir.name))
+        second = self.start("--min-rank-start", "8", port=port, directory=Path(temp_dir.name))
         self.assertIsInstance(self.connect_client(second).join("gpu-a"), Accept)
         self.assertEqual(second.pidfile.read_text(), str(second.pid))
 
 
-class Admission(ProcessTestCase):
+class AdmissionTests(ProcessTestCase):
     def test_loopback_bind_uses_open_admission(self) -> None:
         interfaces = (LOOPBACK, "127.0.0.2", "::1", "::ffff:127.0.0.1")
         for interface, controller in [
@@ -309,7 +309,7 @@ class Admission(ProcessTestCase):
                 assert isinstance(response, Accept)
                 self.assertRegex(str(response.salt_hex), r"\A[0-9a-f]{32}\Z")
                 controller.wait_for_log("admission open")
-                self.assertFalse(list(controller.folder.glob("state/*/token")))
+                self.assertFalse(list(controller.directory.glob("state/*/token")))
 
     def test_bind_is_limited_to_one_loopback_address(self) -> None:
         controller = self.start("--min-rank-start", "8", interface="127.0.0.2")
@@ -323,7 +323,7 @@ class Admission(ProcessTestCase):
         directory = Path(temp_dir.name) / "state" / str(port)
         directory.mkdir(parents=True)
         write(directory / "token", TOKEN + "\n")
-        controller = self.start("--min-rank-start", "8", port=port, folder=Path(temp_dir.name))
+        controller = self.start("--min-rank-start", "8", port=port, directory=Path(temp_dir.name))
         self.assertIsInstance(self.connect_client(controller).join("gpu-a"), Accept)
 
     def test_default_bind_is_dual_stack_and_stores_a_generated_token(self) -> None:
@@ -332,7 +332,7 @@ class Admission(ProcessTestCase):
         self.addCleanup(temp_dir.cleanup)
         tokens = []
         for _ in range(2):
-            controller = self.start("--min-rank-start", "8", port=port, interface=None, folder=Path(temp_dir.name))
+            controller = self.start("--min-rank-start", "8", port=port, interface=None, directory=Path(temp_dir.name))
             file = Path(temp_dir.name) / "state" / f"{socket.gethostname()}-{port}" / "token"
             self.assertEqual(stat.S_IMODE(file.stat().st_mode), 0o600)
             self.assertEqual(stat.S_IMODE(file.parent.stat().st_mode), 0o700)
@@ -346,7 +346,7 @@ class Admission(ProcessTestCase):
             self.addCleanup(tokenless.close)
             with self.assertRaises(EOFError):
                 tokenless.join("gpu-z")
-            self.assertIn(f"127.0.0.1:{tokenless.socket.getsockname()[1]}", controller.wait_for_log("it has no token"))
+            self.assertIn(f"127.0.0.1:{tokenless.socket.getsockname()[1]}", controller.wait_for_log("has no token"))
             log = controller.log
             self.assertIn(str(file), log)
             self.assertIn("--token", log)
@@ -369,20 +369,20 @@ class Admission(ProcessTestCase):
         controller = self.start("--min-rank-start", "8", "--open-admission", interface=None)
         self.assertIsInstance(self.connect_client(controller).join("gpu-a"), Accept)
         controller.wait_for_log("#warn] --open-admission:")
-        self.assertFalse(list(controller.folder.glob("state/*/token")))
+        self.assertFalse(list(controller.directory.glob("state/*/token")))
 
     def test_a_configured_token_is_needed_on_loopback_too(self) -> None:
         temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(temp_dir.cleanup)
         write(Path(temp_dir.name) / "token", TOKEN + "\n")
         rows: tuple[tuple[tuple[str, ...], dict[str, str], str], ...] = (
-            (("--token-file", str(Path(temp_dir.name) / "token")), {}, f"needs the token in {temp_dir.name}/token;"),
+            (("--token-file", str(Path(temp_dir.name) / "token")), {}, f"token in {temp_dir.name}/token;"),
             ((), {"FLODL_JOIN_TOKEN": TOKEN.upper()}, "FLODL_JOIN_TOKEN"),
             # The file takes precedence over the variable.
             (
                 ("--token-file", str(Path(temp_dir.name) / "token")),
                 {"FLODL_JOIN_TOKEN": OTHER_TOKEN},
-                f"needs the token in {temp_dir.name}/token;",
+                f"token in {temp_dir.name}/token;",
             ),
         )
         for controller, environ, source in [
@@ -400,7 +400,7 @@ class Admission(ProcessTestCase):
                 controller.wait_for_log("authentication failed")
                 log = controller.log
                 self.assertIn(source, log)
-                self.assertEqual(len(re.findall("it has no token", log)), 1)
+                self.assertEqual(len(re.findall("has no token", log)), 1)
                 self.assertEqual(len(re.findall("authentication failed", log)), 1)
                 for text in (TOKEN, TOKEN.upper(), OTHER_TOKEN):
                     self.assertNotIn(text, log + controller.stderr)
@@ -420,7 +420,7 @@ class Admission(ProcessTestCase):
             (directory, self.launch("--min-rank-start", "8", state_dir=None, interface=None, environ=environ))
             for environ, directory in rows
         ]:
-            with self.subTest(folder=directory):
+            with self.subTest(directory=directory):
                 port = controller.listening().port
                 self.assertTrue((directory / f"{socket.gethostname()}-{port}" / "token").exists())
 
@@ -428,7 +428,7 @@ class Admission(ProcessTestCase):
         controller = self.start("--min-rank-start", "8", state_dir="/proc/nowhere")
         self.assertEqual(controller.state()["phase"], "waiting")
         controller = self.start("--min-rank-start", "8")
-        self.assertFalse((controller.folder / "state").exists())
+        self.assertFalse((controller.directory / "state").exists())
 
     def test_user_without_a_home_can_start_unless_a_token_must_be_stored(self) -> None:
         if os.geteuid() or shutil.which("setpriv") is None:
@@ -439,7 +439,7 @@ class Admission(ProcessTestCase):
         command = ("setpriv", "--reuid", "54321", "--clear-groups", *TWISTD)
         for home in ("", "/"):
             with self.subTest(home=home):
-                options = {"state_dir": None, "folder": Path(temp_dir.name), "environ": {"HOME": home}}
+                options = {"state_dir": None, "directory": Path(temp_dir.name), "environ": {"HOME": home}}
                 controller = Twistd("--min-rank-start", "8", command=command, **options)  # type: ignore[arg-type]
                 self.addCleanup(controller.close)
                 self.assertEqual(controller.listening().state()["phase"], "waiting")

@@ -14,7 +14,7 @@ from tests.loopback.agents import AgentTestCase
 from tests.loopback.process import LOOPBACK, Client, Twistd, free_port, shared, until
 
 TOKEN = "00112233445566778899aabbccddeeff"
-NAMED = "head.example"
+REMOTE_NAME = "head.example"
 """The browser resolves this name to loopback, but the controller treats it as remote."""
 
 
@@ -64,7 +64,7 @@ class InterruptibleProxy:
 @unittest.skipIf(find_skip_reason(), find_skip_reason() or "")
 class BrowserTests(AgentTestCase):
     def setUp(self) -> None:
-        self.browser = shared(self, lambda: Browser(f"--host-resolver-rules=MAP {NAMED} {LOOPBACK}"))
+        self.browser = shared(self, lambda: Browser(f"--host-resolver-rules=MAP {REMOTE_NAME} {LOOPBACK}"))
 
     def start_and_show(self, *options: str, after_run: str = "hold") -> Twistd:
         controller = self.launch("--after-run", after_run, *options).listening()
@@ -112,10 +112,10 @@ class BrowserTests(AgentTestCase):
         token = self.create_temp_dir() / "token"
         token.touch(0o600)
         token.write_text(TOKEN)
-        controller = self.start("--target-ranks=1", f"--token-file={token}", f"--allowed-host={NAMED}")
+        controller = self.start("--target-ranks=1", f"--token-file={token}", f"--allowed-host={REMOTE_NAME}")
         program = ("sh", "-c", "echo '<img src=x>'; exec sleep 600")
         self.command("join", f"{LOOPBACK}:{controller.port}", "--nproc=1", f"--token-file={token}", "--", *program)
-        self.show(f"{NAMED}:{controller.port}")
+        self.show(f"{REMOTE_NAME}:{controller.port}")
         self.wait_for_text("not monitored", "#progress")
         self.browser.run("document.getElementById('logs-0').click()")
         self.wait_for_text("Token", "#inspector")
@@ -179,7 +179,7 @@ class BrowserTests(AgentTestCase):
 
     def test_token_is_requested_but_never_stored(self) -> None:
         controller = self.launch("--min-rank-start", "9", environ={"FLODL_JOIN_TOKEN": TOKEN}).listening()
-        self.show(f"{NAMED}:{controller.port}")
+        self.show(f"{REMOTE_NAME}:{controller.port}")
         self.click("#abort")
         self.click("dialog [type=submit]")
         self.wait_for_text("Token", "dialog")
@@ -190,7 +190,7 @@ class BrowserTests(AgentTestCase):
         kept = (
             "[location.href, document.cookie, localStorage.length, sessionStorage.length, document.forms[0][1].value]"
         )
-        self.assertEqual(self.browser.run(f"return {kept}"), [f"http://{NAMED}:{controller.port}/", "", 0, 0, ""])
+        self.assertEqual(self.browser.run(f"return {kept}"), [f"http://{REMOTE_NAME}:{controller.port}/", "", 0, 0, ""])
 
     def test_host_strings_are_escaped_and_do_not_overflow(self) -> None:
         controller = self.start_and_show("--min-rank-start", "9")

@@ -47,7 +47,7 @@ class ControllerLostTests(AgentTestCase):
 class NoWorldTests(AgentTestCase):
     def start_and_kill(self, port: int, *options: str, when: Callable[[], object]) -> None:
         controller = self.start("--min-rank-start", "2", "--max-restarts", "1", *options, port=port)
-        until(when, f"a reason to kill the controller {options}", COMMAND_TIMEOUT)
+        until(when, f"the agents to reach the expected state with {options}", COMMAND_TIMEOUT)
         controller.stop(signal.SIGKILL)
 
     def test_hosts_waiting_for_any_round_reconnect(self) -> None:

@@ -36,29 +36,29 @@ from tests.loopback.agents import (
 from tests.loopback.process import alive, shared, until
 
 # Forks, and both processes create a file for each signal received. After SIGTERM they exit once the file
-# "release" exists, unless told to ignore it. usage: DIR [ignore_term]
+# "release" exists, unless ignore_term is passed. usage: DIR [ignore_term]
 RECORD_SIGNALS = """
 import os, signal, sys, time
-folder, ignore_term = sys.argv[1], "ignore_term" in sys.argv
+directory, ignore_term = sys.argv[1], "ignore_term" in sys.argv
 me = os.environ.get("FLODL_INTERNAL_LOCAL_RANK", "relay")
 ending = False
 def note(number, frame):
     global ending
-    open(f"{folder}/{signal.Signals(number).name}.{me}", "w").close()
+    open(f"{directory}/{signal.Signals(number).name}.{me}", "w").close()
     ending |= number == signal.SIGTERM and not ignore_term
 for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT):
     signal.signal(number, note)
 child = os.fork()
 if not child:
     me += ".child"
-with open(f"{folder}/part.{me}", "w") as file:
+with open(f"{directory}/part.{me}", "w") as file:
     file.write(str(os.getpid()))
-os.rename(f"{folder}/part.{me}", f"{folder}/pid.{me}")
-while not (ending and os.path.exists(folder + "/release")):
+os.rename(f"{directory}/part.{me}", f"{directory}/pid.{me}")
+while not (ending and os.path.exists(directory + "/release")):
     time.sleep(0.02)
 """
 # Appends one letter per signal to the rank's file.  usage: DIR
-COUNTS = """
+COUNT_SIGNALS = """
 import os, signal, sys, time
 me = sys.argv[1] + "/" + os.environ["FLODL_INTERNAL_LOCAL_RANK"]
 def note(number, frame):
@@ -71,7 +71,7 @@ while not os.path.exists(sys.argv[1] + "/release"):
     time.sleep(0.02)
 """
 # Stops itself, and exits with 7 on SIGTERM.  usage: DIR
-STOPS = """
+STOP_SELF = """
 import os, signal, sys, time
 signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(7))
 with open(sys.argv[1] + "/part", "w") as file:
@@ -84,7 +84,7 @@ while True:
 RELAY = {"host": "x", "controller_host": "192.0.2.1", "controller_port": 1, "ranks": [0], "salt_hex": SALT.hex()}
 
 
-class RunningCase(AgentTestCase):
+class RunningAgentTestCase(AgentTestCase):
     last_launcher: Launcher
 
     def start_agent(
@@ -92,10 +92,10 @@ class RunningCase(AgentTestCase):
     ) -> tuple[Path, Command, LauncherConnection]:
         """Start an agent whose ranks have one child each. Their PIDs are in ``pid.N`` and ``pid.N.child``."""
         directory = self.create_temp_dir()
-        launcher = self.last_launcher = self.launcher()
+        launcher = self.last_launcher = self.start_launcher()
         program = (*PYTHON, RECORD_SIGNALS, str(directory), *(["ignore_term"] if ignore_term else []))
         agent = self.join(launcher.port, "gpu-a", "--nproc", str(ranks), *argv, program=program, **kwargs)
-        link = launcher.host()
+        link = launcher.accept_host()
         link.run(ranks, relay)
         self.kill_on_cleanup(*self.pids(directory, ranks))
         if relay is not None:
@@ -106,7 +106,7 @@ class RunningCase(AgentTestCase):
         return [pid for rank in range(ranks) for pid in self.pids_of(directory, str(rank))]
 
     def pids_of(self, directory: Path, name: str) -> list[int]:
-        return [int(self.file(directory / f"pid.{name}{child}")) for child in ("", ".child")]
+        return [int(self.wait_for_file(directory / f"pid.{name}{child}")) for child in ("", ".child")]
 
     def replace_guardian(self, agent: Command, guardian: int) -> int:
         """Kill the guardian and return the PID of its replacement."""
@@ -120,7 +120,7 @@ class RunningCase(AgentTestCase):
         return sorted(path.name.partition(".")[2] for path in directory.glob(f"{name}.*"))
 
 
-class Signals(RunningCase):
+class SignalTests(RunningAgentTestCase):
     def test_signals_reach_ranks_and_children_get_sigterm_after_the_rank_exits(self) -> None:
         directory, agent, link = self.start_agent("--stop-grace", "60")
         pids = self.pids(directory)
@@ -138,7 +138,7 @@ class Signals(RunningCase):
         self.assertTrue(all(map(alive, pids)))
         (directory / "release").touch()
         # Exiting with 0 after a stop request is not reported as success.
-        self.assertEqual(link.rest(), [])
+        self.assertEqual(link.read_remaining(), [])
         self.assertEqual(agent.wait(), 143, agent.err)
         self.assertEqual(self.recipients(directory, "SIGTERM"), ["0", "0.child", "1", "1.child"])
         self.wait_for_exits(pids, 0)
@@ -155,36 +155,37 @@ class Signals(RunningCase):
             self.assertEqual(self.recipients(directory, name), ["0"])
         (directory / "release").touch()
         self.assertEqual(agent.wait(), 143, agent.err)
-        self.assertEqual(link.rest(), [])
+        self.assertEqual(link.read_remaining(), [])
 
     def test_stopped_rank_runs_its_sigterm_handler(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         directory = self.create_temp_dir()
-        agent = self.join(launcher.port, "gpu-a", "--stop-grace", "600", program=(*PYTHON, STOPS, str(directory)))
-        link = launcher.host()
+        agent = self.join(launcher.port, "gpu-a", "--stop-grace", "600", program=(*PYTHON, STOP_SELF, str(directory)))
+        link = launcher.accept_host()
         link.run()
-        pid = int(self.file(directory / "pid"))
+        pid = int(self.wait_for_file(directory / "pid"))
         self.kill_on_cleanup(pid)
-        until(lambda: is_stopped(pid), "that it has stopped")
+        until(lambda: is_stopped(pid), "the process to stop")
         agent.send_signal(signal.SIGTERM)
         # SIGKILL would give -9, ten minutes later.
-        self.assertEqual(link.rest(), [RankExited(0, 7)])
+        self.assertEqual(link.read_remaining(), [RankExited(0, 7)])
         self.assertEqual(agent.wait(), 143, agent.err)
 
     def test_sigkill_follows_the_grace_period_or_a_second_signal(self) -> None:
         directory, agent, link = self.start_agent("--stop-grace", "1.5", ignore_term=True)
-        other, hurried, other_link = self.start_agent("--stop-grace", "600", ignore_term=True)
+        other, other_agent, other_link = self.start_agent("--stop-grace", "600", ignore_term=True)
         started = time.monotonic()
-        for each in (agent, hurried):
+        for each in (agent, other_agent):
             each.send_signal(signal.SIGTERM)
             each.wait_for_log("SIGKILL in ")
         until(lambda: len(self.recipients(other, "SIGTERM")) == 2, "SIGTERM")
-        hurried.send_signal(signal.SIGINT)
+        other_agent.send_signal(signal.SIGINT)
         for connection in (other_link, link):
             self.assertEqual(
-                sorted(connection.rest(), key=str), [RankExited(0, -signal.SIGKILL), RankExited(1, -signal.SIGKILL)]
+                sorted(connection.read_remaining(), key=str),
+                [RankExited(0, -signal.SIGKILL), RankExited(1, -signal.SIGKILL)],
             )
-        self.assertEqual([agent.wait(), hurried.wait()], [143, 143])
+        self.assertEqual([agent.wait(), other_agent.wait()], [143, 143])
         self.assertGreaterEqual(time.monotonic() - started, 1.5)
         self.wait_for_exits([*self.pids(directory), *self.pids(other)], 0)
 
@@ -199,7 +200,7 @@ class Signals(RunningCase):
         self.assertTrue(all(map(alive, self.pids(directory))))
         (directory / "release").touch()
         self.assertEqual(agent.wait(), 1, agent.err)
-        self.assertEqual(link.rest(), [])
+        self.assertEqual(link.read_remaining(), [])
 
     def test_repeated_sigint_escalates_to_sigterm_then_sigkill(self) -> None:
         directory, agent, link = self.start_agent("--stop-grace", "600", ranks=1, ignore_term=True)
@@ -211,14 +212,14 @@ class Signals(RunningCase):
             time.sleep(2 * SIGNAL_DEBOUNCE_SECS)
         agent.send_signal(signal.SIGINT)
         self.assertEqual(agent.wait(), 130, agent.err)
-        self.assertEqual(link.rest(), [RankExited(0, -signal.SIGKILL)])
+        self.assertEqual(link.read_remaining(), [RankExited(0, -signal.SIGKILL)])
 
     def test_job_wide_signal_reaches_each_rank_once(self) -> None:
         # Like systemd or Slurm, the test is an ancestor that signals every process of the job.
         directory = self.create_temp_dir()
-        launcher = self.launcher()
-        agent = self.join(launcher.port, "gpu-a", "--nproc", "2", program=(*PYTHON, COUNTS, str(directory)))
-        launcher.host().run(2)
+        launcher = self.start_launcher()
+        agent = self.join(launcher.port, "gpu-a", "--nproc", "2", program=(*PYTHON, COUNT_SIGNALS, str(directory)))
+        launcher.accept_host().run(2)
         until(lambda: agent.out.count(b"ready") == 2, "two ranks", COMMAND_TIMEOUT)
         job = [agent.pid, *agent.children()]
         self.assertEqual(len(job), 4)
@@ -226,23 +227,23 @@ class Signals(RunningCase):
             for pid in order:
                 os.kill(pid, signal.SIGUSR1)
             time.sleep(3 * JOB_SIGNAL_SECS)
-            self.assertEqual([self.file(directory / name) for name in "01"], ["u" * rounds] * 2)
+            self.assertEqual([self.wait_for_file(directory / name) for name in "01"], ["u" * rounds] * 2)
         # A signal is forwarded if only the agent gets it, or if its sender is not an ancestor.
         agent.send_signal(signal.SIGUSR1)
-        until(lambda: [self.file(directory / name) for name in "01"] == ["uuu"] * 2, "the third")
+        until(lambda: [self.wait_for_file(directory / name) for name in "01"] == ["uuu"] * 2, "the third signal")
         subprocess.run(["kill", "-USR1", str(agent.pid), str(agent.guardian())], check=True)
-        until(lambda: [self.file(directory / name) for name in "01"] == ["uuuu"] * 2, "the fourth")
+        until(lambda: [self.wait_for_file(directory / name) for name in "01"] == ["uuuu"] * 2, "the fourth signal")
         for pid in job:
             os.kill(pid, signal.SIGTERM)
         time.sleep(3 * JOB_SIGNAL_SECS)
-        self.assertEqual([self.file(directory / name) for name in "01"], ["uuuut"] * 2)
+        self.assertEqual([self.wait_for_file(directory / name) for name in "01"], ["uuuut"] * 2)
         (directory / "release").touch()
         self.assertEqual(agent.wait(), 143, agent.err)
 
     def test_a_signal_that_is_ignored_from_the_start_stays_ignored(self) -> None:
         # This happens under nohup and for a script's background jobs.
         ignoring = ("sh", "-c", 'trap "" INT HUP; exec "$@"', "sh")
-        directory, agent, link = self.start_agent("--stop-grace", "60", ranks=1, wrapped=ignoring)
+        directory, agent, link = self.start_agent("--stop-grace", "60", ranks=1, wrapper=ignoring)
         for name in ("SIGINT", "SIGHUP", "SIGUSR1"):
             agent.send_signal(signal.Signals[name])
         until(lambda: self.recipients(directory, "SIGUSR1") == ["0"], "SIGUSR1")
@@ -252,22 +253,22 @@ class Signals(RunningCase):
         agent.send_signal(signal.SIGTERM)
         self.assertEqual(agent.wait(), 143, agent.err)
         # Exiting with 0 after a stop request is not reported as success.
-        self.assertEqual(link.rest(), [])
+        self.assertEqual(link.read_remaining(), [])
 
     def test_leftover_grandchild_is_terminated_and_logged(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         directory = self.create_temp_dir()
         text = 'sleep 600 & echo $! >"$1/part"; mv "$1/part" "$1/left"; exit 0'
         agent = self.join(launcher.port, "gpu-a", program=(*SH, text, "sh", str(directory)))
-        link = launcher.host()
+        link = launcher.accept_host()
         link.run()
-        self.assertEqual(link.rest(), [RankExited(0, 0)])
+        self.assertEqual(link.read_remaining(), [RankExited(0, 0)])
         self.assertEqual(agent.wait(), 0, agent.err)
         self.assertEqual(len(agent.lines("terminating 1 process")), 1, agent.err)
-        self.assertFalse(alive(int(self.file(directory / "left"))))
+        self.assertFalse(alive(int(self.wait_for_file(directory / "left"))))
 
 
-class KilledAgentTests(RunningCase):
+class KilledAgentTests(RunningAgentTestCase):
     def bystander(self) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(["sleep", "600"], start_new_session=True)
         self.addCleanup(process.wait)
@@ -313,7 +314,7 @@ class KilledAgentTests(RunningCase):
         self.wait_for_exits(self.pids(directory))
 
 
-class ReplacementAgentTests(RunningCase):
+class ReplacementAgentTests(RunningAgentTestCase):
     def test_agent_waits_only_for_old_ranks_of_the_same_controller(self) -> None:
         directory, agent, _ = self.start_agent("--stop-grace", "600")
         pids = self.pids(directory)
@@ -321,19 +322,19 @@ class ReplacementAgentTests(RunningCase):
         agent.process.kill()
         agent.process.wait()
         port = self.last_launcher.port
-        following = self.join(port, "gpu-a")
-        elsewhere = self.launcher()
+        replacement = self.join(port, "gpu-a")
+        elsewhere = self.start_launcher()
         other = self.join(elsewhere.port, "gpu-a")
-        elsewhere.host().reject("window-closed: late")
+        elsewhere.accept_host().reject("window-closed: late")
         self.assertEqual(other.wait(), 1, other.err)
         self.assertEqual(other.lines("killed agent"), [])
-        following.wait_for_log("killed agent")
+        replacement.wait_for_log("killed agent")
         self.assertFalse(self.last_launcher.has_pending_connection())
         (directory / "release").touch()
-        link = self.last_launcher.host()
+        link = self.last_launcher.accept_host()
         self.assertFalse(any(map(alive, pids)))
         link.reject("window-closed: late")
-        self.assertEqual(following.wait(), 1, following.err)
+        self.assertEqual(replacement.wait(), 1, replacement.err)
 
 
 # Runs a command with EARLY_EXIT_SECS overridden.  usage: SECONDS COMMAND...
@@ -347,13 +348,13 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-class GuardianRestartTests(RunningCase):
+class GuardianRestartTests(RunningAgentTestCase):
     @staticmethod
     def with_early_exit_secs(seconds: float) -> tuple[str, ...]:
         return (sys.executable, "-c", SET_EARLY_EXIT_SECS, str(seconds))
 
     def test_ranks_continue_unguarded_after_five_early_exits(self) -> None:
-        directory, agent, link = self.start_agent("--persist", wrapped=self.with_early_exit_secs(3600))
+        directory, agent, link = self.start_agent("--persist", wrapper=self.with_early_exit_secs(3600))
         pids = self.pids(directory)
         guardian = agent.guardian()
         for _ in range(4):
@@ -368,25 +369,25 @@ class GuardianRestartTests(RunningCase):
         self.assertEqual(set(agent.children()), {pids[0], pids[2]})
         (directory / "release").touch()
         link.abort("enough")
-        self.assertEqual(link.rest(), [])
+        self.assertEqual(link.read_remaining(), [])
         self.wait_for_exits(pids)
 
         # The next world has no guardian either.
         for path in directory.glob("pid.*"):
             path.unlink()
-        link = self.last_launcher.host()
+        link = self.last_launcher.accept_host()
         link.run(2)
         pids = self.pids(directory)
         self.kill_on_cleanup(*pids)
         self.assertEqual(set(agent.children()), {pids[0], pids[2]})
         agent.send_signal(signal.SIGTERM)
         self.assertEqual(agent.wait(), 143, agent.err)
-        self.assertEqual(link.rest(), [])
+        self.assertEqual(link.read_remaining(), [])
         self.assertEqual(agent.lines("guardian"), [warning])
         self.wait_for_exits(pids, 0)
 
     def test_long_lived_guardian_is_always_restarted(self) -> None:
-        directory, agent, _ = self.start_agent("--stop-grace", "600", wrapped=self.with_early_exit_secs(0))
+        directory, agent, _ = self.start_agent("--stop-grace", "600", wrapper=self.with_early_exit_secs(0))
         guardian = agent.guardian()
         for _ in range(7):
             guardian = self.replace_guardian(agent, guardian)
@@ -399,13 +400,13 @@ class GuardianRestartTests(RunningCase):
 class ManyRanksTests(AgentTestCase):
     def test_agent_raises_its_file_limit_but_ranks_keep_the_original(self) -> None:
         # A scaled-down version of 256 ranks with --log-dir, which exceed the usual limit of 1024.
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         limited = ("sh", "-c", 'ulimit -Sn 80; exec "$@"', "sh")
         argv = ("--nproc", "24", "--log-dir", "logs", "--stop-grace", "5")
-        agent = self.join(launcher.port, "gpu-a", *argv, program=(*SH, "ulimit -Sn"), wrapped=limited)
-        link = launcher.host()
+        agent = self.join(launcher.port, "gpu-a", *argv, program=(*SH, "ulimit -Sn"), wrapper=limited)
+        link = launcher.accept_host()
         link.run(24)
-        self.assertEqual(set(link.rest()), {RankExited(rank, 0) for rank in range(24)})
+        self.assertEqual(set(link.read_remaining()), {RankExited(rank, 0) for rank in range(24)})
         self.assertEqual(agent.wait(), 0)
         self.assertEqual({line.partition(b"] ")[2] for line in agent.out.splitlines()}, {b"80"})
 
@@ -424,7 +425,7 @@ class ManyRanksTests(AgentTestCase):
         (directory / "release").touch()
         self.assertEqual(world.wait(), 0)
         self.assertEqual(count_exits(), 251)
-        until(lambda: not in_sessions(sessions), "the end of the guardian")
+        until(lambda: not in_sessions(sessions), "the guardian to exit")
 
 
 # Writes forever and records the byte count.  usage: DIR
@@ -460,7 +461,7 @@ class Readers:
         self.blocked = Command(*argv, *PYTHON, WRITER, self._temp_dir.name, stdout=write, fresh=True)
         os.close(write)
         self._slow, write = os.pipe()
-        self.unhurried = Command(*argv, *PYTHON, LINES, stdout=write)
+        self.throttled = Command(*argv, *PYTHON, LINES, stdout=write)
         os.close(write)
         self.received = b""
         self._thread = threading.Thread(target=self._read, daemon=True)
@@ -479,7 +480,7 @@ class Readers:
         return self.received.splitlines()
 
     def close(self) -> None:
-        for command in (self.blocked, self.unhurried):
+        for command in (self.blocked, self.throttled):
             command.close()
         self._thread.join()
         for descriptor in (self.unread, self._slow):
@@ -487,7 +488,7 @@ class Readers:
         self._temp_dir.cleanup()
 
 
-class Output(AgentTestCase):
+class OutputTests(AgentTestCase):
     HOST = {"FLODL_HOST_NAME": "box"}
 
     def setUp(self) -> None:
@@ -503,7 +504,7 @@ class Output(AgentTestCase):
         argv = ("run", "-n", "3", "--hosts", "2", "--log-dir", str(directory / "logs"))
         command = self.command(*argv, "--", *PYTHON, text, environ=self.HOST)
         self.assertEqual(command.wait(), 0)
-        err = (command.folder / "err").read_bytes().split(b"\n")
+        err = (command.directory / "err").read_bytes().split(b"\n")
         for rank, host in ((0, "box-0"), (1, "box-0"), (2, "box-1")):
             prefix = f"[{host}:r{rank}] ".encode()
             number = b"%d" % rank
@@ -558,7 +559,7 @@ class Output(AgentTestCase):
         text = 'echo one; while ! [ -e "$1/release" ]; do sleep 0.02; done; echo two; echo three; echo four >&2'
         limited = (*PYTHON, LIMITED, str(MAX_FILE))
         argv = ("run", "-n", "2", "--log-dir", str(directory), "--", *SH, text, "sh", str(directory))
-        command = self.command(*argv, environ=self.HOST, wrapped=limited)
+        command = self.command(*argv, environ=self.HOST, wrapper=limited)
         reason = os.strerror(errno.EFBIG)
         line = command.wait_for_log("--log-dir")
         self.assertIn(f"{full} ({reason})", line)
@@ -584,8 +585,8 @@ class Output(AgentTestCase):
 
     def test_blocked_stdout_bounds_memory_and_does_not_delay_signals(self) -> None:
         command, count = self.readers.blocked, self.readers.count
-        self.file(count)
-        until(lambda: self.unread_bytes() > 32768, "a pipe that is full")
+        self.wait_for_file(count)
+        until(lambda: self.unread_bytes() > 32768, "the pipe to fill")
         until(lambda: time.time() - count.stat().st_mtime > 0.5, "the rank to block")
         self.assertLess(int(count.read_text()), 4 << 20)
         self.assertLess(command.resident_mib(), 100)
@@ -599,6 +600,6 @@ class Output(AgentTestCase):
 
     def test_slow_reader_gets_all_output(self) -> None:
         lines = self.readers.read_lines()
-        self.assertEqual(self.readers.unhurried.wait(), 0)
+        self.assertEqual(self.readers.throttled.wait(), 0)
         self.assertEqual([line[-1023:] for line in lines[-1:]], [b"0001087" + b"x" * 1016])
         self.assertEqual(len(lines), 1088)

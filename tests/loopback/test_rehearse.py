@@ -45,7 +45,7 @@ class RehearseTests(AgentTestCase):
         command.wait_for_output(b"world formed")
         # Queue both signals while it is stopped, or it could exit cleanly between them.
         command.send_signal(signal.SIGSTOP)
-        until(lambda: is_stopped(command.pid), "its stop", COMMAND_TIMEOUT)
+        until(lambda: is_stopped(command.pid), "the process to stop", COMMAND_TIMEOUT)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGCONT):
             command.send_signal(number)
         self.assertEqual((command.wait(), controller.wait(COMMAND_TIMEOUT)), (1, 1))

@@ -9,10 +9,10 @@ from flodl_tw.core.wire.messages import Accept, Reject
 from tests.loopback.process import ProcessTestCase, free_port
 
 TOKEN = bytes(range(16))
-ELSEWHERE = "127.0.0.66"
+OTHER_ADDRESS = "127.0.0.66"
 
 
-class RecordedHello(ProcessTestCase):
+class ReplayTests(ProcessTestCase):
     def test_replayed_hello_is_refused_before_and_after_a_restart(self) -> None:
         temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(temp_dir.cleanup)
@@ -22,7 +22,7 @@ class RecordedHello(ProcessTestCase):
             controller = self.start(
                 *("--target-ranks", "9"),
                 port=port,
-                folder=directory,
+                directory=directory,
                 environ={"FLODL_JOIN_TOKEN": TOKEN.hex()},
                 fresh=start > 0,
             )
@@ -31,7 +31,7 @@ class RecordedHello(ProcessTestCase):
                 self.assertIsInstance(host.join("gpu-a"), Accept)
                 host.close()
                 controller.wait_for_state(joined_hosts=0)
-            replayer = self.connect_client(controller, token=TOKEN, source=ELSEWHERE)
+            replayer = self.connect_client(controller, token=TOKEN, source=OTHER_ADDRESS)
             response = replayer.join("gpu-a")
             assert isinstance(response, Reject)
             self.assertTrue(response.reason.startswith("replayed: 127.0.0.1 "), response)

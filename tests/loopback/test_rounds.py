@@ -18,7 +18,7 @@ echo "$RANK of $WORLD_SIZE in $TORCHELASTIC_RESTART_COUNT"
 )
 
 # Fails immediately, except in the two rounds in which resources are measured.
-DIES = """
+FAILING_RANK = """
 echo "round $TORCHELASTIC_RESTART_COUNT"
 case $TORCHELASTIC_RESTART_COUNT in 9 | 99) exec sleep 600 ;; esac
 exit 1
@@ -30,7 +30,7 @@ class RoundsTests(AgentTestCase):
         options = ("--interface", "127.0.0.1", "--min-rank-start", "2", "--target-ranks", "2", *options)
         return self.start("--max-restarts", "1", *options)
 
-    def joined(self, controller: Twistd, host: str) -> Command:
+    def admit_host(self, controller: Twistd, host: str) -> Command:
         """Start an agent and wait until it has joined."""
         command = self.join(controller.port, host, program=RANK)
         command.wait_for_log("joined")
@@ -38,7 +38,7 @@ class RoundsTests(AgentTestCase):
 
     def test_spare_replaces_a_killed_first_host_in_one_restart(self) -> None:
         controller = self.controller("--spare-ranks", "1")
-        hosts = [self.joined(controller, host) for host in ("a", "b", "spare")]
+        hosts = [self.admit_host(controller, host) for host in ("a", "b", "spare")]
         for rank, host in enumerate(hosts[:2]):
             host.wait_for_output(f"{rank} of 2 in 0".encode())
         hosts[0].send_signal(signal.SIGKILL)
@@ -50,7 +50,7 @@ class RoundsTests(AgentTestCase):
 
     def test_agent_leaves_on_sigterm_between_rounds(self) -> None:
         controller = self.controller()
-        first, second = (self.joined(controller, host) for host in ("a", "b"))
+        first, second = (self.admit_host(controller, host) for host in ("a", "b"))
         second.wait_for_output(b"1 of 2 in 0")
         first.send_signal(signal.SIGKILL)
         second.wait_for_log("ready for round 1")
@@ -61,7 +61,9 @@ class RoundsTests(AgentTestCase):
     def test_100_rounds_leak_no_processes_descriptors_files_or_memory(self) -> None:
         controller = self.start("--target-ranks", "1", "--max-restarts", "99", "--restart-backoff", "0", fresh=True)
         temporary = self.create_temp_dir()
-        agent = self.join(controller.port, "a", program=(*SH, DIES), environ={"TMPDIR": str(temporary)}, fresh=True)
+        agent = self.join(
+            controller.port, "a", program=(*SH, FAILING_RANK), environ={"TMPDIR": str(temporary)}, fresh=True
+        )
 
         def count_resources() -> list[int]:
             descriptors = len(os.listdir(f"/proc/{agent.pid}/fd")), controller.descriptors()

@@ -11,7 +11,7 @@ import unittest
 from pathlib import Path
 
 from flodl_tw.core.formatting import format_join_commands
-from flodl_tw.core.wire.messages import Abort
+from flodl_tw.core.wire.messages import WorldFormed
 from tests.core.store.queries import HELLO
 from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, SH, TOKEN, AgentTestCase, Command, in_sessions
 from tests.loopback.process import LOOPBACK, Twistd, body_of, until
@@ -32,7 +32,7 @@ class RunTests(AgentTestCase):
         self.assertEqual(
             command.out.decode().splitlines(),
             [
-                "[box-0:r0] everybody is here:",
+                "[box-0:r0] all ranks have connected:",
                 "[box-0:r0]   rank 0 of 4, local rank 0 of 2 on host box-0 (0 of 2), GPUs: all",
                 "[box-0:r0]   rank 1 of 4, local rank 1 of 2 on host box-0 (0 of 2), GPUs: all",
                 "[box-0:r0]   rank 2 of 4, local rank 0 of 2 on host box-1 (1 of 2), GPUs: all",
@@ -88,24 +88,24 @@ class RunTests(AgentTestCase):
             self.assertEqual(output, [b"0 " + correct, b"1 nothing"])
 
     def test_sigterm_exits_143_and_sigint_130_leaving_no_processes(self) -> None:
-        text = "echo begun; sleep 600 & exec sleep 600"
+        text = "echo started; sleep 600 & exec sleep 600"
         worlds = {
             number: self.run_world("-n", "2", "--hosts", "2", "--stop-grace", "600", "--", *SH, text)
             for number in (signal.SIGTERM, signal.SIGINT)
         }
         for number, command in worlds.items():
-            until(lambda command=command: command.out.count(b"begun") == 2, "two ranks", COMMAND_TIMEOUT)
+            until(lambda command=command: command.out.count(b"started") == 2, "two ranks", COMMAND_TIMEOUT)
             children = command.children()
             self.assertEqual(len(children), 3)
             command.send_signal(number)
             self.assertEqual(command.wait(), 128 + number, command.err)
-            until(lambda children=children: not in_sessions(children), "the end of all that it started")
+            until(lambda children=children: not in_sessions(children), "its processes to exit")
 
     @unittest.skipIf(os.geteuid(), "only root can connect as another user")
     def test_another_user_cannot_abort_the_run_or_use_its_store(self) -> None:
         # The run belongs to root, so NOBODY is the other user.
-        command = self.run_world("-n", "1", "--", *SH, "echo begun; exec sleep 600")
-        command.wait_for_output(b"begun")
+        command = self.run_world("-n", "1", "--", *SH, "echo started; exec sleep 600")
+        command.wait_for_output(b"started")
         port = int(command.wait_for_log("dashboard: ").rstrip("/").rpartition(":")[2])
 
         def request_as(query: bytes, user: int) -> bytes:
@@ -150,7 +150,7 @@ class RunTests(AgentTestCase):
             self.assertNotIn(secret, command.out)
 
 
-class Operator(AgentTestCase):
+class OperatorCommandTests(AgentTestCase):
     """Read-only commands within a test run concurrently."""
 
     def operator(self, controller: Twistd | int, *argv: str, token: str | None = None) -> Command:
@@ -169,7 +169,7 @@ class Operator(AgentTestCase):
 
     def test_status_and_check_under_open_admission_change_nothing(self) -> None:
         controller = self.start("--min-rank-start", "9", "--dataset-sig", "ab" * 32)
-        self.joined(controller, "gpu-a", 2, dataset_sig=b"\xab" * 32)
+        self.admit_host(controller, "gpu-a", 2, dataset_sig=b"\xab" * 32)
         before = controller.state()
         status = self.operator(controller, "status")
         as_json = self.operator(controller, "status", "--json")
@@ -181,9 +181,9 @@ class Operator(AgentTestCase):
         self.assert_exits(status, 0, "gpu-a", "0-1")
         self.assert_exits(as_json, 0)
         self.assertEqual({**json.loads(as_json.out), **COUNTDOWNS}, {**before, **COUNTDOWNS})
-        self.assert_exits(fits, 0, "would admit this host: ranks 2-3")
-        self.assert_exits(taken, 1, "would refuse this host: duplicate-host: ")
-        self.assert_exits(wrong, 2, "would refuse this host: dataset-mismatch: ")
+        self.assert_exits(fits, 0, "admit", "ranks 2-3")
+        self.assert_exits(taken, 1, "refuse", "duplicate-host: ")
+        self.assert_exits(wrong, 2, "refuse", "dataset-mismatch: ")
         self.assert_exits(unreachable, 1, "cannot reach 127.0.0.1:1")
         self.assertEqual(unreachable.out, b"", "errors belong on stderr")
         self.assertEqual({**controller.state(), **COUNTDOWNS}, {**before, **COUNTDOWNS})
@@ -193,18 +193,18 @@ class Operator(AgentTestCase):
         controller = self.start("--min-rank-start", "2", "--start", "manual", environ={"FLODL_JOIN_TOKEN": TOKEN})
         host = self.connect_client(controller, token=bytes.fromhex(TOKEN))
         host.join("gpu-a", 2)
-        token_file = controller.folder / "given"
+        token_file = controller.directory / "token"
         token_file.write_text(f"{TOKEN}\n")
         token_file.chmod(0o600)
         none = self.operator(controller, "join", *CHECK)
         wrong = self.operator(controller, "join", *CHECK, token=TOKEN[::-1])
         correct = self.operator(controller, "join", *CHECK, "--token-file", str(token_file))
         argument = self.operator(controller, "start", "--token", TOKEN)
-        self.assert_exits(none, 2, "refused", "none was sent", "--token-file FILE or FLODL_JOIN_TOKEN")
-        self.assert_exits(wrong, 2, "refused", "is wrong", "--token-file FILE or FLODL_JOIN_TOKEN")
+        self.assert_exits(none, 2, "refused", "none was sent", "--token-file", "FLODL_JOIN_TOKEN")
+        self.assert_exits(wrong, 2, "refused", "is wrong", "--token-file", "FLODL_JOIN_TOKEN")
         for command in (none, wrong):
             self.assertNotIn("gpu-a", command.err + command.out.decode())
-        self.assert_exits(correct, 0, "would admit this host: rank 2")
+        self.assert_exits(correct, 0, "admit", "rank 2")
         self.assert_exits(argument, 2, "visible to all users")
         controller.wait_for_state(phase="staging", joined_hosts=1, start_armed=False)
         start = self.operator(controller, "start", "--token-file", str(token_file))
@@ -214,19 +214,20 @@ class Operator(AgentTestCase):
         abort = self.operator(controller, "abort", "--reason", "wrong data set", token=TOKEN[::-1])
         self.assert_exits(again, 1)
         self.assert_exits(abort, 0, "aborted", "1 host notified")
-        self.assertEqual(host.rest()[-1], Abort("aborted by the operator: wrong data set"))
+        self.assertIsInstance(host.next(), WorldFormed)
+        self.assert_aborted(host, "operator.*wrong data set")
         self.assertEqual(controller.wait(), 1)
         self.assertNotIn(TOKEN, controller.log)
 
     def test_abort_makes_agent_and_watch_exit_1(self) -> None:
         controller = self.start("--target-ranks", "1", "--after-run", "hold")
-        agent = self.join(controller.port, "gpu-a", program=(*SH, "echo begun; exec sleep 600"))
+        agent = self.join(controller.port, "gpu-a", program=(*SH, "echo started; exec sleep 600"))
         watch = self.operator(controller, "status", "--watch")
-        agent.wait_for_output(b"[gpu-a:r0] begun\n")
+        agent.wait_for_output(b"[gpu-a:r0] started\n")
         until(lambda: b"training" in watch.out, "the state", COMMAND_TIMEOUT)
         self.assert_exits(self.operator(controller, "abort", "--reason", "enough"), 0, "1 host notified")
         self.assertEqual(agent.wait(), 1, agent.err)
-        self.assertIn("the run was aborted: aborted by the operator: enough", agent.err)
+        self.assertIn("operator: enough", agent.err)
         self.assertEqual(watch.wait(), 1)
         self.assertIn(b"failed", watch.out)
 

@@ -58,7 +58,7 @@ class SighupTests(ServiceTestCase):
         self.assertFalse(log.exists())
         controller.send_signal(signal.SIGHUP)
         until(log.exists, "the log file")
-        self.joined(controller, "gpu-a", 1)
+        self.admit_host(controller, "gpu-a", 1)
         until(lambda: "gpu-a" in log.read_text(), "its next line")
         self.assertNotIn("gpu-a", (self.directory / "log.1").read_text())
 
@@ -122,7 +122,7 @@ class EnvironmentTests(ServiceTestCase):
         report = self.directory / "report"
         program = ("sh", "-c", 'for n in 0 1 2; do readlink /proc/$PPID/fd/$n; done >"$0"', str(report))
         closed = ("sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh")
-        agent = Command("join", f"{LOOPBACK}:{controller.port}", "--nproc", "1", "--", *program, wrapped=closed)
+        agent = Command("join", f"{LOOPBACK}:{controller.port}", "--nproc", "1", "--", *program, wrapper=closed)
         self.addCleanup(agent.close)
         self.assertEqual((agent.wait(), report.read_text()), (0, "/dev/null\n" * 3))
 
@@ -132,7 +132,7 @@ class EnvironmentTests(ServiceTestCase):
 
     def test_unencodable_characters_are_escaped_in_the_log(self) -> None:
         controller = self.serve("--interface", LOOPBACK, PYTHONIOENCODING="latin-1")
-        self.joined(controller, "gpu-\N{GREEK SMALL LETTER ALPHA}")
+        self.admit_host(controller, "gpu-\N{GREEK SMALL LETTER ALPHA}")
         controller.wait_for_log("gpu-\\u03b1")
 
     def test_unwritable_directory_is_a_one_line_error(self) -> None:
@@ -146,12 +146,12 @@ class EnvironmentTests(ServiceTestCase):
             (("--pidfile=",), "/tmp/flodl-tw-port", f"--logfile {self.directory}/twistd.log"),
             (("-n", "--pidfile="), "/proc/port", "--port-file /proc/port"),
         ):
-            with self.subTest(ours=twistd_options):
+            with self.subTest(options=twistd_options):
                 done = subprocess.run(
                     [*other, *twistd_options, *argv, port], cwd=self.directory, capture_output=True, text=True
                 )
                 self.assertEqual((done.returncode, done.stdout), (2, ""))
-                self.assertRegex(done.stderr, rf"\Aflodl-controller: {named}: it cannot be written .*\n\Z")
+                self.assertRegex(done.stderr, rf"\Aflodl-controller: {named}: .*written.*\n\Z")
 
 
 class Pid1Tests(ServiceTestCase):
@@ -172,9 +172,9 @@ class Pid1Tests(ServiceTestCase):
     def test_controller_exits_with_128_plus_the_signal(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
             controller = self.serve(command=(*self.CONTAINER, *TWISTD))
-            host = self.joined(controller, "gpu-a")
+            host = self.admit_host(controller, "gpu-a")
             self.signal_pid_1(controller.pid, number)
-            self.assertEqual(len(host.rest()), 1)
+            self.assertEqual(len(host.read_remaining()), 1)
             self.assertEqual(controller.wait(), 128 + number)
 
     def test_commands_exit_with_128_plus_the_signal(self) -> None:
@@ -183,7 +183,7 @@ class Pid1Tests(ServiceTestCase):
         for argv in (("status", "--watch", address), ("join", address, "--nproc", "1", "--", "true")):
             for number in (signal.SIGTERM, signal.SIGINT):
                 with self.subTest(command=argv[0], signal=number.name):
-                    command = Command(*argv, wrapped=self.CONTAINER)
+                    command = Command(*argv, wrapper=self.CONTAINER)
                     self.addCleanup(command.close)
                     until(lambda command=command: command.out + command.err.encode(), "its first line")
                     self.signal_pid_1(command.pid, number)
@@ -194,7 +194,7 @@ class Pid1Tests(ServiceTestCase):
         # The rank runs until its orphan has been reaped.
         orphan = "(sleep 0 & echo $! >orphan); while [ -e /proc/$(cat orphan) ]; do sleep 0.1; done"
         argv = ("join", f"{LOOPBACK}:{controller.port}", "--nproc", "1", "--", "sh", "-c", orphan)
-        agent = Command(*argv, wrapped=self.CONTAINER)
+        agent = Command(*argv, wrapper=self.CONTAINER)
         self.addCleanup(agent.close)
         self.assertEqual(agent.wait(), 0, agent.err)
 
@@ -209,6 +209,6 @@ class BlockedLogTests(ServiceTestCase):
         controller = self.serve("--min-rank-start", "99999", command=stalled)
         # Each join logs a line, and the total exceeds the pipe's capacity.
         for number in range(400):
-            self.joined(controller, f"{number:0200}")
+            self.admit_host(controller, f"{number:0200}")
         self.assertEqual(controller.state()["joined_hosts"], 400)
         self.assertEqual(controller.stop(), -signal.SIGTERM)

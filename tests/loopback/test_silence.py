@@ -26,7 +26,7 @@ from tests.torchrun.controllers import HELLO, OFFER, ControllerConnection
 CLONE_NEWNET = 0x40000000
 NEAR, FAR = "169.254.77.1", "169.254.77.2"
 SCALE = 0.1
-BUDGET = 20.0
+MAX_DETECTION_SECS = 20.0
 """Allowed detection time: 3 s of scaled timeouts (30 s unscaled), 1.5 s for kernel timers, and a margin for load."""
 Result = TypeVar("Result")
 
@@ -34,9 +34,9 @@ Result = TypeVar("Result")
 def find_skip_reason() -> str:
     for tool in ("unshare", "nsenter", "ip"):
         if shutil.which(tool) is None:
-            return f"there is no {tool} (util-linux, iproute2)"
+            return f"{tool} is not installed (util-linux, iproute2)"
     if subprocess.run(["unshare", "-n", "ip", "link", "set", "lo", "up"], capture_output=True).returncode:
-        return "network namespaces need more rights than this user has"
+        return "this user cannot create a network namespace"
     return ""
 
 
@@ -53,7 +53,7 @@ class Namespace:
     def ip(self, *argv: str) -> None:
         subprocess.run([*self.enter, "ip", *argv], check=True, capture_output=True, timeout=WAIT)
 
-    def inside(self, function: Callable[[], Result]) -> Result:
+    def call_inside(self, function: Callable[[], Result]) -> Result:
         """Call ``function`` in the namespace. Sockets that it creates stay there."""
         results: list[Result] = []
 
@@ -70,7 +70,7 @@ class Namespace:
         return results[0]
 
     def join_from(self, port: int, address: str) -> Client:
-        return self.inside(lambda: Client(port, address))
+        return self.call_inside(lambda: Client(port, address))
 
     def close(self) -> None:
         self.holder.kill()
@@ -79,11 +79,11 @@ class Namespace:
         self.holder.stdin.close()
 
 
-MISSING = find_skip_reason()
+SKIP_REASON = find_skip_reason()
 
 
-@unittest.skipIf(MISSING, MISSING)
-class Silence(ProcessTestCase):
+@unittest.skipIf(SKIP_REASON, SKIP_REASON)
+class UnreachablePeerTests(ProcessTestCase):
     """One host connects over loopback, and the other over a veth pair that is taken down."""
 
     def setUp(self) -> None:
@@ -102,11 +102,11 @@ class Silence(ProcessTestCase):
             "--open-admission", *options, interface="0.0.0.0", scale=SCALE, command=(*self.near.enter, *TWISTD)
         )
         port = int(self.controller.port_file.read_text())
-        self.alive = self.near.join_from(port, "127.0.0.1")
-        self.addCleanup(self.alive.close)
-        self.vanishing = self.far.join_from(port, NEAR)
-        self.addCleanup(self.vanishing.close)
-        for host, name in ((self.alive, "gpu-alive"), (self.vanishing, "gpu-gone")):
+        self.local = self.near.join_from(port, "127.0.0.1")
+        self.addCleanup(self.local.close)
+        self.remote = self.far.join_from(port, NEAR)
+        self.addCleanup(self.remote.close)
+        for host, name in ((self.local, "gpu-local"), (self.remote, "gpu-remote")):
             self.assertIsInstance(host.join(name, 2), Accept)
 
     def cut(self) -> float:
@@ -115,24 +115,24 @@ class Silence(ProcessTestCase):
         return time.monotonic()
 
     def assert_lost(self, started: float) -> None:
-        self.alive.socket.settimeout(BUDGET)
-        (abort,) = self.alive.rest()
-        took = time.monotonic() - started
+        self.local.socket.settimeout(MAX_DETECTION_SECS)
+        (abort,) = self.local.read_remaining()
+        elapsed = time.monotonic() - started
         assert isinstance(abort, Abort)
-        self.assertIn("'gpu-gone'", abort.reason)
+        self.assertIn("'gpu-remote'", abort.reason)
         self.assertIn("stopped responding", abort.reason)
         self.assertNotIn("closed", abort.reason)
-        self.assertLess(took, BUDGET)
-        self.alive.close()
+        self.assertLess(elapsed, MAX_DETECTION_SECS)
+        self.local.close()
         assert self.controller is not None
         self.assertEqual(self.controller.wait(), 1)
         line = self.controller.wait_for_log("lost host")
-        self.assertIn("'gpu-gone'", line)
+        self.assertIn("'gpu-remote'", line)
         self.assertIn("stopped responding", line)
 
     def test_unreachable_idle_host_fails_as_silent(self) -> None:
         self.start_with_hosts("--target-ranks", "4")
-        for host in (self.alive, self.vanishing):
+        for host in (self.local, self.remote):
             self.assertIsInstance(host.next(), WorldFormed)
         # All data is acknowledged, so only a keepalive probe can detect the failure.
         self.assert_lost(self.cut())
@@ -144,7 +144,7 @@ class Silence(ProcessTestCase):
         self.addCleanup(third.close)
         self.assertIsInstance(third.join("gpu-third"), Accept)
         # The unreachable host's WorldFormed is never acknowledged.
-        self.assertIsInstance(self.alive.next(), WorldFormed)
+        self.assertIsInstance(self.local.next(), WorldFormed)
         self.assertIsInstance(third.next(), WorldFormed)
         self.assertIsInstance(third.next(), Abort)
         third.close()
@@ -154,39 +154,39 @@ class Silence(ProcessTestCase):
         self.start_with_hosts("--min-rank-start", "100", "--join-timeout", "600")
         started = self.cut()
         assert self.controller is not None
-        line = self.controller.wait_for_log("left during the join window", BUDGET)
-        self.assertIn("'gpu-gone'", line)
-        self.assertIn("silent", line)
+        line = self.controller.wait_for_log("left during the join window", MAX_DETECTION_SECS)
+        self.assertIn("'gpu-remote'", line)
+        self.assertIn("timed out", line)
         self.assertGreater(time.monotonic() - started, 1.0)
-        back = self.near.join_from(int(self.controller.port_file.read_text()), "127.0.0.1")
-        self.addCleanup(back.close)
-        self.assertEqual(getattr(back.join("gpu-gone", 1), "ranks", None), (2,))
+        replacement = self.near.join_from(int(self.controller.port_file.read_text()), "127.0.0.1")
+        self.addCleanup(replacement.close)
+        self.assertEqual(getattr(replacement.join("gpu-remote", 1), "ranks", None), (2,))
 
     def test_host_unreachable_between_rounds_is_left_out(self) -> None:
         self.start_with_hosts("--target-ranks", "4", "--max-restarts", "1")
-        for host in (self.alive, self.vanishing):
+        for host in (self.local, self.remote):
             self.assertIsInstance(host.next(), WorldFormed)
-            host.socket.sendall(host.talk.encode_extension(CanRestart()))
+            host.socket.sendall(host.protocol.encode_extension(CanRestart()))
         controller = self.controller
         assert controller is not None
-        self.near.inside(lambda: controller.wait_for_state(phase="training"))
-        self.alive.socket.sendall(self.alive.talk.exited(0, 1))
-        self.assertIsInstance(self.vanishing.next(), RoundEnded)
+        self.near.call_inside(lambda: controller.wait_for_state(phase="training"))
+        self.local.socket.sendall(self.local.protocol.encode_exit(0, 1))
+        self.assertIsInstance(self.remote.next(), RoundEnded)
         self.cut()
-        self.assertIsInstance(self.alive.next(), RoundEnded)
-        self.alive.socket.sendall(self.alive.talk.of_rounds(Ready(0)))
-        self.assertIsInstance(self.alive.next(), WorldFormed)
-        self.assertEqual(self.alive.talk.ranks, (0, 1))
+        self.assertIsInstance(self.local.next(), RoundEnded)
+        self.local.socket.sendall(self.local.protocol.encode_extension(Ready(0)))
+        self.assertIsInstance(self.local.next(), WorldFormed)
+        self.assertEqual(self.local.protocol.ranks, (0, 1))
         controller.wait_for_log("2 ranks on 1 host")
 
     def test_reset_is_not_reported_as_silence(self) -> None:
         self.start_with_hosts("--target-ranks", "4")
-        for host in (self.alive, self.vanishing):
+        for host in (self.local, self.remote):
             self.assertIsInstance(host.next(), WorldFormed)
         linger = (1).to_bytes(4, "little") + bytes(4)
-        self.vanishing.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
-        self.vanishing.close()
-        (abort,) = self.alive.rest()
+        self.remote.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
+        self.remote.close()
+        (abort,) = self.local.read_remaining()
         assert isinstance(abort, Abort)
         self.assertIn("reset", abort.reason)
         self.assertNotIn("stopped responding", abort.reason)
@@ -195,19 +195,19 @@ class Silence(ProcessTestCase):
         options, command = ("--open-admission", "--target-ranks", "1"), (*self.near.enter, *TWISTD)
         controller = self.start(*options, interface="0.0.0.0", command=command)
         argv = ("join", f"{NEAR}:{controller.port}", "--nproc", "1", "--", "sh", "-c", "echo runs; exec sleep 3600")
-        agent = Command(*argv, wrapped=self.far.enter, environ={"FLODL_NET_TIMEOUT_SCALE": str(SCALE)})
+        agent = Command(*argv, wrapper=self.far.enter, environ={"FLODL_NET_TIMEOUT_SCALE": str(SCALE)})
         self.addCleanup(agent.close)
         agent.wait_for_output(b"runs")
         self.near.ip("link", "set", "near", "down")
         started = time.monotonic()
-        agent.wait_for_log("control connection ended", BUDGET)
+        agent.wait_for_log("control connection ended", MAX_DETECTION_SECS)
         self.assertGreater(time.monotonic() - started, 1.0)
         self.assertEqual(agent.wait(), 1)
 
     def test_torchrun_detects_an_unreachable_controller(self) -> None:
-        listening = self.far.inside(lambda: socket.create_server((FAR, 0)))
+        listening = self.far.call_inside(lambda: socket.create_server((FAR, 0)))
         self.addCleanup(listening.close)
-        client = self.near.inside(lambda: socket.create_connection(listening.getsockname(), WAIT))
+        client = self.near.call_inside(lambda: socket.create_connection(listening.getsockname(), WAIT))
         client.settimeout(None)
         session = TorchrunSession(HELLO, OFFER, None)
         link = BlockingLink(client, session, Limits.at(SCALE))
@@ -219,7 +219,7 @@ class Silence(ProcessTestCase):
         self.assertEqual(controller.next(), OFFER)
         self.assertIsNone(session.end)
         started = self.cut()
-        self.assertTrue(link.wait(lambda: session.end, BUDGET))
+        self.assertTrue(link.wait(lambda: session.end, MAX_DETECTION_SECS))
         self.assertGreater(time.monotonic() - started, 1.0)
         assert session.end is not None
         self.assertEqual(session.end.cause, SessionEndCause.LOST)

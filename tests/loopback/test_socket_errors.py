@@ -40,13 +40,13 @@ class FakeReactor:
 
 class SendTests(unittest.TestCase):
     def setUp(self) -> None:
-        here, self.peer = socket.socketpair()
-        here.setblocking(False)
-        self.addCleanup(here.close)
+        local, self.peer = socket.socketpair()
+        local.setblocking(False)
+        self.addCleanup(local.close)
         self.addCleanup(self.peer.close)
         self.reactor = FakeReactor()
         server: Any = MonitoredServer
-        self.transport = server(here, Protocol(), ("127.0.0.1", 1), None, 1, self.reactor)
+        self.transport = server(local, Protocol(), ("127.0.0.1", 1), None, 1, self.reactor)
         self.assertEqual(self.reactor.writers, [])
 
     def test_small_writes_bypass_the_reactor(self) -> None:
@@ -60,16 +60,16 @@ class SendTests(unittest.TestCase):
         for part in sent:
             send(self.transport, part)
         self.assertEqual(self.reactor.writers, [self.transport])
-        got = b""
+        received = b""
         while self.reactor.writers:
-            got += self.peer.recv(65536)
+            received += self.peer.recv(65536)
             self.assertIsNone(self.transport.doWrite())
         send(self.transport, b"last")
         self.assertEqual(self.reactor.writers, [])
         all_bytes = b"".join(sent) + b"last"
-        while len(got) < len(all_bytes):
-            got += self.peer.recv(65536)
-        self.assertTrue(got == all_bytes)
+        while len(received) < len(all_bytes):
+            received += self.peer.recv(65536)
+        self.assertTrue(received == all_bytes)
 
     def test_send_does_not_overtake_buffered_write(self) -> None:
         self.transport.write(b"one")
@@ -107,7 +107,7 @@ class FakeSide:
         self.aborts: list[str] = []
 
     def abort(self) -> None:
-        self.aborts.append("died")
+        self.aborts.append("aborted")
 
 
 class SocketErrorMonitorTests(SynchronousTestCase):
@@ -130,12 +130,12 @@ class SocketErrorMonitorTests(SynchronousTestCase):
         end.close()
 
     def test_reset_aborts_but_eof_does_not(self) -> None:
-        for end, expected in ((self.reset, ["died"]), (socket.socket.close, [])):
-            side, far, died = self.side()
+        for end, expected in ((self.reset, ["aborted"]), (socket.socket.close, [])):
+            side, far, aborts = self.side()
             self.monitor.add(side)
             end(far)
             self.monitor.doRead()
-            self.assertEqual(died, expected)
+            self.assertEqual(aborts, expected)
 
     def test_hangup_is_reported_once(self) -> None:
         near, far = socket.socketpair()
@@ -150,23 +150,23 @@ class SocketErrorMonitorTests(SynchronousTestCase):
         self.assertEqual(poll.poll(0), [])
 
     def test_removed_side_is_not_aborted(self) -> None:
-        side, far, died = self.side()
+        side, far, aborts = self.side()
         self.monitor.add(side)
         self.monitor.remove(side)
         self.reset(far)
         self.monitor.doRead()
-        self.assertEqual(died, [])
+        self.assertEqual(aborts, [])
 
     def test_reused_descriptor_aborts_only_its_new_owner(self) -> None:
-        old, _, died_before = self.side()
+        old, _, old_aborts = self.side()
         self.monitor.add(old)
         old.transport.socket.close()
         self.monitor.remove(old)
-        new, far, died = self.side()
+        new, far, aborts = self.side()
         self.monitor.add(new)
         self.reset(far)
         self.monitor.doRead()
-        self.assertEqual((died_before, died), ([], ["died"]))
+        self.assertEqual((old_aborts, aborts), ([], ["aborted"]))
 
     def test_transport_without_descriptor_is_ignored(self) -> None:
         side, _, _ = self.side()

@@ -134,7 +134,7 @@ class SpliceLoopTests(unittest.TestCase):
         for is_local in ((True, True), (True, False), (False, True)):
             pair = self.create_pair()
             ends = dict(zip((pair.up.source, pair.up.target), is_local, strict=True))
-            with self.subTest(here=is_local), mock.patch("flodl_tw.net.sockets.has_local_peer", ends.__getitem__):
+            with self.subTest(is_local=is_local), mock.patch("flodl_tw.net.sockets.has_local_peer", ends.__getitem__):
                 self.transfer(pair)
                 held = [
                     pair.up.source.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF),

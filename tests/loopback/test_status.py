@@ -37,7 +37,7 @@ class LargeResponseTests(ReactorTestCase):
                 if condition():
                     return
                 await deferLater(reactor, 0.01)
-            self.fail(f"it did not happen within {WAIT} s")
+            self.fail(f"timed out after {WAIT} s")
 
         port = reactor.listenTCP(0, mux, interface="127.0.0.1")
         try:

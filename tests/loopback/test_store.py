@@ -20,7 +20,7 @@ from tests.loopback.agents import PYTHON, AgentTestCase
 from tests.loopback.process import (
     LOOPBACK,
     NO_TIMEOUT_SCALE,
-    SLOWNESS,
+    SLACK_SECS,
     WAIT,
     Client,
     ProcessTestCase,
@@ -51,17 +51,17 @@ NOISE = (
     b"",
 )
 # Writes an error file like torch's @record, and reports its path and directory mode.
-DIES = """
+FAILING_RANK = """
 import json, os, stat, sys
 path = os.environ["TORCHELASTIC_ERROR_FILE"]
-folder = os.path.dirname(path)
+directory = os.path.dirname(path)
 stack = 'Traceback (most recent call last):\\n  File "train.py", line 12, in main\\n    load(7)\\nValueError: no'
 extra = {"py_callstack": stack, "timestamp": "1"}
 report = {"message": {"message": "ValueError: no such shard: 7", "extraInfo": extra}}
 with open(path, "w") as file:
     json.dump(report, file)
 with open(sys.argv[1], "w") as file:
-    json.dump([path, stat.S_IMODE(os.stat(folder).st_mode)], file)
+    json.dump([path, stat.S_IMODE(os.stat(directory).st_mode)], file)
 sys.exit(3)
 """
 REASON = "exited with code 3 (ValueError: no such shard: 7, at train.py:12 in main: load(7))"
@@ -101,11 +101,11 @@ class StoreTestCase(ProcessTestCase):
         controller = self.start(
             "--target-ranks", "1", "--after-run", "hold", *options, scale=NO_TIMEOUT_SCALE, fresh=fresh
         )
-        self.host = self.world(controller)
+        self.host = self.form_world(controller)
         return controller
 
-    def world(self, controller: Twistd) -> Client:
-        host = self.joined(controller, "gpu-a")
+    def form_world(self, controller: Twistd) -> Client:
+        host = self.admit_host(controller, "gpu-a")
         self.assertIsInstance(host.next(), WorldFormed)
         return host
 
@@ -114,12 +114,14 @@ class StoreTestCase(ProcessTestCase):
         self.addCleanup(client.close)
         return client
 
-    def view(self, controller: Twistd) -> dict[str, Any]:
-        view: dict[str, Any] = json.loads(body_of(controller.http(b"GET /store.json HTTP/1.0\r\n\r\n")))["store"]
-        return view
+    def store_status(self, controller: Twistd) -> dict[str, Any]:
+        store_status: dict[str, Any] = json.loads(body_of(controller.http(b"GET /store.json HTTP/1.0\r\n\r\n")))[
+            "store"
+        ]
+        return store_status
 
 
-class Values(StoreTestCase):
+class ValueLimitTests(StoreTestCase):
     def test_8_mib_value_round_trips_and_a_larger_one_drops_only_its_client(self) -> None:
         controller = self.start_world()
         writer, reader = self.client(controller), self.client(controller)
@@ -129,9 +131,9 @@ class Values(StoreTestCase):
         self.assertEqual(reader.query(q(Opcode.GET, b"/big")), VALUE)
         writer.socket.sendall(b"\1" + text(b"/more") + i64(len(VALUE) + 1))
         self.assertTrue(is_closed_by_peer(writer.socket))
-        controller.wait_for_log("8388609 bytes is over the limit of 8388608")
+        self.assertIn("8388608", controller.wait_for_log("8388609 bytes"))
         self.assertEqual(reader.query(q(Opcode.GETNUMKEYS), 8), i64(1))
-        self.assertEqual(self.view(controller)["connected"], 1)
+        self.assertEqual(self.store_status(controller)["connected"], 1)
 
     def test_byte_and_key_limits_are_configurable(self) -> None:
         controller = self.start_world("--store-max-bytes", str(20 * MIB), "--store-max-keys", "3")
@@ -151,7 +153,7 @@ class Values(StoreTestCase):
         controller.wait_for_log("3 keys; raise --store-max-keys")
 
 
-class SlowReader(StoreTestCase):
+class SlowReaderTests(StoreTestCase):
     def test_slow_client_is_paused_without_data_loss_or_blocking_others(self) -> None:
         controller = self.start_world(fresh=True)
         other = self.client(controller)
@@ -191,13 +193,13 @@ class SlowReader(StoreTestCase):
         other.socket.sendall(q(Opcode.SET, b"/big", VALUE))
         slow = self.client(controller, 8192)
         slow.socket.sendall(q(Opcode.GET, b"/big") * 5)
-        until(lambda: self.view(controller)["connected"] == 2, "two clients")
+        until(lambda: self.store_status(controller)["connected"] == 2, "two clients")
         slow.close()
-        until(lambda: self.view(controller)["connected"] == 1, "one client")
+        until(lambda: self.store_status(controller)["connected"] == 1, "one client")
         self.assertEqual(other.query(PING, 4), PONG)
 
 
-class Runs(StoreTestCase):
+class LifecycleTests(StoreTestCase):
     def test_port_scan_does_not_disturb_clients(self) -> None:
         controller = self.start_world()
         client = self.client(controller)
@@ -210,14 +212,14 @@ class Runs(StoreTestCase):
         other.socket.sendall(q(Opcode.SET, b"/later", b""))
         self.assertEqual(client.read(1), b"\0")
         self.assertEqual(controller.state()["phase"], "training")
-        self.assertEqual(self.view(controller)["keys"], 2)
+        self.assertEqual(self.store_status(controller)["keys"], 2)
         self.host.exit_all()
         self.host.close()
         controller.wait_for_state(phase="done")
 
-    def test_the_next_run_sees_no_key_and_open_connections_keep_theirs(self) -> None:
+    def test_next_run_has_an_empty_store_but_old_connections_keep_their_keys(self) -> None:
         controller = self.start("--target-ranks", "1", "--after-run", "rearm")
-        host = self.world(controller)
+        host = self.form_world(controller)
         old = self.client(controller)
         old.socket.sendall(q(Opcode.SET, b"/k", b"old"))
         self.assertEqual(old.query(q(Opcode.GETNUMKEYS), 8), i64(1))
@@ -225,8 +227,8 @@ class Runs(StoreTestCase):
         host.close()
         controller.wait_for_state(phase="waiting")
         self.assertTrue(is_closed_by_peer(self.client(controller).socket))
-        controller.wait_for_log("on the store channel: no world has formed yet")
-        self.world(controller)
+        controller.wait_for_log("store channel: no world")
+        self.form_world(controller)
         new = self.client(controller)
         self.assertEqual(new.query(q(Opcode.GETNUMKEYS), 8), i64(0))
         new.socket.sendall(q(Opcode.SET, b"/k", b"new"))
@@ -237,9 +239,9 @@ class Runs(StoreTestCase):
         controller = self.start_world()
         client = self.client(controller)
         client.socket.sendall(many(Opcode.WAIT, b"/k"))
-        until(lambda: self.view(controller)["waiting"], "a wait")
+        until(lambda: self.store_status(controller)["waiting"], "a wait")
         controller.http(POST)
-        (abort,) = self.host.rest()
+        (abort,) = self.host.read_remaining()
         self.assertIsInstance(abort, Abort)
         self.host.close()
         controller.wait_for_state(phase="failed")
@@ -252,10 +254,10 @@ class Runs(StoreTestCase):
         waiting.socket.sendall(many(Opcode.WAIT, b"/k"))
         slow = self.client(controller, 8192)
         slow.socket.sendall(q(Opcode.SET, b"/big", VALUE) + q(Opcode.GET, b"/big") * 5)
-        until(lambda: self.view(controller)["keys"] == 1, "a key")
+        until(lambda: self.store_status(controller)["keys"] == 1, "a key")
         started = time.monotonic()
         self.assertEqual(controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started, STOP_GRACE + SLOWNESS)
+        self.assertLess(time.monotonic() - started, STOP_GRACE + SLACK_SECS)
         self.assertTrue(is_closed_by_peer(waiting.socket))
 
     def test_disabled_store_refuses_clients(self) -> None:
@@ -264,12 +266,12 @@ class Runs(StoreTestCase):
         controller.wait_for_log("store channel is not served")
 
 
-class Exceptions(AgentTestCase):
+class RankErrorTests(AgentTestCase):
     def test_exception_reaches_hosts_and_status_and_its_file_is_removed(self) -> None:
         controller = self.start("--target-ranks", "2", "--after-run", "hold")
-        other = self.joined(controller, "gpu-b")
+        other = self.admit_host(controller, "gpu-b")
         report = self.create_temp_dir() / "report"
-        agent = self.join(controller.port, "gpu-a", program=(*PYTHON, DIES, str(report)))
+        agent = self.join(controller.port, "gpu-a", program=(*PYTHON, FAILING_RANK, str(report)))
         self.assertIsInstance(other.next(), WorldFormed)
         abort = other.next()
         assert isinstance(abort, Abort)
@@ -289,7 +291,7 @@ class Exceptions(AgentTestCase):
         self.assertEqual(printed.count("ValueError: no such shard: 7, at train.py:12 in main: load(7)"), 1, printed)
 
     def test_native_controller_gets_no_report_and_rank_no_error_file(self) -> None:
-        launcher = self.launcher()
+        launcher = self.start_launcher()
         report = self.create_temp_dir() / "report"
         program = (
             "import os, sys\n"
@@ -298,8 +300,8 @@ class Exceptions(AgentTestCase):
         )
         environ = {"TORCHELASTIC_ERROR_FILE": os.devnull}
         self.join(launcher.port, "gpu-a", program=(*PYTHON, program, str(report)), environ=environ)
-        launched = launcher.host()
+        launched = launcher.accept_host()
         launched.run()
         # This raises if the agent sends any extension frame.
-        self.assertEqual([type(message).__name__ for message in launched.rest()], ["RankExited"])
+        self.assertEqual([type(message).__name__ for message in launched.read_remaining()], ["RankExited"])
         self.assertEqual(report.read_text(), "none")

@@ -20,7 +20,7 @@ for index, kind in enumerate(sys.argv[1].split(",")):
         sock.listen()
         print(sock.getsockname()[1], file=open("bound", "w"))
     os.dup2(sock.detach(), 3 + index)
-    # It may have had that number before.
+    # dup2 leaves close-on-exec set if the socket already had this number.
     os.set_inheritable(3 + index, True)
 count = str(index + 1)
 os.environ.update(LISTEN_PID=str(os.getpid()), LISTEN_FDS=count)
@@ -35,14 +35,14 @@ def activated(kinds: str, names: str = "named") -> tuple[str, ...]:
     return (sys.executable, "-c", ACTIVATE, kinds, names, *TWISTD)
 
 
-class Activation(ProcessTestCase):
+class SocketActivationTests(ProcessTestCase):
     def test_controller_uses_the_inherited_socket(self) -> None:
-        # systemd names them, and systemd-socket-activate does not.
+        # systemd sets LISTEN_FDNAMES, but systemd-socket-activate does not.
         for names in ("named", "nameless"):
             with self.subTest(names):
                 controller = self.start(command=activated("SOCK_STREAM", names))
-                self.assertEqual(controller.port, int((controller.folder / "bound").read_text()))
-                self.joined(controller, "gpu-a")
+                self.assertEqual(controller.port, int((controller.directory / "bound").read_text()))
+                self.admit_host(controller, "gpu-a")
 
     def test_unusable_sockets_are_a_one_line_error(self) -> None:
         for kinds, reason in (
@@ -55,7 +55,7 @@ class Activation(ProcessTestCase):
                 self.assertRegex(controller.stderr, rf"\Aflodl-controller: LISTEN_FDS .*{reason}.*\n\Z")
 
 
-class Notification(ProcessTestCase):
+class NotificationTests(ProcessTestCase):
     def setUp(self) -> None:
         temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(temp_dir.cleanup)

@@ -68,7 +68,7 @@ class TLSTestCase(ReactorTestCase):
         self.ca_file, _ = write_pair(self.directory, "ca", self.ca)
         self.files = write_pair(self.directory, "controller", issue_certificate(self.ca, "controller"))
 
-    async def serving(self, test: Callable[[ControllerServer], Awaitable[None]], **options: Any) -> None:
+    async def run_with_server(self, test: Callable[[ControllerServer], Awaitable[None]], **options: Any) -> None:
         merged = {"tls-cert": self.files[0], "tls-key": self.files[1], "min-rank-start": 9, **options}
         # Clients share the server's reactor, so on a busy machine they would miss the default 5 s deadlines.
         settings = replace(ControllerSettings.from_options(merged), limits=Limits.at(NO_TIMEOUT_SCALE))
@@ -102,7 +102,7 @@ class ServerVerificationTests(TLSTestCase):
         async def check(server: ControllerServer) -> None:
             outcome.append(await self.fetch(self.create_endpoint(server, trust, host)))
 
-        await self.serving(check)
+        await self.run_with_server(check)
         ((response, error),) = outcome
         self.assertEqual(response, b"")
         self.assertIsNotNone(error)
@@ -114,7 +114,7 @@ class ServerVerificationTests(TLSTestCase):
             for trust in (ClientTls(ca=self.ca_file), None):
                 self.assertEqual(await self.fetch(self.create_endpoint(server, trust)), (ALIVE, None))
 
-        await self.serving(check)
+        await self.run_with_server(check)
 
     @waits
     async def test_certificate_errors_name_the_cause(self) -> None:
@@ -140,7 +140,7 @@ class ServerVerificationTests(TLSTestCase):
                 await self.fetch(self.create_endpoint(server, ClientTls(pins=(bytes(32), pin)))), (ALIVE, None)
             )
 
-        await self.serving(check)
+        await self.run_with_server(check)
         error = await self.get_error(issue_certificate(self.ca, "controller"), ClientTls(pins=(pin,)))
         self.assertIn("--tls-pin: its hash is sha256:", error)
         self.assertNotIn(pin.hex(), error)
@@ -158,11 +158,11 @@ class ServerVerificationTests(TLSTestCase):
             server.front.tls.identity.refresh()
             self.assertEqual(await self.fetch(verified), (ALIVE, None))
 
-        await self.serving(check)
+        await self.run_with_server(check)
 
     def test_unusable_files_are_refused_before_connecting(self) -> None:
         for trust, reason in (
-            (ClientTls(ca=str(self.directory / "none")), "--tls-ca .*none: it cannot be read"),
+            (ClientTls(ca=str(self.directory / "none")), "--tls-ca .*none: .*read"),
             (ClientTls(ca=self.files[1]), "--tls-ca .*key: expected CA certificates"),
             (
                 ClientTls(ca=self.ca_file, certificate=self.ca_file, key=self.files[1]),
@@ -193,7 +193,7 @@ class TunnelTests(TLSTestCase):
                 await self.fetch(local)
             self.assertEqual(logged, [])
 
-        await self.serving(check)
+        await self.run_with_server(check)
 
     def test_ports_are_not_reused(self) -> None:
         class Port:
@@ -245,7 +245,7 @@ class TunnelTests(TLSTestCase):
             (line,) = logged
             self.assertIn("does not match --tls-pin", line)
 
-        await self.serving(check)
+        await self.run_with_server(check)
 
     @waits
     async def test_plaintext_controller_gets_a_tls_cert_hint(self) -> None:
@@ -262,7 +262,7 @@ class TunnelTests(TLSTestCase):
             self.assertEqual(len(logged), 1)
             self.assertIn("--tls-cert", logged[0])
 
-        await self.serving(check, **{"tls-cert": None, "tls-key": None})
+        await self.run_with_server(check, **{"tls-cert": None, "tls-key": None})
 
 
 class TlsAcceptorTests(TLSTestCase):
@@ -276,14 +276,14 @@ class TlsAcceptorTests(TLSTestCase):
             for endpoint in (self.create_endpoint(server, None), self.create_endpoint(server, ClientTls(self.ca_file))):
                 with self.assertRaisesRegex(HostEndedError, "wrong-certificate: .*required"):
                     await SimulatedHost(self.reactor, make_hello("gpu-a")).join(endpoint)
-            with self.assertRaisesRegex(HostEndedError, "wrong-certificate: its certificate is for 'gpu-a'"):
+            with self.assertRaisesRegex(HostEndedError, "wrong-certificate: .*for 'gpu-a'"):
                 await SimulatedHost(self.reactor, make_hello("gpu-b")).join(verified)
             await SimulatedHost(self.reactor, make_hello("gpu-a")).join(verified)
             _, error = await self.fetch(self.create_endpoint(server, ClientTls(self.ca_file, (), *foreign)))
             self.assertIn("rejected the local certificate", error or "")
             self.assertEqual({end.value for end in server.front.close_counts}, {"tls-failed"})
 
-        await self.serving(join, **{"tls-client-ca": self.ca_file})
+        await self.run_with_server(join, **{"tls-client-ca": self.ca_file})
 
     @waits
     async def test_host_view_shows_whether_tls_is_used(self) -> None:
@@ -293,7 +293,7 @@ class TlsAcceptorTests(TLSTestCase):
             views = [host_view(member) for member, _ in server.controller.run.ledger.roster()]
             self.assertEqual([(view["host"], view["tls"]) for view in views], [("gpu-a", True), ("gpu-b", False)])
 
-        await self.serving(join)
+        await self.run_with_server(join)
 
     @waits
     async def test_own_certificate_chain_is_not_trusted_for_peers(self) -> None:
@@ -312,7 +312,7 @@ class TlsAcceptorTests(TLSTestCase):
             _, error = await self.fetch(self.create_endpoint(server, ClientTls(self.ca_file, None, *host_files)))
             self.assertIn("untrusted CA", error or "")
 
-        await self.serving(check, **{"tls-client-ca": self.ca_file})
+        await self.run_with_server(check, **{"tls-client-ca": self.ca_file})
 
     @waits
     async def test_new_connections_get_the_reloaded_certificate(self) -> None:
@@ -331,7 +331,7 @@ class TlsAcceptorTests(TLSTestCase):
             self.assertEqual(await self.fetch(self.create_endpoint(server, trust)), (ALIVE, None))
 
         with mock.patch("flodl_tw.mux.tls.CERTIFICATE_POLL_SECS", 0.01):
-            await self.serving(renew)
+            await self.run_with_server(renew)
 
     def test_expiry_warning_at_startup_and_after_reload(self) -> None:
         def warnings() -> list[str]:
@@ -359,7 +359,7 @@ class TlsAcceptorTests(TLSTestCase):
             responses = await gatherResults([Deferred.fromCoroutine(self.fetch(endpoint)) for _ in range(100)])
             self.assertEqual(set(responses), {(ALIVE, None)})
 
-        await self.serving(check)
+        await self.run_with_server(check)
 
     @waits
     async def test_malformed_client_hello_gets_an_alert(self) -> None:
@@ -370,4 +370,4 @@ class TlsAcceptorTests(TLSTestCase):
             response, _ = await request.ended
             self.assertEqual(response[:2], b"\x15\x03")
 
-        await self.serving(check)
+        await self.run_with_server(check)

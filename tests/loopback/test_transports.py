@@ -47,9 +47,9 @@ def make_certificate(directory: Path) -> None:
 class TransportTests(ReactorTestCase):
     """Runs over TCP. Subclasses override how to listen and connect."""
 
-    half_closes = True
+    can_half_close = True
     """Whether EOF leaves the other direction open."""
-    resets = True
+    can_reset = True
     """Whether a reset can be distinguished from EOF."""
 
     def setUp(self) -> None:
@@ -73,7 +73,7 @@ class TransportTests(ReactorTestCase):
     def connect(self, server: ControllerServer) -> socket.socket:
         return socket.create_connection((LOOPBACK, server.port), timeout=60)
 
-    async def serving(self, test: Callable[[ControllerServer], Awaitable[None]], **options: Any) -> None:
+    async def run_with_server(self, test: Callable[[ControllerServer], Awaitable[None]], **options: Any) -> None:
         settings = ControllerSettings.from_options({"join-timeout": 60, **options})
         server = ControllerServer(self.reactor, settings, serverFromString(self.reactor, self.server_description()))
         server.startService()
@@ -95,12 +95,12 @@ class TransportTests(ReactorTestCase):
     def send_eof(self, client: socket.socket) -> None:
         client.shutdown(socket.SHUT_WR)
 
-    async def forwarding(self, scenario: Callable[[socket.socket, socket.socket], object]) -> None:
+    async def run_forwarded(self, scenario: Callable[[socket.socket, socket.socket], object]) -> None:
         """Run ``scenario`` on both sockets of a forwarded connection, then check that it is released."""
         backend = socket.create_server((LOOPBACK, 0))
         backend.settimeout(60)
 
-        def both(server: ControllerServer) -> None:
+        def run_scenario(server: ControllerServer) -> None:
             with backend, self.connect(server) as client:
                 if isinstance(client, ssl.SSLSocket):
                     # Treat EOF without close_notify as an error.
@@ -111,13 +111,13 @@ class TransportTests(ReactorTestCase):
                 with accepted:
                     self.assertEqual(read_exactly(accepted, 4), DATA_MAGIC)
                     scenario(client, accepted)
-            until(lambda: len(server.front) == 0, "the end of the forward")
+            until(lambda: len(server.front) == 0, "the connection to close")
 
         async def forward(server: ControllerServer) -> None:
-            await deferToThread(both, server)
+            await deferToThread(run_scenario, server)
 
         port = backend.getsockname()[1]
-        await self.serving(forward, **{"min-rank-start": 9, "data": f"tcp:{LOOPBACK}:{port}"})
+        await self.run_with_server(forward, **{"min-rank-start": 9, "data": f"tcp:{LOOPBACK}:{port}"})
 
     def request(self, server: ControllerServer, sent: bytes, max_bytes: int) -> Deferred[bytes]:
         return deferToThread(self.exchange, server, sent, max_bytes)
@@ -136,7 +136,7 @@ class TransportTests(ReactorTestCase):
             end = await server.when_over()
             self.assertEqual((end.phase.value, end.failure), ("done", None))
 
-        await self.serving(live, **{"target-ranks": 2})
+        await self.run_with_server(live, **{"target-ranks": 2})
 
     @waits
     async def test_a_refused_host_gets_its_reason(self) -> None:
@@ -145,7 +145,7 @@ class TransportTests(ReactorTestCase):
             with self.assertRaisesRegex(HostEndedError, "bad-host: "):
                 await host.join(self.client_endpoint(server))
 
-        await self.serving(refuse, **{"min-rank-start": 9})
+        await self.run_with_server(refuse, **{"min-rank-start": 9})
 
     @waits
     async def test_http_serves_state_and_abort(self) -> None:
@@ -158,7 +158,7 @@ class TransportTests(ReactorTestCase):
             response = await self.request(server, b"POST /abort HTTP/1.1\r\nHost: localhost\r\n\r\n", 1 << 20)
             self.assertTrue(response.startswith(b"HTTP/1.1 200 OK\r\n"), response)
 
-        await self.serving(check, **{"min-rank-start": 9, "start": "manual"})
+        await self.run_with_server(check, **{"min-rank-start": 9, "start": "manual"})
 
     @waits
     async def test_oversized_or_malformed_request_is_refused_and_counted(self) -> None:
@@ -173,10 +173,10 @@ class TransportTests(ReactorTestCase):
                 self.assertEqual(response.count(b"HTTP/1.1"), 1)
                 self.assertEqual(server.front.close_counts[DropReason[f"HTTP_{code}"]], 1)
 
-        await self.serving(refuse, **{"min-rank-start": 9})
+        await self.run_with_server(refuse, **{"min-rank-start": 9})
 
     @waits
-    async def test_ranks_meet_in_the_store(self) -> None:
+    async def test_store_serves_waits_and_large_values(self) -> None:
         async def meet(server: ControllerServer) -> None:
             await SimulatedHost(self.reactor, make_hello(), train_secs=None).join(self.client_endpoint(server))
             await server.when_formed()
@@ -195,7 +195,7 @@ class TransportTests(ReactorTestCase):
             self.assertEqual(await self.request(server, HELLO + queries[-1:] + b"\x7f", 100), i64(2))
             self.assertEqual({end.value for end in server.front.close_counts}, {"store-closed"})
 
-        await self.serving(meet, **{"target-ranks": 1})
+        await self.run_with_server(meet, **{"target-ranks": 1})
 
     @waits
     async def test_stop_notifies_the_hosts(self) -> None:
@@ -207,8 +207,8 @@ class TransportTests(ReactorTestCase):
             )
             await hosts[0].when_formed()
 
-        await self.serving(train, **{"target-ranks": 1})
-        self.assertIn("the controller was stopped", str(await hosts[0].when_ended()))
+        await self.run_with_server(train, **{"target-ranks": 1})
+        self.assertIn("was stopped", str(await hosts[0].when_ended()))
 
     @waits
     async def test_unknown_protocol_and_early_rendezvous_are_closed(self) -> None:
@@ -218,7 +218,7 @@ class TransportTests(ReactorTestCase):
             self.assertEqual(responses, [b"", b""])
             self.assertEqual({end.value for end in server.front.close_counts}, {"unknown-channel", "rendezvous-early"})
 
-        await self.serving(close, **{"min-rank-start": 9})
+        await self.run_with_server(close, **{"min-rank-start": 9})
 
     @waits
     async def test_forwarding_preserves_data_in_both_directions(self) -> None:
@@ -230,7 +230,7 @@ class TransportTests(ReactorTestCase):
             with run_in_threads(lambda: accepted.sendall(down)):
                 self.assertTrue(read_exactly(client, len(down)) == down)
 
-        await self.forwarding(scenario)
+        await self.run_forwarded(scenario)
 
     @waits
     async def test_client_eof_follows_its_last_byte(self) -> None:
@@ -239,12 +239,12 @@ class TransportTests(ReactorTestCase):
         def scenario(client: socket.socket, accepted: socket.socket) -> None:
             with run_in_threads(lambda: (client.sendall(data), self.send_eof(client))):
                 self.assertTrue(read_all(accepted) == data)
-            if self.half_closes:
-                accepted.sendall(b"answer")
+            if self.can_half_close:
+                accepted.sendall(b"response")
                 accepted.close()
-                self.assertEqual(read_all(client), b"answer")
+                self.assertEqual(read_all(client), b"response")
 
-        await self.forwarding(scenario)
+        await self.run_forwarded(scenario)
 
     @waits
     async def test_backend_eof_follows_its_last_byte(self) -> None:
@@ -253,12 +253,12 @@ class TransportTests(ReactorTestCase):
         def scenario(client: socket.socket, accepted: socket.socket) -> None:
             with run_in_threads(lambda: (accepted.sendall(data), accepted.shutdown(socket.SHUT_WR))):
                 self.assertTrue(read_all(client) == data)
-            if self.half_closes:
-                client.sendall(b"late question")
+            if self.can_half_close:
+                client.sendall(b"late request")
                 client.close()
-                self.assertEqual(read_all(accepted), b"late question")
+                self.assertEqual(read_all(accepted), b"late request")
 
-        await self.forwarding(scenario)
+        await self.run_forwarded(scenario)
 
     @waits
     async def test_backend_that_half_closes_gets_a_paused_clients_data(self) -> None:
@@ -271,27 +271,27 @@ class TransportTests(ReactorTestCase):
             self.assertGreater(received, 100_000)
             self.assertLessEqual(received, sent)
 
-        await self.forwarding(scenario)
+        await self.run_forwarded(scenario)
 
     @waits
     async def test_backend_reset_reaches_the_client(self) -> None:
         def scenario(client: socket.socket, accepted: socket.socket) -> None:
             reset(accepted)
-            self.assertTrue((is_truncated if self.resets else is_closed_by_peer)(client))
+            self.assertTrue((is_truncated if self.can_reset else is_closed_by_peer)(client))
 
-        await self.forwarding(scenario)
+        await self.run_forwarded(scenario)
 
     @waits
     async def test_client_reset_reaches_the_backend(self) -> None:
         def scenario(client: socket.socket, accepted: socket.socket) -> None:
             reset(client)
-            self.assertTrue((was_reset if self.resets else is_closed_by_peer)(accepted))
+            self.assertTrue((was_reset if self.can_reset else is_closed_by_peer)(accepted))
 
-        await self.forwarding(scenario)
+        await self.run_forwarded(scenario)
 
     @waits
     async def test_client_reset_is_detected_while_the_backend_is_stalled(self) -> None:
-        if not self.resets:
+        if not self.can_reset:
             return
 
         def scenario(client: socket.socket, accepted: socket.socket) -> None:
@@ -299,7 +299,7 @@ class TransportTests(ReactorTestCase):
             reset(client)
             self.assertTrue(poll_for_reset(accepted))
 
-        await self.forwarding(scenario)
+        await self.run_forwarded(scenario)
 
 
 def fill(client: socket.socket) -> int:
@@ -330,7 +330,7 @@ def drain(client: socket.socket) -> bytes:
 
 
 class UnixTests(TransportTests):
-    resets = False
+    can_reset = False
 
     def server_description(self) -> str:
         return f"unix:{self.directory / 'socket'}"
@@ -346,7 +346,7 @@ class UnixTests(TransportTests):
 
 
 class TLSTests(TransportTests):
-    half_closes = False
+    can_half_close = False
 
     def send_eof(self, client: socket.socket) -> None:
         assert isinstance(client, ssl.SSLSocket)
@@ -375,6 +375,6 @@ class TLSOnTheSamePortTests(TLSTests):
     def server_description(self) -> str:
         return f"tcp:0:interface={LOOPBACK}"
 
-    async def serving(self, test: Callable[[ControllerServer], Awaitable[None]], **options: Any) -> None:
+    async def run_with_server(self, test: Callable[[ControllerServer], Awaitable[None]], **options: Any) -> None:
         files = {"tls-cert": self.directory / "cert.pem", "tls-key": self.directory / "key.pem"}
-        await super().serving(test, **files, **options)
+        await super().run_with_server(test, **files, **options)

@@ -13,7 +13,7 @@ from flodl_tw.testing import make_hello
 from tests.loopback.process import (
     LOOPBACK,
     NO_TIMEOUT_SCALE,
-    SLOWNESS,
+    SLACK_SECS,
     Client,
     ProcessTestCase,
     Twistd,
@@ -38,11 +38,11 @@ STATE_KEYS = [
 ]
 
 
-class World(ProcessTestCase):
+class RunLifecycleTests(ProcessTestCase):
     def form(self, controller: Twistd) -> tuple[Client, Client]:
         """Form a world from hosts with 2 ranks and 1 rank. The target must be 3."""
-        first = self.joined(controller, "gpu-a", 2)
-        second = self.joined(controller, "gpu-b", 1)
+        first = self.admit_host(controller, "gpu-a", 2)
+        second = self.admit_host(controller, "gpu-b", 1)
         self.assertIsInstance(first.next(), WorldFormed)
         self.assertIsInstance(second.next(), WorldFormed)
         return first, second
@@ -59,12 +59,12 @@ class World(ProcessTestCase):
     def test_successful_run_exits_0(self) -> None:
         controller = self.start("--target-ranks", "3")
         first, second = self.form(controller)
-        assert first.talk.envelope is not None
-        assert second.talk.envelope is not None
-        self.assertEqual(first.talk.envelope["world_size"], 3)
-        self.assertEqual(first.talk.envelope["worker"]["ranks"], [0, 1])
-        self.assertEqual(second.talk.envelope["worker"]["ranks"], [2])
-        self.assertEqual(second.talk.envelope["controller"], {"host": LOOPBACK, "port": controller.port})
+        assert first.protocol.envelope is not None
+        assert second.protocol.envelope is not None
+        self.assertEqual(first.protocol.envelope["world_size"], 3)
+        self.assertEqual(first.protocol.envelope["worker"]["ranks"], [0, 1])
+        self.assertEqual(second.protocol.envelope["worker"]["ranks"], [2])
+        self.assertEqual(second.protocol.envelope["controller"], {"host": LOOPBACK, "port": controller.port})
         self.assertEqual(controller.state()["phase"], "training")
         for host in (first, second):
             host.exit_all(0)
@@ -75,9 +75,9 @@ class World(ProcessTestCase):
     def test_rank_failure_aborts_every_host_and_exits_1(self) -> None:
         controller = self.start("--target-ranks", "3")
         first, second = self.form(controller)
-        first.socket.sendall(first.talk.encode_exit(1, 3))
+        first.socket.sendall(first.protocol.encode_exit(1, 3))
         for host in (first, second):
-            (abort,) = host.rest()
+            (abort,) = host.read_remaining()
             self.assertIsInstance(abort, Abort)
             assert isinstance(abort, Abort)
             for part in ("gpu-a", "rank 1", "code 3"):
@@ -92,7 +92,7 @@ class World(ProcessTestCase):
         controller = self.start("--target-ranks", "3")
         first, second = self.form(controller)
         second.close()
-        (abort,) = first.rest()
+        (abort,) = first.read_remaining()
         assert isinstance(abort, Abort)
         for part in ("gpu-b", "closed", "rank 2"):
             self.assertIn(part, abort.reason)
@@ -102,8 +102,8 @@ class World(ProcessTestCase):
         controller = self.start(
             "--min-rank-start", "4", "--join-timeout", "5", "--max-join-timeout", "30", scale=0.1, interface=LOOPBACK
         )
-        host = self.joined(controller, "gpu-a", 2)
-        (abort,) = host.rest()
+        host = self.admit_host(controller, "gpu-a", 2)
+        (abort,) = host.read_remaining()
         assert isinstance(abort, Abort)
         self.assertIn("2 of 4 ranks", abort.reason)
         self.assertIn("30 s, scaled to 3 s", abort.reason)
@@ -116,7 +116,7 @@ class World(ProcessTestCase):
         controller.wait_for_log("lost host 'gpu-b'")
         first.exit_all(0)
         first.socket.shutdown(socket.SHUT_WR)
-        self.assertEqual(first.rest(), [])
+        self.assertEqual(first.read_remaining(), [])
         self.assertEqual(controller.wait(), 1)
 
     def test_hold_keeps_serving_the_last_state(self) -> None:
@@ -130,26 +130,26 @@ class World(ProcessTestCase):
         self.assertIsNone(controller.process.poll())
         self.assertEqual(controller.stop(), -signal.SIGTERM)
 
-    def test_rearm_opens_the_next_window_fresh(self) -> None:
+    def test_rearm_opens_an_empty_window_with_a_new_salt(self) -> None:
         controller = self.start("--target-ranks", "3", "--after-run", "rearm")
         salts = []
         for _ in range(2):
             controller.wait_for_state(phase="waiting", joined_ranks=0, members=[])
             hosts = self.form(controller)
-            salts.append(hosts[0].talk.salt)
+            salts.append(hosts[0].protocol.salt)
             for host in hosts:
                 host.exit_all(0)
                 host.close()
         controller.wait_for_state(phase="waiting", joined_ranks=0, joined_hosts=0)
         self.assertNotEqual(salts[0], salts[1])
-        until(lambda: controller.log.count("the run is done") == 2, "both ends")
+        until(lambda: controller.log.count("the run is done") == 2, "both runs to end")
 
-    def test_the_next_window_opens_after_a_failed_run_too(self) -> None:
+    def test_rearm_opens_a_window_after_a_failed_run(self) -> None:
         controller = self.start("--target-ranks", "3", "--after-run", "rearm")
         first, second = self.form(controller)
-        first.socket.sendall(first.talk.encode_exit(0, 3))
+        first.socket.sendall(first.protocol.encode_exit(0, 3))
         for host in (first, second):
-            host.rest()
+            host.read_remaining()
             host.close()
         controller.wait_for_state(phase="waiting", joined_ranks=0)
         self.form(controller)
@@ -164,7 +164,7 @@ class OpenWindowTests(ProcessTestCase):
         self.assertRegex(text, r"\A[1-9][0-9]{0,4}\n\Z")
         with socket.create_connection((LOOPBACK, int(text))):
             pass
-        self.assertEqual([path.name for path in self.controller.folder.glob("*port*")], ["port"])
+        self.assertEqual([path.name for path in self.controller.directory.glob("*port*")], ["port"])
 
     def test_log_shows_the_address_and_join_command(self) -> None:
         self.controller.wait_for_log(f"listening on 127.0.0.1:{self.controller.port}")
@@ -190,62 +190,62 @@ class OpenWindowTests(ProcessTestCase):
 
     def test_hello_may_arrive_byte_by_byte(self) -> None:
         client = self.connect_client(self.controller)
-        hello = client.talk.hello(make_hello("slow-host"))
+        hello = client.protocol.hello(make_hello("slow-host"))
         client.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for index in range(len(hello)):
             client.socket.sendall(hello[index : index + 1])
         self.assertIsInstance(client.next(), Accept)
 
 
-class Daemonised(ProcessTestCase):
+class DaemonTests(ProcessTestCase):
     def test_parent_exits_0_and_pidfile_is_removed_after_the_run(self) -> None:
         for code, outcome in ((0, "the run is done"), (3, "the run has failed")):
             with self.subTest(outcome=outcome):
-                controller = self.start("--target-ranks", "1", daemonised=True)
+                controller = self.start("--target-ranks", "1", daemonize=True)
                 self.assertEqual(controller.wait(), 0)
                 self.assertNotEqual(controller.pid, controller.process.pid)
                 self.assertTrue(alive(controller.pid))
                 self.assertEqual(controller.pidfile.read_text(), str(controller.pid))
-                host = self.joined(controller, "gpu-a")
+                host = self.admit_host(controller, "gpu-a")
                 self.assertIsInstance(host.next(), WorldFormed)
                 host.exit_all(code)
                 host.socket.shutdown(socket.SHUT_WR)
-                self.assertEqual(len(host.rest()), 1 if code else 0)
+                self.assertEqual(len(host.read_remaining()), 1 if code else 0)
                 controller.wait_for_server_exit()
                 self.assertFalse(controller.pidfile.exists())
                 self.assertIn(outcome, controller.log)
 
     def test_pidfile_is_removed_on_sigterm(self) -> None:
         # A new interpreter covers the real order of imports and daemonization.
-        controller = self.start("--min-rank-start", "2", daemonised=True, fresh=True)
-        host = self.joined(controller, "gpu-a")
+        controller = self.start("--min-rank-start", "2", daemonize=True, fresh=True)
+        host = self.admit_host(controller, "gpu-a")
         controller.send_signal(signal.SIGTERM)
-        (abort,) = host.rest()
+        (abort,) = host.read_remaining()
         self.assertIsInstance(abort, Abort)
         controller.wait_for_server_exit()
         self.assertFalse(controller.pidfile.exists())
 
 
-class Signals(ProcessTestCase):
+class SignalTests(ProcessTestCase):
     def open_idle_clients(self, controller: Twistd) -> list[socket.socket]:
         """Open three silent connections and one that sends half a magic."""
         clients = [self.connect(controller) for _ in range(3)]
         return [*clients, self.connect(controller, data=b"\xe3\x17")]
 
     def test_joined_hosts_get_abort_and_the_process_dies_by_that_signal(self) -> None:
-        took = []
+        durations = []
         for number in (signal.SIGTERM, signal.SIGINT):
             with self.subTest(signal=number.name):
                 controller = self.start("--min-rank-start", "8", scale=NO_TIMEOUT_SCALE)
-                hosts = [self.joined(controller, name) for name in ("gpu-a", "gpu-b")]
+                hosts = [self.admit_host(controller, name) for name in ("gpu-a", "gpu-b")]
                 started = time.monotonic()
                 controller.send_signal(number)
                 for host in hosts:
-                    self.assertEqual(host.rest(), [Abort("the controller was stopped")])
+                    self.assert_aborted(host, "controller.*stopped")
                 self.assertEqual(controller.wait(), -number)
-                took.append(time.monotonic() - started)
+                durations.append(time.monotonic() - started)
         # Shutdown did not wait for the grace period.
-        self.assertLess(min(took), STOP_GRACE)
+        self.assertLess(min(durations), STOP_GRACE)
 
     def test_sigusr1_and_sigusr2_are_ignored(self) -> None:
         controller = self.start("--min-rank-start", "8")
@@ -255,16 +255,16 @@ class Signals(ProcessTestCase):
 
     def test_sigterm_aborts_a_formed_world(self) -> None:
         controller = self.start("--target-ranks", "1")
-        host = self.joined(controller, "gpu-a")
+        host = self.admit_host(controller, "gpu-a")
         self.assertIsInstance(host.next(), WorldFormed)
         controller.send_signal(signal.SIGTERM)
-        self.assertEqual(host.rest(), [Abort("the controller was stopped")])
+        self.assert_aborted(host, "controller.*stopped")
         self.assertEqual(controller.wait(), -signal.SIGTERM)
 
     def time_shutdown_with_idle_clients(self) -> float:
         controller = self.start("--min-rank-start", "8", scale=NO_TIMEOUT_SCALE)
         clients = self.open_idle_clients(controller)
-        controller.state()  # answered after all of them were accepted
+        controller.state()  # The response shows that the earlier connections were accepted.
         started = time.monotonic()
         controller.send_signal(signal.SIGTERM)
         for client in clients:
@@ -272,14 +272,14 @@ class Signals(ProcessTestCase):
         self.assertEqual(controller.wait(), -signal.SIGTERM)
         return time.monotonic() - started
 
-    def test_silent_peers_are_dropped_at_once(self) -> None:
+    def test_idle_clients_do_not_delay_shutdown(self) -> None:
         # Retry because load causes occasional delays, while a grace period would delay every attempt.
         self.assertTrue(any(self.time_shutdown_with_idle_clients() < STOP_GRACE for _ in range(3)))
 
     def test_stalled_peers_do_not_block_shutdown(self) -> None:
         controller = self.start("--min-rank-start", "99999", scale=NO_TIMEOUT_SCALE)
         labels = ("x" * 255,) * 200
-        hosts = [self.joined(controller, f"gpu-{number}", 1, gpus=labels) for number in range(60)]
+        hosts = [self.admit_host(controller, f"gpu-{number}", 1, gpus=labels) for number in range(60)]
         self.open_idle_clients(controller)
         # Neither the joined hosts nor these HTTP clients read their data.
         for _ in range(2):
@@ -293,14 +293,14 @@ class Signals(ProcessTestCase):
         controller.send_signal(signal.SIGTERM)
         self.assertEqual(controller.wait(), -signal.SIGTERM)
         # Only the grace period can end the wait, since all other timeouts are scaled by 100.
-        self.assertLess(time.monotonic() - started, STOP_GRACE + SLOWNESS)
-        self.assertEqual(hosts[0].rest(), [Abort("the controller was stopped")])
+        self.assertLess(time.monotonic() - started, STOP_GRACE + SLACK_SECS)
+        self.assert_aborted(hosts[0], "controller.*stopped")
 
     def test_second_signal_during_shutdown_is_ignored(self) -> None:
         # Twisted logs ReactorNotRunning on a second signal, so the log is not checked.
         controller = Twistd("--min-rank-start", "99999", scale=NO_TIMEOUT_SCALE).listening()
         self.addCleanup(controller.close)
-        hosts = [self.joined(controller, f"gpu-{number}", 1, gpus=("x" * 255,) * 200) for number in range(60)]
+        hosts = [self.admit_host(controller, f"gpu-{number}", 1, gpus=("x" * 255,) * 200) for number in range(60)]
         stuck = socket.socket()
         self.addCleanup(stuck.close)
         stuck.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -309,8 +309,8 @@ class Signals(ProcessTestCase):
         controller.state()
         started = time.monotonic()
         controller.send_signal(signal.SIGTERM)
-        self.assertEqual(hosts[0].rest(), [Abort("the controller was stopped")])
+        self.assert_aborted(hosts[0], "controller.*stopped")
         # Shutdown has started and is waiting for the stalled client.
         controller.send_signal(signal.SIGTERM)
         self.assertEqual(controller.wait(), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started, STOP_GRACE + SLOWNESS)
+        self.assertLess(time.monotonic() - started, STOP_GRACE + SLACK_SECS)

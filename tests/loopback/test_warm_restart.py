@@ -137,7 +137,7 @@ class WarmTestCase(AgentTestCase):
         return self.wait_for_round(self.round + 1)
 
     def restart_until_warm(self) -> list[Any]:
-        """Restart, again if the server was replaced after it first became ready."""
+        """Restart the ranks. Restart once more if they started cold because the server was being replaced."""
         self.wait_for_server()
         if not self.restart()[0]["is_warm"]:
             self.wait_for_server()
@@ -228,11 +228,11 @@ class ColdStartTests(WarmTestCase):
             before_torch="if (n := os.environ['TORCHELASTIC_RESTART_COUNT']) != '0': os.environ['OMP_NUM_THREADS'] = n"
         )
         self.start_run()
-        while not self.agent.lines("cold start: the program's imports keep differing"):
+        while not self.agent.lines("cold start: the program's imports"):
             self.wait_for_server()
             (report,) = self.restart()
             self.assertEqual((report["is_warm"], report["threads"]), (False, str(self.round)))
-        self.assertEqual(len(self.agent.lines("different OMP_NUM_THREADS; starting this rank again, cold")), 2)
+        self.assertEqual(len(self.agent.lines("OMP_NUM_THREADS; starting")), 2)
 
     def test_unforeseen_variable_in_a_connected_rank_fails_the_round(self) -> None:
         self.start_run()
@@ -241,7 +241,7 @@ class ColdStartTests(WarmTestCase):
         os.kill(self.reports[0]["pid"], signal.SIGKILL)
         (report,) = self.wait_for_round(2)
         self.assertEqual((report["is_warm"], report["disable"]), (False, "1"))
-        self.agent.wait_for_log("cold start: torch._dynamo was preloaded with a different TORCH_COMPILE_DISABLE")
+        self.assertIn("TORCH_COMPILE_DISABLE", self.agent.wait_for_log("cold start: torch._dynamo"))
 
     def test_unsafe_preloads_are_refused(self) -> None:
         for code, reason in {

@@ -31,7 +31,7 @@ class TorchTestCase(AgentTestCase):
     def setUp(self) -> None:
         python = python_with(self.version)
         if python is None:
-            self.skipTest(f"there is no environment with torch {self.version}: `make torch-env` makes one")
+            self.skipTest(f"torch {self.version} is not installed; run `make torch-env`")
         self.python = str(python)
 
     @property
@@ -56,11 +56,11 @@ class TorchTestCase(AgentTestCase):
         """Start an agent."""
         return self.join(port, name, "--nproc", str(ranks), *args, program=program, environ=ENVIRON)
 
-    def _no_fault(self, command: Command) -> None:
+    def assert_no_internal_error(self, command: Command) -> None:
         # A rank may show a traceback of its own; the agent may not.
         for line in command.lines("flodl-tw: "):
-            for sign in ("Traceback", "Unhandled", "internal error"):
-                self.assertNotIn(sign, line)
+            for marker in ("Traceback", "Unhandled", "internal error"):
+                self.assertNotIn(marker, line)
 
     def read_reports(self, *commands: Command) -> list[Any]:
         """Return the JSON objects that the ranks have printed."""

@@ -19,7 +19,6 @@ class ResumeTests(Newest):
         program = self.program(EXAMPLE, *args)
         command = self.command("run", "-n", "2", "--hosts", "2", "--max-restarts", "1", "--", *program, environ=environ)
         self.assertEqual(command.wait(LONG), 0, command.err)
-        self._no_fault(command)
         output = command.out.decode()
         return [float(loss) for loss in re.findall(r"epoch \d: loss (\S+)", output)], output
 

@@ -25,7 +25,7 @@ class StoreCalls:
 
     def test_every_call_matches_tcpstore(self: Any) -> None:
         controller = self.start("--target-ranks", "1")
-        member = self.joined(controller, "gpu-a")
+        member = self.admit_host(controller, "gpu-a")
         self.assertIsInstance(member.next(), WorldFormed)
         done = subprocess.run(
             self.program("calls.py", str(controller.port)),

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import flodl_tw
-from peers.torch_env import folder as torch_directory
+from peers.torch_env import get_directory
 from tests.core.store.queries import HELLO, Opcode, q
 from tests.loopback.agents import Command, children_of
 from tests.loopback.process import LOOPBACK, read_all, until
@@ -51,8 +51,8 @@ class Torchrun:
         return self.command(
             *("--rdzv-backend=flodl", f"--rdzv-endpoint={LOOPBACK}:{port}", f"--rdzv-conf=host={host}{conf}"),
             *(*ranks, *args),
-            name=str(torch_directory(self.version) / "bin" / "torchrun"),
-            wrapped=(self.python,),
+            name=str(get_directory(self.version) / "bin" / "torchrun"),
+            wrapper=(self.python,),
             environ={**ENVIRON, "PYTHONPATH": f"{self.site()}:{ENVIRON['PYTHONPATH']}", **environ},
         )
 

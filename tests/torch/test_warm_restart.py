@@ -31,5 +31,5 @@ class WarmRestartTests(cases.Newest):
         self.assertEqual([report["is_warm"] for report in reports], [False, True] * 2, command.err)
         self.assertEqual(len({draw for report in reports for draw in report["draws"]}), 8)
         for report in reports:
-            self.assertEqual(report["settings"], ["INFO", True, str(command.folder / "inductor")])
+            self.assertEqual(report["settings"], ["INFO", True, str(command.directory / "inductor")])
             self.assertEqual((report["threads"], report["variables"]), (1, reports[0]["variables"]))

@@ -97,7 +97,7 @@ class Scenario:
             return
         self._pipe.send((self.port, other, others))
         self.call(name, *arguments)
-        self.results.append((f"the other's {other}{short(others)}", self._pipe.recv()))
+        self.results.append((f"second client: {other}{short(others)}", self._pipe.recv()))
 
     def closed(self, name: str, *arguments: Any) -> None:
         """Record a call that makes the store disconnect a new client."""
@@ -164,10 +164,10 @@ class Scenario:
         self.both("get", ("grown late",), "append", ("grown late", "x"))
         self.both("barrier", ("all here", 2), "barrier", ("all here", 2))
         self.call("barrier", "alone", 1)
-        self.call("barrier", "not all here", 2, SHORT)
+        self.call("barrier", "incomplete", 2, SHORT)
         self._pipe.send((self.port, "worker", ()))
         self.record("a world of two clients", lambda: connect(self.port, world_size=2).check(["text"]))
-        self.results.append(("the other of the two", self._pipe.recv()))
+        self.results.append(("the second client", self._pipe.recv()))
         self.call("set_timeout", SHORT)
         self.call("get", "never")
         self.call("set_timeout", LONG)
@@ -233,7 +233,7 @@ class Scenario:
         self.call("delete_key", "long")
         self.closed("add", "empty", 1)
         self.closed("add", "bytes", 1)
-        self.closed("set", "k" * KEY_BYTES, "too long a key")
+        self.closed("set", "k" * KEY_BYTES, "oversized key")
         self.closed("set", "too long", "v" * (VALUE_BYTES + 1))
         self.call("check", ["too long"])
 

@@ -1,6 +1,6 @@
 """Print this rank's environment as JSON, then wait for a file. Does not import torch.
 
-usage: rounds.py DIRECTORY    exit with 0 once "over" exists; rank N fails once "fail-N" exists
+usage: rounds.py DIRECTORY    exit with 0 once "done" exists; rank N fails once "fail-N" exists
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ def main() -> None:
     # One write, since several ranks may share the output.
     os.write(1, f"{json.dumps(report)}\n".encode())
     fail = directory / f"fail-{position[0]}"
-    while not (directory / "over").exists():
+    while not (directory / "done").exists():
         if fail.exists():
             fail.unlink()
-            sys.exit("a rank that fails")
+            sys.exit("simulated rank failure")
         time.sleep(0.02)
 
 

@@ -77,8 +77,8 @@ def main() -> None:
     print(json.dumps(report), flush=True)
     # Exit only once every rank has passed the barrier, or gloo's last message may be lost.
     if store.add("through", 1) == size:
-        store.set("all are through", "")
-    store.wait(["all are through"])
+        store.set("passed_barrier", "")
+    store.wait(["passed_barrier"])
     dist.destroy_process_group()
 
 
