@@ -126,7 +126,6 @@ class Agent:
         self._progress = ""
 
     def log(self, line: str, level: str = "info") -> None:
-        line = self.hooks.format_line(line)
         text = format_log_line(make_printable(line), level, host=make_printable(self.settings.host))
         start, self._progress = overwrite_line("") if self._progress else "", ""
         self.sink.write(STDERR, f"{start}{text}\n".encode("utf-8", "backslashreplace"))
@@ -400,7 +399,8 @@ class Agent:
         finally:
             waiting.stop()
         if isinstance(event, Abort):
-            return Outcome(CLEAN, event.reason) if event.reason == UNNEEDED else aborted(event.reason)
+            reason = event.reason
+            return Outcome(CLEAN, reason) if reason == UNNEEDED else aborted(self.hooks.describe_abort(reason))
         if isinstance(event, LinkEnded):
             outcome = transient(f"the control connection ended before the world formed ({event.how})")
             return replace(outcome, can_rejoin=link.can_rejoin)
@@ -469,6 +469,7 @@ class Agent:
             self._logs,
             self.environ,
             self.log,
+            self.hooks.describe_abort,
         )
         try:
             self._host.start(self._warm)

@@ -15,9 +15,9 @@ class AgentHooks:
         """Whether the controller runs in this process, so that suspending the agent suspends it too."""
         return False
 
-    def format_line(self, line: str) -> str:
-        """Return the text to log in place of ``line``."""
-        return line
+    def describe_abort(self, reason: str) -> str:
+        """Return the text to log for the reason in an Abort message."""
+        return reason
 
     def prepare_connection(self, addresses: Sequence[str]) -> None:
         """Receive the controller's resolved addresses before each connection attempt."""

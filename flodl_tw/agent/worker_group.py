@@ -71,6 +71,7 @@ class WorkerGroup:
     logs: LogFiles
     environ: Mapping[str, str]
     log: Callable[[str], None]
+    describe_abort: Callable[[str], str] = str
 
     def __post_init__(self) -> None:
         self.done: Deferred[Outcome | RoundEnded] = Deferred()
@@ -230,7 +231,8 @@ class WorkerGroup:
         elif isinstance(event, LocateRanks | HangDeclared):
             self._progress.handle(event)
         elif isinstance(event, Abort):
-            self.stop(ALL_CLEAN if self._is_awaiting_result and event.reason == UNNEEDED else aborted(event.reason))
+            is_clean = self._is_awaiting_result and event.reason == UNNEEDED
+            self.stop(ALL_CLEAN if is_clean else aborted(self.describe_abort(event.reason)))
         elif isinstance(event, LinkEnded):
             self.stop(transient(f"the control connection ended ({event.how})"))
         else:

@@ -104,18 +104,12 @@ def format_result(address: str, run: Fields) -> list[str]:
 
 
 def format_failure_details(error: str | None, notes: Sequence[str]) -> list[str]:
-    details = (error, *(_omit_error(note, error) for note in notes))
-    return [f"  {make_printable(detail, 1000)}" for detail in details if detail]
+    return [f"  {make_printable(detail, 1000)}" for detail in (error, *notes) if detail]
 
 
 def _get_error(run: Fields) -> str | None:
     cause = run.get_optional("failure_cause", run.get_object)
     return None if cause is None else cause.get_optional("error", cause.get_str)
-
-
-def _omit_error(text: str, error: str | None) -> str:
-    """Replace ``error`` in ``text`` with "same error", because the status output already shows it in full."""
-    return text.replace(f"({error})", "(same error)") if error else text
 
 
 def format_state(address: str, state: Fields, failure: str | None = None) -> list[str]:
@@ -177,12 +171,13 @@ def format_round_history(body: Mapping[str, object]) -> list[str]:
     if "round" not in fields:
         return []
     ended = [
-        (end.get_int("round"), end.get_str("why"), end.get_int("ended_at_secs")) for end in fields.get_objects("rounds")
+        (end.get_int("round"), end.get_str("brief" if "brief" in end else "why"), end.get_int("ended_at_secs"))
+        for end in fields.get_objects("rounds")
     ]
     waiting = [(repr(entry.get_str("host")), entry.get_int("ranks")) for entry in fields.get_objects("waiting")]
     left = fields.get_optional("restarts_left", fields.get_int)
     lines = describe_rounds(fields.get_int("round"), fields.get_int("restarts"), left, ended, waiting)
-    return [make_printable(_omit_error(line, _get_error(fields)), 1000) for line in lines]
+    return [make_printable(line, 1000) for line in lines]
 
 
 def format_store(body: Mapping[str, object]) -> list[str]:

@@ -127,9 +127,7 @@ class OptionReader:
         try:
             return None if value is None else parse_endpoint(str(value), tls=tls)
         except ValueError as error:
-            raise SettingError(
-                "HOST[:PORT]", format_value(str(value)), str(error), "use the controller's address"
-            ) from None
+            raise SettingError("HOST[:PORT]", "", str(error), "use the controller's address") from None
 
     def error(self, option: AnyOption, problem: str, hint: str) -> SettingError:
         """Return an error that names the option's source and value."""

@@ -120,7 +120,8 @@ def describe_rounds(
         budget = "no limit" if left is None else f"{left} left"
         lines.append(f"round {number}; {format_count(restarts, 'restart')} after a failure, {budget}")
         lines += [
-            f"round {n} ended after {format_duration(secs)}: {reason}" for n, reason, secs in ended[-MAX_LISTED_ROUNDS:]
+            f"round {n} ended {format_duration(secs)} into the run: {reason}"
+            for n, reason, secs in ended[-MAX_LISTED_ROUNDS:]
         ]
     for host, ranks in waiting[:MAX_LISTED_SPARES]:
         lines.append(f"{host} is a spare with {format_count(ranks, 'rank')}, available for replacement or scale-up")

@@ -210,9 +210,11 @@ def _load_state(settings: ControllerSettings, bound: socket.socket) -> Controlle
     if keeps_runs:
         # Reuse state saved under another host name, but not in the default location: hosts often share a home.
         adopt_state_dir(base, port, warnings.append)
-    # During a handover, the predecessor has already passed the lock.
-    drained = settings.drained_run is not None
-    directory = state_dir_path(base, port) if drained else lock_state_dir(base, port, warnings.append)
+    if settings.drained_run is not None:
+        # The predecessor has already passed the lock.
+        directory = state_dir_path(base, port)
+    else:
+        directory = lock_state_dir(base, port, warnings.append, only_for_token=not (keeps_runs or settings.drain))
     settings = replace(settings, said_hellos=directory / "hellos")
     if keeps_runs:
         settings = replace(settings, history=create_runs_dir(directory), state_dir=base)

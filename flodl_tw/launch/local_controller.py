@@ -30,5 +30,5 @@ class LocalController(AgentHooks):
     def has_local_controller(self) -> bool:
         return self.server is not None
 
-    def format_line(self, line: str) -> str:
-        return line.replace(str(self.failure), self.failure.headline) if self.failure else line
+    def describe_abort(self, reason: str) -> str:
+        return self.failure.headline if self.failure else reason

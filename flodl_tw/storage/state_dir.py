@@ -104,7 +104,9 @@ def adopt_state_dir(base: Path, port: int, warn: WarningCallback) -> None:
         warn(f"--state-dir {base}: the host name changed, so {previous.name} was renamed to {target.name}")
 
 
-def lock_state_dir(base: Path, port: int, warn: WarningCallback = IGNORE_WARNING) -> Path:
+def lock_state_dir(
+    base: Path, port: int, warn: WarningCallback = IGNORE_WARNING, *, only_for_token: bool = False
+) -> Path:
     """Create the directory for this host and port, and lock it until the process exits."""
     path = state_dir_path(base, port)
     try:
@@ -114,7 +116,7 @@ def lock_state_dir(base: Path, port: int, warn: WarningCallback = IGNORE_WARNING
         lock = open_lock(path)
     except OSError as error:
         problem = f"it cannot be used ({error.strerror})"
-        hint = "choose a directory that you own, or use --token-file"
+        hint = "choose a directory that you own" + (", or use --token-file" if only_for_token else "")
         raise SettingError("--state-dir", path, problem, hint) from None
     _acquire(lock, path, warn)
     return path

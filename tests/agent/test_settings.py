@@ -178,7 +178,7 @@ class TestInvalidValues(SettingsTestCase):
         self.assertIn("FLODL_HOST_NAME '\\udcff': not valid UTF-8", self.refused({}, {"FLODL_HOST_NAME": "\udcff"}))
 
     def test_invalid_controller_address(self) -> None:
-        self.assert_contains(self.refused({"controller": "gpu-a:0"}), "HOST[:PORT] 'gpu-a:0'", "port '0'")
+        self.assert_contains(self.refused({"controller": "gpu-a:0"}), "HOST[:PORT]: 'gpu-a:0'", "port '0'")
 
     def test_missing_or_unexecutable_program(self) -> None:
         plain = self.directory / "plain"

@@ -159,6 +159,10 @@ class TokenTests(StateTestCase):
         path.mkdir()
         (path / "lock").symlink_to(self.directory / "made")
         self.assertIn(f"--state-dir {path}: it cannot be used", self.state_token_error())
+        for only_for_token in (False, True):
+            with self.assertRaises(SettingError) as caught:
+                lock_state_dir(path.parent, int(path.name.rpartition("-")[2]), only_for_token=only_for_token)
+            self.assertEqual("--token-file" in str(caught.exception), only_for_token)
         self.assertFalse((self.directory / "made").exists())
         (path / "lock").unlink()
         (self.directory / "given").write_text(TOKEN)

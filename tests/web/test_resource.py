@@ -709,7 +709,7 @@ class PageTests(StatusTestCase):
         conns[0].send(conns[0].talk.encode_extension(CanRestart()))
         harness.controller.run.restart("new code", "10.0.0.1")
         harness.turn()
-        self.assertIn("round 0 ended after 0 s: restarted by the operator: new code", self.page(harness))
+        self.assertIn("round 0 ended 0 s into the run: restarted by the operator: new code", self.page(harness))
 
     def test_only_the_last_refusals_are_kept(self) -> None:
         harness = self.member(host="gpu-a")
@@ -738,7 +738,7 @@ class PageTests(StatusTestCase):
         harness.turn()
         page = self.page(harness)
         self.assertIn("<td>2 of 2, rank 1 with code 3</td>", page)
-        self.assertIn("<td>b</td><td>lost with rank 2 (connection silent)</td>", page)
+        self.assertIn("<td>b</td><td>lost with rank 2 (connection timed out)</td>", page)
         first.hang_up()
         harness.turn()
         self.assertIn("rank 1 of host &#x27;a&#x27; exited with code 3", self.page(harness))

@@ -66,3 +66,10 @@ class RunFailure:
     def _format_cause(self) -> str:
         template, status = _TEMPLATES.get(self.kind, "{detail}"), format_exit_code(self.exit_code or 0)
         return template.format(host=self.host, rank=self.rank, detail=self.detail, status=status)
+
+
+def format_earlier_cause(earlier: RunFailure | str | None, final: RunFailure | None) -> str:
+    """Format the cause of an earlier round without repeating the exception of the run's ``final`` failure."""
+    if isinstance(earlier, RunFailure) and final and final.error and earlier.error == final.error:
+        earlier = replace(earlier, error="same error")
+    return str(earlier)

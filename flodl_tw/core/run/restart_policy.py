@@ -16,7 +16,7 @@ from flodl_tw.core.membership.rank_multiple import count_usable_ranks, find_surp
 from flodl_tw.core.membership.world import World
 from flodl_tw.core.run import events
 from flodl_tw.core.run.coordinator import CoordinatorState
-from flodl_tw.core.run.failure import FailureKind, RunFailure
+from flodl_tw.core.run.failure import FailureKind, RunFailure, format_earlier_cause
 from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.root_cause import find_culprit, is_consequence
 from flodl_tw.core.run.round import Round
@@ -267,7 +267,8 @@ class RestartPolicy:
             if self.restarts_left
             else f"restart limit reached ({restarts} used)"
         )
-        return failure.with_notes(f"{used}; first failure: {self._state.first_restart_cause}")
+        first = format_earlier_cause(self._state.first_restart_cause, failure)
+        return failure.with_notes(f"{used}; first failure: {first}")
 
     def _can_restart_deadline(self, round_: Round) -> float:
         return (round_.assignments_sent_at or 0.0) + self.settings.able_secs

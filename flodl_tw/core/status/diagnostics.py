@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from itertools import chain, islice
 from typing import Any, Final
 
+from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.formatting import PHASE_DESCRIPTIONS, format_count, format_ranks
 from flodl_tw.core.membership.constraints import CONSTRAINTS_BY_CODE, format_setter_hint
 from flodl_tw.core.run.failure import FailureKind
@@ -115,7 +116,9 @@ def _check_lost_hosts(run: Document) -> Iterator[Diagnostic]:
         ranks = format_ranks(sorted(rank for member in members for rank in member["ranks"]))
         silent = "check the machine and its network"
         hint = silent if link == "silent" else "check whether its agent was stopped or the machine rebooted"
-        yield _create_diagnostic([member["host"] for member in members], f"lost with {ranks} (connection {link})", hint)
+        yield _create_diagnostic(
+            [member["host"] for member in members], f"lost with {ranks} ({describe_link_close(link)})", hint
+        )
 
 
 def _get_finding(run: Document, key: str) -> Document | None:

@@ -9,6 +9,7 @@ from typing import Final, Literal, TypeAlias, get_args
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.membership.constraints import format_unquoted, gpu_vendor
 from flodl_tw.core.membership.ledger import Ledger, Member
+from flodl_tw.core.run.failure import format_earlier_cause
 from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
@@ -42,7 +43,13 @@ def run_summary(run: Run) -> dict[str, object]:
         "preemptions_left": rounds.preemptions_left,
         "quarantine": [{"host": host, **asdict(entry)} for host, entry in run.window.quarantine.items()],
         "rounds": [
-            {"round": end.round, "cause": end.cause.value, "why": str(end.reason), "ended_at_secs": int(end.at)}
+            {
+                "round": end.round,
+                "cause": end.cause.value,
+                "why": str(end.reason),
+                "brief": format_earlier_cause(end.reason, cause),
+                "ended_at_secs": int(end.at),
+            }
             for end in run.state.ended_rounds
         ],
         "waiting": [{"host": member.host, "ranks": member.size} for member in run.ledger.spares],

@@ -96,7 +96,7 @@ function showDetail() {
   if (!member) return;
   const fields = {
     Host: member.host,
-    State: `${STATES[member.state] ?? member.state} (connection ${member.link})`,
+    State: `${STATES[member.state] ?? member.state} (connection: ${member.link === "silent" ? "timed out" : member.link})`,
     Ranks: formatRanges(member.ranks),
     Address: member.address,
     Devices: formatRanges(member.devices),

@@ -96,7 +96,7 @@ function rounds(run, total, strip) {
     const mark = create("i", {}, String(round));
     mark.style.left = `${Math.min(100, (100 * Math.max(0, at - missing)) / total)}%`;
     strip.append(mark);
-    return create("li", {}, create("b", {}, `Round ${round}`), ` ended after ${duration(at)}: ${why}`);
+    return create("li", {}, create("b", {}, `Round ${round}`), ` ended ${duration(at)} into the run: ${why}`);
   });
   lines.push(...run.waiting.map(({ host, ranks }) => create("li", {}, create("b", {}, host), ` is a spare with ${counted(ranks, "rank")}`)));
   return lines.length ? [create("ul", {}, ...lines.slice(-12))] : [];

@@ -6,6 +6,7 @@ import unittest
 from itertools import product
 
 from flodl_tw import FailureKind, Phase, RunFailure
+from flodl_tw.core.run.failure import format_earlier_cause
 from flodl_tw.core.run.state import OPEN, TRANSITIONS, RunState
 
 
@@ -30,3 +31,8 @@ class StateTests(unittest.TestCase):
     def test_headline_is_one_line_without_error_or_notes(self) -> None:
         failure = RunFailure(FailureKind.COORDINATOR, "a {b}\nc", error="error").with_notes("note")
         self.assertEqual((failure.headline, str(failure)), ("a {b} c", "a {b}\nc (error); note"))
+
+    def test_earlier_cause_omits_only_a_repeated_error(self) -> None:
+        first, other = (RunFailure(FailureKind.RANK_ERROR, error=error) for error in ("KeyError", "OSError"))
+        self.assertNotIn("KeyError", format_earlier_cause(first, first))
+        self.assertIn("KeyError", format_earlier_cause(first, other))
