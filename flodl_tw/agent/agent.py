@@ -116,7 +116,7 @@ class Agent:
             on_resolved=self.hooks.prepare_connection,
         )
         self._health = HealthChecker(self.reactor, self.settings, self.environ, self.guardian, self.log)
-        self._host: WorkerGroup | None = None
+        self._workers: WorkerGroup | None = None
         self._warm: WarmStarter | None = None
         self._interrupt: Callable[[], None] | None = None
         self._stop: Outcome | None = None
@@ -189,28 +189,28 @@ class Agent:
 
     def handle_signal(self, number: int) -> None:
         """Stop on SIGTERM or SIGINT. Forward other signals to the ranks; without ranks, SIGHUP and SIGQUIT stop too."""
-        if number not in (SIGTERM, SIGINT) and self._host is not None:
-            self._host.signal(number)
+        if number not in (SIGTERM, SIGINT) and self._workers is not None:
+            self._workers.signal(number)
             return
         if number in (SIGUSR1, SIGUSR2):
             return
         first, self._stop = self._stop, self._stop or stopped(number)
-        if self._host is not None:
-            self._host.stop(self._stop, signalled=number)
+        if self._workers is not None:
+            self._workers.stop(self._stop, signalled=number)
         elif first is None and self._interrupt is not None:
             self._interrupt()
 
     def pause(self) -> None:
-        if self._host is not None:
-            self._host.children.pause_output()
+        if self._workers is not None:
+            self._workers.children.pause_output()
 
     def resume(self) -> None:
-        if self._host is not None:
-            self._host.children.resume_output()
+        if self._workers is not None:
+            self._workers.children.resume_output()
 
     def restore_files(self) -> None:
-        if self._host is not None:
-            self._host.restore_files()
+        if self._workers is not None:
+            self._workers.restore_files()
 
     async def _interruptible(self, step: Deferred[Result]) -> Result | Outcome:
         """Return the result of ``step``, or the stop outcome if a signal cancels it."""
@@ -240,7 +240,7 @@ class Agent:
         with suppress(ConnectFailedError, defer.TimeoutError):
             link: JoinLink = await replace(self._connector, timeout=0, log=lambda line: None).connect(factory)
             try:
-                link.greet(JoinOptions(unhealthy=reason))
+                link.send_hello(JoinOptions(unhealthy=reason))
                 await link.next(self._limits.connect)
             finally:
                 link.close()
@@ -291,7 +291,7 @@ class Agent:
                 pause = MIN_DELAY if self.settings.persist else PAUSE_SECS
                 await deferLater(self.reactor, pause * (0.5 + self.jitter()))
             link: JoinLink = await self._connector.connect(factory)
-            link.greet(JoinOptions(ALL_FEATURES, node_rank=self.settings.node_rank, nnodes=self.settings.nnodes))
+            link.send_hello(JoinOptions(ALL_FEATURES, node_rank=self.settings.node_rank, nnodes=self.settings.nnodes))
             try:
                 reply = await link.next(scaled(REPLY_SECS, self.settings.scale))
             except BaseException:
@@ -451,7 +451,7 @@ class Agent:
         if assignment.group is None:
             self.log("connected to flodl's native controller: torchrun's variables will not be set")
         elif assignment.group.heartbeats:
-            link.beat()
+            link.start_heartbeats()
             if not (link.has_lease or self.hooks.has_local_controller):
                 self.guardian.start_watchdog(link.silence_secs)
         if self.settings.own_store and not (assignment.group and assignment.group.rank0_address):
@@ -459,7 +459,7 @@ class Agent:
         self.sink.retry_failed()
         started = self.reactor.seconds()
         factory = partial(Children, self.reactor, self.guardian, self.sink, self.settings.stop_grace, log=self.log)
-        self._host = WorkerGroup(
+        self._workers = WorkerGroup(
             self.reactor,
             self.settings,
             self.choice.devices,
@@ -472,10 +472,10 @@ class Agent:
             self.hooks.describe_abort,
         )
         try:
-            self._host.start(self._warm)
-            return await self._host.done
+            self._workers.start(self._warm)
+            return await self._workers.done
         finally:
             self.guardian.stop_watchdog()
             link.release_ranks()
-            self._host = None
+            self._workers = None
             self._ran_secs = self.reactor.seconds() - started

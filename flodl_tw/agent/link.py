@@ -45,6 +45,7 @@ class JoinLink(Protocol):
 
     def __init__(self, clock: IReactorTime, limits: Limits, hello: Hello, token: bytes | None) -> None:
         self.talk = JoinClient(token=token, proves=True)
+        """The protocol state, which encodes and decodes this connection's frames."""
         self._clock = clock
         self._limits = limits
         self._hello = hello
@@ -65,7 +66,7 @@ class JoinLink(Protocol):
         sockets.tune_backend(self.transport, self._limits)
         sockets.tune_control_connection(self.transport, self._limits)
 
-    def greet(self, options: JoinOptions = NO_OPTIONS) -> None:
+    def send_hello(self, options: JoinOptions = NO_OPTIONS) -> None:
         """Send the join request. Several addresses are tried in parallel, and only the chosen connection sends it."""
         self.transport.write(self.talk.hello(self._hello, options))
 
@@ -82,8 +83,8 @@ class JoinLink(Protocol):
             self._fault = self.talk.describe_error(error)
             self.close()
             return
-        if due := self.talk.take_output():
-            self.transport.write(due)
+        if output := self.talk.take_output():
+            self.transport.write(output)
         for message in messages:
             self._handle_message(message)
 
@@ -106,7 +107,7 @@ class JoinLink(Protocol):
         else:
             self._dispatch(LinkEnded("closed" if reason.check(ConnectionDone) else "lost"))
 
-    def of_rounds(self, message: ExtensionFrame) -> None:
+    def send_extension(self, message: ExtensionFrame) -> None:
         """Send a flodl-tw extension message, such as Ready. The controller must support restarts."""
         if not self.ended:
             self.transport.write(self.talk.encode_extension(message))
@@ -119,7 +120,7 @@ class JoinLink(Protocol):
         """Report, once per round, that no process of that round is left on this host."""
         if round_number != self._ready_round:
             self._ready_round = round_number
-            self.of_rounds(Ready(round_number))
+            self.send_extension(Ready(round_number))
 
     def next(self, secs: float) -> Deferred[LinkEvent]:
         """Return the next event, or fail with TimeoutError after ``secs``."""
@@ -135,12 +136,12 @@ class JoinLink(Protocol):
         """Queue future events for ``next``."""
         self._dispatch = self._events.put
 
-    def report(self, rank: int, code: int) -> None:
+    def report_exit(self, rank: int, code: int) -> None:
         """Report a rank's exit. ``rank`` is the number assigned at admission, which may differ from its final rank."""
         if not self.ended:
             self.transport.write(self.talk.encode_exit(rank, code))
 
-    def explain(self, rank: int, error: RankError) -> None:
+    def report_error(self, rank: int, error: RankError) -> None:
         """Send a rank's error. Call this before reporting its exit."""
         if not self.ended:
             self.transport.write(self.talk.encode_error_report(rank, error))
@@ -175,7 +176,7 @@ class JoinLink(Protocol):
         if not self.ended:
             await self.gone
 
-    def beat(self) -> None:
+    def start_heartbeats(self) -> None:
         """Start sending heartbeats. The controller must have announced support for them."""
         if self.ended or self._abort_timer is not None or self._heartbeat_loop is not None:
             return

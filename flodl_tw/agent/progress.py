@@ -153,7 +153,7 @@ class JoinProgress:
             await deferLater(self.reactor, first)
             state = await self._fetch()
             if state is not None and state.heartbeats:
-                self.link.beat()
+                self.link.start_heartbeats()
             report, interval = (self.log, LOG_INTERVAL_SECS) if self.show is None else (self.show, REDRAW_INTERVAL_SECS)
             while True:
                 await deferLater(self.reactor, interval)

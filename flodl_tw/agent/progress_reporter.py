@@ -102,4 +102,4 @@ class ProgressReporter:
         function, path, line = stack.location or ("", "", 0)
         # The location appears in run.json, which needs no token, so omit the directory.
         file = os.path.basename(path)
-        self.link.of_rounds(RankLocation(self.round, stack.rank, function, file, line, stack.is_waiting))
+        self.link.send_extension(RankLocation(self.round, stack.rank, function, file, line, stack.is_waiting))

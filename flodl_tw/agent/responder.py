@@ -36,7 +36,7 @@ class Responder:
     async def _reply(self, request: Request) -> None:
         data = encode_json(await self._build_reply(request)).encode("utf-8", "replace")
         for offset, text in split_chunks(data):
-            self.link.of_rounds(ReplyChunk(request.id, text, last=offset + CHUNK_BYTES >= len(data)))
+            self.link.send_extension(ReplyChunk(request.id, text, last=offset + CHUNK_BYTES >= len(data)))
 
     async def _build_reply(self, request: Request) -> dict[str, object]:
         if request.round != self.round:
@@ -73,4 +73,4 @@ class Responder:
         for rank, child in self.children.items():
             start, data = child.output.read(child.output.end - archived_bytes_per_rank(self.world_size))
             for offset, text in split_chunks(data):
-                self.link.of_rounds(OutputChunk(self.round, rank, start + offset, text))
+                self.link.send_extension(OutputChunk(self.round, rank, start + offset, text))

@@ -83,16 +83,16 @@ class ResumableLink(JoinLink):
 
     # Sending
 
-    def greet(self, options: JoinOptions = NO_OPTIONS) -> None:
-        super().greet(replace(options, lease_grace=self._grace))
+    def send_hello(self, options: JoinOptions = NO_OPTIONS) -> None:
+        super().send_hello(replace(options, lease_grace=self._grace))
 
-    def report(self, rank: int, code: int) -> None:
+    def report_exit(self, rank: int, code: int) -> None:
         self._send_result(lambda: self.talk.encode_exit(rank, code))
 
-    def explain(self, rank: int, error: RankError) -> None:
+    def report_error(self, rank: int, error: RankError) -> None:
         self._send_result(lambda: self.talk.encode_error_report(rank, error))
 
-    def of_rounds(self, message: ExtensionFrame) -> None:
+    def send_extension(self, message: ExtensionFrame) -> None:
         match message:
             case CanRestart() if self.has_lease:
                 pass  # A host with a lease can always restart.
@@ -101,11 +101,11 @@ class ResumableLink(JoinLink):
             case Ready() | Departing() | LeaseExpired() | Goodbye():
                 self._send_reliably(lambda: self.talk.encode_extension(message))
             case _ if self._is_connected:
-                super().of_rounds(message)
+                super().send_extension(message)
 
-    def beat(self) -> None:
+    def start_heartbeats(self) -> None:
         if self._key is None:
-            super().beat()
+            super().start_heartbeats()
 
     def _send_result(self, encode: Callable[[], bytes]) -> None:
         # A rank that was stopped by lease expiry has not finished, even if it exits with 0.
@@ -132,7 +132,7 @@ class ResumableLink(JoinLink):
             # TCP could take longer than the lease to notice.
             self._drop_connection()
         self._unanswered += 1
-        self.of_rounds(Renew(self._lease.timestamp()))
+        self.send_extension(Renew(self._lease.timestamp()))
 
     # Receiving
 
@@ -197,12 +197,12 @@ class ResumableLink(JoinLink):
         self._ended_round = number
         if number > self._round or self._ready_round == number:
             # The round never started here, or its ranks were stopped by lease expiry.
-            self.of_rounds(Ready(number))
+            self.send_extension(Ready(number))
         return self.has_lease and not self._lease.has_expired
 
     def _handle_expiry(self) -> None:
         if self._round > self._ended_round and not self._is_aborted:
-            self.of_rounds(LeaseExpired())
+            self.send_extension(LeaseExpired())
             self._dispatch(RoundEnded(self._round, f"no contact with the controller for {self._lease.secs} s", None))
 
     # Reconnecting
@@ -281,7 +281,7 @@ class ResumableLink(JoinLink):
             await super().shut_down(is_urgent=is_urgent)
             return
         self._is_closing = True
-        self.of_rounds(Goodbye())
+        self.send_extension(Goodbye())
         has_result = self._round > self._ended_round and not (is_urgent or self._is_aborted)
         secs = self._lease.secs + self.talk.controller_options.reconnect_secs if has_result else GOODBYE_SECS
         timeout = after(self._clock, secs, self._end)

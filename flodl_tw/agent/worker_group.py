@@ -107,10 +107,10 @@ class WorkerGroup:
         """Start flodl's relay process, if needed, and the ranks. Then start handling the controller's messages."""
         assignment = self.assignment
         if self._can_restart:
-            self.link.of_rounds(CanRestart(self.settings.max_ready_secs))
+            self.link.send_extension(CanRestart(self.settings.max_ready_secs))
         if self.settings.advertised and assignment.group is not None and assignment.group.advertised:
             # Send this before any rank can connect.
-            self.link.of_rounds(Advertised(self.settings.advertised))
+            self.link.send_extension(Advertised(self.settings.advertised))
         if warm is not None:
             warm.start_round(self._round)
             self.done.addCallback(self._report_round, warm)
@@ -174,7 +174,7 @@ class WorkerGroup:
             and self._can_restart
             and self.link.has_feature(Feature.DEPARTURE)
         ):
-            self.link.of_rounds(Departing(f"its agent received {signal_name(signalled)}"))
+            self.link.send_extension(Departing(f"its agent received {signal_name(signalled)}"))
         if self._ended is not None:
             # Cancel the pending restart.
             self._ended, self._cause = None, cause
@@ -254,7 +254,7 @@ class WorkerGroup:
         error = self._errors.read(self.assignment.ranks[index]) or parse_stderr_tail(child.stderr_tail)
         if error is not None and error.line:
             self._reported_early.add(child)
-            self.link.explain(self.link.talk.ranks[index], error)
+            self.link.report_error(self.link.talk.ranks[index], error)
 
     def _on_exit(self, child: Child, code: int) -> None:
         if child is self._relay:
@@ -279,11 +279,11 @@ class WorkerGroup:
         else:
             error = parse_stderr_tail(child.stderr_tail)
         if error is not None and self._can_report_errors and child not in self._reported_early:
-            self.link.explain(self.link.talk.ranks[index], error)
+            self.link.report_error(self.link.talk.ranks[index], error)
         if code or not self._stopping:
             # A rank that exits with 0 on request has not finished its work. Leaving it unreported makes the controller
             # count it as a failure, so other hosts do not wait for it.
-            self.link.report(self.link.talk.ranks[index], code)
+            self.link.report_exit(self.link.talk.ranks[index], code)
         others = sum(other.running for other in self._ranks)
         self.log(f"rank {rank} exited with {format_exit_code(code)}")
         if others and not code:

@@ -53,8 +53,7 @@ from flodl_tw.core.wire.rank_errors import decode_report
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.core.wire.requests import UPLOAD_SECS, OutputChunk, ReplyChunk
 from flodl_tw.limits import HEARTBEAT_SECS, MISSED_HEARTBEATS
-from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import IChannelFactory, Peeker
+from flodl_tw.mux.peeker import IChannelContext, IChannelFactory, Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import WriteBatch, send, went_silent
 from flodl_tw.storage.replay_cache import HelloReplayCache
@@ -65,7 +64,7 @@ _log = Logger()
 
 @implementer(IChannelFactory)
 class JoinFactory:
-    def __init__(self, mux: MuxFactory, controller: Controller, replay_cache: HelloReplayCache) -> None:
+    def __init__(self, mux: IChannelContext, controller: Controller, replay_cache: HelloReplayCache) -> None:
         self.controller = controller
         self.replay_cache = replay_cache
         self.limits = mux.limits
@@ -93,12 +92,12 @@ class JoinProtocol(FramedProtocol):
 
     __slots__ = ("_challenged_hello", "_factory", "_salt", "member", "run", "version")
 
-    def __init__(self, shared: JoinFactory, peeker: Peeker) -> None:
-        super().__init__(peeker, shared.hellos, "hello")
-        self.run: Run = shared.controller.run
+    def __init__(self, factory: JoinFactory, peeker: Peeker) -> None:
+        super().__init__(peeker, factory.hellos, "hello")
+        self.run: Run = factory.controller.run
         self.member: Member | None = None
         self.version = 0
-        self._factory = shared
+        self._factory = factory
         self._salt = b""
         self._challenged_hello: Frame | None = None
         """A hello whose sender has yet to prove that it holds the token."""
@@ -122,8 +121,8 @@ class JoinProtocol(FramedProtocol):
 
     def peer_disconnected(self, *, lost: bool) -> None:
         # In a clean shutdown, EOF is reported before the connection is lost.
-        end = LinkCloseReason.RESET if lost else LinkCloseReason.CLOSED
-        self._link_ended(LinkCloseReason.SILENT if lost and went_silent(self.peeker.transport) else end)
+        code = LinkCloseReason.RESET if lost else LinkCloseReason.CLOSED
+        self._link_ended(LinkCloseReason.SILENT if lost and went_silent(self.peeker.transport) else code)
 
     @property
     def is_tunnelled(self) -> bool:
@@ -213,10 +212,10 @@ class JoinProtocol(FramedProtocol):
         reason = "it sent a valid hello but failed the token challenge; this is probably a replay"
         self._drop_unauthenticated(DropReason.REPLAYED, "a replayed hello", reason)
 
-    def _drop_unauthenticated(self, end: DropReason, summary: str, reason: str) -> None:
+    def _drop_unauthenticated(self, code: DropReason, summary: str, reason: str) -> None:
         """Record the authentication failure and close without a reply."""
         self.run.record_auth_failure(summary)
-        self.peeker.log_drop(end, f"on the join channel: {reason}", warn=True)
+        self.peeker.log_drop(code, f"on the join channel: {reason}", warn=True)
         self.finish()
 
     def _handle_hello(self, key: bytes, frame: Frame) -> None:
@@ -304,14 +303,14 @@ class JoinProtocol(FramedProtocol):
         self.ended = True
         self.peeker.transport.abortConnection()
 
-    def _link_ended(self, end: LinkCloseReason) -> None:
+    def _link_ended(self, code: LinkCloseReason) -> None:
         self._factory.heartbeats.stop(self)
         self._factory.final_heartbeats.stop(self)
         self._factory.uploads.stop(self)
         member, self.member = self.member, None
         if member is not None:
             self._factory.controller.requests.handle_disconnect(member)
-            self.run.link_closed(member, end)
+            self.run.link_closed(member, code)
 
     def _send(self, key: bytes, message: JoinMessage) -> None:
         self._send_frame(key, FrameKind.JOIN, join_payload(message, self.version))

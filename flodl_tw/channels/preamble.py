@@ -25,7 +25,7 @@ class PreambleFactory:
 
     def apply_preamble(self, frame: Frame, peeker: Peeker) -> None:
         """Verify a tunneled connection's header and store its contents on ``peeker``, or raise WireError."""
-        if frame.kind is not FrameKind.WAY:
+        if frame.kind is not FrameKind.PREAMBLE:
             raise WireError(f"expected a preamble, got a {frame.kind.name.lower()} frame")
         preamble = decode_preamble(frame.payload)
         if isinstance(preamble, TunnelPreamble):

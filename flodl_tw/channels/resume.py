@@ -14,15 +14,14 @@ from flodl_tw.core.wire.extensions import decode_extension
 from flodl_tw.core.wire.framing import Frame, FrameKind
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.resume import UNKNOWN_SESSION, Numbered, Renew, Resume
-from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import Peeker
+from flodl_tw.mux.peeker import IChannelContext, Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import send
 from flodl_tw.storage.replay_cache import HelloReplayCache
 
 
 class ResumeFactory(JoinFactory):
-    def __init__(self, mux: MuxFactory, controller: Controller, replay_cache: HelloReplayCache) -> None:
+    def __init__(self, mux: IChannelContext, controller: Controller, replay_cache: HelloReplayCache) -> None:
         super().__init__(mux, controller, replay_cache)
         assert controller.sessions is not None
         self.registry = controller.sessions

@@ -41,9 +41,9 @@ class Journal:
         """Continue the event numbers above those of earlier controllers."""
         self.seq = self._first_seq = seq
 
-    def publish(self, run_id: str, what: RunEvent) -> None:
+    def publish(self, run_id: str, payload: RunEvent) -> None:
         self.seq += 1
-        event = Event(self.seq, self.wall_clock(), run_id, what)
+        event = Event(self.seq, self.wall_clock(), run_id, payload)
         self._recent.append(event)
         self._lines.write(event)
         for listener in self._listeners:

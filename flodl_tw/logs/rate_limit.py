@@ -39,7 +39,7 @@ class RateCounter:
 @dataclass(slots=True)
 class _Suppressed:
     level: LogLevel
-    more: int = 0
+    count: int = 0
     last: str = ""
 
 
@@ -48,7 +48,9 @@ class RateLimitedLog:
 
     def __init__(self, clock: IReactorTime) -> None:
         self._kinds: dict[tuple[str, str], _Suppressed] = {}
-        self._minutes: DeadlineQueue[tuple[str, str]] = DeadlineQueue(clock, SUMMARY_INTERVAL_SECS, self._minute_over)
+        self._intervals: DeadlineQueue[tuple[str, str]] = DeadlineQueue(
+            clock, SUMMARY_INTERVAL_SECS, self._end_interval
+        )
 
     def log(
         self,
@@ -65,13 +67,13 @@ class RateLimitedLog:
         entry = self._kinds.get(key)
         if entry is None:
             self._kinds[key] = _Suppressed(level)
-            self._minutes.start(key)
+            self._intervals.start(key)
             if emit is None:
                 _log.emit(level, "{text}", text=text)
             else:
                 emit()
         else:
-            entry.more += 1
+            entry.count += 1
             entry.last = text
 
     def clear(self) -> None:
@@ -79,18 +81,18 @@ class RateLimitedLog:
         for key in self._kinds:
             self._log_summary(key)
         self._kinds.clear()
-        self._minutes.clear()
+        self._intervals.clear()
 
-    def _minute_over(self, key: tuple[str, str]) -> None:
+    def _end_interval(self, key: tuple[str, str]) -> None:
         if self._log_summary(key):
-            self._minutes.start(key)
+            self._intervals.start(key)
         else:
             del self._kinds[key]
 
     def _log_summary(self, key: tuple[str, str]) -> int:
         """Log and return the number of lines suppressed since the last summary."""
         (address, kind), entry = key, self._kinds[key]
-        count, entry.more = entry.more, 0
+        count, entry.count = entry.count, 0
         if count:
             text = "{count} more from {address} within {secs} s ({kind}), most recent: {last}"
             _log.emit(

@@ -253,3 +253,10 @@ class SimulatedHost(JoinLink):
     def _stop_training(self) -> None:
         if self._training is not None and self._training.active():
             self._training.cancel()
+
+    # Released names. This class calls them, so that overrides in subclasses still apply.
+    of_rounds = JoinLink.send_extension
+    greet = JoinLink.send_hello
+    beat = JoinLink.start_heartbeats
+    explain = JoinLink.report_error
+    report = JoinLink.report_exit

@@ -65,7 +65,7 @@ def _handshake(settings: HostSettings, limits: Limits, remaining: float, token: 
     """Connect, send the hello and wait for a reply or a timeout."""
     connection = socket.create_connection(settings.controller, min(limits.connect, remaining))
     connection.settimeout(None)
-    member = TorchrunSession(settings.hello, settings.offer, token)
-    link = BlockingLink(connection, member, limits)
-    link.wait(lambda: member.accepted or member.end, min(REPLY_SECS, remaining))
+    session = TorchrunSession(settings.hello, settings.offer, token)
+    link = BlockingLink(connection, session, limits)
+    link.wait(lambda: session.accepted or session.end, min(REPLY_SECS, remaining))
     return link

@@ -55,7 +55,7 @@ class LinkTestCase(AgentTestCase):
 class TestHello(LinkTestCase):
     def test_nothing_is_sent_before_greet(self) -> None:
         self.assertEqual(self.transport.value(), b"")
-        self.link.greet()
+        self.link.send_hello()
         self.assertEqual(decode_hello(self.transport.value()), self.hello)
 
     def test_factory_builds_link_quietly(self) -> None:
@@ -189,25 +189,25 @@ class TestShutdown(LinkTestCase):
 
     def test_exit_report_uses_accepted_rank(self) -> None:
         self.receive(ACCEPT)
-        self.link.report(0, -15)
+        self.link.report_exit(0, -15)
         self.assertEqual(self.transport.value(), frame(RankExited(0, -15)))
 
     def test_heartbeats_stop_on_disconnect(self) -> None:
         self.receive(ACCEPT)
         beat = encode_frame(TOKEN, 4, FrameKind.CAN_RESTART, b"")
-        self.link.beat()
-        self.link.beat()
+        self.link.start_heartbeats()
+        self.link.start_heartbeats()
         self.assertEqual(self.transport.value(), beat)
         self.reactor.advance(HEARTBEAT_SECS)
         self.assertEqual(self.transport.value(), 2 * beat)
         self.transport.lose(ConnectionLost())
         self.assertEqual(self.timers(), [])
-        self.link.beat()
+        self.link.start_heartbeats()
         self.assertEqual(self.timers(), [])
 
     def test_heartbeats_stop_on_close(self) -> None:
         self.receive(ACCEPT)
-        self.link.beat()
+        self.link.start_heartbeats()
         self.link.close()
         self.reactor.advance(0)
         self.assertEqual(self.timers(), [])
@@ -215,14 +215,14 @@ class TestShutdown(LinkTestCase):
     def test_report_after_disconnect_is_ignored(self) -> None:
         self.receive(ACCEPT)
         self.transport.lose(ConnectionLost())
-        self.link.report(0, 1)
-        self.link.explain(0, BOOM)
+        self.link.report_exit(0, 1)
+        self.link.report_error(0, BOOM)
         self.assertEqual(self.transport.value(), b"")
 
     def test_rank_error_is_sent_as_report_frame(self) -> None:
         self.receive(ACCEPT)
-        self.link.explain(0, BOOM)
-        self.link.report(0, 1)
+        self.link.report_error(0, BOOM)
+        self.link.report_exit(0, 1)
         report = encode_frame(TOKEN, 4, FrameKind.REPORT, encode_report(0, BOOM))
         self.assertEqual(self.transport.value(), report + frame(RankExited(0, 1)))
 
@@ -242,7 +242,7 @@ class LinkedHost:
         test.addCleanup(self.transport.handle.close)
         self.transport.protocol = self.link
         self.link.makeConnection(self.transport)
-        self.link.greet()
+        self.link.send_hello()
         self.pump()
 
     def pump(self) -> None:
@@ -277,8 +277,8 @@ class TestWithController(InMemoryTestCase):
                 host.pump()
                 self.assertEqual([type(event) for event in events], [Accept, WorldFormed])
                 self.assertEqual(host.link.talk.ranks, (0, 1))
-                host.link.report(0, 0)
-                host.link.report(1, 0)
+                host.link.report_exit(0, 0)
+                host.link.report_exit(1, 0)
                 host.pump()
                 host.link.close()
                 host.connection.hang_up()
@@ -291,8 +291,8 @@ class TestWithController(InMemoryTestCase):
         host = self.host(server, TOKEN, host="gpu-a")
         events = self.collect_events(host)
         host.pump()
-        host.link.explain(0, BOOM)
-        host.link.report(0, 3)
+        host.link.report_error(0, BOOM)
+        host.link.report_exit(0, 3)
         host.pump()
         reason = events[2].reason
         self.assertRegex(reason, "rank 0 .*'gpu-a'.*code 3.*ValueError: boom")

@@ -66,13 +66,13 @@ class FakeLink:
     def deliver_to(self, listener: Any) -> None:
         self.deliver = listener
 
-    def report(self, rank: int, code: int) -> None:
+    def report_exit(self, rank: int, code: int) -> None:
         self.reports.append((rank, code))
 
-    def explain(self, rank: int, error: RankError) -> None:
+    def report_error(self, rank: int, error: RankError) -> None:
         self.reports.append((rank, error))
 
-    def of_rounds(self, message: object) -> None:
+    def send_extension(self, message: object) -> None:
         self.reports.append(message)
 
     def has_feature(self, feature: object) -> bool:

@@ -225,8 +225,9 @@ class DropTests(InMemoryTestCase):
     def test_second_chunk_after_a_drop_does_nothing(self) -> None:
         conn = self.harness.dial("10.0.0.5")
         conn.send(b"SSH-")
-        conn.send(SimulatedClient().hello(make_hello()))
-        conn.send(b"SSH-")
+        # FakeDial.send() would discard these.
+        conn.transport.protocol.dataReceived(SimulatedClient().hello(make_hello()))
+        conn.transport.protocol.dataReceived(b"SSH-")
         self.harness.turn()
         self.assertEqual(len(self.lines()), 1)
         self.assertEqual(self.harness.ends(), {"unknown-channel": 1})

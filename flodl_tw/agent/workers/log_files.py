@@ -34,15 +34,18 @@ def error_path_prefix() -> str | None:
 class LogFiles:
     """The ``rank.NNN[.round-R].out`` and ``.err`` files in ``--log-dir``, opened for appending.
 
-    ``done`` is called with each descriptor after its last write.
+    ``close_descriptor`` is called with each descriptor after its last write.
     """
 
     def __init__(
-        self, directory: Path | None, log: Callable[[str], None], done: Callable[[int], None] = lambda descriptor: None
+        self,
+        directory: Path | None,
+        log: Callable[[str], None],
+        close_descriptor: Callable[[int], None] = lambda descriptor: None,
     ) -> None:
         self._directory = directory
         self._log = log
-        self._done = done
+        self._close_descriptor = close_descriptor
         self._open: dict[Path, int] = {}
         self._missing: set[Path] = set()
 
@@ -84,7 +87,7 @@ class LogFiles:
 
     def close(self) -> None:
         for descriptor in self._open.values():
-            self._done(descriptor)
+            self._close_descriptor(descriptor)
         self._open.clear()
 
 

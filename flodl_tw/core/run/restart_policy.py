@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from flodl_tw.core.formatting import format_count
+from flodl_tw.core.formatting import format_count, join_truncated
 from flodl_tw.core.membership.constraints import RUN_ID_CONSTRAINT
 from flodl_tw.core.membership.digest import compute_digest
 from flodl_tw.core.membership.ledger import Member
@@ -94,7 +94,7 @@ class RestartPolicy:
         return None if self.preemptions_left else failure.with_notes(note)
 
     def check_fatal(self, round_: Round, failure: RunFailure) -> RunFailure | None:
-        """Return the failure that ends the run if a rank exited with a fatal code of its own accord."""
+        """Return a final failure if a rank exited with a fatal code, unless a peer or preemption caused it."""
         # Python exits with 1 after an uncaught exception.
         code = {FailureKind.RANK_EXIT: failure.exit_code, FailureKind.RANK_ERROR: 1}.get(failure.kind)
         if code not in self.settings.fatal_exit_codes or round_.is_preempted or is_consequence(failure):
@@ -283,6 +283,5 @@ class RestartPolicy:
 
 def format_hosts(members: Sequence[Member]) -> str:
     """Format as ``host 'a'`` or ``hosts 'a', 'b' and 3 more``."""
-    names = ", ".join(repr(member.host) for member in members[:MAX_LISTED_HOSTS])
-    more = len(members) - MAX_LISTED_HOSTS
-    return f"host{'' if len(members) == 1 else 's'} {names}" + (f" and {more} more" if more > 0 else "")
+    names = join_truncated([repr(member.host) for member in members], MAX_LISTED_HOSTS)
+    return f"host{'' if len(members) == 1 else 's'} {names}"

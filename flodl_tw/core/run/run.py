@@ -98,7 +98,7 @@ class Run:
         self._hangs: HangDetector | None = None
         self.on_round_formed: Callable[[Run, Round], None] = lambda run, round_: None
         self._abort_due = False
-        self._journal = publish
+        self._publish_event = publish
 
     @property
     def phase(self) -> Phase:
@@ -218,7 +218,7 @@ class Run:
         if close_reason is None:
             return
         if self.window.stopping.pop(member, None) is not None and close_reason is not LinkCloseReason.ABORTED:
-            self._record_late_loss(member, end)
+            self._record_late_disconnect(member, end)
         self.rounds.host_left(member)
         if self.round is not None and member in self.round.members:
             self.round.close_reasons[member] = close_reason
@@ -445,7 +445,7 @@ class Run:
             error = round_.exits.errors[rank].text if rank in round_.exits.errors else None
             self._record_failure(round_, RunFailure(FailureKind.RANK_EXIT, "", member.host, rank, code, error))
 
-    def _record_late_loss(self, member: Member, end: LinkCloseReason) -> None:
+    def _record_late_disconnect(self, member: Member, end: LinkCloseReason) -> None:
         """Record a host that disconnected after its round ended as the root cause, if it explains its peers' errors."""
         round_ = self._previous_round
         assert round_ is not None
@@ -544,13 +544,13 @@ class Run:
                 self._disconnect(member, "the ranks of the previous round did not exit in time")
 
     def _remove_member(self, member: Member, end: LinkCloseReason) -> None:
-        waited = member in self.ledger.spares
+        was_spare = member in self.ledger.spares
         self._torchrun.members.discard(member)
         self.ledger.remove(member)
-        self._publish(events.HostLeft(member.host, end.value, waited, self.window.format_progress()))
+        self._publish(events.HostLeft(member.host, end.value, was_spare, self.window.format_progress()))
 
     def _publish(self, event: RunEvent) -> None:
-        self._journal(self.run_id, event)
+        self._publish_event(self.run_id, event)
 
     def _form(self, reason: str, inputs: DecisionInputs) -> None:
         last = self._previous_round
@@ -616,8 +616,8 @@ class Run:
 
     def _evaluate_round(self, round_: Round) -> None:
         now = self._seconds()
-        if unable := self.rounds.report_unrestartable(round_, self.links, now):
-            self._publish(events.CannotRestart(format_hosts(unable)))
+        if unrestartable := self.rounds.report_unrestartable(round_, self.links, now):
+            self._publish(events.CannotRestart(format_hosts(unrestartable)))
         match self.rounds.evaluate(round_, self.links, now):
             case RestartDecision() as decision:
                 self._start_next_round(round_, decision)

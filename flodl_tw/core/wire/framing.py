@@ -55,7 +55,8 @@ class FrameKind(IntEnum):
     TORCHRUN = 0x45
     CHALLENGE = 0x46  # The controller's nonce; the reply is an empty PROOF frame. See challenge.py.
     PROOF = 0x47
-    WAY = 0x48  # See preamble.py.
+    PREAMBLE = 0x48  # See preamble.py.
+    WAY = PREAMBLE  # The released name.
     ADVERTISED = 0x49
     PROGRESS = 0x50  # See progress.py.
     LOCATE_RANKS = 0x51

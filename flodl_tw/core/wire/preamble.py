@@ -35,13 +35,13 @@ class TunnelPreamble:
 def encode_tunnel_preamble(version: int, host: str, port: int) -> bytes:
     """Encode a tunnel's magic and preamble. It needs no authentication, because it affects only that client."""
     return PREAMBLE_MAGIC + encode_frame(
-        ZERO_KEY, version, FrameKind.WAY, encode_json({"dialed": host, "port": port}).encode()
+        ZERO_KEY, version, FrameKind.PREAMBLE, encode_json({"dialed": host, "port": port}).encode()
     )
 
 
 def encode_rank_preamble(key: bytes, version: int, host: str, round_number: int) -> bytes:
     body = {"host": host, "round": round_number, "nonce": secrets.token_hex(NONCE_BYTES)}
-    return PREAMBLE_MAGIC + encode_frame(key, version, FrameKind.WAY, encode_json(body).encode("utf-8", "replace"))
+    return PREAMBLE_MAGIC + encode_frame(key, version, FrameKind.PREAMBLE, encode_json(body).encode("utf-8", "replace"))
 
 
 def decode_preamble(payload: bytes) -> RankPreamble | TunnelPreamble:
