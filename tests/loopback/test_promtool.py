@@ -80,18 +80,18 @@ ALERTS: Mapping[str, tuple[Mapping[str, str], set[str]]] = {
 }
 """The overrides and expected alerts of each scenario."""
 HEADLINES: Mapping[str, tuple[Mapping[str, str], float]] = {
-    "Ranks are missing": (OPEN, 4),
-    "There are enough ranks, and": ({**OPEN, 'flodl_ranks{state="in"}': "17"}, 17),
-    "There are enough ranks: start": (STAGING, 16),
-    "All is well": ({}, 16),
-    "Ranks train, but one hangs": ({"flodl_store_oldest_wait_seconds": "70", 'flodl_ranks{state="lost"}': "4"}, 70),
-    "Ranks train, and others are gone": ({'flodl_ranks{state="lost"}': "4"}, 4),
-    "The hosts are told": (in_phase("forming"), 16),
-    "The run is done": (in_phase("done"), 16),
-    "The run has failed": (in_phase("failed"), 16),
-    "Nobody has come": ({**OPEN, "flodl_window_idle": "1", 'flodl_ranks{state="in"}': "0"}, 0),
+    "Waiting for a quorum": (OPEN, 4),
+    "start automatically": ({**OPEN, 'flodl_ranks{state="in"}': "17"}, 17),
+    "flodl-tw start": (STAGING, 16),
+    "hosts are connected": ({}, 16),
+    "may be hung": ({"flodl_store_oldest_wait_seconds": "70", 'flodl_ranks{state="lost"}': "4"}, 70),
+    "continuing after failures": ({'flodl_ranks{state="lost"}': "4"}, 4),
+    "rank assignments": (in_phase("forming"), 16),
+    "run succeeded": (in_phase("done"), 16),
+    "run failed": (in_phase("failed"), 16),
+    "No hosts": ({**OPEN, "flodl_window_idle": "1", 'flodl_ranks{state="in"}': "0"}, 0),
 }
-"""The overrides and expected value for each headline prefix."""
+"""The overrides and expected value of each headline, by a fragment of its text."""
 
 
 def series(overrides: Mapping[str, str]) -> list[dict[str, str]]:
@@ -150,11 +150,11 @@ class PromtoolTests(unittest.TestCase):
         headlines = panels()[0]["targets"]
         self.assertEqual(len(headlines), len(HEADLINES))
         tests = []
-        for prefix, (overrides, value) in HEADLINES.items():
-            self.assertEqual(sum(each["legendFormat"].startswith(prefix) for each in headlines), 1, prefix)
+        for fragment, (overrides, value) in HEADLINES.items():
+            self.assertEqual(sum(fragment in each["legendFormat"] for each in headlines), 1, fragment)
             tests.append(
                 {
-                    "name": prefix,
+                    "name": fragment,
                     "interval": f"{EVERY_SECS}s",
                     "input_series": series(overrides),
                     "promql_expr_test": [
@@ -162,7 +162,7 @@ class PromtoolTests(unittest.TestCase):
                             "expr": f"sum by (instance) ({each['expr'].replace('$controller', 'ctl')})",
                             "eval_time": "15m",
                             "exp_samples": [{"labels": '{instance="ctl"}', "value": value}]
-                            if each["legendFormat"].startswith(prefix)
+                            if fragment in each["legendFormat"]
                             else [],
                         }
                         for each in headlines
