@@ -152,7 +152,7 @@ class Peeker:
     """One connection. It is pending until it has been routed and its channel calls ``mark_identified``."""
 
     __slots__ = (
-        *("__weakref__", "_channel", "_counted", "_destination", "_mux", "_head"),
+        *("__weakref__", "_channel", "_is_dropped", "_destination", "_mux", "_head"),
         *("address", "first_byte_at", "port", "proxied", "tunnel_address", "target", "transport", "authorized_store"),
     )
 
@@ -173,7 +173,7 @@ class Peeker:
         """The listening address of the peer's ``flodl-tw tunnel``. It is valid only on that host."""
         self.first_byte_at = 0.0
         self._head = b""
-        self._counted = False
+        self._is_dropped = False
         self._destination: tuple[str, int] | None = None
         self._channel: IChannel | None = None
 
@@ -257,8 +257,8 @@ class Peeker:
 
     def count_close(self, code: DropReason) -> None:
         """Count the connection's first close reason. Do not log it: probes and scans would flood the log."""
-        if not self._counted:
-            self._counted = True
+        if not self._is_dropped:
+            self._is_dropped = True
             self._mux.close_counts[code] += 1
 
     def makeConnection(self, transport: ITransport) -> None:
@@ -274,8 +274,8 @@ class Peeker:
             return
         if self.proxied:
             data = self._strip_proxy_header(data)
-            if not data:
-                return
+        if not data or self._is_dropped:
+            return
         if not self._head:
             self.first_byte_at = self._mux.clock.seconds()
         self._head += data
