@@ -39,8 +39,6 @@ from flodl_tw.core.wire.framing import (
     RENDEZVOUS_MAGIC,
     STORE_MAGIC,
 )
-from flodl_tw.forwarding.factory import ForwardFactory
-from flodl_tw.forwarding.splice_proxy import SpliceContext
 from flodl_tw.logs.event_log import EventLog
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.mux.factory import MuxFactory
@@ -59,6 +57,7 @@ from flodl_tw.web.factory import StatusFactory
 
 if TYPE_CHECKING:
     from flodl_tw.controller.failover import FailoverService, IRunStore
+    from flodl_tw.forwarding.factory import ForwardFactory
     from flodl_tw.mux.tls import TlsAcceptor
     from flodl_tw.util.reactor import IReactor
 
@@ -298,7 +297,12 @@ class ControllerServer(MultiService):
             routes[STORE_MAGIC] = StoreFactory(mux, controller)
         # A coordinator's port is known only once it runs.
         backends = settings.backends if settings.run.coordinator is None else dict.fromkeys(FORWARDED_CHANNELS, ())
-        splice_context = SpliceContext.for_reactor(mux, self._reactor) if backends else None
+        if not backends:
+            return routes
+        from flodl_tw.forwarding.factory import ForwardFactory
+        from flodl_tw.forwarding.splice_proxy import SpliceContext
+
+        splice_context = SpliceContext.for_reactor(mux, self._reactor)
         for name, endpoints in backends.items():
             sends_proxy_header = name in settings.introduced
             channel = ForwardFactory(

@@ -16,8 +16,7 @@ from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.environ import GPU_MASK_VARIABLES, inheritable_environ
 from flodl_tw.core.errors import SettingError, TemporaryError
-from flodl_tw.core.formatting import format_count
-from flodl_tw.core.run.exits import format_exit_code
+from flodl_tw.core.formatting import format_count, format_exit_code
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import redact_known_tokens
 from flodl_tw.core.wire.negotiation import MAX_HEALTH_CHARS

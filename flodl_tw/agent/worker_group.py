@@ -24,8 +24,7 @@ from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.oom import OomKills
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.tracebacks import TracebackWatcher
-from flodl_tw.core.formatting import format_count
-from flodl_tw.core.run.exits import format_exit_code
+from flodl_tw.core.formatting import format_count, format_exit_code
 from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.core.wire.extensions import (
     UNNEEDED,

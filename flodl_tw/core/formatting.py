@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
@@ -39,6 +40,18 @@ def join_truncated(items: Sequence[str], max_items: int, separator: str = ", ") 
     """Join the first ``max_items`` items and count the rest, as in ``a, b and 3 more``."""
     more = len(items) - max_items
     return separator.join(items[:max_items]) + (f" and {more} more" if more > 0 else "")
+
+
+def format_exit_code(code: int) -> str:
+    """Format an exit code as ``code N``, followed by the signal, if any."""
+    if code == -1:
+        return "code -1 (killed by a signal)"
+    if code < 0:
+        try:
+            return f"code {code} (killed by {signal.Signals(-code).name})"
+        except ValueError:
+            return f"code {code} (killed by signal {-code})"
+    return f"code {code}"
 
 
 def format_duration(secs: int) -> str:

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from flodl_tw.core.errors import WireError
+from flodl_tw.core.formatting import format_exit_code
 from flodl_tw.core.json_fields import ShapeError
-from flodl_tw.core.run.exits import format_exit_code
 from flodl_tw.core.wire.assignment import Group, parse_assignment
 from flodl_tw.core.wire.extensions import NewRound, Ready, RoundEnded, Torchrun
 from flodl_tw.core.wire.join_client import ControllerMessage, JoinClient

@@ -64,6 +64,13 @@ class TestTorchrun(unittest.TestCase):
         self.assertEqual(run_python(LOAD_TORCHRUN_BACKEND, "-S"), "flodl_tw\n")
 
 
+class TestAgent(unittest.TestCase):
+    def test_agent_does_not_import_the_run_state_machine(self) -> None:
+        loaded = run_python("import sys, flodl_tw.cli.worker, flodl_tw.agent.runner; print(*sys.modules)").split()
+        self.assertIn("flodl_tw.agent.agent", loaded)
+        self.assertEqual([name for name in loaded if name.startswith("flodl_tw.core.run")], [])
+
+
 CREATE_CONTROLLER = """
 from flodl_tw.core.wire.framing import HTTP_MAGICS
 from flodl_tw.testing import ClockedController

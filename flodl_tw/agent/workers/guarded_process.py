@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from flodl_tw.agent.workers.output import LinePrefixer
 from flodl_tw.agent.workers.processes import TAIL_BYTES, get_exit_code
 from flodl_tw.agent.workers.spawn import Guardian
-from flodl_tw.core.run.exits import format_exit_code
+from flodl_tw.core.formatting import format_exit_code
 from flodl_tw.core.wire.rank_errors import parse_stderr_tail
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.output_writer import STDERR, STDOUT

@@ -8,10 +8,9 @@ from enum import Enum
 from typing import ClassVar, Final
 
 from flodl_tw.core.close_reasons import describe_link_close
-from flodl_tw.core.formatting import format_count, format_ranks
+from flodl_tw.core.formatting import format_count, format_exit_code, format_ranks
 from flodl_tw.core.membership.window_policy import DecisionInputs
 from flodl_tw.core.run.coordinator import CoordinatorState
-from flodl_tw.core.run.exits import format_exit_code
 
 
 class Level(Enum):
@@ -22,9 +21,12 @@ class Level(Enum):
     ERROR = "error"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RunEvent(ABC):
-    """A state change of a run. ``NAME`` identifies it in JSON and metrics."""
+    """A state change of a run. ``NAME`` identifies it in JSON and metrics.
+
+    Treat events as read-only. They are not frozen, because that would slow down startup and every join.
+    """
 
     NAME: ClassVar[str] = ""
     LEVEL: ClassVar[Level] = Level.INFO
@@ -52,7 +54,7 @@ def _to_json(value: object) -> object:
     return value.value if isinstance(value, Enum) else value
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WindowOpened(RunEvent):
     """The join window opened. ``forms`` describes when the world will form."""
 
@@ -75,7 +77,7 @@ class WindowOpened(RunEvent):
         )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostJoined(RunEvent):
     """A host joined. ``ranks`` are its initially assigned ranks, and ``waits`` marks a spare."""
 
@@ -97,7 +99,7 @@ class HostJoined(RunEvent):
         return f"joined: {self.host_summary}: {self.standing}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class DevicesDiffer(RunEvent):
     """A host joined with devices other than its `local_devices` in the cluster file."""
 
@@ -114,7 +116,7 @@ class DevicesDiffer(RunEvent):
         return f"{problem}; join with --devices {listed}, or correct the cluster file"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostRefused(RunEvent):
     """A host or unnamed client was refused. Not every retry is reported."""
 
@@ -131,7 +133,7 @@ class HostRefused(RunEvent):
         return f"refused {subject}: {self.reason}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostLeft(RunEvent):
     """A host that was not part of a world disconnected."""
 
@@ -147,7 +149,7 @@ class HostLeft(RunEvent):
         return f"{self.host!r} left {when} ({describe_link_close(self.end)}): {self.standing}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class OperatorActed(RunEvent):
     """The operator started, aborted or restarted the run."""
 
@@ -167,7 +169,7 @@ class OperatorActed(RunEvent):
         return Level.INFO if self.action == "start" else Level.WARN
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WorldForming(RunEvent):
     """The join window closed, and the hosts are about to receive their assignments."""
 
@@ -187,7 +189,7 @@ class WorldForming(RunEvent):
         return f"the world forms{again}: {size} after {self.secs} s ({self.why}); membership digest {self.receipt}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TargetExceeded(RunEvent):
     """The world has more ranks than the target."""
 
@@ -201,7 +203,7 @@ class TargetExceeded(RunEvent):
         return f"the last host took the world over its target of {format_count(self.target, 'rank')}; {hint}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RanksMoved(RunEvent):
     """Some hosts were assigned different ranks than before."""
 
@@ -213,7 +215,7 @@ class RanksMoved(RunEvent):
         return f"ranks moved: {self.moved}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TrainingStarted(RunEvent):
     """Every host was sent its assignment."""
 
@@ -225,7 +227,7 @@ class TrainingStarted(RunEvent):
         return "all hosts have their assignments: training"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class CannotRestart(RunEvent):
     """The agents of some hosts do not support restarts."""
 
@@ -238,7 +240,7 @@ class CannotRestart(RunEvent):
         return f"--max-restarts has no effect: {self.hosts} cannot restart (flodl agent, or outdated flodl-tw agent)"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RankExitReported(RunEvent):
     """A rank exited. ``accepted_rank`` is the rank assigned when its host joined, and ``error`` its exception."""
 
@@ -260,7 +262,7 @@ class RankExitReported(RunEvent):
         return Level.WARN if self.code else Level.INFO
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostLost(RunEvent):
     """A host disconnected before ``ranks`` reported an exit. ``error`` is an exception from one of them."""
 
@@ -281,7 +283,7 @@ class HostLost(RunEvent):
         return f"lost host {self.host!r}: {self.detail}" + (f" ({self.error})" if self.error else "")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RestartRequested(RunEvent):
     """A torchrun agent stopped its ranks after a failure and requested a restart."""
 
@@ -299,7 +301,7 @@ class RestartRequested(RunEvent):
         return f"torchrun on host {self.host!r} {self.detail}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RoundOver(RunEvent):
     """A round ended and another follows. ``hosts`` counts the hosts that are still connected."""
 
@@ -318,7 +320,7 @@ class RoundOver(RunEvent):
         return f"round {self.round} ended: {self.why}; stopping ranks on {format_count(self.hosts, 'host')}, {budget}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class CauseRevised(RunEvent):
     """The root cause of a failure arrived after its round had ended."""
 
@@ -332,7 +334,7 @@ class CauseRevised(RunEvent):
         return f"the root cause in round {self.round}: {self.reason}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RestartDelayed(RunEvent):
     """The next round waits, because several in a row failed quickly."""
 
@@ -345,7 +347,7 @@ class RestartDelayed(RunEvent):
         return f"rounds keep failing; the next starts in {self.secs:g} s at the earliest (--restart-backoff)"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostDeparting(RunEvent):
     """A host announced that it is stopping its ranks and leaving."""
 
@@ -359,7 +361,7 @@ class HostDeparting(RunEvent):
         return f"{self.host!r} is leaving: {self.reason}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostQuarantined(RunEvent):
     """A host is kept out of all worlds until it is released."""
 
@@ -373,7 +375,7 @@ class HostQuarantined(RunEvent):
         return f"quarantined {self.host!r}: {self.reason}; flodl-tw include releases it"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostReleased(RunEvent):
     """A host was released from quarantine."""
 
@@ -386,7 +388,7 @@ class HostReleased(RunEvent):
         return f"released {self.host!r} from quarantine: {self.reason}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostReady(RunEvent):
     """A host from the previous round is ready for the next one."""
 
@@ -399,7 +401,7 @@ class HostReady(RunEvent):
         return f"{self.host!r} is ready: {self.standing}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostEvicted(RunEvent):
     """The controller disconnected a host that was blocking the run."""
 
@@ -414,7 +416,7 @@ class HostEvicted(RunEvent):
         return f"{self.host!r} at {self.address} {self.why}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StoreStalled(RunEvent):
     """Ranks have waited unusually long for a store key."""
 
@@ -430,7 +432,7 @@ class StoreStalled(RunEvent):
         return f"{subject} been waiting for {self.key} in the store for up to {self.secs} s"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ProgressStalled(RunEvent):
     """No rank has issued a collective for ``secs`` seconds. ``rank`` is the suspect, if the evidence names one."""
 
@@ -454,7 +456,7 @@ class ProgressStalled(RunEvent):
         return f"{pause}: rank {self.rank} of host {self.host!r} {self.evidence}{location}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ProgressResumed(RunEvent):
     """A stall ended by itself."""
 
@@ -466,7 +468,7 @@ class ProgressResumed(RunEvent):
         return f"progress resumed after {self.secs} s"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StragglerFound(RunEvent):
     """One rank was behind the others in ``share`` of the recent samples."""
 
@@ -481,7 +483,7 @@ class StragglerFound(RunEvent):
         return f"rank {self.rank} of host {self.host!r} is a straggler: its peers wait {self.share:.0%} of the time"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StoreNearlyFull(RunEvent):
     """The store passed 80% of a limit. ``unit`` is ``keys`` or ``bytes``."""
 
@@ -497,7 +499,7 @@ class StoreNearlyFull(RunEvent):
         return f"the store is nearly full, with {self.used} of {self.limit} {self.unit}; {hint}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class NcclVersionsDiffer(RunEvent):
     """The hosts of a world have different NCCL patch versions."""
 
@@ -510,7 +512,7 @@ class NcclVersionsDiffer(RunEvent):
         return f"NCCL may refuse to connect different patch versions ({self.versions}); install one on all hosts"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class CoordinatorChanged(RunEvent):
     """The flodl coordinator of a round changed its state."""
 
@@ -533,7 +535,7 @@ class CoordinatorChanged(RunEvent):
         return Level.WARN if self.error else Level.INFO
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostAway(RunEvent):
     """A host in a resumable round disconnected. Its ranks keep running."""
 
@@ -549,7 +551,7 @@ class HostAway(RunEvent):
         return f"{self.host!r} disconnected ({reason}); waiting up to {self.timeout_secs} s for it to resume"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class HostResumed(RunEvent):
     """A host continued its session on a new connection."""
 
@@ -562,7 +564,7 @@ class HostResumed(RunEvent):
         return f"{self.host!r} has resumed after {self.away_secs} s"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RunResumed(RunEvent):
     """A controller continued a run from its record."""
 
@@ -575,7 +577,7 @@ class RunResumed(RunEvent):
         return f"resuming the run in round {self.round}; waiting for {format_count(self.hosts, 'host')}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class CannotResume(RunEvent):
     """A round will end with its controller despite ``--resume-timeout``."""
 
@@ -588,7 +590,7 @@ class CannotResume(RunEvent):
         return f"this round is not resumable: {self.reason}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RunEnded(RunEvent):
     """The run ended.
 
@@ -618,7 +620,7 @@ EVENT_TYPES: Final[tuple[type[RunEvent], ...]] = tuple(
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Event:
     """A run event with its sequence number, Unix timestamp and run ID."""
 

@@ -2,25 +2,12 @@
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterable
 
 from flodl_tw.core.errors import ViolationError
-from flodl_tw.core.formatting import format_ranks
+from flodl_tw.core.formatting import format_exit_code, format_ranks
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.wire.rank_errors import RankError
-
-
-def format_exit_code(code: int) -> str:
-    """Format an exit code as ``code N``, followed by the signal, if any."""
-    if code == -1:
-        return "code -1 (killed by a signal)"
-    if code < 0:
-        try:
-            return f"code {code} (killed by {signal.Signals(-code).name})"
-        except ValueError:
-            return f"code {code} (killed by signal {-code})"
-    return f"code {code}"
 
 
 class ExitTracker:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
-from flodl_tw.core.run.exits import format_exit_code
+from flodl_tw.core.formatting import format_exit_code
 
 
 class FailureKind(Enum):

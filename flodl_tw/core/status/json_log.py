@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from flodl_tw.core.run.events import Event
 from flodl_tw.core.tokens import redact_known_tokens
+
+if TYPE_CHECKING:
+    from flodl_tw.core.run.events import Event
 
 EVENT_LOGGER: Final = "flodl_tw.journal"
 # ASCII escaping keeps untrusted host names safe to display in a terminal.
