@@ -206,7 +206,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--hosts", type=int, default=2000)
-    parser.add_argument("--join-rate", type=int, default=200, help="joins per second")
+    parser.add_argument("--join-rate", "--a-second", type=int, default=200, help="joins per second")
     parser.add_argument("--watch", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     arguments = parser.parse_args()

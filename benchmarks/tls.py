@@ -160,7 +160,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--joins", type=int, default=300)
-    parser.add_argument("--burst", type=int, default=500)
+    parser.add_argument("--burst", "--crowd", type=int, default=500)
     parser.add_argument("--client-of", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.client_of:
