@@ -37,7 +37,10 @@ def _warn(line: str) -> None:
 
 
 def read_options(args: Mapping[str, object], environ: Mapping[str, str]) -> tuple[OptionReader, OptionReader]:
-    """Return the launcher's options and the agent's. They differ in the meaning of ``--master-addr``."""
+    """Return the launcher's options and the agent's.
+
+    For the launcher, ``--master-addr`` is torchrun's address. For the agent, it selects which store the ranks use.
+    """
     excluded = {environment_name(name) for name in opt.NOT_INHERITED}
     accepted = {name: text for name, text in environ.items() if name not in excluded}
     defaults = read_variables(args, accepted)

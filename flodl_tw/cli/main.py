@@ -79,7 +79,7 @@ def build_parser(only: str | None = None) -> Parser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         description=f"Launch and manage distributed training.\n\nExample:\n  flodl-tw run {COMMANDS['run'].example}",
         epilog="See flodl-tw COMMAND --help for options.\n"
-        "Except for token, commands also read options from the\n"
+        "All commands but flodl-tw token also read options from the\n"
         "environment: FLODL_TW_STOP_GRACE sets the default for --stop-grace.",
     )
     parser.add_argument("--version", action="version", version=f"flodl-tw {__version__}")

@@ -99,7 +99,7 @@ def format_policy(run: Fields) -> list[str]:
 
 
 def format_progress(run: Fields) -> list[str]:
-    """Format the longest pause, and any stall or straggler, while the world is training."""
+    """Format the longest pause between collectives, and any stall or straggler, during training."""
     progress = run.get_optional("progress", run.get_object)
     if progress is None or run.get_str("phase") != "training":
         return []

@@ -38,7 +38,7 @@ from flodl_tw.util.reactor import IReactor
 
 
 def filter_environ(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment without the token and the option variables that ``run`` does not accept."""
+    """Return the environment without the token and the ``FLODL_TW_*`` variables that ``run`` does not accept."""
     accepted = {environment_name(option.name) for option in opt.COMMANDS["run"].options}
     return {
         name: value

@@ -192,7 +192,10 @@ async def fetch_state(client: ControllerClient) -> tuple[bytes, Fields]:
 
 
 async def fetch_run(client: ControllerClient, wait: str | None = None) -> Fields:
-    """Fetch ``run.json``, long-polling for the end of the run with ID ``wait``. ``run_id`` is empty if unsupported."""
+    """Fetch ``run.json``, long-polling for the end of the run with ID ``wait``.
+
+    The result's ``run_id`` is empty if the server does not report run IDs.
+    """
     path = "/run.json" if wait is None else f"/run.json?wait={quote(wait, safe='')}"
     code, body = await client.request("GET", path, secs=REQUEST_TIMEOUT_SECS if wait is None else LONG_POLL_SECS)
     values = decode_object(body, "run.json") if code == 200 else {}

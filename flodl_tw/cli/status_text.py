@@ -59,7 +59,7 @@ def _format_row(member: Fields) -> tuple[str, ...]:
 
 
 def format_table(rows: Sequence[Sequence[str]], states: Sequence[object]) -> Iterator[str]:
-    """Align the columns. The first row is the header; ``states`` has one item for each of the others."""
+    """Align the columns. The first row is the header; a later row is red if its item in ``states`` is a failure."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row, color in zip(rows, (BOLD, *(RED if state in FAILED_STATES else None for state in states)), strict=True):
         yield StyledLine("  ".join(map(str.ljust, row, widths)).rstrip(), color, is_row=True)

@@ -52,7 +52,7 @@ def _choose_devices(
 def _choose_join_devices(
     settings: AgentSettings, options: OptionReader, environ: Mapping[str, str], probe: GpuProbe | None
 ) -> tuple[AgentSettings, DeviceSelection]:
-    """Return ``(settings, devices)``. With a GPU probe, the settings gain a callback that repeats the detection."""
+    """Return ``(settings, devices)``. If ``probe`` is set, the settings gain a callback that detects GPUs again."""
     from flodl_tw.agent.gpu.advice import check_hidden_gpus
     from flodl_tw.agent.gpu.devices import DeviceSelection
 

@@ -63,7 +63,10 @@ class ClusterFile:
 
 
 def read_cluster_file(path: str, start: str | None = None) -> ClusterFile:
-    """Read the file or raise SettingError. ``start`` is ``--start``. Only the port, quorum and target get defaults."""
+    """Read the file or raise SettingError. ``start`` is the value of ``--start``.
+
+    Options that the file omits stay unset, except for the port, ``min-rank-start`` and ``target-ranks``.
+    """
     root = read_document(path, "--cluster", "cluster")
     cluster = _cluster_block(root)
     section = cluster.require("controller", "add it, with the host, port and join block")
@@ -124,7 +127,7 @@ def _read_address(controller: Block) -> tuple[str, SourcedValue]:
 
 
 def _environ_entries(value: YamlValue) -> dict[str, YamlValue]:
-    """Return the variables in a mapping or, as in Docker Compose, a list of NAME=VALUE."""
+    """Return the environment variables in a mapping or, as in Docker Compose, a list of NAME=VALUE."""
     if value.kind != "seq":
         return value.entries()
     found = {}
@@ -244,7 +247,7 @@ def _count_ranks(cluster: Block, hosts: Sequence[ListedHost]) -> SourcedValue | 
 
 
 def _read_window(join: Block, ranks: SourcedValue | None, start: str | None) -> dict[str, SourcedValue]:
-    """Return the join window's options. The quorum and target default to the roster's rank count."""
+    """Return the join window's options. The minimum and target rank counts default to the listed workers' total."""
     counts = dict.fromkeys(("min_rank_start", "target_ranks"), YamlValue.as_int)
     timeouts = dict.fromkeys(("join_timeout", "max_join_timeout"), YamlValue.as_seconds)
     options = join.options({"start": _read_start_mode, **counts, **timeouts})

@@ -41,7 +41,7 @@ STOP_GRACE = RANKS.add(
     extensions.STOP_GRACE,
     "Time between SIGTERM and SIGKILL when stopping ranks.",
 )
-NO_PROBE = RANKS.add("no-probe", Flag(), False, "Disable the progress probe in Python ranks, and so hang detection.")
+NO_PROBE = RANKS.add("no-probe", Flag(), False, "Do not monitor collectives in Python ranks. Disables hang detection.")
 
 WARM_RESTARTS = Group("Restarts")
 WARM_RESTART = WARM_RESTARTS.add(
@@ -230,7 +230,7 @@ COMMANDS = {
         _ADDRESS,
     ),
     "replay": Command(
-        "Check a log's join window decisions against this version.",
+        "List the logged join window decisions that this version makes differently.",
         "events.jsonl",
         argument=Argument("file", "FILE", "Log from --event-log or GET /runs/RUN_ID.", is_required=True),
     ),

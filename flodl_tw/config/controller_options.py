@@ -197,7 +197,7 @@ SEND_PROXY = FORWARDING.add(
     "send-proxy",
     Text("CHANNELS"),
     None,
-    "Send a PROXY header to the backends of these channels: rendezvous,data,control.",
+    "Send a PROXY header when forwarding these channels: rendezvous,data,control.",
 )
 FRAME_CEILING = FORWARDING.add(
     "frame-ceiling",

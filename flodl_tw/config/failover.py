@@ -18,7 +18,7 @@ STORE_WARNING: Final = (
 
 
 def read_resume_timeout(options: OptionReader, forwarded: Collection[str], *, open_admission: bool) -> int:
-    """Return the timeout, or 0 if it is off. Raise SettingError if the other options rule out resuming."""
+    """Return ``--resume-timeout``, or 0 if it is off. Raise SettingError if other options rule out failover."""
     secs = options[opt.RESUME_TIMEOUT]
     if not secs:
         return 0
@@ -30,7 +30,7 @@ def read_resume_timeout(options: OptionReader, forwarded: Collection[str], *, op
         *((True, f"--{name}", proxied) for name in forwarded),
         (options[opt.STORE_ADMISSION], "--store-admission agent", "rank 0's store has no access control"),
         (options[opt.ON_LOSS] is OnLoss.CONTINUE, "--on-loss continue", "a long outage requires a restart"),
-        (options[opt.DRAIN], "--drain", "only one controller can own the run record"),
+        (options[opt.DRAIN], "--drain", "only one controller can own the saved failover state"),
         (open_admission, "--open-admission", "sessions are authenticated with the token"),
         (read_port(options) == 0, "--port 0", "hosts reconnect to the same port"),
     )

@@ -55,7 +55,7 @@ def _absolute(path: str | None) -> str | None:
 
 
 def key_permission_warnings(options: OptionReader) -> tuple[str, ...]:
-    """Return a warning if others can read the key. It is not an error, because a mounted secret is read-only."""
+    """Return a warning if other users can read the TLS key. It is not an error: chmod fails on mounted secrets."""
     path = options[opt.TLS_KEY]
     with contextlib.suppress(OSError):
         if path is not None and os.stat(path).st_mode & 0o077:
@@ -82,7 +82,7 @@ def proxy_trust_warnings(options: OptionReader) -> tuple[str, ...]:
 
 
 def store_exposure_warnings(options: OptionReader) -> tuple[str, ...]:
-    """Return a warning if local clients need the token for everything except the store."""
+    """Return a warning if local clients need the token for everything except the torch.distributed store."""
     if not options[opt.LOOPBACK_NEEDS_TOKEN] or not options[opt.STORE] or options[opt.STORE_ADMISSION]:
         return ()
     problem = "if hosts join through a local proxy, all of its clients can use the store without the token"
@@ -90,7 +90,7 @@ def store_exposure_warnings(options: OptionReader) -> tuple[str, ...]:
 
 
 def read_backends(options: OptionReader, rendezvous: str) -> dict[str, tuple[str, ...]]:
-    """Return the backend endpoints of each forwarded channel."""
+    """Return the endpoints to which each channel (rendezvous, data or control) is forwarded."""
     named = {option.name: options[option] for option in (opt.DATA, opt.CONTROL)}
     if rendezvous not in ("native", "off"):
         named["rendezvous"] = rendezvous
@@ -119,7 +119,7 @@ def read_forward_settings(options: OptionReader, backends: Mapping[str, tuple[st
     dependent: tuple[AnyOption, ...] = (opt.MAX_FORWARDS, opt.LOG_FORWARDS, opt.FORWARD_GRACE)
     for option in dependent:
         if options.get(option, None) and not backends and options[opt.COORDINATOR] is None:
-            hint = "set a backend with --rendezvous, --data or --control, or remove this option"
+            hint = "forward a channel with --rendezvous, --data or --control, or remove this option"
             raise options.error(option, "no channel is forwarded", hint)
     return ForwardSettings(
         most=options[opt.MAX_FORWARDS], log=options[opt.LOG_FORWARDS], grace_secs=options[opt.FORWARD_GRACE]
@@ -127,10 +127,12 @@ def read_forward_settings(options: OptionReader, backends: Mapping[str, tuple[st
 
 
 def read_send_proxy(options: OptionReader, backends: Mapping[str, tuple[str, ...]]) -> frozenset[str]:
-    """Return the forwarded channels whose backends receive a PROXY header."""
+    """Return the forwarded channels whose destination servers receive a PROXY header."""
     text = options[opt.SEND_PROXY]
     names = frozenset() if text is None else frozenset(name.strip() for name in text.split(","))
     if not names <= set(backends):
         problem = f"expected forwarded channels (currently {', '.join(backends) or 'none'})"
-        raise options.error(opt.SEND_PROXY, problem, "list only channels that have a backend")
+        raise options.error(
+            opt.SEND_PROXY, problem, "list only channels forwarded with --rendezvous, --data or --control"
+        )
     return names

@@ -49,7 +49,7 @@ def parse_value(kind: ValueType[Value], source: str, text: str) -> Value:
 
 @dataclass(frozen=True, slots=True)
 class SourcedValue:
-    """An unparsed option value and its source: a flag, a variable or a file location."""
+    """An unparsed option value and its source: a flag, an environment variable or a file location."""
 
     text: str
     source: str
@@ -111,7 +111,7 @@ class OptionReader:
         return None if found is None else found.text
 
     def source(self, option: AnyOption) -> str:
-        """Return the flag, variable or file location that set the option."""
+        """Return the flag, environment variable or file location that set the option."""
         found = self._find(option.name)
         return f"--{option.name}" if found is None else found.source
 
@@ -135,7 +135,7 @@ class OptionReader:
         return SettingError(self.source(option), format_value(found.text if found else ""), problem, hint)
 
     def get_all(self, option: AnyOption) -> tuple[str, ...]:
-        """Return the values of a repeated option. A variable separates them with commas."""
+        """Return the values of a repeated option. In an environment variable, they are comma-separated."""
         value = self._options.get(option.name)
         if value is None and (found := self._find(option.name)):
             return tuple(item.strip() for item in found.text.split(","))

@@ -44,7 +44,7 @@ def sanitize_text(text: str, quoted: bool = True) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """A position in a file. ``file`` includes the option or variable that named it."""
+    """A position in a file. ``file`` is the file's name, preceded by the flag or environment variable that set it."""
 
     file: str
     path: str = ""
@@ -211,7 +211,10 @@ class YamlValue:
         return found
 
     def block(self, known: Sequence[str], flags: Collection[str] = ()) -> Block:
-        """Return a mapping, rejecting unknown keys except ``x-`` ones. ``flags`` are the command's option names."""
+        """Return a mapping, rejecting unknown keys except ``x-`` ones.
+
+        If an unknown key is one of the option names in ``flags``, the error suggests passing it on the command line.
+        """
         found: dict[str, YamlValue] = {}
         for key, value in self.entries().items():
             if key.startswith("x-"):

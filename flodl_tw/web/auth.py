@@ -121,7 +121,7 @@ def authorize(
     *,
     needs_token: bool | None,
 ) -> None:
-    """Raise HttpError unless the request is authorized. ``salt_hex``, the session salt, is the expected token.
+    """Raise HttpError unless the request is authorized. ``salt_hex`` is the expected token, in hexadecimal.
 
     ``verb`` and ``noun`` name the action in errors. If ``needs_token`` is None, only remote requests need the token.
     """

@@ -26,7 +26,7 @@ from flodl_tw.web.responses import response_headers
 
 
 class StatusRequest(Request):
-    """A request that reports its progress to its connection."""
+    """A request that reports its body size and completion to StatusProtocol, which enforces the limits."""
 
     channel: StatusProtocol
 
@@ -163,7 +163,7 @@ class StatusProtocol(HTTPChannel):
     # Called by requests
 
     def getPeer(self) -> IPv4Address | IPv6Address:
-        """Return the client address known to the multiplexer. Unix sockets count as loopback."""
+        """Return the client's address, from the PROXY header if there is one. Unix sockets count as loopback."""
         return _address(self._peeker.peer, self._peeker.port or 0)
 
     def getHost(self) -> IPv4Address | IPv6Address:

@@ -1,4 +1,4 @@
-"""``GET /events``: the journal as server-sent events."""
+"""``GET /events``: the controller's event log as server-sent events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The channel factory for HTTP, which loads the web server lazily."""
+"""The protocol factory for HTTP connections on the controller's port. It loads the web server lazily."""
 
 from __future__ import annotations
 

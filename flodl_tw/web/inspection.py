@@ -60,7 +60,7 @@ async def collect_stacks(controller: Controller, query: Fields) -> dict[str, obj
 
 
 async def read_logs(controller: Controller, query: Fields) -> dict[str, object]:
-    """Return a rank's output in the last failed round and the latest one, starting at the query's ``offsets``."""
+    """Return a rank's output in the last failed round and the latest one, from the query's byte ``offsets``."""
     query.check_keys(("rank",), ("offsets",))
     rank = query.get_int("rank")
     offsets = query.get_optional("offsets", query.get_object) or Fields({})

@@ -86,7 +86,7 @@ class ControllerCollector(Collector):
         yield from self._collect_process()
 
     def _collect_events(self) -> Iterator[Metric]:
-        """Yield counters derived from the journal, so that they agree with the log."""
+        """Yield counters derived from the controller's events, so that they agree with the log."""
         counts = self._controller.event_counts
         events = counts.count_by_name()
         yield _counter("admissions", "Hosts admitted, counted once across restarts.", events[HostJoined.NAME])

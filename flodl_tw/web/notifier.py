@@ -16,7 +16,7 @@ BATCH_SECS: Final = 0.25
 
 
 class EventNotifier:
-    """Wakes waiters after new events. It subscribes to the journal only on demand."""
+    """Wakes waiters after new controller events. It subscribes to the events only on demand."""
 
     def __init__(self, clock: IReactorTime, journal: Journal) -> None:
         self.journal = journal

@@ -111,7 +111,7 @@ class StatusResource:
 
     @app.route("/state.json", methods=["GET"])
     def state(self, request: IRequest) -> Response:
-        """Serve the run state. The header advertises heartbeat support to agents."""
+        """Serve the run state. A response header tells agents that this controller supports heartbeats."""
         request.setHeader(HEARTBEAT_HEADER, b"1")
         return respond(request, 200, self.controller.state_json())
 

@@ -29,7 +29,7 @@ class ResponseChannel(Protocol):
         """Count the body as in flight until the connection closes."""
 
     def switch_channel(self, create_channel: Callable[[Peeker], IChannel]) -> None:
-        """Detach the connection from twisted.web, freeing the request, and hand it to a new channel."""
+        """Detach the connection from twisted.web, freeing the request, and hand it to another protocol."""
 
 
 class HasChannel(Protocol):

@@ -47,7 +47,10 @@ class RunJson:
 
     @property
     def etag(self) -> str:
-        """The ETag. It ignores clocks, byte counts and store keys, but tracks store waits, progress and idle time."""
+        """The ETag of ``run.json``. Timestamps, byte counts and writes to the PyTorch store do not change it.
+
+        It does change periodically while ranks train or wait for a store key, and while the join window is idle.
+        """
         run = self._controller.run
         current_round = run.round
         reported = progress = 0
@@ -109,7 +112,7 @@ class RunJson:
         return f'{encode_json(head)[:-1]},"members":[{",".join(members)}]}}'
 
     def _head(self) -> dict[str, object]:
-        """Return every field except the members."""
+        """Return every field of ``run.json`` except the list of hosts."""
         controller, run = self._controller, self._controller.run
         ledger, now = run.ledger, controller.clock.seconds()
         return {
