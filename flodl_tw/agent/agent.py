@@ -213,7 +213,7 @@ class Agent:
             self._workers.restore_files()
 
     async def _interruptible(self, step: Deferred[Result]) -> Result | Outcome:
-        """Return the result of ``step``, or the stop outcome if a signal cancels it."""
+        """Return the result of ``step``. If a signal stops the agent, cancel ``step`` and return the exit Outcome."""
         self._interrupt = step.cancel
         try:
             return await step
@@ -265,7 +265,7 @@ class Agent:
                 await link.shut_down(is_urgent=self._stop is not None)
 
     async def _join_when_name_is_free(self, max_hellos: int) -> tuple[JoinLink, LinkEvent]:
-        """Join, and retry for as long as the controller expects that a host with the same name may leave."""
+        """Join the run. If this host's name is taken, retry for the time that the controller's refusal specifies."""
         deadline = None
         while True:
             link, reply = await self._join(max_hellos)
@@ -449,7 +449,7 @@ class Agent:
         if names:
             self.log(f"overriding or removing inherited variables for the ranks: {', '.join(names)}")
         if assignment.group is None:
-            self.log("connected to flodl's native controller: torchrun's variables will not be set")
+            self.log("connected to flodl's native controller: torchrun's environment variables will not be set")
         elif assignment.group.heartbeats:
             link.start_heartbeats()
             if not (link.has_lease or self.hooks.has_local_controller):

@@ -104,7 +104,7 @@ class Connector:
         raise ConnectFailedError(f"cannot connect to {endpoint} after {attempts} ({last_reason})")
 
     async def connect_once(self, factory: Factory[ProtocolT]) -> ProtocolT:
-        """Try to connect once. Skip the ``on_resolved`` callback, which could start a second controller on the port."""
+        """Try to connect once. Skip ``on_resolved``, which ``flodl-tw launch`` uses to start a local controller."""
         return cast(ProtocolT, await self._try_once(factory, lambda addresses: None))
 
     async def _try_once(self, factory: IProtocolFactory, on_resolved: Callable[[Sequence[str]], None]) -> IProtocol:

@@ -12,7 +12,7 @@ from flodl_tw.agent.workers.spawn import Guardian
 class RankLease:
     """Permission to run ranks until ``secs`` after the last acknowledged heartbeat was sent.
 
-    The guardian process gets the same deadline. An expired lease stays expired until it is released.
+    The guardian (watchdog) process also enforces the deadline. An expired lease stays expired until it is released.
     """
 
     def __init__(self, clock: IReactorTime, guardian: Guardian, on_expiry: Callable[[], None]) -> None:

@@ -50,7 +50,7 @@ class ProgressReporter:
             try:
                 self.monitor.listen()
             except CannotListenError as error:
-                self.log(f"progress is not monitored: cannot open the probe's socket ({error.socketError})")
+                self.log(f"progress is not monitored: cannot open a Unix socket for the ranks ({error.socketError})")
 
     def stop(self) -> None:
         """Stop reporting, and kill the rank that hung, if any."""

@@ -1,4 +1,4 @@
-"""One attempt to resume a session on a new connection."""
+"""One attempt to resume this host's session with the controller after the control connection was lost."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ GOODBYE_SECS: Final = 3.0
 class ResumableLink(JoinLink):
     """Reconnects, resends unacknowledged frames and drops duplicate messages, so that the agent sees one connection.
 
-    An expired lease is delivered as RoundEnded.
+    If the controller is unreachable for ``--resume-timeout`` while ranks run, the agent receives RoundEnded.
     """
 
     def __init__(
@@ -268,7 +268,7 @@ class ResumableLink(JoinLink):
         self._lease.release()
 
     def close(self) -> None:
-        """Close the connection, unless ranks run under a lease: the controller then needs a report of their exit."""
+        """Close the connection. Keep a resumable session, so that the agent can still report that its ranks exited."""
         if self._key is None or self._has_unleased_ranks:
             self._key = None
             super().close()

@@ -57,7 +57,7 @@ def _reap_orphans() -> None:
 
 
 class AgentRunner:
-    """The agents in this process, which share a guardian, output and signal handling."""
+    """The agents in this process, which share a guardian (watchdog) process, output and signal handling."""
 
     def __init__(
         self, reactor: IReactor, environ: Mapping[str, str], stop_grace: float, *, shows_progress: bool = False
@@ -129,7 +129,7 @@ class AgentRunner:
         self._for_each_agent(lambda agent: agent.handle_signal(number))
 
     def close(self) -> None:
-        """Let the guardian exit, and flush the output. This may block for a few seconds."""
+        """Let the guardian (watchdog) process exit, and flush the output. This may block for a few seconds."""
         self._guardian.close()
         for number in STOP_SIGNALS:
             # Let another signal interrupt the flush.

@@ -33,7 +33,7 @@ Connect = Callable[[IProtocolFactory], Deferred[IProtocol]]
 
 
 class Tunnel(ServerFactory):
-    """The listener and its connections.
+    """A loopback listener that forwards each connection to the controller.
 
     ``preamble`` returns bytes that identify each connection to the controller. ``used`` holds the ports of earlier
     tunnels, which are not reused so that stale ranks cannot connect.

@@ -101,7 +101,10 @@ def _read_affinities(
     local_cpus = find_local_cpus(options.environ) if mode else {}
     cpus = [local_cpus.get(device.mask.partition(",")[0], frozenset()) for device in devices]
     if mode and not all(cpus):
-        warn("--numa-binding has no effect on ranks without an NVIDIA GPU near a usable CPU. Use --no-python numactl.")
+        warn(
+            "--numa-binding has no effect on ranks without an NVIDIA GPU, or whose GPU's NUMA node is unknown or "
+            "outside this process's CPU affinity. To bind them, use --no-python numactl OPTIONS python SCRIPT."
+        )
     if mode != "node" and any(cpus):
         warn(f"--numa-binding {mode} is applied as --numa-binding node.")
     return cpus

@@ -87,7 +87,7 @@ def _get_int(params: Parameters, key: str, maximum: int) -> int | None:
 def _load_token(
     params: Parameters, warn: Callable[[str], None]
 ) -> tuple[bytes | None, Callable[[], bytes | None] | None]:
-    """Return the token and a function that rereads its file. Unset the variable so that ranks do not inherit it."""
+    """Return the token and a function that rereads its file. Unset FLODL_JOIN_TOKEN to hide it from the ranks."""
     if "token" in params.config:
         problem = "command-line arguments are visible to all users"
         raise SettingError(f"{CONF} token", REDACTED, problem, f"use {CONF} token_file=FILE or {TOKEN_VARIABLE}")

@@ -21,7 +21,7 @@ _PATH_FLAGS = re.compile(r"-[uBO]*[EIsS][EIsSuBO]*")
 
 
 def find_program_nccl(program: Sequence[str], environ: Mapping[str, str]) -> tuple[int, int, int] | None:
-    """Return the version in a Python program's environment, or None if it is unknown."""
+    """Return the NCCL version installed in a Python program's environment, or None if it is unknown."""
     python = _find_interpreter(program, environ) if program else []
     if not python or "libnccl" in environ.get("LD_PRELOAD", ""):
         return None

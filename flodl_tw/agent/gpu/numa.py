@@ -15,7 +15,7 @@ PCI_DEVICES: Final = Path("/sys/bus/pci/devices")
 
 
 def find_local_cpus(environ: Mapping[str, str], devices: Path = PCI_DEVICES) -> dict[str, frozenset[int]]:
-    """Map each GPU's index and UUID to the nearby CPUs that this process may use. Omit GPUs of unknown location."""
+    """Map each GPU's index and UUID to the CPUs on its NUMA node, if known, that this process may use."""
     tool = Tool((*NVIDIA[:2], "--query-gpu=index,uuid,pci.bus_id"), environ)
     found = {}
     for line in tool.read_output(time.monotonic() + TOOL_TIMEOUT_SECS).splitlines():

@@ -93,7 +93,7 @@ def parse_amd(text: str) -> list[Gpu]:
 
 
 def parse_amd_smi(static: str, listed: str) -> list[Gpu]:
-    """Parse amd-smi's JSON. The GPUs are in HIP order if ``listed`` has their node IDs."""
+    """Parse the JSON of ``amd-smi static`` and ``amd-smi list``. Use HIP's GPU order if ``listed`` has node IDs."""
     nodes = {number: gpu.get("node_id") for number, gpu in _by_number(listed).items()}
     found: dict[int, Mapping[str, str]] = {}
     for number, gpu in _by_number(static).items():

@@ -1,4 +1,4 @@
-"""Decides which programs and variables a fork server can handle."""
+"""Decides which programs and environment variables a fork server can handle."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def list_preloads(extra: Sequence[str]) -> tuple[str, ...]:
 
 
 def is_set_after_fork(name: str) -> bool:
-    """Return whether the variable depends on the rank or the round."""
+    """Return whether the environment variable depends on the rank or the round."""
     return is_per_rank(name) or name in _READ_AT_CONNECT
 
 

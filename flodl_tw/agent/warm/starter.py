@@ -55,7 +55,7 @@ class WarmStarter:
         self._poll.clock = self.reactor
 
     def start(self, environ: Mapping[str, str]) -> None:
-        """Start a server for ranks that are expected to have ``environ``."""
+        """Start a fork server for ranks that are expected to have ``environ``."""
         self._environ = environ
         self._renew_server()
         self._poll.start(POLL_SECS, now=False)
@@ -63,7 +63,7 @@ class WarmStarter:
     def start_round(self, number: int) -> None:
         self._logged.clear()
         if not number:
-            self._cold_reason = "the first round records which variables the program sets before its imports"
+            self._cold_reason = "the first round records which environment variables are set before each import"
 
     def spawn(
         self, index: int, protocol: IProcessProtocol, argv: Sequence[str], environ: Mapping[str, str], stdin: int | None
@@ -117,7 +117,7 @@ class WarmStarter:
             await server.process.ended.wait()
 
     def _renew_if_stale(self) -> str | None:
-        """Replace a server that cannot serve this round, and return why."""
+        """Replace the fork server if it is missing or its environment or files are outdated. Return why, or None."""
         server, reason = self._server, None
         if server is None:
             reason = "there is no fork server"

@@ -1,4 +1,4 @@
-"""Builds the environment for ranks and the relay."""
+"""Builds the environment for ranks and flodl's relay process."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ def relay_environ(base: Mapping[str, str], spec_hex: str, host: str) -> dict[str
 
 
 def find_overridden_variables(base: Mapping[str, str], assignment: Assignment, *, own_store: bool = False) -> list[str]:
-    """Return the sorted names of inherited variables that the agent overrides or removes."""
+    """Return the sorted names of inherited environment variables that the agent overrides or removes."""
     store = _store_variables(assignment, base, own_store=own_store)
     return sorted(name for name, value in base.items() if is_launcher_variable(name) or store.get(name, value) != value)
 
 
 def _store_variables(assignment: Assignment, environ: Mapping[str, str], *, own_store: bool) -> dict[str, str]:
-    """Return the variables that locate the store, if any, on the controller or on rank 0's host."""
+    """Return the environment variables that locate torch's store, if any, on the controller or on rank 0's host."""
     group = assignment.group
     if group is not None and own_store and group.rank0_address:
         return {"MASTER_ADDR": group.rank0_address, "MASTER_PORT": environ.get("MASTER_PORT") or OWN_STORE_PORT}

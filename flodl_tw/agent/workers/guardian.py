@@ -1,4 +1,4 @@
-"""A watchdog process that terminates the ranks if their agent is killed or frozen, or their lease expires.
+"""A watchdog process that terminates the ranks if their agent is killed or frozen, or ``--resume-timeout`` expires.
 
 usage: guardian.py GRACE_SECONDS [PREFIX [AGENT_PID CONTROLLER]]
 
@@ -166,7 +166,7 @@ class Sessions:
 
 
 def get_boot_time() -> float:
-    """Return a monotonic time that includes system suspend, during which a lease must keep running."""
+    """Return a monotonic time that includes system suspend, which counts toward ``--resume-timeout``."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -196,7 +196,7 @@ class Deadlines:
         return max(0.0, min(self._grace, self._kill_at - now))
 
     def poll(self, now: float, *, is_suspended: bool) -> bool:
-        """Return whether a deadline has passed. The watchdog pauses while the guardian or the ranks are suspended."""
+        """Return whether a deadline has passed. The frozen-agent timer pauses while the job is suspended."""
         if not is_suspended:
             self._watchdog_secs -= min(now - self._polled_at, 2 * DEADLINE_POLL_SECS)
         self._polled_at = now
@@ -316,7 +316,7 @@ def monitor_signals() -> None:
 def _is_ancestor(sender: int) -> bool:
     """Return whether ``sender`` is an ancestor. PID 0, a sender outside the container, always counts.
 
-    This excludes ``pkill -f flodl-tw``, which does not reach the ranks.
+    An ancestor, such as systemd, is assumed to signal the ranks too. Other senders, such as ``pkill``, may not.
     """
     pid = os.getppid()
     while pid not in (0, sender):

@@ -24,7 +24,7 @@ def _get_dir_prefix() -> str:
 
 
 def error_path_prefix() -> str | None:
-    """Return the path prefix that the guardian cleans up, or None if there is no temporary directory."""
+    """Return the path prefix of this agent's error file directories, or None if there is no temporary directory."""
     try:
         return os.path.join(tempfile.gettempdir(), _get_dir_prefix())
     except OSError:

@@ -12,7 +12,7 @@ _SIGNATURE_LINE = re.compile(r"flodl-model-sig: ([0-9a-f]{64})")
 
 
 class SignatureReader:
-    """Finds the signature among the lines that a probed program prints."""
+    """Finds the model signature in a flodl program's output."""
 
     signature: bytes | None = None
 

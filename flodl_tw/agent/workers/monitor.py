@@ -47,7 +47,7 @@ class _Rank:
 
     @property
     def probe(self) -> ProbeLink | None:
-        """The probe of the training process. A shell script can start several interpreters."""
+        """The connection to this rank's progress probe. If it runs several interpreters, prefer the one that trains."""
         return max(reversed(self.probes), key=lambda p: (p.state in (STARTING, ACTIVE), p.is_open), default=None)
 
     @property
@@ -92,11 +92,11 @@ class RankMonitor(Factory[ProbeLink]):
 
     @property
     def has_progress(self) -> bool:
-        """Whether a probe has reported a collective."""
+        """Whether any rank has reported a torch.distributed collective."""
         return any(any(probe.counters.values()) for rank in self._ranks.values() for probe in rank.probes)
 
     def listen(self) -> None:
-        """Enable the probe. Raise CannotListenError if descriptors are exhausted."""
+        """Listen on the Unix socket where ranks report progress. Raise CannotListenError if out of file descriptors."""
         factory: Factory[Any] = self
         self._port = cast(IReactorUNIX, self._clock).listenUNIX("\0" + self._address, factory, 256, 0o600, False)
 
@@ -104,7 +104,7 @@ class RankMonitor(Factory[ProbeLink]):
         return ProbeLink(self._register)
 
     def get_variables(self, rank: int, environ: Mapping[str, str]) -> dict[str, str]:
-        """Return the variables to add to a rank's ``environ`` to start the probe."""
+        """Return the environment variables that make a rank's Python start a thread that reports its progress."""
         if self._port is None:
             return {}
         path = os.pathsep.join(filter(None, (PROBE_DIRECTORY, environ.get("PYTHONPATH"))))
@@ -114,14 +114,14 @@ class RankMonitor(Factory[ProbeLink]):
         self._ranks[rank] = _Rank(child, self._clock.seconds())
 
     def poll(self) -> None:
-        """Request every probe's counters, in random order: the first one polled would look like a straggler."""
+        """Request each rank's collective counts, in random order: a rank always polled first would seem to lag."""
         probes = self._list_probes()
         random.shuffle(probes)
         for probe in probes:
             probe.poll()
 
     def sample(self) -> list[tuple[int, RankSample]]:
-        """Return each rank's number of collectives since the last call, and its sample."""
+        """Return each rank's number of collectives since the last call, and its process state and resource use."""
         return [rank.sample(self._clock.seconds()) for rank in self._ranks.values()]
 
     def get_stack(self, rank: int) -> Deferred[RankStack]:

@@ -1,4 +1,4 @@
-"""The agent's side of the connection to a rank's probe (``probe/sitecustomize.py``)."""
+"""The agent's side of the connection to a rank's progress probe (``probe/sitecustomize.py``)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _DUMP_LINE: Final = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+) in (?
 
 
 class ProbeLink(LineOnlyReceiver):
-    """A connection to one probe. Only one request of each kind is in flight, so none pile up for a stuck rank."""
+    """A connection to a rank's progress probe. One request per kind is in flight, so none pile up if the rank hangs."""
 
     delimiter = b"\n"
     MAX_LENGTH = 1 << 20

@@ -206,7 +206,7 @@ class Children:
         self._watch(min(POLL_SECS, self.grace))
 
     def kill(self) -> None:
-        """End the grace period now."""
+        """Send SIGKILL to the remaining processes without waiting for the grace period to end."""
         self._kill_at = self.clock.seconds()
         self._watch()
 

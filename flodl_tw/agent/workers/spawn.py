@@ -1,4 +1,4 @@
-"""Starts each child in its own session, registered with the guardian before its program runs."""
+"""Starts each child in its own Unix session, registered with the guardian (watchdog) before its program runs."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ class Guardian(ProcessProtocol):
         return guardian.get_boot_time()
 
     def set_lease(self, expires_at: float | None, *, has_signalled: bool = False) -> None:
-        """Make the guardian stop all sessions when a lease expires. Set ``has_signalled`` if SIGTERM was sent."""
+        """Make the guardian stop all ranks at ``expires_at``, if set. Set ``has_signalled`` if SIGTERM was sent."""
         command, delay = ("k", self._grace) if has_signalled else ("t", 0)
         self._lease_command = command, 0 if expires_at is None else int((expires_at + delay + LEASE_SLACK_SECS) * 1000)
         self._send_deadline(*self._lease_command)
@@ -165,7 +165,7 @@ class Guardian(ProcessProtocol):
     def childDataReceived(self, number: int, data: bytes) -> None:
         if guardian.FENCED in data:
             self._fenced.update(session for session, _ in self.sessions.known())
-            self._log("the guardian stopped the ranks, because this agent did not respond or its lease expired")
+            self._log("the guardian process stopped the ranks, because this agent froze or --resume-timeout expired")
         self._job_signal_times |= dict.fromkeys(data, self._reactor.seconds())
 
     def forward_signal(self, number: int, forward: Callable[[], None]) -> None:

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 
 def diff_environ(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str | None]:
-    """Return the changed variables, with None for those that were removed."""
+    """Return the changed environment variables, with None for those that were removed."""
     return {name: after.get(name) for name, _ in before.items() ^ after.items()}
 
 
@@ -38,7 +38,7 @@ def list_directory(path: str) -> list[str]:
 
 
 def find_shadowing_file(names: set[str], path: list[str], new_entries: Iterable[str]) -> str | None:
-    """Return a file in ``new_entries`` that a cold rank would import from ``path`` instead of a loaded module."""
+    """Return a file that shadows a preloaded module now that the search ``path`` has ``new_entries``, or None."""
     for name in names & {file.partition(".")[0] for entry in new_entries for file in list_directory(entry)}:
         spec = PathFinder.find_spec(name, path)
         loaded = getattr(sys.modules.get(name), "__file__", None)

@@ -182,7 +182,7 @@ class Server:
         return next((f"{file} changed" for file, status in self._files.items() if _stat(file) != status), None)
 
     def _find_conflict(self, request: dict[str, Any]) -> str | None:
-        """Return why this rank cannot be forked, assuming that it sets the same variables as in its last cold start."""
+        """Return why this rank cannot be forked, assuming that it repeats the environment changes it last reported."""
         start = environ = imports.merge_environ(os.environ, request["differences"])
         for preload in self._preloads:
             if preload.name in request["changes"]:

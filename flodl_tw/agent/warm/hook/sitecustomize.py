@@ -16,7 +16,7 @@ DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 
 
 class ImportObserver:
-    """A ``sys.meta_path`` entry that reports which variables the program changed before it imported each module."""
+    """A ``sys.meta_path`` entry that reports which environment variables the program changed before each import."""
 
     def __init__(self, path: str, *modules: str) -> None:
         self._path = path

@@ -136,7 +136,7 @@ class Probe:
 
 
 def _install() -> None:
-    """Restore the search path and the environment, which keeps the probe out of subprocesses, and start it."""
+    """Start the progress probe. Remove it from ``sys.path`` and the environment so that subprocesses do not load it."""
     directory = os.path.dirname(__file__)
     sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != directory]
     entries = [entry for entry in os.environ.pop("PYTHONPATH", directory).split(os.pathsep) if entry != directory]
