@@ -1,6 +1,6 @@
-"""Compatibility layer: released import paths that have moved, and released names that have changed.
+"""Compatibility layer: keeps the import paths and names of earlier releases working.
 
-Nothing else in the package uses these names. ``tests/compat`` checks them against both releases.
+Nothing else in the package uses these names. ``tests/compat`` checks them against those releases.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ OPTION_DEFAULTS: Final = {
 
 
 def legacy_getattr(module_name: str) -> Callable[[str], Any]:
-    """Return a module-level ``__getattr__`` that resolves the released names of a module."""
+    """Return a module-level ``__getattr__`` that resolves the names that the module had in earlier releases."""
     old_path = module_name.removeprefix("flodl_tw.")
 
     def resolve(name: str) -> Any:
@@ -120,7 +120,7 @@ def legacy_getattr(module_name: str) -> Callable[[str], Any]:
 
 
 class _MovedModuleImporter:
-    """Creates a forwarding module for a released path that no longer has a file."""
+    """Creates a forwarding module for an earlier release's import path that no longer has a file."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         package, _, rest = name.partition(".")
@@ -135,5 +135,5 @@ class _MovedModuleImporter:
 
 
 def install() -> None:
-    """Make the released paths importable. The importer goes last, so it sees only imports that would fail."""
+    """Make earlier releases' module paths importable, with a finder that sees only imports that would fail."""
     sys.meta_path.append(_MovedModuleImporter())

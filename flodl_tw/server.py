@@ -66,7 +66,7 @@ _log = Logger()
 
 
 def _close_stale_forwards(channel: ForwardFactory, event: Event) -> None:
-    """Disconnect the previous round's ranks, so that they cannot reach the new round's backend."""
+    """Disconnect the previous round's ranks, so that they cannot reach the new round's upstream server."""
     if isinstance(event.payload, WorldForming) and event.payload.round:
         channel.abort_all()
 
@@ -236,7 +236,7 @@ class ControllerServer(MultiService):
     # Port handover
 
     def why_keep_port(self) -> str | None:
-        """Return the reason why a handover would disrupt hosts, or None if it is safe."""
+        """Return the reason why passing the port to a new controller would disrupt hosts, or None if it is safe."""
         run = self.controller.run
         if run.is_open and run.links:
             return f"{format_count(len(run.links), 'host')} in its open join window would be disconnected"

@@ -95,7 +95,7 @@ class ControllerSettings:
         """Build settings from ``twistd flodl-controller`` options (strings or numbers by long name).
 
         Missing and None options use their defaults; ``environ`` defaults to empty. Invalid ones raise SettingError.
-        With ``variables``, ``FLODL_TW_*`` variables in ``environ`` supply missing options.
+        With ``variables``, ``FLODL_TW_*`` environment variables in ``environ`` supply missing options.
         """
         for name in options:
             if name not in opt.NAMES:
@@ -265,7 +265,7 @@ def read_rounds(options: OptionReader, scale: float, limits: Limits) -> RoundSet
 
 
 def read_hangs(options: OptionReader) -> HangSettings:
-    """Return the hang limits. They depend on the program, so the network timeout scale does not apply."""
+    """Return the hang timeouts. They depend on the training program, so ``FLODL_NET_TIMEOUT_SCALE`` does not apply."""
     timeout = options[shared.HANG_TIMEOUT]
     startup = options.get(shared.HANG_STARTUP_TIMEOUT, timeout and max(timeout, shared.HANG_STARTUP_TIMEOUT.default))
     return HangSettings(timeout or None, startup or None)

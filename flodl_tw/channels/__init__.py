@@ -1,1 +1,1 @@
-"""The protocols served on the shared port: join, rendezvous, store and preamble."""
+"""The protocols served on the shared port: host joins, NCCL rendezvous, torch's store and tunnel headers."""

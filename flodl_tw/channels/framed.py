@@ -76,7 +76,7 @@ class FramedProtocol(Protocol, ABC):
         self._handle_disconnect(lost=not reason.check(ConnectionDone))
 
     def mark_identified(self) -> None:
-        """Cancel the hello deadline and lower the frame size limit."""
+        """Mark the handshake as complete: cancel its timeout and apply the smaller size limit of later frames."""
         self.is_identified = True
         self._hellos.stop(self)
         self.peeker.mark_identified()

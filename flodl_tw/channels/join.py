@@ -130,7 +130,7 @@ class JoinProtocol(FramedProtocol):
         return self.peeker.tunnel_address is not None
 
     def send_world(self, world: World, member: Member, ranks: range) -> None:
-        """Send the host its assignment, with the controller address that it connected to."""
+        """Send the host its assigned ranks and the address at which they can reach the controller."""
         address = self.peeker.tunnel_address or self.peeker.destination
         envelope = world.envelope_hex(member, ranks, *address)
         self._send(self._salt, WorldFormed(envelope, world.relay_spec_hex(member, ranks, *address)))
@@ -320,7 +320,7 @@ class JoinProtocol(FramedProtocol):
 
 
 def _diagnose_auth_failure(frame: Frame, credentialed: bool) -> tuple[DropReason, str, str]:
-    """Return the close reason, a summary and a log message for a frame with an invalid tag."""
+    """Return the close reason, a summary and a log message for a frame with an invalid HMAC."""
     if not credentialed:
         message = "authentication failed: it probably uses a token, but admission is open; join without a token"
         return DropReason.WRONG_TOKEN, "a token although admission is open", message

@@ -34,7 +34,7 @@ class PreambleFactory:
             peeker.authorized_store = self._authenticate(frame, preamble)
 
     def _authenticate(self, frame: Frame, preamble: RankPreamble) -> WorldStore:
-        """Verify that an agent of the current round signed the preamble, and return that round's store."""
+        """Verify that an agent of the current round signed the tunnel's header, and return that round's store."""
         run = self._controller.run
         member, store = run.ledger.member(preamble.host), run.store
         if store is None or member is None or member not in run.links or not run.links[member].verify_frame(frame):

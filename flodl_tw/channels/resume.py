@@ -1,4 +1,4 @@
-"""The join channel under ``--resume-timeout``: a connection can also continue an existing session."""
+"""The join channel under ``--resume-timeout``: a disconnected host can reconnect and keep its ranks."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class ResumeProtocol(JoinProtocol):
         elif not frame.verifies(session.state.key):
             self._refuse_resume("it failed authentication")
         elif request.epoch > self._registry.epoch:
-            self._refuse_resume("the host has connected to a later controller, so this one's run record is outdated")
+            self._refuse_resume("the host has connected to a newer controller, so this controller's state is outdated")
         else:
             self._request, self.version, self._salt = request, frame.version, session.state.key
             self._challenge(frame, bytes.fromhex(request.nonce))
@@ -86,7 +86,7 @@ class ResumeProtocol(JoinProtocol):
     def _handle_resume_proof(self, request: Resume, frame: Frame) -> None:
         session, tls = self._registry.sessions.get(request.session), self._factory.tls
         if session is None or frame.kind is not FrameKind.PROOF or not frame.verifies(self._salt):
-            self._refuse_resume("it failed the challenge; this is probably a replay")
+            self._refuse_resume("it failed the authentication challenge; this is probably a replay")
         elif tls is not None and (refusal := tls.check_host_certificate(self.peeker.transport, session.state.host)):
             self._refuse_resume(refusal.reason)
         else:

@@ -75,7 +75,7 @@ class StoreFactory:
         return None
 
     def enqueue(self, client: StoreProtocol) -> None:
-        """Queue a client for a later reactor iteration."""
+        """Schedule a client's unsent replies and buffered queries for a later reactor iteration."""
         self._queued.append(client)
         self._schedule()
 
@@ -254,7 +254,7 @@ class StoreProtocol:
         self.peeker.close()
 
     def _detach(self) -> None:
-        """End the session. Its waits are cancelled, but its keys remain."""
+        """Remove this client from the store. Its pending waits are cancelled, but the keys that it set remain."""
         session, self._session = self._session, None
         self._unsent.clear()
         if session is None:

@@ -30,24 +30,24 @@ _log = Logger()
 
 
 class IRunStore(Interface):
-    """Durable storage for one record, owned by one controller at a time. Methods block, and may raise OSError."""
+    """Durable storage for a run's state, owned by one controller at a time. Methods block, and may raise OSError."""
 
-    location = Attribute("The name of the record in messages.")
+    location = Attribute("Where the run state is saved, such as a file path, for use in log and error messages.")
 
     def load() -> bytes | None:
-        """Take ownership and return the record, or None if there is none."""
+        """Lock out other controllers and return the saved run state, or None if there is none."""
 
     def save(data: bytes) -> None:  # noqa: N805  interface methods have no self
-        """Replace the record atomically, and return once it would survive a power failure."""
+        """Replace the saved run state atomically, and return once it would survive a power failure."""
 
     def close() -> None:
-        """Release ownership."""
+        """Release the lock, so that another controller can load the saved run state."""
 
 
 class FailoverService(Service):
-    """Writes the record on ``disk``, one batch of changes at a time.
+    """Saves the run's state to ``store`` so that a restarted controller can resume it. ``disk`` runs the writes.
 
-    The constructor restores ``controller``, and raises SettingError if the record cannot be read or replaced.
+    The constructor restores ``controller``, and raises SettingError if the saved state cannot be read or replaced.
     """
 
     def __init__(self, controller: Controller, store: IRunStore, disk: FileIoExecutor) -> None:

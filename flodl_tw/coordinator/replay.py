@@ -29,11 +29,11 @@ Message = TypeVar("Message")
 
 
 class ReplayError(Exception):
-    """The launcher did not form the same world as the controller."""
+    """flodl's launcher (the ``--coordinator`` program) did not accept the controller's hosts and rank assignments."""
 
 
 class _HostLink(Protocol):
-    """The join connection that represents one host."""
+    """A connection on which the controller joins flodl's launcher on behalf of one host."""
 
     transport: ITCPTransport
 
@@ -89,7 +89,7 @@ class WorldReplay:
         }
 
     async def form(self, port: int) -> LaunchSettings:
-        """Join flodl's launcher on behalf of every host. Return the launch settings, updated with its values."""
+        """Join flodl's launcher on behalf of every host. Return the launch settings, updated from its reply."""
         # The launcher assigns ranks in order of arrival, so hosts join one at a time.
         for member, ranks in self._world.assignments:
             link = _HostLink(member.host, JoinClient(member.offer.version, self._world.salt))
@@ -119,7 +119,7 @@ class WorldReplay:
             self._unsent_exits.append((host, rank, code))
 
     def close(self) -> None:
-        """Close every connection, which makes ``join()`` return in the ``--coordinator`` program."""
+        """Close every connection, so that the ``--coordinator`` program stops waiting for training to finish."""
         for link in self._links.values():
             link.transport.loseConnection()
 

@@ -68,7 +68,7 @@ class CoordinatorSession:
         self._run.coordinator_exited(self._round, process.exit_code, failure, can_restart=can_restart)
 
     def finish(self) -> None:
-        """Let the program run its code after ``join()``, now that every rank has exited."""
+        """Give the ``--coordinator`` program time to run its post-training code, now that every rank has exited."""
         if self._process is not None and self._process.exit_code is None:
             self._is_finishing = True
             self.replay.close()

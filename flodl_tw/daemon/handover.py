@@ -69,7 +69,7 @@ def _short_path(directory: Path, name: str) -> Iterator[str]:
 
 
 def find_predecessor(directory: Path) -> PredecessorClient | None:
-    """Connect to the port's owner, or else to a draining controller. Raise SettingError if it refuses the handover."""
+    """Connect to the controller that ``--drain`` replaces, if any. Raise SettingError if it refuses the handover."""
     for name in (ACTIVE_SOCKET, DRAINING_SOCKET):
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
@@ -85,7 +85,7 @@ def find_predecessor(directory: Path) -> PredecessorClient | None:
 
 
 class _PredecessorExitedError(Exception):
-    """The predecessor exited during a request."""
+    """The controller being replaced exited during a handover request."""
 
 
 class PredecessorClient:
@@ -149,13 +149,13 @@ class PredecessorClient:
         return RankRouter(reactor, controller, self).route
 
     def send_connection(self, data: bytes, *descriptors: int) -> None:
-        """Send a connection. Raise BlockingIOError if the peer's queue is full, or OSError if it has exited."""
+        """Pass a socket to the old controller. Raise BlockingIOError if its queue is full, or OSError if it exited."""
         socket.send_fds(self.sock, [data], descriptors)
 
 
 @implementer(IWriteDescriptor)
 class RankRouter:
-    """Passes rank connections to the predecessor as fast as it reads them.
+    """Passes connections from the old controller's ranks back to that controller (``--drain``).
 
     Linux queues only ten datagrams and thousands of ranks may connect at once, so the rest wait here, paused.
     """
@@ -167,7 +167,7 @@ class RankRouter:
         self._waiting: deque[tuple[MonitoredServer, bytes]] = deque()
 
     def route(self, peeker: Peeker, transport: ITransport, head: bytes) -> bool:
-        """Queue the connection if it may belong to the predecessor's world, and return whether it was queued."""
+        """Queue the connection for the old controller if it may be from one of its ranks. Return True if queued."""
         current_round = self._controller.run.round
         # A TLS session cannot move between processes. An adopted connection has a different transport type.
         if peeker.authorized_store is not None or not isinstance(transport, MonitoredServer):
@@ -213,7 +213,7 @@ class RankRouter:
 
 
 class _AdoptedConnectionFactory(ServerFactory):
-    """Factory for one connection whose PROXY header and first bytes were read by the successor."""
+    """Factory for one connection that the new controller accepted, partly read and passed back to this one."""
 
     peeker: Peeker
 

@@ -196,7 +196,7 @@ def _reload(server: ControllerServer, log: LogOutput | None) -> None:
 
 
 def _load_state(settings: ControllerSettings, bound: socket.socket) -> ControllerSettings:
-    """Add a stored token if one is needed but not configured, and run history if a state directory is set."""
+    """Return ``settings`` with the state directory's token and history path filled in, if they are needed."""
     can_resume = bool(settings.run.rounds.resume_secs)
     is_private = sockets.is_bound_to_loopback(bound) and not (settings.loopback_needs_token or can_resume)
     needs_token = not (settings.token or settings.open_admission or is_private)
@@ -225,7 +225,7 @@ def _load_state(settings: ControllerSettings, bound: socket.socket) -> Controlle
 
 
 def _stop_with_status(result: RunEnd, server: ControllerServer) -> None:
-    """Exit with the run's status, or 0 after a handover: a restart by systemd would take the port back."""
+    """Exit with the run's status, or 0 if another controller took the port, so systemd does not restart this one."""
     from twisted.internet import reactor
 
     if not server.running:

@@ -1,1 +1,1 @@
-"""Proxies channels to their backends."""
+"""Proxies connections from the controller's port to upstream servers (backends), chosen by protocol (channel)."""

@@ -1,4 +1,4 @@
-"""The backends of a forwarded channel: failover order and reachability."""
+"""The upstream servers (backends) to which connections are forwarded: failover order and reachability."""
 
 from __future__ import annotations
 

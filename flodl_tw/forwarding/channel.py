@@ -134,7 +134,7 @@ class ForwardedConnection(ABC):
     @property
     @abstractmethod
     def bytes_up(self) -> int:
-        """Bytes sent to the backend, including the channel's magic."""
+        """Bytes sent to the backend, including the first four, which selected the channel."""
 
     @property
     @abstractmethod

@@ -43,7 +43,7 @@ class ForwardFactory(ForwardedChannel):
         mux.at_close(self._monitor.stop)
 
     def extend_client_timeout(self) -> None:
-        """Make an unreachable host's connections time out later than its join connection."""
+        """Lengthen forwarded connections' TCP timeout, so that a dead host's control connection times out first."""
         limits = self.mux.limits
         # An idle connection's timeout counts from its last keepalive, up to keepalive_idle before the failure.
         # The join connection's timeout is checked once per keepalive_interval; the second interval is a margin.

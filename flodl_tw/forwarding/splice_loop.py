@@ -41,7 +41,7 @@ _log = Logger()
 
 
 class SocketPair(Protocol):
-    """The owner of a pair of sockets."""
+    """Callbacks through which the splice loop reports on one forwarded connection's two sockets."""
 
     def buffer_flushed(self) -> None:
         """Handle a direction's buffer becoming empty. May be called repeatedly."""

@@ -64,7 +64,7 @@ class SpliceContext:
 
 @implementer(IChannel)
 class SplicedConnection(ForwardedConnection):
-    """Connects a client's socket to a backend, and stands in for the peeker's transport."""
+    """Connects a client's socket to a backend, and replaces the client's Twisted transport."""
 
     __slots__ = ("_attempt", "_backend", "_context", "_has_backend_socket", "_head", "_is_closed", "down", "up")
 

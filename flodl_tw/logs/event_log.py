@@ -46,7 +46,7 @@ class LineFile(Appender):
             raise OSError(errno.EINVAL, "not a regular file")
 
     def _report_failure(self, error: OSError) -> None:
-        hint = "check the disk; the run continues and the next event retries"
+        hint = "check the disk; the run continues and writing is retried at the next event"
         _log.error("{name} cannot be written ({error}): {hint}", name=self._name, error=error.strerror, hint=hint)
 
     def _report_recovery(self, lost: int) -> None:

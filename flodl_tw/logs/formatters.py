@@ -16,7 +16,7 @@ def format_text(event: LogEvent) -> str | None:
 
 
 def format_json(event: LogEvent) -> str | None:
-    """Return one JSON line per attached run event, or a single line for an ordinary log message."""
+    """Format a Twisted log event as one JSON line, or as one line per run event in its ``happened`` field."""
     if run_events := event.get("happened"):
         return "".join(format_event_line(run_event) + "\n" for run_event in run_events)
     text = eventAsText(event, includeTimestamp=False, includeSystem=False)

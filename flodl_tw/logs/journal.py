@@ -62,7 +62,7 @@ class Journal:
         return list(islice(self._recent, len(self._recent) - missing, None))
 
     def flush(self) -> None:
-        """Log the batched joins. Call this at the end of a reactor iteration."""
+        """Log the buffered ``HostJoined`` events as one line. Call this at the end of a reactor iteration."""
         self._lines.flush()
 
 

@@ -1,4 +1,4 @@
-"""The events that ``run`` and ``launch`` print. They hide the rest, which would repeat their agents' messages."""
+"""The controller events that ``flodl-tw run`` and ``launch`` print. Other events would repeat the agents' messages."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The multiplexer, which routes each connection by its first four bytes (the magic).
 
-The peeker remains the transport's protocol and passes every byte, including the magic, to the channel.
+A ``Peeker`` reads them, remains the transport's protocol and passes every byte, including the magic, to the channel.
 Authentication is left to the channel.
 """
 
@@ -94,7 +94,7 @@ class MuxFactory(ServerFactory):
         return len(self._connections)
 
     def buildProtocol(self, addr: IAddress | None) -> Peeker:  # type: ignore[override]  # a peeker is an IProtocol
-        """Build a peeker. A non-TCP address counts as loopback."""
+        """Build the protocol that routes a new connection by its first bytes. A non-TCP address counts as loopback."""
         peer = internet_address(addr)
         if peer is None:
             return Peeker(self, classify(LOOPBACK), None)
@@ -203,7 +203,7 @@ class MuxFactory(ServerFactory):
             peeker.transport.abortConnection()
 
     def _evict_pending(self, count: int) -> None:
-        """Free descriptors so that idle connections cannot block hosts and the operator."""
+        """Drop up to ``count`` connections that are awaiting a handshake, to free descriptors for new clients."""
         for _ in range(count):
             evicted = self.pending.find_evictable(include_young=True)
             if evicted is None:

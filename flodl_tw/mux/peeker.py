@@ -77,7 +77,7 @@ class IChannel(Interface):
         """Attach to the transport."""
 
     def dataReceived(data: bytes) -> None:
-        """Handle data. The first call includes the channel's magic."""
+        """Handle data. The first call includes the four bytes that selected the channel."""
 
     def readConnectionLost() -> None:
         """Handle EOF from the peer. The transport is still writable."""
@@ -124,7 +124,7 @@ DivertCallback = Callable[["Peeker", ITransport, bytes], bool]
 
 
 class Mux(Protocol):
-    """The part of the multiplexer that peekers use."""
+    """The part of the multiplexer that each connection's ``Peeker`` protocol uses."""
 
     clock: IReactorTime
     limits: Limits
@@ -149,7 +149,10 @@ class Mux(Protocol):
 
 @implementer(IChannel, IProtocol, IHalfCloseableProtocol)
 class Peeker:
-    """One connection. It is pending until it has been routed and its channel calls ``mark_identified``."""
+    """Reads a connection's first four bytes, then passes all its data to the handler (channel) that they select.
+
+    The limits on connections awaiting a handshake apply until that handler calls ``mark_identified``.
+    """
 
     __slots__ = (
         *("__weakref__", "_channel", "_is_dropped", "_destination", "_mux", "_head"),
@@ -201,7 +204,7 @@ class Peeker:
 
     @property
     def destination(self) -> tuple[str, int]:
-        """The controller address that the peer connected to and its ranks use. A Unix socket counts as loopback."""
+        """The controller address and port that the peer connected to. A Unix socket counts as loopback."""
         if self.target is not None:
             return _normalize_destination(self.target)
         if self._destination is None:

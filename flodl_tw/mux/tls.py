@@ -33,7 +33,7 @@ class ServerTlsStream(TlsStream):
     """Everything received before the first response is sent."""
 
     def feed_head(self, head: bytes) -> None:
-        """Pass the bytes that the peeker has already read to OpenSSL."""
+        """Give OpenSSL the initial bytes that were read to detect TLS."""
         self._hello = head
         self._incoming.write(head)
 

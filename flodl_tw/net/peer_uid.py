@@ -1,4 +1,4 @@
-"""Finds the user who owns a local peer's socket, to restrict rank channels to one user."""
+"""Finds the user who owns a local peer's socket, so that other users cannot connect as ranks."""
 
 from __future__ import annotations
 

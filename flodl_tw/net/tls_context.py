@@ -128,7 +128,7 @@ class ServerIdentity:
         return context
 
     def _inspect_certificate(self, path: str) -> None:
-        """Record the pin and expiry, and warn if the certificate is not currently valid."""
+        """Record the certificate's public key hash and expiry time, and warn if it is not currently valid."""
         certificate = load_certificate(_read_first_certificate(path))
         self.pin = hash_public_key(certificate).hex()
         valid_from, self._expires_at = certificate.not_valid_before_utc, certificate.not_valid_after_utc

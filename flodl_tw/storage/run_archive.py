@@ -218,7 +218,7 @@ class RunArchive(Service):
         self._submit_essential(path, lambda: self._replace(path, text))
 
     def _submit_essential(self, path: Path, work: Callable[[], None]) -> None:
-        """Submit a job with a callback, which prevents a full queue from dropping it."""
+        """Queue file I/O that must not be dropped. A full queue keeps only jobs with a callback, so pass a no-op."""
         self._disk.submit(path, work, lambda done: None)
 
     def _replace(self, path: Path, text: str) -> None:

@@ -15,7 +15,7 @@ from flodl_tw.storage.state_dir import open_lock
 
 @implementer(IRunStore)
 class FileRunStore:
-    """A locked, private file. Its path has no host name, so that a replacement machine finds it."""
+    """Saves run state in a locked, private file. Its path has no host name, so that a replacement machine finds it."""
 
     def __init__(self, state_dir: Path, port: int) -> None:
         self._path = state_dir / f"{port}.failover" / "record.jsonl"

@@ -62,7 +62,7 @@ def state_dir_path(base: Path, port: int) -> Path:
 
 
 def get_lock(directory: Path) -> int | None:
-    """Return the lock's descriptor, or None on a file system without locks."""
+    """Return the descriptor of the state directory's lock file, or None on a file system without locks."""
     return _locks.get(directory)
 
 

@@ -183,7 +183,7 @@ class OutputWriter:
 
 
 def _identify_destination(fd: int) -> object:
-    """Return the key of the descriptor's thread. Call it once, after opening: fstat can block on a hung mount."""
+    """Identify the disk, pipe or terminal behind ``fd``. Call once, after opening: fstat can block on a hung mount."""
     try:
         status = os.fstat(fd)
     except OSError:
