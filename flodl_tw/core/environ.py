@@ -40,7 +40,7 @@ _STORE = frozenset({"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE"
 
 
 def is_per_rank(name: str) -> bool:
-    """Return whether the agent sets or removes this variable for each rank."""
+    """Return whether the agent sets or removes this environment variable for each rank."""
     return name in _SET_BY_AGENT or _is_removed(name)
 
 
@@ -65,7 +65,7 @@ _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 def find_environ_error(environ: Mapping[str, str]) -> str | None:
-    """Return an error message if the variables configured for ranks are invalid, otherwise None."""
+    """Return an error message if the environment variables configured for ranks are invalid, otherwise None."""
     for name, text in environ.items():
         if not _VARIABLE.fullmatch(name):
             return f"{format_value(redact_token_like(name))} is not a valid variable name: use letters, digits and _"

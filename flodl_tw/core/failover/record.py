@@ -1,7 +1,7 @@
-"""The durable record of a controller: a header line with the format and a checksum, then one line of JSON.
+"""The run record: the state that a controller saves to disk so that its successor can resume the run.
 
-Field names, including those of nested types, are stored keys. A new field needs a default; any other change needs a
-new format that still reads this one.
+The file has a header line with the format and a checksum, then one line of JSON. Field names, including those of nested
+types, are stored keys. A new field needs a default; any other change needs a new format that still reads this one.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ FORMAT: Final = 1
 
 
 class RecordError(ValueError):
-    """A record that this release cannot read."""
+    """This release cannot read the run record that was saved for failover."""
 
 
 class DamagedRecordError(RecordError):
-    """No release can read the record."""
+    """The saved run record is corrupt, so no release can read it."""
 
 
 @dataclass(slots=True)
@@ -91,7 +91,7 @@ def encode_record(record: Record) -> bytes:
 
 
 def decode_record(data: bytes) -> Record:
-    """Return the record, or raise RecordError. The message includes no values, because some are secret."""
+    """Parse a saved run record, or raise RecordError. The message includes no values, because some are secret."""
     line, _, body = data.partition(b"\n")
     try:
         header = Fields(decode_object(line, "its header"), include_values=False)

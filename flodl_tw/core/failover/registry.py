@@ -24,7 +24,10 @@ MAX_LISTED_HOSTS: Final = 64
 
 @dataclass(eq=False)
 class SessionRegistry:
-    """Creates, restores and expires sessions. ``lease_secs`` applies to rounds that form from now on."""
+    """Creates, restores and expires the sessions that let hosts reconnect without leaving the run.
+
+    ``lease_secs`` is how long ranks may run without the controller. Restored rounds keep their saved value.
+    """
 
     epoch: int
     lease_secs: int

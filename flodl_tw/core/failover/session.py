@@ -56,7 +56,7 @@ class SessionOwner(Protocol):
 
 
 class HostSession:
-    """A ``ControlLink`` that stays open while its host is disconnected, until the host's lease expires."""
+    """A ``ControlLink`` that survives a disconnect, giving the host ``--resume-timeout`` to reconnect."""
 
     def __init__(self, owner: SessionOwner, state: SessionState, run: Run, member: Member | None) -> None:
         self.id = derive_session_id(state.key)
@@ -84,7 +84,7 @@ class HostSession:
 
     @property
     def fence_deadline(self) -> float:
-        """The time by which the host's guardian process must have killed its ranks."""
+        """The time by which a host that has lost contact with the controller must have killed its ranks."""
         return self.renewed_at + self.state.lease_secs + self.state.grace_secs + FENCE_MARGIN_SECS
 
     # ControlLink
@@ -158,7 +158,7 @@ class HostSession:
             self._owner.publish(self.run.run_id, events.HostAway(self.state.host, reason.value, self.state.lease_secs))
 
     def renew(self, sent_at: int) -> None:
-        """Acknowledge a heartbeat. After an Abort it no longer extends the lease."""
+        """Acknowledge a heartbeat. Unless the host was aborted, this extends the time for which its ranks may run."""
         is_granted = self.state.abort_reason is None
         if is_granted:
             self.renewed_at = self._owner.seconds()

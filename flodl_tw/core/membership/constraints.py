@@ -76,7 +76,7 @@ def format_unquoted(value: object) -> str:
 
 
 def format_setter_hint(host: str) -> str:
-    """Return extra advice for a mismatch, in case the error is on the host that set the expected value."""
+    """Return advice for a refused host, in case the misconfigured one is ``host``, whose value it failed to match."""
     return f"; if {quote_name(host)} has the wrong value, stop its agent and reconnect"
 
 

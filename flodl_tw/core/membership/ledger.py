@@ -56,7 +56,7 @@ class Member:
 
 @dataclass(slots=True)
 class Expectation:
-    """A constraint's expected value, the member that set it (if any), and the number of members that have it."""
+    """A value that joining hosts must match, the member that first reported it (if any), and how many share it."""
 
     value: object
     setter: Member | None
@@ -158,7 +158,7 @@ class Ledger:
         return member
 
     def remove(self, member: Member) -> None:
-        """Remove a member, and drop the expected values that only it reported."""
+        """Remove a member. Stop requiring a value, such as its NCCL version, if this member was its only source."""
         if self._members.get(member.host) is not member:
             raise ValueError(f"{member.host!r} is not a member")
         del self._members[member.host]
@@ -186,7 +186,11 @@ class Ledger:
         return [(member, refusal) for member in self._members.values() if (refusal := check(self, member.offer, 0))]
 
     def source(self, constraint: Constraint[object]) -> str:
-        """Return where a constraint's required value came from, if no member set it."""
+        """Return the label that refusal messages use for the source of a constraint's required value.
+
+        It applies only to a value from the controller's settings or the coordinator. For one that was taken from the
+        first host to report it, use ``setter``.
+        """
         return self._expected[constraint.name].source
 
     def promote_spare(self, member: Member) -> None:
@@ -239,12 +243,15 @@ class Ledger:
         return None if expectation is None else cast(T, expectation.value)
 
     def holders(self, constraint: Constraint[object]) -> int:
-        """Return the number of members that reported a value."""
+        """Return the number of members that reported a value for this constraint when they joined."""
         expectation = self._expected.get(constraint.name)
         return 0 if expectation is None else expectation.holders
 
     def setter(self, constraint: Constraint[object]) -> Member | None:
-        """Return the member that set the expected value, if any. If it left, return the oldest that shares it."""
+        """Return the member that first reported the value which joining hosts must match, such as the NCCL version.
+
+        If that member left, return the oldest one with the same value. Return None if no member supplied the value.
+        """
         expectation = self._expected.get(constraint.name)
         if expectation is None or expectation.setter is None:
             return None

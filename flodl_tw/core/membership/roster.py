@@ -21,7 +21,10 @@ class ListedHost(NamedTuple):
 
 @dataclass(frozen=True)
 class RosterLayout:
-    """The listed hosts by name. ``derived`` names the options that defaulted to their total rank count."""
+    """The cluster file's hosts by name.
+
+    ``derived`` names the options (``min-rank-start``, ``target-ranks``) that defaulted to the file's total rank count.
+    """
 
     hosts: Mapping[str, ListedHost] = field(default_factory=dict)
     derived: frozenset[str] = frozenset()
@@ -54,7 +57,7 @@ class RosterLayout:
         return max(0, member.size - len(listed)) if listed else 0
 
     def shift_goal(self, settings: WindowSettings, surplus: int) -> WindowSettings:
-        """Raise a quorum and target that default to the cluster file's rank count by ``surplus``.
+        """Add ``surplus`` ranks to the quorum and the target, if they defaulted to the cluster file's rank count.
 
         This keeps one host's extra devices from making up for a missing host.
         """

@@ -105,7 +105,7 @@ class WindowStatus:
 
 @dataclass(frozen=True, slots=True)
 class DecisionInputs:
-    """The inputs of a decision, recorded so that it can be replayed."""
+    """The settings and status that ``decide_window`` received, recorded so that its decision can be reproduced."""
 
     settings: WindowSettings
     status: WindowStatus
@@ -162,7 +162,7 @@ def describe_formation(settings: WindowSettings) -> str:
     if mode is StartMode.AUTO and target is None:
         hint = "; pass --target-ranks N to start as soon as N ranks have joined"
     elif mode is StartMode.AUTO and target is not None and quorum < target:
-        hint = f"; pass --min-rank-start {target} to require all of them"
+        hint = f"; pass --min-rank-start {target} to wait for all {target} ranks"
     return f"the world forms {', or '.join(conditions)}{hint}"
 
 

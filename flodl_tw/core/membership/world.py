@@ -120,7 +120,10 @@ class World:
         return envelope.encode().hex()
 
     def _encode_shared(self, fields: WorkerFields) -> tuple[str, str]:
-        """Return the host-independent members of the ``worker`` and ``flodl_tw`` objects, as JSON without braces."""
+        """Encode the parts of a rank assignment that hosts with the same ``fields`` share.
+
+        Return JSON fragments, without braces, for the envelope's ``worker`` and ``flodl_tw`` objects.
+        """
         # Extensions for flodl-tw agents. Other agents ignore unknown keys.
         extensions = {
             "group_world_size": len(self.assignments),

@@ -566,7 +566,7 @@ class HostResumed(RunEvent):
 
 @dataclass(slots=True)
 class RunResumed(RunEvent):
-    """A controller continued a run from its record."""
+    """A new controller continued a run from the state that its predecessor saved."""
 
     NAME = "run-resumed"
     round: int
@@ -579,7 +579,7 @@ class RunResumed(RunEvent):
 
 @dataclass(slots=True)
 class CannotResume(RunEvent):
-    """A round will end with its controller despite ``--resume-timeout``."""
+    """A round cannot survive a controller restart, even though ``--resume-timeout`` is set."""
 
     NAME = "cannot-resume"
     LEVEL = Level.WARN
@@ -594,8 +594,8 @@ class CannotResume(RunEvent):
 class RunEnded(RunEvent):
     """The run ended.
 
-    ``lost`` is true if it failed, unless an idle join window merely closed. If no world formed, ``judged`` holds the
-    settings and status that led to that decision.
+    ``lost`` is true if the run failed, unless its join window merely timed out unused. If no world formed, ``judged``
+    holds the join window's settings and final status.
     """
 
     NAME = "run-ended"

@@ -32,7 +32,7 @@ _TEMPLATES: Final = {
     FailureKind.RANK_ERROR: "rank {rank} of host {host!r} raised an exception",
     FailureKind.PREEMPTED: "host {host!r} is leaving: {detail}",
     FailureKind.HOST_LOST: "host {host!r} {detail}",
-    FailureKind.LEASE_EXPIRED: "host {host!r} stopped its ranks after {detail} without reaching the controller",
+    FailureKind.LEASE_EXPIRED: "host {host!r} stopped its ranks: it could not reach the controller for {detail}",
     FailureKind.TORCHRUN: "torchrun on host {host!r} {detail}",
     FailureKind.ABORTED: "aborted by the operator: {detail}",
 }

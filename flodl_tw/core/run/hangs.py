@@ -115,7 +115,10 @@ class HangDetector:
         return None
 
     def explain(self, failure: RunFailure) -> RunFailure:
-        """Return the stall as the cause if ``failure`` is only a waiting rank's timeout."""
+        """Blame the hang if ``failure`` is only its symptom, such as a rank timing out while it waits for a hung peer.
+
+        Return a failure that describes the hang, or else ``failure`` unchanged.
+        """
         stall, error = self.stall, failure.error or ""
         # NCCL's watchdog aborts the process.
         is_peer_error = failure.exit_code == -SIGABRT or is_consequence(failure)

@@ -181,7 +181,7 @@ class JoinWindow:
         return is_first
 
     def is_within_limit(self, hosts: int, ranks: int, max_ranks: int | None) -> bool:
-        """Return whether a world of this size is allowed. A host limit replaces ``max_ranks``."""
+        """Return whether a world of this size is allowed. A maximum from ``--nnodes`` overrides ``max_ranks``."""
         if self.torchrun.max_hosts is not None:
             return hosts <= self.torchrun.max_hosts
         return max_ranks is None or ranks <= max_ranks
@@ -223,7 +223,11 @@ class JoinWindow:
         return open_phase(self.settings, self.snapshot())
 
     def decide(self) -> WindowDecision:
-        """Decide whether the window closes. Return None while old ranks stop or torchrun's settings may arrive."""
+        """Return the decision to form a world or fail the run, or None to keep the join window open.
+
+        It stays open while the previous round's ranks are stopping, and briefly after a join, in case the new host is a
+        torchrun agent that has yet to send its ``--nnodes``.
+        """
         decision = self._decide_without_grace()
         return None if decision is None or self._torchrun_grace() > 0 else decision
 
@@ -238,14 +242,20 @@ class JoinWindow:
         return None if is_blocked else decide_window(self.settings, self.snapshot())
 
     def _decide_for_admission(self) -> WindowDecision:
-        """Like ``decide``, for a joining host: do not wait for torchrun's settings once ``--nnodes`` is known."""
+        """Decide whether the window is about to close, and so cannot add a joining host to the world.
+
+        Unlike ``decide``, do not wait for the newest member's torchrun settings if ``--nnodes`` is already known.
+        """
         return self.decide() if self.torchrun.nodes is None else self._decide_without_grace()
 
     def _torchrun_grace(self) -> float:
         return self.torchrun.grace_remaining(self.settings, self._opened, self._last_join_at, self._seconds())
 
     def check_offer(self, offer: Offer, phase: Phase | None = None) -> Refusal | None:
-        """Update the rank limit and return a refusal or None. ``phase`` is None while the window is open."""
+        """Return why the host may not join, or None. This also updates the ledger's limit on the number of ranks.
+
+        ``phase`` is the run's phase, or None while the join window is open.
+        """
         if offer.options.unhealthy:
             return Refusal(RefusalCode.UNHEALTHY, offer.options.unhealthy, "repair or replace the host")
         decision = self._decide_for_admission() if phase is None else None

@@ -74,7 +74,7 @@ class RestartPolicy:
 
     @property
     def preemptions_left(self) -> int | None:
-        """The remaining budget for announced departures, or None if they count as restarts."""
+        """How many more restarts ``--max-preemptions`` allows, or None if preemptions count as ordinary restarts."""
         limit = self.settings.max_preemptions
         return None if limit is None else max(0, limit - self._state.causes[RestartCause.PREEMPTION])
 
@@ -94,7 +94,10 @@ class RestartPolicy:
         return None if self.preemptions_left else failure.with_notes(note)
 
     def check_fatal(self, round_: Round, failure: RunFailure) -> RunFailure | None:
-        """Return a final failure if a rank exited with a fatal code, unless a peer or preemption caused it."""
+        """Return the failure that ends the run if a rank's exit code is in ``--fatal-exit-codes``, otherwise None.
+
+        An exit that was caused by another rank's failure or by a preemption is not fatal.
+        """
         # Python exits with 1 after an uncaught exception.
         code = {FailureKind.RANK_EXIT: failure.exit_code, FailureKind.RANK_ERROR: 1}.get(failure.kind)
         if code not in self.settings.fatal_exit_codes or round_.is_preempted or is_consequence(failure):
@@ -170,9 +173,10 @@ class RestartPolicy:
             self._window.hold(2 * REPLACEMENT_RETRY_SECS, member.host)
 
     def create_round(self, settings: RunSettings, salt: bytes, run_id: str, seconds: Callable[[], float]) -> Round:
-        """Create the next round. Survivors keep their order, and new hosts fill the gaps.
+        """Create the next round. Surviving hosts keep their order, and new hosts fill the gaps.
 
-        ``salt`` keys the control connections. Ranks get a fresh salt unless a backend requires the same one.
+        Ranks normally sign their frames with a new random key in each round. With ``settings.one_salt`` they use the
+        run's key, ``salt``, because a server that their connections are forwarded to would not know a new one.
         """
         ledger = self._window.ledger
         for member in find_surplus(list(ledger.world()), self.settings.rank_multiple):

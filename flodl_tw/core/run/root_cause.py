@@ -24,7 +24,7 @@ def is_consequence(failure: RunFailure) -> bool:
 
 
 def choose_cause(first: RunFailure, other: RunFailure) -> RunFailure:
-    """Return the likelier root cause: ``first``, unless it is a consequence and ``other`` is not."""
+    """Return the likelier root cause: ``first``, unless it only reports a lost peer and ``other`` does not."""
     if not is_consequence(first) or is_consequence(other) or other.host is None:
         return first
     return other.with_notes(f"as a consequence, rank {first.rank} lost contact with its peers")

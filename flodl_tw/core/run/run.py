@@ -133,7 +133,7 @@ class Run:
 
     @property
     def expects_world(self) -> bool:
-        """Whether a failed join window is an error. It is not if no host tried to join and another run follows."""
+        """Whether it is an error if no world forms. False if no host tried to join and another run will follow."""
         return not self.rearms or self.window.has_join_attempts
 
     def secs_to_deadline(self) -> float | None:
@@ -446,7 +446,7 @@ class Run:
             self._record_failure(round_, RunFailure(FailureKind.RANK_EXIT, "", member.host, rank, code, error))
 
     def _record_late_disconnect(self, member: Member, end: LinkCloseReason) -> None:
-        """Record a host that disconnected after its round ended as the root cause, if it explains its peers' errors."""
+        """Blame the previous round's failure on this disconnected host, if so far ranks only reported a lost peer."""
         round_ = self._previous_round
         assert round_ is not None
         is_unexplained = round_.first_failure is not None and is_consequence(round_.first_failure)

@@ -56,7 +56,7 @@ class TorchrunPolicy:
         return self._settings.window.target_ranks is not None or self._settings.window.min_rank_start > 1
 
     def adopt_nnodes(self, member: Member, nnodes: tuple[int, int]) -> None:
-        """Adopt the ``--nnodes`` in the hello of a ``launch`` node, unless the operator set the world's size."""
+        """Use the ``--nnodes`` that a ``flodl-tw launch`` host sent, unless the operator set the world size."""
         self.unidentified = None
         if not self._has_operator_size:
             self.nodes = self.nodes or Torchrun(*nnodes, member.size, "")

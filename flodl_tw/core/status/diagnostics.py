@@ -52,7 +52,10 @@ def summarize_diagnostics(run: Document) -> dict[str, object]:
 
 
 def stalled_secs(run: Document) -> int | None:
-    """Return how long progress has stalled or half of the ranks have waited for one key, or None."""
+    """Return the seconds for which training has stalled, or None if it has not.
+
+    A stall is a long pause between collectives, or a long wait by at least half of the ranks for one TCPStore key.
+    """
     if stall := _get_finding(run, "stall"):
         return int(stall["secs"])
     size = run["store"]["world_size"] if run["store"] and run["phase"] == "training" else 0
@@ -237,7 +240,7 @@ def _describe_kill_effect(run: Document) -> str:
     if run["on_loss"] == "restart":
         left = run["restarts_left"]
         return "triggers a restart" + ("" if left is None else f" ({left} left)")
-    return "ends the run" + ("" if run["no_round"] else "; use Restart to start a new round")
+    return "ends the run" + ("" if run["no_round"] else "; use the dashboard's Restart button for a new round")
 
 
 def _describe_wait(run: Document, wait: Document) -> Diagnostic:

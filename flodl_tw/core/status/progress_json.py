@@ -39,7 +39,7 @@ def progress_view(run: Run) -> dict[str, object] | None:
 
 
 def _list_ranks(progress: WorldProgress, suspects: list[int]) -> Iterator[tuple[int, dict[str, object]]]:
-    """Yield ranks in order, except that the reports which contain suspects come first."""
+    """Yield each rank and its status row, starting with the progress reports that include a rank in ``suspects``."""
     preferred = {rank - offset for rank in suspects for offset in range(RANKS_PER_REPORT)}
     for first in sorted(progress.reports, key=lambda first: (first not in preferred, first)):
         member, _, report = progress.reports[first]

@@ -14,7 +14,7 @@ MAX_LISTED_HOSTS: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class Obstacles:
-    """Hosts still stopping ranks, refused hosts by code, and authentication failures. Names are sanitized."""
+    """Possible reasons why no world has formed yet, such as refused hosts. Host names are sanitized."""
 
     stopping: Sequence[str] = ()
     refused: Mapping[str, Sequence[str]] = field(default_factory=dict)

@@ -65,7 +65,7 @@ class KeySpace:
 
     @property
     def workers(self) -> int:
-        """The number of clients that have registered under ``WORKERS_KEY``."""
+        """The number of TCPStore clients that have announced themselves by incrementing torch's ``init/`` key."""
         try:
             return parse_counter(WORKERS_KEY, self._values.get(WORKERS_KEY, b"0"))
         except StoreError:
@@ -172,9 +172,9 @@ class KeySpace:
         return wait
 
     def barrier(self, owner: object, key: bytes, world_size: int) -> tuple[Wait | None, Sequence[Wait]]:
-        """Count a client at a barrier.
+        """Record a client's arrival at the barrier ``key``.
 
-        Return its wait (None once ``world_size`` is reached) and the completed waits.
+        Return the client's pending wait (None once ``world_size`` clients have arrived) and the waits that it releases.
         """
         count = self._sum(key, 1)
         if count >= world_size:
@@ -198,7 +198,7 @@ class KeySpace:
         self._buffered += change
 
     def _put(self, key: bytes, value: bytes, extra_bytes: int = 0) -> None:
-        """Store a value, provided that ``extra_bytes`` also fit."""
+        """Store a value. Raise StoreError unless the store has room for it plus ``extra_bytes``."""
         old = self._values.get(key)
         growth = len(key) + len(value) if old is None else len(value) - len(old)
         self._check_capacity(growth + extra_bytes, old is None)

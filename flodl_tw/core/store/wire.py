@@ -166,7 +166,7 @@ class QueryReader:
         self._kind = next(self._fields, None)
 
     def _repeated_fields(self) -> Iterator[int]:
-        """Return the field types after a count, lazily, so that a large count allocates nothing."""
+        """Return the field types of a multi-key query's arguments, lazily, so that a huge count allocates nothing."""
         count = self._number
         if count > self._max_keys:
             raise StoreError(f"{count} keys in one query are over the limit of {self._max_keys}")
@@ -191,7 +191,7 @@ class QueryReader:
         self._data, self._offset = b"", 0
 
     def _gather(self, data: bytes) -> bytes:
-        """Consume the bytes of the current long value, and return the rest."""
+        """Buffer the part of ``data`` that continues a large, partly received value, and return the rest."""
         piece, rest = data[: self._missing], data[self._missing :]
         self._consumed += len(piece)
         self._missing -= len(piece)

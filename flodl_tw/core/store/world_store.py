@@ -65,7 +65,7 @@ class WorldStore:
         return len(self._nonces) > previous
 
     def admits(self, address: Address) -> bool:
-        """Mark an address as seen, and return whether it belongs to a member."""
+        """Return whether the address belongs to a host of this world, and record that the host has connected."""
         self._unseen_hosts.pop(address.text, None)
         return address.text in self._addresses or (address.loopback and self._loopback)
 
@@ -98,7 +98,7 @@ class WorldStore:
         return [item for item in waiting if item.key not in previous]
 
     def view(self) -> dict[str, object]:
-        """Return the data for ``store.json``. ``held_bytes`` also counts toward ``max_bytes``."""
+        """Return the store's usage, limits and pending waits, for ``store.json``."""
         keys = self.keys
         return {
             "world_size": self._world_size,

@@ -34,7 +34,7 @@ _BY_PREFIX: Final = (
 
 
 def identify_protocol(magic: bytes) -> ForeignProtocol:
-    """Identify the protocol of a prefix that matches no channel. Label unrecognized data ``noise``."""
+    """Guess the protocol from a connection's unexpected first four bytes. Label unrecognized data ``noise``."""
     if magic[:1] == b"\3" and magic[2:] == b"\0\0":
         return _OLD_TORCH
     for prefixes, label, protocol, hint in _BY_PREFIX:

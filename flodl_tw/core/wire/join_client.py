@@ -57,9 +57,9 @@ def _decode_message(frame: Frame) -> ControllerMessage:
 class JoinClient:
     """The protocol state of one host's connection to the controller.
 
-    Without a 16-byte ``token``, the host joins under open admission and takes the salt from the Accept. ``proves``
-    enables challenge-response authentication, which flodl's agents lack. Send extension frames only to a controller
-    that has announced support for them.
+    Without a 16-byte ``token``, the host joins unauthenticated and takes its signing key (salt) from the controller's
+    Accept. ``proves`` enables challenge-response authentication, which flodl's agents lack. Send extension frames only
+    to a controller that has announced support for them.
     """
 
     def __init__(self, version: int = 4, token: bytes | None = None, *, proves: bool = False) -> None:

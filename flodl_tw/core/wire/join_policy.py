@@ -19,7 +19,10 @@ def is_retryable(reason: str) -> bool:
 
 
 def explain_silent_close(token_option: str, *, has_token: bool) -> str:
-    """Return the likely causes of unanswered hellos, and their fixes. ``token_option`` supplies a token file."""
+    """Return the likely causes and fixes when the controller closes a connection without replying to the hello.
+
+    ``token_option`` is the name of the token file option to suggest.
+    """
     if has_token:
         cause = "the token is wrong, or the run does not use one"
         hint = "compare it with the token that the controller's log refers to"

@@ -33,7 +33,10 @@ class TunnelPreamble:
 
 
 def encode_tunnel_preamble(version: int, host: str, port: int) -> bytes:
-    """Encode a tunnel's magic and preamble. It needs no authentication, because it affects only that client."""
+    """Encode the header that reports the listening address of ``flodl-tw tunnel`` to the controller.
+
+    It needs no authentication, because it affects only the client of this connection.
+    """
     return PREAMBLE_MAGIC + encode_frame(
         ZERO_KEY, version, FrameKind.PREAMBLE, encode_json({"dialed": host, "port": port}).encode()
     )

@@ -51,10 +51,10 @@ class RankSample(NamedTuple):
 
 
 class ProgressReport(NamedTuple):
-    """Samples taken at Unix time ``tick``, starting at local rank ``first``.
+    """Progress samples of a host's ranks, taken at Unix time ``tick`` and starting at local rank ``first``.
 
-    ``collectives`` is the most that one rank issued since the last report. ``probes`` and ``states`` have a character
-    per rank.
+    ``collectives`` is the most that one rank issued since the last report. ``probes`` has one character per rank for
+    its training stage (such as ``STARTING`` or ``ACTIVE``), and ``states`` one for its process state from /proc.
     """
 
     round: int

@@ -50,7 +50,10 @@ class Renew(ExtensionFrame):
 
 @dataclass(frozen=True, slots=True)
 class Ack(ControllerFrame):
-    """The controller has stored the frames up to number ``saved``. A nonzero ``sent_at`` renews the lease."""
+    """The controller has saved the host's frames up to sequence number ``saved``.
+
+    A nonzero ``sent_at`` echoes a heartbeat's timestamp, and extends the time for which the host's ranks may run.
+    """
 
     KIND: ClassVar = FrameKind.ACK
     epoch: _Number
@@ -77,7 +80,7 @@ class Lease(ControllerFrame):
 
 @dataclass(frozen=True, slots=True)
 class LeaseExpired(ExtensionFrame):
-    """The host is stopping its ranks because their lease was not renewed."""
+    """The host is stopping its ranks because no heartbeat was acknowledged within ``--resume-timeout``."""
 
     KIND: ClassVar = FrameKind.LEASE_EXPIRED
 
@@ -90,7 +93,7 @@ class Goodbye(ExtensionFrame):
 
 
 class ResumeClient(JoinClient):
-    """The protocol state of a reconnection. The resume key replaces the token in the challenge."""
+    """The protocol state of a reconnecting host, which authenticates with its session's key instead of the token."""
 
     def __init__(self, previous: JoinClient, resume_key: bytes) -> None:
         super().__init__(previous.version, resume_key, proves=True)
