@@ -12,8 +12,9 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Keep each test class on one worker, because its tests may share a process.
 PYTEST := $(BIN)/python -m pytest --dist loadscope
-# These directories cover all of the core. Coverage tracing would make the other tests twice as slow.
+# These directories cover all of the core, even without their state machines. Tracing makes a test twice as slow.
 TRACED := $(addprefix tests/,core channels controller coordinator logs)
+STATE_MACHINES := $(shell find $(TRACED) -name 'test_*machine.py')
 
 .PHONY: unit test test-unit test-loopback test-torch fuzz demo docs check peers torch-env torch flodl-build flodl trial bench figures constraints audit dist clean
 
@@ -21,12 +22,13 @@ TRACED := $(addprefix tests/,core channels controller coordinator logs)
 unit: $(VENV)/ready
 	$(PYTEST) -n auto --ignore=tests/loopback --ignore=tests/torch
 
-# The full suite. Its parts run at the same time, because process tests mostly wait.
+# The full suite. The loopback tests mostly wait, so the other parts run beside them.
 test: $(VENV)/ready
-	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory test-unit test-loopback test-torch
+	$(MAKE) --jobs=2 --keep-going --output-sync=target --no-print-directory test-loopback test-unit test-torch
 
 test-unit: $(VENV)/ready
-	$(PYTEST) $(TRACED) --cov
+	$(PYTEST) $(TRACED) $(addprefix --ignore=,$(STATE_MACHINES)) --cov
+	$(PYTEST) $(STATE_MACHINES)
 	$(PYTEST) $(addprefix --ignore=,$(TRACED) tests/loopback tests/torch)
 
 test-loopback: $(VENV)/ready
@@ -35,7 +37,7 @@ test-loopback: $(VENV)/ready
 test-torch: $(VENV)/ready
 	$(PYTEST) tests/torch
 
-# Flood and property tests with 100 times the input and a random seed. Takes an hour; HOSTILE=10 is faster.
+# Flood and property tests with 100 times the input and a random seed. Takes over an hour; HOSTILE=10 is faster.
 fuzz: $(VENV)/ready
 	HOSTILE=$(or $(HOSTILE),100) $(PYTEST) -n auto tests/hostile $$(grep -rl --include='test_*.py' '^from hypothesis' tests)
 

@@ -5,8 +5,10 @@ usage: fork_server.py serve SOCKET MODULE...    serve until stdin closes
 
 A client sends one JSON request with three standard streams, and receives the PID and then the exit status. The program
 is killed if its client disconnects. Do not preload a module that stores per-process state when it is imported.
+If the server has SKIP_TEARDOWN=1, programs exit right after their atexit handlers.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -142,9 +144,26 @@ def run_program(request: dict) -> None:
         runpy.run_path(sys.argv[0], run_name="__main__")
 
 
+def exit_without_teardown(statuses: list[object]) -> None:
+    """Exit after the other atexit handlers. Destroying the modules would copy most of the inherited pages."""
+    if statuses and isinstance(statuses[0], int):
+        with suppress(OSError, ValueError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(statuses[0])
+
+
 if __name__ == "__main__":
     mode, socket_path, *arguments = sys.argv[1:]
     if mode == "run":
         run_stand_in(socket_path, arguments)
+    exit_statuses: list[object] = []
+    if os.environ.get("SKIP_TEARDOWN"):
+        atexit.register(exit_without_teardown, exit_statuses)
     preload(arguments)
-    run_program(serve(socket_path))
+    try:
+        run_program(serve(socket_path))
+        sys.exit()
+    except SystemExit as error:
+        exit_statuses.append(error.code or 0)
+        raise

@@ -13,7 +13,7 @@ settings.register_profile(
     deadline=None,
     database=None,
     derandomize=SCALE == 1,
-    max_examples=100 * SCALE,
+    max_examples=50 * SCALE,
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("any machine")

@@ -104,7 +104,7 @@ class Command:
     """A ``flodl-tw`` process.
 
     ``stdin`` and ``stdout`` are file descriptors. ``wrapped`` is an argv prefix that execs the command. ``fresh``
-    starts a new interpreter instead of forking.
+    starts a new interpreter instead of forking. With a fork ``server``, ``wrapper`` is its interpreter.
     """
 
     def __init__(
@@ -116,13 +116,13 @@ class Command:
         name: str = "flodl-tw",
         wrapper: tuple[str, ...] = (),
         fresh: bool = False,
+        server: str | None = None,
     ) -> None:
         self._temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.directory = Path(self._temp_dir.name)
         self._out, self._err = self.directory / "out", self.directory / "err"
         self.started_at = time.monotonic()
         env = {**BASE, **(environ or {})}
-        server = None
         if not (wrapper or fresh) and can_fork(environ):
             is_agent = argv[:1] == ("join",) and "--check" not in argv
             wrapper, server = (sys.executable,), start_server(*(AGENT_MODULES if is_agent else TWISTD_MODULES))

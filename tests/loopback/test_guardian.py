@@ -44,7 +44,7 @@ while time.monotonic() < end:
 """
 """Changes its PID every few milliseconds for a minute, keeping stdout open."""
 WRITE_ON_SIGTERM = (
-    "trap 'echo boom >\"$1/rank.001.json\" && exit 7; exit 8' TERM\necho ready\nwhile :; do sleep 0.05; done"
+    "trap 'echo boom >\"$1/rank.001.json\" && exit 7; exit 8' TERM\necho ready\nwhile :; do sleep 0.1; done"
 )
 """Writes an error file on SIGTERM."""
 NEVER = 2 * COMMAND_TIMEOUT

@@ -382,7 +382,7 @@ class TimerTests(AgentTestCase):
         self.assertTrue(last.endswith("(status 1)"), last)
 
 
-WAITING_RANK = (*SH, 'trap "exit 0" TERM INT; echo started; while :; do sleep 0.05; done')
+WAITING_RANK = (*SH, 'trap "exit 0" TERM INT; echo started; while :; do sleep 0.1; done')
 """A rank that runs until SIGTERM or SIGINT, then exits with 0."""
 
 
@@ -409,7 +409,7 @@ class ExitStatusTests(AgentTestCase):
         directory = self.create_temp_dir()
         text = (
             'if [ "$FLODL_INTERNAL_LOCAL_RANK" = 1 ]; then touch "$1/first"; exit 5; fi; '
-            'while ! [ -e "$1/second" ]; do sleep 0.02; done; exit 6'
+            'while ! [ -e "$1/second" ]; do sleep 0.1; done; exit 6'
         )
         agent = self.join(launcher.port, "gpu-a", "--nproc", "2", program=(*SH, text, "sh", str(directory)))
         link = launcher.accept_host()
@@ -571,7 +571,7 @@ class RealControllerTests(AgentTestCase):
         text = (
             '[ "$RANK" = 0 ] && exec sleep 600\n'
             '(trap "" TERM; touch "$1/held"; exec sleep 600) &\n'
-            'while ! [ -e "$1/held" ]; do sleep 0.02; done; kill -SEGV $$'
+            'while ! [ -e "$1/held" ]; do sleep 0.1; done; kill -SEGV $$'
         )
         directory = self.create_temp_dir()
         agent = self.join(

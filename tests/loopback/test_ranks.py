@@ -412,7 +412,7 @@ class ManyRanksTests(AgentTestCase):
 
     def test_250_spawns_leave_no_zombie_and_no_process(self) -> None:
         directory = self.create_temp_dir()
-        text = '[ "$RANK" = 250 ] || exit 0; while ! [ -e "$1/release" ]; do sleep 0.02; done'
+        text = '[ "$RANK" = 250 ] || exit 0; while ! [ -e "$1/release" ]; do sleep 0.1; done'
         world = self.command("run", "-n", "251", "--", *SH, text, "sh", str(directory))
 
         def count_exits() -> int:
@@ -524,7 +524,7 @@ class OutputTests(AgentTestCase):
 
     def test_partial_line_is_shown_while_the_rank_runs(self) -> None:
         directory = self.create_temp_dir()
-        text = 'printf loading; while ! [ -e "$1/release" ]; do sleep 0.02; done; printf " done\\nnext\\n"'
+        text = 'printf loading; while ! [ -e "$1/release" ]; do sleep 0.1; done; printf " done\\nnext\\n"'
         command = self.command("run", "-n", "1", "--", *SH, text, "sh", str(directory), environ=self.HOST)
         command.wait_for_log("the world has formed")
         command.wait_for_output(b"[box:r0] loading\n")
@@ -556,7 +556,7 @@ class OutputTests(AgentTestCase):
         full = directory / "rank.000.out"
         with full.open("wb") as file:
             file.truncate(MAX_FILE)
-        text = 'echo one; while ! [ -e "$1/release" ]; do sleep 0.02; done; echo two; echo three; echo four >&2'
+        text = 'echo one; while ! [ -e "$1/release" ]; do sleep 0.1; done; echo two; echo three; echo four >&2'
         limited = (*PYTHON, LIMITED, str(MAX_FILE))
         argv = ("run", "-n", "2", "--log-dir", str(directory), "--", *SH, text, "sh", str(directory))
         command = self.command(*argv, environ=self.HOST, wrapper=limited)

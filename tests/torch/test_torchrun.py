@@ -53,6 +53,7 @@ class Torchrun:
             *(*ranks, *args),
             name=str(get_directory(self.version) / "bin" / "torchrun"),
             wrapper=(self.python,),
+            server=self.server,
             environ={**ENVIRON, "PYTHONPATH": f"{self.site()}:{ENVIRON['PYTHONPATH']}", **environ},
         )
 

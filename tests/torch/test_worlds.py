@@ -32,9 +32,10 @@ def get_store(controller: Twistd) -> Any:
 class Worlds:
     def test_rearmed_controller_starts_with_an_empty_store(self: Any) -> None:
         controller = self.start("--target-ranks", "1", "--after-run", "rearm")
-        for _ in range(2):
+        # Other tests start ranks in new interpreters only with the newest torch.
+        for fresh in (isinstance(self, Oldest), False):
             controller.wait_for_state(phase="waiting", joined_ranks=0)
-            agent = self.host(controller.port, "gpu-a", 1, program=self.program("world.py"))
+            agent = self.host(controller.port, "gpu-a", 1, program=self.program("world.py", fresh=fresh))
             self.assertEqual(self.wait_for_reports(agent), expected_reports(self.version, 1))
 
     def test_rank_exception_reaches_agents_log_and_status(self: Any) -> None:
@@ -71,8 +72,8 @@ class Worlds:
 
 class OldestWorldTests(Worlds, Oldest):
     def test_run_trains_with_ddp(self) -> None:
-        # test_hangs.py and test_warm_restart.py start new interpreters with the newest torch.
-        command = self.run_world("-n", "2", "--hosts", "2", program=self.program("world.py", fresh=True))
+        # test_resume.py does this with the newest torch.
+        command = self.run_world("-n", "2", "--hosts", "2", program=self.program("world.py"))
         self.assertEqual(self.wait_for_reports(command), expected_reports(self.version, 1, 1))
 
 
