@@ -447,7 +447,7 @@ class Agent:
         )
         names = find_overridden_variables(self.environ, assignment, own_store=self.settings.own_store)
         if names:
-            self.log(f"overriding or removing inherited variables for the ranks: {', '.join(names)}")
+            self.log(f"overriding or removing inherited environment variables for the ranks: {', '.join(names)}")
         if assignment.group is None:
             self.log("connected to flodl's native controller: torchrun's environment variables will not be set")
         elif assignment.group.heartbeats:

@@ -31,7 +31,7 @@ from flodl_tw.web.loop_lag import LoopLag
 PROCESS_METRIC_HELP: Final = {
     "flodl_process_cpu_seconds": "CPU time used. A rate near 1 means that the controller is saturated.",
     "flodl_process_resident_memory_bytes": "Resident memory, mostly used by the PyTorch store.",
-    "flodl_process_open_fds": "Open file descriptors. No connection is accepted within 320 of the limit.",
+    "flodl_process_open_fds": "Open file descriptors. Connections are not accepted once fewer than 320 are free.",
     "flodl_process_max_fds": "File descriptor limit. Raise it with ulimit -n or LimitNOFILE.",
     "flodl_process_start_time_seconds": "Start time of the controller. A change indicates a restart.",
 }
@@ -176,7 +176,7 @@ def _collect_window(run: Run) -> Iterator[Metric]:
         "window_idle", "1 if no host has joined and the join window will reopen, else 0.", not run.expects_world
     )
     yield _gauge("quorum_ranks", "Minimum number of ranks needed to start (--min-rank-start).", settings.min_rank_start)
-    yield _gauge("target_ranks", "Ranks that close the join window early; absent if unset.", settings.target_ranks)
+    yield _gauge("target_ranks", "Rank count at which the world forms; absent if unset.", settings.target_ranks)
     text = "Time until the join window closes if the quorum is met; absent once elapsed or if no window is open."
     yield _gauge("window_remaining_seconds", text, window_secs)
     text = "Time until the run fails unless a world forms; absent if no join window is open."
@@ -193,7 +193,7 @@ def _collect_progress(run: Run) -> Iterator[Metric]:
     yield _gauge("progress_longest_pause_seconds", text, progress.longest_pause_secs if progress else None)
     stall, straggler = (hangs.stall, hangs.straggler) if hangs else (None, None)
     yield _gauge("progress_stalled", "1 while a stall is reported, else 0.", stall is not None)
-    yield _gauge("progress_suspect_rank", "The rank suspected of the stall, if any.", stall.rank if stall else None)
+    yield _gauge("progress_suspect_rank", "The rank suspected of stalling training.", stall.rank if stall else None)
     yield _gauge(
         "straggler_rank", "The rank that is persistently behind, if any.", straggler.rank if straggler else None
     )

@@ -108,9 +108,9 @@ class RankEnvironmentTests(AgentTestCase):
         self.assertEqual([first.wait(), second.wait()], [0, 0], first.err + second.err)
         controller.wait_for_state(phase="done", joined_ranks=4, joined_hosts=2)
 
-        (line,) = first.lines("inherited variables")
+        (line,) = first.lines("inherited environment variables")
         self.assertTrue(line.endswith(f": {', '.join(sorted(STALE))}"), line)
-        self.assertEqual(second.lines("inherited variables"), [])
+        self.assertEqual(second.lines("inherited environment variables"), [])
 
         salts, run_ids = set(), set()
         for rank, (host, index, size) in enumerate(
