@@ -19,7 +19,7 @@ MAX_REASON_CHARS: Final = 2000
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of one attempt. ``retry`` allows ``--persist`` to reconnect.
+    """The exit status of one attempt to join and train. ``retry`` allows ``--persist`` to reconnect.
 
     ``is_rank_status`` means that the status is a rank's. ``awaits_token`` means that the agent is waiting for a new
     token.

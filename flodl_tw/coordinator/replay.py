@@ -33,7 +33,7 @@ class ReplayError(Exception):
 
 
 class _HostLink(Protocol):
-    """A connection on which the controller joins flodl's launcher on behalf of one host."""
+    """A connection on which the controller joins the ``--coordinator`` program on behalf of one host."""
 
     transport: ITCPTransport
 
@@ -63,7 +63,7 @@ class _HostLink(Protocol):
 
 
 class WorldReplay:
-    """Joins flodl's launcher on behalf of every host in a world, with one connection per host."""
+    """Joins the ``--coordinator`` program on behalf of every host in a world, with one connection per host."""
 
     def __init__(self, reactor: IReactorTime, world: World) -> None:
         self._reactor = reactor
@@ -73,7 +73,7 @@ class WorldReplay:
         self._unsent_exits: list[tuple[str, int, int]] = []
 
     def launcher_environ(self, port: int, *, nccl: bool) -> dict[str, str]:
-        """Return the environment variable that makes a flodl program the launcher of this world."""
+        """Return the environment variable that makes a flodl program the coordinator of this world."""
         size = self._world.world_size
         join = {
             "discovery": True,
@@ -89,7 +89,10 @@ class WorldReplay:
         }
 
     async def form(self, port: int) -> LaunchSettings:
-        """Join flodl's launcher on behalf of every host. Return the launch settings, updated from its reply."""
+        """Send each host's join request to the ``--coordinator`` program, which expects hosts to join it directly.
+
+        Return the settings that it chose for starting the ranks.
+        """
         # The launcher assigns ranks in order of arrival, so hosts join one at a time.
         for member, ranks in self._world.assignments:
             link = _HostLink(member.host, JoinClient(member.offer.version, self._world.salt))
@@ -111,7 +114,7 @@ class WorldReplay:
             raise ReplayError(f"sent an invalid WorldFormed message: {error}") from None
 
     def report_exit(self, host: str, rank: int, code: int) -> None:
-        """Report a rank's exit to the launcher. ``rank`` is its number in the formed world."""
+        """Report a rank's exit to the coordinator. ``rank`` is its number in the formed world."""
         if self._is_formed:
             link = self._links[host]
             link.transport.write(link.client.encode_exit(rank, code))

@@ -156,7 +156,7 @@ class RankLocation(ExtensionFrame):
 class HangDeclared(ControllerFrame):
     """The round is about to fail as hung.
 
-    The host of ``rank`` reports its location, then kills it as the round ends.
+    The host of ``rank`` reports that rank's current source line, and kills the rank when the round ends.
     """
 
     KIND: ClassVar = FrameKind.HANG_DECLARED

@@ -182,7 +182,11 @@ class Server:
         return next((f"{file} changed" for file, status in self._files.items() if _stat(file) != status), None)
 
     def _find_conflict(self, request: dict[str, Any]) -> str | None:
-        """Return why this rank cannot be forked, assuming that it repeats the environment changes it last reported."""
+        """Return why a forked rank would differ from a new interpreter, or None.
+
+        It would if a preloaded module read an environment variable that has another value in the rank. ``changes``
+        holds the variables that the script set before each import in the previous round.
+        """
         start = environ = imports.merge_environ(os.environ, request["differences"])
         for preload in self._preloads:
             if preload.name in request["changes"]:
