@@ -12,7 +12,6 @@ import os
 import signal
 import socket
 import struct
-import subprocess
 import sysconfig
 import tempfile
 import time
@@ -187,9 +186,9 @@ class Twistd:
         return len(os.listdir(f"/proc/{self.pid}/fd"))
 
     def resident_kib(self) -> int:
-        assert isinstance(self.process, subprocess.Popen), "start the process with fresh=True to measure its memory"
+        """Return the anonymous resident memory. File pages are left out, because a fork maps them only on use."""
         lines = Path(f"/proc/{self.pid}/status").read_text().splitlines()
-        return int(next(line for line in lines if line.startswith("VmRSS")).split()[1])
+        return int(next(line for line in lines if line.startswith("RssAnon")).split()[1])
 
     # Shutdown
 
@@ -355,7 +354,7 @@ class ProcessTestCase(unittest.TestCase):
 
     def share(self, *options: str, **kwargs: Any) -> Twistd:
         """Return a listening controller shared by the tests of this class."""
-        controller = shared(self, lambda: Twistd(*options, fresh=True, **kwargs).listening())
+        controller = shared(self, lambda: Twistd(*options, **kwargs).listening())
         # Logging is asynchronous, so wait for the last startup line.
         controller.wait_for_log("the world forms")
         self.addCleanup(self.assert_no_traceback, controller, len(controller.log))

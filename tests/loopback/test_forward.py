@@ -179,7 +179,7 @@ class Forwarder:
 
     command = TWISTD
 
-    def __init__(self, *options: str, scale: float = NO_TIMEOUT_SCALE, fresh: bool = False) -> None:
+    def __init__(self, *options: str, scale: float = NO_TIMEOUT_SCALE) -> None:
         self._temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.backends = {
             "rendezvous": listener(),
@@ -187,9 +187,7 @@ class Forwarder:
             "control": listener(family=socket.AF_UNIX, address=f"{self._temp_dir.name}/control"),
         }
         named = [arg for name, backend in self.backends.items() for arg in (f"--{name}", endpoint(backend))]
-        self.controller = Twistd(
-            *NO_WORLD, *named, *options, scale=scale, command=self.command, fresh=fresh
-        ).listening()
+        self.controller = Twistd(*NO_WORLD, *named, *options, scale=scale, command=self.command).listening()
         self.controller.state()
 
     def pair(self, name: str = "data", rcvbuf: int = 0) -> tuple[socket.socket, socket.socket]:
@@ -226,11 +224,10 @@ class ShortTimeoutForwarder(Forwarder):
 class ForwardCase(ProcessTestCase):
     """Shares one forwarder among the tests of a class."""
 
-    kind: Callable[..., Forwarder] = Forwarder
-    measures_memory = False
+    kind: Callable[[], Forwarder] = Forwarder
 
     def setUp(self) -> None:
-        self.forwarder = shared(self, lambda: self.kind(fresh=True) if self.measures_memory else self.kind())
+        self.forwarder = shared(self, type(self).kind)
         self.controller = self.forwarder.controller
         self.addCleanup(self.assert_no_traceback, self.controller, len(self.controller.log))
 
@@ -242,8 +239,6 @@ class ForwardCase(ProcessTestCase):
 
 
 class TransferTests(ForwardCase):
-    measures_memory = True
-
     def test_each_channel_reaches_its_own_backend_magic_included(self) -> None:
         for name, magic in MAGICS.items():
             with self.subTest(name=name):
@@ -486,8 +481,6 @@ def poll_for_reset(sock: socket.socket, seconds: float = WAIT) -> bool:
 
 
 class BackPressureTests(ForwardCase):
-    measures_memory = True
-
     def test_stalled_backend_throttles_client_without_data_loss(self) -> None:
         client, accepted = self.pair()
         before = self.controller.resident_kib()
@@ -755,7 +748,7 @@ class UnavailableBackendTests(ProcessTestCase):
 
     def test_early_data_stays_in_kernel_until_backend_connects(self) -> None:
         backend = self.create_full_backend()
-        controller = self.start("--data", endpoint(backend), scale=NO_TIMEOUT_SCALE, fresh=True)
+        controller = self.start("--data", endpoint(backend), scale=NO_TIMEOUT_SCALE)
         controller.state()
         before = controller.resident_kib()
         client = self.connect(controller, data=DATA_MAGIC)

@@ -21,15 +21,14 @@ def post(path: str, body: bytes, *headers: str) -> bytes:
 
 
 HUNG_RESOLVER = """
-import socket, time
-socket.getaddrinfo = lambda *args, **options: time.sleep(600)
+import _socket, time
+_socket.getaddrinfo = lambda *args, **options: time.sleep(600)
 """
 
 
 class OperatorTests(ProcessTestCase):
     def command(self, *argv: str, **environ: str) -> Command:
-        # A sitecustomize on PYTHONPATH must run before the imports.
-        command = Command(*argv, environ=environ, fresh="PYTHONPATH" in environ)
+        command = Command(*argv, environ=environ)
         self.addCleanup(command.close)
         return command
 

@@ -59,7 +59,7 @@ class RoundsTests(AgentTestCase):
         until(lambda: controller.state()["joined_hosts"] == 0, "an empty window")
 
     def test_100_rounds_leak_no_processes_descriptors_files_or_memory(self) -> None:
-        controller = self.start("--target-ranks", "1", "--max-restarts", "99", "--restart-backoff", "0", fresh=True)
+        controller = self.start("--target-ranks", "1", "--max-restarts", "99", "--restart-backoff", "0")
         temporary = self.create_temp_dir()
         agent = self.join(
             controller.port, "a", program=(*SH, FAILING_RANK), environ={"TMPDIR": str(temporary)}, fresh=True

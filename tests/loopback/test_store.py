@@ -155,7 +155,7 @@ class ValueLimitTests(StoreTestCase):
 
 class SlowReaderTests(StoreTestCase):
     def test_slow_client_is_paused_without_data_loss_or_blocking_others(self) -> None:
-        controller = self.start_world(fresh=True)
+        controller = self.start_world()
         other = self.client(controller)
         other.socket.sendall(q(Opcode.SET, b"/big", VALUE))
         self.assertEqual(other.query(PING, 4), PONG)
