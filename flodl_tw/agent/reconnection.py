@@ -13,7 +13,7 @@ from flodl_tw.core.wire.resume import ResumeClient
 
 
 class Reconnection(Protocol):
-    """A new connection to the controller that resumes a session, then passes its events to ``successor``."""
+    """Reconnects to the controller, then hands the connection to ``successor``, the agent's existing protocol."""
 
     transport: ITCPTransport
     successor: Protocol | None = None

@@ -27,7 +27,7 @@ IGNORED_KEYS: Final = ("ssh", "bin", "source", "libtorch", "data_source", "sig_p
 
 @dataclass(frozen=True, slots=True)
 class JoinFile:
-    """A parsed block, with option values by long name and warnings in ``notes``.
+    """The parsed ``join:`` block of ``fdl.yml``, with option values by long name and warnings in ``notes``.
 
     The token and controller are parsed on demand, so they may be placeholders if they are set elsewhere.
     """

@@ -1,4 +1,4 @@
-"""Operator actions over HTTP. The caller authorizes the request; an action refuses it with HttpError."""
+"""Operator actions over HTTP. Each gets an already authorized request, and raises HttpError if it cannot act."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ class Guardian(ProcessProtocol):
         process.closeChildFD(exec_wrapper.GO)
 
     def start(self) -> None:
-        """Start the guardian unless it is running. Raise OSError if processes or descriptors are exhausted."""
+        """Start the process that kills the ranks if the agent dies, unless it is running. May raise OSError."""
         if self._pipe is not None or self._closing or self._early_exits >= MAX_EARLY_EXITS:
             return
         self._started = self._reactor.seconds()

@@ -1,1 +1,1 @@
-"""Admission rules, the ledger and the formed world."""
+"""Admission rules, the ledger (the list of admitted hosts) and the formed world."""

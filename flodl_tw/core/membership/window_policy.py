@@ -141,7 +141,7 @@ def format_cap(settings: WindowSettings) -> str:
 
 
 def describe_window(settings: WindowSettings) -> str:
-    """Return the phrase that completes "the join window is ..."."""
+    """Describe how long the join window stays open, as in ``open for 300 s``."""
     if settings.start_mode is StartMode.MANUAL:
         return "held for the operator's start"
     return f"open for {settings.window_secs:g} s"
