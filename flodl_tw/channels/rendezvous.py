@@ -115,7 +115,7 @@ class RendezvousProtocol(FramedProtocol):
 
     def makeConnection(self, transport: ITransport) -> None:
         if self._session is None:
-            self.refuse(DropReason.RENDEZVOUS_EARLY, "at the rendezvous: no world is forming or training")
+            self.refuse(DropReason.RENDEZVOUS_EARLY, "a rank connected, but no world is forming or training")
         else:
             self._session.add_peer(self)
 

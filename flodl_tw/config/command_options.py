@@ -45,7 +45,7 @@ NO_PROBE = RANKS.add("no-probe", Flag(), False, "Do not monitor collectives in P
 
 WARM_RESTARTS = Group("Restarts")
 WARM_RESTART = WARM_RESTARTS.add(
-    "warm-restart", Flag(), False, "Fork restarted ranks from a Python process that has already imported torch."
+    "warm-restart", Flag(), False, "After a failure, fork ranks from a process that has already imported torch."
 )
 PRELOAD = WARM_RESTARTS.add(
     "preload", Repeated("MODULES"), None, "Other installed modules to import for --warm-restart, comma-separated."

@@ -38,7 +38,7 @@ def start_run(run: Run, address: str, body: bytes) -> dict[str, object]:
 def abort_run(run: Run, address: str, body: bytes) -> dict[str, object]:
     reason = _parse_body(_read_reason, body)
     if run.phase in (Phase.DONE, Phase.FAILED):
-        raise HttpError(409, f"cannot abort: the run is already {run.phase.value}")
+        raise HttpError(409, f"cannot abort: the run has already ended ({run.phase.value})")
     run.abort(reason, address)
     response: dict[str, object] = {"aborted": True, "joined_hosts": run.ledger.joined_hosts}
     if disconnected := sum(member not in run.links for member, _ in run.ledger.roster()):

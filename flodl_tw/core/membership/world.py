@@ -42,7 +42,10 @@ class RelaySettings:
 
 @dataclass(frozen=True, slots=True)
 class LaunchSettings:
-    """Settings sent to the hosts. ``walk_in`` applies to hosts that are not in ``roster``."""
+    """Settings that the hosts need to start their ranks.
+
+    ``roster`` holds the settings of each host in the cluster file, and ``walk_in`` the defaults for other hosts.
+    """
 
     roster: Mapping[str, WorkerFields] = field(default_factory=dict)
     walk_in: WorkerFields = field(default_factory=WorkerFields)

@@ -20,7 +20,7 @@ class RefusalCode(Enum):
     WINDOW_CLOSED = ("window-closed", True, "no join window is open now; a later run may open one")
     WRONG_CERTIFICATE = ("wrong-certificate", False, "a client certificate with the host's name is required")
     BAD_HOST = ("bad-host", False, "the host name is blank, too long or unprintable")
-    BAD_LABEL = ("bad-label", False, "too many GPU labels, or a label, libtorch or run id that is too long")
+    BAD_LABEL = ("bad-label", False, "the GPU names, libtorch variant name or run ID exceed a size limit")
     NO_DEVICES = ("no-devices", False, "the host has no devices")
     TOO_MANY_DEVICES = ("too-many-devices", False, "the host exceeds the device limit")
     REPEATED_DEVICE = ("repeated-device", False, "a device is listed twice")
