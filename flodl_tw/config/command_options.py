@@ -125,7 +125,7 @@ TOTAL_NPROC = STANDALONE.add(
 )
 HOSTS = STANDALONE.add("hosts", Integer(1, 256), 1, "Number of hosts to simulate.")
 STDIN = STANDALONE.add(
-    "stdin", OneOf({"terminal": True, "none": False}), True, "Rank 0's input: this terminal, if there is one, or none."
+    "stdin", OneOf({"terminal": True, "none": False}), True, "Whether rank 0 reads stdin from this terminal, if any."
 )
 
 OUTPUT = Group("Output")

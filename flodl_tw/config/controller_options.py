@@ -42,7 +42,7 @@ START = WINDOW.add(
     "start",
     enum_type(StartMode),
     _window.start_mode,
-    "Start automatically, on the operator's flodl-tw start (manual), or either way (hybrid).",
+    "What starts training: the rank target or join timeout (auto), flodl-tw start (manual), or either (hybrid).",
 )
 MAX_REJECTS = WINDOW.add(
     "max-rejects", Integer(0), _window.max_rejects, "Fail if more joins than this are refused; 0 means no limit."

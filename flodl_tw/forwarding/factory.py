@@ -21,7 +21,10 @@ from flodl_tw.net.transports import SocketErrorMonitor
 
 @implementer(IChannelFactory)
 class ForwardFactory(ForwardedChannel):
-    """The factory of a forwarded channel. Without a splice context, all connections use Twisted transports."""
+    """Creates a proxy for each connection to a forwarded channel.
+
+    ``splice_context`` is None if splice(2) cannot be used. Plain TCP then goes through Twisted transports too.
+    """
 
     def __init__(
         self,

@@ -259,7 +259,10 @@ class Peeker:
         self._mux.limited_log.log(self.peer, kind, f"dropped {self.endpoint}: {reason}", level)
 
     def count_close(self, code: DropReason) -> None:
-        """Count the connection's first close reason. Do not log it: probes and scans would flood the log."""
+        """Increment the counter for this close reason, at most once per connection.
+
+        Nothing is logged, because health checks and port scans would flood the log.
+        """
         if not self._is_dropped:
             self._is_dropped = True
             self._mux.close_counts[code] += 1

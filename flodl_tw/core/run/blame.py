@@ -25,9 +25,10 @@ class Suspects(NamedTuple):
 
 
 class GroupCounters:
-    """Tracks the process groups whose collective counts can be compared between ranks.
+    """Finds lagging ranks by comparing how many collectives each has run in a process group.
 
-    Gloo also counts sends and receives, so the counts of pipeline stages diverge.
+    Groups whose counts drift apart are ignored: Gloo also counts sends and receives, so a pipeline stage can have a
+    lower count without lagging.
     """
 
     def __init__(self) -> None:
