@@ -69,8 +69,9 @@ CONNECT_HINT: Final = (
     f"check that the controller is running on that port (default {DEFAULT_PORT}; flodl uses {FDL_PORT})"
 )
 NO_REPLY_HINT: Final = (
-    "in a row without a reply, and ignores status requests: pass --tls-pin or --tls-ca if it uses --tls-required; "
-    "launch needs --token-file on public addresses; otherwise check the address, and that any proxy forwards raw TCP"
+    "in a row without a reply, and ignores status requests. If the controller uses --tls-required, pass "
+    "--tls-pin or --tls-ca. If you use flodl-tw launch over public addresses, pass --token-file on every node. "
+    "Otherwise check the address, and that any proxy forwards raw TCP"
 )
 NO_TLS_HINT: Final = "in a row during the TLS handshake: check that the controller has --tls-cert"
 

@@ -161,7 +161,7 @@ class RefusalTests(AbortTestCase):
             ("no token, before the body", post(b"x"), REMOTE, 403, "none was sent"),
             ("a wrong token, before the body", post(b"x", token=WRONG_TOKEN), REMOTE, 403, "is wrong"),
             ("the body, before the phase", post(b"x"), LOOPBACK, 400, "the body is not JSON"),
-            ("the phase", post(), LOOPBACK, 409, "already failed"),
+            ("the phase", post(), LOOPBACK, 409, "ended (failed)"),
         )
         for name, request, peer, code, reason in table:
             harness = self.create_harness()
@@ -203,7 +203,7 @@ class RefusalTests(AbortTestCase):
         harness.turn()
         code, body = self.send(harness, post())
         self.assertEqual((code, harness.state()["phase"]), (409, "done"))
-        self.assertIn("already done", body["error"])
+        self.assertIn("ended (done)", body["error"])
         harness = self.create_harness(hosts=1, target=1)
         first, second = harness.dial(LOOPBACK), harness.dial(LOOPBACK)
         first.send(post())
