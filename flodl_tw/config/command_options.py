@@ -198,7 +198,7 @@ COMMANDS = {
     ),
     "status": Command("Show the status of the current run.", "node-a --watch", (STATUS, OUTPUT, TLS), _ADDRESS),
     "events": Command("Show the last 4000 events, one per line.", "node-a --follow", (EVENTS, OUTPUT, TLS), _ADDRESS),
-    "stacks": Command("Show the Python stacks of all ranks, grouped.", "node-a", (STACKS, *_OPERATOR), _ADDRESS),
+    "stacks": Command("Show ranks' Python stacks, grouping identical ones.", "node-a", (STACKS, *_OPERATOR), _ADDRESS),
     "logs": Command("Show a rank's recent output.", "node-a --rank 0 --follow", (LOGS, *_OPERATOR), _ADDRESS),
     "runs": Command("List recent runs and their results.", "node-a --json", (OUTPUT, TLS), _ADDRESS),
     "wait": Command("Wait for the run; exit with 0 if it succeeds or 1 if it fails.", "node-a", (TLS,), _ADDRESS),

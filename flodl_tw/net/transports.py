@@ -189,7 +189,7 @@ class SocketErrorMonitor:
         reactor.addReader(self)
 
     def add(self, side: MonitoredSide) -> None:
-        """Start monitoring a side, if it has an open socket."""
+        """Watch one side of a proxied connection for socket errors, if its socket is open."""
         descriptor = side.transport.fileno() if IFileDescriptor.providedBy(side.transport) else -1
         if descriptor < 0 or side.monitored_fd is not None or self._poll.closed:
             return

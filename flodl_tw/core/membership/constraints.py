@@ -76,7 +76,7 @@ def format_unquoted(value: object) -> str:
 
 
 def format_setter_hint(host: str) -> str:
-    """Return advice for a refused host, in case the misconfigured one is ``host``, whose value it failed to match."""
+    """Return a hint that ``host``, the member that set the expected value, may itself be misconfigured."""
     return f"; if {quote_name(host)} has the wrong value, stop its agent and reconnect"
 
 

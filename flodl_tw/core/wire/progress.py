@@ -1,6 +1,7 @@
 """Progress reports and stacks of ranks.
 
-Every host sends a report each second, so it is binary and the controller unpacks its ranks only on demand.
+Every host sends a report each second. To save CPU, reports are binary, and the controller decodes the per-rank
+samples only when it needs them.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ class StackFrame(NamedTuple):
 
 
 class RankStack(NamedTuple):
-    """The main thread's frames, innermost first, and the tool that read them. Both are empty if none could."""
+    """The main thread's frames, innermost first, and the tool that read them. Both are empty if reading failed."""
 
     rank: int
     source: str | None = None
