@@ -42,7 +42,7 @@ _VERSION = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})(?:\.([0-9]{1,9}))?")
 
 @dataclass(frozen=True, slots=True)
 class AgentSettings:
-    """An agent's configuration. ``token`` is 16 bytes; ``stop_grace`` is in seconds and is never scaled."""
+    """An agent's configuration. ``token`` is 16 bytes, and ``stop_grace`` is in seconds."""
 
     controller: tuple[str, int]
     host: str
@@ -62,6 +62,7 @@ class AgentSettings:
     stop_grace: float = STOP_GRACE
     log_dir: Path | None = None
     scale: float = 1.0
+    """The multiplier for network timeouts (``FLODL_NET_TIMEOUT_SCALE``). It does not apply to ``stop_grace``."""
     gpu_view: GpuView = GpuView.ALL
     is_trainer: bool = False
     """Whether the program contains flodl's ``Trainer``, and so can report its model signature."""

@@ -61,7 +61,7 @@ class StoreFactory:
             reason = store.refusal_reason
             if awaited := store.format_unseen_hosts():
                 reason += (
-                    f"; it may be another address of a host whose ranks have not connected yet ({awaited}); "
+                    f"; no rank has connected yet from {awaited}, so this may be another address of such a host; "
                     "ranks must use the MASTER_ADDR that their agent set"
                 )
         else:

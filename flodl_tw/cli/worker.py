@@ -124,7 +124,9 @@ def join_from_launcher(args: Mapping[str, object], program: list[str], environ: 
     if bootstrap is None:
         if get_env(environ, PROBE_VARIABLE):
             _exec_program(find_program(program), environ)
-        raise SettingError(BOOTSTRAP_VARIABLE, "", "not set", "start this with fdl join --bin, or use flodl-tw join")
+        raise SettingError(
+            BOOTSTRAP_VARIABLE, "", "not set", "start flodl-tw-agent with fdl join --bin, or use flodl-tw join"
+        )
     spec = read_bootstrap(bootstrap)
     options = OptionReader(spec.options, environ)
     probe = _start_probe(options, environ)

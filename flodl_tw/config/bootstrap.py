@@ -38,7 +38,7 @@ class Bootstrap:
 
 def _invalid(problem: str) -> SettingError:
     return SettingError(
-        BOOTSTRAP_VARIABLE, "(not shown)", problem, "start this with fdl join --bin, or use flodl-tw join"
+        BOOTSTRAP_VARIABLE, "(not shown)", problem, "start flodl-tw-agent with fdl join --bin, or use flodl-tw join"
     )
 
 

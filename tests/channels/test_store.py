@@ -103,7 +103,7 @@ class TestAdmission(StoreTestCase):
     def test_refusal_lists_hosts_without_connected_ranks(self) -> None:
         harness = self.create_harness()
         self.assert_admitted(harness, "10.0.0.1")
-        self.assert_refused(harness, "fd00::2", "may be another address", "('h1' at 10.0.0.2)", "MASTER_ADDR")
+        self.assert_refused(harness, "fd00::2", "may be another address", "from 'h1' at 10.0.0.2, so", "MASTER_ADDR")
         self.assert_admitted(harness, "10.0.0.2")
         client = self.client(harness, "fd00::3")
         self.assertTrue(client.transport.aborted)
