@@ -73,7 +73,7 @@ class _Rank:
 
 
 class RankMonitor(Factory[ProbeLink]):
-    """The ranks of one round, by global rank, and the socket that their progress probes connect to."""
+    """Monitors this host's ranks for one round, and accepts connections from their progress probes."""
 
     noisy = False
 
@@ -129,7 +129,10 @@ class RankMonitor(Factory[ProbeLink]):
         return Deferred.fromCoroutine(self._read_stack(rank))
 
     async def get_final_stack(self, rank: int) -> RankStack:
-        """Return the stack of a rank that is about to be killed, using a signal as the last resort."""
+        """Return the stack of a rank that is about to be killed.
+
+        If it cannot be read otherwise, send a signal that makes faulthandler dump it. This may disturb the rank.
+        """
         stack, probe = await self._read_stack(rank), self._ranks[rank].probe
         if stack.frames or probe is None or not probe.is_open:
             return stack
