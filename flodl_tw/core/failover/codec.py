@@ -30,7 +30,10 @@ def to_json(value: Any) -> Any:
 
 @cache
 def build_reader(kind: Any) -> Reader:
-    """Return the inverse of ``to_json`` for a type. It raises TypeError or ValueError for other input."""
+    """Return a function that rebuilds a value of type ``kind`` from the output of ``to_json``.
+
+    The function raises TypeError or ValueError if the JSON does not match the type.
+    """
     origin = get_origin(kind)
     readers = [build_reader(argument) for argument in get_args(kind) if argument is not ...]
     if origin in (Union, UnionType):

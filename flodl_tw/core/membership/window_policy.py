@@ -188,12 +188,12 @@ def decide_window(settings: WindowSettings, now: WindowStatus) -> WindowDecision
         return None
     if quorum:
         return Failed(
-            f"the run was not started within the hard cap ({format_cap(settings)}), with "
+            f"the run was not started within --max-join-timeout ({format_cap(settings)}), with "
             f"{format_count(now.joined_ranks, 'rank')} waiting; start it sooner, or raise --max-join-timeout"
         )
     return Failed(
         f"quorum not met: {format_fraction(now.joined_ranks, settings.min_rank_start, 'rank')} joined "
-        f"within the hard cap ({format_cap(settings)})",
+        f"within --max-join-timeout ({format_cap(settings)})",
         is_empty=not now.joined_ranks,
     )
 
