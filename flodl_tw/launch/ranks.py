@@ -1,4 +1,4 @@
-"""Reads what a node runs: the program, the devices and each rank's setup."""
+"""Builds a node's program, device selection and per-rank settings from the ``launch`` options."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows
     if text.isdecimal():
         count = parse_value(Integer(1, MAX_DEVICES), options.source(opt.NPROC_PER_NODE), text)
     elif text not in ("gpu", "cpu", "auto"):
-        raise options.error(opt.NPROC_PER_NODE, "only GPUs and CPUs can be counted", "use a number, gpu, cpu or auto")
+        raise options.error(opt.NPROC_PER_NODE, "unsupported value", "use a number, gpu, cpu or auto")
     counts_gpus = text in ("gpu", "auto")
     if listed or counts_gpus:
         source = options.source(DEVICES if listed else opt.NPROC_PER_NODE)

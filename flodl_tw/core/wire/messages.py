@@ -171,7 +171,7 @@ _HelloFields = tuple[bytes, tuple[str, ...], str, bytes, str | None, tuple[int, 
 
 @lru_cache(maxsize=8)
 def _decode_hello_fields(data: bytes, version: int) -> _HelloFields:
-    """Decode the fields after the host name. Most hosts of a run send the same ones, and so share the objects."""
+    """Decode the fields after the host name. The result is cached, because most hosts send identical fields."""
     decoder = Decoder(data)
     devices = decoder.byte_string()
     gpus = tuple([decoder.text() for _ in range(decoder.count())])
