@@ -203,7 +203,7 @@ FRAME_CEILING = FORWARDING.add(
     "frame-ceiling",
     Size(4096),
     RelaySettings().frame_ceiling,
-    "Largest frame that flodl's relays forward, with --control.",
+    "Largest frame that flodl's relays forward. Applies only if --control is set.",
 )
 
 CONTROLLER = Command(

@@ -19,7 +19,7 @@ GRACE_SECS: Final = 1.0
 
 
 class TorchrunPolicy:
-    """Derives the settings that the operator left unset from the first torchrun agent."""
+    """Applies the first torchrun agent's settings to the run, except those that the operator has set."""
 
     def __init__(self, settings: RunSettings) -> None:
         self.members: set[Member] = set()
