@@ -86,7 +86,10 @@ class RehearsalPlan:
         return [RehearsalHost(make_hello(name, self.gpus, nccl_version=(2, 27, 3))) for name in names]
 
     def bad_hosts(self) -> list[RehearsalHost]:
-        """Return the hosts to be refused. Each has one GPU, so it adds little toward ``--target-ranks`` if admitted."""
+        """Return the hosts that the controller should refuse (``--bad``).
+
+        Each has only one GPU, so a host that is unexpectedly admitted adds only one rank toward ``--target-ranks``.
+        """
         first = self.good_hosts()[0].hello
         template = replace(first, local_devices=b"\0", gpus=first.gpus[:1])
         names = {kind: first.host if kind == "duplicate" else f"{HOST_PREFIX}-bad-{kind}" for kind in self.bad}

@@ -101,7 +101,7 @@ class OptionReader:
         return self._find(option.name) is not None
 
     def get(self, option: Option[Value, Any], default: Default) -> Value | Default:
-        """Return the option's value, or a computed ``default`` in place of the declared one."""
+        """Return the option's value, or ``default`` if it is unset. The option's declared default is ignored."""
         found = self._find(option.name)
         return default if found is None else parse_value(option.type, found.source, found.text)
 

@@ -44,7 +44,7 @@ class Appender(ABC):
 
     @abstractmethod
     def _report_recovery(self, lost: int) -> None:
-        """Report that writing works again, after ``lost`` lines."""
+        """Report that writing works again. ``lost`` is the number of lines that could not be written."""
 
     def _append(self, data: bytes, lines: int = 1) -> None:
         if self._descriptor < 0:
