@@ -216,7 +216,7 @@ class OneOf(ValueType[Value]):
 
 
 def enum_type(enum: type[Member]) -> OneOf[Member]:
-    """Return the type whose keywords are the values of ``enum``."""
+    """Return an option type that accepts the value of any ``enum`` member and parses it to that member."""
     return OneOf({str(member.value): member for member in enum})
 
 

@@ -60,7 +60,10 @@ async def collect_stacks(controller: Controller, query: Fields) -> dict[str, obj
 
 
 async def read_logs(controller: Controller, query: Fields) -> dict[str, object]:
-    """Return a rank's output in the last failed round and the latest one, from the query's byte ``offsets``."""
+    """Return a rank's output from the latest round and from the last round that failed.
+
+    The query's ``offsets`` maps ``RUN_ID/ROUND`` to the byte offset at which to start reading (default 0).
+    """
     query.check_keys(("rank",), ("offsets",))
     rank = query.get_int("rank")
     offsets = query.get_optional("offsets", query.get_object) or Fields({})
