@@ -201,7 +201,10 @@ def select_devices(
     libtorch, notes = _infer_libtorch(chosen[0].gpu, inventory)
     if is_unverified:
         named = view.masks[-1] if requested.text == "all" else requested
-        notes = (f"no GPU tool found, so {named} is not verified; set the libtorch variant with --libtorch",)
+        notes = (
+            f"no GPU tool (such as nvidia-smi) was found, so {named} is not verified "
+            "and the libtorch variant cannot be detected; set the variant with --libtorch",
+        )
     if not view.masks and any(each.gpu and each.gpu.mig_instances is not None for each in chosen):
         chosen = _expand_mig(chosen, requested)
         notes = (*notes, "MIG is enabled: offering the MIG instances instead of their parent GPUs")

@@ -100,7 +100,7 @@ class ResumeClient(JoinClient):
         self.ranks, self.controller_options = previous.ranks, previous.controller_options
 
     def resume(self, epoch: int, sent_at: int) -> bytes:
-        """Return the first bytes of the connection."""
+        """Return the bytes to send first on a new connection: the join channel's magic and a signed Resume frame."""
         assert self._nonce is not None
         request = Resume(derive_session_id(self.join_key), self._nonce.hex(), epoch, sent_at)
         return JOIN_MAGIC + encode_extension(self.join_key, self.version, request)
