@@ -51,7 +51,10 @@ def create_tls_wrapper(trust: ClientTls | None, host: str, *, for_rank: bool = F
 
 
 def create_endpoint(reactor: object, host: str, port: int, secs: float) -> IStreamClientEndpoint:
-    """Return an endpoint with a timeout of ``secs``. IP addresses skip the lookup, which drops the IPv6 zone."""
+    """Return an endpoint with a timeout of ``secs``.
+
+    IP addresses bypass HostnameEndpoint, because its lookup would drop an IPv6 zone such as ``%eth0``.
+    """
     if not is_address(host):
         return HostnameEndpoint(reactor, host, port, timeout=secs)
     return (TCP6ClientEndpoint if ":" in host else TCP4ClientEndpoint)(reactor, host, port, timeout=secs)

@@ -91,7 +91,7 @@ class HostJoined(RunEvent):
 
     @property
     def host_summary(self) -> str:
-        """The host's part of the message. Hosts that join together share one log line."""
+        """The host's name, address, ranks and libtorch build, for a log line that may list several hosts."""
         return f"{self.host!r} from {self.address} with {format_ranks(self.ranks)} ({self.libtorch!r})"
 
     @property
