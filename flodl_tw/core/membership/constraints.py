@@ -103,7 +103,7 @@ RUN_ID_CONSTRAINT = Constraint(
     "run id",
     RefusalCode.RUN_MISMATCH,
     lambda offer: offer.hello.run_id,
-    "use the same run ID on every host (torchrun: --rdzv-id; flodl: fetch the run again)",
+    "use the same run ID on every host (torchrun: --rdzv-id; flodl: rerun fdl join to get the latest published code)",
 )
 NCCL_CONSTRAINT = Constraint(
     "NCCL version",

@@ -104,7 +104,7 @@ class RoleGiven:
 
 @dataclass(frozen=True, slots=True)
 class Uid:
-    """The communicator's unique id, 128 bytes, in either direction."""
+    """The 128-byte NCCL unique ID. One rank sends it to the controller, which broadcasts it."""
 
     uid_bytes: bytes
 

@@ -116,7 +116,7 @@ ADMISSION: tuple[tuple[str, dict[str, Any], RefusalCode, tuple[str, ...]], ...] 
         "another run",
         {"run_id": "abcdefghijkl"},
         RefusalCode.RUN_MISMATCH,
-        ("'gpu-b' has run id 'abcdefgh…'", "this run has '01234567…'", "'gpu-a'", "fetch the run again"),
+        ("'gpu-b' has run id 'abcdefgh…'", "this run has '01234567…'", "'gpu-a'", "rerun fdl join"),
     ),
     (
         "another NCCL",
