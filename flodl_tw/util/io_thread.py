@@ -167,7 +167,7 @@ class ThreadedFileIoExecutor(FileIoExecutor):
             self._report_dropped()
 
     def _report_dropped(self) -> None:
-        """Report dropped writes, including those from a stall too short for the watchdog to see."""
+        """Log the number of dropped writes. The queue can overflow even if no job takes ``STALL_SECS``."""
         dropped, self._dropped = self._dropped, 0
         if dropped:
             path = format_path(str(self._last_dropped_path))
