@@ -40,7 +40,7 @@ HANG_STARTUP_TIMEOUT = RESTARTS.add(
     "hang-startup-timeout",
     Duration(0),
     600,
-    "Replaces --hang-timeout before a rank's first collective and while it imports or compiles; 0 disables it.",
+    "Replaces --hang-timeout before a rank's first collective and while it imports or compiles; 0 means no limit.",
     default_help="--hang-timeout, if set, but at least 600",
 )
 
