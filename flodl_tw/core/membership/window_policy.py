@@ -38,8 +38,8 @@ class Phase(Enum):
 class WindowSettings:
     """The conditions that close the join window.
 
-    ``window_secs`` and ``cap_secs`` are ``join_timeout`` and ``max_join_timeout`` times the timeout scale.
-    ``max_rejects`` limits the number of authenticated hosts that are refused; 0 means unlimited.
+    ``window_secs`` and ``cap_secs`` are ``join_timeout`` and ``max_join_timeout`` times FLODL_NET_TIMEOUT_SCALE.
+    The run fails if more than ``max_rejects`` authenticated hosts are refused; 0 means unlimited.
     """
 
     min_rank_start: int = 1
