@@ -162,7 +162,7 @@ SECS = SIMULATION.add("secs", FractionalDuration(7 * 24 * 3600), 60.0, "Duration
 CERTIFICATE = Group("TLS certificate")
 PKI = CERTIFICATE.add("pki", Text("DIR"), None, "Also create a private key and a self-signed certificate in DIR.")
 NAMES = CERTIFICATE.add(
-    "names", Repeated("NAMES"), None, "Other names and addresses of the controller, for --tls-ca, comma-separated."
+    "names", Repeated("NAMES"), None, "Extra host names and addresses to put in the certificate, comma-separated."
 )
 
 TUNNEL = Group("Options")
