@@ -50,10 +50,27 @@ NAMES = {
         "SimulatedHost make_hello",
         "torchrun.entry": "backend",
     },
+    "f0aff18": {
+        **dict.fromkeys(("", "testing"), "__all__"),
+        **dict.fromkeys(("core.wire.framing", "core.wire.messages", "core.run.settings", "limits"), "*"),
+        "cli.main": "main agent_main",
+        "core.wire.extensions": "CanRestart RoundEnded Ready Departing NewRound Torchrun Advertised UNNEEDED",
+        "core.wire.negotiation": "Feature JoinOptions",
+        "net.sockets": "listen",
+        "tap": "makeService",
+        "torchrun.entry": "backend",
+        "util.timers": "use_monotonic_clock",
+    },
 }
 COMMANDS = {
     "19d3281": "join run status start abort rehearse token",
     "b9d6d33": "join run status events runs wait start abort restart rehearse replay token tunnel",
+    "f0aff18": "launch join run status events stacks logs runs wait start abort restart exclude include rehearse "
+    "replay token tunnel",
+}
+ENUMS = {
+    "b9d6d33": "core.refusals:RefusalCode core.ends:ConnectionEnd core.ends:ForwardEnd core.ends:LinkEnd",
+    "f0aff18": "core.wire.refusals:RefusalCode core.close_reasons:DropReason :FailureKind",
 }
 STATE_PORT = 29517
 
@@ -83,7 +100,7 @@ def describe_api(release: str) -> Iterator[tuple[str, dict[str, Any]]]:
     for module, names in NAMES[release].items():
         source = inspect.getsource(load(f"{module}:"))
         defined = re.findall(r"^(?:def |class |(?=\w+(?:: Final.*)? = ))([A-Za-z]\w*)", source, re.MULTILINE)
-        for name in defined if names == "*" else names.split():
+        for name in defined if names == "*" else load(f"{module}:__all__") if names == "__all__" else names.split():
             yield from describe(f"{module}:{name}")
 
 
@@ -92,7 +109,8 @@ def record_state(target: Path) -> None:
     # The bind stays on loopback, but is treated as public so that 19d3281 generates a token too.
     program = (
         "import socket; socket.gethostname = lambda: 'old-host';"
-        "import flodl_tw.sockets as s; s.bound_to_loopback = lambda bound: False;"
+        "import sys, flodl_tw.sockets as s; f = s.bound_to_loopback;"
+        "setattr(sys.modules[f.__module__], f.__name__, lambda bound: False);"
         "from twisted.scripts.twistd import run; run()"
     )
     options = f"--interface 127.0.0.1 --port {STATE_PORT} --port-file port --state-dir state --target-ranks 1"
@@ -136,11 +154,10 @@ def main(release: str) -> None:
     if not (target / "state").exists():
         record_state(target / "state")
     if release != "19d3281":
-        topics, log = observe()
+        topics, log = observe(release)
         (target / "observations.json").write_text(json.dumps(topics, default=sorted, indent=1) + "\n")
         (target / "events.jsonl").write_text(log)
-        enums = ("core.refusals:RefusalCode", "core.ends:ConnectionEnd", "core.ends:ForwardEnd", "core.ends:LinkEnd")
-        codes = {path.partition(":")[2]: to_json(list(load(path))) for path in enums}
+        codes = {path.partition(":")[2]: to_json(list(load(path))) for path in ENUMS[release].split()}
         source = "".join(path.read_text() for path in Path(load(":__file__")).parent.rglob("*.py"))
         codes["environment"] = sorted(set(re.findall(r'"((?:FLODL|TORCHELASTIC)_[A-Z_]*[A-Z])"', source)))
         write_entries(target / "codes.json", codes)

@@ -367,17 +367,60 @@ def encoded_frames(observer: Observer) -> None:
     observer.add("frames", json.loads(preamble[28:]), "preamble")
 
 
+def quarantine_and_departure(observer: Observer) -> None:
+    observer.start({**PAIR, "max-restarts": 1, "max-preemptions": 1, "spare-ranks": 1})
+    a, b = observer.join("a"), observer.join("b")
+    observer.send([a, b], "CanRestart")
+    spare = observer.join("spare")
+    observer.call("older agents", "POST", "/stacks", {})
+    observer.call("older agents", "POST", "/logs", {"rank": 0})
+    observer.call("training", "POST", "/exclude", {"host": "b"})
+    observer.send([a, b], "Ready", 0)
+    observer.send([a, spare], "CanRestart")
+    observer.snapshot()
+    observer.call("quarantined", "POST", "/include", {"host": "b"})
+    observer.send([spare], "Departing", "preempted")
+    spare.hang_up()
+    observer.send([a], "Ready", 1)
+    observer.send([a, b], "CanRestart")
+    observer.finish([a, b])
+    observer.stop()
+
+
+def negotiated_frames(observer: Observer) -> None:
+    client = load("testing:SimulatedClient")(4, TOKEN)
+    for path, values in {
+        "extensions:RoundEnded": (1, "reason", None, True),
+        "extensions:Departing": ("reason",),
+        "extensions:LocateRanks": (1,),
+        "extensions:RankLocation": (1, 2, "main", "train.py", 3, False),
+        "extensions:HangDeclared": (1, 2),
+        "requests:Request": (1, "output", 2, 3, 4),
+        "requests:ReplyChunk": (1, "e30=", True),
+        "requests:OutputChunk": (1, 2, 3, "e30="),
+        "resume:Resume": ("session", "00" * 16, 1, 2),
+        "resume:Renew": (1,),
+        "resume:Ack": (1, 2, 3),
+        "resume:Numbered": (1,),
+        "resume:Lease": (1, 2),
+        "resume:LeaseExpired": (),
+        "resume:Goodbye": (),
+    }.items():
+        observer.add("frames", client.encode_extension(load(f"core.wire.{path}")(*values)).hex(), path, exact=True)
+
+
 SCENARIOS = (
     *(operator_requests, refused_hosts, restart_with_spares, rank_failure, growth_and_eviction, torchrun_restart),
     *(window_timeout, failed_windows, forwarded_channels, parsed_options, encoded_frames),
 )
+ADDED_SCENARIOS = {"b9d6d33": (), "f0aff18": (quarantine_and_departure, negotiated_frames)}
 
 
-def observe() -> tuple[dict[str, set[str]], str]:
-    """Run every scenario. Return the observations by topic, and the event log."""
+def observe(release: str) -> tuple[dict[str, set[str]], str]:
+    """Run the scenarios that ``release`` supports. Return the observations by topic, and the event log."""
     with tempfile.TemporaryDirectory() as directory:
         observer = Observer(Path(directory))
-        for scenario in SCENARIOS:
+        for scenario in (*SCENARIOS, *ADDED_SCENARIOS[release]):
             scenario(observer)
         log = Path(directory, "events.jsonl").read_text()
     for event in map(json.loads, log.splitlines()):

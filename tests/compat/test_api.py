@@ -122,8 +122,8 @@ class ApiTests(unittest.TestCase):
     def test_codes_and_environment_variables_remain_in_the_source(self) -> None:
         """Catch renames of the codes and variables that no scenario reaches."""
         source = "".join(path.read_text() for path in Path(load(":__file__")).parent.rglob("*.py"))
-        groups = json.loads((DATA / "b9d6d33" / "codes.json").read_text())
-        self.assertEqual([code for codes in groups.values() for code in codes if f'"{code}"' not in source], [])
+        groups = [codes for path in DATA.glob("*/codes.json") for codes in json.loads(path.read_text()).values()]
+        self.assertEqual([code for codes in groups for code in codes if f'"{code}"' not in source], [])
 
 
 class ComparisonTests(unittest.TestCase):

@@ -16,42 +16,42 @@ from tests.compat import DATA
 from tests.compat.api import load, run_cli
 from tests.compat.scenarios import TOKEN, observe
 
-RELEASE = DATA / "b9d6d33"
-
 
 class RecordedTests(SynchronousTestCase):
+    release = DATA / "b9d6d33"
+
     def create_directory(self) -> Path:
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         return Path(directory.name)
 
     def test_every_released_observation_still_holds(self) -> None:
-        current, _ = observe()
-        released = json.loads((RELEASE / "observations.json").read_text())
+        current, _ = observe(self.release.name)
+        released = json.loads((self.release / "observations.json").read_text())
         missing = [
             f"{topic}: {line}" for topic, lines in released.items() for line in lines if line not in current[topic]
         ]
         if missing:
-            self.fail("observed in b9d6d33, but not now:\n" + "\n".join(missing))
+            self.fail(f"observed in {self.release.name}, but not now:\n" + "\n".join(missing))
 
     def test_released_event_log_replays_without_differences(self) -> None:
-        status, output = run_cli("replay", str(RELEASE / "events.jsonl"))
+        status, output = run_cli("replay", str(self.release / "events.jsonl"))
         self.assertEqual(status, 0, output)
 
     def test_replay_exits_with_1_if_a_decision_differs(self) -> None:
         log = self.create_directory() / "events.jsonl"
-        log.write_text((RELEASE / "events.jsonl").read_text().replace('"joined_ranks":2', '"joined_ranks":0'))
+        log.write_text((self.release / "events.jsonl").read_text().replace('"joined_ranks":2', '"joined_ranks":0'))
         self.assertEqual(run_cli("replay", str(log))[0], 1)
 
     def test_usage_errors_exit_with_2(self) -> None:
-        for argv in ((), ("unknown",), ("status", "--unknown"), ("replay", str(RELEASE / "missing"))):
+        for argv in ((), ("unknown",), ("status", "--unknown"), ("replay", str(self.release / "missing"))):
             self.assertEqual(run_cli(*argv)[0], 2, argv)
         with self.assertRaises(SystemExit) as caught:
             load("tap:Options")().parseOptions(["--unknown"])
         self.assertEqual(caught.exception.code, 2)
 
     def test_released_history_and_replay_cache_open(self) -> None:
-        state = shutil.copytree(RELEASE / "state" / "old-host-29517", self.create_directory() / "state")
+        state = shutil.copytree(self.release / "state" / "old-host-29517", self.create_directory() / "state")
         (summary,) = (json.loads(path.read_text()) for path in state.glob("runs/*.json"))
         (events,) = (path.read_bytes() for path in state.glob("runs/*.jsonl"))
         token = bytes.fromhex((state / "token").read_text())
@@ -68,6 +68,10 @@ class RecordedTests(SynchronousTestCase):
         self.assertEqual(get(f"/runs/{summary['run_id']}"), events)
         self.assertRegex(controller.dial("10.0.0.1", token=token).join().reason, "^replayed: .*[Uu]pgrade")
         self.assertEqual(controller.dial("127.0.0.1", token=token).join().ranks, (0,))
+
+
+class LatestRecordedTests(RecordedTests):
+    release = DATA / "f0aff18"
 
 
 class ProgramTests(SynchronousTestCase):

@@ -149,6 +149,12 @@ class MixedReleaseTests(ReleaseTestCase):
     def test_current_clients_restart_with_the_b9d6d33_controller(self) -> None:
         self.check_restart_and_spare("b9d6d33", CURRENT)
 
+    def test_f0aff18_clients_restart_with_the_current_controller(self) -> None:
+        self.check_restart_and_spare(CURRENT, "f0aff18")
+
+    def test_current_clients_restart_with_the_f0aff18_controller(self) -> None:
+        self.check_restart_and_spare("f0aff18", CURRENT)
+
     def check_manual_start(self, server: str, client: str) -> None:
         controller = self.start_controller(server, "--start manual")
         agent = self.join(client, "node-a", 'echo "$RANK/$WORLD_SIZE"')
@@ -255,6 +261,9 @@ class StateDirectoryTests(ReleaseTestCase):
 
     def test_19d3281_directory_opens(self) -> None:
         self.open_state("19d3281", "new-host")
+
+    def test_f0aff18_directory_opens(self) -> None:
+        self.open_state("f0aff18", "old-host")
 
     def test_b9d6d33_directory_opens(self) -> None:
         self.open_state("b9d6d33", "old-host")
