@@ -28,11 +28,11 @@ from twisted.protocols.portforward import ProxyFactory
 
 from benchmarks.shared import HERE, TIMEOUT_SECS, cpu_secs, memory, raise_descriptor_limit
 from flodl_tw.agent.connector import Connector
-from flodl_tw.agent.link import LinkFactory
 from flodl_tw.agent.resumable_link import ResumableLink
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.tokens import TOKEN_VARIABLE
 from flodl_tw.limits import Limits
+from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.resolver import ThreadResolver
 from flodl_tw.testing import make_hello
 from peers.torch_env import NEWEST, python_with
@@ -163,7 +163,7 @@ async def measure_resume(job: Job, hosts: int) -> None:
     for index in range(hosts):
         hello = make_hello(f"gpu-node-{index:05d}", 8)
         create = partial(ResumableLink, connector, guardian, Limits(), hello, TOKEN, 30)
-        links.append(await connector.connect(LinkFactory(create)))
+        links.append(await connector.connect(QuietFactory(create)))
         links[-1].greet()
     await wait_until(lambda: all(link.has_lease for link in links))
     await job.restart_controller()

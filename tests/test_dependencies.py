@@ -1,10 +1,10 @@
 """pyproject.toml declares every package that the source imports."""
 
 import sys
-import tomllib
 from importlib.metadata import packages_distributions
 from unittest import TestCase
 
+import tomllib
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 

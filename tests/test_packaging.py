@@ -6,7 +6,6 @@ import contextlib
 import re
 import tarfile
 import tempfile
-import tomllib
 import unittest
 import zipfile
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from functools import cache
 from importlib.metadata import EntryPoint
 from pathlib import Path, PurePath
 
+import tomllib
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 

@@ -27,7 +27,7 @@ from flodl_tw.agent.console import format_log_line, overwrite_line
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.health import HealthChecker, UnhealthyError
 from flodl_tw.agent.hooks import AgentHooks
-from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent, LinkFactory
+from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
 from flodl_tw.agent.outcome import CLEAN, Outcome, aborted, closed_silently, rejected, stopped, transient
 from flodl_tw.agent.progress import JoinProgress, fetch_window_state
 from flodl_tw.agent.settings import AgentSettings
@@ -50,6 +50,7 @@ from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, Reject, WorldFormed
 from flodl_tw.core.wire.negotiation import ALL_FEATURES, Feature, JoinOptions
 from flodl_tw.limits import Limits, scaled
+from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.resolver import ThreadResolver
 from flodl_tw.util.output_writer import STDERR, OutputWriter
 from flodl_tw.util.process_limit import describe_spawn_error
@@ -237,7 +238,7 @@ class Agent:
     async def _report_unhealthy(self, reason: str) -> None:
         """Try once to report why this host is unhealthy, in a join request that the controller will refuse."""
         hello = self.settings.hello((), self.choice.libtorch)
-        factory = LinkFactory(lambda: JoinLink(self.reactor, self._limits, hello, self._token.get(self.log)))
+        factory = QuietFactory(lambda: JoinLink(self.reactor, self._limits, hello, self._token.get(self.log)))
         with suppress(ConnectFailedError, defer.TimeoutError):
             link: JoinLink = await replace(self._connector, timeout=0, log=lambda line: None).connect(factory)
             try:
@@ -284,7 +285,7 @@ class Agent:
         hello = self.settings.hello(self.choice.devices, self.choice.libtorch)
         if self.settings.is_trainer and hello.model_sig is None:
             hello = replace(hello, model_sig=await self._probe_model())
-        factory = LinkFactory(partial(self._create_link, hello))
+        factory = QuietFactory(partial(self._create_link, hello))
         for attempt in range(max_hellos):
             if attempt:
                 self.log(f"{self.settings.endpoint} closed the connection during the handshake; retrying")

@@ -10,7 +10,7 @@ from twisted.internet.address import IPv6Address
 from twisted.internet.defer import Deferred, DeferredQueue
 from twisted.internet.error import ConnectionDone
 from twisted.internet.interfaces import IDelayedCall, IReactorTime, ITCPTransport
-from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.protocol import Protocol
 from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 
@@ -195,13 +195,3 @@ class JoinLink(Protocol):
         self._stop_heartbeats()
         self.transport.loseConnection()
         self._abort_timer = self._clock.callLater(CLOSE_GRACE, self.transport.abortConnection)
-
-
-class LinkFactory(Factory[JoinLink]):
-    noisy = False
-
-    def __init__(self, create_link: Callable[[], JoinLink]) -> None:
-        self._create_link = create_link
-
-    def buildProtocol(self, addr: object) -> JoinLink:
-        return self._create_link()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import ITCPTransport
-from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 
 from flodl_tw.core.errors import WireError
@@ -50,8 +50,3 @@ class Reconnection(Protocol):
         handshake, self._handshake = self._handshake, None
         if handshake is not None:
             handshake[1].callback(messages)
-
-
-class ReconnectionFactory(Factory[Reconnection]):
-    noisy = False
-    protocol = Reconnection

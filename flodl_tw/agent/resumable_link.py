@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 from flodl_tw.agent.connector import ConnectFailedError, Connector
 from flodl_tw.agent.lease import RankLease
 from flodl_tw.agent.link import JoinLink
-from flodl_tw.agent.reconnection import ReconnectionFactory
+from flodl_tw.agent.reconnection import Reconnection
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.wire.extensions import (
     CanRestart,
@@ -42,6 +42,7 @@ from flodl_tw.core.wire.resume import (
     derive_resume_key,
 )
 from flodl_tw.limits import HEARTBEAT_SECS, Limits
+from flodl_tw.net.factory import QuietFactory
 from flodl_tw.util.timers import PendingCall, after
 
 RECONNECT_SECS: Final = 1.0
@@ -233,7 +234,7 @@ class ResumableLink(JoinLink):
 
     async def _try_to_resume(self, client: ResumeClient) -> bool:
         try:
-            connection = await self._connector.connect_once(ReconnectionFactory())
+            connection = await self._connector.connect_once(QuietFactory(Reconnection))
         except ConnectFailedError:
             return False
         try:

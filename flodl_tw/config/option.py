@@ -14,15 +14,14 @@ Value = TypeVar("Value")
 Default = TypeVar("Default")
 
 
-class Option(NamedTuple, Generic[Value, Default]):
+class Option(Generic[Value, Default]):
     """One option. ``default_help`` describes a default that is computed when the option is used."""
 
-    name: str
-    type: ValueType[Value]
-    default: Default
-    help: str
-    default_help: str = ""
-    short: str = ""
+    def __init__(
+        self, name: str, kind: ValueType[Value], default: Default, text: str, default_help: str = "", short: str = ""
+    ) -> None:
+        self.name, self.type, self.default = name, kind, default
+        self.help, self.default_help, self.short = text, default_help, short
 
     @property
     def flags(self) -> tuple[str, ...]:

@@ -1,13 +1,14 @@
 """Connection close reasons, shared by logs, the dashboard and JSON documents."""
 
+from __future__ import annotations
+
 from enum import Enum
-from typing import Self
 
 
 class _DescribedEnum(Enum):
     meaning: str
 
-    def __new__(cls, code: str, meaning: str) -> Self:
+    def __new__(cls, code: str, meaning: str) -> _DescribedEnum:
         self = object.__new__(cls)
         self._value_ = code
         self.meaning = meaning

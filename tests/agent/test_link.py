@@ -8,12 +8,13 @@ from unittest import mock
 from twisted.internet.defer import CancelledError, TimeoutError  # noqa: A004  Twisted's own
 from twisted.internet.error import ConnectionDone, ConnectionLost
 
-from flodl_tw.agent.link import HEARTBEAT_SECS, JoinLink, LinkEnded, LinkEvent, LinkFactory
+from flodl_tw.agent.link import HEARTBEAT_SECS, JoinLink, LinkEnded, LinkEvent
 from flodl_tw.core.status.run_json import run_summary
 from flodl_tw.core.wire.framing import FrameKind, encode_frame
 from flodl_tw.core.wire.messages import Abort, Accept, JoinMessage, RankExited, Reject, WorldFormed, encode_join
 from flodl_tw.core.wire.rank_errors import RankError, encode_report
 from flodl_tw.limits import CLOSE_GRACE, Limits
+from flodl_tw.net.factory import QuietFactory
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
 from tests.agent.links import AgentTestCase, LinkTransport, decode_hello
 from tests.in_memory import FIRST_ROUND, TOKEN, InMemoryTestCase, window
@@ -59,7 +60,7 @@ class TestHello(LinkTestCase):
         self.assertEqual(decode_hello(self.transport.value()), self.hello)
 
     def test_factory_builds_link_quietly(self) -> None:
-        factory = LinkFactory(lambda: self.link)
+        factory = QuietFactory(lambda: self.link)
         self.assertIs(factory.buildProtocol(None), self.link)
         self.assertFalse(factory.noisy)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import tomllib
 import unittest
 from collections.abc import Iterator
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
+
+import tomllib
 
 from tests.compat import DATA, RELEASES
 from tests.compat.api import create_instances, describe_parameters, list_flags, load, to_json

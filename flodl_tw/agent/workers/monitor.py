@@ -12,7 +12,6 @@ from typing import Any, Final, cast
 from twisted.internet import defer
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IListeningPort, IReactorTime, IReactorUNIX
-from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 
 from flodl_tw.agent.workers import py_spy
@@ -20,6 +19,7 @@ from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import ProbeLink
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.core.wire.progress import ACTIVE, NO_SIGNAL, STARTING, RankSample, RankStack
+from flodl_tw.net.factory import QuietFactory
 
 PROBE_DIRECTORY: Final = os.path.join(os.path.dirname(os.path.abspath(__file__)), "probe")
 SOCKET_VARIABLE: Final = "FLODL_TW_PROBE_SOCKET"
@@ -72,10 +72,8 @@ class _Rank:
         )
 
 
-class RankMonitor(Factory[ProbeLink]):
+class RankMonitor:
     """Monitors this host's ranks for one round, and accepts connections from their progress probes."""
-
-    noisy = False
 
     def __init__(self, clock: IReactorTime, children: Children, environ: Mapping[str, str]) -> None:
         self._clock = clock
@@ -97,11 +95,8 @@ class RankMonitor(Factory[ProbeLink]):
 
     def listen(self) -> None:
         """Listen on the Unix socket where ranks report progress. Raise CannotListenError if out of file descriptors."""
-        factory: Factory[Any] = self
+        factory: QuietFactory[Any] = QuietFactory(lambda: ProbeLink(self._register))
         self._port = cast(IReactorUNIX, self._clock).listenUNIX("\0" + self._address, factory, 256, 0o600, False)
-
-    def buildProtocol(self, addr: object) -> ProbeLink:
-        return ProbeLink(self._register)
 
     def get_variables(self, rank: int, environ: Mapping[str, str]) -> dict[str, str]:
         """Return the environment variables that make a rank's Python start a thread that reports its progress."""

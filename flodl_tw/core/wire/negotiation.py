@@ -5,7 +5,7 @@ The trailer is a JSON object, its length in two bytes, and a mark. Unknown keys 
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields
-from enum import StrEnum
+from enum import Enum
 from functools import lru_cache
 from typing import Annotated, Final, get_args
 
@@ -20,7 +20,7 @@ _MARK: Final = b"tw-options"
 _LENGTH_BYTES: Final = 2
 
 
-class Feature(StrEnum):
+class Feature(str, Enum):
     """An optional protocol feature. Send its frames only to a peer that has announced it."""
 
     DEPARTURE = "departure"
@@ -30,6 +30,8 @@ class Feature(StrEnum):
     """The controller applies ``node_rank`` and ``nnodes``."""
     RELOAD = "reload"
     """The host accepts ``reloads_code`` in RoundEnded."""
+
+    __str__ = str.__str__
 
 
 ALL_FEATURES: Final = frozenset(Feature)

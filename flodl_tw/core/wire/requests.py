@@ -1,5 +1,6 @@
 """The frames of ``Feature.REQUESTS``: the controller's requests, chunked replies, and uploads of rank output."""
 
+import base64
 import binascii
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -57,7 +58,7 @@ def encode_base64(data: bytes) -> str:
 
 def decode_base64(text: str) -> bytes:
     try:
-        return binascii.a2b_base64(text, strict_mode=True)
+        return base64.b64decode(text, validate=True)
     except ValueError:
         raise WireError("a chunk's data is not base64") from None
 
