@@ -42,6 +42,7 @@ from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT
 from flodl_tw.core.environ import inheritable_environ
 from flodl_tw.core.formatting import format_count, format_ranks
+from flodl_tw.core.redaction import register_secrets
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import ReloadableToken
 from flodl_tw.core.wire.assignment import Assignment, parse_assignment
@@ -458,6 +459,7 @@ class Agent:
                 self.guardian.start_watchdog(link.silence_secs)
         if self.settings.own_store and not (assignment.group and assignment.group.rank0_address):
             self.log("the controller did not send rank 0's address; MASTER_ADDR is unchanged")
+        register_secrets({**(group.environ if group else {}), **self.environ})
         self.sink.retry_failed()
         started = self.reactor.seconds()
         factory = partial(Children, self.reactor, self.guardian, self.sink, self.settings.stop_grace, log=self.log)

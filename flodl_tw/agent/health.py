@@ -17,8 +17,8 @@ from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.environ import GPU_MASK_VARIABLES, inheritable_environ
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.core.formatting import format_count, format_exit_code
+from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.tokens import redact_known_tokens
 from flodl_tw.core.wire.negotiation import MAX_HEALTH_CHARS
 from flodl_tw.util.process_limit import describe_process_limit, describe_spawn_error
 from flodl_tw.util.reactor import IReactor
@@ -28,7 +28,7 @@ class UnhealthyError(Exception):
     """This host failed a health check. The message is short enough to send in a join request."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(make_printable(redact_known_tokens(reason), MAX_HEALTH_CHARS))
+        super().__init__(make_printable(redact_secrets(reason), MAX_HEALTH_CHARS))
 
 
 @dataclass(eq=False)

@@ -25,6 +25,7 @@ from torch.distributed.elastic.rendezvous.api import (
     RendezvousTimeoutError,
 )
 
+from flodl_tw.core.redaction import register_secrets
 from flodl_tw.core.wire.extensions import UNNEEDED
 from flodl_tw.core.wire.rank_errors import RankError, read_error_file
 from flodl_tw.limits import SCALE_VARIABLE, Limits, parse_scale
@@ -39,6 +40,7 @@ _log = logging.getLogger(__name__)
 
 
 def create_handler(parameters: Parameters) -> RendezvousHandler:
+    register_secrets(os.environ)
     scale, warning = parse_scale(os.environ.get(SCALE_VARIABLE))
     if warning is not None:
         _log.warning(warning)

@@ -14,6 +14,7 @@ from flodl_tw.agent.workers.output import LinePrefixer
 from flodl_tw.agent.workers.processes import TAIL_BYTES, get_exit_code
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.formatting import format_exit_code
+from flodl_tw.core.redaction import register_secrets
 from flodl_tw.core.wire.rank_errors import parse_stderr_tail
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.output_writer import STDERR, STDOUT
@@ -52,6 +53,7 @@ class GuardedProcess(ProcessProtocol):
         self._buffers = {STDOUT: LinePrefixer(b""), STDERR: LinePrefixer(b"")}
         self._stderr_tail = b""
         self._timers: list[PendingCall] = []
+        register_secrets(environ)
         self._process = guardian.spawn(self, argv, environ, stdin)
         self.pid: int = self._process.pid or 0
 

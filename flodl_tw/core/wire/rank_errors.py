@@ -11,6 +11,7 @@ from typing import Final
 
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
+from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import truncate
 
 MAX_ERROR_FILE: Final = 4 << 20  # Bytes to read; a typical traceback is a few KiB.
@@ -43,8 +44,8 @@ class RankError:
 
 
 def sanitize_field(name: str, text: str) -> str:
-    """Collapse text to one printable line, truncated to the limit for field ``name``."""
-    line = " ".join(text.split())
+    """Collapse text to one printable line without secrets, truncated to the limit for field ``name``."""
+    line = " ".join(redact_secrets(text).split())
     line = line if line.isprintable() else "".join(char if char.isprintable() else "?" for char in line)
     return truncate(line, MAX_FIELD_CHARS[name])
 
