@@ -44,6 +44,11 @@ def _sum_quantities(text: str, units: Mapping[str, int]) -> float | None:
     return float(sum(int(integer + decimals) * units[unit] / 10 ** len(decimals) for integer, decimals, unit in terms))
 
 
+def strip_zero_fraction(text: str) -> str:
+    """Rewrite ``600.0``, as programs print a float, as ``600``. Keep ``1.000``, which may mean a thousand."""
+    return re.sub(r"\.0{1,2}\Z", "", text.strip())
+
+
 def _to_seconds(text: str) -> str:
     """Rewrite a duration with units as a number of seconds. Return other text unchanged."""
     milliseconds = _sum_quantities(text, _MILLISECONDS)
@@ -125,7 +130,7 @@ class Integer(ValueType[int]):
         self.limits = f"{minimum} to {maximum}"
 
     def parse(self, text: str) -> int:
-        text = text.strip()
+        text = strip_zero_fraction(text)
         if not re.fullmatch(r"[0-9]{1,18}", text) or not self.minimum <= int(text) <= self.maximum:
             raise InvalidValueError(f"expected an integer from {self.limits}", self.hint)
         return int(text)

@@ -7,6 +7,7 @@ import os
 import re
 import stat
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 import yaml
@@ -73,7 +74,7 @@ def read_document(path: str, option: str, block: str) -> YamlValue:
         line = raw.count(b"\n", 0, error.start) + 1
         raise replace(start, line=line).error(f"not valid {error.encoding.upper()}", "save it as UTF-8") from None
     node = _compose(text, start)
-    if node is None or node.tag == f"{TAG}null":
+    if node is None:
         raise SettingError(option, file, "the file is empty", f"use a file with a {block}: block")
     return YamlValue(replace(start, line=line_of(node)), node)
 
@@ -93,8 +94,9 @@ def _read(path: str) -> bytes:
 def _compose(text: str, start: Location) -> yaml.Node | None:
     line = 1
     try:
-        node: yaml.Node | None = _Loader(text).get_single_node()
-        return node
+        # A leading or trailing `---` can add an empty document.
+        documents = (node for node in yaml.compose_all(text, _Loader) if node.tag != f"{TAG}null")
+        nodes: list[yaml.Node] = list(islice(documents, 2))
     except yaml.reader.ReaderError as error:
         problem = f"illegal character #x{error.character:04x}"
         line = text.count("\n", 0, error.position) + 1
@@ -103,6 +105,10 @@ def _compose(text: str, start: Location) -> yaml.Node | None:
         problem, line = sanitize_text(f"{error.problem}", quoted=False), mark.line + 1 if mark else 1
     except (ValueError, OverflowError):
         problem = "invalid escape sequence"
+    else:
+        if len(nodes) > 1:
+            raise replace(start, line=line_of(nodes[1])).error("found another document", "merge it with the first")
+        return nodes[0] if nodes else None
     # A tag handle quotes the file's contents, which may be secret.
     problem = re.sub("'!.*'", "(not shown)", problem)
     raise replace(start, line=line).error(f"invalid YAML or JSON: {problem}", _suggest_syntax_fix(text, line))

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 import yaml
 
 from flodl_tw.config.reader import SourcedValue
-from flodl_tw.config.value_types import Duration, Flag, InvalidValueError, ValueType
+from flodl_tw.config.value_types import Duration, Flag, InvalidValueError, ValueType, strip_zero_fraction
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.json_fields import MAX_DIGITS
 from flodl_tw.core.sanitize import MAX_VALUE_CHARS, format_value, truncate
@@ -103,6 +103,8 @@ class YamlValue:
 
     def _text(self, kind: str) -> str:
         text = self._scalar(kind, "put it in quotes")
+        # JSON escapes an emoji as a surrogate pair, which PyYAML does not combine.
+        text = text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "surrogatepass")
         if "\0" in text or any("\ud800" <= char <= "\udfff" for char in text):
             raise self.error("contains a NUL or a surrogate character", "remove that character")
         return text
@@ -124,9 +126,10 @@ class YamlValue:
         return self.parse(Duration()) if self.kind == "str" else self.as_int()
 
     def as_int(self) -> int:
+        text = strip_zero_fraction(self.scalar or "")
         # A leading zero is ambiguous: it means octal in YAML 1.1.
-        is_quoted = self.kind == "str" and re.fullmatch(r" *(0|[1-9][0-9]*) *", self.scalar or "")
-        text = self._scalar("str" if is_quoted else "int", "write only digits, without leading zeros")
+        if self.kind not in ("str", "float") or not re.fullmatch(r"0|[1-9][0-9]*", text):
+            text = self._scalar("int", "write only digits, without leading zeros")
         try:
             return int(text if len(text) <= MAX_DIGITS else "", 0)
         except ValueError:

@@ -95,8 +95,9 @@ def _read_endpoint(options: OptionReader, max_nodes: int, warn: Callable[[str], 
 
 def _read_conf(options: OptionReader, warn: Callable[[str], None]) -> dict[str, str]:
     conf = {}
-    for item in filter(str.strip, (options[opt.RDZV_CONF] or "").split(",")):
-        key, _, value = map(str.strip, item.partition("="))
+    for item in filter(str.strip, (options[opt.RDZV_CONF] or "").strip("'\" ").split(",")):
+        # Quotes remain around the list or its values if no shell has parsed the command line.
+        key, _, value = (part.strip().strip("'\"").strip() for part in item.partition("="))
         if not (key and value):
             raise options.error(opt.RDZV_CONF, "expected KEY=VALUE pairs", "for example join_timeout=900")
         if key in _CONF_KEYS:

@@ -349,7 +349,7 @@ class WindowTests(ClusterFileTestCase):
         table = (
             ("min_rank_start: 0", f"'0': {counts}"),
             ("min_rank_start: true", "is true: expected an integer"),
-            ("min_rank_start: 1.0", "is 1.0: expected an integer"),
+            ("min_rank_start: 1.5", "is 1.5: expected an integer"),
             ("target_ranks: -1", f"'-1': {counts}"),
             ("join_timeout: -1", f"'-1': {seconds}"),
             ("max_join_timeout: 99999999", f"'99999999': {seconds}"),
@@ -380,7 +380,7 @@ class RefusalTests(ClusterFileTestCase):
         ranks = "ranks must cover 0 to 2 exactly once"
         table = (
             ("port: 1400", "port: 70000", f"controller.port (line 4) '70000': {ports}"),
-            ("port: 1400", "port: 1337.0", "controller.port (line 4) is 1337.0: expected an integer"),
+            ("port: 1400", "port: 1337.5", "controller.port (line 4) is 1337.5: expected an integer"),
             (
                 "port: 1400",
                 "port: " + "9" * 5000,
@@ -556,7 +556,7 @@ class RefusalTests(ClusterFileTestCase):
             ),
             ("a: *nowhere", "fdl.yml (line 1): invalid YAML or JSON: found undefined alias"),
             ('a: "\\UFFFFFFFF"', "invalid YAML or JSON: invalid escape"),
-            ("a: b\n---\nc: d", "fdl.yml (line 2): invalid YAML or JSON: but found another document"),
+            ("a: b\n---\nc: d", "fdl.yml (line 3): found another document"),
             ("a:\n" + nest, f"fdl.yml (line 2): invalid YAML or JSON: nesting exceeds {MAX_DEPTH}"),
             ("a: " + "[\n" * 100_000, "nesting exceeds"),
             (b"#" * (MAX_BYTES + 1), f"--cluster fdl.yml: exceeds {MAX_BYTES} bytes"),

@@ -79,7 +79,7 @@ class TypeTests(OptionTestCase):
         self.assertEqual(read().get(NPROC, 7), 7)
         for value in ("256", 256):
             self.assertEqual(read(nproc=value)[NPROC], 256)
-        for text in ("0", "257", "-1", "1.0", "", "１", "9" * 30):
+        for text in ("0", "257", "-1", "1.5", "", "１", "9" * 30):
             with self.subTest(text):
                 self.assertIn(
                     f"--nproc {text!r}: expected an integer from 1 to 256;",

@@ -16,12 +16,13 @@ from tests.config.test_join_block import FileTestCase
 class ValueTests(unittest.TestCase):
     def test_units_and_ranges(self) -> None:
         self.assertEqual(list(map(Duration().parse, ("10m", "1h30m", "1.1H", "2 days"))), [600, 5400, 3960, 172800])
+        self.assertEqual(Duration().parse("600.0"), 600)
         self.assertEqual(FractionalDuration(10).parse("500ms"), 0.5)
         self.assertEqual(list(map(Size(1).parse, ("1G", "1.5 KiB", "2mb"))), [1 << 30, 1536, 2 << 20])
         self.assertEqual(DeviceList("LIST").parse("0-2, 5,GPU-1-2"), "0,1,2,5,GPU-1-2")
 
     def test_invalid_values(self) -> None:
-        for text in ("1:30", "1h30", "1.5s", "400d", "1G", "-1m", "m"):
+        for text in ("1:30", "1h30", "1.5s", "400d", "1G", "-1m", "m", "600.5", "1.000", ".0"):
             self.assertRaises(InvalidValueError, Duration().parse, text)
         self.assertRaisesRegex(InvalidValueError, "reversed", DeviceList("LIST").parse, "3-0")
 
@@ -32,6 +33,8 @@ class ClusterTests(ClusterFileTestCase):
             ("host: head\n    port: 1400", "host: head:1400"),
             ("port: 1400", "port: '1400'"),
             ("port: 1400", "x-base: &base {port: 1400, host: other}\n    <<: [*base, {port: 1}]"),
+            ("port: 1400", "port: 1400.0"),
+            (FILE, f"{FILE}\n---\n# the end\n"),
             ("start: auto", "Start: AUTO"),
             ("tunnel: false", "tunnel: no"),
             ("local_devices: [0, 1]", "local-devices: 0-1"),
@@ -83,6 +86,10 @@ class ClusterTests(ClusterFileTestCase):
 
 
 class JoinTests(FileTestCase):
+    def test_json_with_an_escaped_emoji(self) -> None:
+        self.assertEqual(self.read(r'{"join": {"args": ["go \ud83d\ude80"]}}').args, ("go \U0001f680",))
+        self.assertIn("surrogate", self.get_error(r'{"join": {"args": ["\ud83d"]}}'))
+
     def test_command_line_spellings(self) -> None:
         read = self.read("join:\n  args: --name 'a b'\n  devices: 0,1\n  persist: yes\n  data_path: ~/data")
         self.assertEqual(read.args, ("--name", "a b"))

@@ -63,6 +63,11 @@ class OptionTests(unittest.TestCase):
         for line in ("--node-rank 1", "--nnodes 2 --standalone", "--rdzv x", "--rdzv-conf token_file=x", "--token x"):
             self.assertRaisesRegex(SettingError, line.split()[0], self.read, line)
 
+    def test_rendezvous_settings_may_be_quoted(self) -> None:
+        for conf in ("'join_timeout=5,last_call_timeout=2,timeout=5'", "join_timeout='5',last_call_timeout=\"2.0\""):
+            job = self.read(f"--rdzv-conf={conf}")
+            self.assertEqual((job.join_secs, job.last_call_secs, self.warnings), (5, 2, []))
+
     def test_invalid_endpoint_is_shown_once(self) -> None:
         with self.assertRaisesRegex(SettingError, "^--rdzv-endpoint") as caught:
             self.read("--rdzv-endpoint head:x")
