@@ -66,6 +66,7 @@ MAX_DELAY: Final = 60.0
 MAX_WAIT: Final = 1 << 31
 LONG_RUN_SECS: Final = 120.0
 """A run of at least this length resets the backoff."""
+LATE_REPLY_SECS: Final = 2
 ORPHAN_POLL_SECS: Final = 0.5
 CONNECT_HINT: Final = (
     f"check that the controller is running on that port (default {DEFAULT_PORT}; flodl uses {FDL_PORT})"
@@ -78,6 +79,10 @@ NO_REPLY_HINT: Final = (
 NO_TLS_HINT: Final = "in a row during the TLS handshake: check that the controller has --tls-cert"
 
 Result = TypeVar("Result")
+
+
+class ForeignServerError(Exception):
+    """Another kind of server listens at the controller's address."""
 
 
 class WorldError(Exception):
@@ -261,6 +266,8 @@ class Agent:
             return await self._run_rounds(link, reply)
         except ConnectFailedError as error:
             return transient(f"{error}: {CONNECT_HINT}")
+        except ForeignServerError as error:
+            return transient(f"{self.settings.endpoint} {error}")
         except defer.TimeoutError:
             return transient(f"{self.settings.endpoint} is connected but did not reply in time")
         finally:
@@ -296,13 +303,33 @@ class Agent:
             link: JoinLink = await self._connector.connect(factory)
             link.send_hello(JoinOptions(ALL_FEATURES, node_rank=self.settings.node_rank, nnodes=self.settings.nnodes))
             try:
-                reply = await link.next(scaled(REPLY_SECS, self.settings.scale))
+                reply = await self._wait_for_reply(link)
             except BaseException:
                 link.close()
                 raise
             if not isinstance(reply, LinkEnded) or reply.fault or reply.unknown:
                 break
         return link, reply
+
+    async def _wait_for_reply(self, link: JoinLink) -> LinkEvent:
+        """Return the reply to a hello. If it is late, check whether the peer is a server that will never reply."""
+        deadline = self.reactor.seconds() + scaled(REPLY_SECS, self.settings.scale)
+        with suppress(defer.TimeoutError):
+            return await link.next(scaled(LATE_REPLY_SECS, self.settings.scale))
+        server = await self._identify_server(link)
+        try:
+            # A busy controller also serves a store, but it has replied by now.
+            return await link.next(0 if server else max(0, deadline - self.reactor.seconds()))
+        except defer.TimeoutError:
+            if server is None:
+                raise
+            raise ForeignServerError(server) from None
+
+    async def _identify_server(self, link: JoinLink) -> str | None:
+        # Imported here to keep it out of the agent's startup time.
+        from flodl_tw.agent.foreign_server import identify_server
+
+        return None if self.settings.trust else await identify_server(self.reactor, *link.peer)
 
     def _create_link(self, hello: Hello) -> JoinLink:
         token = self._token.get(self.log)
@@ -339,6 +366,8 @@ class Agent:
         if reply.unknown:
             return transient(f"TLS handshake with {self.settings.endpoint} failed: {reply.how}")
         if await fetch_window_state(self.reactor, *link.peer, self._wrap) is None:
+            if server := await self._identify_server(link):
+                raise ForeignServerError(server)
             foreign = NO_REPLY_HINT if self.settings.trust is None else NO_TLS_HINT
             return transient(f"{self.settings.endpoint} closed {MAX_SILENT_CLOSES} connections {foreign}")
         waits = self.settings.persist and self._token.read is not None

@@ -13,15 +13,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from twisted.internet.defer import CancelledError, Deferred, TimeoutError  # noqa: A004  Twisted's own
-from twisted.internet.endpoints import connectProtocol
-from twisted.internet.error import ConnectError, ConnectingCancelledError, ConnectionDone
-from twisted.internet.interfaces import ITCPTransport
-from twisted.internet.protocol import Protocol
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
-from twisted.python.failure import Failure
 
 from flodl_tw.agent.connector import EndpointWrapper, create_endpoint, plaintext
+from flodl_tw.agent.exchange import exchange
 from flodl_tw.agent.link import JoinLink
 from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.formatting import format_fraction
@@ -34,7 +30,6 @@ FIRST_POLL_SECS: Final = 4.0
 LOG_INTERVAL_SECS: Final = 60.0
 REDRAW_INTERVAL_SECS: Final = 2.0
 REQUEST_TIMEOUT_SECS: Final = 5.0
-MAX_HEAD: Final = 4096
 _MEMBERS: Final = b'"members"'
 """The last key of the state, whose value may be megabytes."""
 
@@ -88,47 +83,13 @@ def read_state(data: bytes) -> WindowState | None:
         return None
 
 
-class _StateRequest(Protocol):
-    """An HTTP request that stops reading when the member list starts."""
-
-    transport: ITCPTransport
-
-    def __init__(self, host: str) -> None:
-        self.response: Deferred[WindowState | None] = Deferred()
-        self._host = host
-        self._data = b""
-
-    def connectionMade(self) -> None:
-        self.transport.write(f"GET /state.json HTTP/1.0\r\nHost: {self._host}\r\n\r\n".encode())
-
-    def dataReceived(self, data: bytes) -> None:
-        self._data += data
-        if _MEMBERS in self._data or len(self._data) > MAX_HEAD:
-            self._finish()
-
-    def connectionLost(self, reason: Failure = Failure(ConnectionDone())) -> None:  # noqa: B008  Twisted's signature
-        self._finish()
-
-    def _finish(self) -> None:
-        if not self.response.called:
-            self.response.callback(read_state(self._data))
-
-
 async def fetch_window_state(
     reactor: IReactor, host: str, port: int, wrap: EndpointWrapper = plaintext
 ) -> WindowState | None:
     """Fetch the join window's status. Return None if no controller responds."""
-    request = _StateRequest(format_endpoint(host.partition("%")[0], port))
-    try:
-        await connectProtocol(wrap(create_endpoint(reactor, host, port, REQUEST_TIMEOUT_SECS)), request)
-        return await request.response.addTimeout(REQUEST_TIMEOUT_SECS, reactor)
-    except ConnectingCancelledError:
-        raise CancelledError from None
-    except (ConnectError, TimeoutError, OSError):
-        return None
-    finally:
-        if request.connected:
-            request.transport.abortConnection()
+    request = f"GET /state.json HTTP/1.0\r\nHost: {format_endpoint(host.partition('%')[0], port)}\r\n\r\n".encode()
+    endpoint = wrap(create_endpoint(reactor, host, port, REQUEST_TIMEOUT_SECS))
+    return read_state(await exchange(reactor, endpoint, request, lambda data: _MEMBERS in data, REQUEST_TIMEOUT_SECS))
 
 
 @dataclass(eq=False)

@@ -10,7 +10,7 @@ from unittest import mock
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError  # noqa: A004  Twisted's own
 
-from flodl_tw.agent.agent import CONNECT_HINT, ORPHAN_POLL_SECS, Agent
+from flodl_tw.agent.agent import CONNECT_HINT, LATE_REPLY_SECS, ORPHAN_POLL_SECS, Agent
 from flodl_tw.agent.console import overwrite_line
 from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.link import HEARTBEAT_SECS
@@ -104,11 +104,11 @@ class InMemoryAgentTestCase(AgentTestCase):
         transport.clear()
         return transport
 
-    def respond(self, data: bytes) -> None:
-        """Respond to the pending HTTP status request."""
+    def respond(self, data: bytes, request: bytes = b"GET /state.json HTTP/1.0\r\n") -> None:
+        """Respond to the pending request."""
         transport = self.reactor.take()
         self.addCleanup(transport.handle.close)
-        self.assertIn(b"GET /state.json HTTP/1.0\r\n", transport.value())
+        self.assertIn(request, transport.value())
         transport.protocol.dataReceived(data)
         if not transport.aborted:
             transport.lose(ConnectionDone())
@@ -187,6 +187,8 @@ class TestJoinReplies(InMemoryAgentTestCase):
                     self.accept_hello().lose(ConnectionDone())
                     self.reactor.advance(0.5)
                 self.respond(response)
+                self.respond(b"", b"GET /version")
+                self.respond(response, b"")
                 outcome = self.get_outcome()
                 self.assertEqual((outcome.status, outcome.retry), (1, True))
                 self.assertIn("--tls-pin or --tls-ca", outcome.text)
@@ -200,16 +202,41 @@ class TestJoinReplies(InMemoryAgentTestCase):
 
     def test_reply_timeout(self) -> None:
         self.accept_hello()
-        self.assertEqual(self.timers(), [REPLY_SECS])
+        self.reactor.advance(LATE_REPLY_SECS)
+        self.respond(b"HTTP/1.0 404 -\r\n\r\n{}", b"GET /version")
+        self.assertEqual(max(self.timers()), REPLY_SECS - LATE_REPLY_SECS)
         self.reactor.advance(REPLY_SECS)
         self.assert_outcome(1, "did not reply in time")
+
+    def test_silent_etcd_is_identified(self) -> None:
+        self.accept_hello()
+        self.reactor.advance(LATE_REPLY_SECS)
+        self.respond(b'HTTP/1.0 200 OK\r\n\r\n{"etcdserver":"3.6.0","etcdcluster":"3.6.0"}', b"GET /version")
+        self.assert_outcome(1, "is an etcd server", "free port")
+
+    def test_silent_torch_store_is_identified(self) -> None:
+        self.accept_hello()
+        self.reactor.advance(LATE_REPLY_SECS)
+        self.respond(b"", b"GET /version")
+        self.respond(bytes(8), b"\0\xce\xf7\x85\x3c\x07")
+        self.assert_outcome(1, "torchrun", "another port")
+
+    def test_busy_controller_is_not_taken_for_a_torch_store(self) -> None:
+        transport = self.accept_hello()
+        self.reactor.advance(LATE_REPLY_SECS)
+        self.respond(b"", b"GET /version")
+        self.send(transport, ACCEPT)
+        self.respond(bytes(8), b"")
+        self.assertIn("ranks 4-5", self.sink.output[-1])
 
     def test_reply_timeout_is_scaled(self) -> None:
         self.send(self.accept_hello(), Reject("window-closed: late"))
         self.get_outcome()
         self.start_agent(scale=2.0)
         self.accept_hello()
-        self.assertEqual(self.timers(), [2 * REPLY_SECS])
+        self.reactor.advance(2 * LATE_REPLY_SECS)
+        self.respond(b"HTTP/1.0 404 -\r\n\r\n{}", b"GET /version")
+        self.assertEqual(max(self.timers()), 2 * (REPLY_SECS - LATE_REPLY_SECS))
 
     def test_http_server_is_identified(self) -> None:
         transport = self.accept_hello()

@@ -23,6 +23,12 @@ for descriptor in (1, 2):
     os.write(descriptor, f"REPORT {[os.getenv(name) for name in names]} {sys.argv[1:]}\\n".encode())
 sys.exit("fail" in sys.argv and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0")
 """
+STORE = """
+import json, time, torch.distributed as dist
+store = dist.TCPStore("127.0.0.1", 0, 1, True, wait_for_workers=False)
+print(json.dumps({"port": store.port}))
+time.sleep(120)
+"""
 STATIC = "--nnodes 2 --master_addr 127.0.0.1 --master_port {port}"
 ELASTIC = "--nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port} --rdzv-id 7 --local-addr 127.0.0.1"
 SUCCESSES = (
@@ -92,3 +98,15 @@ class SideBySideTests(Newest):
                 # The launcher's own messages quote the stderr of a failed rank.
                 reports = [text for text in list_reports([node.err for node in nodes]) if "flodl-tw" not in text]
                 self.assertEqual(reports, list_reports(err))
+
+
+class OccupiedEndpointTests(Newest):
+    def test_torchs_store_at_the_endpoint_is_named(self) -> None:
+        script = self.create_temp_dir() / "store.py"
+        script.write_text(STORE)
+        holder = self.run_world("-n", "1", program=self.program(script))
+        holder.wait_for_output(b"}", LONG)
+        endpoint = f"127.0.0.1:{self.read_reports(holder)[0]['port']}"
+        node = self.command("launch", "--rdzv-endpoint", endpoint, str(script))
+        self.assertEqual(node.wait(), 1)
+        self.assertIn("is a PyTorch store", node.err)
