@@ -29,6 +29,7 @@ from flodl_tw.core.wire.foreign_protocols import identify_protocol
 from flodl_tw.core.wire.framing import (
     CONTROL_MAGIC,
     DATA_MAGIC,
+    LEGACY_STORE_MAGIC,
     MAGIC_BYTES,
     PREAMBLE_MAGIC,
     RENDEZVOUS_MAGIC,
@@ -328,6 +329,8 @@ class Peeker:
     def _route(self) -> None:
         head, self._head = self._head, b""
         magic = head[:MAGIC_BYTES]
+        if magic == LEGACY_STORE_MAGIC:
+            magic = STORE_MAGIC
         # Without a certificate here, a TLS connection can only be meant for another controller.
         may_be_rank = magic in _RANK_MAGICS or (self._mux.tls is None and magic.startswith(TLS_PREFIXES))
         if may_be_rank and self.divert(self.transport, head):

@@ -303,6 +303,12 @@ class TestWaits(StoreTestCase):
         self.assertEqual(client.received(), OK)
         self.assertEqual(self.waiting(harness), [])
 
+    def test_torch_2_1_is_served(self) -> None:
+        client = self.create_harness().dial("10.0.0.1")
+        one = (1).to_bytes(8, "little")
+        client.send(b"\3\5\0\0\0\0\0\0\0init/" + one)
+        self.assertEqual(client.received(), one)
+
     def test_no_timeout_after_magic(self) -> None:
         harness = self.create_harness()
         client = harness.dial("10.0.0.1")

@@ -134,7 +134,7 @@ class DropTests(InMemoryTestCase):
             (b"\x16\x07\x01\2", "unknown-channel", "16070102"),
             (b"\0\0\0\0", "unknown-channel", "00000000"),
             (b"get / HTTP/1.1\r\n", "unknown-channel", "67657420"),
-            (b"\3\5\0\0\0\0\0\0\0init/", "unknown-channel", "torch 2.2"),
+            (b"\3\4\0\0\0\0\0\0\0/key", "unknown-channel", "--master-addr rank0"),
             *((magic, "unserved-channel", f"the {name} channel") for magic, name in UNSERVED.items()),
         )
         for sent, code, reason in table:
@@ -151,7 +151,7 @@ class DropTests(InMemoryTestCase):
             self.assertEqual(self.harness.ends(), {code: 1})
 
     def test_upgrade_hint_only_for_old_store_protocol(self) -> None:
-        for sent, has_hint in ((b"\3\5\0\0", True), (b"\3\0\0\0", True), (b"\3\5\0\1", False), (b"\4\5\0\0", False)):
+        for sent, has_hint in ((b"\3\5\0\0", False), (b"\3\0\0\0", True), (b"\3\5\0\1", False), (b"\4\5\0\0", False)):
             harness = ClockedController()
             self.clear_log()
             harness.dial().send(sent)

@@ -59,6 +59,8 @@ class Opcode(IntEnum):
 
 
 _SHAPES: Final = {int(opcode): opcode.shape for opcode in Opcode}
+_OPCODE_SHIFTS: Final = {0x00: 0, 0x03: 1}
+"""What to add to a client's opcodes, by its first byte. torch 2.1 has no VALIDATE, so its opcodes are one lower."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +81,7 @@ class QueryReader:
     """A parser for one connection. Call ``feed``, then ``next_query`` until it returns None."""
 
     __slots__ = (
-        *("_offset", "_is_validated", "_max_sizes", "_data", "_max_keys", "_kind", "_missing"),
+        *("_offset", "_opcode_shift", "_max_sizes", "_data", "_max_keys", "_kind", "_missing"),
         *("_number", "_opcode", "_in_query", "_parts", "_pieces", "_fields", "_consumed"),
     )
 
@@ -88,7 +90,7 @@ class QueryReader:
         self._max_keys = limits.keys_a_query
         self._data = b""
         self._offset = 0
-        self._is_validated = False
+        self._opcode_shift: int | None = None
         self._opcode = 0
         self._parts: list[bytes] = []
         self._number = 0
@@ -153,13 +155,14 @@ class QueryReader:
         return self._opcode, parts, self._number
 
     def _start_query(self, opcode: int) -> None:
+        if self._opcode_shift is None:
+            self._opcode_shift = _OPCODE_SHIFTS.get(opcode)
+            if self._opcode_shift is None:
+                raise StoreError(f"first opcode is {opcode:#04x}, not VALIDATE (0x00) or torch 2.1's ADD (0x03)")
+        opcode += self._opcode_shift
         shape = _SHAPES.get(opcode)
         if shape is None:
             raise StoreError(f"unknown store opcode {opcode:#04x} (expected 0x00 to {max(Opcode):#04x})")
-        if not self._is_validated:
-            if opcode != Opcode.VALIDATE:
-                raise StoreError(f"first opcode is {opcode:#04x}, not VALIDATE (0x00): torch 2.2 or newer is needed")
-            self._is_validated = True
         self._opcode, self._number, self._in_query = opcode, 0, True
         self._offset += 1
         self._fields = iter(shape)

@@ -17,7 +17,9 @@ class ForeignProtocol:
 
 
 _PROXY_HINT: Final = "add the sender to --proxy-protocol-from, or turn off"
-_OLD_TORCH: Final = ForeignProtocol("old torch", "it uses an old store protocol: torch 2.2 or newer is needed")
+_OLD_TORCH: Final = ForeignProtocol(
+    "old torch", "it uses an old store protocol: use torch 2.2 or newer, or --master-addr rank0"
+)
 _BY_PREFIX: Final = (
     ((b"PROX",), "PROXY header", "a PROXY protocol header", f"{_PROXY_HINT} send-proxy"),
     ((b"\r\n\r\n",), "PROXY header", "a PROXY protocol v2 header", f"{_PROXY_HINT} send-proxy-v2"),

@@ -19,6 +19,7 @@ DATA_MAGIC: Final = bytes.fromhex("e1170df1")
 CONTROL_MAGIC: Final = bytes.fromhex("e2170df1")
 JOIN_MAGIC: Final = bytes.fromhex("e3170df1")
 STORE_MAGIC: Final = bytes.fromhex("00cef785")  # First bytes from a store client of torch 2.2 or newer.
+LEGACY_STORE_MAGIC: Final = bytes.fromhex("03050000")  # torch 2.1 starts with an ADD to the key "init/".
 PREAMBLE_MAGIC: Final = bytes.fromhex("f0170df1")  # Starts a flodl-tw preamble.
 HTTP_MAGICS: Final = (b"GET ", b"POST", b"HEAD", b"OPTI", b"PUT ", b"DELE", b"PATC")
 

@@ -188,14 +188,19 @@ class TestOpcodes(StoreCase):
         self.assert_response(self.client(), HELLO + q(Opcode.GETNUMKEYS), i64(0))
 
     def test_first_query_must_be_a_valid_validate(self) -> None:
-        old = "0x03.*torch 2.2"
         for first, reason in (
-            (b"\x03", old),
-            (b"\x7f", "unknown.*0x7f"),
+            (b"\x01", "0x01, not VALIDATE"),
+            (b"\x7f", "0x7f, not VALIDATE"),
             (b"\x00\xce\xf7\x85\x3d", "0x3d85f7ce, not 0x3c85f7ce"),
         ):
             with self.subTest(first):
                 self.assert_closed(StoreSession(self.space), first, reason)
+
+    def test_torch_2_1_skips_validate_and_has_lower_opcodes(self) -> None:
+        session = StoreSession(self.space)
+        self.assert_response(session, b"\x03" + i64(5) + b"init/" + i64(1), i64(1))
+        self.assert_response(session, b"\x00" + i64(2) + b"/k" + i64(1) + b"v" + b"\x06", i64(2))
+        self.assert_response(session, b"\x02" + i64(2) + b"/k", i64(1) + b"v")
 
     def test_unknown_opcode_closes_after_earlier_replies(self) -> None:
         outcome = self.client().feed(q(Opcode.GETNUMKEYS) + b"\x13")
