@@ -156,7 +156,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         path = f"{directory}/socket"
-        command = (options.torch_python, "-P", FORK_SERVER, "serve", path, "torch._dynamo")
+        command = (options.torch_python, FORK_SERVER, "serve", path, "torch._dynamo")
         with subprocess.Popen(command, env=ENVIRON, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
             server.stdout.readline()
             for part in options.parts:

@@ -157,6 +157,8 @@ if __name__ == "__main__":
     mode, socket_path, *arguments = sys.argv[1:]
     if mode == "run":
         run_stand_in(socket_path, arguments)
+    # Keep this directory off the programs' search path. Python 3.10 has no -P option.
+    sys.path[:] = [entry for entry in sys.path if entry != os.path.dirname(os.path.realpath(__file__))]
     exit_statuses: list[object] = []
     if os.environ.get("SKIP_TEARDOWN"):
         atexit.register(exit_without_teardown, exit_statuses)

@@ -2,8 +2,14 @@
 
 import os
 import signal
+from unittest import TestCase
 
 from hypothesis import HealthCheck, settings
+
+from tests.backports import enter_context
+
+if not hasattr(TestCase, "enterContext"):
+    TestCase.enterContext = enter_context
 
 SCALE = int(os.environ.get("HOSTILE", "1"))
 """Multiplier for generated input. At 1 the examples are the same on every run; ``make fuzz`` raises it."""

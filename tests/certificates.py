@@ -15,7 +15,7 @@ def self_signed() -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     """Return a key and a certificate for localhost that expires in a day."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
-    now = datetime.datetime.now(datetime.UTC)
+    now = datetime.datetime.now(datetime.timezone.utc)
     builder = (
         x509.CertificateBuilder(issuer_name=name, subject_name=name, public_key=key.public_key())
         .serial_number(x509.random_serial_number())
@@ -32,7 +32,7 @@ def issue_certificate(by: Pair | None, name: str, since: int = -1, until: int = 
     """Return a key and a certificate signed by ``by``, or a CA if that is None. Validity is in days from now."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    now = datetime.datetime.now(datetime.UTC)
+    now = datetime.datetime.now(datetime.timezone.utc)
     builder = (
         x509.CertificateBuilder(
             issuer_name=subject if by is None else by[1].subject, subject_name=subject, public_key=key.public_key()

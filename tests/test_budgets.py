@@ -37,7 +37,7 @@ def count_calls(calls: Counter[str]) -> Iterator[None]:
         is_counted = caller.startswith(PACKAGE) and not caller.startswith(f"{PACKAGE}testing/")
         # Coverage's tracer makes calls of its own from the traced frame.
         if is_counted and not frame.f_globals.get("__name__", "").startswith("coverage."):
-            calls[frame.f_code.co_qualname] += 1
+            calls[getattr(frame.f_code, "co_qualname", frame.f_code.co_name)] += 1
 
     previous, was_collecting = sys.getprofile(), gc.isenabled()
     gc.disable()  # A collection would run other tests' finalizers.

@@ -4,10 +4,10 @@ import sys
 from importlib.metadata import packages_distributions
 from unittest import TestCase
 
-import tomllib
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.backports import tomllib
 from tests.test_layout import ROOT, imports
 
 
@@ -21,5 +21,6 @@ class DependencyTests(TestCase):
                 imported.add(f"zope-{rest[0]}")
             # Only the rendezvous backend imports torch, and torchrun loads that.
             elif top not in {*sys.stdlib_module_names, "flodl_tw", "torch"}:
-                imported.update(map(canonicalize_name, distributions[top]))
+                # Python 3.10 lists only the distributions that have a top_level.txt.
+                imported.update(map(canonicalize_name, distributions.get(top, [top])))
         self.assertEqual(imported - {"flodl-tw"}, {canonicalize_name(Requirement(r).name) for r in requirements})

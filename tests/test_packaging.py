@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import tarfile
 import tempfile
@@ -16,11 +15,11 @@ from functools import cache
 from importlib.metadata import EntryPoint
 from pathlib import Path, PurePath
 
-import tomllib
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from flodl_tw import __version__
+from tests.backports import chdir, tomllib
 
 ROOT = Path(__file__).parent.parent
 NAME = f"flodl_tw-{__version__}"
@@ -29,7 +28,7 @@ PACKAGES = ("flodl_tw", "twisted")
 
 def build_archive(hook: Callable[[str], str], source: Path, target: str) -> Path:
     """Run a build backend hook in ``source`` and return the archive's path."""
-    with contextlib.chdir(source):
+    with chdir(source):
         return Path(target, hook(target))
 
 
@@ -89,7 +88,7 @@ class WheelTests(unittest.TestCase):
         metadata = self.metadata()
         named = [each.rpartition(" ")[2] for each in metadata.get_all("Classifier", []) if "Python :: 3." in each]
         self.assertEqual(metadata["Requires-Python"], f">={named[0]}")
-        self.assertEqual(named, [f"3.{minor}" for minor in range(11, 11 + len(named))])
+        self.assertEqual(named, [f"3.{minor}" for minor in range(10, 10 + len(named))])
 
     def test_requires_only_runtime_dependencies(self) -> None:
         declared = self.metadata().get_all("Requires-Dist", [])

@@ -47,7 +47,7 @@ def create_key_and_certificate(directory: str, names: Sequence[str]) -> str:
 def _self_sign(key: ec.EllipticCurvePrivateKey, names: Sequence[str]) -> x509.Certificate:
     # The common name is limited to 64 characters. Clients check subjectAltName instead.
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, names[0][:64])])
-    now = datetime.datetime.now(datetime.UTC)
+    now = datetime.datetime.now(datetime.timezone.utc)
     return (
         x509.CertificateBuilder(issuer_name=name, subject_name=name, public_key=key.public_key())
         .serial_number(x509.random_serial_number())

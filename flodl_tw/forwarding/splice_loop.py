@@ -36,8 +36,19 @@ _READ_WRITE: Final = _READ | select.EPOLLOUT
 # EOF and urgent data cut a read short even though more is pending.
 _SHORT_READ_EVENTS: Final = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLPRI
 # SPLICE_F_MORE would delay the last bytes of a message.
-_SPLICE_FLAGS: Final = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
+_SPLICE_FLAGS: Final = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE if hasattr(os, "splice") else 0
 _log = Logger()
+
+
+def can_splice() -> bool:
+    """Return whether this Python build, the kernel and any seccomp filter all provide splice() and eventfd()."""
+    try:
+        os.close(os.eventfd(0))
+        # With a count of zero, Linux succeeds without looking at the descriptors.
+        os.splice(-1, -1, 0)
+    except (AttributeError, OSError):
+        return False
+    return True
 
 
 class SocketPair(Protocol):

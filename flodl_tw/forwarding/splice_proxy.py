@@ -21,7 +21,7 @@ from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
 from flodl_tw.core.wire.framing import MAGIC_BYTES
 from flodl_tw.forwarding.backends import Backend, format_connect_failure, format_connect_timeout
 from flodl_tw.forwarding.channel import ForwardedChannel, ForwardedConnection
-from flodl_tw.forwarding.splice_loop import Direction, SpliceLoop
+from flodl_tw.forwarding.splice_loop import Direction, SpliceLoop, can_splice
 from flodl_tw.limits import MAX_PIPES
 from flodl_tw.mux.peeker import IChannel, IChannelContext, Peeker
 from flodl_tw.net import sockets
@@ -59,7 +59,7 @@ class SpliceContext:
     def for_reactor(cls, mux: IChannelContext, reactor: object) -> SpliceContext | None:
         """Return a context if the reactor uses epoll and splice() is safe, otherwise None."""
         # splice() corrupts data on gVisor releases before 2024, and a sandbox cannot determine its release.
-        return cls(mux, reactor) if isinstance(reactor, EPollReactor) and not is_gvisor() else None
+        return cls(mux, reactor) if isinstance(reactor, EPollReactor) and not is_gvisor() and can_splice() else None
 
 
 @implementer(IChannel)

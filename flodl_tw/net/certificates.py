@@ -25,9 +25,19 @@ def hash_public_key(certificate: Certificate) -> bytes:
 
     ``public_key().public_bytes()`` re-encodes RSA-PSS keys and compressed EC points, which would change their pins.
     """
-    from cryptography.hazmat import asn1
-
-    fields = asn1.decode_der(list[asn1.TLV], certificate.tbs_certificate_bytes)
+    _, fields, _ = _split_der(certificate.tbs_certificate_bytes)
     # The key follows the version (absent in v1), serial number, algorithm, issuer, validity and subject.
-    has_version = fields[0].tag_bytes == b"\xa0"
-    return hashlib.sha256(asn1.encode_der(fields[5 + has_version])).digest()
+    has_version = fields.startswith(b"\xa0")
+    for _index in range(5 + has_version):
+        _, _, fields = _split_der(fields)
+    header, key, _ = _split_der(fields)
+    return hashlib.sha256(header + key).digest()
+
+
+def _split_der(data: bytes) -> tuple[bytes, bytes, bytes]:
+    """Return the first element's header, its contents and the remaining data. cryptography has validated ``data``."""
+    start, length = 2, data[1]
+    if length & 0x80:
+        start += length & 0x7F
+        length = int.from_bytes(data[2:start], "big")
+    return data[:start], data[start : start + length], data[start + length :]

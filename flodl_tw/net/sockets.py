@@ -12,6 +12,7 @@ import resource
 import select
 import socket
 import struct
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,8 @@ from flodl_tw.core.sanitize import make_printable
 from flodl_tw.limits import BACKLOG, MAX_UNREAD_LOCAL, MAX_UNSENT, MAX_UNSENT_LOCAL, Limits
 from flodl_tw.net.transports import MonitoredServer
 
+TCP_NOTSENT_LOWAT: Final = 25
+"""Missing from ``socket`` if Python was built against old headers, as conda-forge's is."""
 _INTERFACE_HINT: Final = "use one of this machine's addresses"
 # Linux's struct tcp_info has eight bytes and then 32-bit words; the 16th is the round-trip time, in microseconds.
 _RTT_OFFSET: Final = 8 + 15 * 4
@@ -167,7 +170,8 @@ def format_binding(sock: socket.socket) -> str:
 def raise_descriptor_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and soft < hard:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def get_descriptor_limit() -> int:
@@ -188,7 +192,8 @@ def limit_unsent_bytes(transport: ITransport) -> None:
     """Limit unsent bytes in the kernel, so that a peer that stops reading causes backpressure early."""
     sock = get_tcp_socket(transport)
     if sock is not None:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT)
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT)
 
 
 def tune_backend(transport: ITransport, limits: Limits) -> None:

@@ -7,7 +7,7 @@ import re
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import Final
 
 from twisted.internet.interfaces import IStreamClientEndpoint
@@ -132,14 +132,14 @@ class ServerIdentity:
         certificate = load_certificate(_read_first_certificate(path))
         self.pin = hash_public_key(certificate).hex()
         valid_from, self._expires_at = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-        problem = check_validity_period(valid_from, self._expires_at, datetime.now(UTC))
+        problem = check_validity_period(valid_from, self._expires_at, datetime.now(timezone.utc))
         if problem is not None:
             line = "--tls-cert {path}: {problem}, so clients that use --tls-ca will reject it; replace the certificate"
             _log.warn(line, path=format_path(path), problem=problem)
 
     def seconds_until_expiry(self) -> float:
         """Return the seconds until the certificate expires, negative if it has expired."""
-        return (self._expires_at - datetime.now(UTC)).total_seconds()
+        return (self._expires_at - datetime.now(timezone.utc)).total_seconds()
 
 
 def _get_unverified_names(connection: object) -> str:

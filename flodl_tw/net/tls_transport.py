@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import ssl
 from collections.abc import Callable, Iterable
-from typing import cast
+from typing import Any, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionLost
@@ -47,7 +47,7 @@ class TlsStream(ProtocolWrapper):
 
     def __init__(
         self,
-        factory: WrappingFactory[TlsStream],
+        factory: WrappingFactory[Any],
         wrapped: IProtocol,
         wrap_bio: WrapBio,
         verify_peer: PeerVerifier = lambda connection: None,
@@ -219,7 +219,8 @@ class TlsStream(ProtocolWrapper):
             self._raw.unregisterProducer()
 
 
-class _TlsFactory(WrappingFactory[TlsStream]):
+# WrappingFactory takes no type argument at run time in older Twisted releases.
+class _TlsFactory(WrappingFactory):
     noisy = False
 
     def __init__(self, wrapped: IProtocolFactory, wrap_bio: WrapBio, verify_peer: PeerVerifier) -> None:

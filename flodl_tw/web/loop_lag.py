@@ -23,7 +23,8 @@ class LoopLag:
         self._timer.start(INTERVAL_SECS, now=False)
 
     def stop(self) -> None:
-        self._timer.stop()
+        if self._timer.running:
+            self._timer.stop()
 
     def _sample(self, count: int) -> None:
         """Record the delay. ``count`` is the number of intervals since the last call."""

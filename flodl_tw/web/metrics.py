@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Final
 
-from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric, SummaryMetricFamily
 from prometheus_client.openmetrics import exposition as openmetrics
 from prometheus_client.registry import Collector
@@ -28,6 +28,7 @@ from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.util.timers import CaughtErrors
 from flodl_tw.web.loop_lag import LoopLag
 
+PLAIN_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 PROCESS_METRIC_HELP: Final = {
     "flodl_process_cpu_seconds": "CPU time used. A rate near 1 means that the controller is saturated.",
     "flodl_process_resident_memory_bytes": "Resident memory, mostly used by the PyTorch store.",
@@ -55,11 +56,11 @@ class Metrics:
         if self._second != second:
             self._second = second
             self._bodies.clear()
-        content_type = CONTENT_TYPE_PLAIN_0_0_4
+        content_type = PLAIN_CONTENT_TYPE
         if b"application/openmetrics-text" in (accept or b""):
             content_type = openmetrics.CONTENT_TYPE_LATEST
         if content_type not in self._bodies:
-            plain = content_type == CONTENT_TYPE_PLAIN_0_0_4
+            plain = content_type == PLAIN_CONTENT_TYPE
             self._bodies[content_type] = generate_latest(registry) if plain else openmetrics.generate_latest(registry)
         return self._bodies[content_type], content_type.encode()
 

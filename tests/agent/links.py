@@ -8,13 +8,13 @@ from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.address import IPv4Address, IPv6Address
-from twisted.internet.testing import MemoryReactorClock
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.core.wire.framing import JOIN_MAGIC, FrameReader
 from flodl_tw.core.wire.messages import JoinMessage, decode_join
 from flodl_tw.testing import FakeTransport
+from tests.reactors import ResolvingReactor
 
 THREAD_CALLBACK_SECS = 10
 
@@ -51,7 +51,7 @@ class LinkTransport(FakeTransport):
         super().lose(why)
 
 
-class ManualReactor(MemoryReactorClock):
+class ManualReactor(ResolvingReactor):
     """A reactor whose thread callbacks and connection attempts are completed by the test."""
 
     def __init__(self) -> None:

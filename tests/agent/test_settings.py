@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
 import sys
@@ -19,6 +18,7 @@ from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.tls import ClientTls
 from flodl_tw.core.wire.messages import Hello
+from tests.backports import chdir
 
 TOKEN = "00112233445566778899aabbccddeeff"
 OTHER = "ffeeddccbbaa99887766554433221100"
@@ -198,7 +198,7 @@ class TestInvalidValues(SettingsTestCase):
 
     def test_script_in_current_directory_gets_hint(self) -> None:
         (self.directory / "train.py").write_text("")
-        with contextlib.chdir(self.directory):
+        with chdir(self.directory):
             self.assert_contains(self.refused(program=["train.py"]), "PROGRAM 'train.py'", "PATH", "./")
 
     def test_unexecutable_script_gets_python_hint(self) -> None:

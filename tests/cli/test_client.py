@@ -15,6 +15,7 @@ from twisted.web.client import ResponseNeverReceived
 
 from flodl_tw.cli.client import ControllerClient, RequestError, UnreachableError, create_client
 from tests.in_memory import TOKEN
+from tests.reactors import ResolvingReactor
 
 OK = b"HTTP/1.1 200 OK\r\n"
 HINT_PREFIX = "; check the host"
@@ -22,7 +23,7 @@ HINT_PREFIX = "; check the host"
 
 class PendingRequest:
     def __init__(self, *controller: Any, method: str = "GET", body: object = None) -> None:
-        self.reactor = MemoryReactorClock()
+        self.reactor = ResolvingReactor()
         self.response: Deferred[tuple[int, bytes]] = create_client(self.reactor, *controller).request(
             method, "/state.json", body
         )

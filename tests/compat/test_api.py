@@ -10,8 +10,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
 
-import tomllib
-
+from tests.backports import tomllib
 from tests.compat import DATA, RELEASES
 from tests.compat.api import create_instances, describe_parameters, list_flags, load, to_json
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import ssl
 import unittest
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta, timezone
 
 from flodl_tw.core.tls import UnknownPeerError, check_validity_period, describe_tls_error
 
 
 class DateTests(unittest.TestCase):
     def test_validity_warnings_start_before_expiry(self) -> None:
-        now = datetime(2030, 1, 31, 12, tzinfo=UTC)
+        now = datetime(2030, 1, 31, 12, tzinfo=timezone.utc)
         for since, until, expected in (
             (-1, 3650, None),
             (-76, 14, None),

@@ -13,7 +13,7 @@ import re
 import secrets
 import shlex
 from collections.abc import Mapping
-from typing import Any, Literal, Self
+from typing import Any, Literal
 
 from peers import check_fdl
 from peers.flodl_build import get_program_path
@@ -38,7 +38,7 @@ class Cluster(Network):
         self.args = args
         self._token = secrets.token_hex(16) if has_token else None
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> Cluster:
         for path in (PROGRAM, FDL):
             if not path.exists():
                 raise FileNotFoundError(f"{path} is not built; run `make flodl-build`")

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import TypeVar
 
 T = TypeVar("T")
 SUBNET = "10.9.0"
@@ -83,7 +83,7 @@ class Process:
 class Network:
     """A context manager for a bridge, the hosts connected to it, and their processes."""
 
-    def __enter__(self) -> Self:
+    def __enter__(self) -> Network:
         self.processes: list[Process] = []
         self._hosts: set[str] = set()
         with ExitStack() as stack:

@@ -39,7 +39,7 @@ def start_server(*modules: str, python: str = sys.executable, **environ: str) ->
     """Start a fork server, once per process for the same arguments, and return the path of its socket."""
     directory = tempfile.mkdtemp(prefix="flodl-tw-")
     atexit.register(shutil.rmtree, directory)
-    argv = [python, "-P", fork_server.__file__, "serve", f"{directory}/socket", *modules]
+    argv = [python, fork_server.__file__, "serve", f"{directory}/socket", *modules]
     env = {"LANG": "C.UTF-8", "SKIP_TEARDOWN": "1", **environ}
     # In its own session, the server survives Ctrl-C and kills its children when the test runner exits.
     server = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env, start_new_session=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import re
@@ -19,6 +20,7 @@ from flodl_tw.agent.gpu.devices import Gpu, Inventory
 from flodl_tw.agent.gpu.probe import NO_TOOL, PIPE_BYTES, GpuProbe, installed_nccl
 from flodl_tw.agent.gpu.smi_parsers import parse_amd, parse_amd_smi, parse_nvidia
 
+SYS_PIDFD_OPEN = 434
 UUID = "GPU-8932f937-d72c-4106-c12f-20bd9faed9f6"
 H100_ROW = f"0, {UUID}, NVIDIA H100 80GB HBM3, 81559, 9.0"
 H100 = Gpu(0, UUID, "NVIDIA H100 80GB HBM3 (80GB, sm_90)", "sm90")
@@ -40,7 +42,10 @@ MI300_GPU = Gpu(0, "GPU-18f0d4b5a1c2e3f4", "AMD Instinct MI300X OAM (192GB, gfx9
 class ProcessHandle:
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._fd = os.pidfd_open(pid)
+        # conda-forge's Python has no os.pidfd_open().
+        self._fd = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)
+        if self._fd < 0:
+            raise OSError(ctypes.get_errno(), "pidfd_open failed")
 
     def has_exited(self, within: float) -> bool:
         """Return whether the process exits within the timeout."""

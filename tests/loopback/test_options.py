@@ -32,6 +32,7 @@ from tests.loopback.process import (
     free_port,
     is_closed_by_peer,
 )
+from tests.loopback.users import AS_OTHER_USER
 
 TOKEN = "00112233445566778899aabbccddeeff"
 OTHER_TOKEN = "ffeeddccbbaa99887766554433221100"
@@ -436,7 +437,7 @@ class AdmissionTests(ProcessTestCase):
         temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(temp_dir.cleanup)
         Path(temp_dir.name).chmod(0o777)
-        command = ("setpriv", "--reuid", "54321", "--clear-groups", *TWISTD)
+        command = (*AS_OTHER_USER, *TWISTD)
         for home in ("", "/"):
             with self.subTest(home=home):
                 options = {"state_dir": None, "directory": Path(temp_dir.name), "environ": {"HOME": home}}

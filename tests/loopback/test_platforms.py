@@ -1,7 +1,9 @@
-"""Behavior on macOS, on gVisor and under socket activation."""
+"""Behavior on macOS, on gVisor, under socket activation and without optional system calls."""
 
 from __future__ import annotations
 
+import errno
+import os
 import socket
 import subprocess
 import sys
@@ -10,13 +12,20 @@ from unittest import mock
 
 from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.protocol import Protocol
+from twisted.internet.task import Clock
 
+from flodl_tw.agent.warm.reports import RankReport
+from flodl_tw.agent.warm.starter import WarmStarter
+from flodl_tw.forwarding.splice_loop import can_splice
 from flodl_tw.forwarding.splice_proxy import SpliceContext
-from flodl_tw.limits import Limits
+from flodl_tw.limits import MAX_UNSENT, Limits
+from flodl_tw.net import sockets
 from flodl_tw.net.transports import create_transport_class
 from flodl_tw.util.platform import GVISOR_VERSION
 from tests.loopback.process import WAIT
 
+UNAVAILABLE = (AttributeError(), OSError(errno.ENOSYS, "not implemented"))
+"""The errors for a function that Python's build lacks, and for one that the kernel lacks."""
 AS_MACOS = """
 import select, sys
 sys.platform = "darwin"
@@ -46,3 +55,37 @@ class PlatformTests(unittest.TestCase):
         create_transport_class(Limits(), has_keepalive=True)(accepted, Protocol(), peer, mock.Mock(), 0, mock.Mock())
         self.assertEqual(accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE), 1)
         self.assertEqual(accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE), Limits().keepalive_idle)
+
+
+class OptionalCallTests(unittest.TestCase):
+    def test_splice_is_used_only_if_available(self) -> None:
+        self.assertEqual(can_splice(), hasattr(os, "splice"))
+        for name in ("os.splice", "os.eventfd"):
+            for error in UNAVAILABLE:
+                with self.subTest(name), mock.patch(name, side_effect=error, create=True):
+                    self.assertIsNone(SpliceContext.for_reactor(mock.Mock(), mock.Mock(spec=EPollReactor)))
+
+    def test_report_without_memfd_is_private_and_unnamed(self) -> None:
+        for error in UNAVAILABLE:
+            with mock.patch("os.memfd_create", side_effect=error, create=True):
+                report = RankReport()
+            self.addCleanup(report.close)
+            with open(report.path, "a") as file:
+                file.write("('torch', {'A': '1'})\n")
+            report.read()
+            self.assertEqual(report.changes, {"torch": {"A": "1"}})
+            status = os.stat(report.path)
+            self.assertEqual((status.st_nlink, status.st_mode & 0o077), (0, 0))
+
+    def test_unsent_limit_is_set_if_the_socket_supports_it(self) -> None:
+        tcp = self.enterContext(socket.socket())
+        for sock in (self.enterContext(socket.socket(socket.AF_UNIX)), tcp):
+            with mock.patch.object(sockets, "get_tcp_socket", return_value=sock):
+                sockets.limit_unsent_bytes(mock.Mock())
+        self.assertEqual(tcp.getsockopt(socket.IPPROTO_TCP, sockets.TCP_NOTSENT_LOWAT), MAX_UNSENT)
+
+    def test_warm_starter_closes_after_a_failed_start(self) -> None:
+        starter = WarmStarter(Clock(), mock.Mock(), (), (), mock.Mock())
+        with mock.patch("flodl_tw.agent.warm.starter.ForkServer", side_effect=RuntimeError):
+            self.assertRaises(RuntimeError, starter.start, {})
+        self.assertRaises(StopIteration, starter.close().send, None)

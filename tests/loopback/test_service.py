@@ -13,6 +13,7 @@ from pathlib import Path
 from flodl_tw.core.wire.messages import Accept, WorldFormed
 from tests.loopback.agents import Command
 from tests.loopback.process import LOOPBACK, TWISTD, ProcessTestCase, Twistd, until
+from tests.loopback.users import AS_OTHER_USER
 
 TOKEN = "0f" * 16
 NEW_TOKEN = "1e" * 16
@@ -139,7 +140,7 @@ class EnvironmentTests(ServiceTestCase):
         if os.geteuid() or shutil.which("setpriv") is None:
             self.skipTest("needs root and setpriv")
         self.directory.chmod(0o755)
-        other = ("setpriv", "--reuid", "54321", "--clear-groups", *TWISTD)
+        other = (*AS_OTHER_USER, *TWISTD)
         argv = ("flodl-controller", "--interface", LOOPBACK, "--port", "0", "--port-file")
         for twistd_options, port, named in (
             (("-n",), "/proc/port", f"--pidfile {self.directory}/twistd.pid"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import os
@@ -19,6 +18,7 @@ from flodl_tw.config.token_file import load_token, read_token_file
 from flodl_tw.core.errors import SettingError
 from flodl_tw.storage.state_dir import adopt_state_dir, load_or_create_token, load_state_token, lock_state_dir
 from flodl_tw.util.files import check_writable, write_atomically
+from tests.backports import chdir
 
 TOKEN = "0f" * 16
 
@@ -107,7 +107,7 @@ class TokenTests(StateTestCase):
         name = "00112233445566778899aabbccddeeff"
         path = self.directory / name
         path.write_text(name)
-        with contextlib.chdir(self.directory):
+        with chdir(self.directory):
             path.chmod(0o644)
             with self.assertRaises(SettingError) as caught:
                 read_token_file(name)

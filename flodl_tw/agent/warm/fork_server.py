@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import socket
@@ -36,6 +35,10 @@ class ColdStartError(Exception):
 @contextmanager
 def _adopt_orphans() -> Iterator[None]:
     """Act as a child subreaper inside the ``with`` block, so that orphaned descendants become children."""
+    try:
+        import ctypes
+    except ImportError:
+        raise ColdStartError("this Python was built without ctypes") from None
     prctl = ctypes.CDLL(None, use_errno=True).prctl
     prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
     if prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):

@@ -6,6 +6,7 @@ import ast
 import os
 from typing import Final
 
+from flodl_tw.agent.warm.hook.flodl_warm_imports import open_anonymous_file
 from flodl_tw.agent.warm.hook.flodl_warm_server import ABANDONED
 
 MAX_REPORT_BYTES: Final = 1 << 18
@@ -17,11 +18,11 @@ Changes = dict[str, dict[str, str | None]]
 class RankReport:
     """The environment changes that one local rank made before each import.
 
-    The rank appends them to a file in every round. The file is in memory, because variables can hold secrets.
+    The rank appends them to a file in every round. The file is anonymous, because variables can hold secrets.
     """
 
     def __init__(self) -> None:
-        self._descriptor = os.memfd_create("flodl-tw-imports")
+        self._descriptor = open_anonymous_file()
         self._offset = 0
         self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
         self.changes: Changes = {}

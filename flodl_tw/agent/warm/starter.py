@@ -109,7 +109,8 @@ class WarmStarter:
             report.reset()
 
     async def close(self) -> None:
-        self._poll.stop()
+        if self._poll.running:
+            self._poll.stop()
         self._retire_server()
         for report in self._reports.values():
             report.close()

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flodl_tw.agent.warm.hook.flodl_warm_imports import open_anonymous_file
 from flodl_tw.agent.workers.output import MAX_LINE, LinePrefixer
 from flodl_tw.util.output_writer import OutputWriter
 
@@ -403,7 +404,7 @@ class SinkTests(SinkTestCase):
         self.assertEqual(self.read(reader, 200_000), b"".join(blocks))
 
     def test_file_receives_all_data(self) -> None:
-        owner, file = Owner(self), self.close_later(os.memfd_create("output"))
+        owner, file = Owner(self), self.close_later(open_anonymous_file())
         text = b"line\n" * 100_000 + b"x" * 10_000
         owner.sink.write(file, text)
         self.assertEqual(owner.sink.close(SECONDS), 0)

@@ -102,5 +102,4 @@ class MachineTests(ClusterTestCase):
             try:
                 self.play_seed(seed)
             except Exception as error:
-                error.add_note(f"seed {seed}")
-                raise
+                raise AssertionError(f"seed {seed}") from error

@@ -7,7 +7,7 @@ import opcode
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any, NoReturn
@@ -28,6 +28,24 @@ def update_environ(changes: Mapping[str, str | None]) -> None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
+
+
+def open_anonymous_file() -> int:
+    """Return the descriptor of a private file without a name, in memory if possible."""
+    # conda-forge's Python has no memfd_create().
+    with suppress(AttributeError, OSError):
+        return os.memfd_create("flodl-tw")
+    with suppress(OSError):
+        return _open_unlinked("/dev/shm")  # noqa: S108
+    return _open_unlinked(os.environ.get("TMPDIR") or "/tmp")  # noqa: S108
+
+
+def _open_unlinked(directory: str) -> int:
+    # tempfile caches its directory, which forked ranks would inherit.
+    path = os.path.join(directory, f"flodl-tw-{os.urandom(16).hex()}")
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+    os.unlink(path)
+    return descriptor
 
 
 def list_directory(path: str) -> list[str]:
@@ -99,7 +117,7 @@ def _record_reads(names: set[str]) -> Iterator[None]:
 @contextmanager
 def _capture(descriptor: int, output: dict[int, bytes]) -> Iterator[None]:
     original = os.dup(descriptor)
-    with open(os.memfd_create("output"), "rb") as file:
+    with open(open_anonymous_file(), "rb") as file:
         os.dup2(file.fileno(), descriptor)
         try:
             yield
