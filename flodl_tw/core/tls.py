@@ -65,7 +65,8 @@ def describe_tls_error(error: BaseException | None) -> str | None:
         return f"its certificate {problem} (OpenSSL: {error.verify_message})"
     # Only errors raised by OpenSSL have this attribute.
     reason = getattr(error, "reason", None) or "no reason given"
-    if reason in _PLAINTEXT_ERRORS:
+    # Python has no name for an OpenSSL error that is newer than itself.
+    if reason in _PLAINTEXT_ERRORS or "record layer failure" in str(error):
         return "the peer does not use TLS"
     if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
         return f"the peer rejected the local certificate ({reason})"

@@ -127,10 +127,13 @@ class StatusProtocol(HTTPChannel):
         return True
 
     def headerReceived(self, line: bytes) -> bool:
+        name, _, value = line.partition(b":")
         try:
+            if name.lower() == b"content-length" and value.strip().isdigit():
+                int(value)
             return bool(super().headerReceived(line))
         except ValueError:
-            # int() rejects a Content-Length with thousands of digits.
+            # int() rejects a Content-Length with thousands of digits. Older Twisted releases would send 400.
             self._refuse_body()
             return False
 
