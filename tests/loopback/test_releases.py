@@ -8,6 +8,7 @@ import json
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -40,6 +41,8 @@ def extract(release: str) -> Path:
     """Return the directory that contains a release's source."""
     if release == CURRENT:
         return ROOT
+    if sys.version_info < (3, 11) or not hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        raise unittest.SkipTest(f"release {release} does not run on Python 3.10 or on conda's builds")
     git = ["git", "-C", str(ROOT)]
     if (
         not (ROOT / ".git").exists()

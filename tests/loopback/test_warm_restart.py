@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import sys
 import venv
 from typing import Any
 
@@ -83,6 +84,8 @@ if __name__ == "__main__":
 
 class WarmTestCase(AgentTestCase):
     def setUp(self) -> None:
+        if sys.version_info < (3, 11):
+            self.skipTest("restarts are cold on Python 3.10")
         self.root = self.create_temp_dir()
         # The ranks' environment has only the stand-ins, and no flodl-tw.
         venv.create(self.root / "venv", symlinks=True)

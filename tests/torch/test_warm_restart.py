@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
 import time
 
 from flodl_tw.agent.warm.starter import POLL_SECS
@@ -14,6 +15,8 @@ from tests.torch import cases
 
 class WarmRestartTests(cases.Newest):
     def test_warm_round_keeps_the_scripts_settings_and_draws_new_random_numbers(self) -> None:
+        if sys.version_info < (3, 11):
+            self.skipTest("restarts are cold on Python 3.10")
         command = self.run_world(
             "-n", "2", "--max-restarts=1", "--warm-restart", program=self.program("warm.py", fresh=True)
         )
