@@ -18,7 +18,7 @@ from flodl_tw.agent.workers import py_spy
 from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import ProbeLink
 from flodl_tw.agent.workers.processes import Child, Children
-from flodl_tw.core.wire.progress import ACTIVE, NO_SIGNAL, STARTING, RankSample, RankStack
+from flodl_tw.core.wire.progress import ACTIVE, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
 from flodl_tw.net.factory import QuietFactory
 
 PROBE_DIRECTORY: Final = os.path.join(os.path.dirname(os.path.abspath(__file__)), "probe")
@@ -44,6 +44,7 @@ class _Rank:
         self.probes: list[ProbeLink] = []
         self._sampled_at = self._progressed_at = self._state_since = now
         self._state, self._cpu_secs = "", 0.0
+        self._is_in_debugger = False
 
     @property
     def probe(self) -> ProbeLink | None:
@@ -64,6 +65,14 @@ class _Rank:
         if (probe := self.probe) is None:
             return 0, sample
         collectives, probe.collectives = probe.collectives, 0
+        # gdb keeps a process in state t; a profiler does so only briefly.
+        is_traced = state == "t" and sample.state_secs > 0
+        was_in_debugger, self._is_in_debugger = self._is_in_debugger, probe.is_in_debugger or is_traced
+        if self._is_in_debugger:
+            return collectives, RankSample(*IN_DEBUGGER, probe.counters, self.pid, percent, rss)
+        if was_in_debugger:
+            # Restart the timeout of older controllers, which have counted the time in the debugger.
+            collectives = max(1, collectives)
         if collectives:
             self._progressed_at = now
         idle, silent = round(now - self._progressed_at), probe.unanswered_polls

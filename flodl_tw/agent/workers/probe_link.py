@@ -36,6 +36,7 @@ class ProbeLink(LineOnlyReceiver):
     def __init__(self, register: Callable[[int, ProbeLink], None]) -> None:
         self.pid = 0
         self.is_open = True
+        self.is_in_debugger = False
         self.state = IDLE
         self.counters: dict[int, int] = {}
         self.collectives = 0
@@ -46,21 +47,31 @@ class ProbeLink(LineOnlyReceiver):
         self._stack: OneShot[Frames] | None = None
 
     def connectionMade(self) -> None:
-        credentials = self.transport.getHandle().getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        try:
+            credentials = self.transport.getHandle().getsockopt(
+                socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size
+            )
+        except (OSError, AttributeError):
+            self.transport.loseConnection()
+            return
         self.pid, uid, _ = _CREDENTIALS.unpack(credentials)
         # An abstract socket has no file permissions. The PID is 0 if the peer is outside this PID namespace.
-        if uid != os.geteuid() or self.pid <= 0:
+        # A sandbox may return the caller's own credentials, which say nothing about the peer.
+        if uid != os.geteuid() or self.pid <= 0 or self.pid == os.getpid():
             self.transport.loseConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.is_open, self.unanswered_polls = False, 0
+        self.is_open, self.is_in_debugger, self.unanswered_polls = False, False, 0
         self.state = FINISHED if self.counters else NO_SIGNAL
 
     def poll(self) -> None:
         if not self.unanswered_polls:
             self.transport.write(b"c")
-        elif self.state in (IDLE, STARTING):
-            self.state = UNKNOWN
+        else:
+            # A prompt releases the GIL, so the rank has continued, possibly into a deadlock.
+            self.is_in_debugger = False
+            if self.state in (IDLE, STARTING):
+                self.state = UNKNOWN
         self.unanswered_polls += 1
 
     def request_stack(self) -> Deferred[Frames]:
@@ -78,8 +89,10 @@ class ProbeLink(LineOnlyReceiver):
                 import ctypes
 
                 # Any thread of a resumed process could take a signal from kill().
-                ctypes.CDLL(None).tgkill(self.pid, self.pid, number)
-            except (ImportError, AttributeError):
+                is_sent = ctypes.CDLL(None).tgkill(self.pid, self.pid, number) == 0
+            except (ImportError, AttributeError, OSError):
+                is_sent = False
+            if not is_sent:
                 os.kill(self.pid, number)
             os.kill(self.pid, signal.SIGCONT)
 
@@ -98,10 +111,12 @@ class ProbeLink(LineOnlyReceiver):
             # A counter falls if its group was recreated, which is progress too.
             self.collectives += sum(abs(count - self.counters.get(group, 0)) for group, count in counters.items())
             self.state = ACTIVE if kind == "counters" and any(counters.values()) else STARTING
-            self.counters, self.unanswered_polls = counters, 0
+            self.counters, self.is_in_debugger, self.unanswered_polls = counters, False, 0
+        elif kind == "debugger":
+            self.is_in_debugger, self.unanswered_polls = True, 0
         elif kind in ("idle", "error"):
             self.state = NO_SIGNAL if kind == "error" else FINISHED if self.counters else IDLE
-            self.unanswered_polls = 0
+            self.is_in_debugger, self.unanswered_polls = False, 0
         elif kind == "stack" and self._stack is not None:
             waiting, self._stack = self._stack, None
             waiting.fire(tuple(map(StackFrame.sanitized, fields[::3], fields[1::3], fields[2::3]))[:MAX_FRAMES])

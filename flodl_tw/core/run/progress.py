@@ -36,6 +36,7 @@ class WorldProgress:
         self.groups = GroupCounters()
         self.straggler = StragglerDetector()
         self._members = members
+        self._has_debugger = False
         self._reported_at = -MAX_REPORT_GAP_SECS - 1
         self._tick = self._tick_count = self._collectives = 0
         self._tick_started_at = 0.0
@@ -63,7 +64,7 @@ class WorldProgress:
             if self.has_started and self.pause_secs <= MAX_STEP_SECS:
                 self.progressing_secs += self.pause_secs
             self.pause_secs = 0
-        elif not self.monitored_ranks:
+        elif not self.monitored_ranks or self._has_debugger:
             self.pause_secs = 0
         elif self.has_started:
             self.longest_pause_secs = max(self.longest_pause_secs, self.pause_secs)
@@ -83,6 +84,7 @@ class WorldProgress:
 
     def _finish_tick(self) -> None:
         probes = "".join([report.probes for _, _, report in self.reports.values()])
+        self._has_debugger = any(report.has_debugger for _, _, report in self.reports.values())
         active, starting, idle, unknown = map(probes.count, (ACTIVE, STARTING, IDLE, UNKNOWN))
         self.monitored_ranks = active + starting + idle + unknown if active or starting else 0
         if not self.monitored_ranks:
@@ -100,5 +102,5 @@ class WorldProgress:
         samples = self.get_samples()
         self.groups.update(samples)
         is_simultaneous = all(report.tick == self._tick for _, _, report in self.reports.values())
-        if is_simultaneous and self.pause_secs <= MAX_STEP_SECS:
+        if is_simultaneous and not self._has_debugger and self.pause_secs <= MAX_STEP_SECS:
             self.straggler.record(self.groups.find_behind(samples), self.world_size)

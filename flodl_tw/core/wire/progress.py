@@ -29,6 +29,8 @@ STARTING: Final = "s"  # It has not issued a collective, or is importing or comp
 UNKNOWN: Final = "u"  # It was idle or starting when it stopped responding.
 ACTIVE: Final = "a"
 FINISHED: Final = "f"  # It has destroyed its process groups, or is exiting.
+IN_DEBUGGER: Final = NO_SIGNAL, "t"
+"""The probe and process states of a rank in a debugger. Older controllers treat it as unmonitored."""
 
 _HEADER: Final = struct.Struct("<IIBBI")
 _RANK: Final = struct.Struct("<IIQIIIB")
@@ -65,6 +67,10 @@ class ProgressReport(NamedTuple):
     probes: str
     states: str
     records: bytes
+
+    @property
+    def has_debugger(self) -> bool:
+        return IN_DEBUGGER[1] in self.states and IN_DEBUGGER in zip(self.probes, self.states, strict=True)
 
     def unpack(self) -> Iterator[RankSample]:
         split = len(self.probes) * _RANK.size

@@ -82,6 +82,12 @@ class HangTests(InMemoryTestCase):
         for probe in (NO_SIGNAL, FINISHED):
             self.assertIsNone(ReportingWorld(5, 5).train().report(3, 3, sample(3, probe=probe), secs=9).run.failure)
 
+    def test_time_in_a_debugger_does_not_count(self):
+        world = ReportingWorld(5, 5).train().report(4, sample(3, probe=NO_SIGNAL, state="t"), 4, secs=90)
+        self.assertEqual((world.run.hangs.stall, world.run.hangs.straggler), (None, None))
+        self.assertIsNone(world.report(4, 3, 4, secs=3).run.failure)
+        self.assert_hang(world.report(4, 3, 4, secs=6), 1)
+
     def test_program_without_torch_is_not_monitored(self):
         world = ReportingWorld(5, 5).report(*[sample(0, probe=IDLE)] * 3, secs=70)
         self.assertEqual(format_progress(Fields(world.fetch())), ["progress: not monitored"])

@@ -10,6 +10,7 @@ import sys
 
 MAX_FRAMES = 64
 COMPILER_FILES = ("torch/_dynamo/convert_frame.py", "torch/_inductor/compile_fx.py")
+DEBUGGER_FRAMES = {("interaction", "pdb.py"), ("do_wait_suspend", "pydevd.py")}
 
 
 class Probe:
@@ -94,7 +95,7 @@ class Probe:
     def _read_counters(self) -> "list[str]":
         c10d = sys.modules.get("torch.distributed.distributed_c10d")
         if c10d is None:
-            return ["idle"]
+            return ["debugger" if self._is_in_debugger() else "idle"]
         fields = []
         for group, name in list(c10d._world.pg_names.items()):
             # Disjoint groups can share a name, so add the first member.
@@ -103,9 +104,17 @@ class Probe:
             backends = {group._get_backend(device) for device in group._device_types} or {group}
             fields += [f"{name}/{first}", str(sum(backend._get_sequence_number_for_group() for backend in backends))]
         previous, self._counters = self._counters, fields
+        if fields == previous and self._is_in_debugger():
+            return ["debugger"]
         if not fields:
             return ["counters"] if "init_process_group" in self._read_stack() else ["idle"]
         return ["loading" if fields == previous and self._is_loading() else "counters", *fields]
+
+    def _is_in_debugger(self) -> bool:
+        stack = self._read_stack()
+        return any(
+            (stack[3 * index], os.path.basename(file)) in DEBUGGER_FRAMES for index, file in enumerate(stack[1::3])
+        )
 
     def _is_loading(self) -> bool:
         """Return whether the main thread is compiling a model or importing a library, as is common at startup."""
