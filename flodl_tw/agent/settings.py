@@ -73,7 +73,7 @@ class AgentSettings:
     advertised: tuple[str, ...] = ()
     """Additional addresses from which this host's ranks may connect to the store."""
     terminal: bool = False
-    """Whether global rank 0 inherits the agent's stdin."""
+    """Whether global rank 0 inherits the agent's stdin. With ``rank_setups``, every rank does."""
     has_probe: bool = True
     """Whether Python ranks load the progress probe."""
     node_rank: int | None = None

@@ -23,6 +23,7 @@ from flodl_tw.agent.workers.log_files import ErrorFiles, LogFiles
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.oom import OomKills
 from flodl_tw.agent.workers.processes import Child, Children
+from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
 from flodl_tw.agent.workers.tracebacks import TracebackWatcher
 from flodl_tw.core.formatting import format_count, format_exit_code
 from flodl_tw.core.wire.assignment import Assignment
@@ -95,6 +96,7 @@ class WorkerGroup:
         """Set if this round has ended and a restart is expected."""
         self._all_exited = False
         self._oom_kills = OomKills()
+        self._input_modes = InputModes()
         self._stop_error: RankError | None = None
         """The error to report for ranks that were stopped because the agent received a signal."""
         self.children = self.create_children(exited=self._on_exit, all_gone=self._on_all_exited)
@@ -117,6 +119,7 @@ class WorkerGroup:
         if self._can_report_errors:
             self._errors.open(self.log)
         self._progress.start(has_probe=self.settings.has_probe)
+        pagers = NO_PAGERS if any(setup.find_terminal_streams() for setup in self.settings.rank_setups) else {}
         try:
             if assignment.relay_hex is not None:
                 environ = relay_environ(self.environ, assignment.relay_hex, assignment.host)
@@ -140,12 +143,14 @@ class WorkerGroup:
                 )
                 environ |= self.monitor.get_variables(rank, environ)
                 prefix = f"[{assignment.host}:r{rank}] "
-                stdin = 0 if self.settings.terminal and not rank else None
                 setup = self.settings.rank_setups[index] if self.settings.rank_setups else None
                 if setup is not None:
                     argv, environ["ROLE_NAME"] = setup.expand(self.settings.program), setup.role
+                stdin = self._share_stdin(rank)
+                streams = [] if setup is None else setup.find_terminal_streams()
                 spawn = None if warm is None else partial(warm.spawn, index)
-                child = self.children.start(prefix, argv, environ, self.logs.files(rank, self._round), stdin, spawn)
+                files = self.logs.files(rank, self._round)
+                child = self.children.start(prefix, argv, environ | pagers, files, stdin, spawn, streams)
                 self._ranks[child] = index
                 if setup is not None:
                     child.set_prefixes(setup.format_prefixes(rank))
@@ -159,6 +164,13 @@ class WorkerGroup:
         self.link.deliver_to(self._on_event)
         if not self.children.running_count:
             self._on_all_exited()
+
+    def _share_stdin(self, rank: int) -> int | None:
+        """Return the terminal's descriptor if the rank may read it. Under ``launch``, as under torchrun, all may."""
+        if not self.settings.terminal or (rank and not self.settings.rank_setups):
+            return None
+        self._input_modes.save()
+        return STDIN
 
     def stop(self, cause: Outcome, *, signalled: int | None = None) -> None:
         """Stop all processes. The first ``cause`` becomes the outcome.
@@ -312,6 +324,7 @@ class WorkerGroup:
 
     def _on_all_exited(self) -> None:
         self._all_exited = True
+        self._input_modes.restore()
         # Under a lease, the decision may take as long as an outage.
         if self._is_awaiting_decision and not self.link.has_lease:
             self._timers.append(self.clock.callLater(DECISION_TIMEOUT_SECS, self._maybe_finish, True))

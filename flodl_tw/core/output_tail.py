@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from flodl_tw.core.sanitize import make_printable
 
 MAX_TAIL_BYTES: Final = 64 * 1024
 MAX_ROUND_BYTES: Final = 8 << 20
+_STYLING: Final = re.compile(rb"\x1b\[(?:[0-9;]*[mAK]|\?25[hl])|\x1b\]8;[^\x1b\n]*\x1b\\")
+"""The colors, links and cursor movements of progress bars and tracebacks."""
 
 
 def archived_bytes_per_rank(world_size: int) -> int:
@@ -43,6 +46,7 @@ class OutputTail:
 
 
 def format_lines(data: bytes, prefix: str) -> list[str]:
-    """Split output into lines without the agent's prefix, escaping control characters."""
+    """Split output into lines without the agent's prefix or styling, escaping other control characters."""
+    data = _STYLING.sub(b"", data)
     lines = (line.decode("utf-8", "replace").removeprefix(prefix) for line in data.splitlines())
     return [make_printable(line.expandtabs()) for line in lines]

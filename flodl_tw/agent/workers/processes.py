@@ -8,26 +8,30 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from itertools import chain
 from signal import SIGCONT, SIGKILL, SIGTERM
-from typing import Final
+from typing import Final, cast
 
 from twisted.internet.error import ProcessDone, ProcessTerminated
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
-from twisted.internet.process import Process
+from twisted.internet.process import Process, ProcessReader
 from twisted.internet.protocol import ProcessProtocol
 from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 
 from flodl_tw.agent.workers.output import LinePrefixer, PlainBuffer
 from flodl_tw.agent.workers.spawn import Guardian
+from flodl_tw.agent.workers.terminal import SHOW_CURSOR, OutputTerminal
+from flodl_tw.agent.workers.tracebacks import UNCAUGHT, unwrap_traceback
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 
 PARTIAL_SECS: Final = 1.0
 """Delay before an unfinished line is flushed."""
-TAIL_BYTES: Final = 8192
+TERMINAL_PARTIAL_SECS: Final = 0.02
+"""The same delay on a terminal, where the line may be a prompt or the echo of a key."""
+TAIL_BYTES: Final = 16384
 """Amount of stderr kept to explain a failure."""
-PIPE_READS: Final = 16
-"""Enough reads to empty a pipe."""
+PIPE_READS: Final = 32
+"""Enough reads to empty a pipe or a pseudo-terminal."""
 DRAIN_SECS: Final = 2.0
 """Idle timeout for output after the last exit. A process that left its session can hold the pipes open."""
 POLL_SECS: Final = 0.1
@@ -56,6 +60,9 @@ class Child(ProcessProtocol):
         self.stderr_tail = b""
         self.output = OutputTail()
         self.on_stderr: Callable[[bytes], None] = lambda data: None
+        self.terminals: dict[int, OutputTerminal] = {}
+        self._hidden: set[int] = set()
+        self._has_traceback_on_stdout = False
         self._children = children
         self._files = files
         self._buffers: dict[int, LinePrefixer | PlainBuffer] = {
@@ -68,19 +75,38 @@ class Child(ProcessProtocol):
         self._buffers = {
             number: LinePrefixer(os.fsencode(prefix)) if prefix else PlainBuffer()
             for number, prefix in prefixes.items()
-            if prefix is not None
         }
+        self._hidden = {number for number, prefix in prefixes.items() if prefix is None}
+
+    def close_terminal(self, number: int) -> None:
+        """Close a pseudo-terminal that the process did not receive."""
+        terminal = self.terminals.pop(number)
+        os.close(terminal.reader)
+        os.close(terminal.writer)
+
+    def connectionMade(self) -> None:
+        process = self.process = cast(Process, self.transport)
+        for number, terminal in list(self.terminals.items()):
+            if number in process.pipes:
+                self.close_terminal(number)
+            else:
+                # Twisted then pauses, drains and closes it like a pipe.
+                process.pipes[number] = ProcessReader(self._children.clock, process, number, terminal.reader)
 
     def childDataReceived(self, number: int, data: bytes) -> None:
         self._children.bytes_received += len(data)
         if number in self._files:
             self._children.sink.write(self._files[number], data)
         if number == STDERR:
-            self.stderr_tail = (self.stderr_tail + data)[-TAIL_BYTES:]
-            self.on_stderr(data)
-        buffer = self._buffers.get(number)
-        if buffer is None:
-            return
+            self._record_stderr(data)
+        elif number in self.terminals and (self._has_traceback_on_stdout or UNCAUGHT.search(data)):
+            # On a terminal, rich redirects sys.stderr to stdout while a progress bar is live.
+            self._has_traceback_on_stdout = True
+            self._record_stderr(unwrap_traceback(data))
+        if terminal := self.terminals.get(number):
+            terminal.track_cursor(data)
+            terminal.copy_size()
+        buffer = self._buffers[number]
         lines = buffer.feed(data)
         if lines:
             self._emit(number, lines)
@@ -91,11 +117,16 @@ class Child(ProcessProtocol):
             # A new line has started, so restart the timer.
             timer.cancel()
         if buffer.has_partial:
-            self._timers[number] = self._children.clock.callLater(PARTIAL_SECS, self._flush, number)
+            delay = TERMINAL_PARTIAL_SECS if terminal else PARTIAL_SECS
+            self._timers[number] = self._children.clock.callLater(delay, self._flush, number)
 
     def processExited(self, reason: Failure) -> None:
         self.running = False
-        self._drain_stderr()
+        for number in {STDERR, *self.terminals}:
+            self._drain(number)
+        for terminal in self.terminals.values():
+            # It stayed open so that epoll could not report a hangup ahead of the last output.
+            os.close(terminal.writer)
         self._children.child_exited(self, get_exit_code(reason))
 
     def processEnded(self, reason: Failure) -> None:
@@ -105,10 +136,17 @@ class Child(ProcessProtocol):
                 timer.cancel()
         for number, buffer in self._buffers.items():
             self._emit(number, buffer.finish())
+        for number, terminal in self.terminals.items():
+            if terminal.is_cursor_hidden:
+                self._children.sink.write(number, SHOW_CURSOR)
 
-    def _drain_stderr(self) -> None:
-        """Read pending stderr, because the exit can be reported before the pipe has been read."""
-        reader = self.process.pipes.get(STDERR)
+    def _record_stderr(self, data: bytes) -> None:
+        self.stderr_tail = (self.stderr_tail + data)[-TAIL_BYTES:]
+        self.on_stderr(data)
+
+    def _drain(self, number: int) -> None:
+        """Read pending output, because the exit can be reported before the pipe has been read."""
+        reader = self.process.pipes.get(number)
         for _ in range(PIPE_READS):
             before = self._children.bytes_received
             if reader is None or reader.doRead() is not None or self._children.bytes_received == before:
@@ -119,7 +157,8 @@ class Child(ProcessProtocol):
 
     def _emit(self, number: int, lines: bytes) -> None:
         self.output.append(lines)
-        self._children.sink.write(number, lines)
+        if number not in self._hidden:
+            self._children.sink.write(number, lines)
 
 
 @dataclass(eq=False)
@@ -162,10 +201,22 @@ class Children:
         files: Mapping[int, int],
         stdin: int | None = None,
         spawn: Callable[[Child, Sequence[str], Mapping[str, str], int | None], Process] | None = None,
+        terminal_streams: Iterable[int] = (),
     ) -> Child:
-        """Start a child that reads ``stdin`` or /dev/null. Raise OSError if resources are exhausted."""
+        """Start a child that reads ``stdin`` or /dev/null. Raise OSError if resources are exhausted.
+
+        Each of ``terminal_streams`` gets a pseudo-terminal instead of a pipe, if one is available.
+        """
         child = Child(self, prefix, files)
-        child.process = (spawn or self.guardian.spawn)(child, argv, environ, stdin)
+        for number in terminal_streams:
+            with suppress(OSError):
+                child.terminals[number] = OutputTerminal(number)
+        try:
+            child.process = (spawn or self.guardian.spawn)(child, argv, environ, stdin)
+        except OSError:
+            for number in list(child.terminals):
+                child.close_terminal(number)
+            raise
         child.session = child.process.pid or 0
         self._children.append(child)
         self._sessions.add(child.session)

@@ -37,8 +37,14 @@ class RankSetup:
             for stream in (STDOUT, STDERR)
         }
 
+    def find_terminal_streams(self) -> list[int]:
+        """Return the streams that reach a terminal unchanged."""
+        return [
+            stream for stream in (STDOUT, STDERR) if not stream & (self.hidden | self.prefixed) and os.isatty(stream)
+        ]
+
     def bind(self, pid: int) -> None:
-        """Set the process's CPU affinity, unless it has already exited."""
+        """Set the process's CPU affinity, unless it has already exited or a sandbox forbids it."""
         if self.cpus:
-            with suppress(ProcessLookupError):
+            with suppress(OSError, AttributeError):
                 os.sched_setaffinity(pid, self.cpus)

@@ -35,6 +35,12 @@ LEASE_SLACK_SECS: Final = 1.0
 UNGUARDED: Final = "if this agent is killed, its ranks will keep running"
 
 
+def get_output_fds(protocol: IProcessProtocol) -> dict[int, int | str]:
+    """Return the ``childFDs`` entries for stdout and stderr: the protocol's pseudo-terminals, if any, or pipes."""
+    terminals = getattr(protocol, "terminals", {})
+    return {stream: terminals[stream].writer if stream in terminals else "r" for stream in (1, 2)}
+
+
 class Guardian(ProcessProtocol):
     """The agent's handle on the guardian process, which starts on demand and is restarted if it dies.
 
@@ -78,7 +84,7 @@ class Guardian(ProcessProtocol):
         with open(os.devnull, "rb") as devnull:
             empty = devnull.fileno()
             guardian_fd = empty if self._pipe is None else self._pipe
-            child_fds: dict[int, int | str] = {0: empty if stdin is None else stdin, 1: "r", 2: "r"}
+            child_fds: dict[int, int | str] = {0: empty if stdin is None else stdin, **get_output_fds(protocol)}
             child_fds |= {exec_wrapper.GO: "w", exec_wrapper.GUARDIAN: guardian_fd}
             process = self._spawn_script(protocol, [exec_wrapper.__file__, *argv], environ, child_fds)
         self.register(process)
@@ -87,7 +93,7 @@ class Guardian(ProcessProtocol):
     def register(self, process: Process) -> None:
         """Register a new child's session with the guardian, then unblock the child through its ``GO`` pipe."""
         assert process.pid is not None
-        with suppress(OSError):
+        with suppress(OSError, AttributeError):  # Python lacks prlimit if it was built for an old glibc.
             resource.prlimit(process.pid, resource.RLIMIT_NOFILE, self._descriptors)
         self.sessions.record(process.pid)
         self._send_command("+", process.pid)

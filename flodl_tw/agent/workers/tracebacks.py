@@ -11,7 +11,13 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 SETTLE_SECS: Final = 0.02
 """Time for the rest of the traceback to arrive."""
 # torch.distributed's sys.excepthook adds the prefix, so an exception that is only logged does not match.
-_UNCAUGHT: Final = re.compile(rb"\[rank[0-9]+\]: Traceback \(most recent call last\)")
+UNCAUGHT: Final = re.compile(rb"\[rank[0-9]+\]: Traceback \(most recent call last\)")
+_WRAP: Final = re.compile(rb"\n(?!\[rank[0-9]+\]:)(?=[^\r\n]*\n)")
+
+
+def unwrap_traceback(data: bytes) -> bytes:
+    """Join the lines of a prefixed traceback that were wrapped to the terminal's width."""
+    return _WRAP.sub(b"", data)
 
 
 class TracebackWatcher:
@@ -23,7 +29,7 @@ class TracebackWatcher:
         self._timer: IDelayedCall | None = None
 
     def feed(self, data: bytes) -> None:
-        if self._timer is None and _UNCAUGHT.search(data):
+        if self._timer is None and UNCAUGHT.search(data):
             self._timer = self._clock.callLater(SETTLE_SECS, self._raised)
 
     def flush(self) -> None:

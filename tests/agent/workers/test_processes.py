@@ -10,6 +10,7 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from flodl_tw.agent.workers.processes import Child, Children
+from flodl_tw.core.output_tail import format_lines
 from tests.in_memory import InMemoryTestCase
 
 UNUSED_PID = 1 << 30
@@ -53,6 +54,14 @@ class StopTests(InMemoryTestCase):
             all_gone=lambda: self.finish_times.append(self.clock.seconds()),
             log=lambda line: None,
         )
+
+    def test_hidden_output_is_kept_for_logs_without_styling(self) -> None:
+        console: list[bytes] = []
+        self.children.sink.write = lambda number, data: console.append(data)  # type: ignore[method-assign,assignment]
+        child = self.children.start("", ["train"], {}, {})
+        child.set_prefixes({1: None, 2: None})
+        child.childDataReceived(1, b"\x1b[2K\x1b[1;35mloss\x1b[0m=1\n")
+        self.assertEqual((console, format_lines(child.output.read(0)[1], "")), ([], ["loss=1"]))
 
     def end(self, child: Child) -> None:
         self.guardian.remaining = {}
