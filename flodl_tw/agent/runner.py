@@ -48,7 +48,7 @@ HELPER_TASKS: Final = 4
 
 def _reap_orphans() -> None:
     """Reap the orphans that PID 1 inherits. Twisted reaps only the processes it started."""
-    with contextlib.suppress(ChildProcessError):
+    with contextlib.suppress(OSError):
         while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             if exited.si_pid in process.reapProcessHandlers:
                 # waitid() keeps returning this child until Twisted reaps it.
@@ -135,8 +135,9 @@ class AgentRunner:
             # Let another signal interrupt the flush.
             signal.signal(number, signal.SIG_DFL)
         left = self.sink.close(FLUSH_SECS, FLUSH_SECS if self._is_stopping else math.inf)
-        if left and select.select([], [STDERR], [], 0)[1]:
-            os.write(STDERR, f"{format_log_line(f'dropped {left} bytes of unread output', 'warn')}\n".encode())
+        with contextlib.suppress(OSError):
+            if left and select.select([], [STDERR], [], 0)[1]:
+                os.write(STDERR, f"{format_log_line(f'dropped {left} bytes of unread output', 'warn')}\n".encode())
 
     def _retry_output(self, descriptor: int) -> None:
         self.sink.retry(descriptor)

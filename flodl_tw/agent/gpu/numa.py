@@ -14,6 +14,14 @@ from flodl_tw.agent.gpu.probe import NVIDIA, TOOL_TIMEOUT_SECS, Tool
 PCI_DEVICES: Final = Path("/sys/bus/pci/devices")
 
 
+def get_usable_cpus() -> set[int]:
+    """Return this process's CPU affinity, or all CPUs if it cannot be read."""
+    try:
+        return os.sched_getaffinity(0)
+    except (OSError, AttributeError):
+        return set(range(os.cpu_count() or 1))
+
+
 def find_local_cpus(environ: Mapping[str, str], devices: Path = PCI_DEVICES) -> dict[str, frozenset[int]]:
     """Map each GPU's index and UUID to the CPUs on its NUMA node, if known, that this process may use."""
     tool = Tool((*NVIDIA[:2], "--query-gpu=index,uuid,pci.bus_id"), environ)
@@ -25,5 +33,5 @@ def find_local_cpus(environ: Mapping[str, str], devices: Path = PCI_DEVICES) -> 
             text = (devices / f"{int(domain, 16):04x}:{slot}" / "local_cpulist").read_text()
             spans = [span.split("-") for span in text.split(",")]
             cpus = frozenset(cpu for span in spans for cpu in range(int(span[0]), int(span[-1]) + 1))
-            found[index] = found[uuid] = cpus & os.sched_getaffinity(0)
+            found[index] = found[uuid] = cpus & get_usable_cpus()
     return found

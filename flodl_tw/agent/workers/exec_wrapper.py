@@ -38,8 +38,11 @@ def main() -> None:
 
 def read_environ() -> dict[bytes, bytes]:
     """Return the original environment. Python's locale coercion may have changed ``os.environ``."""
-    with open("/proc/self/environ", "rb") as file:
-        pairs = [entry.partition(b"=") for entry in file.read().split(b"\0") if entry]
+    try:
+        with open("/proc/self/environ", "rb") as file:
+            pairs = [entry.partition(b"=") for entry in file.read().split(b"\0") if entry]
+    except OSError:
+        return dict(os.environb)
     return {name: value for name, _, value in pairs}
 
 

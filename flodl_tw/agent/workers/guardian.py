@@ -32,6 +32,8 @@ from contextlib import suppress
 MONITORED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 POLL_SECS = 0.05
 DEADLINE_POLL_SECS = 0.5
+CLOCK_BOOTTIME = 7
+"""Linux's value. Python lacks the name if it was built with old headers."""
 NEVER = float("inf")
 FENCED = b"\0"
 ERROR_DIR_PREFIX = "flodl-tw-errors-"
@@ -167,7 +169,10 @@ class Sessions:
 
 def get_boot_time() -> float:
     """Return a monotonic time that includes system suspend, which counts toward ``--resume-timeout``."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    try:
+        return time.clock_gettime(CLOCK_BOOTTIME)
+    except OSError:
+        return time.monotonic()
 
 
 class Deadlines:
@@ -307,7 +312,11 @@ def _remove(path: str) -> None:
 def monitor_signals() -> None:
     """Wait for blocked signals, and report those from a supervisor on stdout."""
     while True:
-        info = signal.sigwaitinfo(MONITORED_SIGNALS)
+        try:
+            info = signal.sigwaitinfo(MONITORED_SIGNALS)
+        except (OSError, AttributeError):
+            # The agent then forwards every signal.
+            return
         with suppress(OSError):
             if _is_ancestor(info.si_pid):
                 os.write(1, bytes((info.si_signo,)))
