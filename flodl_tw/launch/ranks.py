@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from importlib.util import find_spec
+from typing import Final
 
+from flodl_tw.agent.console import format_log_line
 from flodl_tw.agent.gpu.advice import check_device_order
 from flodl_tw.agent.gpu.devices import CUDA_VARIABLE, HIDES_ALL, HIP_VARIABLE, Device, DeviceSelection, select_devices
-from flodl_tw.agent.gpu.numa import find_local_cpus
+from flodl_tw.agent.gpu.numa import find_local_cpus, get_usable_cpus
 from flodl_tw.agent.gpu.probe import GpuProbe
 from flodl_tw.agent.gpu.visibility import distribute_devices
 from flodl_tw.agent.workers.rank_setup import RankSetup
@@ -23,24 +27,40 @@ from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.core.membership.ledger import MAX_DEVICES
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
+TOOL_MARKERS: Final = ("pipx_metadata.json", "uv-receipt.toml")
+"""Files that pipx and ``uv tool install`` put in the environments that they create."""
+
 
 def build_program(options: OptionReader, script: list[str]) -> list[str]:
     """Return the command that runs ``script``, which includes its arguments."""
-    python = [options.get_env("PYTHON_EXEC") or sys.executable, "-u"]
     if options[opt.RUN_PATH]:
-        return [*python, *script]
+        return [_choose_python(options), "-u", *script]
     if not options[opt.NO_PYTHON]:
-        return [*python, "-m", *script] if options[opt.MODULE] else [*python, *script]
+        return [_choose_python(options), "-u", *(["-m"] if options[opt.MODULE] else []), *script]
     if options[opt.MODULE]:
         raise SettingError("--no-python", "", "conflicts with --module", "remove one of them")
     return script
+
+
+def _choose_python(options: OptionReader) -> str:
+    """Return ``$PYTHON_EXEC`` or this interpreter, or the active one if this is a tool installation without torch."""
+    if python := options.get_env("PYTHON_EXEC"):
+        return python
+    if not any(os.path.exists(os.path.join(sys.prefix, name)) for name in TOOL_MARKERS) or find_spec("torch"):
+        return sys.executable
+    # If both a venv and a conda environment are active, only PATH shows which was activated last.
+    path = options.environ.get("PATH")
+    python = shutil.which("python", path=path) or shutil.which("python3", path=path) or sys.executable
+    text = f"flodl-tw's own environment has no torch; ranks run in {python}. Set PYTHON_EXEC to use another Python."
+    print(format_log_line(text), file=sys.stderr)
+    return python
 
 
 def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows_cpu: bool = True) -> DeviceSelection:
     """Return one device per rank, from ``--nproc-per-node`` and ``--devices``."""
     environ, listed = options.environ, options[DEVICES]
     text = options.get(opt.NPROC_PER_NODE, "gpu" if listed else "1").strip()
-    count = min(len(os.sched_getaffinity(0)), MAX_DEVICES)
+    count = min(len(get_usable_cpus()), MAX_DEVICES)
     if text.isdecimal():
         count = parse_value(Integer(1, MAX_DEVICES), options.source(opt.NPROC_PER_NODE), text)
     elif text not in ("gpu", "cpu", "auto"):

@@ -1,0 +1,39 @@
+"""The choice of the ranks' interpreter."""
+
+import io
+import sys
+import tempfile
+from contextlib import redirect_stderr
+from pathlib import Path
+from unittest import TestCase, mock
+
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.launch import ranks
+
+
+class InterpreterTests(TestCase):
+    def choose(self, marker, *, has_torch=False, **environ):
+        """Return the interpreter and the log, with the active environment's directory replaced by ACTIVE."""
+        with (
+            tempfile.TemporaryDirectory() as directory,
+            mock.patch.object(sys, "prefix", directory),
+            mock.patch.object(ranks, "find_spec", return_value=has_torch),
+            redirect_stderr(io.StringIO()) as log,
+        ):
+            Path(directory, marker).touch()
+            Path(directory, "python").symlink_to(sys.executable)
+            python = ranks.build_program(OptionReader({}, {"PATH": directory, **environ}), ["train.py"])[0]
+        return python.replace(directory, "ACTIVE"), log.getvalue().replace(directory, "ACTIVE")
+
+    def test_tool_without_torch_uses_the_active_python_and_logs_it(self):
+        for marker in ("pipx_metadata.json", "uv-receipt.toml"):
+            python, log = self.choose(marker)
+            self.assertEqual(python, "ACTIVE/python")
+            self.assertIn("ranks run in ACTIVE/python", log)
+
+    def test_other_installations_use_their_own_python(self):
+        self.assertEqual(self.choose("pyvenv.cfg"), (sys.executable, ""))
+        self.assertEqual(self.choose("uv-receipt.toml", has_torch=True), (sys.executable, ""))
+
+    def test_python_exec_takes_precedence(self):
+        self.assertEqual(self.choose("uv-receipt.toml", PYTHON_EXEC="/opt/python"), ("/opt/python", ""))
