@@ -229,7 +229,7 @@ def _read_window(options: OptionReader, scale: float, default_quorum: int) -> Wi
 
 
 def read_rounds(options: OptionReader, scale: float, limits: Limits) -> RoundSettings:
-    """Return the restart and scaling policy, for the controller and for ``flodl-tw run``."""
+    """Return the restart and scaling policy."""
     restarts = options[shared.MAX_RESTARTS]
     spare = options[opt.SPARE_RANKS]
     max_ranks = options[opt.MAX_RANKS]

@@ -24,9 +24,8 @@ from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.config.shared_options import RANK_MULTIPLE
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.arguments import describe_unused, read_variables
-from flodl_tw.launch.host_name import NameReservation
-from flodl_tw.launch.local_controller import LOOPBACK
-from flodl_tw.launch.node import Node, build_controller_settings, find_controller_flags
+from flodl_tw.launch.job import build_launch_settings, run_job
+from flodl_tw.launch.node import LOOPBACK, Node, find_controller_flags
 from flodl_tw.launch.ranks import build_program, choose_devices, read_rank_setups
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.launch.slurm import read_slurm_defaults
@@ -91,18 +90,17 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 
 
 def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, choice: DeviceSelection) -> int:
-    controller_settings = build_controller_settings(options, job, settings.token)
+    controller_settings = build_launch_settings(options, job, settings.token)
     reactor, environ = prepare_reactor(), options.environ
     agents = AgentRunner(reactor, environ, settings.stop_grace, shows_progress=can_show_progress(environ))
     agents.show_log("critical")
     can_rename, flags = HOST not in options, find_controller_flags(options)
     node = Node(reactor, job, controller_settings, agents.log, can_rename=can_rename, controller_flags=flags)
-    reservation = NameReservation()
     if job.endpoint is None:
         server = node.start_controller(LOOPBACK, 0)
         settings = replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token)
     elif can_rename:
-        settings = replace(settings, host=reservation.acquire(job, settings.host))
+        settings = replace(settings, host=node.reservation.acquire(job, settings.host))
     agents.add(settings, choice, node)
     agents.log(f"dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")
     stop_status = 0
@@ -114,17 +112,11 @@ def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, c
             stop_status = stopped(number).status
             node.interrupt()
             # Free the host name now: a replacement launcher may start while these ranks save a checkpoint.
-            reservation.release()
+            node.reservation.release()
 
     async def main() -> int:
-        (outcome,) = await agents.run()
-        reservation.release()
-        await node.wait_for_other_nodes()
-        failure = node.failure
-        log_failure(agents, failure)
-        if node.server is not None:
-            await node.server.stopService()
-        return outcome.status or stop_status or (TRANSIENT if failure else 0)
+        status, failure = await run_job(agents, node, log_failure)
+        return status or stop_status or (TRANSIENT if failure else 0)
 
     status = run_reactor(reactor, main, on_signal=handle_signal, signals=SIGNALS, log_error=agents.log)
     agents.close()

@@ -4,15 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-
-from twisted.internet import defer
 
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.gpu.visibility import GpuView, split
-from flodl_tw.agent.outcome import ALL_CLEAN, Outcome
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import read_agent_settings
 from flodl_tw.agent.workers.spawn import SIGNALS
@@ -22,18 +17,11 @@ from flodl_tw.config import command_options as opt
 from flodl_tw.config import shared_options as shared
 from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, environment_name
 from flodl_tw.core.formatting import format_count
-from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.failure import RunFailure
-from flodl_tw.core.run.settings import HangSettings, RoundSettings, RunSettings
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.tokens import TOKEN_VARIABLE
-from flodl_tw.launch.local_controller import LOOPBACK, LocalController
-from flodl_tw.limits import SCALE_VARIABLE, STOP_GRACE, Limits, parse_scale
-from flodl_tw.logs.notices import log_notice
-from flodl_tw.net import sockets
-from flodl_tw.server import ControllerServer
-from flodl_tw.settings import ControllerSettings, read_hangs, read_rounds
+from flodl_tw.launch.job import build_run_settings, run_job
+from flodl_tw.launch.node import LOOPBACK, LocalController
 from flodl_tw.util.reactor import IReactor
 
 
@@ -47,22 +35,6 @@ def filter_environ(environ: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def create_local_server(
-    reactor: IReactor, ranks: int, limits: Limits, rounds: RoundSettings, hangs: HangSettings
-) -> ControllerServer:
-    """Return a controller on a free loopback port that serves only the current user."""
-    window = WindowSettings(min_rank_start=ranks, target_ranks=ranks)
-    run = RunSettings(window=window, store=StoreLimits(), rounds=rounds, linger_secs=limits.linger, hangs=hangs)
-    settings = ControllerSettings(run=run, limits=limits, one_user=True)
-    return ControllerServer(reactor, settings, sockets.listen(LOOPBACK, 0, limits))
-
-
-def combine_outcomes(outcomes: list[Outcome]) -> Outcome:
-    """Return the overall outcome, preferring a rank's failure to the aborts that it caused."""
-    failed = [outcome for outcome in outcomes if outcome.status]
-    return next((outcome for outcome in failed if outcome.is_rank_status), failed[0] if failed else ALL_CLEAN)
-
-
 def can_share_terminal(options: OptionReader) -> bool:
     """Return whether rank 0 may read stdin: it must be a terminal with this process in the foreground."""
     if not (options[opt.STDIN] and os.isatty(0)):
@@ -74,12 +46,11 @@ def can_share_terminal(options: OptionReader) -> bool:
         return True
 
 
-def log_failure(agents: AgentRunner, cause: RunFailure | None) -> None:
-    """Log the run's failure, if any, with its details."""
-    if cause is not None:
-        agents.log(make_printable(f"run failed: {cause.headline}"), "error")
-        for line in format_failure_details(cause.error, cause.notes):
-            agents.log(line, "error")
+def log_failure(agents: AgentRunner, cause: RunFailure) -> None:
+    """Log the run's failure with its details."""
+    agents.log(make_printable(f"run failed: {cause.headline}"), "error")
+    for line in format_failure_details(cause.error, cause.notes):
+        agents.log(line, "error")
 
 
 def run_world(
@@ -98,11 +69,8 @@ def run_world(
         raise options.error(opt.HOSTS, f"exceeds the total of {format_count(ranks, 'rank')}", "lower it or add ranks")
     if ranks % options[shared.RANK_MULTIPLE]:
         raise options.error(shared.RANK_MULTIPLE, f"does not divide {format_count(ranks, 'rank')}", "change it or -n")
-    scale, _ = parse_scale(environ.get(SCALE_VARIABLE))
-    limits = Limits.at(scale)
-    rounds = replace(read_rounds(options, scale, limits), max_restarts=options.get(shared.MAX_RESTARTS, 0))
-    hangs = read_hangs(options)
-    if hangs.timeout_secs and options[opt.NO_PROBE]:
+    controller_settings = build_run_settings(options, ranks)
+    if controller_settings.run.hangs.timeout_secs and options[opt.NO_PROBE]:
         raise options.error(shared.HANG_TIMEOUT, "needs the progress probe", "remove it or --no-probe")
     settings, warnings = read_agent_settings(options, program)
     if options[opt.DEVICES] is None and options[opt.NPROC] is not None and settings.gpu_view is GpuView.ALL:
@@ -115,22 +83,16 @@ def run_world(
         agents.log(f"PET_NNODES is {make_printable(nnodes)}, but run uses only this node; use flodl-tw launch", "warn")
 
     async def main() -> int:
-        server = create_local_server(reactor, ranks, limits, rounds, hangs)
-        server.controller.journal.listen(partial(log_notice, agents.log))
-        server.startService()
+        controller = LocalController(reactor, controller_settings, agents.log)
+        server = controller.start_controller(LOOPBACK, 0)
         agents.log(f"dashboard: http://{LOOPBACK}:{server.port}/")
         for index, share in enumerate(split(choice.devices, hosts)):
             host = settings.host if hosts == 1 else f"{settings.host}-{index}"
             # The token never leaves this process.
             local = replace(settings, controller=(LOOPBACK, server.port), host=host, token=server.controller.token)
-            agents.add(local, replace(choice, devices=share), LocalController(server))
-        outcome = combine_outcomes(await agents.run())
-        with suppress(defer.TimeoutError):
-            # Let the controller record the result for its log and the dashboard.
-            await server.when_over().addTimeout(STOP_GRACE, reactor)
-        log_failure(agents, server.controller.run.state.failure)
-        await server.stopService()
-        return outcome.status
+            agents.add(local, replace(choice, devices=share), controller)
+        status, _ = await run_job(agents, controller, log_failure)
+        return status
 
     # The controller's log would duplicate the agents' messages.
     agents.show_log("critical")

@@ -9,48 +9,34 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from twisted.internet import defer
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.config import command_options, controller_options, shared_options
+from flodl_tw.config import command_options, controller_options
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.errors import SettingError
+from flodl_tw.core.run.failure import RunFailure
 from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
-from flodl_tw.launch.host_name import add_suffix
-from flodl_tw.launch.local_controller import LocalController
+from flodl_tw.launch.host_name import NameReservation, add_suffix
 from flodl_tw.launch.rendezvous import Rendezvous
-from flodl_tw.limits import SCALE_VARIABLE
+from flodl_tw.limits import STOP_GRACE
 from flodl_tw.logs.notices import log_notice
 from flodl_tw.net import sockets
 from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings
 
+LOOPBACK: Final = "127.0.0.1"
 RETRY_SECS: Final = 2.0
 NO_TOKEN_WARNING: Final = (
     "no token: any machine on a private network can join with this --rdzv-id; "  # noqa: S105
     "create one with flodl-tw token, and pass --token-file on every node"
 )
 _BUSY_CODES: Final = (RefusalCode.WINDOW_CLOSED.value, RefusalCode.RUN_MISMATCH.value)
-
-
-def build_controller_settings(options: OptionReader, job: Rendezvous, token: bytes | None) -> ControllerSettings:
-    """Return the settings of the job's controller, including every option that it shares with ``launch``."""
-    values: dict[str, object] = {
-        "max-restarts": 0,
-        "max-rejects": 0,
-        **dict.fromkeys(("join-timeout", "max-join-timeout"), job.join_secs),
-        **dict.fromkeys(("rejoin-timeout", "grow-after"), job.last_call_secs),
-    }
-    credentials = (shared_options.TOKEN_FILE, *command_options.CLIENT_TLS.options)
-    for option in command_options.COMMANDS["launch"].options:
-        if option.name in controller_options.NAMES and option in options and option not in credentials:
-            values[option.name] = options.get_text(option)
-    settings = ControllerSettings.from_options(values, {SCALE_VARIABLE: options.get_env(SCALE_VARIABLE) or ""})
-    run = replace(settings.run, required_run_id=job.run_id)
-    return replace(settings, run=run, token=token, one_user=job.endpoint is None, private_only=token is None)
 
 
 def find_controller_flags(options: OptionReader) -> list[str]:
@@ -70,6 +56,46 @@ def is_local_address(address: str) -> bool:
     return True
 
 
+class LocalController(AgentHooks):
+    """Agent hooks for a controller in the same process.
+
+    They shorten the run's failure to one line in the agent's log, because the command prints the details when it exits.
+    """
+
+    def __init__(self, clock: IReactorTime, settings: ControllerSettings, log: Callable[[str, str], None]) -> None:
+        self._clock, self._settings, self._log = clock, settings, log
+        self.server: ControllerServer | None = None
+
+    @property
+    def failure(self) -> RunFailure | None:
+        return None if self.server is None else self.server.controller.run.state.failure
+
+    @property
+    def has_local_controller(self) -> bool:
+        return self.server is not None
+
+    def describe_abort(self, reason: str) -> str:
+        return self.failure.headline if self.failure else reason
+
+    def start_controller(self, interface: str, port: int) -> ControllerServer:
+        """Start the controller. Raise SettingError if the port is unavailable."""
+        listener = sockets.listen(interface, port, self._settings.limits)
+        self.server = ControllerServer(self._clock, self._settings, listener)
+        self.server.controller.journal.listen(partial(log_notice, self._log))
+        self.server.startService()
+        return self.server
+
+    async def wait_for_result(self) -> None:
+        """Let the controller record the result, once the agents in this process have finished."""
+        assert self.server is not None
+        with suppress(defer.TimeoutError):
+            await self.server.when_over().addTimeout(STOP_GRACE, self._clock)
+
+    async def stop(self) -> None:
+        if self.server is not None:
+            await self.server.stopService()
+
+
 class Node(LocalController):
     """Starts the controller if it belongs on this machine, and waits while another job occupies the endpoint."""
 
@@ -83,22 +109,15 @@ class Node(LocalController):
         can_rename: bool,
         controller_flags: Sequence[str] = (),
     ) -> None:
-        super().__init__()
-        self._clock, self._job, self._settings, self._log = clock, job, settings, log
+        super().__init__(clock, settings, log)
+        self._job = job
+        self.reservation = NameReservation()
         self._can_rename = can_rename
         self._controller_flags = controller_flags
         self._started_at = clock.seconds()
         self._logged: set[str] = set()
         self._waiting: Deferred[object] | None = None
         self._is_interrupted = False
-
-    def start_controller(self, interface: str, port: int) -> ControllerServer:
-        """Start the controller. Raise SettingError if the port is unavailable."""
-        listener = sockets.listen(interface, port, self._settings.limits)
-        self.server = ControllerServer(self._clock, self._settings, listener)
-        self.server.controller.journal.listen(partial(log_notice, self._log))
-        self.server.startService()
-        return self.server
 
     def prepare_connection(self, addresses: Sequence[str]) -> None:
         job = self._job
@@ -137,8 +156,9 @@ class Node(LocalController):
         await deferLater(self._clock, RETRY_SECS)
         return settings
 
-    async def wait_for_other_nodes(self) -> None:
+    async def wait_for_result(self) -> None:
         """Keep the controller running until the job ends or ``interrupt`` is called."""
+        self.reservation.release()
         if self.server is None or self._is_interrupted:
             return
         run = self.server.controller.run

@@ -16,7 +16,7 @@ from flodl_tw.config.command_options import NODE_RANK, STOP_GRACE
 from flodl_tw.config.launch_options import NPROC_PER_NODE
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.arguments import describe_unused, split_arguments
-from flodl_tw.launch.node import build_controller_settings
+from flodl_tw.launch.job import build_launch_settings
 from flodl_tw.launch.ranks import choose_devices
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.testing import ClockedController
@@ -75,7 +75,7 @@ class OptionTests(unittest.TestCase):
 
     def test_shared_options_reach_the_controller(self) -> None:
         job = self.read("--rank_multiple 2 --rdzv-conf join_timeout=9 --shutdown-timeout 7", PET_MAX_RESTARTS="3")
-        run = build_controller_settings(self.options, job, None).run
+        run = build_launch_settings(self.options, job, None).run
         self.assertEqual((run.rounds.rank_multiple, run.rounds.max_restarts, run.window.cap_secs), (2, 3, 9))
         self.assertEqual(self.options[STOP_GRACE], 7)
 
@@ -100,7 +100,7 @@ class OptionTests(unittest.TestCase):
     def test_public_addresses_and_remote_operators_need_a_token(self) -> None:
         job = self.read("--nnodes 2")
         for token, remote_status in ((None, b"403"), (b"k" * 16, b"200")):
-            settings = build_controller_settings(self.options, job, token)
+            settings = build_launch_settings(self.options, job, token)
             harness = ClockedController(settings.run, token=token, private_only=settings.private_only)
             peers = [harness.dial(address) for address in ("127.0.0.1", "10.0.0.1", "203.0.113.5")]
             harness.turn()

@@ -1,0 +1,67 @@
+"""The sequence that ``run`` and ``launch`` share: configure a controller, run the agents, report and stop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+
+from flodl_tw.agent.outcome import ALL_CLEAN, Outcome
+from flodl_tw.agent.runner import AgentRunner
+from flodl_tw.config import command_options, controller_options, shared_options
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.membership.window_policy import WindowSettings
+from flodl_tw.core.run.failure import RunFailure
+from flodl_tw.launch.node import LocalController
+from flodl_tw.launch.rendezvous import Rendezvous
+from flodl_tw.limits import SCALE_VARIABLE
+from flodl_tw.settings import ControllerSettings
+
+
+def build_controller_settings(
+    options: OptionReader, command: str, defaults: Mapping[str, object]
+) -> ControllerSettings:
+    """Return the settings of a job's controller, including every option that it shares with ``command``."""
+    values = {"max-restarts": 0, **defaults}
+    credentials = (shared_options.TOKEN_FILE, *command_options.CLIENT_TLS.options)
+    for option in command_options.COMMANDS[command].options:
+        if option.name in controller_options.NAMES and option in options and option not in credentials:
+            # Parse the value here, so that an error names the variable that set it.
+            options.get(option, None)
+            values[option.name] = options.get_text(option)
+    return ControllerSettings.from_options(values, {SCALE_VARIABLE: options.get_env(SCALE_VARIABLE) or ""})
+
+
+def build_run_settings(options: OptionReader, ranks: int) -> ControllerSettings:
+    settings = build_controller_settings(options, "run", {})
+    window = WindowSettings(min_rank_start=ranks, target_ranks=ranks)
+    return replace(settings, run=replace(settings.run, window=window), one_user=True)
+
+
+def build_launch_settings(options: OptionReader, job: Rendezvous, token: bytes | None) -> ControllerSettings:
+    defaults = {
+        "max-rejects": 0,
+        **dict.fromkeys(("join-timeout", "max-join-timeout"), job.join_secs),
+        **dict.fromkeys(("rejoin-timeout", "grow-after"), job.last_call_secs),
+    }
+    settings = build_controller_settings(options, "launch", defaults)
+    run = replace(settings.run, required_run_id=job.run_id)
+    return replace(settings, run=run, token=token, one_user=job.endpoint is None, private_only=token is None)
+
+
+def combine_outcomes(outcomes: list[Outcome]) -> Outcome:
+    """Return the overall outcome, preferring a rank's failure to the aborts that it caused."""
+    failed = [outcome for outcome in outcomes if outcome.status]
+    return next((outcome for outcome in failed if outcome.is_rank_status), failed[0] if failed else ALL_CLEAN)
+
+
+async def run_job(
+    agents: AgentRunner, controller: LocalController, report: Callable[[AgentRunner, RunFailure], None]
+) -> tuple[int, RunFailure | None]:
+    """Run the agents, report any failure and stop the controller. Return the agents' exit status and the failure."""
+    outcome = combine_outcomes(await agents.run())
+    await controller.wait_for_result()
+    failure = controller.failure
+    if failure is not None:
+        report(agents, failure)
+    await controller.stop()
+    return outcome.status, failure
