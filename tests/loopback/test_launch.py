@@ -60,3 +60,10 @@ class LaunchTests(AgentTestCase):
     def test_run_warns_about_a_multi_node_environment(self) -> None:
         command = self.command("run", "-n", "1", "--", "true", environ={"PET_NNODES": "1:2"})
         self.assertEqual((command.wait(), len(command.lines("use flodl-tw launch"))), (0, 1))
+
+    def test_single_node_admits_no_other_host(self) -> None:
+        owner = self.command("launch", "--no-python", "sleep", "600")
+        port = int(owner.wait_for_log("dashboard: ").rstrip("/").rpartition(":")[2])
+        check = self.join(port, "other", "--check")
+        self.assertEqual(check.wait(), 2)
+        self.assertIn("needs the token", check.err)
