@@ -147,6 +147,7 @@ class ControllerServer(MultiService):
             max_pending_per_host=settings.max_pending_per_host,
             capacity=self.capacity,
             one_user=settings.one_user,
+            has_owner=settings.job is not None,
             private_only=settings.private_only,
             proxies=settings.proxies,
             tls=tls,
@@ -280,6 +281,7 @@ class ControllerServer(MultiService):
             names,
             self.past_runs,
             loopback_needs_token=settings.loopback_needs_token,
+            job=settings.job,
         )
         join_factory = JoinFactory
         if self._failover is not None:

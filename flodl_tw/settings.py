@@ -29,6 +29,7 @@ from flodl_tw.limits import SCALE_VARIABLE, Limits, parse_scale, scaled
 
 if TYPE_CHECKING:
     from flodl_tw.config.cluster_file import ClusterFile
+    from flodl_tw.web.auth import JobIdentity
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +82,8 @@ class ControllerSettings:
     tls: ServerTls | None = None
     private_only: bool = False
     """Whether to drop connections from public addresses, and refuse operator requests from other machines."""
+    job: JobIdentity | None = None
+    """Set by ``launch`` and ``run``. Among local clients, their controller trusts only the same user and root."""
 
     def join_endpoint(self, host: str, port: int) -> str:
         """Return the address that hosts should join, as shown in the log and on the dashboard."""

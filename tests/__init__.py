@@ -1,7 +1,11 @@
-"""Test suite setup: configure Hypothesis, and restore signals that ``&`` or nohup has ignored."""
+"""Test suite setup: configure Hypothesis, protect the home, and restore signals that ``&`` or nohup has ignored."""
 
+import atexit
 import os
+import shutil
 import signal
+import tempfile
+import uuid
 from unittest import TestCase
 
 from hypothesis import HealthCheck, settings
@@ -13,6 +17,10 @@ if not hasattr(TestCase, "enterContext"):
 
 SCALE = int(os.environ.get("HOSTILE", "1"))
 """Multiplier for generated input. At 1 the examples are the same on every run; ``make fuzz`` raises it."""
+
+# Jobs that inherit this environment must not record themselves in the real home. The first one creates the directory.
+os.environ["XDG_STATE_HOME"] = os.path.join(tempfile.gettempdir(), f"flodl-tw-state-{uuid.uuid4()}")
+atexit.register(shutil.rmtree, os.environ["XDG_STATE_HOME"], ignore_errors=True)
 
 settings.register_profile(
     "any machine",

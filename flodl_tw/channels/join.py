@@ -227,6 +227,8 @@ class JoinProtocol(FramedProtocol):
         hello, options = decoded
         tls = self._factory.tls
         refusal = None if tls is None else tls.check_host_certificate(self.peeker.transport, hello.host)
+        if self.peeker.is_other_user():
+            refusal = Refusal(RefusalCode.RUN_MISMATCH, "the job belongs to another user", "choose another port")
         if refusal is not None:
             self._reject(key, refusal, quote_name(hello.host), self.peeker.peer)
             return

@@ -22,9 +22,11 @@ from zope.interface import implementer
 
 from flodl_tw.agent.connector import EndpointWrapper, create_endpoint, describe_connect_error, plaintext
 from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT, format_endpoint
+from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tls import describe_tls_error
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.web.auth import JOB_HEADER
 
 CONNECT_SECS: Final = 5.0
 REQUEST_TIMEOUT_SECS: Final = 10.0
@@ -48,6 +50,8 @@ class RequestError(Exception):
     def __init__(self, text: str, status: int = REFUSED) -> None:
         super().__init__(text)
         self.status = status
+        self.cause: Exception | None = None
+        """The network error, if any. A request that timed out has none."""
 
 
 class UnreachableError(RequestError):
@@ -67,6 +71,19 @@ class ControllerClient:
         self._port = port
         self._token = token
         self._tls = tls
+        self._job_id: str | None = None
+
+    def bind_to_job(self, job_id: str, token: bytes) -> None:
+        """Use a job's operator token, and send each POST only if that job still has the port."""
+        self._job_id, self._token = job_id, token
+
+    async def fetch_job_id(self, secs: float = REQUEST_TIMEOUT_SECS) -> str | None:
+        """Return the ID of the ``launch`` or ``run`` job at this address, or None for any other HTTP server."""
+        _, body = await self.request("GET", "/healthz", secs=secs)
+        try:
+            return Fields(decode_object(body, "its response")).get_str("job_id")
+        except ShapeError:
+            return None
 
     def request(
         self, method: str, path: str, body: object = None, *, secs: float = REQUEST_TIMEOUT_SECS
@@ -103,6 +120,10 @@ class ControllerClient:
         headers = Headers({"Accept": ["application/json"]})
         if method == "POST" and self._token is not None:
             headers.addRawHeader("Authorization", f"Bearer {self._token.hex()}")
+        if method == "POST" and self._job_id is not None:
+            if await self.fetch_job_id() != self._job_id:
+                raise RequestError(f"job {self._job_id} has ended, and another server now listens at {self.address}")
+            headers.addRawHeader(JOB_HEADER, self._job_id)
         payload = None
         if body is not None:
             headers.addRawHeader("Content-Type", "application/json")
@@ -127,6 +148,11 @@ class ControllerClient:
             raise self._translate_error(error) from None
 
     def _translate_error(self, error: Exception) -> RequestError:
+        translated = self._describe_error(error)
+        translated.cause = error
+        return translated
+
+    def _describe_error(self, error: Exception) -> RequestError:
         reasons = getattr(error, "reasons", None)
         cause = reasons[0].value if reasons else error
         if problem := describe_tls_error(cause):

@@ -125,6 +125,12 @@ def _dispatch(argv: list[str], environ: Mapping[str, str]) -> int:
     parser = build_parser(own_args[0] if own_args else None)
     parsed, unknown = parser.parse_known_args(own_args)
     parser.prog = f"flodl-tw {parsed.command}"
+    if COMMANDS[parsed.command].operand and parsed.address is None:
+        if unknown and not unknown[0].startswith("-"):
+            # argparse skips an optional argument if an option separates it from the operand.
+            parsed.address, parsed.name = parsed.name, unknown.pop(0)
+        elif parsed.job is None:
+            parser.error("expected HOST[:PORT] NAME, or --job ID NAME")
     if unknown:
         lacks_separator = COMMANDS[parsed.command].has_program and split == len(argv) and not unknown[0].startswith("-")
         hint = " (put PROGRAM and its arguments after --)" if lacks_separator else ""

@@ -7,10 +7,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from twisted.internet.defer import succeed
+
 from flodl_tw.agent.connector import create_tls_wrapper
-from flodl_tw.agent.settings import read_trust
 from flodl_tw.cli import terminal
 from flodl_tw.cli.client import MAX_CHARS, REFUSED, ControllerClient, RequestError, create_client
+from flodl_tw.cli.discovery import ControllerFinder
 from flodl_tw.cli.screen import choose_colorizer
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
@@ -18,7 +20,7 @@ from flodl_tw.config.token_file import load_token
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.tls import ClientTls
+from flodl_tw.util.reactor import IReactor
 from flodl_tw.web.hello_json import hello_to_json
 
 if TYPE_CHECKING:
@@ -56,36 +58,49 @@ def restart(args: Mapping[str, object], program: list[str], environ: Mapping[str
 
 
 def run_with_token(options: OptionReader, send: ClientOperation) -> int:
-    return run_operation(
-        terminal.read_controller_address(options), load_token(options, terminal.log)[0], send, read_trust(options)
-    )
+    return run_operation(options, send, load_token(options, terminal.log)[0])
 
 
 def run_with_color(options: OptionReader, show: ClientOperation) -> int:
     """Run a read-only command, which needs no token, and color its output on a terminal."""
     paint = choose_colorizer(sys.stdout, options)
-    return run_operation(terminal.read_controller_address(options), None, show, read_trust(options), paint)
+    return run_operation(options, show, paint=paint)
 
 
 def check(settings: AgentSettings, choice: DeviceSelection) -> int:
     """Check whether the controller would admit this host, without joining."""
     hello = hello_to_json(settings.hello(choice.devices, choice.libtorch), 4)
-    return run_operation(settings.controller, settings.token, partial(send_check, hello=hello), settings.trust)
+    reactor, (host, port) = terminal.prepare_reactor(), settings.controller
+    client = create_client(reactor, host, port, settings.token, create_tls_wrapper(settings.trust, host))
+    return _run(reactor, lambda: succeed(client), partial(send_check, hello=hello), str)
 
 
 def run_operation(
-    controller: tuple[str, int],
-    token: bytes | None,
-    operation: ClientOperation,
-    trust: ClientTls | None,
-    paint: Callable[[str], str] = str,
+    options: OptionReader, operation: ClientOperation, token: bytes | None = None, paint: Callable[[str], str] = str
 ) -> int:
-    """Run the reactor until ``operation`` returns an exit status. Use TLS if ``trust`` is set."""
+    """Run ``operation`` on the controller that ``options`` select, and return its exit status."""
     reactor = terminal.prepare_reactor()
-    client = create_client(reactor, *controller, token, create_tls_wrapper(trust, controller[0]))
+    return _run(reactor, ControllerFinder(reactor, options, token).find, operation, paint)
+
+
+def _run(
+    reactor: IReactor,
+    find: Callable[[], Awaitable[ControllerClient]],
+    operation: ClientOperation,
+    paint: Callable[[str], str],
+) -> int:
     printer = terminal.Printer(paint)
+
+    async def main() -> int:
+        try:
+            client = await find()
+        except RequestError as error:
+            terminal.log(str(error))
+            return error.status
+        return await call_and_report(client, operation, printer.show, terminal.log)
+
     # There is nothing to clean up, so signals keep their default actions.
-    status = terminal.run_reactor(reactor, lambda: call_and_report(client, operation, printer.show, terminal.log))
+    status = terminal.run_reactor(reactor, main)
     return 1 if printer.failed else status
 
 

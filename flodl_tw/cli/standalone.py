@@ -83,7 +83,7 @@ def run_world(
         agents.log(f"PET_NNODES is {make_printable(nnodes)}, but run uses only this node; use flodl-tw launch", "warn")
 
     async def main() -> int:
-        controller = LocalController(reactor, controller_settings, agents.log)
+        controller = LocalController(reactor, controller_settings, agents.log, environ)
         server = controller.start_controller(LOOPBACK, 0)
         agents.log(f"dashboard: http://{LOOPBACK}:{server.port}/")
         for index, share in enumerate(split(choice.devices, hosts)):

@@ -14,8 +14,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from flodl_tw.agent.console import is_terminal
-from flodl_tw.agent.settings import read_trust
-from flodl_tw.cli import status_text, terminal
+from flodl_tw.cli import status_text
 from flodl_tw.cli.client import (
     MAX_CHARS,
     REFUSED,
@@ -70,7 +69,7 @@ def status(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 
 def wait(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
-    return run_operation(terminal.read_controller_address(options), None, wait_for_end, read_trust(options))
+    return run_operation(options, wait_for_end)
 
 
 async def show_status(client: ControllerClient, write: LineWriter, *, as_json: bool) -> int:

@@ -168,12 +168,17 @@ NAMES = CERTIFICATE.add(
 TUNNEL = Group("Options")
 PORT = TUNNEL.add("port", Integer(0, 65535), DEFAULT_PORT, "Port to listen on at 127.0.0.1; 0 picks a free one.")
 
-_ADDRESS = Argument("address", "HOST[:PORT]", f"Controller address (default: 127.0.0.1:{DEFAULT_PORT}).")
+JOBS = Group("Options")
+JOB = JOBS.add("job", Text("ID"), None, "Your launch or run job, by its job ID, --rdzv-id or Slurm job ID.")
+
+_ADDRESS = Argument(
+    "address", "HOST[:PORT]", f"Controller address (default: 127.0.0.1:{DEFAULT_PORT}, or else your running job)."
+)
 _HOST_NAME = Argument("name", "NAME", "Name of the host, as shown by flodl-tw status.", is_required=True)
 _REMOTE = f"Controller address (default port: {DEFAULT_PORT})."
-_REQUIRED_ADDRESS = Argument("address", "HOST[:PORT]", _REMOTE, is_required=True)
+_REQUIRED_ADDRESS = Argument("address", "HOST[:PORT]", f"{_REMOTE} Required without --job.")
 _WORKERS = (RANKS, WARM_RESTARTS, RANK_LOGS, shared.LOGGING)
-_OPERATOR = (shared.AUTHENTICATION, TLS)
+_OPERATOR = (JOBS, shared.AUTHENTICATION, TLS)
 COMMANDS = {
     "run": Command(
         "Run PROGRAM on this machine with a built-in controller.",
@@ -196,12 +201,14 @@ COMMANDS = {
         (CERTIFICATE,),
         Argument("file", "FILE", "File to create (default: run.token)."),
     ),
-    "status": Command("Show the status of the current run.", "node-a --watch", (STATUS, OUTPUT, TLS), _ADDRESS),
-    "events": Command("Show the last 4000 events, one per line.", "node-a --follow", (EVENTS, OUTPUT, TLS), _ADDRESS),
+    "status": Command("Show the status of the current run.", "node-a --watch", (STATUS, OUTPUT, JOBS, TLS), _ADDRESS),
+    "events": Command(
+        "Show the last 4000 events, one per line.", "node-a --follow", (EVENTS, OUTPUT, JOBS, TLS), _ADDRESS
+    ),
     "stacks": Command("Show ranks' Python stacks, grouping identical ones.", "node-a", (STACKS, *_OPERATOR), _ADDRESS),
     "logs": Command("Show a rank's recent output.", "node-a --rank 0 --follow", (LOGS, *_OPERATOR), _ADDRESS),
-    "runs": Command("List recent runs and their results.", "node-a --json", (OUTPUT, TLS), _ADDRESS),
-    "wait": Command("Wait for the run; exit with 0 if it succeeds or 1 if it fails.", "node-a", (TLS,), _ADDRESS),
+    "runs": Command("List recent runs and their results.", "node-a --json", (OUTPUT, JOBS, TLS), _ADDRESS),
+    "wait": Command("Wait for the run; exit with 0 if it succeeds or 1 if it fails.", "node-a", (JOBS, TLS), _ADDRESS),
     "start": Command("Close the join window and start training.", "node-a --token-file run.token", _OPERATOR, _ADDRESS),
     "abort": Command("Stop the run on every host.", "--reason 'wrong dataset'", (INTERRUPTION, *_OPERATOR), _ADDRESS),
     "restart": Command(
@@ -227,7 +234,7 @@ COMMANDS = {
         "Simulate hosts to test a controller's monitoring without GPUs.",
         "--hosts 16 --bad nccl",
         (SIMULATION, shared.AUTHENTICATION),
-        _ADDRESS,
+        Argument("address", "HOST[:PORT]", f"Controller address (default: 127.0.0.1:{DEFAULT_PORT})."),
     ),
     "replay": Command(
         "List the logged join window decisions that this version makes differently.",

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from flodl_tw.config.option import AnyOption, Default, Option, Value
 from flodl_tw.config.value_types import InvalidValueError, ValueType
-from flodl_tw.core.addresses import parse_endpoint
+from flodl_tw.core.addresses import DEFAULT_PORT, parse_endpoint
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value
 
@@ -120,12 +120,12 @@ class OptionReader:
         found = self._find(option.name)
         return found is not None and found is self._file.get(option.name)
 
-    def get_endpoint(self, name: str) -> tuple[str, int] | None:
+    def get_endpoint(self, name: str, default_port: int = DEFAULT_PORT) -> tuple[str, int] | None:
         """Parse a ``HOST[:PORT]`` argument. Only the command line can set it."""
         value = self._options.get(name)
         tls = bool(self._find("tls-pin") or self._find("tls-ca"))
         try:
-            return None if value is None else parse_endpoint(str(value), tls=tls)
+            return None if value is None else parse_endpoint(str(value), default_port, tls=tls)
         except ValueError as error:
             raise SettingError("HOST[:PORT]", "", str(error), "use the controller's address") from None
 

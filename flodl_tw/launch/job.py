@@ -45,7 +45,14 @@ def build_launch_settings(options: OptionReader, job: Rendezvous, token: bytes |
     }
     settings = build_controller_settings(options, "launch", defaults)
     run = replace(settings.run, required_run_id=job.run_id)
-    return replace(settings, run=run, token=token, one_user=job.endpoint is None, private_only=token is None)
+    return replace(
+        settings,
+        run=run,
+        token=token,
+        one_user=job.endpoint is None,
+        private_only=token is None,
+        allowed_hosts=job.endpoint[:1] if job.endpoint else (),
+    )
 
 
 def combine_outcomes(outcomes: list[Outcome]) -> Outcome:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -23,10 +22,12 @@ from flodl_tw.core.errors import SettingError
 from flodl_tw.core.run.failure import RunFailure
 from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.launch.host_name import NameReservation, add_suffix
+from flodl_tw.launch.registration import Registration
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.limits import STOP_GRACE
 from flodl_tw.logs.notices import log_notice
 from flodl_tw.net import sockets
+from flodl_tw.net.peer_uid import is_local_address
 from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings
 
@@ -46,24 +47,22 @@ def find_controller_flags(options: OptionReader) -> list[str]:
     return [f"--{option.name}" for option in commands["launch"].options if option.name in names and option in options]
 
 
-def is_local_address(address: str) -> bool:
-    try:
-        family, kind, _, _, target = socket.getaddrinfo(address, 0, 0, socket.SOCK_STREAM, 0, socket.AI_NUMERICHOST)[0]
-        with socket.socket(family, kind) as probe:
-            probe.bind(target)
-    except OSError:
-        return False
-    return True
-
-
 class LocalController(AgentHooks):
     """Agent hooks for a controller in the same process.
 
     They shorten the run's failure to one line in the agent's log, because the command prints the details when it exits.
     """
 
-    def __init__(self, clock: IReactorTime, settings: ControllerSettings, log: Callable[[str, str], None]) -> None:
-        self._clock, self._settings, self._log = clock, settings, log
+    def __init__(
+        self,
+        clock: IReactorTime,
+        settings: ControllerSettings,
+        log: Callable[[str, str], None],
+        environ: Mapping[str, str],
+    ) -> None:
+        self._clock, self._log = clock, log
+        self._registration = Registration(environ, log)
+        self._settings = replace(settings, job=self._registration.identity)
         self.server: ControllerServer | None = None
 
     @property
@@ -83,6 +82,7 @@ class LocalController(AgentHooks):
         self.server = ControllerServer(self._clock, self._settings, listener)
         self.server.controller.journal.listen(partial(log_notice, self._log))
         self.server.startService()
+        self._registration.open(self.server, interface, self._settings.allowed_hosts)
         return self.server
 
     async def wait_for_result(self) -> None:
@@ -93,6 +93,7 @@ class LocalController(AgentHooks):
 
     async def stop(self) -> None:
         if self.server is not None:
+            self._registration.close(self.server)
             await self.server.stopService()
 
 
@@ -105,11 +106,12 @@ class Node(LocalController):
         job: Rendezvous,
         settings: ControllerSettings,
         log: Callable[[str, str], None],
+        environ: Mapping[str, str],
         *,
         can_rename: bool,
         controller_flags: Sequence[str] = (),
     ) -> None:
-        super().__init__(clock, settings, log)
+        super().__init__(clock, settings, log, environ)
         self._job = job
         self.reservation = NameReservation()
         self._can_rename = can_rename
@@ -150,7 +152,9 @@ class Node(LocalController):
         secs = settings.connect_timeout or 0
         if code not in _BUSY_CODES or self.server is not None or self._clock.seconds() >= self._started_at + secs:
             return None
-        other = "with another --rdzv-id" if code == RefusalCode.RUN_MISMATCH.value else "that needs no more nodes"
+        other = (
+            "with another --rdzv-id or owner" if code == RefusalCode.RUN_MISMATCH.value else "that needs no more nodes"
+        )
         hint = "jobs that run at the same time need different ports"
         self._log_once(f"{settings.endpoint} serves a job {other}; waiting up to {secs} s ({hint})", "warn")
         await deferLater(self._clock, RETRY_SECS)

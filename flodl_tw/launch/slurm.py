@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 from flodl_tw.config import launch_options as opt
@@ -49,3 +51,12 @@ def read_slurm_defaults(options: OptionReader) -> dict[str, SourcedValue]:
         values[opt.MASTER_PORT.name] = SourcedValue(str(port), "SLURM_JOB_ID")
         values[opt.RDZV_ID.name] = SourcedValue(f"{job}.{step}", "SLURM_JOB_ID")
     return values
+
+
+def read_slurm_ids(environ: Mapping[str, str]) -> list[str]:
+    """Return the names that squeue shows for this job: ``JOB``, ``JOB.STEP`` and ``ARRAY_TASK``."""
+    names = []
+    for template in ("{SLURM_JOB_ID}", "{SLURM_JOB_ID}.{SLURM_STEP_ID}", "{SLURM_ARRAY_JOB_ID}_{SLURM_ARRAY_TASK_ID}"):
+        with suppress(KeyError):
+            names.append(template.format_map(environ))
+    return names

@@ -42,6 +42,7 @@ class MuxFactory(ServerFactory):
 
     ``make_routes`` is called once with this factory, and maps each magic to a channel factory.
     ``one_user`` restricts rank channels to this user's processes. Peers in ``proxies`` must send a PROXY header.
+    ``has_owner`` closes the join and rank channels to this machine's other users, but not to other machines.
     ``tls_required`` refuses plaintext from other machines. ``close_counts`` counts unsuccessful connections by reason.
     """
 
@@ -57,6 +58,7 @@ class MuxFactory(ServerFactory):
         max_pending_per_host: int = 1024,
         capacity: Capacity | None = None,
         one_user: bool = False,
+        has_owner: bool = False,
         private_only: bool = False,
         proxies: tuple[Network, ...] = (),
         tls: TlsTerminator | None = None,
@@ -66,6 +68,7 @@ class MuxFactory(ServerFactory):
         self.clock = clock
         self.limits = limits
         self.one_user = one_user
+        self.has_owner = has_owner
         self.private_only = private_only
         self._proxies = proxies
         self.tls = tls

@@ -41,7 +41,7 @@ from flodl_tw.limits import Limits
 from flodl_tw.logs.rate_limit import RateLimitedLog
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.mux.pending import PendingConnections
-from flodl_tw.net.peer_uid import is_same_user
+from flodl_tw.net.peer_uid import is_other_local_user, is_same_user
 from flodl_tw.net.sockets import get_local_address, is_encrypted
 from flodl_tw.util.timers import ConnectionCloser, DeadlineQueue, Item
 
@@ -130,6 +130,7 @@ class Mux(Protocol):
     clock: IReactorTime
     limits: Limits
     one_user: bool
+    has_owner: bool
     capacity: Capacity
     closer: ConnectionCloser
     close_counts: Counter[DropReason]
@@ -212,6 +213,10 @@ class Peeker:
             local = get_local_address(self.transport) or internet_address(self.transport.getHost())
             self._destination = _normalize_destination(local)
         return self._destination
+
+    def is_other_user(self) -> bool:
+        """Return whether the job has an owner, and the peer is another user of this machine."""
+        return self._mux.has_owner and is_other_local_user(self.transport)
 
     def build_proxy_header(self) -> bytes:
         return write_header(None if self.port is None else (self.peer, self.port), self.destination)
@@ -347,7 +352,8 @@ class Peeker:
         # A forwarded connection needs a second descriptor for its backend.
         count = 1 if magic == STORE_MAGIC else 2
         if factory is not None and name is not None:
-            if self._mux.one_user and not is_same_user(self.transport):
+            is_refused = not is_same_user(self.transport) if self._mux.one_user else self.is_other_user()
+            if is_refused:
                 self.drop(DropReason.OTHER_USER, f"the {name} channel is restricted to the user who started the run")
                 return
             refusal = self._mux.capacity.reserve(self, self.address, name, count)

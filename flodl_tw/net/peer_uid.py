@@ -1,4 +1,4 @@
-"""Finds the user who owns a local peer's socket, so that other users cannot connect as ranks."""
+"""Finds the user who owns a local peer's socket, so that other users cannot act as a job's owner."""
 
 from __future__ import annotations
 
@@ -12,11 +12,45 @@ from typing import Final
 from twisted.internet.interfaces import ITransport
 
 from flodl_tw.core.addresses import classify
-from flodl_tw.net.sockets import get_tcp_socket
+from flodl_tw.net.sockets import get_tcp_socket, has_local_peer
 
 TABLES: Final = ("/proc/self/net/tcp", "/proc/self/net/tcp6")
 ESTABLISHED: Final = "01"
 """The only state to trust: Linux reports a closed socket as owned by root."""
+MAX_READS: Final = 3
+"""A read of a table can miss a row while other sockets close."""
+
+
+def is_local_address(address: str) -> bool:
+    try:
+        family, kind, _, _, target = socket.getaddrinfo(address, 0, 0, socket.SOCK_STREAM, 0, socket.AI_NUMERICHOST)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(target)
+    except OSError:
+        return False
+    return True
+
+
+def is_other_local_user(transport: ITransport) -> bool:
+    """Return whether the peer is on this machine, and is not known to be this user or root."""
+    sock = get_tcp_socket(transport)
+    if sock is None:
+        return False
+    try:
+        # A local client can choose any of the machine's addresses as its source.
+        is_local = has_local_peer(sock) or (
+            is_local_address(peer := classify(sock.getpeername()[0]).text) and not _can_bind_any(peer)
+        )
+    except OSError:
+        return True
+    return is_local and not is_same_user(transport)
+
+
+def _can_bind_any(address: str) -> bool:
+    """Return whether ``ip_nonlocal_bind`` makes every address of this family appear local."""
+    with suppress(OSError), open(f"/proc/sys/net/ipv{6 if ':' in address else 4}/ip_nonlocal_bind", "rb") as file:
+        return file.read(1) == b"1"
+    return False
 
 
 def is_same_user(transport: ITransport) -> bool:
@@ -28,7 +62,10 @@ def is_same_user(transport: ITransport) -> bool:
         peer, local = sock.getpeername(), sock.getsockname()
     except OSError:
         return False
-    return find_peer_uid(peer[:2], local[:2]) in (0, os.geteuid())
+    for _ in range(MAX_READS if is_local_address(classify(peer[0]).text) else 0):
+        if (uid := find_peer_uid(peer[:2], local[:2])) is not None:
+            return uid in (0, os.geteuid())
+    return False
 
 
 def find_peer_uid(peer: tuple[str, int], local: tuple[str, int], tables: Iterable[str] = TABLES) -> int | None:

@@ -13,6 +13,17 @@ from urllib.parse import urlsplit
 from flodl_tw.core.addresses import classify, is_address
 from flodl_tw.limits import MAX_WRONG_TOKENS
 
+JOB_HEADER: Final = "Flodl-Job"
+"""Names the job that a request is meant for, in case another job has taken its port."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobIdentity:
+    """The public ID of a ``launch`` or ``run`` job, and a token that allows operator actions but not joining."""
+
+    job_id: str
+    operator_token: bytes = field(repr=False)
+
 
 class HttpError(Exception):
     """A refused request, with the status code, the message and any other ``fields`` of the JSON response."""
@@ -33,6 +44,11 @@ class AuthRequest:
     fetch_site: str | None = None
     tokens: tuple[str, ...] = field(default=(), repr=False)
     proxy_header: str | None = None
+
+    def has_token(self, expected: str) -> bool:
+        return any(
+            hmac.compare_digest(token.lower().encode("utf-8", "replace"), expected.encode()) for token in self.tokens
+        )
 
     @property
     def remote_reason(self) -> str | None:
@@ -128,17 +144,16 @@ def authorize(
     secs = limiter.retry_after(attempt.address) if attempt.tokens else 0
     if secs:
         raise HttpError(429, f"{attempt.address} has sent {MAX_WRONG_TOKENS} wrong tokens: try again in {secs} s")
-    tokens = [token.lower().encode("utf-8", "replace") for token in attempt.tokens]
-    token_is_valid = any(hmac.compare_digest(token, salt_hex.encode()) for token in tokens)
+    token_is_valid = attempt.has_token(salt_hex)
     forgery_reason = detect_cross_site(attempt, token_is_valid, own_names)
     remote_reason = attempt.remote_reason if needs_token is None else None
     lacks_token = bool(needs_token or remote_reason) and not token_is_valid
     if not token_is_valid and (forgery_reason is not None or lacks_token):
-        for _ in tokens:
+        for _ in attempt.tokens:
             limiter.record_failure(attempt.address)
     if forgery_reason is not None:
         raise HttpError(403, f"a possible cross-site request may not {verb}: {forgery_reason}")
     if lacks_token:
-        problem = "the one sent is wrong" if tokens else "none was sent"
+        problem = "the one sent is wrong" if attempt.tokens else "none was sent"
         qualifier = f" {remote_reason}" if remote_reason else ""
         raise HttpError(403, f"{noun}{qualifier} needs the token, and {problem}: send Authorization: Bearer TOKEN")

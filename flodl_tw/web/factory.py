@@ -12,6 +12,7 @@ from flodl_tw.limits import MAX_LISTENERS, MAX_RESPONSES
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.mux.peeker import IChannel, IChannelFactory, Peeker
 from flodl_tw.storage.run_archive import RunArchive
+from flodl_tw.web.auth import JobIdentity
 from flodl_tw.web.notifier import EventNotifier
 
 
@@ -28,6 +29,7 @@ class StatusFactory:
         past_runs: RunArchive | None = None,
         *,
         loopback_needs_token: bool = False,
+        job: JobIdentity | None = None,
     ) -> None:
         self._mux = mux
         self._controller = controller
@@ -35,6 +37,7 @@ class StatusFactory:
         self._allowed_hosts = allowed_hosts
         self._past_runs = past_runs
         self.loopback_needs_token = loopback_needs_token
+        self._job = job
         self.notifier = EventNotifier(mux.clock, controller.journal)
         """Must be closed before the multiplexer."""
 
@@ -66,6 +69,7 @@ class StatusFactory:
             self._past_runs,
             one_user=self._mux.one_user,
             loopback_needs_token=self.loopback_needs_token,
+            job=self._job,
             max_held=min(MAX_HELD, capacity // 16),
             max_listeners=min(MAX_LISTENERS, max(1, capacity // 32)),
         )

@@ -27,12 +27,19 @@ from flodl_tw.limits import MAX_LISTENERS
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.storage.run_archive import RunArchive
 from flodl_tw.web.actions import abort_run, check_hello, exclude_host, include_host, restart_run, start_run
-from flodl_tw.web.auth import AuthRateLimiter, HttpError, authorize
+from flodl_tw.web.auth import JOB_HEADER, AuthRateLimiter, HttpError, JobIdentity, authorize
 from flodl_tw.web.event_stream import EventStream, EventStreams
 from flodl_tw.web.inspection import collect_stacks, read_logs
 from flodl_tw.web.notifier import EventNotifier
 from flodl_tw.web.page import CONTENT_SECURITY_POLICY, STATIC, Dashboard
-from flodl_tw.web.responses import HasChannel, ResponseChannel, parse_auth_request, respond, respond_json
+from flodl_tw.web.responses import (
+    HasChannel,
+    ResponseChannel,
+    is_from_same_user,
+    parse_auth_request,
+    respond,
+    respond_json,
+)
 from flodl_tw.web.run_json import RunJson
 
 if TYPE_CHECKING:
@@ -70,7 +77,8 @@ class StatusResource:
     """The Klein application.
 
     ``join_endpoint`` returns the address that hosts connect to. ``allowed_hosts`` are extra accepted Host names. With
-    ``one_user`` or ``loopback_needs_token``, local requests need the token too.
+    ``one_user`` or ``loopback_needs_token``, local requests need the token too. With ``job``, its owner needs none,
+    and other local users count as remote.
     """
 
     app = Klein()
@@ -88,6 +96,7 @@ class StatusResource:
         loopback_needs_token: bool = False,
         max_held: int = MAX_HELD,
         max_listeners: int = MAX_LISTENERS,
+        job: JobIdentity | None = None,
     ) -> None:
         self.controller = controller
         self._join_endpoint = join_endpoint
@@ -95,6 +104,7 @@ class StatusResource:
         self._token_qualifier = (
             " in a single-user run" if one_user else ", even from loopback," if loopback_needs_token else ""
         )
+        self._job = job
         self._notifier = news
         self._run_json = RunJson(controller, front)
         self._page = Dashboard(self._run_json)
@@ -157,7 +167,7 @@ class StatusResource:
 
     @app.route("/healthz", methods=["GET"])
     def healthy(self, request: IRequest) -> Response:
-        return respond_json(request, 200, {"alive": True})
+        return respond_json(request, 200, {"alive": True, **({"job_id": self._job.job_id} if self._job else {})})
 
     @app.route("/readyz", methods=["GET"])
     def ready(self, request: IRequest) -> Response:
@@ -276,16 +286,24 @@ class StatusResource:
 
     def _authorize(self, request: IRequest, verb: str, noun: str, *, needs_token: bool | None = None) -> str:
         """Return the operator's address, or raise HttpError."""
-        if self._token_qualifier:
-            needs_token, noun = True, noun + self._token_qualifier
-        attempt = parse_auth_request(request)
-        if self._mux.private_only and attempt.remote_reason:
+        job, attempt, token = self._job, parse_auth_request(request), self.controller.salt
+        if request.getHeader(JOB_HEADER) not in (None, job and job.job_id):
+            raise HttpError(409, "the requested job has ended, and another controller now has its port")
+        # ``needs_token`` demands the join token itself, even from the owner.
+        if job and not needs_token and attempt.has_token(job.operator_token.hex()):
+            token = job.operator_token
+        elif job and not needs_token and attempt.proxy_header is None and is_from_same_user(request):
+            needs_token = False
+        elif self._mux.private_only and (attempt.remote_reason or (job and not needs_token)):
             # Any host can join such a job and learn the session salt, so the salt cannot authenticate an operator.
-            hint = "use localhost on the controller's machine, or launch with --token-file"
-            problem = f"{noun} {attempt.remote_reason} is not allowed in a job without a token"
+            hint = "as the job's owner, use --job or localhost on the controller's machine, or launch with --token-file"
+            problem = f"{noun} {attempt.remote_reason or 'from another user'} is not allowed in a job without a token"
             raise HttpError(403, f"{problem}: {hint}", local_only=True)
-        salt, limiter = self.controller.salt.hex(), self._auth_limiter
-        authorize(verb, noun, attempt, salt, self._own_names, limiter, needs_token=needs_token)
+        elif self._token_qualifier:
+            needs_token, noun = True, noun + self._token_qualifier
+        elif job and not (needs_token or attempt.remote_reason):
+            needs_token, noun = True, f"{noun} from another user"
+        authorize(verb, noun, attempt, token.hex(), self._own_names, self._auth_limiter, needs_token=needs_token)
         return attempt.address
 
     @app.handle_errors(HttpError)

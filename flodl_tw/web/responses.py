@@ -14,6 +14,7 @@ from zope.interface import implementer
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.mux.peeker import IChannel, Peeker
+from flodl_tw.net.peer_uid import is_same_user
 from flodl_tw.web.auth import PROXY_HEADERS, AuthRequest
 
 JSON: Final = b"application/json"
@@ -63,6 +64,12 @@ def parse_auth_request(request: IRequest) -> AuthRequest:
         tokens=tuple(tokens),
         proxy_header=next((name for name in PROXY_HEADERS if request.requestHeaders.hasHeader(name.encode())), None),
     )
+
+
+def is_from_same_user(request: IRequest) -> bool:
+    """Return whether the client is a local process of this user or of root."""
+    transport = getattr(cast(HasChannel, request).channel, "transport", None)
+    return transport is not None and is_same_user(transport)
 
 
 def response_headers(body: bytes, content_type: bytes = JSON) -> dict[bytes, bytes]:

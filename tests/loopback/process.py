@@ -96,7 +96,7 @@ def alive(pid: int) -> bool:
 
 def environment(extra: Mapping[str, str]) -> dict[str, str]:
     """Return ``os.environ`` without the variables that configure a controller, plus ``extra``."""
-    excluded = ("STATE_DIRECTORY", "XDG_STATE_HOME", "NOTIFY_SOCKET")
+    excluded = ("STATE_DIRECTORY", "NOTIFY_SOCKET", *(["XDG_STATE_HOME"] if "HOME" in extra else []))
     kept = {name: text for name, text in os.environ.items() if not name.startswith("FLODL_") and name not in excluded}
     return {**kept, **extra}
 

@@ -1,0 +1,126 @@
+"""Finds a command's controller from its address, ``--job``, the default ports and the job directory."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.error import ConnectionRefusedError as RefusedError
+
+from flodl_tw.agent.connector import create_tls_wrapper
+from flodl_tw.agent.settings import read_trust
+from flodl_tw.cli.client import ControllerClient, RequestError, create_client
+from flodl_tw.cli.terminal import PERMANENT, read_controller_address
+from flodl_tw.config.command_options import JOB
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.addresses import format_endpoint
+from flodl_tw.core.errors import SettingError
+from flodl_tw.core.sanitize import format_value, make_printable
+from flodl_tw.launch.rendezvous import C10D_PORT
+from flodl_tw.storage.job_dir import JobDirectory, JobRecord
+from flodl_tw.util.reactor import IReactor
+
+PROBE_SECS: Final = 3.0
+MAX_LISTED_JOBS: Final = 20
+
+
+def _describe(records: list[JobRecord]) -> str:
+    names = [f"{job.job_id} at {format_endpoint(job.hostname, job.port)}" for job in records[:MAX_LISTED_JOBS]]
+    return make_printable(", ".join(names)) + (", ..." if len(records) > MAX_LISTED_JOBS else "")
+
+
+class ControllerFinder:
+    """Chooses the controller. An operator token goes only to a recorded address that reports its job's ID."""
+
+    def __init__(self, reactor: IReactor, options: OptionReader, token: bytes | None) -> None:
+        self._reactor, self._token = reactor, token
+        self._host, self._port = read_controller_address(options)
+        address = options.get_endpoint("address", default_port=0)
+        self._has_host, self._has_port = address is not None, bool(address and address[1])
+        self._trust = read_trust(options)
+        self._job = None if address else options[JOB]
+        if address and JOB in options and options.source(JOB) == "--job":
+            raise options.error(JOB, "conflicts with HOST[:PORT]", "remove one of them")
+        if self._job is not None and self._trust is not None:
+            raise options.error(JOB, "a built-in controller has no TLS", "remove --tls-pin and --tls-ca")
+        self._default = create_client(
+            reactor, self._host, self._port, token, create_tls_wrapper(self._trust, self._host)
+        )
+        self._directory = JobDirectory(options.environ)
+
+    async def find(self) -> ControllerClient:
+        """Return a client, or raise RequestError. If nothing is found, return one for the default address."""
+        if self._trust is not None:
+            return self._default
+        problems: list[str] = []
+        records = self._directory.read_records(problems.append)
+        if self._job is not None:
+            return await self._find_named(records, problems)
+        records = [job for job in records if not self._directory.has_ended(job.job_id)]
+        if self._has_port:
+            records = [job for job in records if job.port == self._port]
+        is_host_only = self._has_host and not self._has_port
+        if not (records or is_host_only):
+            return self._default
+        for port in (self._port, C10D_PORT) if is_host_only else (self._port,):
+            if client := await self._try_port(port, records):
+                return client
+        if self._has_host:
+            is_local = self._host in ("localhost", "127.0.0.1", "::1")
+            name = socket.gethostname() if is_local else self._host
+            records = [
+                job for job in records if name in (job.hostname, job.hostname.partition(".")[0], *job.remote_hosts)
+            ]
+        return await self._choose(records) or self._default
+
+    async def _try_port(self, port: int, records: list[JobRecord]) -> ControllerClient | None:
+        """Return a client for the port, unless it is certain that no controller listens there."""
+        client = create_client(self._reactor, self._host, port, self._token)
+        try:
+            job_id = await client.fetch_job_id(PROBE_SECS)
+        except RequestError as error:
+            # A slow controller, or a remote one that requires TLS, must not redirect an abort to another job.
+            is_absent = isinstance(error.cause, RefusedError) if self._has_host else error.cause is not None
+            return None if is_absent else client
+        return await self._choose(job for job in records if (job.job_id, job.port) == (job_id, port)) or client
+
+    async def _find_named(self, records: list[JobRecord], problems: list[str]) -> ControllerClient:
+        label = f"--job {format_value(self._job)}"
+        matches = [job for job in records if self._job in (job.job_id, *job.aliases)]
+        if not matches:
+            hint = "use the job ID that launch or run printed, the --rdzv-id or the Slurm job ID"
+            text = "; ".join((f"{label}: no such job in {self._directory.path}", hint, *problems[:3]))
+            raise RequestError(make_printable(text))
+        matches = [job for job in matches if not self._directory.has_ended(job.job_id)]
+        if not matches:
+            raise RequestError(f"{label}: the job has ended; see its output for the result")
+        if client := await self._choose(matches):
+            return client
+        if matches[0].remote_hosts or matches[0].hostname == socket.gethostname():
+            raise RequestError(f"{label}: no response from {_describe(matches)}; check that it is still running")
+        raise RequestError(
+            f"{label}: {_describe(matches[:1])} listens only on loopback; run the command on that machine"
+        )
+
+    async def _choose(self, records: Iterable[JobRecord]) -> ControllerClient | None:
+        """Return a client for the only job that responds, or None. Raise RequestError if several do."""
+        attempts = {job: Deferred.fromCoroutine(self._connect(job)) for job in records}
+        running = {job: client for job, attempt in attempts.items() if (client := await attempt)}
+        if len(running) > 1:
+            raise RequestError(
+                f"{len(running)} jobs are running: {_describe(list(running))}; choose one with --job ID", PERMANENT
+            )
+        return next(iter(running.values()), None)
+
+    async def _connect(self, job: JobRecord) -> ControllerClient | None:
+        local = (job.local_address,) if job.hostname == socket.gethostname() else ()
+        for host in (*local, *job.remote_hosts):
+            with suppress(RequestError, SettingError):
+                client = create_client(self._reactor, host, job.port)
+                if await client.fetch_job_id(PROBE_SECS) == job.job_id:
+                    client.bind_to_job(job.job_id, self._directory.read_token(job.job_id))
+                    return client
+        return None

@@ -1,0 +1,131 @@
+"""The per-user job directory, in which ``launch`` and ``run`` record their controllers for other commands."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+import shutil
+import stat
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final
+
+from flodl_tw.config.token_file import read_token_file
+from flodl_tw.core.addresses import MAX_PORT
+from flodl_tw.core.encoding import detect_encoding
+from flodl_tw.core.json_fields import Fields, decode_object
+from flodl_tw.util.files import write_atomically
+
+FORMAT: Final = 1
+ID_BYTES: Final = 6
+MAX_ENDED_JOBS: Final = 100
+MAX_OPEN_JOBS: Final = 500
+"""Limit on jobs that are running or were killed. The files alone cannot distinguish the two."""
+MAX_RECORD_BYTES: Final = 1 << 16
+_ID: Final = re.compile(f"[0-9a-f]{{{2 * ID_BYTES}}}")
+
+
+@dataclass(frozen=True, slots=True)
+class JobRecord:
+    """The contents of ``job.json``. The field names are stored keys."""
+
+    job_id: str
+    aliases: tuple[str, ...]
+    started_at: float
+    hostname: str
+    port: int
+    local_address: str
+    remote_hosts: tuple[str, ...]
+
+
+def read_record(path: Path) -> JobRecord:
+    """Read a ``job.json``, or raise OSError or ValueError."""
+    with path.open("rb") as file:
+        data = file.read(MAX_RECORD_BYTES)
+    fields = Fields(decode_object(data.decode(detect_encoding(data)), path.name))
+    if fields.get_int("format") != FORMAT:
+        raise fields.make_error("format", f"{FORMAT}; upgrade flodl-tw")
+    return JobRecord(
+        fields.get_hex("job_id", ID_BYTES).hex(),
+        fields.get_strs("aliases"),
+        fields.get_number("started_at"),
+        fields.get_str("hostname"),
+        fields.get_int("port", 1, MAX_PORT),
+        fields.get_str("local_address"),
+        fields.get_strs("remote_hosts"),
+    )
+
+
+class JobDirectory:
+    """One subdirectory per job, with its record and, until the job ends, its operator token."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        # STATE_DIRECTORY does not apply, because the user's shell would not find a service's jobs there.
+        self._home = Path(environ.get("HOME") or os.path.expanduser("~"))
+        state = Path(environ.get("XDG_STATE_HOME", ""))
+        self.path = (state if state.is_absolute() else self._home / ".local/state") / "flodl-tw/jobs"
+
+    def add(self, record: JobRecord, token: bytes) -> None:
+        """Record a running job and remove the oldest ones, or raise OSError."""
+        # stat() also keeps a missing home from being created. Under sudo, root must not take over ~/.local.
+        if self.path.is_relative_to(self._home) and self._home.stat().st_uid != 0 and os.geteuid() == 0:
+            raise PermissionError(errno.EPERM, "the home directory belongs to another user")
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._check_private()
+        self._prune()
+        directory = self.path / record.job_id
+        directory.mkdir(mode=0o700)
+        (directory / "token").touch(mode=0o600)
+        (directory / "token").write_text(token.hex() + "\n", encoding="ascii")
+        write_atomically(directory / "job.json", json.dumps({"format": FORMAT, **asdict(record)}) + "\n")
+
+    def mark_ended(self, job_id: str) -> None:
+        with suppress(OSError):
+            (self.path / job_id / "token").unlink()
+
+    def has_ended(self, job_id: str) -> bool:
+        return not os.path.exists(self.path / job_id / "token")
+
+    def read_token(self, job_id: str) -> bytes:
+        return read_token_file(str(self.path / job_id / "token"), "the job's token")
+
+    def read_records(self, warn: Callable[[str], None]) -> list[JobRecord]:
+        """Return the usable records, newest first, and report the others through ``warn``."""
+        records, job_ids = [], []
+        try:
+            self._check_private()
+            job_ids = self._list_ids()
+        except FileNotFoundError:
+            pass
+        except OSError as error:
+            warn(f"ignoring {self.path}: {error.strerror}")
+        for job_id in job_ids:
+            try:
+                records.append(read_record(self.path / job_id / "job.json"))
+            except (OSError, ValueError) as error:
+                warn(f"ignoring {self.path / job_id}: {error}")
+        return sorted(records, key=lambda record: -record.started_at)
+
+    def _check_private(self) -> None:
+        status = self.path.stat()
+        if status.st_uid != os.geteuid() or stat.S_IMODE(status.st_mode) & 0o077:
+            raise PermissionError(errno.EPERM, "it must belong to you and have mode 0700")
+
+    def _list_ids(self) -> list[str]:
+        return list(filter(_ID.fullmatch, os.listdir(self.path)))
+
+    def _prune(self) -> None:
+        """Leave room for one more job. Ended jobs never displace running ones."""
+        ended: list[tuple[int, str]] = []
+        others: list[tuple[int, str]] = []
+        for job_id in self._list_ids():
+            # Another launcher may be pruning too.
+            with suppress(OSError):
+                (ended if self.has_ended(job_id) else others).append(((self.path / job_id).stat().st_mtime_ns, job_id))
+        for jobs, limit in ((ended, MAX_ENDED_JOBS), (others, MAX_OPEN_JOBS)):
+            for _, job_id in sorted(jobs, reverse=True)[limit - 1 :]:
+                shutil.rmtree(self.path / job_id, ignore_errors=True)

@@ -1,0 +1,139 @@
+"""The owner of a ``launch`` or ``run`` job can find and control it, and other users cannot."""
+
+import contextlib
+import os
+import socket
+import unittest
+from dataclasses import replace
+from unittest.mock import patch
+
+from twisted.internet.task import deferLater
+from twisted.trial.unittest import TestCase
+
+from flodl_tw.cli.client import RequestError, create_client
+from flodl_tw.cli.discovery import ControllerFinder
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.storage.job_dir import JobDirectory
+from flodl_tw.testing import SimulatedClient, make_hello
+from tests.loopback.agents import SH, TOKEN, AgentTestCase
+from tests.loopback.process import LOOPBACK, WAIT, free_port
+from tests.loopback.test_run_command import HELLO, NOBODY, PING, PONG
+
+
+def send(port, data, user=None):
+    original = os.geteuid()
+    os.seteuid(original if user is None else user)
+    try:
+        client = socket.socket()
+    finally:
+        os.seteuid(original)
+    with client, contextlib.suppress(ConnectionResetError):
+        client.settimeout(WAIT)
+        client.connect((LOOPBACK, port))
+        client.sendall(data)
+        return client.recv(65536)
+    return b""
+
+
+def post(port, path, *headers, user=None):
+    return int(send(port, "\r\n".join((f"POST /{path} HTTP/1.0", *headers, "", "")).encode(), user).split()[1])
+
+
+class JobTestCase(AgentTestCase):
+    def setUp(self):
+        self.environ = {"HOME": str(self.create_temp_dir())}
+        self.jobs = JobDirectory(self.environ)
+
+    def start_job(self, line="launch --no-python", **environ):
+        self.job = self.command(*line.split(), *SH, "echo started; exec sleep 600", environ=self.environ | environ)
+        self.job.wait_for_log("job ID: ")
+        self.job.wait_for_output(b"started")
+        return self.jobs.read_records(self.fail)[0]
+
+    def cli(self, line, status=0):
+        command = self.command(*line.split(), environ=self.environ)
+        self.assertEqual(command.wait(), status, command.err)
+        return command.out.decode() + command.err
+
+
+class OwnerTests(JobTestCase):
+    def test_owner_needs_no_token(self):
+        for line in ("run -n 1 --", "launch --no-python"):
+            job = self.start_job(line, SLURM_JOB_ID="77")
+            self.assertEqual(post(job.port, "stacks"), 200)
+            for header in ("Via: proxy", "Origin: http://other.example", "Host: other.example"):
+                self.assertEqual(post(job.port, "abort", header), 403)
+            self.assertIn("started", self.cli("logs --rank 0 --job 77"))
+            self.assertIn("quarantined 'gpu7'", self.cli("exclude --job 77 gpu7"))
+            self.cli(f"abort --job {job.job_id}")
+            self.assertEqual(self.job.wait(), 1)
+            self.assertIn("has ended", self.cli("status --job 77", 1))
+
+    def test_invalid_selections(self):
+        self.assertIn("no such job", self.cli("status --job ../x", 1))
+        self.assertIn("conflicts", self.cli("status localhost --job 7", 2))
+        self.assertIn("--job ID NAME", self.cli("exclude node-a", 2))
+
+    def test_unwritable_home(self):
+        self.environ = {"HOME": os.devnull}
+        job = self.command("run", "-n", "1", "--", "sleep", "600", environ=self.environ)
+        job.wait_for_log("cannot record the job")
+        self.cli(f"abort {job.wait_for_log('dashboard: ').split()[-1]}")
+
+    @unittest.skipIf(os.geteuid(), "only root can connect as another user")
+    def test_other_users_are_refused_on_a_fixed_port(self):
+        for token in ("", TOKEN):
+            job = self.start_job(f"launch --master-port {free_port()} --no-python", FLODL_JOIN_TOKEN=token)
+            for path in ("start", "abort", "restart", "exclude", "include", "check", "stacks", "logs"):
+                self.assertEqual(post(job.port, path, user=NOBODY), 403, path)
+            self.assertEqual([send(job.port, HELLO + PING, user) for user in (0, NOBODY)], [PONG, b""])
+            hello = SimulatedClient(4, bytes.fromhex(token) or None).hello(make_hello("other"))
+            self.assertIn(b"another user", send(job.port, hello, NOBODY))
+            operator = f"Authorization: Bearer {self.jobs.read_token(job.job_id).hex()}"
+            self.assertEqual(post(job.port, "stacks", operator, user=NOBODY), 200)
+        self.assertEqual(post(job.port, "check", operator), 403)
+        self.assertEqual(post(job.port, "stacks", f"Authorization: Bearer {TOKEN}", user=NOBODY), 200)
+
+
+class DiscoveryTests(JobTestCase, TestCase):
+    def setUp(self):
+        from twisted.internet import reactor
+
+        super().setUp()
+        self.reactor = reactor
+
+    def tearDown(self):
+        # Let the reactor close the last connection.
+        return deferLater(self.reactor, 0)
+
+    async def find_port(self, address=None, default=None, c10d=None):
+        """Return the chosen port. The default ports are replaced, because a real job may be using them."""
+        with patch.multiple(
+            "flodl_tw.cli.discovery",
+            read_controller_address=lambda options: (LOOPBACK, default or free_port()),
+            C10D_PORT=c10d or free_port(),
+            PROBE_SECS=WAIT,
+        ):
+            client = await ControllerFinder(self.reactor, OptionReader({"address": address}, self.environ), None).find()
+        return int(client.address.rpartition(":")[2])
+
+    async def test_default_ports_come_before_jobs(self):
+        first, port = self.start_job(), self.start().port
+        self.assertEqual(await self.find_port(), first.port)
+        self.assertEqual(await self.find_port(LOOPBACK), first.port)
+        self.assertEqual(await self.find_port(default=port), port)
+        self.assertEqual(await self.find_port(LOOPBACK, c10d=port), port)
+        second = self.start_job()
+        with self.assertRaisesRegex(RequestError, f"{second.job_id}.*{first.job_id}.*--job"):
+            await self.find_port()
+
+    async def test_stale_entry_does_not_reach_the_job_that_has_its_port(self):
+        job, stale_id = self.start_job(), "0" * 12
+        self.jobs.add(replace(job, job_id=stale_id), bytes(16))
+        self.assertIn("no response", self.cli(f"abort --job {stale_id}", 1))
+        self.assertEqual(post(job.port, "abort", f"Flodl-Job: {stale_id}"), 409)
+        client = create_client(self.reactor, LOOPBACK, job.port)
+        client.bind_to_job(stale_id, bytes(16))
+        with self.assertRaisesRegex(RequestError, "has ended"):
+            await client.request("POST", "/abort")
+        self.assertEqual(await self.find_port(), job.port)

@@ -1,0 +1,64 @@
+"""The job directory's format, permissions and bounds."""
+
+import os
+import tempfile
+import unittest
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+from flodl_tw.storage.job_dir import JobDirectory, JobRecord, read_record
+
+FIXTURE = Path(__file__).parent / "data/job-format-1.json"
+RECORD = JobRecord(
+    "3f9c01b2a7de", ("51234.0", "51234"), 1798191600.25, "gpu03", 21234, "127.0.0.1", ("10.0.0.3", "gpu03")
+)
+TOKEN = bytes(range(16))
+
+
+class JobDirectoryTests(unittest.TestCase):
+    def setUp(self):
+        home = tempfile.TemporaryDirectory()
+        self.addCleanup(home.cleanup)
+        self.jobs = JobDirectory({"HOME": home.name})
+        self.jobs.add(RECORD, TOKEN)
+        self.file = self.jobs.path / RECORD.job_id / "job.json"
+
+    def test_format_1(self):
+        self.assertEqual(read_record(FIXTURE), RECORD)
+        self.assertEqual(self.file.read_text(), FIXTURE.read_text())
+
+    def test_record_outlives_the_token(self):
+        self.assertEqual(self.jobs.read_token(RECORD.job_id), TOKEN)
+        self.jobs.mark_ended(RECORD.job_id)
+        self.assertEqual(os.listdir(self.file.parent), ["job.json"])
+        self.assertEqual(self.jobs.read_records(self.fail), [RECORD])
+
+    def test_unusable_records_are_reported(self):
+        for text, problem in (
+            ("{", "not JSON"),
+            ('{"format": 2}', "upgrade"),
+            ('{"format": 1, "job_id": ".."}', "hex"),
+        ):
+            self.file.write_text(text)
+            warnings = []
+            self.assertEqual(self.jobs.read_records(warnings.append), [])
+            self.assertIn(problem, warnings[0])
+
+    def test_shared_directory_is_not_used(self):
+        self.jobs.path.chmod(0o770)
+        self.assertEqual(self.jobs.read_records(lambda line: None), [])
+        self.assertRaises(PermissionError, self.jobs.add, RECORD, TOKEN)
+
+    def test_missing_home_is_not_created(self):
+        self.assertRaises(FileNotFoundError, JobDirectory({"HOME": str(self.jobs.path / "home")}).add, RECORD, TOKEN)
+
+    def test_ended_and_open_jobs_have_separate_limits(self):
+        with patch.multiple("flodl_tw.storage.job_dir", MAX_ENDED_JOBS=2, MAX_OPEN_JOBS=4):
+            for number in range(10):
+                job_id = f"{number:012}"
+                self.jobs.add(replace(RECORD, job_id=job_id), TOKEN)
+                if number >= 5:
+                    self.jobs.mark_ended(job_id)
+                os.utime(self.jobs.path / job_id, (number, number))
+        self.assertEqual([name.lstrip("0") for name in sorted(os.listdir(self.jobs.path))], [*"3489", RECORD.job_id])
