@@ -15,6 +15,7 @@ from flodl_tw.launch.slurm import read_slurm_ids
 from flodl_tw.mux.peeker import LOOPBACK
 from flodl_tw.server import ControllerServer
 from flodl_tw.storage.job_dir import ID_BYTES, JobDirectory, JobRecord
+from flodl_tw.util.timers import after
 from flodl_tw.web.auth import JobIdentity
 
 
@@ -40,7 +41,9 @@ class Registration:
             local_address=interface or LOOPBACK,
             remote_hosts=() if interface else tuple(dict.fromkeys((*hosts, hostname))),
         )
-        server.disk.submit(self._directory.path, partial(self._write, record), self._report)
+        submit = partial(server.disk.submit, self._directory.path, partial(self._write, record), self._report)
+        # The I/O thread starts only once the reactor runs.
+        after(server.controller.clock, 0, submit)
 
     def close(self, server: ControllerServer) -> None:
         server.disk.submit(self._directory.path, partial(self._directory.mark_ended, self.identity.job_id))

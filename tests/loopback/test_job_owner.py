@@ -74,6 +74,18 @@ class OwnerTests(JobTestCase):
         self.assertIn("conflicts", self.cli("status localhost --job 7", 2))
         self.assertIn("--job ID NAME", self.cli("exclude node-a", 2))
 
+    def test_hung_home_does_not_block_the_job(self):
+        site = self.create_temp_dir()
+        (site / "sitecustomize.py").write_text(
+            "import sys, threading\n"
+            "sys.addaudithook(lambda name, args: name == 'os.mkdir' and 'flodl-tw/jobs' in str(args[0])"
+            " and threading.Event().wait())"
+        )
+        job = self.command(
+            "launch", "--no-python", "true", environ=self.environ | {"PYTHONPATH": str(site)}, fresh=True
+        )
+        self.assertEqual((job.wait(), job.lines("job ID")), (0, []))
+
     def test_unwritable_home(self):
         self.environ = {"HOME": os.devnull}
         job = self.command("run", "-n", "1", "--", "sleep", "600", environ=self.environ)
