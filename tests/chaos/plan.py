@@ -1,0 +1,127 @@
+"""The options, rank behavior and faults of a job, and how a seed selects them."""
+
+from dataclasses import dataclass
+from itertools import combinations
+from random import Random
+
+
+@dataclass(frozen=True)
+class Behavior:
+    on_sigterm: str = "die"
+    """``die``, ``save`` and exit with 0, ``share`` the signal so that all ranks save, or ``ignore``."""
+    on_peer_loss: str = "wait"
+    """``raise`` like gloo, or ``wait`` like NCCL."""
+    save_secs: float = 0
+    finish_secs: float = 0
+    """How much later than its peers rank 0 finishes."""
+
+
+@dataclass(frozen=True)
+class Options:
+    command: str = "join"
+    has_separate_controller: bool = True
+    hosts: tuple[int, ...] = (1,)
+    """The number of ranks on each host of the first world."""
+    late_hosts: tuple[int, ...] = ()
+    """Likewise for spares, or for the hosts that the world grows by."""
+    can_grow: bool = False
+    can_shrink: bool = False
+    rank_multiple: int = 1
+    max_restarts: int = 0
+    max_preemptions: int = 0
+    resume_timeout: int = 0
+    health_check_secs: float = 0
+    has_node_ranks: bool = False
+    is_warm: bool = False
+    stop_grace: int = 2
+    join_timeout: int = 150
+
+    def measure(self, hosts):
+        """Return the size of a world: in nodes for ``launch``, and in ranks for ``join``."""
+        return len(hosts) if self.command == "launch" else sum(hosts)
+
+    @property
+    def min_size(self):
+        return 1 if self.can_shrink else self.measure(self.hosts)
+
+    @property
+    def max_size(self):
+        return self.measure(self.hosts + self.late_hosts if self.can_grow else self.hosts)
+
+    def can_form_world(self, hosts):
+        return any(
+            self.min_size <= self.measure(subset) <= self.max_size and sum(subset) % self.rank_multiple == 0
+            for count in range(len(hosts))
+            for subset in combinations(hosts, count + 1)
+        )
+
+
+@dataclass(frozen=True)
+class Fault:
+    kind: str
+    phase: str
+    """``training``, ``stopping`` (right after the previous fault), ``forming`` or ``finishing``."""
+    delay: float
+    target: int
+    """Selects one of the nodes that are running at that time."""
+    replacement: str
+    """``early``, ``late`` (after the old node exits), or ``if-needed`` (late, unless the others can form a world)."""
+    keeps_name: bool
+
+
+def draw_options(random):
+    def chance(probability):
+        return random.random() < probability
+
+    command = random.choice(("join", "launch"))
+    is_separate = command == "join" or chance(0.5)
+    hosts = random.choice(((1,), (2,), (1, 1), (1, 1), (2, 1), (2, 2), (1, 1, 2)))
+    late_hosts = random.choice(((), (), (1,), (2,), (1, 2)))
+    resume_timeout = 8 if is_separate and chance(0.45) else 0
+    # A single launch node refuses a rank multiple that does not divide its own size.
+    allows_multiple = sum(hosts) % 2 == 0 and (command == "join" or len(hosts) > 1)
+    return Options(
+        command=command,
+        has_separate_controller=is_separate,
+        hosts=hosts,
+        late_hosts=late_hosts,
+        can_grow=bool(late_hosts) and chance(0.3),
+        can_shrink=chance(0.3),
+        rank_multiple=2 if allows_multiple and chance(0.3) else 1,
+        max_restarts=random.choice((0, 1, 2, 5, 5, 5)),
+        max_preemptions=random.choice((0, 0, 1, 5)),
+        resume_timeout=resume_timeout,
+        health_check_secs=random.choices((0, 0.2, resume_timeout + 1), (7, 2, 1))[0],
+        has_node_ranks=chance(0.3),
+        is_warm=chance(0.25),
+    )
+
+
+def draw_plan(seed):
+    """Return the options, the behavior and the faults for a seed."""
+    random = Random(seed)
+    options = draw_options(random)
+    behavior = Behavior(
+        on_sigterm=random.choice(("die", "save", "share", "ignore")),
+        on_peer_loss=random.choice(("raise", "wait")),
+        save_secs=random.choice((0, 0.3, 1)),
+        finish_secs=random.choice((0, 1)),
+    )
+    kinds = ["crash", "crash", "terminate", "terminate-all", "kill", "kill", "freeze", "restart", "exclude"]
+    if options.resume_timeout:
+        kinds += ["kill-controller"] * 3
+    phases = random.choices(("training", "stopping", "forming"), (2, 1, 1), k=random.randint(1, 3))
+    if random.random() < 0.3:
+        phases[-1] = "finishing"
+    faults = [
+        Fault(
+            kind=random.choice(kinds),
+            phase=phase,
+            delay=random.choice((0, 0.05, 0.2, 0.5)),
+            target=random.randrange(60),
+            replacement=random.choice(("early", "late", "if-needed")),
+            keeps_name=random.random() < 0.5,
+        )
+        for phase in phases
+    ]
+    return options, behavior, faults

@@ -1,0 +1,95 @@
+"""A rank without torch, which records what it does in the file ``records`` of its working directory.
+
+A rank holds a lock in ``alive/`` until it exits, so lost peers and concurrent worlds are detected without a clock.
+A world trains until the file ``finish`` exists. SIGUSR1 crashes the rank. See ``plan.Behavior`` for the arguments.
+"""
+
+import fcntl
+import os
+import signal
+import sys
+import time
+
+
+def is_locked(path):
+    try:
+        with open(path) as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
+
+
+class Rank:
+    def __init__(self, node, on_sigterm, on_peer_loss, save_secs, finish_secs):
+        self.node, self.on_sigterm, self.on_peer_loss = node, on_sigterm, on_peer_loss
+        self.save_secs, self.finish_secs = float(save_secs), float(finish_secs)
+        self.rank, self.size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        self.world = "{TORCHELASTIC_RUN_ID}.{TORCHELASTIC_RESTART_COUNT}".format_map(os.environ)
+        self.locks = [f"alive/{self.world}.{rank}" for rank in range(self.size)]
+        self.is_stopping = False
+
+    def record(self, event):
+        with open("records", "a") as file:
+            file.write(f"{time.time():.3f} {self.node} {self.world} {event} {self.rank} {self.size} {os.getpid()}\n")
+
+    def exit(self, event, code):
+        self.record(event)
+        os._exit(code)
+
+    def broadcast(self, message):
+        open(f"{message}.{self.world}", "w").close()
+
+    def has_received(self, message):
+        return os.path.exists(f"{message}.{self.world}")
+
+    def handle_sigterm(self, *_):
+        self.is_stopping = self.on_sigterm != "ignore"
+        if self.on_sigterm == "share":
+            self.broadcast("stop")
+
+    def start(self):
+        signal.signal(signal.SIGUSR1, lambda *_: self.exit("crashed", 3))
+        if self.on_sigterm != "die":
+            signal.signal(signal.SIGTERM, self.handle_sigterm)
+        lock = f"lock.{os.getpid()}"
+        fcntl.flock(os.open(lock, os.O_CREAT | os.O_WRONLY), fcntl.LOCK_EX)
+        if os.path.exists(self.locks[self.rank]):
+            self.record("overlap" if is_locked(self.locks[self.rank]) else "duplicate")
+        os.rename(lock, self.locks[self.rank])
+        self.record("started")
+        if any(entry.path not in self.locks and is_locked(entry) for entry in list(os.scandir("alive"))):
+            self.record("overlap")
+
+    def train(self):
+        while True:
+            # Read the locks first, so that a peer's last broadcast is seen before its exit.
+            peers = [is_locked(path) for path in self.locks if os.path.exists(path)]
+            if self.has_received("done"):
+                time.sleep(self.finish_secs if self.rank == 0 else 0)
+                self.exit("finished", 0)
+            if self.is_stopping or self.has_received("stop"):
+                time.sleep(self.save_secs)
+                self.exit("saved", 0)
+            if not all(peers) and self.on_peer_loss == "raise":
+                print("RuntimeError: [gloo] Connection closed by peer", file=sys.stderr, flush=True)
+                self.exit("lost-peer", 1)
+            if sum(peers) == self.size and os.path.exists("finish"):
+                self.broadcast("done")
+            time.sleep(0.1)
+
+
+def main():
+    rank = Rank(*sys.argv[1:])
+    if os.path.isdir("site"):
+        import torch._dynamo  # The stand-in for warm restarts.
+
+        torch.distributed.distributed_c10d.init_process_group()
+        if os.getpid() != torch.IMPORTED_BY:
+            rank.record("forked")
+    rank.start()
+    rank.train()
+
+
+if __name__ == "__main__":
+    main()
