@@ -36,7 +36,7 @@ def filter_environ(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def can_share_terminal(options: OptionReader) -> bool:
-    """Return whether rank 0 may read stdin: it must be a terminal with this process in the foreground."""
+    """Return whether ranks may read stdin: it must be a terminal with this process in the foreground."""
     if not (options[opt.STDIN] and os.isatty(0)):
         return False
     try:

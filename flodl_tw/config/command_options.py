@@ -125,7 +125,10 @@ TOTAL_NPROC = STANDALONE.add(
 )
 HOSTS = STANDALONE.add("hosts", Integer(1, 256), 1, "Number of hosts to simulate.")
 STDIN = STANDALONE.add(
-    "stdin", OneOf({"terminal": True, "none": False}), True, "Whether rank 0 reads stdin from this terminal, if any."
+    "stdin",
+    OneOf({"terminal": True, "none": False}),
+    True,
+    "Whether ranks read stdin from this terminal, if any: all under launch, rank 0 under run.",
 )
 
 OUTPUT = Group("Output")

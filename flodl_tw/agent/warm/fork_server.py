@@ -18,7 +18,7 @@ from flodl_tw.agent.warm.program import add_hook, is_set_after_fork
 from flodl_tw.agent.warm.reports import Changes, RankReport
 from flodl_tw.agent.workers.exec_wrapper import GO
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
-from flodl_tw.agent.workers.spawn import Guardian
+from flodl_tw.agent.workers.spawn import Guardian, get_output_fds
 from flodl_tw.util.reactor import IReactor
 
 REPLY_SECS: Final = 5.0
@@ -56,7 +56,9 @@ class _AdoptedProcess(Process):
         self, reactor: IReactor, protocol: IProcessProtocol, stdin: int, fork: Callable[[list[int]], int]
     ) -> None:
         self._request_fork = fork
-        super().__init__(reactor, None, (), None, None, protocol, childFDs={0: stdin, 1: "r", 2: "r", GO: "w"})
+        super().__init__(
+            reactor, None, (), None, None, protocol, childFDs={0: stdin, **get_output_fds(protocol), GO: "w"}
+        )
 
     def _fork(self, *args: Any, **kwargs: Any) -> None:
         with _adopt_orphans():
