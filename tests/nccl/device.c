@@ -1,0 +1,289 @@
+/* A simulated GPU: the CUDA and NCCL functions that torch calls, for LD_PRELOAD.
+ *
+ * torch's own process groups, watchdog, flight recorder and GIL handling run unchanged on top of it.
+ *
+ * - Device memory is host memory. Kernels and collectives compute nothing.
+ * - The device is one thread with an ordered queue, so streams do not overlap. An event is a position in the queue.
+ * - A communicator is a file of counters in the working directory, which the ranks must share.
+ *
+ * Definitions omit trailing parameters that they do not read, which the x86-64 calling convention allows.
+ */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <pthread.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+enum { DEVICES = 8, MAX_RANKS = 16, QUEUE_DEPTH = 1024, POLL_MICROSECONDS = 2000 };
+enum { CUDA_NO_MEMORY = 2, CUDA_NOT_INITIALIZED = 3, CUDA_INVALID_DEVICE = 101, CUDA_ECC = 214, CUDA_NOT_READY = 600,
+       CUDA_ILLEGAL_ADDRESS = 700 };
+enum { NCCL_SYSTEM_ERROR = 2, NCCL_INVALID_ARGUMENT = 4, NCCL_REMOTE_ERROR = 6 };
+#define MEMORY_BYTES (24UL << 30)
+#define NO_OP(name) int name(void) { return 0; }
+
+typedef struct { char path[128]; } UniqueId;
+
+typedef struct {
+    _Atomic long collectives[MAX_RANKS];          /* How many each rank has reached. */
+    _Atomic long transfers[MAX_RANKS][MAX_RANKS]; /* Sends and receives, by rank and peer. */
+    _Atomic int colors[MAX_RANKS];                /* The arguments of ncclCommSplit. */
+} Shared;
+
+typedef struct {
+    UniqueId id;
+    int rank, size, splits;
+    _Atomic int is_aborted;
+    Shared *shared;
+} Comm;
+
+typedef struct {
+    enum { KERNEL, COLLECTIVE, TRANSFER } kind;
+    Comm *comm;
+    int peer, milliseconds;
+} Operation;
+
+static Operation queue[QUEUE_DEPTH];
+static pthread_mutex_t enqueue_lock = PTHREAD_MUTEX_INITIALIZER;
+static _Atomic long enqueued, completed;
+static _Atomic int cuda_error, nccl_error, initialized_pid;
+static __thread int current_device;
+
+/* Record the first use of CUDA. Like the real driver, fail in a process that was forked after it. */
+static int initialize(void) {
+    if (!initialized_pid) {
+        initialized_pid = getpid();
+        const char *directory = getenv("SIMULATED_CUDA_MARKERS");
+        char path[4096];
+        if (directory) {
+            snprintf(path, sizeof path, "%s/cuda-%d", directory, getpid());
+            close(creat(path, 0600));
+        }
+    }
+    return initialized_pid == getpid() ? 0 : CUDA_NOT_INITIALIZED;
+}
+
+/* The queue */
+
+static void wait_for_peer(Comm *comm, _Atomic long *counter, long count) {
+    while (*counter < count && !comm->is_aborted) usleep(POLL_MICROSECONDS);
+}
+
+static void barrier(Comm *comm) {
+    long count = ++comm->shared->collectives[comm->rank];
+    for (int rank = 0; rank < comm->size; rank++) wait_for_peer(comm, &comm->shared->collectives[rank], count);
+}
+
+static void transfer(Comm *comm, int peer) {
+    long count = ++comm->shared->transfers[comm->rank][peer];
+    wait_for_peer(comm, &comm->shared->transfers[peer][comm->rank], count);
+}
+
+static void *run_device(void *unused) {
+    for (;; completed++) {
+        while (completed == enqueued) usleep(POLL_MICROSECONDS);
+        Operation next = queue[completed % QUEUE_DEPTH];
+        switch (next.kind) {
+        case KERNEL: nanosleep(&(struct timespec){next.milliseconds / 1000, next.milliseconds % 1000 * 1000000L}, NULL); break;
+        case COLLECTIVE: barrier(next.comm); break;
+        case TRANSFER: transfer(next.comm, next.peer); break;
+        }
+    }
+    return NULL;
+}
+
+static int synchronize(long position) {
+    while (completed < position && !cuda_error) usleep(POLL_MICROSECONDS);
+    return initialize() ?: cuda_error;
+}
+
+/* Block only if the queue is full. Both the main thread and autograd's call this. */
+static int enqueue(Operation operation) {
+    pthread_t thread;
+    pthread_mutex_lock(&enqueue_lock);
+    if (!enqueued) pthread_create(&thread, NULL, run_device, NULL);
+    synchronize(enqueued - QUEUE_DEPTH + 1);
+    queue[enqueued % QUEUE_DEPTH] = operation;
+    enqueued++;
+    pthread_mutex_unlock(&enqueue_lock);
+    return 0;
+}
+
+/* Controls, wrapped by simulated_device.py */
+
+void sim_enqueue_kernel(int milliseconds) { enqueue((Operation){KERNEL, .milliseconds = milliseconds}); }
+void sim_set_cuda_error(int code) { cuda_error = code; }
+void sim_set_nccl_error(int code) { nccl_error = code; }
+int sim_is_initialized(void) { return initialized_pid != 0; }
+
+/* CUDA: the driver and devices */
+
+static NO_OP(succeed)
+int cuInit(void) { return initialize(); }
+int cuCtxGetCurrent(void **context) { *context = queue; return 0; }
+int cuDevicePrimaryCtxGetState(int device, void *flags, int *is_active) { *is_active = 1; return 0; }
+int cudaDriverGetVersion(int *version) { *version = 13000; return 0; }
+int cudaRuntimeGetVersion(int *version) { return cudaDriverGetVersion(version); }
+int cudaDeviceGetAttribute(int *value) { *value = 0; return initialize(); }
+int cudaGetDevice(int *device) { *device = current_device; return initialize(); }
+
+int cudaGetDeviceCount(int *count) {
+    const char *configured = getenv("SIMULATED_CUDA_DEVICES");
+    *count = configured ? atoi(configured) : DEVICES;
+    return initialize();
+}
+
+int cudaSetDevice(int device) {
+    int count, error = cudaGetDeviceCount(&count);
+    if (device >= count) return CUDA_INVALID_DEVICE;
+    current_device = device;
+    return error;
+}
+
+int cudaGetDriverEntryPointByVersion(const char *name, void **function, int version, long flags, int *status) {
+    *function = dlsym(RTLD_DEFAULT, name) ?: (void *)succeed;
+    if (status) *status = 0;
+    return 0;
+}
+
+int cudaGetDeviceProperties(int *fields) {
+    /* Indexes into cudaDeviceProp as an array of int. Any positive value will do for the limits. */
+    enum { FIRST_LIMIT = 72, WARP_SIZE = 77, MAJOR = 90, MINOR = 91, END_OF_LIMITS = 170 };
+    strcpy((char *)fields, "Simulated");
+    for (int index = FIRST_LIMIT; index < END_OF_LIMITS; index++) fields[index] = 1024;
+    fields[WARP_SIZE] = 32;
+    fields[MAJOR] = 9;
+    fields[MINOR] = 0;
+    return initialize();
+}
+int cudaGetDeviceProperties_v2(int *fields) { return cudaGetDeviceProperties(fields); }
+
+/* CUDA: memory */
+
+int cudaMalloc(void **memory, size_t size) {
+    *memory = size > MEMORY_BYTES ? NULL : aligned_alloc(512, size);
+    return initialize() ?: *memory ? 0 : CUDA_NO_MEMORY;
+}
+int cudaHostAlloc(void **memory, size_t size) { *memory = calloc(size, 1); return initialize(); }
+int cudaFree(void) { return synchronize(enqueued); }
+int cudaMemGetInfo(size_t *available, size_t *total) { *available = *total = MEMORY_BYTES; return initialize(); }
+int cudaMemcpyAsync(void *to, void *from, size_t size) { memmove(to, from, size); return cuda_error; }
+NO_OP(cudaFreeHost)
+NO_OP(cudaMemsetAsync)
+NO_OP(cudaPointerGetAttributes)
+
+/* CUDA: kernels, streams and events */
+
+NO_OP(cudaLaunchKernel)
+NO_OP(cudaLaunchKernelExC)
+NO_OP(__cudaLaunchKernel)
+NO_OP(__cudaGetKernel)
+NO_OP(__cudaPushCallConfiguration)
+NO_OP(__cudaPopCallConfiguration)
+
+int cudaDeviceGetStreamPriorityRange(int *low, int *high) { *low = 0; *high = -3; return 0; }
+int cudaStreamCreateWithPriority(void **stream) { *stream = malloc(1); return initialize(); }
+int cudaStreamIsCapturing(void *stream, int *status) { *status = 0; return 0; }
+int cudaStreamGetCaptureInfo(void *stream, int *status) { *status = 0; return 0; }
+int cudaStreamGetCaptureInfo_v2(void *stream, int *status) { *status = 0; return 0; }
+int cudaStreamSynchronize(void) { return synchronize(enqueued); }
+int cudaDeviceSynchronize(void) { return synchronize(enqueued); }
+NO_OP(cudaStreamWaitEvent)
+NO_OP(cudaStreamDestroy)
+NO_OP(cudaThreadExchangeStreamCaptureMode)
+
+int cudaEventCreateWithFlags(long **event) { *event = calloc(1, sizeof(long)); return initialize(); }
+int cudaEventRecord(long *event) { *event = enqueued; return 0; }
+int cudaEventRecordWithFlags(long *event) { return cudaEventRecord(event); }
+int cudaEventQuery(long *event) { return cuda_error ?: completed < *event ? CUDA_NOT_READY : 0; }
+int cudaEventSynchronize(long *event) { return synchronize(*event); }
+int cudaEventElapsedTime(float *milliseconds) { *milliseconds = 1; return 0; }
+NO_OP(cudaEventDestroy)
+
+/* Errors */
+
+int cudaGetLastError(void) { return cuda_error; }
+const char *cudaGetErrorName(int code) { return code == CUDA_ECC ? "cudaErrorECCUncorrectable" : "cudaErrorUnknown"; }
+
+const char *cudaGetErrorString(int code) {
+    switch (code) {
+    case CUDA_NO_MEMORY: return "out of memory";
+    case CUDA_NOT_INITIALIZED: return "initialization error";
+    case CUDA_INVALID_DEVICE: return "invalid device ordinal";
+    case CUDA_ECC: return "uncorrectable ECC error encountered";
+    case CUDA_ILLEGAL_ADDRESS: return "an illegal memory access was encountered";
+    default: return "unknown error";
+    }
+}
+
+int ncclCommGetAsyncError(Comm *comm, int *error) { *error = nccl_error; return 0; }
+const char *ncclGetLastError(void) { return ""; }
+const char *ncclGetErrorString(int code) {
+    return code == NCCL_REMOTE_ERROR ? "remote process exited or there was a network error" : "unhandled system error";
+}
+
+/* NCCL: communicators */
+
+int ncclGetVersion(int *version) { *version = 23007; return 0; }
+
+int ncclGetUniqueId(UniqueId *id) {
+    static _Atomic int serial;
+    snprintf(id->path, sizeof id->path, "comm-%d-%d", getpid(), serial++);
+    return 0;
+}
+
+int ncclCommInitRank(Comm **comm, int size, UniqueId id, int rank) {
+    if (size > MAX_RANKS) return NCCL_INVALID_ARGUMENT;
+    int file = open(id.path, O_RDWR | O_CREAT, 0600);
+    Shared *shared = MAP_FAILED;
+    if (!ftruncate(file, sizeof *shared)) shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    close(file);
+    if (shared == MAP_FAILED) return NCCL_SYSTEM_ERROR;
+    *comm = malloc(sizeof(Comm));
+    **comm = (Comm){.id = id, .rank = rank, .size = size, .shared = shared};
+    barrier(*comm);
+    return 0;
+}
+int ncclCommInitRankConfig(Comm **comm, int size, UniqueId id, int rank) { return ncclCommInitRank(comm, size, id, rank); }
+
+/* Ranks keep the parent's order, whatever the key. A negative color joins no communicator. */
+int ncclCommSplit(Comm *parent, int color, int key, Comm **comm) {
+    int size = 0, rank = 0;
+    UniqueId id;
+    synchronize(enqueued);
+    parent->shared->colors[parent->rank] = color;
+    barrier(parent);
+    for (int other = 0; other < parent->size; other++) {
+        if (parent->shared->colors[other] != color) continue;
+        size++;
+        rank += other < parent->rank;
+    }
+    barrier(parent); /* The next split overwrites the colors. */
+    snprintf(id.path, sizeof id.path, "%.90s-%d-%d", parent->id.path, parent->splits++, color);
+    *comm = NULL;
+    return color < 0 ? 0 : ncclCommInitRank(comm, size, id, rank);
+}
+
+int ncclCommCount(Comm *comm, int *size) { *size = comm->size; return 0; }
+int ncclCommUserRank(Comm *comm, int *rank) { *rank = comm->rank; return 0; }
+int ncclCommAbort(Comm *comm) { comm->is_aborted = 1; return 0; }
+int ncclCommFinalize(void) { return synchronize(enqueued); }
+NO_OP(ncclCommDestroy)
+NO_OP(ncclCommRegister)
+NO_OP(ncclCommDeregister)
+
+/* NCCL: operations. Grouped ones run in order too. */
+
+NO_OP(ncclGroupStart)
+NO_OP(ncclGroupEnd)
+static int collective(Comm *comm) { return enqueue((Operation){COLLECTIVE, comm}); }
+int ncclAllReduce(void *in, void *out, size_t count, int type, int op, Comm *comm) { return collective(comm); }
+int ncclReduceScatter(void *in, void *out, size_t count, int type, int op, Comm *comm) { return collective(comm); }
+int ncclAllGather(void *in, void *out, size_t count, int type, Comm *comm) { return collective(comm); }
+int ncclBroadcast(void *in, void *out, size_t count, int type, int root, Comm *comm) { return collective(comm); }
+int ncclBcast(void *data, size_t count, int type, int root, Comm *comm) { return collective(comm); }
+int ncclSend(void *data, size_t count, int type, int peer, Comm *comm) { return enqueue((Operation){TRANSFER, comm, peer}); }
+int ncclRecv(void *data, size_t count, int type, int peer, Comm *comm) { return enqueue((Operation){TRANSFER, comm, peer}); }
