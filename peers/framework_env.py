@@ -1,0 +1,86 @@
+"""Build an environment with transformers, accelerate, Lightning and torchvision for ``tests/diagnosis``.
+
+It shares the files of the newest torch of ``torch_env.py`` through hard links. The exit status is 1 if the build fails.
+
+usage: python -m peers.framework_env
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from peers import torch_env
+from peers.torch_env import NEWEST, BuildError
+
+DIRECTORY = torch_env.CACHE / "frameworks"
+REQUIREMENTS = """
+accelerate==1.16.0 lightning==2.6.6 torchvision==0.29.2 transformers==5.27.1
+
+annotated-doc==0.0.7 annotated-types==0.8.0 anyio==4.16.0 click==8.5.1 filelock==4.7.0 fsspec==2026.9.0 h11==0.16.0
+httpcore2==2.18.2 httpx2==2.18.2 huggingface-hub==2.8.0 idna==3.22 jinja2==3.1.6 kernels==0.19.3
+lightning-utilities==0.15.3 markdown-it-py==4.4.0 markupsafe==3.0.4 mdurl==0.1.2 networkx==3.6.1 packaging==26.4
+pillow==13.0.0 psutil==7.2.2 pydantic==2.14.4 pydantic-core==2.50.5 pygments==2.21.1 pyyaml==6.0.5 regex==2026.12.23
+rich==15.0.0 safetensors==0.8.0 shellingham==1.5.4 tokenizers==0.23.3 tomlkit==0.15.3 torchmetrics==1.9.0 tqdm==4.70.2
+truststore==0.10.5 typer==0.29.5 typing-inspection==0.4.5
+"""
+"""The frameworks, then their dependencies. pip's resolver would add the CUDA wheels."""
+SMOKE_TEST = """
+import accelerate, lightning, torch, torchvision
+import torch.distributed.checkpoint, torch.distributed.fsdp, torch.distributed.pipelining, torch.distributed.run
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer
+tokens = torch.ones(1, 4, dtype=torch.long)
+GPT2LMHeadModel(GPT2Config(n_embd=8, n_layer=1, n_head=1))(tokens, labels=tokens).loss.backward()
+torchvision.transforms.CenterCrop(2)(torch.ones(3, 4, 4))
+"""
+"""Also writes the bytecode of the modules that jobs import, which are a small part of those installed."""
+ERROR_STRINGS = """
+const char *cudaGetErrorName(int code) { return "cudaErrorNoDevice"; }
+const char *cudaGetErrorString(int code) { return "no CUDA-capable device is detected"; }
+"""
+
+
+def ensure_environment() -> Path:
+    """Return the environment's interpreter, building it if needed. Raise BuildError on failure."""
+    torch_env.ensure_environment(NEWEST)
+    marker, recipe = DIRECTORY / "complete", torch_env.recipe(NEWEST) + REQUIREMENTS
+    with torch_env.build_lock(DIRECTORY.name):
+        if not marker.exists() or marker.read_text() != recipe:
+            build()
+            marker.write_text(recipe)
+    return DIRECTORY / "bin" / "python"
+
+
+def build() -> None:
+    """Replace the environment with a new one, and test it."""
+    print(f"building an environment with training frameworks at {DIRECTORY}, once", flush=True)
+    steps, python = torch_env.Steps(), str(DIRECTORY / "bin" / "python")
+    steps.run("venv creation", sys.executable, "-m", "venv", "--clear", "--without-pip", str(DIRECTORY))
+    pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--disable-pip-version-check")
+    steps.run("pip install", *pip, "--no-deps", "--no-compile", "--only-binary=:all:", *REQUIREMENTS.split())
+    # Unlike a .pth file, links keep new bytecode out of torch's environment.
+    source = torch_env.get_directory(NEWEST) / "lib"
+    shutil.copytree(source, DIRECTORY / "lib", copy_function=os.link, dirs_exist_ok=True)
+    install_error_strings(steps)
+    steps.run("smoke test and bytecode", python, "-I", "-W", "ignore", "-c", SMOKE_TEST)
+
+
+def install_error_strings(steps: torch_env.Steps) -> None:
+    """Override the CUDA stubs that must return strings.
+
+    transformers calls CUDA even without a GPU and catches the error, but torch would crash while formatting it.
+    """
+    site = next(DIRECTORY.glob("lib/python*/site-packages"))
+    source, library = site / "cuda_errors.c", site / "cuda_errors.so"
+    source.write_text(ERROR_STRINGS)
+    steps.run("CUDA error strings", "gcc", "-shared", "-fPIC", "-o", str(library), str(source))
+    (site / "cuda_errors.pth").write_text(f"import ctypes; ctypes.CDLL({str(library)!r}, ctypes.RTLD_GLOBAL)\n")
+
+
+if __name__ == "__main__":
+    try:
+        print(f"frameworks: {ensure_environment()}")
+    except (BuildError, OSError) as error:
+        sys.exit(f"no environment with training frameworks: {error}")

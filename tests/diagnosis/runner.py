@@ -1,0 +1,128 @@
+"""Runs one case under one launcher, with real interpreters."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from tests.diagnosis.corpus import HANG_TIMEOUT_SECS, OTHER_PID, PROGRAMS, Case
+from tests.diagnosis.scoring import TORCHRUN, Outcome, find_warnings
+from tests.loopback.agents import BASE, children_of, kill_all, script, start_ticks
+from tests.nccl import library
+
+MAX_RUN_SECS = 240
+REPEATED_WARNING_SECS = 3
+"""How long a job continues after an expected warning, to show whether the warning repeats."""
+
+
+def run_case(case: Case, launcher: str, python: Path, directory: Path) -> Outcome:
+    """Run the job in a new ``directory``, which keeps each node's output."""
+    directory.mkdir(parents=True)
+    environ = _build_environ(case, launcher, python, directory)
+    command = _build_command(case, launcher, python)
+    logs = [directory / f"node-{node}.log" for node in range(case.nodes)]
+    with ExitStack() as stack:
+        processes = []
+        for node, log in enumerate(logs):
+            process = subprocess.Popen(
+                [*command, f"--node-rank={node}", PROGRAMS / f"{case.program}.py"],
+                cwd=directory,
+                env=environ,
+                stdin=subprocess.DEVNULL,
+                stdout=stack.enter_context(log.open("wb")),
+                stderr=subprocess.STDOUT,
+            )
+            stack.callback(_stop, process)
+            processes.append(process)
+        _wait(case, launcher, processes, logs[0])
+        return Outcome(
+            launcher,
+            status=processes[0].poll(),
+            consoles=[_read_console(log) for log in logs],
+            was_injected=any(directory.glob("injected-*")),
+            has_finished=len(list(directory.glob("finished-*"))) == case.world_size,
+            has_dump=any(path.stat().st_size for path in directory.glob("flight-recorder-*")),
+        )
+
+
+def _build_command(case: Case, launcher: str, python: Path) -> list[str]:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    # Only `gpu` turns on the agent's health check of the devices.
+    per_node = "gpu" if case.program == "nccl" and case.gpus is None else case.world_size // case.nodes
+    options = [f"--nnodes={case.nodes}", f"--nproc-per-node={per_node}", f"--max-restarts={case.max_restarts}"]
+    options += ["--master-addr=127.0.0.1", f"--master-port={port}"]
+    if launcher == TORCHRUN:
+        return [str(python), "-m", "torch.distributed.run", *options]
+    if case.torch_timeout is None:
+        options.append(f"--hang-timeout={HANG_TIMEOUT_SECS}")
+    if case.warning and case.is_hang:
+        # Until this expires, the launcher cannot distinguish these jobs from a slow start.
+        options.append(f"--hang-startup-timeout={2 * HANG_TIMEOUT_SECS}")
+    return [script("flodl-tw"), "launch", *options]
+
+
+def _build_environ(case: Case, launcher: str, python: Path, directory: Path) -> dict[str, str]:
+    plan = {
+        "conditions": case.conditions.split(),
+        "ranks": sorted(case.injecting_ranks),
+        # A hang follows a few seconds of normal progress.
+        "step": 25 if case.is_hang else 5,
+        "steps": case.steps,
+        # torchrun has no --hang-timeout, so its users set torch's timeout.
+        "torch_timeout": case.torch_timeout or (HANG_TIMEOUT_SECS if launcher == TORCHRUN else None),
+        "record": launcher == TORCHRUN,
+        "other_pid": OTHER_PID,
+    }
+    environ = BASE | {
+        "DIAGNOSIS_PLAN": json.dumps(plan),
+        "GLOO_SOCKET_IFNAME": "lo",
+        "HF_HUB_OFFLINE": "1",
+        "HOME": str(directory),
+        "OMP_NUM_THREADS": "1",
+        "PYTHON_EXEC": str(python),
+    }
+    if case.program == "nccl":
+        environ |= library.get_environ(directory, case.gpus or case.world_size)
+        tools = (PROGRAMS.with_name("bin"), Path(sys.executable).parent, BASE["PATH"])
+        environ["PATH"] = os.pathsep.join(map(str, tools))
+        # By default, the watchdog can wait a minute for dumps before it aborts.
+        environ["TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"] = "2000"
+    return environ
+
+
+def _read_console(log: Path) -> str:
+    """Return a node's output without directory names, which could match a cause."""
+    return log.read_text(errors="replace").replace(str(log.parent), ".").replace(f"{PROGRAMS}/", "")
+
+
+def _wait(case: Case, launcher: str, processes: list[subprocess.Popen], log: Path) -> None:
+    # torchrun gives ranks 30 s to exit before it prints its summary.
+    max_wait_secs = case.max_wait_secs + (30 if launcher == TORCHRUN else 0)
+    deadline = time.monotonic() + MAX_RUN_SECS
+    while time.monotonic() < deadline and any(process.poll() is None for process in processes):
+        if case.cause and any(log.parent.glob("injected-*")):
+            secs = REPEATED_WARNING_SECS if find_warnings(case, _read_console(log)) else max_wait_secs
+            deadline = min(deadline, time.monotonic() + secs)
+        time.sleep(0.1)
+
+
+def _stop(process: subprocess.Popen) -> None:
+    """Stop a launcher that is still running, and its descendants."""
+    if process.poll() is not None:
+        return
+    pids = [process.pid]
+    for pid in pids:
+        pids.extend(children_of(pid))
+    started = {pid: start_ticks(pid) for pid in pids}
+    process.terminate()
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(3)
+    kill_all(started)
+    process.wait()
