@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 PINNED := --require-hashes --constraint constraints.txt
 # Print the runtime dependencies, one per line.
-NEEDS := $(PYTHON) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")'
+NEEDS := $(PYTHON) peers/requirements.py
 
 # Without bytecode caches, every worker and every child process compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest --dist loadscope
 TRACED := $(addprefix tests/,core channels controller coordinator logs)
 STATE_MACHINES := $(shell find $(TRACED) -name 'test_*machine.py')
 
-.PHONY: unit test test-unit test-loopback test-torch fuzz demo docs check peers torch-env torch flodl-build flodl trial bench figures constraints audit dist clean
+.PHONY: unit test test-unit test-loopback test-torch fuzz demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
 
 # Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
@@ -65,6 +65,13 @@ torch-env: $(VENV)/ready
 torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/torch
 
+# Test the wheel on conda-forge's Python. TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.
+environments:
+	$(MAKE) --jobs=2 --keep-going --output-sync=target --no-print-directory environment-lowest environment-newest
+
+environment-lowest environment-newest: environment-%:
+	$(PYTHON) -m peers.environments $* $(TESTS)
+
 # Build fdl and examples/flodl into the cache. The first build takes several minutes.
 flodl-build: $(VENV)/ready
 	$(BIN)/python peers/flodl_build.py
@@ -108,7 +115,7 @@ $(VENV)/ready: pyproject.toml constraints.txt
 # Regenerate the pins after changing dependencies, or to upgrade them.
 constraints: $(VENV)/ready
 	$(PIP) --group release
-	echo pip | $(BIN)/uv pip compile - pyproject.toml --group test --group check --universal --python-version 3.11 \
+	echo pip | $(BIN)/uv pip compile - pyproject.toml --group test --group check --universal --python-version 3.10 \
 		--upgrade --generate-hashes --no-emit-index-url --no-annotate --no-header --output-file constraints.txt
 
 # Check the pinned dependencies for known vulnerabilities.

@@ -3,7 +3,7 @@
 Each takes about a minute and 1 to 2 GB in the user's cache. ``torch_stubs.py`` replaces the CUDA libraries, which saves
 3 GB. The exit status is 1 if an environment cannot be built.
 
-usage: torch_env.py
+usage: torch_env.py [--skip-oldest]
 """
 
 from __future__ import annotations
@@ -20,11 +20,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-NEWEST = "2.15.0"
+IS_PYTHON_3_10 = sys.version_info < (3, 11)
+NEWEST = "2.14.1" if IS_PYTHON_3_10 else "2.15.0"
 OLDEST = "2.6.0" if sys.version_info < (3, 14) else "2.9.1"
 """The oldest tested release with a wheel for this Python."""
-VERSIONS = (OLDEST, NEWEST)
-DEPENDENCIES = ("typing-extensions==4.16.0", "numpy==2.4.6", "sympy==1.13.1", "mpmath==1.3.0")
+LEGACY = "2.1.2"
+"""A release with the older store protocol, which only the end-to-end tests use."""
+VERSIONS = (LEGACY, OLDEST, NEWEST) if IS_PYTHON_3_10 else (OLDEST, NEWEST)
+DEPENDENCIES = (
+    "typing-extensions==4.16.0",
+    *(("numpy==1.26.4", "packaging==24.2") if IS_PYTHON_3_10 else ("numpy==2.4.6",)),
+    *("sympy==1.13.1", "mpmath==1.3.0"),
+)
 """The packages that DDP imports. Others, such as triton and the CUDA wheels, are omitted."""
 STUBS = Path(__file__).resolve().parent / "torch_stubs.py"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "flodl-tw")
@@ -154,10 +161,12 @@ class Steps:
         print(f"  {label}: {time.monotonic() - started_at:.0f} s", flush=True)
 
 
-def main() -> int:
+def main(*, skip_oldest: bool = False) -> int:
     """Build each environment. Return 1 if any build fails."""
     status = 0
     for version in VERSIONS:
+        if skip_oldest and version == OLDEST:
+            continue
         try:
             print(f"torch {version}: {ensure_environment(version)}", flush=True)
         except (BuildError, OSError) as error:
@@ -167,4 +176,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(skip_oldest="--skip-oldest" in sys.argv))

@@ -1,0 +1,91 @@
+"""Test the built wheel on conda-forge's Python: 3.10 with the lowest dependencies, and 3.14 with the newest.
+
+The environments are kept in the user's cache. The tests run outside the checkout.
+
+usage: python -m peers.environments lowest|newest [PYTEST_ARGUMENT ...]
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from peers.requirements import ROOT, read_requirements
+from peers.torch_env import CACHE
+
+PYTHONS = {"lowest": "3.10", "newest": "3.14"}
+NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_trial_temp*", "dist", "target", "flodl_tw")
+TIMEOUT_SECS = 3600
+
+
+class Environment:
+    """A conda environment, and the directory in which its commands run."""
+
+    def __init__(self, name: str, directory: Path) -> None:
+        self._name, self._directory = name, directory
+        self._prefix = CACHE / name / f"python-{PYTHONS[name]}"
+        self._python = self._prefix / "bin" / "python"
+
+    def install(self) -> None:
+        """Create or update the environment, and install a new wheel in it."""
+        if not (self._prefix / "complete").exists():
+            shutil.rmtree(self._prefix, ignore_errors=True)
+            options = ("--quiet", "--yes", "--override-channels", "--channel=conda-forge", f"--prefix={self._prefix}")
+            self._run("micromamba", "create", *options, f"python={PYTHONS[self._name]}", "pip>=25.1")
+            (self._prefix / "complete").touch()
+        pip = (self._python, "-m", "pip", "--quiet", "--disable-pip-version-check")
+        install = (*pip, "install", "--root-user-action=ignore", "--no-warn-script-location")
+        requirements = read_requirements()
+        if self._name == "lowest":
+            requirements = [each.replace(">=", "==") for each in requirements]
+        self._run(*install, "--upgrade", "--upgrade-strategy=eager", "--group=test", *requirements)
+        self._run(*pip, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir=dist", ROOT)
+        self._run(*install, "--no-deps", "--force-reinstall", *self._directory.glob("dist/*.whl"))
+        # Some tests read the package's source from beside their own directory.
+        package = self._prefix / "lib" / f"python{PYTHONS[self._name]}" / "site-packages" / "flodl_tw"
+        (self._directory / "flodl_tw").symlink_to(package)
+
+    def test(self, arguments: list[str]) -> None:
+        """Run pytest with ``arguments``, or else run the end-to-end and unit tests."""
+        # The torch environments belong to one Python, so they need their own cache.
+        environ = {"XDG_CACHE_HOME": str(self._prefix.parent)}
+        self._run(self._python, "peers/torch_env.py", *(() if arguments else ("--skip-oldest",)), **environ)
+        pytest = (self._python, "-m", "pytest", "--dist=loadscope")
+        if arguments:
+            self._run(*pytest, *arguments, **environ)
+        else:
+            self._run(*pytest, "-rsf", "tests/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
+            self._run(*pytest, *(f"--ignore=tests/{name}" for name in ("loopback", "torch", "flodl")), **environ)
+
+    def _run(self, *command: str | Path, **variables: str) -> None:
+        environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+        environ |= {"PYTHONNOUSERSITE": "1", **variables}
+        subprocess.run(command, cwd=self._directory, env=environ, check=True, timeout=TIMEOUT_SECS)
+
+
+def main(name: str = "", *arguments: str) -> str | None:
+    """Return an error message, or None if the tests pass."""
+    if name not in PYTHONS:
+        return f"{name!r} is not an environment; choose {' or '.join(PYTHONS)}"
+    if shutil.which("micromamba") is None:
+        return "micromamba was not found; install it to test on conda-forge's Python"
+    (CACHE / name).mkdir(parents=True, exist_ok=True)
+    with (CACHE / name / "lock").open("w") as lock, tempfile.TemporaryDirectory(prefix="flodl-tw-") as directory:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        shutil.copytree(ROOT, directory, ignore=shutil.ignore_patterns(*NOT_COPIED), dirs_exist_ok=True)
+        environment = Environment(name, Path(directory))
+        try:
+            environment.install()
+            environment.test(list(arguments))
+        except subprocess.SubprocessError as error:
+            return f"the {name} environment failed: {error}"
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
