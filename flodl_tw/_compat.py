@@ -60,6 +60,7 @@ RENAMED: Final[dict[str, str]] = {
     "limits:MAX_UNREAD_HERE": "limits:MAX_UNREAD_LOCAL",
     "limits:MAX_UNSENT_HERE": "limits:MAX_UNSENT_LOCAL",
     "limits:MOST_PIPES": "limits:MAX_PIPES",
+    "limits:STOP_GRACE": "limits:SHUTDOWN_SECS",
     "limits:YOUNG": "limits:EVICTION_GRACE",
     "limits:YOUNG_FACTOR": "limits:EVICTION_GRACE_FACTOR",
     "sockets:bear_pauses": "net.sockets:disable_user_timeout",

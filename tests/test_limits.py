@@ -91,7 +91,7 @@ class TestLimits(unittest.TestCase):
                 self.assertEqual(getattr(Limits.at(7.0), field.name), 7 * getattr(Limits(), field.name))
 
     def test_grace_periods_and_size_limits(self) -> None:
-        self.assertEqual((limits.CLOSE_GRACE, limits.STOP_GRACE, limits.EVICTION_GRACE), (2.0, 2.0, 1.0))
+        self.assertEqual((limits.CLOSE_GRACE, limits.SHUTDOWN_SECS, limits.EVICTION_GRACE), (2.0, 2.0, 1.0))
         self.assertEqual((limits.EVICTION_GRACE_FACTOR, limits.BACKLOG), (8, 4096))
         self.assertEqual((limits.MAX_START_LINE, limits.MAX_HEAD, limits.MAX_BODY), (2048, 16384, 4096))
         self.assertEqual((limits.MAX_CHECK_BODY, limits.MAX_REASON_BYTES), (65536, 512))

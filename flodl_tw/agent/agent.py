@@ -27,16 +27,16 @@ from flodl_tw.agent.console import format_log_line, overwrite_line
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.health import HealthChecker, UnhealthyError
 from flodl_tw.agent.hooks import AgentHooks
+from flodl_tw.agent.join_status import JoinProgress, fetch_window_state
 from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
 from flodl_tw.agent.outcome import CLEAN, Outcome, aborted, closed_silently, rejected, stopped, transient
-from flodl_tw.agent.progress import JoinProgress, fetch_window_state
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.tunnel import Tunnel
 from flodl_tw.agent.worker_group import WorkerGroup
 from flodl_tw.agent.workers.environment import find_overridden_variables, predict_rank_environ
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.log_files import LogFiles
-from flodl_tw.agent.workers.model_probe import PROBE_SECS, PROBE_VARIABLE, SignatureReader
+from flodl_tw.agent.workers.model_signature import PROBE_SECS, PROBE_VARIABLE, SignatureReader
 from flodl_tw.agent.workers.processes import Children
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from flodl_tw.agent.gpu.devices import Device, DeviceSelection
 from flodl_tw.agent.gpu.visibility import GpuView
-from flodl_tw.agent.workers.model_probe import PROBE_VARIABLE
+from flodl_tw.agent.workers.model_signature import PROBE_VARIABLE
 from flodl_tw.config import command_options as opt
 from flodl_tw.config import shared_options as shared
 from flodl_tw.config.reader import OptionReader, parse_value

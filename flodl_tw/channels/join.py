@@ -135,9 +135,11 @@ class JoinProtocol(FramedProtocol):
         envelope = world.envelope_hex(member, ranks, *address)
         self._send(self._salt, WorldFormed(envelope, world.relay_spec_hex(member, ranks, *address)))
 
-    def send_round(self, message: ExtensionFrame) -> None:
+    def send_extension(self, message: ExtensionFrame) -> None:
         """Send a flodl-tw extension message, such as RoundEnded. The host must have announced support for it."""
         send(self.peeker.transport, encode_extension(self._salt, self.version, message))
+
+    send_round = send_extension  # The released name.
 
     def send_abort(self, reason: str) -> None:
         if self in self._factory.uploads:
@@ -293,7 +295,7 @@ class JoinProtocol(FramedProtocol):
         elif isinstance(message, OutputChunk):
             self._factory.controller.output.record(member, message)
         else:
-            self.run.handle_round_frame(member, message)
+            self.run.handle_extension(member, message)
 
     def _handle_heartbeat(self) -> None:
         self._factory.final_heartbeats.stop(self)

@@ -19,15 +19,15 @@ from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.core.tokens import TOKEN_VARIABLE
 
 if TYPE_CHECKING:
+    from flodl_tw.agent.gpu.detection import GpuProbe
     from flodl_tw.agent.gpu.devices import DeviceSelection
-    from flodl_tw.agent.gpu.probe import GpuProbe
     from flodl_tw.agent.settings import AgentSettings
     from flodl_tw.config.join_block import JoinFile
 
 
 def _start_probe(options: OptionReader, environ: Mapping[str, str]) -> GpuProbe | None:
     """Start GPU detection, unless the ranks are CPU-only and so must not wait for a driver."""
-    from flodl_tw.agent.gpu.probe import GpuProbe
+    from flodl_tw.agent.gpu.detection import GpuProbe
 
     return None if options[opt.NPROC] is not None and options[opt.DEVICES] is None else GpuProbe(environ)
 
@@ -112,9 +112,9 @@ def join(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
 
 def join_from_launcher(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     """Run ``flodl-tw-agent``: join with the settings that a launcher put in the environment."""
+    from flodl_tw.agent.gpu.detection import GpuProbe
     from flodl_tw.agent.gpu.devices import select_by_index
     from flodl_tw.agent.gpu.nccl import find_program_nccl
-    from flodl_tw.agent.gpu.probe import GpuProbe
     from flodl_tw.agent.settings import find_program, read_agent_settings
     from flodl_tw.config.bootstrap import PROBE_VARIABLE, read_bootstrap
     from flodl_tw.core.environ import BOOTSTRAP_VARIABLE

@@ -53,7 +53,7 @@ class AgentRequests:
             link = run.links.get(member)
             if link is None or run.round is None or not run.round.has_assigned(member):
                 raise AgentRequestError("the host is not connected to a running round")
-            link.send_round(request)
+            link.send_extension(request)
             await complete
             return bytes(data)
         finally:

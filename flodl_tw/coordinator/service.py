@@ -12,7 +12,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from flodl_tw.agent.workers.guarded_process import KILL_SECS, GuardedProcess
-from flodl_tw.agent.workers.model_probe import PROBE_VARIABLE, SignatureReader
+from flodl_tw.agent.workers.model_signature import PROBE_VARIABLE, SignatureReader
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.controller.controller import Controller
 from flodl_tw.coordinator.replay import LOOPBACK

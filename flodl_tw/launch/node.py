@@ -24,7 +24,7 @@ from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.launch.host_name import NameReservation, add_suffix
 from flodl_tw.launch.registration import Registration
 from flodl_tw.launch.rendezvous import Rendezvous
-from flodl_tw.limits import STOP_GRACE
+from flodl_tw.limits import SHUTDOWN_SECS
 from flodl_tw.logs.notices import log_notice
 from flodl_tw.net import sockets
 from flodl_tw.net.peer_uid import is_local_address
@@ -89,7 +89,7 @@ class LocalController(AgentHooks):
         """Let the controller record the result, once the agents in this process have finished."""
         assert self.server is not None
         with suppress(defer.TimeoutError):
-            await self.server.when_over().addTimeout(STOP_GRACE, self._clock)
+            await self.server.when_over().addTimeout(SHUTDOWN_SECS, self._clock)
 
     async def stop(self) -> None:
         if self.server is not None:

@@ -13,9 +13,9 @@ from typing import Final
 
 from flodl_tw.agent.console import format_log_line
 from flodl_tw.agent.gpu.advice import check_device_order
+from flodl_tw.agent.gpu.detection import GpuProbe
 from flodl_tw.agent.gpu.devices import CUDA_VARIABLE, HIDES_ALL, HIP_VARIABLE, Device, DeviceSelection, select_devices
 from flodl_tw.agent.gpu.numa import find_local_cpus, get_usable_cpus
-from flodl_tw.agent.gpu.probe import GpuProbe
 from flodl_tw.agent.gpu.visibility import distribute_devices
 from flodl_tw.agent.workers.rank_setup import RankSetup
 from flodl_tw.config import launch_options as opt

@@ -8,18 +8,28 @@ import fcntl
 import os
 import select
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Final, TextIO, cast
 
-from twisted.logger import FileLogObserver, ILogObserver, Logger
+from twisted.logger import (
+    FileLogObserver,
+    ILogObserver,
+    LogEvent,
+    Logger,
+    LogLevel,
+    eventAsText,
+    formatEventAsClassicLogText,
+)
 from twisted.python.usage import Options
 
 from flodl_tw.core.errors import SettingError
+from flodl_tw.core.status.json_log import format_event_line, format_json_line
+from flodl_tw.core.tokens import redact_known_tokens
 from flodl_tw.logs.appender import Appender
-from flodl_tw.logs.formatters import format_json, format_text
 from flodl_tw.util.io_thread import FileIoExecutor, create_io_executor
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 from flodl_tw.util.reactor import IReactor
@@ -223,3 +233,20 @@ class LogOutput:
 def observer() -> ILogObserver:
     """Return the observer for ``twistd --logger``."""
     return _outputs[-1].observer()
+
+
+def format_text(event: LogEvent) -> str | None:
+    line = formatEventAsClassicLogText(event)
+    return None if line is None else redact_known_tokens(line)
+
+
+def format_json(event: LogEvent) -> str | None:
+    """Format a Twisted log event as one JSON line, or as one line per run event in its ``happened`` field."""
+    if run_events := event.get("happened"):
+        return "".join(format_event_line(run_event) + "\n" for run_event in run_events)
+    text = eventAsText(event, includeTimestamp=False, includeSystem=False)
+    if not text:
+        return None
+    level = event.get("log_level") or LogLevel.info
+    at, logger = event.get("log_time") or time.time(), event.get("log_namespace") or "-"
+    return format_json_line(at, level.name, logger, text) + "\n"

@@ -11,6 +11,8 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric, SummaryMetricFamily
 from prometheus_client.openmetrics import exposition as openmetrics
 from prometheus_client.registry import Collector
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import LoopingCall
 
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
@@ -26,7 +28,6 @@ from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.util.timers import CaughtErrors
-from flodl_tw.web.loop_lag import LoopLag
 
 PLAIN_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 PROCESS_METRIC_HELP: Final = {
@@ -36,6 +37,7 @@ PROCESS_METRIC_HELP: Final = {
     "flodl_process_max_fds": "File descriptor limit. Raise it with ulimit -n or LimitNOFILE.",
     "flodl_process_start_time_seconds": "Start time of the controller. A change indicates a restart.",
 }
+LAG_INTERVAL_SECS: Final = 1.0
 
 
 class Metrics:
@@ -242,3 +244,26 @@ def _build_labelled(
 
 _gauges = partial(_build_labelled, GaugeMetricFamily)
 _counters = partial(_build_labelled, CounterMetricFamily)
+
+
+class LoopLag:
+    """Sums the delays of a one-second timer, from construction until ``stop``."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self.samples = 0
+        self.total_lag_secs = 0.0
+        self._clock = clock
+        self._due = clock.seconds() + LAG_INTERVAL_SECS
+        self._timer = LoopingCall.withCount(self._sample)
+        self._timer.clock = clock
+        self._timer.start(LAG_INTERVAL_SECS, now=False)
+
+    def stop(self) -> None:
+        if self._timer.running:
+            self._timer.stop()
+
+    def _sample(self, count: int) -> None:
+        """Record the delay. ``count`` is the number of intervals since the last call."""
+        self.samples += 1
+        self.total_lag_secs += max(0.0, self._clock.seconds() - self._due)
+        self._due += count * LAG_INTERVAL_SECS

@@ -8,7 +8,7 @@ from typing import Any
 from twisted.logger import Logger, LogLevel
 
 from flodl_tw.core.tokens import parse_token
-from flodl_tw.logs.formatters import format_json, format_text
+from flodl_tw.logs.observers import format_json, format_text
 from flodl_tw.testing import ClockedController, make_hello
 from tests.in_memory import TOKEN, InMemoryTestCase, join_hosts, window
 

@@ -28,7 +28,7 @@ from flodl_tw.core.wire.framing import CONTROL_MAGIC, DATA_MAGIC, RENDEZVOUS_MAG
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.forwarding.splice_proxy import SpliceContext, SplicedConnection
-from flodl_tw.limits import STOP_GRACE, Limits
+from flodl_tw.limits import SHUTDOWN_SECS, Limits
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.mux.peeker import IChannel, Peeker
 from flodl_tw.net import sockets
@@ -808,7 +808,7 @@ class UnavailableBackendTests(ProcessTestCase):
         controller.state()
         started_at = time.monotonic()
         self.assertEqual(controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started_at, STOP_GRACE + SLACK_SECS)
+        self.assertLess(time.monotonic() - started_at, SHUTDOWN_SECS + SLACK_SECS)
 
     def test_channel_without_a_backend_is_closed_and_the_log_names_it(self) -> None:
         controller = self.start("--rendezvous", "off")
@@ -838,7 +838,7 @@ class ShutdownTests(ProcessTestCase):
             self.addCleanup(end.close)
         started_at = time.monotonic()
         self.assertEqual(forwarder.controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started_at, STOP_GRACE + SLACK_SECS)
+        self.assertLess(time.monotonic() - started_at, SHUTDOWN_SECS + SLACK_SECS)
         self.assert_no_traceback(forwarder.controller)
         for end in idle:
             self.assertTrue(is_closed_by_peer(end))

@@ -14,7 +14,7 @@ from typing import Any
 
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.messages import Abort, WorldFormed
-from flodl_tw.limits import STOP_GRACE
+from flodl_tw.limits import SHUTDOWN_SECS
 from tests.core.store.queries import HELLO, i64, many, q, text
 from tests.loopback.agents import PYTHON, AgentTestCase
 from tests.loopback.process import (
@@ -257,7 +257,7 @@ class LifecycleTests(StoreTestCase):
         until(lambda: self.store_status(controller)["keys"] == 1, "a key")
         started = time.monotonic()
         self.assertEqual(controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started, STOP_GRACE + SLACK_SECS)
+        self.assertLess(time.monotonic() - started, SHUTDOWN_SECS + SLACK_SECS)
         self.assertTrue(is_closed_by_peer(waiting.socket))
 
     def test_disabled_store_refuses_clients(self) -> None:

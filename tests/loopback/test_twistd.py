@@ -8,7 +8,7 @@ import socket
 import time
 
 from flodl_tw.core.wire.messages import Abort, Accept, WorldFormed
-from flodl_tw.limits import STOP_GRACE
+from flodl_tw.limits import SHUTDOWN_SECS
 from flodl_tw.testing import make_hello
 from tests.loopback.process import (
     LOOPBACK,
@@ -245,7 +245,7 @@ class SignalTests(ProcessTestCase):
                 self.assertEqual(controller.wait(), -number)
                 durations.append(time.monotonic() - started)
         # Shutdown did not wait for the grace period.
-        self.assertLess(min(durations), STOP_GRACE)
+        self.assertLess(min(durations), SHUTDOWN_SECS)
 
     def test_sigusr1_and_sigusr2_are_ignored(self) -> None:
         controller = self.start("--min-rank-start", "8")
@@ -274,7 +274,7 @@ class SignalTests(ProcessTestCase):
 
     def test_idle_clients_do_not_delay_shutdown(self) -> None:
         # Retry because load causes occasional delays, while a grace period would delay every attempt.
-        self.assertTrue(any(self.time_shutdown_with_idle_clients() < STOP_GRACE for _ in range(3)))
+        self.assertTrue(any(self.time_shutdown_with_idle_clients() < SHUTDOWN_SECS for _ in range(3)))
 
     def test_stalled_peers_do_not_block_shutdown(self) -> None:
         controller = self.start("--min-rank-start", "99999", scale=NO_TIMEOUT_SCALE)
@@ -293,7 +293,7 @@ class SignalTests(ProcessTestCase):
         controller.send_signal(signal.SIGTERM)
         self.assertEqual(controller.wait(), -signal.SIGTERM)
         # Only the grace period can end the wait, since all other timeouts are scaled by 100.
-        self.assertLess(time.monotonic() - started, STOP_GRACE + SLACK_SECS)
+        self.assertLess(time.monotonic() - started, SHUTDOWN_SECS + SLACK_SECS)
         self.assert_aborted(hosts[0], "controller.*stopped")
 
     def test_second_signal_during_shutdown_is_ignored(self) -> None:
@@ -313,4 +313,4 @@ class SignalTests(ProcessTestCase):
         # Shutdown has started and is waiting for the stalled client.
         controller.send_signal(signal.SIGTERM)
         self.assertEqual(controller.wait(), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started, STOP_GRACE + SLACK_SECS)
+        self.assertLess(time.monotonic() - started, SHUTDOWN_SECS + SLACK_SECS)

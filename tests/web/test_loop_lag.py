@@ -6,7 +6,7 @@ import unittest
 
 from twisted.internet.task import Clock
 
-from flodl_tw.web.loop_lag import LoopLag
+from flodl_tw.web.metrics import LoopLag
 
 
 class LoopLagTests(unittest.TestCase):

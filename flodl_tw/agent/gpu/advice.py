@@ -7,8 +7,8 @@ import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from flodl_tw.agent.gpu.detection import AMD, AMD_SMI, NVIDIA
 from flodl_tw.agent.gpu.devices import CUDA_VARIABLE, HIDES_ALL, HIP_VARIABLE, Inventory
-from flodl_tw.agent.gpu.probe import AMD, AMD_SMI, NVIDIA
 
 
 def check_hidden_gpus(nproc: int, environ: Mapping[str, str], dev: Path = Path("/dev")) -> Iterator[str]:

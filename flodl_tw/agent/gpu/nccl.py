@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from typing import Final
 
-from flodl_tw.agent.gpu.probe import Tool, installed_nccl
+from flodl_tw.agent.gpu.detection import Tool, installed_nccl
 
 QUERY_SECS: Final = 10.0
 _PRINT_PATH: Final = "import sys; print(); print(*sys.path, sep=':')"

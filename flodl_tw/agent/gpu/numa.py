@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from flodl_tw.agent.gpu.probe import NVIDIA, TOOL_TIMEOUT_SECS, Tool
+from flodl_tw.agent.gpu.detection import NVIDIA, TOOL_TIMEOUT_SECS, Tool
 
 PCI_DEVICES: Final = Path("/sys/bus/pci/devices")
 

@@ -96,10 +96,10 @@ class HostSession:
     def send_world(self, world: World, member: Member, ranks: range) -> None:
         if self.connection is not None:
             if self.state.lease_secs:
-                self.connection.send_round(Lease(world.round, self.state.lease_secs))
+                self.connection.send_extension(Lease(world.round, self.state.lease_secs))
             self.connection.send_world(world, member, ranks)
 
-    def send_round(self, message: ExtensionFrame) -> None:
+    def send_extension(self, message: ExtensionFrame) -> None:
         if isinstance(message, RoundEnded) and self.state.lease_secs:
             self.state.round_ended = message
             self._owner.request_save()
@@ -142,7 +142,7 @@ class HostSession:
         elif self.member is not None:
             self._owner.publish(self.run.run_id, events.HostResumed(self.state.host, away_secs))
             if self._saved_round_ended is not None:
-                connection.send_round(self._saved_round_ended)
+                connection.send_extension(self._saved_round_ended)
             elif round_ is not None and round_.has_assigned(self.member):
                 self.send_world(round_.world, self.member, round_.members[self.member])
 
@@ -243,4 +243,4 @@ class HostSession:
 
     def _send(self, message: ExtensionFrame) -> None:
         if self.connection is not None:
-            self.connection.send_round(message)
+            self.connection.send_extension(message)

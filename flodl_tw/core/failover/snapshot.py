@@ -8,8 +8,7 @@ from copy import deepcopy
 from dataclasses import replace
 
 from flodl_tw.core.failover.record import MemberRecord, RunRecord
-from flodl_tw.core.membership.digest import compute_digest
-from flodl_tw.core.membership.world import World
+from flodl_tw.core.membership.world import World, compute_digest
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.state import MAX_ROUND_HISTORY, RunState

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final, TypeVar, cast
 
-from flodl_tw.core.formatting import format_count, format_fraction
+from flodl_tw.core.formatting import format_count, format_fraction, join_truncated
 from flodl_tw.core.membership.constraints import (
     CONSTRAINTS,
     DATASET_CONSTRAINT,
     MODEL_CONSTRAINT,
+    NCCL_CONSTRAINT,
     VERSION_CONSTRAINT,
     Constraint,
     Offer,
@@ -27,6 +28,9 @@ from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 T = TypeVar("T")
 MAX_DEVICES: Final = 256
 MAX_LABELS: Final = 256
+FIRST_STRICT_NCCL: Final = (2, 23, 4)
+"""From this release on, NCCL requires identical versions."""
+MAX_LISTED: Final = 4
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -390,3 +394,20 @@ CHECKS: Final[tuple[Check, ...]] = (
     check_capacity,
 )
 """The first failing check determines the refusal. Problems that a host cannot fix itself come last."""
+
+
+def describe_patch_mismatch(ledger: Ledger) -> str | None:
+    """List the world's hosts by NCCL version, rarest first, or return None if NCCL accepts the mix."""
+    if ledger.expected(NCCL_CONSTRAINT) is None:
+        return None
+    hosts: dict[tuple[int, int, int], list[str]] = {}
+    for member in ledger.world():
+        version = member.offer.hello.nccl_version
+        # Patch 0 comes from --nccl-version MAJOR.MINOR, and means unknown.
+        if version is not None and version[2]:
+            hosts.setdefault(version, []).append(repr(member.host))
+    if len(hosts) < 2 or max(hosts) < FIRST_STRICT_NCCL:
+        return None
+    groups = sorted(hosts.items(), key=lambda group: len(group[1]))
+    parts = [f"{quote_value(version)} on {join_truncated(names, MAX_LISTED)}" for version, names in groups]
+    return join_truncated(parts, MAX_LISTED, "; ")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -13,6 +14,7 @@ from flodl_tw.core.membership.roster import RosterLayout
 
 FRAME_CEILING: Final = 1 << 30
 """The default maximum size of a relayed frame, in bytes."""
+DIGEST_LENGTH: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,3 +164,8 @@ class World:
             "frame_ceiling_bytes": relay.frame_ceiling,
         }
         return encode_json(spec).encode().hex()
+
+
+def compute_digest(run_id: str, number: int, assignments: Iterable[tuple[Member, range]]) -> str:
+    hosts = "".join(f"{member.host}\n{ranks.start} {len(ranks)}\n" for member, ranks in assignments)
+    return hashlib.sha256(f"{run_id}\n{number}\n{hosts}".encode()).hexdigest()[:DIGEST_LENGTH]

@@ -22,7 +22,7 @@ class ControlLink(Protocol):
     def send_world(self, world: World, member: Member, ranks: range) -> None:
         """Send WorldFormed, after which the host may send RankExited."""
 
-    def send_round(self, message: ExtensionFrame) -> None:
+    def send_extension(self, message: ExtensionFrame) -> None:
         """Send a flodl-tw extension message, such as RoundEnded. The host must have announced support for it."""
 
     def send_abort(self, reason: str) -> None:

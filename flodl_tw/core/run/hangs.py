@@ -185,7 +185,7 @@ class HangDetector:
     def _broadcast(self, message: LocateRanks | HangDeclared) -> None:
         for member in self._round.members:
             if member in self._links and Feature.PROGRESS in member.offer.options.features:
-                self._links[member].send_round(message)
+                self._links[member].send_extension(message)
 
 
 def _add_location(stall: ProgressStalled, locations: dict[int, RankLocation]) -> ProgressStalled:

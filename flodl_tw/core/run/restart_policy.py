@@ -9,11 +9,10 @@ from typing import Final
 
 from flodl_tw.core.formatting import format_count, join_truncated
 from flodl_tw.core.membership.constraints import RUN_ID_CONSTRAINT
-from flodl_tw.core.membership.digest import compute_digest
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.quarantine import MAX_QUARANTINED, QuarantineEntry
 from flodl_tw.core.membership.rank_multiple import count_usable_ranks, find_surplus
-from flodl_tw.core.membership.world import World
+from flodl_tw.core.membership.world import World, compute_digest
 from flodl_tw.core.run import events
 from flodl_tw.core.run.coordinator import CoordinatorState
 from flodl_tw.core.run.failure import FailureKind, RunFailure, format_earlier_cause

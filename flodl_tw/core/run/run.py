@@ -9,8 +9,7 @@ from typing import Final
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.errors import ViolationError
 from flodl_tw.core.membership.constraints import Offer
-from flodl_tw.core.membership.ledger import Member
-from flodl_tw.core.membership.nccl_versions import describe_patch_mismatch
+from flodl_tw.core.membership.ledger import Member, describe_patch_mismatch
 from flodl_tw.core.membership.quarantine import Quarantine, QuarantineEntry
 from flodl_tw.core.membership.window_policy import DecisionInputs, Formed, Phase
 from flodl_tw.core.membership.world import LaunchSettings
@@ -338,7 +337,7 @@ class Run:
             self.fail(round_.first_failure)
         self._schedule_evaluation()
 
-    def handle_round_frame(self, member: Member, message: ExtensionFrame) -> None:
+    def handle_extension(self, member: Member, message: ExtensionFrame) -> None:
         """Handle a host's message about restarts, torchrun or its addresses. Raise ViolationError if unexpected."""
         match message:
             case CanRestart() if self.round is not None and self.round.expects_can_restart(member):
@@ -652,7 +651,7 @@ class Run:
             if member not in round_.awaiting_result:
                 self.window.stopping[member] = now + round_.restartable[member] + secs
             reloads = reloads_code and Feature.RELOAD in member.offer.options.features
-            self.links[member].send_round(RoundEnded(ended.round, str(ended.reason), left, reloads))
+            self.links[member].send_extension(RoundEnded(ended.round, str(ended.reason), left, reloads))
         for event in (*self.rounds.apply_quarantine(round_), *self.rounds.apply_backoff(round_, now)):
             self._publish(event)
         self.window.reopen(round_.world.world_size, after_failure=round_.first_failure is not None)

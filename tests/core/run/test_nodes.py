@@ -48,15 +48,15 @@ class NodeTests(unittest.TestCase):
             self.start(1, 2)
             first = self.join("a", first_size)
             self.assertEqual((self.advance(29), self.advance(1)), ("", "a" * first_size))
-            self.job.handle_round_frame(first, CanRestart(1))
+            self.job.handle_extension(first, CanRestart(1))
             late = self.join("b", late_size, node_rank=0)
             self.join("c", node_rank=1)
             self.assertEqual(self.advance(30), "")
-            self.job.handle_round_frame(first, Ready(0))
+            self.job.handle_extension(first, Ready(0))
             world = "b" * late_size + "a" * first_size
             self.assertEqual(self.advance(), world)
             for member in (first, late):
-                self.job.handle_round_frame(member, CanRestart(1))
+                self.job.handle_extension(member, CanRestart(1))
             self.assertEqual(self.advance(100), world)
 
     def test_node_ranks_order_the_world_and_are_unique(self) -> None:

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import ClassVar
 from unittest import mock
 
-from flodl_tw.agent.gpu import probe as gpu_probe
+from flodl_tw.agent.gpu import detection
+from flodl_tw.agent.gpu.detection import NO_TOOL, PIPE_BYTES, GpuProbe, installed_nccl
 from flodl_tw.agent.gpu.devices import Gpu, Inventory
-from flodl_tw.agent.gpu.probe import NO_TOOL, PIPE_BYTES, GpuProbe, installed_nccl
 from flodl_tw.agent.gpu.smi_parsers import parse_amd, parse_amd_smi, parse_nvidia
 
 SYS_PIDFD_OPEN = 434
@@ -65,7 +65,7 @@ class ProbeTestCase(unittest.TestCase):
         self.environ = {"PATH": directory.name, "SYSTEM": os.defpath}
         self.logged: list[str] = []
         # Ignore any real tools on this machine.
-        patcher = mock.patch.object(gpu_probe, "TOOL_DIRS", ())
+        patcher = mock.patch.object(detection, "TOOL_DIRS", ())
         patcher.start()
         self.addCleanup(patcher.stop)
 
@@ -411,7 +411,7 @@ class ToolLookupTests(ProbeTestCase):
         self.create_printing_tool("nvidia-smi", H100_ROW)
         self.environ["PATH"] = "/nonexistent"
         self.assertTrue(self.inventory().has_no_tool)
-        with mock.patch.object(gpu_probe, "TOOL_DIRS", ("/nonexistent", str(self.directory))):
+        with mock.patch.object(detection, "TOOL_DIRS", ("/nonexistent", str(self.directory))):
             self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,)))
 
     def test_unrunnable_tool_counts_as_missing(self) -> None:
@@ -423,13 +423,13 @@ class ToolLookupTests(ProbeTestCase):
 class SlowToolTests(ProbeTestCase):
     def test_slow_tool_is_awaited_with_one_warning(self) -> None:
         self.create_printing_tool("nvidia-smi", H100_ROW, "exec sleep 0.5")
-        with mock.patch.object(gpu_probe, "SLOW_WARNING_SECS", 0.05):
+        with mock.patch.object(detection, "SLOW_WARNING_SECS", 0.05):
             self.assertEqual(self.inventory(60.0), Inventory("NVIDIA", (H100,)))
         (line,) = self.logged
         self.assertRegex(line, "nvidia-smi.*slow.*60 s")
 
     def test_default_timeout_and_warning_delay(self) -> None:
-        self.assertEqual((gpu_probe.TOOL_TIMEOUT_SECS, gpu_probe.SLOW_WARNING_SECS), (60.0, 5.0))
+        self.assertEqual((detection.TOOL_TIMEOUT_SECS, detection.SLOW_WARNING_SECS), (60.0, 5.0))
 
 
 class MultiVendorTests(ProbeTestCase):
