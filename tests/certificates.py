@@ -10,6 +10,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from flodl_tw.net.certificates import hash_public_key, load_certificate
+from flodl_tw.net.tls_context import _read_first_certificate
+
 
 def self_signed() -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     """Return a key and a certificate for localhost that expires in a day."""
@@ -57,3 +60,8 @@ def write_pair(folder: Path, name: str, pair: Pair) -> tuple[str, str]:
         )
     )
     return str(certificate), str(key)
+
+
+def read_pin(certificate: str) -> str:
+    """Return the ``--tls-pin`` value of the first certificate in an already validated file."""
+    return hash_public_key(load_certificate(_read_first_certificate(certificate))).hex()

@@ -36,7 +36,7 @@ from flodl_tw.agent.worker_group import WorkerGroup
 from flodl_tw.agent.workers.environment import find_overridden_variables, predict_rank_environ
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.log_files import LogFiles
-from flodl_tw.agent.workers.model_signature import PROBE_SECS, PROBE_VARIABLE, SignatureReader
+from flodl_tw.agent.workers.model_signature import PROBE_SECS, query_signature
 from flodl_tw.agent.workers.processes import Children
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT
@@ -342,19 +342,12 @@ class Agent:
 
     async def _probe_model(self) -> bytes | None:
         """Return a flodl program's model signature, for the controller to compare with the coordinator's."""
-        reader = SignatureReader()
-        environ = inheritable_environ(self.environ) | {PROBE_VARIABLE: "1"}
-        try:
-            probe = GuardedProcess(self.reactor, self.guardian, self.settings.program, environ, reader.read_line)
-        except OSError as error:
-            status = f"cannot be started: {error.strerror}"
-        else:
-            probe.terminate(PROBE_SECS)
-            await probe.ended.wait()
-            status = probe.describe_exit()
-        if reader.signature is None:
+        environ = inheritable_environ(self.environ)
+        start = partial(GuardedProcess, self.reactor, self.guardian, self.settings.program)
+        signature, status = await query_signature(lambda extra, read: start({**environ, **extra}, read), PROBE_SECS)
+        if signature is None:
             self.log(f"the program printed no model signature and {status}; joining without a model check", "warn")
-        return reader.signature
+        return signature
 
     async def _diagnose_join_failure(self, link: JoinLink, reply: LinkEvent) -> Outcome:
         if isinstance(reply, Reject):

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-
-from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.settings import AgentSettings
@@ -20,8 +16,9 @@ from flodl_tw.core.formatting import format_count, format_exit_code
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.wire.negotiation import MAX_HEALTH_CHARS
-from flodl_tw.util.process_limit import describe_process_limit, describe_spawn_error
+from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.threads import defer_to_daemon_thread
 
 
 class UnhealthyError(Exception):
@@ -67,22 +64,10 @@ class HealthChecker:
         detect = self.settings.detect_devices
         if detect is None:
             return previous
-        result: Deferred[DeviceSelection] = Deferred()
-
-        def work() -> None:
-            try:
-                self.reactor.callFromThread(result.callback, detect())
-            except (SettingError, TemporaryError) as error:
-                self.reactor.callFromThread(result.errback, UnhealthyError(str(error)))
-            except Exception:
-                self.reactor.callFromThread(result.errback, Failure())
-
         try:
-            # Unlike the reactor's pool, a daemon thread does not delay exit while a driver hangs.
-            threading.Thread(target=work, name="gpus", daemon=True).start()
-        except RuntimeError:
-            raise UnhealthyError(describe_process_limit()) from None
-        return await result
+            return await defer_to_daemon_thread(self.reactor, "gpus", detect)
+        except (SettingError, TemporaryError, OSError) as error:
+            raise UnhealthyError(str(error)) from None
 
     async def _run_command(self) -> None:
         command, timeout = self.settings.health_check, self.settings.health_check_timeout

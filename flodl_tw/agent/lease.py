@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.agent.workers.spawn import Guardian
+from flodl_tw.util.timers import PendingCall, after
 
 
 class RankLease:
@@ -20,7 +21,7 @@ class RankLease:
         self.is_held = self.has_expired = False
         self._clock, self._guardian, self._on_expiry = clock, guardian, on_expiry
         self._renewed_at = guardian.now()
-        self._timer: IDelayedCall | None = None
+        self._timer: PendingCall | None = None
 
     @property
     def secs_left(self) -> float:
@@ -40,7 +41,7 @@ class RankLease:
         self.is_held = True
         self._guardian.set_lease(self._renewed_at + self.secs)
         self._cancel_timer()
-        self._timer = self._clock.callLater(max(0, self.secs_left), self._expire)
+        self._timer = after(self._clock, max(0, self.secs_left), self._expire)
 
     def release(self) -> None:
         if self.is_held:
@@ -60,5 +61,5 @@ class RankLease:
         self._on_expiry()
 
     def _cancel_timer(self) -> None:
-        if self._timer is not None and self._timer.active():
+        if self._timer is not None:
             self._timer.cancel()

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from twisted.internet.address import IPv6Address
 from twisted.internet.defer import Deferred, DeferredQueue
 from twisted.internet.error import ConnectionDone
-from twisted.internet.interfaces import IDelayedCall, IReactorTime, ITCPTransport
+from twisted.internet.interfaces import IReactorTime, ITCPTransport
 from twisted.internet.protocol import Protocol
 from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
@@ -24,6 +24,7 @@ from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.requests import Request
 from flodl_tw.limits import CLOSE_GRACE, HEARTBEAT_SECS, Limits
 from flodl_tw.net import sockets
+from flodl_tw.util.timers import PendingCall, after, create_loop
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +53,7 @@ class JoinLink(Protocol):
         self._events: DeferredQueue[LinkEvent] = DeferredQueue()
         self._dispatch: Callable[[LinkEvent], object] = self._events.put
         self._fault: str | None = None
-        self._abort_timer: IDelayedCall | None = None
+        self._abort_timer: PendingCall | None = None
         self._heartbeat_loop: LoopingCall | None = None
         self._ready_round: int | None = None
         self.on_request: Callable[[Request], None] = lambda request: None
@@ -97,7 +98,7 @@ class JoinLink(Protocol):
     def connectionLost(self, reason: Failure = Failure(ConnectionDone())) -> None:  # noqa: B008  Twisted's signature
         self.ended = True
         self._stop_heartbeats()
-        if self._abort_timer is not None and self._abort_timer.active():
+        if self._abort_timer is not None:
             self._abort_timer.cancel()
         self.gone.callback(None)
         if self._fault is not None:
@@ -180,8 +181,7 @@ class JoinLink(Protocol):
         """Start sending heartbeats. The controller must have announced support for them."""
         if self.ended or self._abort_timer is not None or self._heartbeat_loop is not None:
             return
-        self._heartbeat_loop = LoopingCall(lambda: self.transport.write(self.talk.heartbeat()))
-        self._heartbeat_loop.clock = self._clock
+        self._heartbeat_loop = create_loop(self._clock, lambda: self.transport.write(self.talk.heartbeat()))
         self._heartbeat_loop.start(HEARTBEAT_SECS)
 
     def _stop_heartbeats(self) -> None:
@@ -194,4 +194,4 @@ class JoinLink(Protocol):
             return
         self._stop_heartbeats()
         self.transport.loseConnection()
-        self._abort_timer = self._clock.callLater(CLOSE_GRACE, self.transport.abortConnection)
+        self._abort_timer = after(self._clock, CLOSE_GRACE, self.transport.abortConnection)

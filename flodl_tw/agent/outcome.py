@@ -6,12 +6,11 @@ import signal
 from dataclasses import dataclass
 from typing import Final
 
+from flodl_tw.core.errors import PERMANENT, TRANSIENT
 from flodl_tw.core.sanitize import truncate
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, explain_silent_close, is_retryable
 
 CLEAN: Final = 0
-TRANSIENT: Final = 1
-PERMANENT: Final = 2
 SIGNAL_BASE: Final = 128
 """Shells report death by signal N as 128 + N."""
 MAX_REASON_CHARS: Final = 2000

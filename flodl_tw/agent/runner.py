@@ -13,7 +13,6 @@ from typing import Final, cast
 
 from twisted.internet import process
 from twisted.internet.defer import Deferred, gatherResults
-from twisted.internet.task import LoopingCall
 from twisted.logger import (
     FilteringLogObserver,
     ILogObserver,
@@ -36,6 +35,7 @@ from flodl_tw.net import sockets
 from flodl_tw.util.output_writer import STDERR, OutputWriter
 from flodl_tw.util.process_limit import can_start_tasks, describe_process_limit
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.timers import create_loop
 
 FLUSH_SECS: Final = 5.0
 """Stall timeout for the final output flush. After a stop signal, it also limits the total time."""
@@ -115,12 +115,10 @@ class AgentRunner:
             outcome = transient(f"cannot start {tasks} processes and threads: {describe_process_limit()}")
             self.log(outcome.text, "error")
             return [outcome] * len(self._agents)
-        restorer = LoopingCall(self._for_each_agent, Agent.restore_files)
-        restorer.clock = self._reactor
+        restorer = create_loop(self._reactor, self._for_each_agent, Agent.restore_files)
         restorer.start(RESTORE_INTERVAL_SECS, now=False)
         if os.getpid() == 1:
-            reaper = LoopingCall(_reap_orphans)
-            reaper.clock = self._reactor
+            reaper = create_loop(self._reactor, _reap_orphans)
             reaper.start(REAP_INTERVAL_SECS)
         return await gatherResults([Deferred.fromCoroutine(agent.run()) for agent in self._agents], consumeErrors=True)
 

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final
 
 from flodl_tw.agent.gpu.devices import Device, DeviceSelection
 from flodl_tw.agent.gpu.visibility import GpuView
-from flodl_tw.agent.workers.model_signature import PROBE_VARIABLE
 from flodl_tw.config import command_options as opt
 from flodl_tw.config import shared_options as shared
 from flodl_tw.config.reader import OptionReader, parse_value
 from flodl_tw.config.token_file import load_token
 from flodl_tw.core.addresses import format_endpoint, is_address
+from flodl_tw.core.environ import PROBE_VARIABLE
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value
 from flodl_tw.core.tls import ClientTls

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import Final, cast
+from typing import cast
 
 from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
@@ -18,17 +18,18 @@ from twisted.internet.interfaces import (
     IReactorTCP,
     ISSLTransport,
 )
-from twisted.internet.protocol import Factory, ServerFactory, connectionDone
+from twisted.internet.protocol import ServerFactory, connectionDone
 from twisted.python.failure import Failure
 
 from flodl_tw.agent.connector import describe_connect_error
+from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.tls import describe_tls_error
 from flodl_tw.limits import Limits
 from flodl_tw.net import sockets
+from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.proxy import ProxySide
 from flodl_tw.net.transports import MonitoredServer, send
 
-LOOPBACK: Final = "127.0.0.1"
 Connect = Callable[[IProtocolFactory], Deferred[IProtocol]]
 
 
@@ -155,8 +156,7 @@ class LocalSide(TunnelSide):
         self.transport.pauseProducing()
         self.other = ControllerSide(self.tunnel)
         self.other.other = self
-        factory = Factory.forProtocol(lambda: self.other)
-        factory.noisy = False
+        factory = QuietFactory(lambda: self.other)
         self._connecting = self.tunnel.connect(factory).addCallbacks(self._on_connected, self._on_connect_failed)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:

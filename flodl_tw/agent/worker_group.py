@@ -9,7 +9,7 @@ from signal import SIGBUS, SIGINT, SIGKILL, SIGTERM
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.visibility import GpuView, rank_view
@@ -40,6 +40,7 @@ from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.rank_errors import RankError, parse_stderr_tail
 from flodl_tw.util.process_limit import describe_spawn_error
+from flodl_tw.util.timers import PendingCall, after
 
 if TYPE_CHECKING:
     from flodl_tw.agent.warm.starter import WarmStarter
@@ -82,7 +83,7 @@ class WorkerGroup:
         """Ranks whose exception was reported before they exited."""
         self._watchers: list[TracebackWatcher] = []
         self._relay: Child | None = None
-        self._timers: list[IDelayedCall] = []
+        self._timers: list[PendingCall] = []
         self._cause: Outcome | None = None
         self._stopping = False
         self._stop_signal_count = 0
@@ -298,11 +299,11 @@ class WorkerGroup:
         others = sum(other.running for other in self._ranks)
         self.log(f"rank {rank} exited with {format_exit_code(code)}")
         if others and not code:
-            self._timers.append(self.clock.callLater(EARLY_EXIT_SECS, self._warn_early_exit, rank))
+            self._timers.append(after(self.clock, EARLY_EXIT_SECS, self._warn_early_exit, rank))
         if code and not self._stopping:
             self._cause = self._cause or rank_failed(rank, code)
         if not others and self._relay is not None and self._relay.running:
-            self._timers.append(self.clock.callLater(RELAY_SECS, self.children.stop, self._relay))
+            self._timers.append(after(self.clock, RELAY_SECS, self.children.stop, self._relay))
 
     def _report_round(self, result: Outcome | RoundEnded, warm: WarmStarter) -> Outcome | RoundEnded:
         reloads_code = isinstance(result, RoundEnded) and result.reloads_code
@@ -327,7 +328,7 @@ class WorkerGroup:
         self._input_modes.restore()
         # Under a lease, the decision may take as long as an outage.
         if self._is_awaiting_decision and not self.link.has_lease:
-            self._timers.append(self.clock.callLater(DECISION_TIMEOUT_SECS, self._maybe_finish, True))
+            self._timers.append(after(self.clock, DECISION_TIMEOUT_SECS, self._maybe_finish, True))
         elif self._is_awaiting_result:
             self.log("all ranks on this host have exited; waiting for the result of the run")
             self.link.send_ready(self._round)
@@ -350,8 +351,7 @@ class WorkerGroup:
         if not self._all_exited or self.done.called or is_waiting:
             return
         for timer in self._timers:
-            if timer.active():
-                timer.cancel()
+            timer.cancel()
         self._progress.stop()
         self.monitor.close()
         self._errors.close()

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from twisted.internet.task import LoopingCall
-
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.run.events import StoreStalled
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.store.world_store import MAX_KEY_CHARS
 from flodl_tw.mux.peeker import IChannelContext
-from flodl_tw.util.timers import call_guarded
+from flodl_tw.util.timers import create_loop
 
 POLLS_PER_STALL_TIMEOUT: Final = 6
 
@@ -22,8 +20,7 @@ class StoreStallMonitor:
     def __init__(self, mux: IChannelContext, controller: Controller) -> None:
         self._controller = controller
         self._secs = mux.limits.store_stall
-        self._loop = LoopingCall(call_guarded, self._poll)
-        self._loop.clock = mux.clock
+        self._loop = create_loop(mux.clock, self._poll)
         mux.at_close(self.stop)
 
     def start(self) -> None:

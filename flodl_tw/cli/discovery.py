@@ -13,11 +13,11 @@ from twisted.internet.error import ConnectionRefusedError as RefusedError
 from flodl_tw.agent.connector import create_tls_wrapper
 from flodl_tw.agent.settings import read_trust
 from flodl_tw.cli.client import ControllerClient, RequestError, create_client
-from flodl_tw.cli.terminal import PERMANENT, read_controller_address
+from flodl_tw.cli.terminal import read_controller_address
 from flodl_tw.config.command_options import JOB
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import format_endpoint
-from flodl_tw.core.errors import SettingError
+from flodl_tw.core.errors import PERMANENT, SettingError
 from flodl_tw.core.sanitize import format_value, make_printable
 from flodl_tw.launch.rendezvous import C10D_PORT
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord

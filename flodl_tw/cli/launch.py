@@ -17,15 +17,16 @@ from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import AgentSettings, read_agent_settings
 from flodl_tw.agent.workers.spawn import SIGNALS
 from flodl_tw.cli.standalone import can_share_terminal, log_failure
-from flodl_tw.cli.terminal import STOP_SIGNALS, TRANSIENT, log, prepare_reactor, run_reactor
+from flodl_tw.cli.terminal import STOP_SIGNALS, log, prepare_reactor, run_reactor
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import DEVICES, HOST, MASTER_ADDR
 from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.config.shared_options import RANK_MULTIPLE
-from flodl_tw.core.errors import SettingError
+from flodl_tw.core.addresses import LOOPBACK
+from flodl_tw.core.errors import TRANSIENT, SettingError
 from flodl_tw.launch.arguments import describe_unused, read_variables
 from flodl_tw.launch.job import build_launch_settings, run_job
-from flodl_tw.launch.node import LOOPBACK, Node, find_controller_flags
+from flodl_tw.launch.node import Node, find_controller_flags
 from flodl_tw.launch.ranks import build_program, choose_devices, read_rank_setups
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.launch.slurm import read_slurm_defaults

@@ -11,12 +11,12 @@ from importlib import import_module
 from typing import Final, NoReturn
 
 from flodl_tw import __version__
-from flodl_tw.cli.terminal import PERMANENT, TRANSIENT, install_pid1_handlers, log
+from flodl_tw.cli.terminal import install_pid1_handlers, log
 from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.option import Command
 from flodl_tw.config.reader import normalize_flags
 from flodl_tw.config.value_types import Flag, Repeated
-from flodl_tw.core.errors import SettingError, TemporaryError
+from flodl_tw.core.errors import PERMANENT, TRANSIENT, SettingError, TemporaryError
 from flodl_tw.core.tokens import TOKEN_VARIABLE, erase_secret_variable, redact_token_like, reject_token_argument
 from flodl_tw.util.platform import is_linux, require_linux
 from flodl_tw.util.stdio import open_standard_descriptors

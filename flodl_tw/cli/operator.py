@@ -17,6 +17,7 @@ from flodl_tw.cli.screen import choose_colorizer
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.config.token_file import load_token
+from flodl_tw.core.errors import PERMANENT
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import make_printable
@@ -165,7 +166,7 @@ async def send_check(client: ControllerClient, write: LineWriter, *, hello: dict
     retry = decision.get_bool("retry")
     hint = "a later attempt may be admitted" if retry else "retrying will not help"
     write(f"{client.address} would refuse this host: {make_printable(decision.get_str('reason'), MAX_CHARS)} ({hint})")
-    return REFUSED if retry else terminal.PERMANENT
+    return REFUSED if retry else PERMANENT
 
 
 async def post(client: ControllerClient, path: str, body: object = None, permanent: tuple[int, ...] = ()) -> Fields:
@@ -183,4 +184,4 @@ async def post(client: ControllerClient, path: str, body: object = None, permane
     needs_hint = code == 403 and not fields.get_bool("local_only")
     hint = "; pass the token with --token-file FILE or FLODL_JOIN_TOKEN" if needs_hint else ""
     text = f"{client.address} refused the request: {reason}{hint}"
-    raise RequestError(text, terminal.PERMANENT if code in permanent else REFUSED)
+    raise RequestError(text, PERMANENT if code in permanent else REFUSED)

@@ -16,12 +16,13 @@ from flodl_tw.cli.terminal import run_reactor
 from flodl_tw.config import command_options as opt
 from flodl_tw.config import shared_options as shared
 from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, environment_name
+from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.run.failure import RunFailure
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import TOKEN_VARIABLE
 from flodl_tw.launch.job import build_run_settings, run_job
-from flodl_tw.launch.node import LOOPBACK, LocalController
+from flodl_tw.launch.node import LocalController
 from flodl_tw.util.reactor import IReactor
 
 

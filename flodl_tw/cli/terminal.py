@@ -19,9 +19,6 @@ if TYPE_CHECKING:
 
     from flodl_tw.util.reactor import IReactor
 
-TRANSIENT: Final = 1
-PERMANENT: Final = 2
-"""Exit status for errors that retrying cannot fix."""
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 SIGNAL_DEBOUNCE_SECS: Final = 0.05
 """Repeats of a signal within this time count once, because some launchers signal both a process and its group."""

@@ -116,8 +116,8 @@ def join_from_launcher(args: Mapping[str, object], program: list[str], environ: 
     from flodl_tw.agent.gpu.devices import select_by_index
     from flodl_tw.agent.gpu.nccl import find_program_nccl
     from flodl_tw.agent.settings import find_program, read_agent_settings
-    from flodl_tw.config.bootstrap import PROBE_VARIABLE, read_bootstrap
-    from flodl_tw.core.environ import BOOTSTRAP_VARIABLE
+    from flodl_tw.config.bootstrap import read_bootstrap
+    from flodl_tw.core.environ import BOOTSTRAP_VARIABLE, PROBE_VARIABLE
 
     set_log_format(OptionReader(args, environ))
     bootstrap = get_env(environ, BOOTSTRAP_VARIABLE)

@@ -14,8 +14,6 @@ from flodl_tw.core.errors import SettingError
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_hex_object
 from flodl_tw.core.tokens import parse_token
 
-PROBE_VARIABLE: Final = "FLODL_INTERNAL_MODEL_SIG_PROBE"
-"""Set by a launcher that only wants the program's model signature."""
 _OPTIONS: Final = {
     "host": "host",
     "libtorch": "libtorch",

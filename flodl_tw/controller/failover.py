@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from twisted.application.service import Service
-from twisted.internet.task import LoopingCall, deferLater
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from zope.interface import Attribute, Interface
 
@@ -19,7 +19,7 @@ from flodl_tw.core.failover.registry import SWEEP_SECS, SessionRegistry
 from flodl_tw.core.failover.snapshot import capture_run, restore_state
 from flodl_tw.core.run import events
 from flodl_tw.util.io_thread import STALL_SECS, FileIoExecutor
-from flodl_tw.util.timers import PendingCall, after, call_guarded
+from flodl_tw.util.timers import PendingCall, after, create_loop
 
 RETRY_SECS: Final = 1.0
 FLUSH_SECS: Final = 1.0
@@ -55,8 +55,7 @@ class FailoverService(Service):
         self._is_dirty = False
         self._writing_since: float | None = None
         self._timer: PendingCall | None = None
-        self._sweeper = LoopingCall(call_guarded, self._sweep)
-        self._sweeper.clock = self._clock
+        self._sweeper = create_loop(self._clock, self._sweep)
         record = _start_epoch(store)
         self.registry = SessionRegistry(
             record.epoch,

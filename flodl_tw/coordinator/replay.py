@@ -10,10 +10,11 @@ from twisted.internet.defer import DeferredQueue
 from twisted.internet.endpoints import TCP4ClientEndpoint
 from twisted.internet.error import ConnectError
 from twisted.internet.interfaces import IReactorTime, ITCPTransport
-from twisted.internet.protocol import Factory, Protocol, connectionDone
+from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_hex_object, encode_json
@@ -21,8 +22,8 @@ from flodl_tw.core.membership.world import LaunchSettings, RelaySettings, World
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.wire.join_client import JoinClient
 from flodl_tw.core.wire.messages import Abort, Accept, Reject, WorldFormed
+from flodl_tw.net.factory import QuietFactory
 
-LOOPBACK: Final = "127.0.0.1"
 CONNECT_RETRY_SECS: Final = 0.02
 MAX_REASON_CHARS: Final = 600
 Message = TypeVar("Message")
@@ -127,8 +128,7 @@ class WorldReplay:
             link.transport.loseConnection()
 
     async def _connect(self, link: _HostLink, port: int) -> None:
-        factory = Factory.forProtocol(lambda: link)
-        factory.noisy = False
+        factory = QuietFactory(lambda: link)
         while not link.connected:
             try:
                 await TCP4ClientEndpoint(self._reactor, LOOPBACK, port).connect(factory)

@@ -12,11 +12,11 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from flodl_tw.agent.workers.guarded_process import KILL_SECS, GuardedProcess
-from flodl_tw.agent.workers.model_signature import PROBE_VARIABLE, SignatureReader
+from flodl_tw.agent.workers.model_signature import query_signature
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.controller.controller import Controller
-from flodl_tw.coordinator.replay import LOOPBACK
 from flodl_tw.coordinator.session import CoordinatorSession
+from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.environ import inheritable_environ
 from flodl_tw.core.run import events
 from flodl_tw.core.run.coordinator import CoordinatorSettings, CoordinatorState
@@ -98,23 +98,21 @@ class CoordinatorService(Service):
 
     async def _probe_model(self, run: Run) -> None:
         """Query the program for its model signature, so that a host with another model is refused at admission."""
-        reader = SignatureReader()
+
+        def spawn(variables: Mapping[str, str], on_line: Callable[[str], None]) -> GuardedProcess:
+            self._probe = self._spawn(variables, on_line)
+            return self._probe
+
+        signature = None
         if run.is_open:
-            try:
-                self._probe = self._spawn({PROBE_VARIABLE: "1"}, reader.read_line)
-            except OSError as error:
-                status = f"cannot be started: {error.strerror}"
-            else:
-                self._probe.terminate(self._settings.start_secs)
-                await self._probe.ended.wait()
-                status = self._probe.describe_exit()
-            if reader.signature is None and run.is_open:
+            signature, status = await query_signature(spawn, self._settings.start_secs)
+            if signature is None and run.is_open:
                 _log.warn(
                     "the --coordinator program printed no model signature and {status}; "
                     "check that it runs flodl's Trainer on this machine",
                     status=status,
                 )
-        run.model_probed(reader.signature)
+        run.model_probed(signature)
 
     def _spawn(self, variables: Mapping[str, str], on_line: Callable[[str], None]) -> GuardedProcess:
         environ = {**inheritable_environ(os.environ), **variables}

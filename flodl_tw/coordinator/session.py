@@ -12,7 +12,8 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
-from flodl_tw.coordinator.replay import LOOPBACK, ReplayError, WorldReplay
+from flodl_tw.coordinator.replay import ReplayError, WorldReplay
+from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.run.coordinator import CoordinatorSettings
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run

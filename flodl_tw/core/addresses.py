@@ -63,6 +63,7 @@ def format_endpoint(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+LOOPBACK: Final = "127.0.0.1"
 DEFAULT_PORT: Final = 29500
 HTTP_PORTS: Final = {"http": 80, "https": 443}
 FDL_PORT: Final = 1337  # Default port of flodl's launcher and its configuration files.

@@ -15,6 +15,8 @@ SYSTEMD_VARIABLES: Final = frozenset(
 """A child that inherited these could impersonate this process to systemd."""
 
 BOOTSTRAP_VARIABLE: Final = "FLODL_INTERNAL_AGENT_JSON"
+PROBE_VARIABLE: Final = "FLODL_INTERNAL_MODEL_SIG_PROBE"
+"""Makes a ``Trainer`` build its model on the CPU, print the signature and exit."""
 
 GPU_MASK_VARIABLES = ("ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL")
 _RESERVED = frozenset({"FLODL_JOIN_TOKEN", *GPU_MASK_VARIABLES, *SYSTEMD_VARIABLES})

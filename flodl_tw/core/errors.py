@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+TRANSIENT: Final = 1
+PERMANENT: Final = 2
+"""Exit status for errors that retrying cannot fix."""
+
 
 class SettingError(ValueError):
     """An invalid setting. The message gives its name, value, problem (``limit``) and fix (``way_out``)."""

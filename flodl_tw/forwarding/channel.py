@@ -10,7 +10,7 @@ from typing import NoReturn
 from twisted.internet import interfaces
 from twisted.internet.defer import Deferred
 from twisted.internet.error import TimeoutError as ConnectTimeoutError
-from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.protocol import Protocol
 from twisted.logger import Logger
 
 from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
@@ -18,6 +18,7 @@ from flodl_tw.core.run.settings import ForwardSettings
 from flodl_tw.core.wire.framing import MAGIC_BYTES
 from flodl_tw.forwarding.backends import Backend, BackendPool
 from flodl_tw.mux.peeker import IChannelContext, Peeker
+from flodl_tw.net.factory import QuietFactory
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import DeadlineQueue
 
@@ -110,8 +111,7 @@ class ForwardedChannel:
 
     def connect(self, backend: Backend, protocol: Protocol) -> Deferred[interfaces.IProtocol]:
         """Connect a protocol to a backend through a Twisted endpoint, with the connect timeout."""
-        factory = Factory.forProtocol(lambda: protocol)
-        factory.noisy = False
+        factory = QuietFactory(lambda: protocol)
         attempt = backend.create_endpoint(self.reactor).connect(factory)
         return attempt.addTimeout(self.mux.limits.connect, self.mux.clock, _raise_timeout)
 

@@ -30,8 +30,8 @@ from flodl_tw.net import sockets
 from flodl_tw.net.peer_uid import is_local_address
 from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings
+from flodl_tw.util.timers import after
 
-LOOPBACK: Final = "127.0.0.1"
 RETRY_SECS: Final = 2.0
 NO_TOKEN_WARNING: Final = (
     "no token: any machine on a private network can join with this --rdzv-id; "  # noqa: S105
@@ -168,12 +168,11 @@ class Node(LocalController):
         run = self.server.controller.run
         if run.is_open and not run.links:
             return
-        notice = self._clock.callLater(RETRY_SECS, self._log, "the controller stays up until all nodes finish", "info")
+        notice = after(self._clock, RETRY_SECS, self._log, "the controller stays up until all nodes finish", "info")
         self._waiting = self.server.when_over().addCallback(lambda result: None)
         with suppress(CancelledError):
             await self._waiting
-        if notice.active():
-            notice.cancel()
+        notice.cancel()
 
     def interrupt(self) -> None:
         self._is_interrupted = True

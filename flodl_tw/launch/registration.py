@@ -8,11 +8,10 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from flodl_tw.core.addresses import classify, is_address
+from flodl_tw.core.addresses import LOOPBACK, classify, is_address
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.launch.slurm import read_slurm_ids
-from flodl_tw.mux.peeker import LOOPBACK
 from flodl_tw.server import ControllerServer
 from flodl_tw.storage.job_dir import ID_BYTES, JobDirectory, JobRecord
 from flodl_tw.util.timers import after

@@ -15,14 +15,13 @@ from twisted.internet.protocol import ServerFactory
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from flodl_tw.core.addresses import classify
+from flodl_tw.core.addresses import LOOPBACK, classify
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.wire.proxy_protocol import UNKNOWN, Network, ProxyHeader, is_in_networks
 from flodl_tw.limits import MAX_WARNED_ADDRESSES, SHUTDOWN_SECS, Limits
 from flodl_tw.logs.rate_limit import RateLimitedLog
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.mux.peeker import (
-    LOOPBACK,
     DivertCallback,
     IChannelContext,
     IChannelFactory,
@@ -176,7 +175,7 @@ class MuxFactory(ServerFactory):
         self.capacity.record_close()
 
     def close_all(self) -> Deferred[None]:
-        """Reset pending connections, then flush and close the rest. The result fires within ``SHUTDOWN_SECS`` seconds."""
+        """Reset pending connections, then flush and close the rest. The result fires within ``SHUTDOWN_SECS``."""
         closing = self._closing = Deferred()
         self.capacity.detach_port()
         self._abort_timer = after(self.clock, SHUTDOWN_SECS, self._abort_all)

@@ -21,7 +21,7 @@ from twisted.logger import LogLevel
 from twisted.python.failure import Failure
 from zope.interface import Attribute, Interface, implementer
 
-from flodl_tw.core.addresses import DEFAULT_PORT, Address, classify, format_endpoint
+from flodl_tw.core.addresses import DEFAULT_PORT, LOOPBACK, Address, classify, format_endpoint
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.tls import TLS_PREFIXES, describe_tls_error
@@ -57,8 +57,6 @@ RANK_CHANNELS: Final = {
 """The channels that ranks connect to, by magic. They have connection limits, and a run need not serve them all."""
 _RANK_MAGICS: Final = frozenset({*RANK_CHANNELS, PREAMBLE_MAGIC})
 """The magics of rank connections, direct or tunnelled by an agent."""
-
-LOOPBACK: Final = "127.0.0.1"
 
 
 def internet_address(addr: IAddress | None) -> tuple[str, int] | None:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import socket
-import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, cast
 
 from twisted.internet.address import IPv4Address, IPv6Address
-from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import (
     IAddress,
     IHostnameResolver,
@@ -18,10 +17,11 @@ from twisted.internet.interfaces import (
     IReactorPluggableNameResolver,
     IResolutionReceiver,
 )
+from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from flodl_tw.core.addresses import is_address
-from flodl_tw.util.process_limit import describe_process_limit
+from flodl_tw.util.threads import defer_to_daemon_thread
 
 GetAddrInfo = Callable[..., Sequence[tuple[object, object, object, object, tuple[object, ...]]]]
 MAX_ADDRESSES: Final = 8
@@ -45,32 +45,25 @@ class ThreadResolver:
         """Return a name's addresses in system order, or fail with OSError. Cancelling does not stop the thread."""
         if is_address(host):
             return succeed([host])
-        if host not in self._waiting:
-            thread = threading.Thread(target=self._resolve_in_thread, args=(host,), name=f"resolve {host}", daemon=True)
-            try:
-                thread.start()
-            except RuntimeError:
-                return fail(OSError(describe_process_limit()))
-            self._waiting[host] = []
         # Once cancelled, a Deferred without a canceller ignores the late result.
         found: Deferred[list[str]] = Deferred()
-        self._waiting[host].append(found)
+        waiting = self._waiting.setdefault(host, [])
+        waiting.append(found)
+        if len(waiting) == 1:
+            lookup = defer_to_daemon_thread(self._reactor, f"resolve {host}", lambda: self._resolve(host))
+            lookup.addBoth(self._deliver, host)
         return found
 
-    def _resolve_in_thread(self, host: str) -> None:
-        result: list[str] | OSError
+    def _resolve(self, host: str) -> list[str]:
         try:
             entries = self._getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            result = list(dict.fromkeys(_format_host(entry[4]) for entry in entries))[:MAX_ADDRESSES]
-        except OSError as error:
-            result = error
         except UnicodeError:
-            result = OSError("invalid host name")
-        self._reactor.callFromThread(self._deliver, host, result)
+            raise OSError("invalid host name") from None
+        return list(dict.fromkeys(_format_host(entry[4]) for entry in entries))[:MAX_ADDRESSES]
 
-    def _deliver(self, host: str, result: list[str] | OSError) -> None:
+    def _deliver(self, result: list[str] | Failure, host: str) -> None:
         for found in self._waiting.pop(host):
-            if isinstance(result, OSError):
+            if isinstance(result, Failure):
                 found.errback(result)
             else:
                 found.callback(result)

@@ -215,11 +215,6 @@ class ClientTlsContext:
             raise UnknownPeerError(f"its key does not match --tls-pin: its hash is sha256:{digest.hex()}")
 
 
-def read_pin(certificate: str) -> str:
-    """Return the ``--tls-pin`` value of the first certificate in an already validated file."""
-    return hash_public_key(load_certificate(_read_first_certificate(certificate))).hex()
-
-
 def _read_first_certificate(certificate: str) -> bytes:
     with open(certificate, encoding="ascii", errors="replace") as file:
         _, begin, rest = file.read().partition(ssl.PEM_HEADER)

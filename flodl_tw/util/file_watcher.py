@@ -8,10 +8,9 @@ from typing import TypeVar
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import LoopingCall
 
 from flodl_tw.util.io_thread import FileIoExecutor
-from flodl_tw.util.timers import call_guarded
+from flodl_tw.util.timers import call_guarded, create_loop
 
 T = TypeVar("T")
 
@@ -35,8 +34,7 @@ class FileWatcher(Service):
             return done.addCallback(lambda result: call_guarded(apply, result))
 
         self._interval = interval
-        self._loop = LoopingCall(check)
-        self._loop.clock = clock
+        self._loop = create_loop(clock, check)
 
     def startService(self) -> None:
         super().startService()

@@ -11,12 +11,11 @@ from typing import Final, TypeVar
 
 from twisted.application.service import Service
 from twisted.internet.interfaces import IReactorCore, IReactorFromThreads, IReactorTime
-from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from flodl_tw.core.tokens import format_path
 from flodl_tw.util.process_limit import describe_process_limit
-from flodl_tw.util.timers import PendingCall, after, call_guarded
+from flodl_tw.util.timers import PendingCall, after, call_guarded, create_loop
 
 STALL_SECS: Final = 10.0
 """A job that runs this long is reported as stalled. It is also the interval between checks."""
@@ -79,8 +78,7 @@ class ThreadedFileIoExecutor(FileIoExecutor):
         self._dropped = 0
         self._last_dropped_path: object = None
         self._reactor_thread = 0
-        self._watchdog = LoopingCall(call_guarded, self._check_stall)
-        self._watchdog.clock = self._clock
+        self._watchdog = create_loop(self._clock, self._check_stall)
 
     def start(self) -> None:
         self._reactor.callWhenRunning(self._start)

@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import LoopingCall
+
+from flodl_tw.util.timers import create_loop
 
 _SEND_TIMEOUT_SECS: Final = 1.0
 
@@ -29,8 +30,7 @@ class SystemdNotifier:
         """Report readiness, then ping the watchdog at twice the required rate."""
         self._notify("READY=1")
         if self._watchdog_secs:
-            heartbeat = LoopingCall(self._notify, "WATCHDOG=1")
-            heartbeat.clock = clock
+            heartbeat = create_loop(clock, self._notify, "WATCHDOG=1")
             heartbeat.start(self._watchdog_secs / 2)
 
     def _notify(self, state: str) -> None:

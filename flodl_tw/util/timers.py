@@ -9,7 +9,7 @@ from typing import Generic, ParamSpec, TypeAlias, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime, ITCPTransport
-from twisted.internet.task import deferLater
+from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 
 from flodl_tw.limits import CLOSE_GRACE
@@ -96,6 +96,13 @@ def after(
     waiting: PendingCall = deferLater(clock, seconds)
     waiting.addCallbacks(lambda _: call_guarded(body, *args, **kwargs), lambda failure: failure.trap(CancelledError))
     return waiting
+
+
+def create_loop(clock: IReactorTime, body: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> LoopingCall:
+    """Return an unstarted LoopingCall that an exception in ``body`` does not stop."""
+    loop = LoopingCall(call_guarded, body, *args, **kwargs)
+    loop.clock = clock
+    return loop
 
 
 def use_monotonic_clock(reactor: IReactorTime) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final, cast
 
 from twisted.internet.interfaces import IPushProducer, ITransport
-from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -15,7 +14,7 @@ from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.mux.peeker import IChannel, Peeker
 from flodl_tw.net.sockets import limit_unsent_bytes
 from flodl_tw.net.transports import IStream, send
-from flodl_tw.util.timers import call_guarded
+from flodl_tw.util.timers import create_loop
 from flodl_tw.web.notifier import EventNotifier
 from flodl_tw.web.responses import COMMON_HEADERS
 
@@ -44,8 +43,7 @@ class EventStreams:
         self._is_waiting = False
         self._chunks: dict[int, tuple[int, bytes]] = {}
         """Encoded chunks by preceding sequence number, cached because most clients need the same ones."""
-        self._heartbeat = LoopingCall(call_guarded, self._send_heartbeats)
-        self._heartbeat.clock = mux.clock
+        self._heartbeat = create_loop(mux.clock, self._send_heartbeats)
 
     @property
     def is_full(self) -> bool:

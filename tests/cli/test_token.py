@@ -21,7 +21,8 @@ from flodl_tw.cli import main as cli
 from flodl_tw.cli.token import format_instructions
 from flodl_tw.config.token_file import create_token_file, read_token_file
 from flodl_tw.core.tls import ServerTls
-from flodl_tw.net.tls_context import ServerIdentity, read_pin
+from flodl_tw.net.tls_context import ServerIdentity
+from tests.certificates import read_pin
 
 TOKEN = "00112233445566778899aabbccddeeff"
 

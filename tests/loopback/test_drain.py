@@ -18,9 +18,8 @@ from flodl_tw.core.errors import SettingError
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.daemon.handover import ACTIVE_SOCKET, YES, Handover, PredecessorClient, find_predecessor
-from flodl_tw.net.tls_context import read_pin
 from flodl_tw.storage.state_dir import get_lock, lock_state_dir, state_dir_path
-from tests.certificates import issue_certificate, write_pair
+from tests.certificates import issue_certificate, read_pin, write_pair
 from tests.core.store.queries import HELLO, q
 from tests.loopback.agents import PYTHON, AgentTestCase
 from tests.loopback.process import (

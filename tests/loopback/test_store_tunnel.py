@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 
 from flodl_tw.core.store.wire import Opcode
-from flodl_tw.net.tls_context import read_pin
-from tests.certificates import issue_certificate, write_pair
+from tests.certificates import issue_certificate, read_pin, write_pair
 from tests.core.store.queries import HELLO, many, q
 from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, AgentTestCase
 from tests.loopback.process import LOOPBACK

@@ -21,10 +21,9 @@ from flodl_tw.core.wire.extensions import CanRestart
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.limits import Limits
 from flodl_tw.mux.tls import CERTIFICATE_POLL_SECS
-from flodl_tw.net.tls_context import read_pin
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
 from flodl_tw.web.resource import HOLD_SECS
-from tests.certificates import issue_certificate, write_pair
+from tests.certificates import issue_certificate, read_pin, write_pair
 from tests.core.store.queries import HELLO, many, q
 from tests.in_memory import FIRST_ROUND, MANUAL, TOKEN, InMemoryTestCase, window
 

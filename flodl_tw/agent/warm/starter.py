@@ -9,7 +9,6 @@ from typing import Final
 
 from twisted.internet.interfaces import IProcessProtocol
 from twisted.internet.process import Process
-from twisted.internet.task import LoopingCall
 
 from flodl_tw.agent.warm.fork_server import ColdStartError, ForkServer
 from flodl_tw.agent.warm.hook.flodl_warm_imports import diff_environ
@@ -18,6 +17,7 @@ from flodl_tw.agent.warm.program import add_hook, get_server_environ
 from flodl_tw.agent.warm.reports import RankReport
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.timers import create_loop
 
 POLL_SECS: Final = 0.25
 PROGRESS_SECS: Final = 900.0
@@ -51,8 +51,7 @@ class WarmStarter:
         self._warm_since: float | None = None
         self._abandoned_rounds = 0
         self._logged: set[str] = set()
-        self._poll = LoopingCall(self._check_server)
-        self._poll.clock = self.reactor
+        self._poll = create_loop(self.reactor, self._check_server)
 
     def start(self, environ: Mapping[str, str]) -> None:
         """Start a fork server for ranks that are expected to have ``environ``."""

@@ -14,7 +14,6 @@ from twisted.internet.error import ProcessDone, ProcessTerminated
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.process import Process, ProcessReader
 from twisted.internet.protocol import ProcessProtocol
-from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 
 from flodl_tw.agent.workers.output import LinePrefixer, PlainBuffer
@@ -23,6 +22,7 @@ from flodl_tw.agent.workers.terminal import SHOW_CURSOR, OutputTerminal
 from flodl_tw.agent.workers.tracebacks import UNCAUGHT, unwrap_traceback
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
+from flodl_tw.util.timers import create_loop
 
 PARTIAL_SECS: Final = 1.0
 """Delay before an unfinished line is flushed."""
@@ -186,8 +186,9 @@ class Children:
         self._terminated_sessions: set[int] = set()
         """Leaderless sessions that have already been sent SIGTERM."""
         self._kill_at: float | None = None
-        self._poll = LoopingCall(lambda: self._check_output() if self._is_draining else self._check_sessions())
-        self._poll.clock = self.clock
+        self._poll = create_loop(
+            self.clock, lambda: self._check_output() if self._is_draining else self._check_sessions()
+        )
         self._wakeup: IDelayedCall | None = None
         self._is_draining = False
         self._drain_deadline = 0.0

@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 from flodl_tw.agent.workers import exec_wrapper, guardian, log_files
 from flodl_tw.agent.workers.guardian import Sessions
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.timers import create_loop
 
 SIGNALS: Final = guardian.MONITORED_SIGNALS
 """The signals that the agent handles or forwards."""
@@ -127,8 +128,9 @@ class Guardian(ProcessProtocol):
 
     def start_watchdog(self, secs: float) -> None:
         """Make the guardian terminate all sessions if this process is frozen for ``secs``."""
-        self._watchdog = LoopingCall(self._send_deadline, "w", int((secs + WATCHDOG_INTERVAL_SECS) * 1000))
-        self._watchdog.clock = self._reactor
+        self._watchdog = create_loop(
+            self._reactor, self._send_deadline, "w", int((secs + WATCHDOG_INTERVAL_SECS) * 1000)
+        )
         self._watchdog.start(WATCHDOG_INTERVAL_SECS)
 
     def stop_watchdog(self) -> None:
