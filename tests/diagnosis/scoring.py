@@ -26,7 +26,8 @@ class Outcome:
     def message(self) -> str:
         """The final message. torchrun's includes every failure in its summary, with the tracebacks."""
         start = "run failed:" if self.launcher == LAUNCH else "ChildFailedError:"
-        return "".join(self.consoles[0].partition(start)[1:]).strip()
+        # Any node on this machine may have started the controller.
+        return next((console[console.index(start) :].strip() for console in self.consoles if start in console), "")
 
 
 @dataclass(frozen=True)
@@ -99,7 +100,7 @@ def score(case: Case, outcome: Outcome) -> Score:
     line = case.find_line()
     location = rf'\b{case.program}\.py(:|", line ){line}\b'
     extras = [_contains(message, hint) for hint in case.hints]
-    extras += [_contains(console, location) for console in outcome.consoles[1:]]
+    extras += [_contains(console, location) for console in outcome.consoles if case.nodes > 1]
     extras += [outcome.has_dump] if case.needs_dump else []
     return Score(
         right_rank=bool(message) and is_right,
