@@ -84,7 +84,7 @@ MALFORMED_BODIES: tuple[tuple[bytes, str], ...] = (
     (b'{"host":-Infinity}', "the body is invalid: a number is NaN"),
     (b'{"version":' + b"9" * 60_000 + b"}", "the body is invalid: a number has 60000 digits, the limit is 20"),
     (b"[" * 65_536, "the body is nested deeper than 64"),
-    (b'{"a":' * 13_000, "the body is nested deeper than 64"),
+    (b'{"a":' * 10_000 + b"1" + b"}" * 10_000, "the body is nested deeper than 64"),
     (b'{"host":' + b"[" * 30_000 + b"]" * 30_000 + b"}", "the body is nested deeper than 64"),
 )
 
