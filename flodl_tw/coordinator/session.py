@@ -57,7 +57,7 @@ class CoordinatorSession:
         except OSError as error:
             self._run.coordinator_exited(self._round, None, f"the coordinator cannot be started: {error.strerror}")
             return
-        self._run.coordinator_started(self._round, process.pid)
+        self._run.coordinators.record_start(self._round, process.pid)
         problem = await self._start(process, port)
         if self._is_ready:
             forward_to(port)
@@ -99,7 +99,7 @@ class CoordinatorSession:
         finally:
             timeout.cancel()
         self._is_ready = True
-        self._run.coordinator_ready(self._round, launch)
+        self._run.coordinators.record_ready(self._round, launch)
         return None
 
     def _describe_failure(self, process: GuardedProcess, problem: str | None) -> str | None:

@@ -32,11 +32,11 @@ class CoordinatedRunTests(InMemoryTestCase):
         self.hosts = join_hosts(self.server, 2)
         self.server.turn()
         self.round = self.current.round
-        self.current.coordinator_started(self.round, 42)
+        self.current.coordinators.record_start(self.round, 42)
 
     def train(self, restarts=0):
         self.form(restarts)
-        self.current.coordinator_ready(self.round, LAUNCH)
+        self.current.coordinators.record_ready(self.round, LAUNCH)
         self.server.turn()
         for host in self.hosts:
             self.assertIsInstance(host.messages()[-1], WorldFormed)
@@ -58,7 +58,7 @@ class CoordinatedRunTests(InMemoryTestCase):
         self.assertEqual((status["phase"], self.hosts[0].messages()), ("forming", []))
         expected = {"program": "train", "round": 0, "state": "starting", "pid": 42, "exit_code": None, "error": None}
         self.assertEqual(status["coordinator"], expected)
-        self.current.coordinator_ready(self.round, LAUNCH)
+        self.current.coordinators.record_ready(self.round, LAUNCH)
         self.server.turn()
         (formed,) = self.hosts[0].messages()
         self.assertEqual(json.loads(bytes.fromhex(formed.relay_spec_hex))["frame_ceiling_bytes"], 5 << 30)

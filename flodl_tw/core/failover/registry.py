@@ -12,7 +12,7 @@ from flodl_tw.core.failover.snapshot import restore_round
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run import events
 from flodl_tw.core.run.restart_policy import format_hosts
-from flodl_tw.core.run.round import Round
+from flodl_tw.core.run.round import Hold, Round
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.wire.resume import derive_resume_key
 
@@ -54,7 +54,7 @@ class SessionRegistry:
 
     def watch(self, run: Run) -> None:
         """Make each world of ``run`` wait until earlier ranks have stopped and the run record is saved."""
-        run.window.awaited = self.awaited.values()
+        run.window.wait_for(self.awaited.values())
         run.on_round_formed = self._start_round
 
     def restore(self, run: Run, record: Record) -> None:
@@ -67,13 +67,15 @@ class SessionRegistry:
             if member is None:
                 state.abort_reason = state.abort_reason or "the run has ended"
             session = self._add(state, run, member)
-            session.postpone_ready_deadline(self.seconds())
+            session.postpone_ready_deadline()
             self.update(session)
 
     def _start_round(self, run: Run, round_: Round) -> None:
         """Make a new round resumable if all its hosts support that, and delay its assignments until it is saved."""
         self._blocker = _find_blocker(run, round_)
-        round_.is_recorded, round_.is_resumable = False, self._blocker is None
+        round_.hold(Hold.RECORD)
+        if self._blocker is None:
+            round_.make_resumable()
         for session in self.sessions.values():
             if session.member is None:
                 continue
@@ -81,7 +83,6 @@ class SessionRegistry:
             state.may_have_ranks = round_.is_resumable and session.member in round_.members
             state.lease_secs = self.lease_secs if state.may_have_ranks else 0
             if state.may_have_ranks:
-                round_.restartable[session.member] = state.grace_secs
                 session.renewed_at = self.seconds()
         if self._blocker is not None:
             self.publish(run.run_id, events.CannotResume(self._blocker))
@@ -98,7 +99,7 @@ class SessionRegistry:
                 if is_finished:
                     self.remove(session)
             if round_ is not None:
-                round_.is_recorded = True
+                round_.release(Hold.RECORD)
                 self.schedule_evaluation()
 
         return tuple(state for _, state, is_finished in copies if not is_finished), commit

@@ -214,12 +214,13 @@ class HostSession:
                 self._close_reason = LinkCloseReason.SILENT
             self._expel(f"this host's round is over: it was out of contact for {self.state.lease_secs} s")
         elif self.connection is None or self._saved_round_ended is None:
-            self.postpone_ready_deadline(now)
+            self.postpone_ready_deadline()
 
-    def postpone_ready_deadline(self, now: float) -> None:
+    def postpone_ready_deadline(self) -> None:
         """Give the host its full time to stop its ranks, because it may not have received RoundEnded yet."""
         if self.member is not None and self.state.round_ended is not None:
-            self.run.window.stopping[self.member] = now + self.state.grace_secs + self.run.rounds.settings.ready_secs
+            assert self.run.latest_round is not None
+            self.run.window.expect_ready(self.member, self.run.latest_round.restartable[self.member])
 
     def disconnect(self) -> None:
         connection, self.connection = self.connection, None

@@ -49,9 +49,9 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
         rounds=True,
         receipt=compute_digest(run.run_id, number, assignments),
     )
-    round_ = Round(world, None, {member: member.offer.options.lease_grace or 0 for member, _ in assignments})
+    round_ = Round(world, None)
     round_.first_failure, round_.is_preempted = record.first_failure, record.is_preempted
-    round_.is_resumable = True
+    round_.make_resumable()
     # Each session resends its assignment when its host reconnects.
     round_.unsent.clear()
     round_.assignments_sent_at = now

@@ -94,6 +94,14 @@ class JoinWindow:
         """Keep the window open for ``secs``, or until ``host`` joins."""
         self._holds[host] = self._seconds() + secs
 
+    def expect_ready(self, member: Member, secs: float) -> None:
+        """Delay the next world until the member, which needs up to ``secs`` from now, has stopped its ranks."""
+        self.stopping[member] = self._seconds() + secs + self.rounds.ready_secs
+
+    def wait_for(self, hosts: Collection[str]) -> None:
+        """Delay each world while ``hosts``, a live view, is not empty."""
+        self.awaited = hosts
+
     @property
     def hold_secs(self) -> float:
         return max(0.0, max(self._holds.values()) - self._seconds()) if self._holds else 0.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
+from enum import Enum
 from typing import Final
 
 from flodl_tw.core.close_reasons import LinkCloseReason
@@ -17,6 +18,13 @@ from flodl_tw.core.run.root_cause import choose_cause, is_consequence
 from flodl_tw.core.store.world_store import WorldStore
 
 MAX_LISTED_MOVES: Final = 8
+
+
+class Hold(Enum):
+    """A reason to delay the assignments of a world that has formed. The value follows "waiting for"."""
+
+    COORDINATOR = "the coordinator to start"
+    RECORD = "the run record to be saved"
 
 
 class Round:
@@ -37,8 +45,7 @@ class Round:
         self.unsent = dict.fromkeys(member for member, _ in reversed(world.assignments))
         """Members whose assignment has not been sent yet."""
         self.is_resumable = False
-        self.is_recorded = True
-        """False while the assignments wait for the run record to be written."""
+        self.holds: set[Hold] = set()
         self.assignments_sent_at: float | None = None
         self.last_exit_at: float | None = None
         self.is_preempted = False
@@ -50,6 +57,27 @@ class Round:
         self.awaiting_result: set[Member] = set()
         """Connected hosts whose ranks exited with 0 and that wait for the coordinator's result."""
         self._cleanups: list[Callable[[], None]] = []
+
+    def hold(self, reason: Hold) -> None:
+        self.holds.add(reason)
+
+    def release(self, reason: Hold) -> None:
+        self.holds.discard(reason)
+
+    def make_resumable(self) -> None:
+        """Mark the round as one that survives a controller restart. Its hosts can all restart."""
+        self.is_resumable = True
+        for member in self.members:
+            self.restartable.setdefault(member, member.offer.options.lease_grace or 0)
+
+    @property
+    def is_unexplained(self) -> bool:
+        """Whether the round has failed, but its ranks have so far reported only a lost peer."""
+        return self.first_failure is not None and is_consequence(self.first_failure)
+
+    def is_unfinished(self, member: Member) -> bool:
+        """Return whether the loss of this host would fail the round."""
+        return self.exits.has_running_ranks([member])
 
     def has_assigned(self, member: Member) -> bool:
         """Return whether the host is in this world and was sent its assignment."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final
 
 from flodl_tw.core.close_reasons import LinkCloseReason
@@ -12,17 +12,16 @@ from flodl_tw.core.membership.constraints import Offer
 from flodl_tw.core.membership.ledger import Member, describe_patch_mismatch
 from flodl_tw.core.membership.quarantine import Quarantine, QuarantineEntry
 from flodl_tw.core.membership.window_policy import DecisionInputs, Formed, Phase
-from flodl_tw.core.membership.world import LaunchSettings
 from flodl_tw.core.run import events
 from flodl_tw.core.run.control_links import ControlLink, ControlLinks
-from flodl_tw.core.run.coordinator import MISSING_HINT, CoordinatorState, needs_coordinator
+from flodl_tw.core.run.coordinator_tracker import CoordinatorTracker
 from flodl_tw.core.run.events import RunEvent
 from flodl_tw.core.run.failure import FailureKind, RunFailure
+from flodl_tw.core.run.failure_recorder import FailureRecorder
 from flodl_tw.core.run.hangs import HangDetector
 from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.restart_policy import RestartDecision, RestartPolicy, format_hosts
-from flodl_tw.core.run.root_cause import is_consequence
-from flodl_tw.core.run.round import Round, format_rank_moves
+from flodl_tw.core.run.round import Hold, Round, format_rank_moves
 from flodl_tw.core.run.settings import OnLoss, RunSettings
 from flodl_tw.core.run.state import OPEN, RunState
 from flodl_tw.core.sanitize import quote_name
@@ -85,6 +84,8 @@ class Run:
         """The admitted hosts. Those in the world stay until the round ends, even if they disconnect."""
         self.links = ControlLinks()
         self.rounds = RestartPolicy(self.state, self.window, continues_on_failure=settings.on_loss is OnLoss.CONTINUE)
+        self.coordinators = CoordinatorTracker(self.state, self._publish, schedule_evaluation)
+        self._failures = FailureRecorder(self.state, self.rounds, self._publish)
         self.round: Round | None = None
         """The current round, or None while the join window is open."""
         self._torchrun = self.window.torchrun
@@ -217,20 +218,22 @@ class Run:
         if close_reason is None:
             return
         if self.window.stopping.pop(member, None) is not None and close_reason is not LinkCloseReason.ABORTED:
-            self._record_late_disconnect(member, end)
+            last = self._previous_round
+            if last and last.is_unexplained and member not in self.window.departing and last.is_unfinished(member):
+                self._record_failure(last, self._failures.report_lost_host(last, member, end))
         self.rounds.host_left(member)
         if self.round is not None and member in self.round.members:
             self.round.close_reasons[member] = close_reason
             self.round.awaiting_result.discard(member)
-            if self.state.failure is None and (missing := self.round.exits.running_ranks(member)):
-                self._record_lost_host(self.round, member, end, missing)
+            if self.state.failure is None and self.round.is_unfinished(member):
+                self._record_failure(self.round, self._failures.report_lost_host(self.round, member, end))
         elif self.state.closed_phase is not Phase.FAILED:
             self._remove_member(member, end)
         self._schedule_evaluation()
 
     def record_host_failure(self, member: Member, failure: RunFailure) -> None:
         """Fail the current round if the host still had ranks in it."""
-        if self.round is not None and self.round.exits.has_running_ranks([member]):
+        if self.round is not None and self.round.is_unfinished(member):
             self._fail_round(self.round, failure, can_restart=True)
 
     def rendezvous_failed(self, round_: Round, reason: str, *, can_restart: bool) -> None:
@@ -298,7 +301,7 @@ class Run:
         round_ = self._find_round(member, "a report") or self._previous_round
         assert round_ is not None
         rank = round_.exits.record_error(member, accepted_rank, error)
-        if error.line and round_.first_failure is not None and is_consequence(round_.first_failure):
+        if error.line and round_.is_unexplained:
             self._record_failure(round_, RunFailure(FailureKind.RANK_ERROR, "", member.host, rank, error=error.text))
             self._schedule_evaluation()
 
@@ -319,8 +322,10 @@ class Run:
             if is_final:
                 detail = "gave up: its ranks also failed while the round was ending"
                 self.fail(RunFailure(FailureKind.TORCHRUN, detail, member.host, exit_code=code))
-            elif code:
-                self._record_late_exit(member, accepted_rank, code)
+            elif code and (last := self._previous_round) and last.first_failure and member not in self.window.departing:
+                # The failure was in flight when its round ended, so it may be the root cause.
+                rank = last.exits.record_exit(member, accepted_rank, code)
+                self._record_failure(last, self._failures.describe_exit(last, member, rank, code))
             self._schedule_evaluation()
             return
         rank = round_.exits.record_exit(member, accepted_rank, code)
@@ -329,10 +334,7 @@ class Run:
         exited = events.RankExitReported(member.host, rank, accepted_rank, code, "" if error is None else error.text)
         self._publish(exited)
         if code:
-            failure = RunFailure(FailureKind.RANK_EXIT, "", member.host, rank, code, exited.error or None)
-            if round_.world.launch.relay is None and needs_coordinator(member.offer.hello, code, error):
-                failure = failure.with_notes(MISSING_HINT)
-            self._record_failure(round_, failure)
+            self._record_failure(round_, self._failures.describe_exit(round_, member, rank, code))
         if is_final and round_.first_failure is not None:
             self.fail(round_.first_failure)
         self._schedule_evaluation()
@@ -376,31 +378,12 @@ class Run:
         self.window.is_probing_model = False
         self._schedule_evaluation()
 
-    def coordinator_started(self, round_: Round, pid: int) -> None:
-        self._set_coordinator(round_, events.CoordinatorChanged(round_.world.round, CoordinatorState.STARTING, pid))
-
-    def coordinator_ready(self, round_: Round, launch: LaunchSettings) -> None:
-        """Let the hosts start their ranks, with the launch settings that the coordinator chose."""
-        round_.world = replace(round_.world, launch=launch)
-        self._set_coordinator(round_, replace(self.coordinator, state=CoordinatorState.RUNNING))
-
     def coordinator_exited(
         self, round_: Round, exit_code: int | None, error: str | None, *, can_restart: bool = False
     ) -> None:
         """Record the coordinator's exit. An ``error`` fails the round; ``exit_code`` is None if it never ran."""
-        if error is not None and self.state.failure is not None and round_.first_failure is not None:
-            # The launcher exits only after its links close, so the root cause can arrive after a rank's failure.
-            self.state.failure = self.state.failure.with_notes(error)
-        state = CoordinatorState.EXITED if error is None else CoordinatorState.FAILED
-        pid = None if exit_code is None else self.coordinator.pid
-        self._set_coordinator(round_, events.CoordinatorChanged(round_.world.round, state, pid, exit_code, error))
-        if error is not None:
-            failure = RunFailure(FailureKind.COORDINATOR, error, exit_code=exit_code)
-            self._fail_round(
-                round_,
-                round_.first_failure.with_notes(error) if round_.first_failure else failure,
-                can_restart=can_restart,
-            )
+        if failure := self.coordinators.record_exit(round_, exit_code, error):
+            self._fail_round(round_, failure, can_restart=can_restart)
 
     # Rounds
 
@@ -431,26 +414,9 @@ class Run:
         self.window.departing.add(member)
         self._publish(events.HostDeparting(member.host, reason))
         is_planned = self.rounds.has_budget or self.rounds.preemptions_left is not None
-        if round_ is not None and is_planned and round_.exits.running_ranks(member):
+        if round_ is not None and is_planned and round_.is_unfinished(member):
             round_.is_preempted |= not round_.exits.finished_hosts()
             self._record_failure(round_, RunFailure(FailureKind.PREEMPTED, reason, member.host))
-
-    def _record_late_exit(self, member: Member, accepted_rank: int, code: int) -> None:
-        """Record a failure that was in flight when its round ended, because it may be the root cause."""
-        round_ = self._previous_round
-        assert round_ is not None
-        if round_.first_failure is not None and member not in self.window.departing:
-            rank = round_.exits.record_exit(member, accepted_rank, code)
-            error = round_.exits.errors[rank].text if rank in round_.exits.errors else None
-            self._record_failure(round_, RunFailure(FailureKind.RANK_EXIT, "", member.host, rank, code, error))
-
-    def _record_late_disconnect(self, member: Member, end: LinkCloseReason) -> None:
-        """Blame the previous round's failure on this disconnected host, if so far ranks only reported a lost peer."""
-        round_ = self._previous_round
-        assert round_ is not None
-        is_unexplained = round_.first_failure is not None and is_consequence(round_.first_failure)
-        if is_unexplained and member not in self.window.departing and (ranks := round_.exits.running_ranks(member)):
-            self._record_lost_host(round_, member, end, ranks)
 
     def _handle_new_round(self, member: Member, request: NewRound) -> None:
         """Handle a torchrun agent that stopped its ranks after a failure."""
@@ -569,15 +535,15 @@ class Run:
         moves = format_rank_moves(round_.world.assignments, None if last is None else last.members)
         if moves is not None:
             self._publish(events.RanksMoved(moves))
+        if self.settings.coordinator is not None:
+            # A relay does not reconnect, so hosts must not start before the coordinator is ready.
+            round_.hold(Hold.COORDINATOR)
         self.on_round_formed(self, round_)
 
     def _send_assignments(self) -> None:
         round_ = self.round
         assert round_ is not None
-        if self.settings.coordinator is not None and not round_.world.launch.has_coordinator:
-            # A relay does not reconnect, so hosts must not start before the coordinator is ready.
-            return
-        if not round_.is_recorded:
+        if round_.holds:
             return
         for _ in range(min(ASSIGNMENT_BATCH_SIZE, len(round_.unsent))):
             member, _ = round_.unsent.popitem()
@@ -590,28 +556,9 @@ class Run:
             round_.assignments_sent_at = self._seconds()
             self._publish(events.TrainingStarted(round_.world.round))
 
-    def _record_lost_host(self, round_: Round, member: Member, end: LinkCloseReason, ranks: list[int]) -> None:
-        error = next((error.text for rank in ranks if (error := round_.exits.errors.get(rank))), "")
-        lost = events.HostLost(member.host, end.value, tuple(ranks), error)
-        self._publish(lost)
-        self._record_failure(round_, RunFailure(FailureKind.HOST_LOST, lost.detail, member.host, error=error or None))
-
     def _record_failure(self, round_: Round, failure: RunFailure) -> None:
-        failure = self._hangs.explain(failure) if self._hangs else failure
-        before, cause = round_.first_failure, round_.record_failure(failure)
-        if self.state.failure is not None and is_consequence(self.state.failure) and cause is not before:
-            # The evidence was in flight when the run failed.
-            self.state.failure = self.rounds.add_restart_history(cause)
-            self._publish(events.CauseRevised(round_.world.round, str(cause)))
-        elif fatal := self.rounds.check_fatal(round_, cause) or self.rounds.check_fatal(round_, failure):
-            self.fail(fatal)
-        elif round_ is self.round:
-            if self.settings.on_loss is OnLoss.ABORT and (final := self.rounds.check_budget(cause)):
-                self.fail(final)
-        elif cause is not before:
-            self.state.revise_last_round(cause)
-            for event in (events.CauseRevised(round_.world.round, str(cause)), *self.rounds.apply_quarantine(round_)):
-                self._publish(event)
+        if final := self._failures.record(round_, self._hangs.explain(failure) if self._hangs else failure):
+            self.fail(final)
 
     def _evaluate_round(self, round_: Round) -> None:
         now = self._seconds()
@@ -640,7 +587,6 @@ class Run:
         self._previous_round, self.round, self._hangs = round_, None, None
         self.state.transition(OPEN)
         self.rounds.previous_members = tuple(round_.members)
-        now, secs = self._seconds(), self.rounds.settings.ready_secs
         for member in round_.members:
             if member not in self.links:
                 self.ledger.remove(member)
@@ -649,10 +595,10 @@ class Run:
             if member in round_.restart_requesters:
                 continue
             if member not in round_.awaiting_result:
-                self.window.stopping[member] = now + round_.restartable[member] + secs
+                self.window.expect_ready(member, round_.restartable[member])
             reloads = reloads_code and Feature.RELOAD in member.offer.options.features
             self.links[member].send_extension(RoundEnded(ended.round, str(ended.reason), left, reloads))
-        for event in (*self.rounds.apply_quarantine(round_), *self.rounds.apply_backoff(round_, now)):
+        for event in (*self.rounds.apply_quarantine(round_), *self.rounds.apply_backoff(round_, self._seconds())):
             self._publish(event)
         self.window.reopen(round_.world.world_size, after_failure=round_.first_failure is not None)
         self._schedule_evaluation()
@@ -666,20 +612,13 @@ class Run:
             self._publish(events.HostEvicted(member.host, member.offer.address, reason))
             self.links[member].finish()
 
-    def _set_coordinator(self, round_: Round, status: events.CoordinatorChanged) -> None:
-        self.state.coordinator, round_.coordinator = status, status.state
-        self._publish(status)
-        self._schedule_evaluation()
-
     def _finish_if_complete(self) -> None:
         """End the run once no host has running ranks and the coordinator, if any, has exited."""
         round_ = self.round
         assert round_ is not None
         if len(self.links) != len(self.ledger.spares) + len(round_.awaiting_result):
             return
-        if round_.coordinator is CoordinatorState.RUNNING:
-            self._set_coordinator(round_, replace(self.coordinator, state=CoordinatorState.FINISHING))
-        if round_.coordinator is CoordinatorState.FINISHING:
+        if not self.coordinators.finish(round_):
             return
         self.state.finish(
             None if round_.first_failure is None else self.rounds.add_restart_history(round_.first_failure)

@@ -1,0 +1,58 @@
+"""Turns exits and disconnects into failures, and revises a round's cause when better evidence arrives late."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from flodl_tw.core.close_reasons import LinkCloseReason
+from flodl_tw.core.membership.ledger import Member
+from flodl_tw.core.run import events
+from flodl_tw.core.run.coordinator import MISSING_HINT, needs_coordinator
+from flodl_tw.core.run.failure import FailureKind, RunFailure
+from flodl_tw.core.run.restart_policy import RestartPolicy
+from flodl_tw.core.run.root_cause import is_consequence
+from flodl_tw.core.run.round import Round
+from flodl_tw.core.run.state import RunState
+
+
+@dataclass(eq=False)
+class FailureRecorder:
+    """Records the failures of a run's current or previous round."""
+
+    state: RunState
+    policy: RestartPolicy
+    publish: Callable[[events.RunEvent], None]
+
+    def describe_exit(self, round_: Round, member: Member, rank: int, code: int) -> RunFailure:
+        error = round_.exits.errors.get(rank)
+        failure = RunFailure(FailureKind.RANK_EXIT, "", member.host, rank, code, error.text if error else None)
+        if round_.world.launch.relay is None and needs_coordinator(member.offer.hello, code, error):
+            return failure.with_notes(MISSING_HINT)
+        return failure
+
+    def report_lost_host(self, round_: Round, member: Member, end: LinkCloseReason) -> RunFailure:
+        """Publish the loss of a host that had not finished, and return it as a failure."""
+        ranks = round_.exits.running_ranks(member)
+        error = next((error.text for rank in ranks if (error := round_.exits.errors.get(rank))), "")
+        lost = events.HostLost(member.host, end.value, tuple(ranks), error)
+        self.publish(lost)
+        return RunFailure(FailureKind.HOST_LOST, lost.detail, member.host, error=error or None)
+
+    def record(self, round_: Round, failure: RunFailure) -> RunFailure | None:
+        """Record a failure. Return the cause with which the run must fail now, if any."""
+        state, policy, number = self.state, self.policy, round_.world.round
+        before, cause = round_.first_failure, round_.record_failure(failure)
+        if state.failure is not None and is_consequence(state.failure) and cause is not before:
+            # The evidence was in flight when the run failed.
+            state.failure = policy.add_restart_history(cause)
+            self.publish(events.CauseRevised(number, str(cause)))
+        elif fatal := policy.check_fatal(round_, cause) or policy.check_fatal(round_, failure):
+            return fatal
+        elif number == state.round_number:
+            return None if policy.continues_on_failure else policy.check_budget(cause)
+        elif cause is not before:
+            state.revise_last_round(cause)
+            for event in (events.CauseRevised(number, str(cause)), *policy.apply_quarantine(round_)):
+                self.publish(event)
+        return None
