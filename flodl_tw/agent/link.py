@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.tls import describe_tls_error
 from flodl_tw.core.wire.extensions import ExtensionFrame, Ready
+from flodl_tw.core.wire.framing import FrameKind
 from flodl_tw.core.wire.join_client import ControllerMessage, JoinClient
 from flodl_tw.core.wire.messages import Hello
 from flodl_tw.core.wire.negotiation import NO_OPTIONS, Feature, JoinOptions
@@ -110,12 +111,14 @@ class JoinLink(Protocol):
 
     def send_extension(self, message: ExtensionFrame) -> None:
         """Send a flodl-tw extension message, such as Ready. The controller must support restarts."""
-        if not self.ended:
-            self.transport.write(self.talk.encode_extension(message))
+        self._send(message.KIND, lambda: self.talk.encode_extension(message))
 
     def send_progress(self, payload: bytes) -> None:
+        self._send(FrameKind.PROGRESS, lambda: self.talk.encode_progress(payload))
+
+    def _send(self, kind: FrameKind, encode: Callable[[], bytes]) -> None:
         if not self.ended:
-            self.transport.write(self.talk.encode_progress(payload))
+            self.transport.write(encode())
 
     def send_ready(self, round_number: int) -> None:
         """Report, once per round, that no process of that round is left on this host."""
@@ -139,13 +142,17 @@ class JoinLink(Protocol):
 
     def report_exit(self, rank: int, code: int) -> None:
         """Report a rank's exit. ``rank`` is the number assigned at admission, which may differ from its final rank."""
-        if not self.ended:
-            self.transport.write(self.talk.encode_exit(rank, code))
+        if not self.has_lost_lease():
+            self._send(FrameKind.JOIN, lambda: self.talk.encode_exit(rank, code))
 
     def report_error(self, rank: int, error: RankError) -> None:
         """Send a rank's error. Call this before reporting its exit."""
-        if not self.ended:
-            self.transport.write(self.talk.encode_error_report(rank, error))
+        if not self.has_lost_lease():
+            self._send(FrameKind.REPORT, lambda: self.talk.encode_error_report(rank, error))
+
+    def has_lost_lease(self) -> bool:
+        """Return whether the lease has expired. A rank that was stopped then has not finished, whatever its code."""
+        return False
 
     @property
     def peer(self) -> tuple[str, int]:

@@ -19,19 +19,20 @@ from flodl_tw.agent.lease import RankLease
 from flodl_tw.agent.link import JoinLink
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.errors import WireError
+from flodl_tw.core.failover.client import ClientSession, Connection, RoundKind
+from flodl_tw.core.wire.delivery import is_resent
 from flodl_tw.core.wire.extensions import (
     CanRestart,
-    Departing,
+    ControllerFrame,
     ExtensionFrame,
-    HangDeclared,
-    LocateRanks,
     Ready,
     RoundEnded,
 )
+from flodl_tw.core.wire.framing import FrameKind
 from flodl_tw.core.wire.join_client import ControllerMessage
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, WorldFormed
 from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
-from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.wire.requests import Request
 from flodl_tw.core.wire.resume import (
     Ack,
     Goodbye,
@@ -49,7 +50,6 @@ from flodl_tw.util.timers import PendingCall, after
 RECONNECT_SECS: Final = 1.0
 """Average delay between attempts."""
 RENEWALS_PER_LEASE: Final = 12
-MAX_UNANSWERED_RENEWALS: Final = 4
 GOODBYE_SECS: Final = 3.0
 """Timeout for sending Goodbye if no result is pending. Without it, the controller waits for the lease to expire."""
 
@@ -66,16 +66,7 @@ class ResumableLink(JoinLink):
         super().__init__(connector.reactor, limits, hello, token)
         self._connector, self._log, self._grace = connector, connector.log, grace
         self._lease = RankLease(self._clock, guardian, self._handle_expiry)
-        self._key: bytes | None = None
-        """The resume key, or None if there is no session."""
-        self._epoch = self._last_number = self._unanswered = 0
-        self._unacknowledged: dict[int, Callable[[], bytes]] = {}
-        """Functions that encode each frame, by sequence number. A resent frame needs the new connection's key."""
-        self._terms: Lease | None = None
-        self._round = self._ended_round = -1
-        """The last round that started here under a lease, and the last one that the controller ended."""
-        self._has_unleased_ranks = self._is_aborted = self._is_closing = False
-        self._is_connected = True
+        self._session = ClientSession()
         self._renewal: PendingCall | None = None
         self._reconnecting: Deferred[None] | None = None
 
@@ -88,62 +79,49 @@ class ResumableLink(JoinLink):
     def send_hello(self, options: JoinOptions = NO_OPTIONS) -> None:
         super().send_hello(replace(options, lease_grace=self._grace))
 
-    def report_exit(self, rank: int, code: int) -> None:
-        self._send_result(lambda: self.talk.encode_exit(rank, code))
-
-    def report_error(self, rank: int, error: RankError) -> None:
-        self._send_result(lambda: self.talk.encode_error_report(rank, error))
+    def has_lost_lease(self) -> bool:
+        self._lease.check()
+        return self._lease.has_expired
 
     def send_extension(self, message: ExtensionFrame) -> None:
         match message:
             case CanRestart() if self.has_lease:
                 pass  # A host with a lease can always restart.
-            case Ready() if message.round == self._round > self._ended_round:
+            case Ready() if message.round == self._session.round and self._session.has_open_round:
                 pass  # The lease expired. Ready is sent when the controller ends the round too.
-            case Ready() | Departing() | LeaseExpired() | Goodbye():
-                self._send_reliably(lambda: self.talk.encode_extension(message))
-            case _ if self._is_connected:
+            case _:
                 super().send_extension(message)
 
     def start_heartbeats(self) -> None:
-        if self._key is None:
+        if self._session.connection is Connection.PLAIN:
             super().start_heartbeats()
 
-    def _send_result(self, encode: Callable[[], bytes]) -> None:
-        # A rank that was stopped by lease expiry has not finished, even if it exits with 0.
-        self._lease.check()
-        if not self._lease.has_expired:
-            self._send_reliably(encode)
-
-    def _send_reliably(self, encode: Callable[[], bytes]) -> None:
-        if self._key is not None:
-            self._last_number += 1
-            self._unacknowledged[self._last_number] = encode
-            self._transmit(self._last_number)
-        elif not self.ended:
-            self.transport.write(encode())
+    def _send(self, kind: FrameKind, encode: Callable[[], bytes]) -> None:
+        if self._session.connection is not Connection.PLAIN and is_resent(kind):
+            self._transmit(self._session.enqueue(encode))
+        elif self._session.connection is not Connection.RECONNECTING:
+            super()._send(kind, encode)
 
     def _transmit(self, number: int) -> None:
-        if self._is_connected:
-            self.transport.write(self.talk.encode_extension(Numbered(number)) + self._unacknowledged[number]())
+        if self._session.connection is Connection.CONNECTED:
+            self.transport.write(self.talk.encode_extension(Numbered(number)) + self._session.unacknowledged[number]())
 
     def _renew(self) -> None:
         self._renewal = after(self._clock, min(HEARTBEAT_SECS, self._lease.secs / RENEWALS_PER_LEASE), self._renew)
         self._lease.check()
-        if self._unanswered >= MAX_UNANSWERED_RENEWALS and not self._has_unleased_ranks and self._round >= 0:
-            # TCP could take longer than the lease to notice.
+        if self._session.count_renewal():
             self._drop_connection()
-        self._unanswered += 1
         self.send_extension(Renew(self._lease.timestamp()))
 
     # Receiving
 
     def _handle_message(self, message: ControllerMessage) -> None:
         if isinstance(message, Accept) and self.talk.controller_options.resume_secs:
-            self._key = derive_resume_key(self.talk.join_key)
+            self._session.open(derive_resume_key(self.talk.join_key))
             self._lease.secs = self.talk.controller_options.resume_secs
             self._renew()
-        if self._key is None or (self._is_connected and self._filter(message)):
+        state = self._session.connection
+        if state is Connection.PLAIN or (state is Connection.CONNECTED and self._filter(message)):
             super()._handle_message(message)
 
     def _filter(self, message: ControllerMessage) -> bool:
@@ -152,33 +130,33 @@ class ResumableLink(JoinLink):
             case Ack():
                 self._handle_ack(message)
             case Lease():
-                self._terms = message
+                self._session.terms = message
             case WorldFormed():
                 return self._start_round()
-            case RoundEnded() if not self._has_unleased_ranks:
+            case RoundEnded() if self._session.is_resumable:
                 return self._end_round(message.round)
             case Abort():
-                is_first, self._is_aborted = not self._is_aborted, True
-                return is_first
-            case LocateRanks() | HangDeclared():
-                return self.has_lease or self._has_unleased_ranks
+                return self._session.abort()
+            case ControllerFrame() if not isinstance(message, Request):
+                # The lease may have ended the round here before the controller knew.
+                return self._session.round_kind is not RoundKind.NONE
             case _:
                 return True
         return False
 
     def _handle_ack(self, ack: Ack) -> None:
-        self._epoch, self._unanswered = ack.epoch, 0
-        self._unacknowledged = {number: each for number, each in self._unacknowledged.items() if number > ack.saved}
+        self._session.acknowledge(ack)
         self._lease.renew(ack.sent_at)
-        if self._is_closing and not self._unacknowledged:
+        if self._session.is_closing and not self._session.unacknowledged:
             self._end()
 
     def _start_round(self) -> bool:
-        terms, self._terms = self._terms, None
+        session = self._session
+        terms, session.terms = session.terms, None
         if terms is None:
-            self._has_unleased_ranks = True
+            session.round_kind = RoundKind.PLAIN
             return True
-        if terms.round <= self._round or self._is_closing:
+        if not session.is_new_round(terms.round):
             return False
         if terms.secs != self._lease.secs and self._renewal is not None:
             # The pending renewal could be too late for a shorter lease.
@@ -189,37 +167,37 @@ class ResumableLink(JoinLink):
             # The assignment may be stale. Resuming renews the lease, and a valid assignment is sent again.
             self._drop_connection()
             return False
-        self._round = terms.round
+        session.start_round(terms.round)
         self._lease.acquire()
         return True
 
     def _end_round(self, number: int) -> bool:
-        if number <= self._ended_round or self._is_closing:
+        if not self._session.end_round(number):
             return False
-        self._ended_round = number
-        if number > self._round or self._ready_round == number:
+        if number > self._session.round or self._ready_round == number:
             # The round never started here, or its ranks were stopped by lease expiry.
             self.send_extension(Ready(number))
-        return self.has_lease and not self._lease.has_expired
+        return self._session.round_kind is RoundKind.RESUMABLE and not self._lease.has_expired
 
     def _handle_expiry(self) -> None:
-        if self._round > self._ended_round and not self._is_aborted:
+        if self._session.has_open_round:
             self.send_extension(LeaseExpired())
-            self._dispatch(RoundEnded(self._round, f"no contact with the controller for {self._lease.secs} s", None))
+            reason = f"no contact with the controller for {self._lease.secs} s"
+            self._dispatch(RoundEnded(self._session.round, reason, None))
 
     # Reconnecting
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self._is_connected = False
-        if self.ended:
-            return
-        if self._key is None or self._has_unleased_ranks or (self._is_aborted and self._round < 0):
+        session = self._session
+        can_resume = session.is_resumable and not (session.is_aborted and session.round < 0)
+        session.connection = Connection.RECONNECTING
+        if self.ended or not can_resume:
             self._end(reason)
             return
-        self._fault = self._terms = None
+        self._fault = session.terms = None
         left = f"; the ranks keep running for up to {max(0, self._lease.secs_left):.0f} s" if self.has_lease else ""
         self._log(f"the control connection ended; reconnecting{left}")
-        self._reconnecting = Deferred.fromCoroutine(self._reconnect(self._key, reason))
+        self._reconnecting = Deferred.fromCoroutine(self._reconnect(session.key, reason))
 
     async def _reconnect(self, key: bytes, reason: Failure) -> None:
         deadline = self._clock.seconds() + self._lease.secs + self.talk.controller_options.reconnect_secs
@@ -227,7 +205,7 @@ class ResumableLink(JoinLink):
             await deferLater(self._clock, RECONNECT_SECS * self._connector.jitter() / 2)
             while not await self._try_to_resume(client := ResumeClient(self.talk, key)):
                 if not self.has_lease and (client.is_refused or self._clock.seconds() >= deadline):
-                    self.can_rejoin = client.is_refused and not self._is_aborted
+                    self.can_rejoin = client.is_refused and not self._session.is_aborted
                     self._reconnecting = None
                     self._end(reason)
                     return
@@ -239,9 +217,9 @@ class ResumableLink(JoinLink):
         except ConnectFailedError:
             return False
         try:
-            reply = connection.resume(client, self._epoch, self._lease.timestamp())
+            reply = connection.resume(client, self._session.epoch, self._lease.timestamp())
             messages = await reply.addTimeout(self._limits.connect, self._clock)
-            if not messages or not isinstance(messages[0], Ack) or messages[0].epoch < self._epoch:
+            if not messages or not isinstance(messages[0], Ack) or messages[0].epoch < self._session.epoch:
                 return False
             connection.successor = self
         except defer.TimeoutError:
@@ -249,42 +227,42 @@ class ResumableLink(JoinLink):
         finally:
             if connection.successor is None:
                 connection.transport.abortConnection()
-        self.talk, self._is_connected, self._reconnecting = client, True, None
+        self.talk, self._session.connection, self._reconnecting = client, Connection.CONNECTED, None
         self.makeConnection(connection.transport)
         self._log("the control connection has resumed")
-        for number in self._unacknowledged:
+        for number in self._session.unacknowledged:
             self._transmit(number)
         for message in messages:
             self._handle_message(message)
         return True
 
     def _drop_connection(self) -> None:
-        if self._is_connected:
-            self._is_connected = False
+        if self._session.connection is Connection.CONNECTED:
+            self._session.connection = Connection.RECONNECTING
             self.transport.abortConnection()
 
     # Closing
 
     def release_ranks(self) -> None:
-        self._has_unleased_ranks = False
+        self._session.round_kind = RoundKind.NONE
         self._lease.release()
 
     def close(self) -> None:
         """Close the connection. Keep a resumable session, so that the agent can still report that its ranks exited."""
-        if self._key is None or self._has_unleased_ranks:
-            self._key = None
+        if not self._session.is_resumable:
+            self._session.connection = Connection.PLAIN
             super().close()
         elif self._fault is not None:
             self._drop_connection()
 
     async def shut_down(self, *, is_urgent: bool) -> None:
         self.release_ranks()
-        if self._key is None or self.ended:
+        if self._session.connection is Connection.PLAIN or self.ended:
             await super().shut_down(is_urgent=is_urgent)
             return
-        self._is_closing = True
+        self._session.is_closing = True
         self.send_extension(Goodbye())
-        has_result = self._round > self._ended_round and not (is_urgent or self._is_aborted)
+        has_result = self._session.has_open_round and not is_urgent
         secs = self._lease.secs + self.talk.controller_options.reconnect_secs if has_result else GOODBYE_SECS
         timeout = after(self._clock, secs, self._end)
         try:

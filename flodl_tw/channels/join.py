@@ -22,6 +22,7 @@ from flodl_tw.core.run.failure import FailureKind
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.wire.challenge import derive_link_key, extract_nonce, new_nonce, strip_nonce
+from flodl_tw.core.wire.delivery import is_accepted_after_abort
 from flodl_tw.core.wire.extensions import (
     EXTENSION_KINDS,
     ExtensionFrame,
@@ -270,7 +271,7 @@ class JoinProtocol(FramedProtocol):
             raise WireError("a frame failed authentication")
         if frame.version != self.version:
             raise WireError(f"expected a frame of version {self.version}, got version {frame.version}")
-        if self in self._factory.uploads and frame.kind not in (FrameKind.OUTPUT_CHUNK, FrameKind.REPORT):
+        if self in self._factory.uploads and not is_accepted_after_abort(frame.kind):
             return
         if frame.kind is FrameKind.CAN_RESTART and not frame.payload:
             self._handle_heartbeat()
