@@ -5,20 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from signal import SIGBUS, SIGINT, SIGKILL, SIGTERM
+from signal import SIGINT, SIGTERM
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.agent.gpu.devices import Device
-from flodl_tw.agent.gpu.visibility import GpuView, rank_view
+from flodl_tw.agent.group_state import TRANSITIONS, GroupState
 from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
-from flodl_tw.agent.outcome import ALL_CLEAN, SIGNAL_BASE, Outcome, aborted, rank_failed, signal_name, transient
+from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, aborted, rank_failed, signal_name, transient
 from flodl_tw.agent.progress_reporter import ProgressReporter
+from flodl_tw.agent.rank_command import build_rank_command
 from flodl_tw.agent.responder import Responder
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.agent.workers.environment import rank_environ, relay_environ
+from flodl_tw.agent.workers.environment import relay_environ
+from flodl_tw.agent.workers.exit_cause import explain_exit
 from flodl_tw.agent.workers.log_files import ErrorFiles, LogFiles
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.oom import OomKills
@@ -51,9 +53,6 @@ DECISION_TIMEOUT_SECS: Final = 60.0
 """Timeout for the controller to choose between abort and restart, counted from the last rank's exit."""
 EARLY_EXIT_SECS: Final = 5.0
 """Warn if other local ranks are still running this long after one exits with 0."""
-BUS_ERROR: Final = RankError(
-    "bus error", "SIGBUS usually means that /dev/shm is full; enlarge it (--shm-size) or use fewer loader workers", ""
-)
 
 
 @dataclass(eq=False)
@@ -84,8 +83,8 @@ class WorkerGroup:
         self._watchers: list[TracebackWatcher] = []
         self._relay: Child | None = None
         self._timers: list[PendingCall] = []
-        self._cause: Outcome | None = None
-        self._stopping = False
+        self._state = GroupState.RUNNING
+        self._result: Outcome | RoundEnded = ALL_CLEAN
         self._stop_signal_count = 0
         self._stop_signal = SIGTERM
         group = self.assignment.group
@@ -93,9 +92,6 @@ class WorkerGroup:
         self._can_restart = group is not None and group.rounds
         self._has_coordinator = group is not None and group.coordinator
         self._round = 0 if group is None else group.round
-        self._ended: RoundEnded | None = None
-        """Set if this round has ended and a restart is expected."""
-        self._all_exited = False
         self._oom_kills = OomKills()
         self._input_modes = InputModes()
         self._stop_error: RankError | None = None
@@ -116,7 +112,6 @@ class WorkerGroup:
         if warm is not None:
             warm.start_round(self._round)
             self.done.addCallback(self._report_round, warm)
-        argv = self.settings.program
         if self._can_report_errors:
             self._errors.open(self.log)
         self._progress.start(has_probe=self.settings.has_probe)
@@ -124,47 +119,37 @@ class WorkerGroup:
         try:
             if assignment.relay_hex is not None:
                 environ = relay_environ(self.environ, assignment.relay_hex, assignment.host)
-                self._relay = self.children.start(f"[{assignment.host}:relay] ", argv, environ, {})
-            # Only flodl's native controller omits the group, so this is a flodl program.
-            view = GpuView.OWN if assignment.group is None else self.settings.gpu_view
-            if self._relay is not None and view is GpuView.ALL:
-                # Given several visible GPUs, flodl selects one by its physical index, which the mask has renumbered.
-                view = GpuView.OWN
-            for index, rank in enumerate(assignment.ranks):
-                mask, local = rank_view(self.devices, index, view)
-                error_file = self._errors.path(rank)
-                environ = rank_environ(
-                    self.environ,
-                    assignment,
-                    index,
-                    mask,
-                    error_file,
-                    local_rank=local,
-                    own_store=self.settings.own_store,
-                )
-                environ |= self.monitor.get_variables(rank, environ)
-                prefix = f"[{assignment.host}:r{rank}] "
-                setup = self.settings.rank_setups[index] if self.settings.rank_setups else None
-                if setup is not None:
-                    argv, environ["ROLE_NAME"] = setup.expand(self.settings.program), setup.role
-                stdin = self._share_stdin(rank)
-                streams = [] if setup is None else setup.find_terminal_streams()
-                spawn = None if warm is None else partial(warm.spawn, index)
-                files = self.logs.files(rank, self._round)
-                child = self.children.start(prefix, argv, environ | pagers, files, stdin, spawn, streams)
-                self._ranks[child] = index
-                if setup is not None:
-                    child.set_prefixes(setup.format_prefixes(rank))
-                    setup.bind(child.session)
-                self._responder.children[rank] = child
-                self.monitor.add(rank, child)
-                self._watchers.append(TracebackWatcher(self.clock, partial(self._report_exception, child)))
-                child.on_stderr = self._watchers[-1].feed
+                self._relay = self.children.start(f"[{assignment.host}:relay] ", self.settings.program, environ, {})
+            for index in range(len(assignment.ranks)):
+                self._start_rank(index, {**self.environ, **pagers}, warm)
         except OSError as error:
             self.stop(transient(f"cannot start a process: {describe_spawn_error(error)}"))
         self.link.deliver_to(self._on_event)
         if not self.children.running_count:
             self._on_all_exited()
+
+    def _start_rank(self, index: int, base: Mapping[str, str], warm: WarmStarter | None) -> None:
+        settings, assignment, rank = self.settings, self.assignment, self.assignment.ranks[index]
+        argv, environ = build_rank_command(settings, self.devices, assignment, base, index, self._errors.path(rank))
+        environ |= self.monitor.get_variables(rank, environ)
+        setup = settings.rank_setups[index] if settings.rank_setups else None
+        streams = [] if setup is None else setup.find_terminal_streams()
+        spawn = None if warm is None else partial(warm.spawn, index)
+        prefix, files = f"[{assignment.host}:r{rank}] ", self.logs.files(rank, self._round)
+        child = self.children.start(prefix, argv, environ, files, self._share_stdin(rank), spawn, streams)
+        self._ranks[child] = index
+        if setup is not None:
+            child.set_prefixes(setup.format_prefixes(rank))
+            setup.bind(child.session)
+        self._responder.children[rank] = child
+        self.monitor.add(rank, child)
+        self._watchers.append(TracebackWatcher(self.clock, partial(self._report_exception, child)))
+        child.on_stderr = self._watchers[-1].feed
+
+    def _enter(self, state: GroupState) -> None:
+        if state not in TRANSITIONS[self._state]:
+            raise RuntimeError(f"invalid transition from {self._state.name} to {state.name}")
+        self._state = state
 
     def _share_stdin(self, rank: int) -> int | None:
         """Return the terminal's descriptor if the rank may read it. Under ``launch``, as under torchrun, all may."""
@@ -187,20 +172,25 @@ class WorkerGroup:
             and self.link.has_feature(Feature.DEPARTURE)
         ):
             self.link.send_extension(Departing(f"its agent received {signal_name(signalled)}"))
-        if self._ended is not None:
-            # Cancel the pending restart.
-            self._ended, self._cause = None, cause
-        if self._stopping:
+        if self._state in (GroupState.RUNNING, GroupState.RESTARTING, GroupState.AWAITING_RESULT):
+            self._result = cause
+        if self._state is GroupState.RESTARTING:
+            self._enter(GroupState.STOPPING)
+        if self._state.is_stopping:
             if signalled is not None:
                 self._escalate(signal_name(signalled))
             return
-        self._cause = self._cause or cause
-        self._stopping = True
         self._stop_signal = SIGINT if signalled == SIGINT else SIGTERM
         if signalled is not None and self._can_report_errors:
             self._stop_error = RankError("stopped", f"its agent received {signal_name(signalled)}", "")
-        self._request_stop(cause.text)
-        self._maybe_finish()
+        self._begin_stop(GroupState.STOPPING, cause.text)
+
+    def _begin_stop(self, state: GroupState, reason: str) -> None:
+        if self._state.is_waiting:
+            self._finish()
+        else:
+            self._enter(state)
+            self._request_stop(reason)
 
     def _escalate(self, name: str) -> None:
         if self._stop_signal_count == 1:
@@ -236,14 +226,15 @@ class WorkerGroup:
                 watcher.flush()
         if isinstance(event, Abort):
             self._responder.handle_abort()
-        if self._stopping and self._ended is None:
+        if self._state is GroupState.STOPPING:
             return
-        if isinstance(event, RoundEnded) and self._can_restart and self._ended is None and event.round == self._round:
+        can_end = self._can_restart and not self._state.is_stopping
+        if isinstance(event, RoundEnded) and can_end and event.round == self._round:
             self._end_round(event)
         elif isinstance(event, LocateRanks | HangDeclared):
             self._progress.handle(event)
         elif isinstance(event, Abort):
-            is_clean = self._is_awaiting_result and event.reason == UNNEEDED
+            is_clean = self._state is GroupState.AWAITING_RESULT and event.reason == UNNEEDED
             self.stop(ALL_CLEAN if is_clean else aborted(self.describe_abort(event.reason)))
         elif isinstance(event, LinkEnded):
             self.stop(transient(f"the control connection ended ({event.how})"))
@@ -253,14 +244,13 @@ class WorkerGroup:
 
     def _end_round(self, ended: RoundEnded) -> None:
         """Stop the ranks and ignore their exit codes. The control connection stays open."""
-        self._ended, self._cause, self._stopping = ended, None, True
+        self._result = ended
         left = "" if ended.restarts_left is None else f" ({format_count(ended.restarts_left, 'restart')} left)"
-        self._request_stop(f"round {ended.round} has ended{left}: {ended.reason}")
-        self._maybe_finish()
+        self._begin_stop(GroupState.RESTARTING, f"round {ended.round} has ended{left}: {ended.reason}")
 
     def _report_exception(self, child: Child) -> None:
         """Report the exception of a rank that is still exiting, so that its peers are not blamed."""
-        if not child.running or self._stopping or not self._can_report_errors:
+        if not child.running or self._state.is_stopping or not self._can_report_errors:
             return
         index = self._ranks[child]
         error = self._errors.read(self.assignment.ranks[index]) or parse_stderr_tail(child.stderr_tail)
@@ -274,25 +264,21 @@ class WorkerGroup:
             return
         index = self._ranks.get(child)
         # A child has no index if its startup failed partway.
-        if index is None or self._ended is not None:
+        if index is None or self._state is GroupState.RESTARTING:
             return
         rank = self.assignment.ranks[index]
         error = self._errors.read(rank) if code else None
         if error is not None:
             self.log(f"rank {rank} raised an exception: {error.text}")
-        elif self._stopping or not code:
+        elif self._state.is_stopping or not code:
             error = self._stop_error
-        elif code in (-SIGBUS, SIGNAL_BASE + SIGBUS):
-            error = BUS_ERROR
-            self.log(f"rank {rank} had a {error.text}")
-        elif code == -SIGKILL:
-            error = RankError("killed externally", self._oom_kills.describe(), "")
-            self.log(f"rank {rank} was {error.text}")
         else:
-            error = parse_stderr_tail(child.stderr_tail)
+            error, phrase = explain_exit(code, child.stderr_tail, self._oom_kills.describe)
+            if phrase:
+                self.log(f"rank {rank} {phrase}")
         if error is not None and self._can_report_errors and child not in self._reported_early:
             self.link.report_error(self.link.talk.ranks[index], error)
-        if code or not self._stopping:
+        if code or not self._state.is_stopping:
             # A rank that exits with 0 on request has not finished its work. Leaving it unreported makes the controller
             # count it as a failure, so other hosts do not wait for it.
             self.link.report_exit(self.link.talk.ranks[index], code)
@@ -300,8 +286,9 @@ class WorkerGroup:
         self.log(f"rank {rank} exited with {format_exit_code(code)}")
         if others and not code:
             self._timers.append(after(self.clock, EARLY_EXIT_SECS, self._warn_early_exit, rank))
-        if code and not self._stopping:
-            self._cause = self._cause or rank_failed(rank, code)
+        if code and self._state is GroupState.RUNNING:
+            self._enter(GroupState.FAILING)
+            self._result = rank_failed(rank, code)
         if not others and self._relay is not None and self._relay.running:
             self._timers.append(after(self.clock, RELAY_SECS, self.children.stop, self._relay))
 
@@ -312,52 +299,42 @@ class WorkerGroup:
 
     def _warn_early_exit(self, rank: int) -> None:
         others = sum(other.running for other in self._ranks)
-        if others and not self._stopping:
+        if others and not self._state.is_stopping:
             self.log(f"rank {rank} exited early with code 0, with {format_count(others, 'local rank')} still running")
 
     def _relay_exited(self, code: int) -> None:
         # A relay exits with 0 as soon as its ranks disconnect, while they may still be saving the model.
-        if code and not self._stopping and any(child.running for child in self._ranks):
+        if code and not self._state.is_stopping and any(child.running for child in self._ranks):
             assert self._relay is not None
             error = parse_stderr_tail(self._relay.stderr_tail)
             self._stop_error = RankError("its relay failed", error.message if error else format_exit_code(code), "")
             self.stop(transient(f"the relay exited with {format_exit_code(code)} while ranks still need it"))
 
     def _on_all_exited(self) -> None:
-        self._all_exited = True
         self._input_modes.restore()
-        # Under a lease, the decision may take as long as an outage.
-        if self._is_awaiting_decision and not self.link.has_lease:
-            self._timers.append(after(self.clock, DECISION_TIMEOUT_SECS, self._maybe_finish, True))
-        elif self._is_awaiting_result:
+        if self._state is GroupState.FAILING and self._can_restart:
+            self._enter(GroupState.AWAITING_DECISION)
+            # Under a lease, the decision may take as long as an outage.
+            if not self.link.has_lease:
+                self._timers.append(after(self.clock, DECISION_TIMEOUT_SECS, self._finish))
+        elif self._state is GroupState.RUNNING and self._has_coordinator and self._can_restart:
+            # flodl ranks also exit with 0 if a peer or the coordinator fails.
+            self._enter(GroupState.AWAITING_RESULT)
             self.log("all ranks on this host have exited; waiting for the result of the run")
             self.link.send_ready(self._round)
-        self._maybe_finish()
+        else:
+            self._finish()
 
-    @property
-    def _is_awaiting_result(self) -> bool:
-        """Whether a clean exit needs confirmation: flodl ranks also exit with 0 if a peer or the coordinator fails."""
-        is_clean = self._all_exited and self._cause is None and not self._stopping
-        return self._has_coordinator and self._can_restart and is_clean
-
-    @property
-    def _is_awaiting_decision(self) -> bool:
-        """Whether a rank failed and the controller has not yet chosen between abort and restart."""
-        return self._can_restart and self._cause is not None and not self._stopping
-
-    def _maybe_finish(self, timed_out: bool = False) -> None:
-        """Fire ``done`` if all processes have exited and no controller message is outstanding."""
-        is_waiting = self._is_awaiting_result or (self._is_awaiting_decision and not timed_out)
-        if not self._all_exited or self.done.called or is_waiting:
-            return
+    def _finish(self) -> None:
+        self._enter(GroupState.DONE)
         for timer in self._timers:
             timer.cancel()
         self._progress.stop()
         self.monitor.close()
         self._errors.close()
         self.logs.close()
-        outcome = self._ended or self._cause or ALL_CLEAN
-        if self._ended is not None and self.children.has_survivors:
+        outcome = self._result
+        if isinstance(outcome, RoundEnded) and self.children.has_survivors:
             outcome = transient("cannot restart: processes of the previous round survived SIGKILL")
         self._responder.upload_output()
         self.link.keep_events()

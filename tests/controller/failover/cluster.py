@@ -243,7 +243,7 @@ class ClusterTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.patch(agent, "Children", FakeChildren)
         self.patch(agent, "JoinProgress", lambda *args: SimpleNamespace(stop=lambda: None))
-        self.patch(worker_group, "OomKills", lambda: None)
+        self.patch(worker_group, "OomKills", lambda: SimpleNamespace(describe=str))
         self.patch(ProgressReporter, "start", lambda *args, **kwargs: None)
         self.patch(ErrorFiles, "open", lambda *args: None)
         self.hosts: list[Host] = []

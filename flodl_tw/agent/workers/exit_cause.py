@@ -1,0 +1,22 @@
+"""Explains the exit of a rank that failed without recording an exception."""
+
+from collections.abc import Callable
+from signal import SIGBUS, SIGKILL
+from typing import Final
+
+from flodl_tw.core.wire.rank_errors import RankError, parse_stderr_tail
+
+BUS_ERROR: Final = RankError(
+    "bus error", "SIGBUS usually means that /dev/shm is full; enlarge it (--shm-size) or use fewer loader workers", ""
+)
+
+
+def explain_exit(code: int, stderr: bytes, describe_kill: Callable[[], str]) -> tuple[RankError | None, str]:
+    """Return the error to report, and a phrase to log after the rank's name unless its own output shows the error."""
+    # A shell reports death by signal N as 128 + N.
+    if code in (-SIGBUS, 128 + SIGBUS):
+        return BUS_ERROR, f"had a {BUS_ERROR.text}"
+    if code == -SIGKILL:
+        error = RankError("killed externally", describe_kill(), "")
+        return error, f"was {error.text}"
+    return parse_stderr_tail(stderr), ""
