@@ -25,7 +25,7 @@ from itertools import cycle, islice
 
 from shared import HERE, TIMEOUT_SECS, controller, raise_descriptor_limit
 
-from flodl_tw.agent.workers.monitor import SOCKET_VARIABLE
+from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
 from flodl_tw.testing import SimulatedClient, make_hello

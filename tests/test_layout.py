@@ -15,7 +15,7 @@ from flodl_tw._compat import MOVED_MODULES
 ROOT = Path(__file__).parent.parent
 LAYERS = (
     *("_compat", "core", "core.wire", "core.membership", "core.store", "core.run", "core.failover", "core.status"),
-    *("limits", "util", "config", "torchrun", "net", "agent.gpu", "agent.workers", "agent"),
+    *("limits", "util", "config", "torchrun", "net", "agent.gpu", "agent.rank_site", "agent.workers", "agent"),
     *("logs", "controller", "storage", "mux", "channels", "forwarding", "coordinator", "web"),
     *("settings", "server", "daemon", "flodl_tw", "tap", "testing", "launch", "cli", "__main__"),
 )

@@ -67,7 +67,7 @@ class WheelTests(unittest.TestCase):
     def test_packages_match_the_source_tree(self) -> None:
         directories = {str(PurePath(name).parent) for name in self.files if name.startswith("flodl_tw/")}
         parts = {path.parent.relative_to(ROOT) for path in ROOT.glob("flodl_tw/**/__init__.py")}
-        self.assertEqual(directories, {"flodl_tw/web/static", "flodl_tw/agent/workers/probe", *map(str, parts)})
+        self.assertEqual(directories, {"flodl_tw/web/static", *map(str, parts)})
 
     def test_does_not_shadow_the_twisted_package(self) -> None:
         self.assertEqual([name for name in self.files if name.startswith("twisted/") and "__init__" in name], [])

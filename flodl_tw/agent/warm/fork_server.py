@@ -12,8 +12,8 @@ from typing import Any, Final
 from twisted.internet.interfaces import IProcessProtocol
 from twisted.internet.process import Process
 
-from flodl_tw.agent.warm.hook.flodl_warm_server import MAX_MESSAGE_BYTES, READY, REFUSED
-from flodl_tw.agent.warm.hook.sitecustomize import SERVER_VARIABLE
+from flodl_tw.agent.rank_site.flodl_warm_server import MAX_MESSAGE_BYTES, READY, REFUSED
+from flodl_tw.agent.rank_site.sitecustomize import SERVER_VARIABLE
 from flodl_tw.agent.warm.program import add_hook, is_set_after_fork
 from flodl_tw.agent.warm.reports import Changes, RankReport
 from flodl_tw.agent.workers.exec_wrapper import GO

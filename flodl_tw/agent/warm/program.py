@@ -8,8 +8,7 @@ from collections.abc import Mapping, Sequence
 from itertools import accumulate, chain
 from typing import Final
 
-from flodl_tw.agent.warm.hook.sitecustomize import DIRECTORY
-from flodl_tw.agent.workers.monitor import PROBE_DIRECTORY
+from flodl_tw.agent.rank_site.sitecustomize import add_to_path, remove_from_path
 from flodl_tw.core.environ import is_per_rank
 
 _READ_AT_CONNECT: Final = ("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", "NCCL_SOCKET_IFNAME")
@@ -51,11 +50,10 @@ def is_set_after_fork(name: str) -> bool:
 def get_server_environ(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the part of a rank's environment that its fork server must have started with."""
     shared = {name: value for name, value in environ.items() if not is_set_after_fork(name)}
-    entries = shared.pop("PYTHONPATH", "").split(os.pathsep)
-    path = os.pathsep.join(entry for entry in entries if entry != PROBE_DIRECTORY)
+    path = remove_from_path(shared.pop("PYTHONPATH", ""))
     return shared | ({"PYTHONPATH": path} if path else {})
 
 
 def add_hook(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return ``environ`` with the directory of the warm restart ``sitecustomize`` module first on PYTHONPATH."""
-    return {**environ, "PYTHONPATH": os.pathsep.join(filter(None, (DIRECTORY, environ.get("PYTHONPATH"))))}
+    """Return ``environ`` with the directory of the ranks' ``sitecustomize`` module first on PYTHONPATH."""
+    return {**environ, "PYTHONPATH": add_to_path(environ.get("PYTHONPATH", ""))}

@@ -6,8 +6,8 @@ import ast
 import os
 from typing import Final
 
-from flodl_tw.agent.warm.hook.flodl_warm_imports import open_anonymous_file
-from flodl_tw.agent.warm.hook.flodl_warm_server import ABANDONED
+from flodl_tw.agent.rank_site.flodl_warm_imports import open_anonymous_file
+from flodl_tw.agent.rank_site.flodl_warm_server import ABANDONED
 
 MAX_REPORT_BYTES: Final = 1 << 18
 

@@ -10,9 +10,9 @@ from typing import Final
 from twisted.internet.interfaces import IProcessProtocol
 from twisted.internet.process import Process
 
+from flodl_tw.agent.rank_site.flodl_warm_imports import diff_environ
+from flodl_tw.agent.rank_site.sitecustomize import OBSERVER_VARIABLE
 from flodl_tw.agent.warm.fork_server import ColdStartError, ForkServer
-from flodl_tw.agent.warm.hook.flodl_warm_imports import diff_environ
-from flodl_tw.agent.warm.hook.sitecustomize import OBSERVER_VARIABLE
 from flodl_tw.agent.warm.program import add_hook, get_server_environ
 from flodl_tw.agent.warm.reports import RankReport
 from flodl_tw.agent.workers.spawn import Guardian

@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IListeningPort, IReactorTime, IReactorUNIX
 from twisted.internet.task import deferLater
 
+from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE, add_to_path
 from flodl_tw.agent.workers import py_spy
 from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import ProbeLink
@@ -21,8 +22,6 @@ from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.core.wire.progress import ACTIVE, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
 from flodl_tw.net.factory import QuietFactory
 
-PROBE_DIRECTORY: Final = os.path.join(os.path.dirname(os.path.abspath(__file__)), "probe")
-SOCKET_VARIABLE: Final = "FLODL_TW_PROBE_SOCKET"
 PROBE_TIMEOUT_SECS: Final = 0.5
 DUMP_POLL_SECS: Final = 0.05
 DUMP_POLLS: Final = 10
@@ -111,8 +110,7 @@ class RankMonitor:
         """Return the environment variables that make a rank's Python start a thread that reports its progress."""
         if self._port is None:
             return {}
-        path = os.pathsep.join(filter(None, (PROBE_DIRECTORY, environ.get("PYTHONPATH"))))
-        return {"PYTHONPATH": path, SOCKET_VARIABLE: f"{self._address} {rank}"}
+        return {"PYTHONPATH": add_to_path(environ.get("PYTHONPATH", "")), SOCKET_VARIABLE: f"{self._address} {rank}"}
 
     def add(self, rank: int, child: Child) -> None:
         self._ranks[rank] = _Rank(child, self._clock.seconds())

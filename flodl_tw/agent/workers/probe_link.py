@@ -1,4 +1,4 @@
-"""The agent's side of the connection to a rank's progress probe (``probe/sitecustomize.py``)."""
+"""The agent's side of the connection to a rank's progress probe (``rank_site/flodl_probe.py``)."""
 
 from __future__ import annotations
 

@@ -7,9 +7,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
+from flodl_tw.agent.rank_site.sitecustomize import DIRECTORY
 from flodl_tw.agent.settings import read_agent_settings
 from flodl_tw.agent.warm.program import find_program_error, get_server_environ
-from flodl_tw.agent.workers.monitor import PROBE_DIRECTORY
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.errors import SettingError
 
@@ -34,7 +34,7 @@ class ProgramTests(unittest.TestCase):
             self.assertIn("wrapper", find_program_error([str(path), "train.py"]))
 
     def test_server_gets_neither_the_probe_nor_the_rounds_variables(self) -> None:
-        environ = {"PYTHONPATH": f"{PROBE_DIRECTORY}:lib:", "RANK": "1", "MASTER_PORT": "2", "OMP_NUM_THREADS": "3"}
+        environ = {"PYTHONPATH": f"{DIRECTORY}:lib:", "RANK": "1", "MASTER_PORT": "2", "OMP_NUM_THREADS": "3"}
         self.assertEqual(get_server_environ(environ), {"PYTHONPATH": "lib:", "OMP_NUM_THREADS": "3"})
 
     def test_preloads_follow_torch_and_their_parents(self) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flodl_tw.agent.warm.hook.flodl_warm_imports import open_anonymous_file
+from flodl_tw.agent.rank_site.flodl_warm_imports import open_anonymous_file
 from flodl_tw.agent.workers.output import MAX_LINE, LinePrefixer
 from flodl_tw.util.output_writer import OutputWriter
 

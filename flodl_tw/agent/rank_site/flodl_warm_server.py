@@ -20,7 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 if TYPE_CHECKING or __package__:
-    from flodl_tw.agent.warm.hook import flodl_warm_imports as imports
+    from flodl_tw.agent.rank_site import flodl_warm_imports as imports
 else:
     # In the server, this directory is on sys.path and flodl_tw may not be.
     imports = importlib.import_module("flodl_warm_imports")
@@ -227,8 +227,6 @@ class Server:
             os.close(descriptor)
         imports.update_environ(request["differences"])
         os.environ["PYTHONPATH"] = request["environ"]["PYTHONPATH"]
-        entries = map(os.path.abspath, os.environ["PYTHONPATH"].split(os.pathsep))
-        sys.path[:0] = [entry for entry in entries if entry not in sys.path]
         # The random module reseeds itself after a fork.
         sys.modules["torch"].default_generator.seed()
         if "numpy.random" in sys.modules:

@@ -1,4 +1,4 @@
-"""The progress probe, which the agent puts on each rank's PYTHONPATH.
+"""The progress probe, which ``sitecustomize`` starts in each rank.
 
 It runs in the rank's interpreter (Python 3.6 or newer), where flodl-tw may not be installed. It imports only modules
 that are built in or already loaded, so it never imports torch or hides a module of the program's. A thread answers the
@@ -142,23 +142,3 @@ class Probe:
         if self._has_socket():
             self._faulthandler.unregister(self._dump_signal)
             os.close(self._descriptor)
-
-
-def _install() -> None:
-    """Start the progress probe. Remove it from ``sys.path`` and the environment so that subprocesses do not load it."""
-    directory = os.path.dirname(__file__)
-    sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != directory]
-    entries = [entry for entry in os.environ.pop("PYTHONPATH", directory).split(os.pathsep) if entry != directory]
-    if entries:
-        os.environ["PYTHONPATH"] = os.pathsep.join(entries)
-    try:  # noqa: SIM105  contextlib may not be loaded.
-        Probe(*os.environ.pop("FLODL_TW_PROBE_SOCKET").split())
-    except Exception:  # noqa: S110  The rank runs unmonitored.
-        pass
-
-
-if __name__ == "sitecustomize":
-    _install()
-    # Run the sitecustomize that this one hides. If there is none, site ignores the ImportError.
-    _module = sys.modules.pop(__name__)
-    __import__(__name__)

@@ -1,0 +1,62 @@
+"""The entry point inside a rank: loads the modules that the agent enabled, then the user's own ``sitecustomize``.
+
+It must run on Python 3.6. The fork server has the ranks' command line, but never finishes importing this module. In a
+forked rank the import returns, and the program runs as usual, with its own ``__main__``, tracebacks and exit status.
+"""
+
+import os
+import sys
+
+SERVER_VARIABLE = "FLODL_TW_WARM_SERVER"
+OBSERVER_VARIABLE = "FLODL_TW_WARM_OBSERVER"
+"""The path of the report file and the modules to observe, comma-separated."""
+SOCKET_VARIABLE = "FLODL_TW_PROBE_SOCKET"
+"""The agent's abstract socket address and the rank, space-separated."""
+DIRECTORY = os.path.dirname(os.path.abspath(__file__))
+
+
+def remove_from_path(path: str) -> str:
+    """Return a PYTHONPATH value without this directory."""
+    return os.pathsep.join(entry for entry in path.split(os.pathsep) if entry != DIRECTORY)
+
+
+def add_to_path(path: str) -> str:
+    """Return a PYTHONPATH value that makes Python load this module."""
+    return os.pathsep.join(filter(None, (DIRECTORY, remove_from_path(path))))
+
+
+def _run_fork_server() -> None:
+    try:
+        __import__("flodl_warm_server").serve(SERVER_VARIABLE)
+    except BaseException as error:
+        try:
+            sys.excepthook(type(error), error, error.__traceback__)
+        finally:
+            # site would ignore the exception and run the program.
+            os._exit(1)
+
+
+def main() -> None:
+    is_warm = SERVER_VARIABLE in os.environ
+    if is_warm:
+        _run_fork_server()
+    # Restore the environment, so that the rank's subprocesses load none of this.
+    path = remove_from_path(os.environ.pop("PYTHONPATH", ""))
+    if path:
+        os.environ["PYTHONPATH"] = path
+    observed, address = os.environ.pop(OBSERVER_VARIABLE, ""), os.environ.pop(SOCKET_VARIABLE, "")
+    if observed and not is_warm:
+        sys.meta_path.insert(0, __import__("flodl_import_observer").ImportObserver(*observed.split(",")))
+    if address:
+        try:  # noqa: SIM105  contextlib may not be loaded.
+            __import__("flodl_probe").Probe(*address.split())
+        except Exception:  # noqa: S110  The rank runs unmonitored.
+            pass
+    sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != DIRECTORY]
+    # Run the sitecustomize that this one hides. If there is none, site ignores the ImportError.
+    del sys.modules["sitecustomize"]
+    __import__("sitecustomize")
+
+
+if __name__ == "sitecustomize":
+    main()
