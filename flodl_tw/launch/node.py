@@ -120,13 +120,14 @@ class Node(LocalController):
         self._logged: set[str] = set()
         self._waiting: Deferred[object] | None = None
         self._is_interrupted = False
+        self._can_host = job.is_host is not False
 
     def prepare_connection(self, addresses: Sequence[str]) -> None:
         job = self._job
-        if self.server is not None or job.endpoint is None:
+        if self.server is not None or job.endpoint is None or not self._can_host:
             return
         local = next(filter(is_local_address, addresses), None)
-        if job.is_host is False or not (job.is_host or local):
+        if not (job.is_host or local):
             return
         # With several nodes, listen on all interfaces: the name may resolve to loopback only on this machine.
         interface = local if local and job.nnodes[1] == 1 and classify(local).loopback else ""
@@ -140,6 +141,8 @@ class Node(LocalController):
             self._log(NO_TOKEN_WARNING, "warn")
 
     def handle_accept(self) -> None:
+        # The job has a controller. If that one exits, a new one would run the job again.
+        self._can_host = False
         if self.server is None and self._controller_flags:
             flags = ", ".join(self._controller_flags)
             self._log_once(f"{flags}: the controller's settings apply, not this node's", "info")
