@@ -19,6 +19,7 @@ from flodl_tw.config import command_options, controller_options
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.errors import SettingError
+from flodl_tw.core.run.events import Event, HostJoined, HostRefused
 from flodl_tw.core.run.failure import RunFailure
 from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.launch.host_name import NameReservation, add_suffix
@@ -121,6 +122,9 @@ class Node(LocalController):
         self._waiting: Deferred[object] | None = None
         self._is_interrupted = False
         self._can_host = job.is_host is not False
+        self._is_unconfirmed = False
+        """Whether the endpoint is not a local address, and no host has reached this node's controller through it."""
+        self._unused_stopped: Deferred[None] = defer.succeed(None)
 
     def prepare_connection(self, addresses: Sequence[str]) -> None:
         job = self._job
@@ -136,11 +140,27 @@ class Node(LocalController):
         except SettingError:
             self._log_once(f"port {job.endpoint[1]} is in use or privileged; expecting a controller there", "info")
             return
+        self._is_unconfirmed = local is None
+        server.controller.journal.listen(self._confirm_endpoint)
         self._log(f"started the controller on port {server.port}", "info")
         if self._settings.private_only and not interface:
             self._log(NO_TOKEN_WARNING, "warn")
 
+    def _confirm_endpoint(self, event: Event) -> None:
+        if self._is_unconfirmed and isinstance(event.payload, (HostJoined, HostRefused)) and event.payload.host:
+            self._is_unconfirmed = False
+
+    def _stop_unused_controller(self) -> None:
+        """Stop this node's controller if the reply that just arrived cannot have come from it."""
+        if self.server is None or not self._is_unconfirmed:
+            return
+        server, self.server, self._can_host = self.server, None, False
+        self._log("another controller serves the endpoint; stopping the one on this node", "info")
+        self._registration.remove(server)
+        self._unused_stopped = server.stopService()
+
     def handle_accept(self) -> None:
+        self._stop_unused_controller()
         # The job has a controller. If that one exits, a new one would run the job again.
         self._can_host = False
         if self.server is None and self._controller_flags:
@@ -148,6 +168,7 @@ class Node(LocalController):
             self._log_once(f"{flags}: the controller's settings apply, not this node's", "info")
 
     async def handle_refusal(self, reason: str, settings: AgentSettings) -> AgentSettings | None:
+        self._stop_unused_controller()
         code = read_refusal_code(reason)
         if code == RefusalCode.DUPLICATE_HOST.value and self._can_rename:
             self._can_rename = False
@@ -176,6 +197,10 @@ class Node(LocalController):
         with suppress(CancelledError):
             await self._waiting
         notice.cancel()
+
+    async def stop(self) -> None:
+        await self._unused_stopped
+        await super().stop()
 
     def interrupt(self) -> None:
         self._is_interrupted = True

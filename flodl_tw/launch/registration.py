@@ -47,6 +47,9 @@ class Registration:
     def close(self, server: ControllerServer) -> None:
         server.disk.submit(self._directory.path, partial(self._directory.mark_ended, self.identity.job_id))
 
+    def remove(self, server: ControllerServer) -> None:
+        server.disk.submit(self._directory.path, partial(self._directory.remove, self.identity.job_id))
+
     def _write(self, record: JobRecord) -> OSError | None:
         try:
             self._directory.add(record, self.identity.operator_token)

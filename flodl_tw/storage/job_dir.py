@@ -87,6 +87,9 @@ class JobDirectory:
         with suppress(OSError):
             (self.path / job_id / "token").unlink()
 
+    def remove(self, job_id: str) -> None:
+        shutil.rmtree(self.path / job_id, ignore_errors=True)
+
     def has_ended(self, job_id: str) -> bool:
         return not os.path.exists(self.path / job_id / "token")
 
@@ -128,4 +131,4 @@ class JobDirectory:
                 (ended if self.has_ended(job_id) else others).append(((self.path / job_id).stat().st_mtime_ns, job_id))
         for jobs, limit in ((ended, MAX_ENDED_JOBS), (others, MAX_OPEN_JOBS)):
             for _, job_id in sorted(jobs, reverse=True)[limit - 1 :]:
-                shutil.rmtree(self.path / job_id, ignore_errors=True)
+                self.remove(job_id)

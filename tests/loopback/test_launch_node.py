@@ -4,15 +4,18 @@ import socket
 import tempfile
 from unittest.mock import Mock
 
-from twisted.internet.defer import maybeDeferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
+from flodl_tw.core.run.events import HostJoined
+from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.launch import node as node_module
 from flodl_tw.launch.node import Node
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
+from flodl_tw.storage.job_dir import JobDirectory
 from tests.loopback.process import free_port
 
 LOCAL, REMOTE = "127.0.0.1", "192.0.2.1"
@@ -59,3 +62,31 @@ class NodeTests(SynchronousTestCase):
                 node.handle_accept()
             self.prepare(node)
             self.assertFalse(node.has_local_controller)
+
+    def test_unused_controller_stops_and_leaves_no_job_or_result(self):
+        node, jobs = self.create_node(is_host=True), JobDirectory(self.environ)
+        self.prepare(node, REMOTE)
+        server = node.server
+        self.assertEqual(len(jobs.read_records(self.fail)), 1)
+        node.handle_accept()
+        self.clock.advance(3600)
+        self.assertFalse(server.running)
+        self.assertIsNone(node.failure)
+        self.assertEqual(jobs.read_records(self.fail), [])
+        self.successResultOf(node.stop())
+
+    def test_node_with_an_unused_controller_waits_for_a_busy_endpoint(self):
+        node, settings = self.create_node(is_host=True), Mock(connect_timeout=600)
+        self.prepare(node, REMOTE)
+        retry = Deferred.fromCoroutine(node.handle_refusal(f"{RefusalCode.RUN_MISMATCH.value}: busy", settings))
+        self.clock.advance(node_module.RETRY_SECS)
+        self.assertIs(self.successResultOf(retry), settings)
+        self.prepare(node, REMOTE)
+        self.assertFalse(node.has_local_controller)
+
+    def test_controller_behind_nat_keeps_running(self):
+        node = self.create_node(is_host=True)
+        self.prepare(node, REMOTE)
+        node.server.controller.journal.publish("7", HostJoined("a", REMOTE, (0,), "", False, ""))
+        node.handle_accept()
+        self.assertTrue(node.server.running)
