@@ -23,7 +23,7 @@ from flodl_tw.config.command_options import DEVICES, HOST, MASTER_ADDR
 from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.config.shared_options import RANK_MULTIPLE
 from flodl_tw.core.addresses import LOOPBACK
-from flodl_tw.core.errors import TRANSIENT, SettingError
+from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.arguments import describe_unused, read_variables
 from flodl_tw.launch.job import build_launch_settings, run_job
 from flodl_tw.launch.node import Node, find_controller_flags
@@ -104,21 +104,15 @@ def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, c
         settings = replace(settings, host=node.reservation.acquire(job, settings.host))
     agents.add(settings, choice, node)
     agents.log(f"dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")
-    stop_status = 0
 
     def handle_signal(number: int) -> None:
-        nonlocal stop_status
         agents.handle_signal(number)
         if number in STOP_SIGNALS:
-            stop_status = stopped(number).status
-            node.interrupt()
+            node.interrupt(stopped(number).status)
             # Free the host name now: a replacement launcher may start while these ranks save a checkpoint.
             node.reservation.release()
 
-    async def main() -> int:
-        status, failure = await run_job(agents, node, log_failure)
-        return status or stop_status or (TRANSIENT if failure else 0)
-
+    main = partial(run_job, agents, node, log_failure)
     status = run_reactor(reactor, main, on_signal=handle_signal, signals=SIGNALS, log_error=agents.log)
     agents.close()
     return status

@@ -92,8 +92,7 @@ def run_world(
             # The token never leaves this process.
             local = replace(settings, controller=(LOOPBACK, server.port), host=host, token=server.controller.token)
             agents.add(local, replace(choice, devices=share), controller)
-        status, _ = await run_job(agents, controller, log_failure)
-        return status
+        return await run_job(agents, controller, log_failure)
 
     # The controller's log would duplicate the agents' messages.
     agents.show_log("critical")

@@ -9,6 +9,7 @@ from flodl_tw.agent.outcome import ALL_CLEAN, Outcome
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.config import command_options, controller_options, shared_options
 from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.failure import RunFailure
 from flodl_tw.launch.node import LocalController
@@ -63,12 +64,12 @@ def combine_outcomes(outcomes: list[Outcome]) -> Outcome:
 
 async def run_job(
     agents: AgentRunner, controller: LocalController, report: Callable[[AgentRunner, RunFailure], None]
-) -> tuple[int, RunFailure | None]:
-    """Run the agents, report any failure and stop the controller. Return the agents' exit status and the failure."""
+) -> int:
+    """Run the agents, report any failure and stop the controller. Return the command's exit status."""
     outcome = combine_outcomes(await agents.run())
     await controller.wait_for_result()
     failure = controller.failure
     if failure is not None:
         report(agents, failure)
     await controller.stop()
-    return outcome.status, failure
+    return outcome.status or controller.stop_status or (TRANSIENT if failure else 0)

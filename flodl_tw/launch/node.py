@@ -65,6 +65,8 @@ class LocalController(AgentHooks):
         self._registration = Registration(environ, log)
         self._settings = replace(settings, job=self._registration.identity)
         self.server: ControllerServer | None = None
+        self.stop_status = 0
+        """The exit status for the signal that interrupted the command, or 0."""
 
     @property
     def failure(self) -> RunFailure | None:
@@ -120,7 +122,6 @@ class Node(LocalController):
         self._started_at = clock.seconds()
         self._logged: set[str] = set()
         self._waiting: Deferred[object] | None = None
-        self._is_interrupted = False
         self._can_host = job.is_host is not False
         self._is_unconfirmed = False
         """Whether the endpoint is not a local address, and no host has reached this node's controller through it."""
@@ -187,7 +188,7 @@ class Node(LocalController):
     async def wait_for_result(self) -> None:
         """Keep the controller running until the job ends or ``interrupt`` is called."""
         self.reservation.release()
-        if self.server is None or self._is_interrupted:
+        if self.server is None or self.stop_status:
             return
         run = self.server.controller.run
         if run.is_open and not run.links:
@@ -202,8 +203,8 @@ class Node(LocalController):
         await self._unused_stopped
         await super().stop()
 
-    def interrupt(self) -> None:
-        self._is_interrupted = True
+    def interrupt(self, status: int) -> None:
+        self.stop_status = status
         if self._waiting is not None:
             self._waiting.cancel()
 

@@ -2,16 +2,18 @@
 
 import socket
 import tempfile
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
+from flodl_tw.agent.outcome import ALL_CLEAN
 from flodl_tw.core.run.events import HostJoined
 from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.launch import node as node_module
-from flodl_tw.launch.node import Node
+from flodl_tw.launch.job import run_job
+from flodl_tw.launch.node import LocalController, Node
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
@@ -90,3 +92,13 @@ class NodeTests(SynchronousTestCase):
         node.server.controller.journal.publish("7", HostJoined("a", REMOTE, (0,), "", False, ""))
         node.handle_accept()
         self.assertTrue(node.server.running)
+
+    def test_failed_run_exits_with_1_although_its_agents_were_clean(self):
+        controller = LocalController(self.clock, self.settings, self.log, self.environ)
+        controller.start_controller(LOCAL, 0)
+        self.clock.pump([0, 86400, 1])
+        agents, report = Mock(run=AsyncMock(return_value=[ALL_CLEAN])), Mock()
+        status = Deferred.fromCoroutine(run_job(agents, controller, report))
+        self.clock.pump([1] * 10)
+        self.assertEqual(self.successResultOf(status), 1)
+        report.assert_called_once_with(agents, controller.failure)
