@@ -10,7 +10,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Final, NoReturn, TypeVar, cast
 
 from twisted.internet import error
-from twisted.internet.defer import CancelledError, Deferred, FailureGroup, race
+from twisted.internet.defer import CancelledError, Deferred, FailureGroup, maybeDeferred, race
 from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint, TCP6ClientEndpoint
 from twisted.internet.interfaces import IProtocol, IProtocolFactory, IReactorTime, IStreamClientEndpoint
 from twisted.internet.protocol import Factory, Protocol
@@ -84,7 +84,7 @@ class Connector:
     wrap: EndpointWrapper = plaintext
     timeout: float | None = None
     """Seconds after which no attempt starts. If set, it replaces ``attempts``."""
-    on_resolved: Callable[[Sequence[str]], None] = lambda addresses: None
+    on_resolved: Callable[[Sequence[str]], object] = lambda addresses: None
 
     async def connect(self, factory: Factory[ProtocolT]) -> ProtocolT:
         """Return a connected protocol. Raise ``ConnectFailedError`` if every attempt fails."""
@@ -110,13 +110,13 @@ class Connector:
         """Try to connect once. Skip ``on_resolved``, which ``flodl-tw launch`` uses to start a local controller."""
         return cast(ProtocolT, await self._try_once(factory, lambda addresses: None))
 
-    async def _try_once(self, factory: IProtocolFactory, on_resolved: Callable[[Sequence[str]], None]) -> IProtocol:
+    async def _try_once(self, factory: IProtocolFactory, on_resolved: Callable[[Sequence[str]], object]) -> IProtocol:
         """Race staggered connections to all addresses. Unlike HostnameEndpoint, keep the error of each."""
         try:
             addresses = await self.resolver.look_up(self.host).addTimeout(LOOK_UP_SECS, self.reactor, _raise_timeout)
         except OSError as exc:
             raise ConnectFailedError(f"cannot resolve {self.host!r}: {exc.strerror or exc}") from None
-        on_resolved(addresses)
+        await maybeDeferred(on_resolved, addresses)
         attempts = [self._connect(factory, address, HEAD_START_SECS * index) for index, address in enumerate(addresses)]
         try:
             _, protocol = await race(attempts)

@@ -19,7 +19,7 @@ class AgentHooks:
         """Return the text to log for the reason in an Abort message."""
         return reason
 
-    def prepare_connection(self, addresses: Sequence[str]) -> None:
+    async def prepare_connection(self, addresses: Sequence[str]) -> None:
         """Receive the controller's resolved addresses before each connection attempt."""
 
     def handle_accept(self) -> None:

@@ -95,8 +95,17 @@ def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, c
     reactor, environ = prepare_reactor(), options.environ
     agents = AgentRunner(reactor, environ, settings.stop_grace, shows_progress=can_show_progress(environ))
     agents.show_log("critical")
-    can_rename, flags = HOST not in options, find_controller_flags(options)
-    node = Node(reactor, job, controller_settings, agents.log, environ, can_rename=can_rename, controller_flags=flags)
+    can_rename = HOST not in options
+    node = Node(
+        reactor,
+        job,
+        controller_settings,
+        agents.log,
+        environ,
+        can_rename=can_rename,
+        controller_flags=find_controller_flags(options),
+        can_resume=settings.own_store and settings.token is not None,
+    )
     if job.endpoint is None:
         server = node.start_controller(LOOPBACK, 0)
         settings = replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token)

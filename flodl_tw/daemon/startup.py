@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from flodl_tw.server import ControllerServer
 
 EXIT_START_REFUSED: Final = 2
+BIND_SECS: Final = 5
+"""How long a failover controller waits for its port, on which a ``launch`` node may be checking for an outage."""
 _log = Logger()
 
 
@@ -125,7 +127,7 @@ def build_services(settings: ControllerSettings, log: LogOutput | None, token_fi
         settings = replace(settings, warnings=(*settings.warnings, *_check_interface(settings, bound)))
     else:
         bound = sockets.get_inherited_socket(settings.limits) or sockets.listen(
-            settings.interface, settings.port, settings.limits
+            settings.interface, settings.port, settings.limits, BIND_SECS if settings.run.rounds.resume_secs else 0
         )
     notifier = SystemdNotifier(os.environ)
     configured_token = settings.token

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -23,6 +24,7 @@ from flodl_tw.core.run.events import Event, HostJoined, HostRefused
 from flodl_tw.core.run.failure import RunFailure
 from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.launch.host_name import NameReservation, add_suffix
+from flodl_tw.launch.outage import detect_outage
 from flodl_tw.launch.registration import Registration
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.limits import SHUTDOWN_SECS
@@ -37,6 +39,10 @@ RETRY_SECS: Final = 2.0
 NO_TOKEN_WARNING: Final = (
     "no token: any machine on a private network can join with this --rdzv-id; "  # noqa: S105
     "create one with flodl-tw token, and pass --token-file on every node"
+)
+OUTAGE_WARNING: Final = (
+    "hosts of a running job are reconnecting to this port; waiting for their controller instead of starting one "
+    "(to start another job, choose another port)"
 )
 _BUSY_CODES: Final = (RefusalCode.WINDOW_CLOSED.value, RefusalCode.RUN_MISMATCH.value)
 
@@ -81,7 +87,9 @@ class LocalController(AgentHooks):
 
     def start_controller(self, interface: str, port: int) -> ControllerServer:
         """Start the controller. Raise SettingError if the port is unavailable."""
-        listener = sockets.listen(interface, port, self._settings.limits)
+        return self._serve(sockets.listen(interface, port, self._settings.limits), interface)
+
+    def _serve(self, listener: socket.socket, interface: str) -> ControllerServer:
         self.server = ControllerServer(self._clock, self._settings, listener)
         self.server.controller.journal.listen(partial(log_notice, self._log))
         self.server.startService()
@@ -113,6 +121,7 @@ class Node(LocalController):
         *,
         can_rename: bool,
         controller_flags: Sequence[str] = (),
+        can_resume: bool = False,
     ) -> None:
         super().__init__(clock, settings, log, environ)
         self._job = job
@@ -123,11 +132,12 @@ class Node(LocalController):
         self._logged: set[str] = set()
         self._waiting: Deferred[object] | None = None
         self._can_host = job.is_host is not False
+        self._checks_outage = can_resume and not job.is_host_explicit
         self._is_unconfirmed = False
         """Whether the endpoint is not a local address, and no host has reached this node's controller through it."""
         self._unused_stopped: Deferred[None] = defer.succeed(None)
 
-    def prepare_connection(self, addresses: Sequence[str]) -> None:
+    async def prepare_connection(self, addresses: Sequence[str]) -> None:
         job = self._job
         if self.server is not None or job.endpoint is None or not self._can_host:
             return
@@ -137,10 +147,18 @@ class Node(LocalController):
         # With several nodes, listen on all interfaces: the name may resolve to loopback only on this machine.
         interface = local if local and job.nnodes[1] == 1 and classify(local).loopback else ""
         try:
-            server = self.start_controller(interface, job.endpoint[1])
+            listener = sockets.listen(interface, job.endpoint[1], self._settings.limits)
         except SettingError:
             self._log_once(f"port {job.endpoint[1]} is in use or privileged; expecting a controller there", "info")
             return
+        with ExitStack() as cleanup:
+            cleanup.enter_context(listener)
+            if self._checks_outage and await detect_outage(self._clock, listener):
+                self._can_host = False
+                self._log(OUTAGE_WARNING, "warn")
+                return
+            cleanup.pop_all()
+        server = self._serve(listener, interface)
         self._is_unconfirmed = local is None
         server.controller.journal.listen(self._confirm_endpoint)
         self._log(f"started the controller on port {server.port}", "info")

@@ -34,6 +34,7 @@ class Rendezvous:
     last_call_secs: int
     is_host: bool | None
     """Whether this node starts the controller. If None, it does so if the endpoint's address is local."""
+    is_host_explicit: bool = False
 
 
 def read_rendezvous(options: OptionReader, warn: Callable[[str], None]) -> Rendezvous:
@@ -56,6 +57,7 @@ def read_rendezvous(options: OptionReader, warn: Callable[[str], None]) -> Rende
         secs.get("join_timeout") or secs.get("timeout") or max(JOIN_SECS, options[CONNECT_TIMEOUT] or 0),
         max(1, secs.get("last_call_timeout", LAST_CALL_SECS)),
         is_host,
+        is_host_explicit="is_host" in conf,
     )
 
 

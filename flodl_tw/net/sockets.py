@@ -12,6 +12,7 @@ import resource
 import select
 import socket
 import struct
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -29,19 +30,27 @@ from flodl_tw.net.transports import MonitoredServer
 
 TCP_NOTSENT_LOWAT: Final = 25
 """Missing from ``socket`` if Python was built against old headers, as conda-forge's is."""
+_BIND_POLL_SECS: Final = 0.1
 _INTERFACE_HINT: Final = "use one of this machine's addresses"
 # Linux's struct tcp_info has eight bytes and then 32-bit words; the 16th is the round-trip time, in microseconds.
 _RTT_OFFSET: Final = 8 + 15 * 4
 _PEEK_FLAGS: Final = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)
 
 
-def listen(interface: str, port: int, limits: Limits) -> socket.socket:
-    """Return a listening socket, or raise SettingError. An empty ``interface`` means all IPv4 and IPv6 addresses."""
+def listen(interface: str, port: int, limits: Limits, wait_secs: float = 0) -> socket.socket:
+    """Return a listening socket, or raise SettingError. An empty ``interface`` means all IPv4 and IPv6 addresses.
+
+    Block for up to ``wait_secs`` while the port is in use.
+    """
     family, (host, _, *scope) = _resolve(interface)
-    try:
-        return _bind(family, (host, port, *scope), limits)
-    except OSError as error:
-        raise _bind_error(interface, port, error) from None
+    while True:
+        try:
+            return _bind(family, (host, port, *scope), limits)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE or wait_secs <= 0:
+                raise _bind_error(interface, port, error) from None
+        time.sleep(_BIND_POLL_SECS)
+        wait_secs -= _BIND_POLL_SECS
 
 
 def get_inherited_socket(limits: Limits) -> socket.socket | None:

@@ -4,16 +4,22 @@ import socket
 import tempfile
 from unittest.mock import AsyncMock, Mock
 
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.outcome import ALL_CLEAN
+from flodl_tw.core.errors import SettingError
 from flodl_tw.core.run.events import HostJoined
+from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY, FrameKind, encode_frame
+from flodl_tw.core.wire.join_client import JoinClient
 from flodl_tw.core.wire.refusals import RefusalCode
+from flodl_tw.core.wire.resume import ResumeClient
+from flodl_tw.daemon.startup import BIND_SECS
 from flodl_tw.launch import node as node_module
 from flodl_tw.launch.job import run_job
 from flodl_tw.launch.node import LocalController, Node
+from flodl_tw.launch.outage import POLL_SECS, POLLS
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
@@ -42,11 +48,11 @@ class NodeTests(SynchronousTestCase):
         self.lines.append(line)
 
     def create_node(self, is_host=None, **options):
-        job = Rendezvous(("head", self.port), (2, 2), "7", 600, 30, is_host)
+        job = Rendezvous(("head", self.port), (2, 2), "7", 600, 30, is_host, is_host_explicit=is_host is not None)
         return Node(self.clock, job, self.settings, self.log, self.environ, can_rename=False, **options)
 
     def prepare(self, node, address=LOCAL):
-        self.successResultOf(maybeDeferred(node.prepare_connection, [address]))
+        self.successResultOf(node.prepare_connection([address]))
         self.clock.advance(0)
 
     def test_node_with_the_address_starts_the_controller_at_once(self):
@@ -102,3 +108,52 @@ class NodeTests(SynchronousTestCase):
         self.clock.pump([1] * 10)
         self.assertEqual(self.successResultOf(status), 1)
         report.assert_called_once_with(agents, controller.failure)
+
+    def start_outage_check(self):
+        node = self.create_node(can_resume=True)
+        return node, Deferred.fromCoroutine(node.prepare_connection([LOCAL]))
+
+    def send(self, data):
+        client = socket.create_connection((LOCAL, self.port))
+        self.addCleanup(client.close)
+        client.sendall(data)
+        return client
+
+    def test_restarting_controller_gets_its_port_back(self):
+        node, checked = self.start_outage_check()
+        self.clock.pump([POLL_SECS] * 15)
+        self.send(ResumeClient(JoinClient(), ZERO_KEY).resume(1, 1))
+        self.patch(sockets, "time", Mock(sleep=self.clock.advance))
+        sockets.listen(LOCAL, self.port, self.settings.limits, BIND_SECS).close()
+        self.successResultOf(checked)
+        self.prepare(node)
+        self.assertFalse(node.has_local_controller)
+        self.assertEqual(self.lines, [node_module.OUTAGE_WARNING])
+
+    def test_wait_for_the_port_ends_and_outlasts_the_outage_check(self):
+        self.patch(sockets, "time", Mock(sleep=self.clock.advance))
+        with socket.create_server((LOCAL, self.port)), self.assertRaises(SettingError):
+            sockets.listen(LOCAL, self.port, self.settings.limits, BIND_SECS)
+        self.assertGreater(self.clock.seconds(), POLLS * POLL_SECS)
+
+    def test_other_connections_stay_open_until_the_controller_starts(self):
+        node, checked = self.start_outage_check()
+        hello = JOIN_MAGIC + encode_frame(ZERO_KEY, 4, FrameKind.JOIN, b"")
+        clients = [self.send(data) for data in (hello, b"", b"GET / HTTP/1.0", JOIN_MAGIC + b"invalid")]
+        self.clock.pump([POLL_SECS] * (POLLS - 1))
+        for client in clients:
+            self.assertRaises(BlockingIOError, client.recv, 1, socket.MSG_DONTWAIT)
+        self.clock.advance(POLL_SECS)
+        self.successResultOf(checked)
+        self.assertTrue(node.has_local_controller)
+
+    def test_explicit_host_skips_the_outage_check(self):
+        node = self.create_node(is_host=True, can_resume=True)
+        self.prepare(node)
+        self.assertTrue(node.has_local_controller)
+
+    def test_cancelled_outage_check_releases_the_port(self):
+        _, checked = self.start_outage_check()
+        checked.cancel()
+        self.failureResultOf(checked, CancelledError)
+        self.assertRaises(ConnectionRefusedError, self.send, b"")
