@@ -49,7 +49,7 @@ from flodl_tw.core.wire.assignment import Assignment, parse_assignment
 from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, UNNEEDED, RoundEnded
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_SECS, REPLY_SECS
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, Reject, WorldFormed
-from flodl_tw.core.wire.negotiation import ALL_FEATURES, Feature, JoinOptions
+from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.limits import Limits, scaled
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.resolver import ThreadResolver
@@ -301,7 +301,7 @@ class Agent:
                 pause = MIN_DELAY if self.settings.persist else PAUSE_SECS
                 await deferLater(self.reactor, pause * (0.5 + self.jitter()))
             link: JoinLink = await self._connector.connect(factory)
-            link.send_hello(JoinOptions(ALL_FEATURES, node_rank=self.settings.node_rank, nnodes=self.settings.nnodes))
+            link.send_hello(self.settings.join_options)
             try:
                 reply = await self._wait_for_reply(link)
             except BaseException:

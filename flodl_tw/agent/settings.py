@@ -27,6 +27,7 @@ from flodl_tw.core.tls import ClientTls
 from flodl_tw.core.tokens import TOKEN_VARIABLE
 from flodl_tw.core.wire.extensions import MAX_ADDRESSES, MAX_GRACE, STOP_GRACE
 from flodl_tw.core.wire.messages import SIGNATURE_BYTES, Hello
+from flodl_tw.core.wire.negotiation import ALL_FEATURES, JoinOptions
 from flodl_tw.limits import SCALE_VARIABLE, parse_scale
 
 if TYPE_CHECKING:
@@ -94,6 +95,10 @@ class AgentSettings:
     def max_ready_secs(self) -> float:
         """The time that this host may need between rounds, to stop its ranks and run its health check."""
         return min(self.stop_grace + (self.health_check_timeout if self.health_check else 0), MAX_GRACE)
+
+    @property
+    def join_options(self) -> JoinOptions:
+        return JoinOptions(ALL_FEATURES, node_rank=self.node_rank, nnodes=self.nnodes, ready_secs=self.max_ready_secs)
 
     @property
     def endpoint(self) -> str:

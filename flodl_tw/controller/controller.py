@@ -134,6 +134,7 @@ class Controller:
         self._cancel_timer()
         if self._evaluation_call is not None:
             self._evaluation_call.cancel()
+            self._evaluation_call = None
         is_active = self.run.is_open or self.run.links or self.run.coordinator.state.is_alive
         if is_active and not self.run.is_resumable:
             self.run.fail(RunFailure(FailureKind.STOPPED, reason))

@@ -41,7 +41,10 @@ class Round:
         self.close_reasons: dict[Member, LinkCloseReason] = {}
         self.first_failure: RunFailure | None = None
         self.restartable = {member: grace for member, grace in (restartable or {}).items() if member in self.members}
-        """Members that support restarts, with their seconds between SIGTERM and SIGKILL."""
+        """Members that support restarts, with the seconds that they need between rounds."""
+        for member in self.members:
+            if (secs := member.offer.options.ready_secs) is not None:
+                self.restartable[member] = secs
         self.unsent = dict.fromkeys(member for member, _ in reversed(world.assignments))
         """Members whose assignment has not been sent yet."""
         self.is_resumable = False
@@ -88,7 +91,8 @@ class Round:
         return [member for member in self.members if member in links and member not in self.restartable]
 
     def expects_can_restart(self, member: Member) -> bool:
-        return self.world.rounds and self.has_assigned(member) and member not in self.restartable
+        is_first = member not in self.restartable or member.offer.options.ready_secs is not None
+        return self.world.rounds and self.has_assigned(member) and is_first
 
     def can_await_result(self, member: Member, number: int) -> bool:
         is_current = number == self.world.round and self.has_assigned(member)

@@ -344,6 +344,8 @@ class Run:
         match message:
             case CanRestart() if self.round is not None and self.round.expects_can_restart(member):
                 self.round.restartable[member] = message.stop_grace
+            case CanRestart() if member in self.window.stopping and member.offer.options.ready_secs is not None:
+                pass  # The round ended with the frame in flight.
             case Ready() if member in self.window.stopping and message.round == self.rounds.number - 1:
                 self._mark_ready(member)
             case Ready() if self.round is not None and self.round.can_await_result(member, message.round):

@@ -74,6 +74,8 @@ class JoinOptions:
     """How long after its lease a host should keep trying to resume."""
     retry_secs: _Seconds = 0
     """How long a refused host should keep trying to join."""
+    ready_secs: Annotated[float | None, read_grace] = None
+    """The time that a host needs between rounds. Unlike CanRestart, it is known before the world forms."""
 
 
 NO_OPTIONS: Final = JoinOptions()
