@@ -272,6 +272,9 @@ class Agent:
             return transient(f"{self.settings.endpoint} is connected but did not reply in time")
         finally:
             if link is not None:
+                if self._stop is not None and link.has_feature(Feature.ROLL_CALL):
+                    # An assignment may be in flight.
+                    link.send_departing(f"its agent was {self._stop.text}")
                 await link.shut_down(is_urgent=self._stop is not None)
 
     async def _join_when_name_is_free(self, max_hellos: int) -> tuple[JoinLink, LinkEvent]:
@@ -397,11 +400,32 @@ class Agent:
                 return outcome
             if self._stop is not None:
                 return self._stop
-            await self._health.check_between_rounds(self.choice)
-            link.send_ready(outcome.round)
-            self.log(f"ready for round {outcome.round + 1}; waiting for its world")
+            if await self._check_between_rounds(link):
+                link.send_ready(outcome.round)
+                self.log(f"ready for round {outcome.round + 1}; waiting for its world")
             # The controller times out restarts, and the link reports a dead controller.
             wait = MAX_WAIT
+
+    async def _check_between_rounds(self, link: JoinLink) -> bool:
+        """Run the health check. Return False if the run or the link ends first."""
+        check = Deferred.fromCoroutine(self._health.check_between_rounds(self.choice))
+        events: list[LinkEvent] = []
+
+        def handle_event(event: LinkEvent) -> None:
+            events.append(event)
+            if isinstance(event, Abort | LinkEnded):
+                check.cancel()
+
+        link.deliver_to(handle_event)
+        try:
+            await check
+        except CancelledError:
+            if self._stop is not None or not events:
+                raise
+            return False
+        finally:
+            link.keep_events(*events)
+        return True
 
     async def _wait_for_world(self, link: JoinLink, secs: float) -> LinkEvent:
         try:

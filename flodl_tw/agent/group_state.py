@@ -16,6 +16,8 @@ class GroupState(Enum):
     """No process is left after a failure, and the controller has yet to choose between abort and restart."""
     AWAITING_RESULT = auto()
     """All ranks have exited with 0, and the controller has yet to confirm that they finished."""
+    CONFIRMED = auto()
+    """The ranks have finished, but their output or other processes remain."""
     DONE = auto()
 
     @property
@@ -29,11 +31,12 @@ class GroupState(Enum):
 
 _ENDINGS: Final = (GroupState.RESTARTING, GroupState.STOPPING, GroupState.DONE)
 TRANSITIONS: Final[dict[GroupState, tuple[GroupState, ...]]] = {
-    GroupState.RUNNING: (GroupState.FAILING, GroupState.AWAITING_RESULT, *_ENDINGS),
+    GroupState.RUNNING: (GroupState.FAILING, GroupState.AWAITING_RESULT, GroupState.CONFIRMED, *_ENDINGS),
     GroupState.FAILING: (GroupState.AWAITING_DECISION, *_ENDINGS),
     GroupState.RESTARTING: (GroupState.STOPPING, GroupState.DONE),
     GroupState.STOPPING: (GroupState.DONE,),
     GroupState.AWAITING_DECISION: (GroupState.DONE,),
     GroupState.AWAITING_RESULT: (GroupState.DONE,),
+    GroupState.CONFIRMED: (GroupState.STOPPING, GroupState.DONE),
     GroupState.DONE: (),
 }

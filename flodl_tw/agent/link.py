@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.tls import describe_tls_error
-from flodl_tw.core.wire.extensions import ExtensionFrame, Ready
+from flodl_tw.core.wire.extensions import Departing, ExtensionFrame, Ready
 from flodl_tw.core.wire.framing import FrameKind
 from flodl_tw.core.wire.join_client import ControllerMessage, JoinClient
 from flodl_tw.core.wire.messages import Hello
@@ -57,6 +57,7 @@ class JoinLink(Protocol):
         self._abort_timer: PendingCall | None = None
         self._heartbeat_loop: LoopingCall | None = None
         self._ready_round: int | None = None
+        self._has_departed = False
         self.on_request: Callable[[Request], None] = lambda request: None
         self.ended = False
         self.can_rejoin = False
@@ -126,6 +127,12 @@ class JoinLink(Protocol):
             self._ready_round = round_number
             self.send_extension(Ready(round_number))
 
+    def send_departing(self, reason: str) -> None:
+        """Announce, at most once, that this host is leaving."""
+        if not self._has_departed:
+            self._has_departed = True
+            self.send_extension(Departing(reason))
+
     def next(self, secs: float) -> Deferred[LinkEvent]:
         """Return the next event, or fail with TimeoutError after ``secs``."""
         return self._events.get().addTimeout(secs, self._clock)
@@ -136,8 +143,9 @@ class JoinLink(Protocol):
         while self._events.pending:
             listener(self._events.pending.pop(0))
 
-    def keep_events(self) -> None:
-        """Queue future events for ``next``."""
+    def keep_events(self, *unhandled: LinkEvent) -> None:
+        """Queue these and future events for ``next``."""
+        self._events.pending[:0] = unhandled
         self._dispatch = self._events.put
 
     def report_exit(self, rank: int, code: int) -> None:
@@ -175,8 +183,11 @@ class JoinLink(Protocol):
         # An older controller does not announce it, but probably has this host's time scale.
         return max(options.heartbeat_secs, self._limits.heartbeat if options is NO_OPTIONS else 0)
 
+    def release_lease(self) -> None:
+        """Note that no process of the current round is left, although the host stays in that round."""
+
     def release_ranks(self) -> None:
-        """Note that no process of the current round is left."""
+        """Note that this host has left the current round."""
 
     async def shut_down(self, *, is_urgent: bool) -> None:
         """Close the connection once its last frame is sent. If ``is_urgent``, do not wait to reconnect first."""

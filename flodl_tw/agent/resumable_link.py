@@ -196,7 +196,8 @@ class ResumableLink(JoinLink):
             return
         self._fault = session.terms = None
         left = f"; the ranks keep running for up to {max(0, self._lease.secs_left):.0f} s" if self.has_lease else ""
-        self._log(f"the control connection ended; reconnecting{left}")
+        if not session.is_aborted:
+            self._log(f"the control connection ended; reconnecting{left}")
         self._reconnecting = Deferred.fromCoroutine(self._reconnect(session.key, reason))
 
     async def _reconnect(self, key: bytes, reason: Failure) -> None:
@@ -242,6 +243,9 @@ class ResumableLink(JoinLink):
             self.transport.abortConnection()
 
     # Closing
+
+    def release_lease(self) -> None:
+        self._lease.release()
 
     def release_ranks(self) -> None:
         self._session.round_kind = RoundKind.NONE

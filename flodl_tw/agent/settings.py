@@ -98,7 +98,13 @@ class AgentSettings:
 
     @property
     def join_options(self) -> JoinOptions:
-        return JoinOptions(ALL_FEATURES, node_rank=self.node_rank, nnodes=self.nnodes, ready_secs=self.max_ready_secs)
+        return JoinOptions(
+            ALL_FEATURES,
+            node_rank=self.node_rank,
+            nnodes=self.nnodes,
+            ready_secs=self.max_ready_secs,
+            answers_roll_call=True,
+        )
 
     @property
     def endpoint(self) -> str:

@@ -25,6 +25,7 @@ from flodl_tw.agent.workers.log_files import ErrorFiles, LogFiles
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.oom import OomKills
 from flodl_tw.agent.workers.processes import Child, Children
+from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
 from flodl_tw.agent.workers.tracebacks import TracebackWatcher
 from flodl_tw.core.formatting import format_count, format_exit_code
@@ -33,9 +34,10 @@ from flodl_tw.core.wire.extensions import (
     UNNEEDED,
     Advertised,
     CanRestart,
-    Departing,
     HangDeclared,
     LocateRanks,
+    Present,
+    RollCall,
     RoundEnded,
 )
 from flodl_tw.core.wire.messages import Abort
@@ -53,6 +55,7 @@ DECISION_TIMEOUT_SECS: Final = 60.0
 """Timeout for the controller to choose between abort and restart, counted from the last rank's exit."""
 EARLY_EXIT_SECS: Final = 5.0
 """Warn if other local ranks are still running this long after one exits with 0."""
+AWAITING_RESULT: Final = "all ranks on this host have exited; waiting for the result of the run"
 
 
 @dataclass(eq=False)
@@ -91,6 +94,7 @@ class WorkerGroup:
         self._can_report_errors = group is not None and group.reports
         self._can_restart = group is not None and group.rounds
         self._has_coordinator = group is not None and group.coordinator
+        self._needs_confirmation = self.link.has_feature(Feature.ROLL_CALL) and not self._has_coordinator
         self._round = 0 if group is None else group.round
         self._oom_kills = OomKills()
         self._input_modes = InputModes()
@@ -165,13 +169,8 @@ class WorkerGroup:
         second signal escalates from SIGINT to SIGTERM, or from SIGTERM to SIGKILL.
         """
         self._stop_signal_count += signalled is not None
-        if (
-            signalled is not None
-            and self._stop_signal_count == 1
-            and self._can_restart
-            and self.link.has_feature(Feature.DEPARTURE)
-        ):
-            self.link.send_extension(Departing(f"its agent received {signal_name(signalled)}"))
+        if signalled is not None and self._can_restart and self.link.has_feature(Feature.DEPARTURE):
+            self.link.send_departing(f"its agent received {signal_name(signalled)}")
         if self._state in (GroupState.RUNNING, GroupState.RESTARTING, GroupState.AWAITING_RESULT):
             self._result = cause
         if self._state is GroupState.RESTARTING:
@@ -226,21 +225,33 @@ class WorkerGroup:
                 watcher.flush()
         if isinstance(event, Abort):
             self._responder.handle_abort()
-        if self._state is GroupState.STOPPING:
+        if self._state in (GroupState.STOPPING, GroupState.CONFIRMED):
             return
         can_end = self._can_restart and not self._state.is_stopping
         if isinstance(event, RoundEnded) and can_end and event.round == self._round:
             self._end_round(event)
         elif isinstance(event, LocateRanks | HangDeclared):
             self._progress.handle(event)
+        elif isinstance(event, RollCall):
+            # A scheduler may signal the ranks slightly before their agent.
+            self._timers.append(after(self.clock, JOB_SIGNAL_SECS, self._answer_roll_call, event))
+        elif event == Abort(UNNEEDED) and not any(child.running for child in self._ranks):
+            if self._state is GroupState.RUNNING:
+                self._enter(GroupState.CONFIRMED)
+            else:
+                self.stop(ALL_CLEAN)
         elif isinstance(event, Abort):
-            is_clean = self._state is GroupState.AWAITING_RESULT and event.reason == UNNEEDED
-            self.stop(ALL_CLEAN if is_clean else aborted(self.describe_abort(event.reason)))
+            self.stop(aborted(self.describe_abort(event.reason)))
         elif isinstance(event, LinkEnded):
-            self.stop(transient(f"the control connection ended ({event.how})"))
+            when = " before the result was confirmed" if self._state is GroupState.AWAITING_RESULT else ""
+            self.stop(transient(f"the control connection ended ({event.how}){when}"))
         else:
             self.stop(transient(f"the controller sent an unexpected {type(event).__name__} during the run"))
             self.link.close()
+
+    def _answer_roll_call(self, call: RollCall) -> None:
+        if not (self.link.has_lost_lease() or self._state.is_stopping or self.children.is_fenced):
+            self.link.send_extension(Present(call.id))
 
     def _end_round(self, ended: RoundEnded) -> None:
         """Stop the ranks and ignore their exit codes. The control connection stays open."""
@@ -320,8 +331,13 @@ class WorkerGroup:
         elif self._state is GroupState.RUNNING and self._has_coordinator and self._can_restart:
             # flodl ranks also exit with 0 if a peer or the coordinator fails.
             self._enter(GroupState.AWAITING_RESULT)
-            self.log("all ranks on this host have exited; waiting for the result of the run")
+            self.log(AWAITING_RESULT)
             self.link.send_ready(self._round)
+        elif self._state is GroupState.RUNNING and self._needs_confirmation:
+            self._enter(GroupState.AWAITING_RESULT)
+            self._timers.append(after(self.clock, EARLY_EXIT_SECS, self.log, AWAITING_RESULT))
+            self._responder.upload_output()
+            self.link.release_lease()
         else:
             self._finish()
 

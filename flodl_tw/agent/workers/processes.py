@@ -229,6 +229,11 @@ class Children:
     def running_count(self) -> int:
         return sum(child.running for child in self._children)
 
+    @property
+    def is_fenced(self) -> bool:
+        """Whether the guardian is stopping these processes."""
+        return any(map(self.guardian.has_fenced, self._sessions))
+
     def signal(self, number: int, children: Iterable[Child]) -> None:
         """Forward a signal, unless its sender also sent it to the children."""
         chosen = list(children)

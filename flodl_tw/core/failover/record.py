@@ -48,6 +48,12 @@ class SessionState:
     round_ended: RoundEnded | None = None
     """The message that the host has yet to answer with Ready."""
     abort_reason: str | None = None
+    is_released: bool = False
+    """Whether the host finished before the run did, and has yet to acknowledge its Abort."""
+
+    @property
+    def is_in_run(self) -> bool:
+        return self.abort_reason is None or self.is_released
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +64,8 @@ class MemberRecord:
     exits: dict[int, int]
     close_reason: LinkCloseReason | None
     is_departing: bool
+    is_confirmed: bool = False
+    """Whether a roll call has shown that its ranks finished."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +80,8 @@ class RunRecord:
     errors: dict[int, RankError]
     first_failure: RunFailure | None
     is_preempted: bool
+    waiting: tuple[Member, ...] = ()
+    """The spares and other members outside that round."""
 
 
 @dataclass(frozen=True, slots=True)

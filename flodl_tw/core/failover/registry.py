@@ -50,6 +50,10 @@ class SessionRegistry:
         state = SessionState(member.host, derive_resume_key(link_key), member.offer.options.lease_grace or 0)
         session = self._add(state, run, member)
         session.connection = connection
+        if run.is_resumable:
+            # The next controller must know a spare, in order to send it the result.
+            state.lease_secs = self.lease_secs
+            self.request_save()
         return session
 
     def watch(self, run: Run) -> None:
@@ -60,10 +64,10 @@ class SessionRegistry:
     def restore(self, run: Run, record: Record) -> None:
         """Recreate the saved round, if any, and its sessions. Hosts start as disconnected, with fresh timeouts."""
         if record.run is not None:
-            hosts = {state.host for state in record.sessions if state.abort_reason is None}
+            hosts = {state.host for state in record.sessions if state.is_in_run}
             restore_round(run, record.run, hosts, self.seconds())
         for state in record.sessions:
-            member = run.ledger.member(state.host) if state.abort_reason is None else None
+            member = run.ledger.member(state.host) if state.is_in_run else None
             if member is None:
                 state.abort_reason = state.abort_reason or "the run has ended"
             session = self._add(state, run, member)
@@ -81,9 +85,8 @@ class SessionRegistry:
                 continue
             state = session.state
             state.may_have_ranks = round_.is_resumable and session.member in round_.members
-            state.lease_secs = self.lease_secs if state.may_have_ranks else 0
-            if state.may_have_ranks:
-                session.renewed_at = self.seconds()
+            state.lease_secs = self.lease_secs if round_.is_resumable else 0
+            session.renewed_at = self.seconds()
         if self._blocker is not None:
             self.publish(run.run_id, events.CannotResume(self._blocker))
         self.request_save()

@@ -6,6 +6,7 @@ A disconnected member is "away". A host that left the run but may still have ran
 
 from __future__ import annotations
 
+import math
 from typing import Final, Protocol
 
 from flodl_tw.core.close_reasons import LinkCloseReason
@@ -22,6 +23,8 @@ from flodl_tw.core.wire.resume import Ack, Lease, derive_session_id
 
 FENCE_MARGIN_SECS: Final = 5
 """Allowance for clock drift and for SIGKILL to take effect."""
+ABORT_SAVE_SECS: Final = 1
+"""How long an Abort waits for the run record, so that a run whose disk has failed can still end."""
 
 
 class SessionConnection(ControlLink, Protocol):
@@ -69,6 +72,9 @@ class HostSession:
         self._owner = owner
         self._saved, self._saved_round_ended = state.received, state.round_ended
         self._close_reason = LinkCloseReason.SILENT
+        self._aborted_at = math.inf
+        """When the Abort that awaits a save was decided."""
+        self._may_lack_result = member is None
 
     @property
     def is_away(self) -> bool:
@@ -80,7 +86,7 @@ class HostSession:
 
     @property
     def is_finished(self) -> bool:
-        return self.member is None and not self.state.may_have_ranks
+        return self.member is None and not (self.state.may_have_ranks or self._may_lack_result)
 
     @property
     def fence_deadline(self) -> float:
@@ -107,11 +113,16 @@ class HostSession:
             self._send(message)
 
     def send_abort(self, reason: str) -> None:
-        # Send Abort without waiting for a save, so that an operator can stop a run whose disk has failed.
-        self.state.abort_reason = reason
-        if self.connection is not None:
-            (self.connection.write_abort if self.state.lease_secs else self.connection.send_abort)(reason)
-        if not self.run.state.has_ended:
+        if self.state.abort_reason is not None:
+            return
+        self.state.abort_reason, self._aborted_at = reason, self._owner.seconds()
+        if self.state.lease_secs:
+            # Save first, so that the next controller cannot reach another result.
+            self._owner.request_save()
+        elif self.connection is not None:
+            self.connection.send_abort(reason)
+        self.state.is_released = reason == UNNEEDED and not self.run.state.has_ended
+        if not (self.run.state.has_ended or self.state.is_released):
             # The run is evicting the host and may form the next world in this call, so fence the host now.
             self._leave_run(LinkCloseReason.ABORTED)
 
@@ -138,13 +149,15 @@ class HostSession:
         self.renew(sent_at)
         self._owner.update(self)
         if self.state.abort_reason is not None:
-            connection.write_abort(self.state.abort_reason)
+            if self._aborted_at == math.inf:
+                self._write_abort()
         elif self.member is not None:
             self._owner.publish(self.run.run_id, events.HostResumed(self.state.host, away_secs))
             if self._saved_round_ended is not None:
                 connection.send_extension(self._saved_round_ended)
             elif round_ is not None and round_.has_assigned(self.member):
                 self.send_world(round_.world, self.member, round_.members[self.member])
+                round_.roll_call.repeat(self.member, self)
 
     def detach(self, reason: LinkCloseReason) -> None:
         """Handle a closed connection."""
@@ -180,7 +193,7 @@ class HostSession:
         self.state.round_ended = self._saved_round_ended = None
 
     def handle_goodbye(self) -> None:
-        self.state.may_have_ranks = False
+        self.state.may_have_ranks = self._may_lack_result = False
         self._leave_run(LinkCloseReason.CLOSED)
 
     def handle_expired_lease(self) -> None:
@@ -199,14 +212,18 @@ class HostSession:
             assert saved.round_ended is not None
             self._saved_round_ended = saved.round_ended
             self._send(saved.round_ended)
+        if saved.lease_secs and saved.abort_reason is not None and self._aborted_at < math.inf:
+            self._write_abort()
 
     def check_deadlines(self, now: float, listening_since: float) -> None:
         """Drop a host whose lease has expired, or stop waiting for a lost host whose ranks must have exited.
 
         Silence before ``listening_since`` does not count against the host.
         """
+        if now >= self._aborted_at + ABORT_SAVE_SECS:
+            self._write_abort()
         if self.member is None:
-            if self.is_fenced and now >= self.fence_deadline:
+            if not self.is_finished and now >= self.fence_deadline:
                 self._owner.remove(self)
                 self._owner.request_save()
         elif now >= max(self.renewed_at, listening_since) + self.state.lease_secs:
@@ -227,13 +244,18 @@ class HostSession:
         if connection is not None:
             connection.release()
 
+    def _write_abort(self) -> None:
+        self._aborted_at = math.inf
+        if self.connection is not None and self.state.abort_reason is not None:
+            self.connection.write_abort(self.state.abort_reason)
+
     def _expel(self, reason: str) -> None:
         self.state.abort_reason = self.state.abort_reason or reason
         self.disconnect()
         self._leave_run(self._close_reason)
 
     def _leave_run(self, reason: LinkCloseReason) -> None:
-        member, self.member = self.member, None
+        member, self.member, self.state.is_released = self.member, None, False
         if self.state.lease_secs:
             self._owner.update(self)
             self._owner.request_save()

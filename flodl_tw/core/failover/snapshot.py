@@ -20,12 +20,19 @@ def capture_run(run: Run, started_at: float) -> RunRecord:
     assert round_ is not None
     exits, world, departing = round_.exits, round_.world, run.window.departing
     members = tuple(
-        MemberRecord(member, dict(exits.exit_codes(member)), round_.close_reasons.get(member), member in departing)
+        MemberRecord(
+            member,
+            dict(exits.exit_codes(member)),
+            round_.close_reasons.get(member),
+            member in departing,
+            exits.is_clean(member) and member not in round_.unconfirmed,
+        )
         for member in round_.members
     )
+    waiting = tuple(member for member in run.links if member not in round_.members)
     state, errors = deepcopy(replace(run.state, session_salt=b"")), dict(exits.errors)
     return RunRecord(
-        state, started_at, members, world.run_id, world.salt, errors, round_.first_failure, round_.is_preempted
+        state, started_at, members, world.run_id, world.salt, errors, round_.first_failure, round_.is_preempted, waiting
     )
 
 
@@ -56,14 +63,20 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
     round_.unsent.clear()
     round_.assignments_sent_at = now
     round_.exits.errors.update(record.errors)
+    replaced = {member.host for member in record.waiting}
     for entry, (member, ranks) in zip(record.members, assignments, strict=True):
         for rank, code in entry.exits.items():
-            round_.exits.record_exit(member, member.accepted_from + ranks.index(rank), code)
+            round_.record_exit(member, member.accepted_from + ranks.index(rank), code)
             round_.last_exit_at = now
+        if entry.is_confirmed and member in round_.unconfirmed:
+            round_.confirm(member)
         if entry.close_reason is not None:
-            round_.close_reasons[member] = entry.close_reason
-        if entry.is_departing:
-            run.window.departing.add(member)
-        if run.is_open and member.host not in live_hosts:
+            round_.record_disconnect(member, entry.close_reason)
+        if run.is_open and (member.host not in live_hosts or member.host in replaced):
             run.ledger.remove(member)
+        elif entry.is_departing:
+            run.window.departing.add(member)
+    for member in record.waiting:
+        if member.host in live_hosts:
+            run.ledger.add(member, is_spare=True)
     run.adopt_round(round_)

@@ -276,6 +276,8 @@ class HostLost(RunEvent):
     @property
     def detail(self) -> str:
         status = "stopped responding" if self.end == "silent" else f"disconnected ({describe_link_close(self.end)})"
+        if not self.ranks:
+            return f"{status} before it confirmed that its ranks had finished"
         return f"{status} before {format_ranks(self.ranks)} reported an exit"
 
     @property

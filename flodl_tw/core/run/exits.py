@@ -45,13 +45,9 @@ class ExitTracker:
         """Return the ranks that exited with code 0, in order."""
         return sorted(rank for member in self._assignments for rank, code in self.exit_codes(member) if not code)
 
-    def finished_hosts(self) -> list[Member]:
-        """Return the hosts whose ranks all exited with code 0."""
-        return [
-            member
-            for member, ranks in self._assignments.items()
-            if not self._unreported[member] and not any(rank in self._failed for rank in ranks)
-        ]
+    def is_clean(self, member: Member) -> bool:
+        """Return whether all of the host's ranks exited with code 0."""
+        return not self._unreported[member] and not any(rank in self._failed for rank in self._assignments[member])
 
     def exit_codes(self, member: Member) -> list[tuple[int, int]]:
         """Return ``(rank, code)`` for each exited rank of the member, in order."""

@@ -50,7 +50,8 @@ class FailureRecorder:
         elif fatal := policy.check_fatal(round_, cause) or policy.check_fatal(round_, failure):
             return fatal
         elif number == state.round_number:
-            return None if policy.continues_on_failure else policy.check_budget(cause)
+            can_wait = policy.continues_on_failure or policy.may_be_preemption(round_, cause)
+            return None if can_wait else policy.check_budget(cause)
         elif cause is not before:
             state.revise_last_round(cause)
             for event in (events.CauseRevised(number, str(cause)), *policy.apply_quarantine(round_)):

@@ -17,7 +17,7 @@ from flodl_tw.core.run import events
 from flodl_tw.core.run.coordinator import CoordinatorState
 from flodl_tw.core.run.failure import FailureKind, RunFailure, format_earlier_cause
 from flodl_tw.core.run.join_window import JoinWindow
-from flodl_tw.core.run.root_cause import find_culprit, is_consequence
+from flodl_tw.core.run.root_cause import find_culprit, is_consequence, is_stop_signal
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.run.state import RestartCause, RunState
@@ -84,6 +84,11 @@ class RestartPolicy:
     def _classify(self, failure: RunFailure) -> RestartCause:
         is_preemption = failure.kind is FailureKind.PREEMPTED and self.preemptions_left is not None
         return RestartCause.PREEMPTION if is_preemption else RestartCause.FAILURE
+
+    def may_be_preemption(self, round_: Round, failure: RunFailure) -> bool:
+        """Return whether the decision about a rank's failure must wait, because a host may yet announce a departure."""
+        is_doubtful = is_stop_signal(failure) or (self.preemptions_left is not None and is_consequence(failure))
+        return is_doubtful and self.has_budget and not round_.roll_call.check(failure)
 
     def check_budget(self, failure: RunFailure) -> RunFailure | None:
         """Return the failure that ends the run if the budget for this kind of failure is spent."""
@@ -214,6 +219,8 @@ class RestartPolicy:
     def evaluate(self, round_: Round, links: Collection[Member], now: float) -> RestartDecision | RunFailure | None:
         """Return a restart decision, a failure that ends the run, or None to keep training."""
         if round_.first_failure is not None and not self.continues_on_failure:
+            if self.may_be_preemption(round_, round_.first_failure):
+                return None
             if final := self.check_budget(round_.first_failure):
                 return final
             if round_.find_unrestartable(links) and now < self._can_restart_deadline(round_):
@@ -236,7 +243,7 @@ class RestartPolicy:
         """Return the reason why the run cannot restart, or None if it can."""
         if self.continues_on_failure:
             return "cannot restart with --on-loss continue"
-        finished = round_.exits.finished_hosts()
+        finished = list(round_.finished)
         if round_.coordinator not in (CoordinatorState.IDLE, CoordinatorState.FINISHING):
             # flodl ranks also exit with 0 when a peer or the coordinator fails.
             finished = [member for member in finished if member not in links]

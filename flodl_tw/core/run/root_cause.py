@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from signal import SIGABRT
+from signal import SIGABRT, SIGINT, SIGTERM
 from typing import Final
 
 from flodl_tw.core.run.failure import FailureKind, RunFailure
@@ -23,8 +23,16 @@ def is_consequence(failure: RunFailure) -> bool:
     return is_rank and _PEER_ERROR.search(failure.error or "") is not None
 
 
+def is_stop_signal(failure: RunFailure) -> bool:
+    """Return whether a rank died of a signal with which schedulers stop whole hosts."""
+    return failure.kind is FailureKind.RANK_EXIT and failure.exit_code in (-SIGTERM, -SIGINT, 128 + SIGTERM)
+
+
 def choose_cause(first: RunFailure, other: RunFailure) -> RunFailure:
     """Return the likelier root cause: ``first``, unless it only reports a lost peer and ``other`` does not."""
+    if other.kind is FailureKind.PREEMPTED and is_stop_signal(first):
+        # The signal reached the rank before its agent.
+        return other
     if not is_consequence(first) or is_consequence(other) or other.host is None:
         return first
     return other.with_notes(f"as a consequence, rank {first.rank} lost contact with its peers")

@@ -14,6 +14,7 @@ from flodl_tw.core.run.coordinator import CoordinatorState
 from flodl_tw.core.run.exits import ExitTracker
 from flodl_tw.core.run.failure import FailureKind, RunFailure
 from flodl_tw.core.run.progress import WorldProgress
+from flodl_tw.core.run.roll_call import RollCaller
 from flodl_tw.core.run.root_cause import choose_cause, is_consequence
 from flodl_tw.core.store.world_store import WorldStore
 
@@ -59,6 +60,13 @@ class Round:
         self.coordinator = CoordinatorState.IDLE
         self.awaiting_result: set[Member] = set()
         """Connected hosts whose ranks exited with 0 and that wait for the coordinator's result."""
+        self.roll_call = RollCaller()
+        self.unconfirmed: set[Member] = set()
+        """Hosts whose ranks all exited with 0, possibly because something was stopping the round."""
+        self.finished: dict[Member, None] = {}
+        """Hosts that have finished and do not stay for another round."""
+        self.idle: set[Member] = set()
+        """Connected hosts that have finished and stay until the run ends."""
         self._cleanups: list[Callable[[], None]] = []
 
     def hold(self, reason: Hold) -> None:
@@ -80,7 +88,39 @@ class Round:
 
     def is_unfinished(self, member: Member) -> bool:
         """Return whether the loss of this host would fail the round."""
-        return self.exits.has_running_ranks([member])
+        return member in self.unconfirmed or self.exits.has_running_ranks([member])
+
+    def is_in_doubt(self, member: Member) -> bool:
+        """Return whether the host belongs to this world and is not known to have finished."""
+        return member in self.members and member not in self.finished and member not in self.idle
+
+    def record_exit(self, member: Member, accepted_rank: int, code: int) -> int:
+        """Record an exit and return the world rank. Raise ViolationError if the rank is not running."""
+        rank = self.exits.record_exit(member, accepted_rank, code)
+        if self.exits.is_clean(member):
+            # A coordinator's exit status confirms the result instead.
+            if member.offer.options.answers_roll_call and not self.world.launch.has_coordinator:
+                self.unconfirmed.add(member)
+                self.roll_call.check(member)
+            else:
+                self.finished[member] = None
+        return rank
+
+    def confirm(self, member: Member) -> bool:
+        """Record that the host's ranks really finished. Return whether it may leave before the run ends."""
+        self.unconfirmed.discard(member)
+        # A launch node exits with the job's result.
+        if member.offer.options.nnodes:
+            self.idle.add(member)
+        else:
+            self.finished[member] = None
+        return member in self.finished
+
+    def record_disconnect(self, member: Member, reason: LinkCloseReason) -> None:
+        self.close_reasons[member] = reason
+        self.awaiting_result.discard(member)
+        self.idle.discard(member)
+        self.roll_call.excuse(member)
 
     def has_assigned(self, member: Member) -> bool:
         """Return whether the host is in this world and was sent its assignment."""

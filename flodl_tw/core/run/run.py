@@ -33,6 +33,7 @@ from flodl_tw.core.wire.extensions import (
     Departing,
     ExtensionFrame,
     NewRound,
+    Present,
     RankLocation,
     Ready,
     RoundEnded,
@@ -165,7 +166,7 @@ class Run:
 
     def check_offer(self, offer: Offer) -> Refusal | None:
         """Return why the host would be refused if it joined now, or None. The refusal is not recorded."""
-        if offer.options.nnodes and self.round is not None and self.round.exits.finished_hosts():
+        if offer.options.nnodes and self.round is not None and self.round.finished:
             # The node has moved on to its next job. As a spare of this one, it would exit without running anything.
             return self.window.check_offer(offer, Phase.DONE)
         return self.window.check_offer(offer, self.state.closed_phase)
@@ -223,8 +224,7 @@ class Run:
                 self._record_failure(last, self._failures.report_lost_host(last, member, end))
         self.rounds.host_left(member)
         if self.round is not None and member in self.round.members:
-            self.round.close_reasons[member] = close_reason
-            self.round.awaiting_result.discard(member)
+            self.round.record_disconnect(member, close_reason)
             if self.state.failure is None and self.round.is_unfinished(member):
                 self._record_failure(self.round, self._failures.report_lost_host(self.round, member, end))
         elif self.state.closed_phase is not Phase.FAILED:
@@ -328,7 +328,7 @@ class Run:
                 self._record_failure(last, self._failures.describe_exit(last, member, rank, code))
             self._schedule_evaluation()
             return
-        rank = round_.exits.record_exit(member, accepted_rank, code)
+        rank = round_.record_exit(member, accepted_rank, code)
         round_.last_exit_at = self._seconds()
         error = round_.exits.errors.get(rank)
         exited = events.RankExitReported(member.host, rank, accepted_rank, code, "" if error is None else error.text)
@@ -350,6 +350,9 @@ class Run:
                 self._mark_ready(member)
             case Ready() if self.round is not None and self.round.can_await_result(member, message.round):
                 self.round.awaiting_result.add(member)
+            case Present():
+                if self.round is not None:
+                    self.round.roll_call.record_reply(member, message.id)
             case RankLocation():
                 self.record_progress(member, message)
                 return
@@ -412,12 +415,12 @@ class Run:
         self.link_closed(member, LinkCloseReason.ABORTED)
 
     def _handle_departure(self, member: Member, reason: str) -> None:
-        round_ = self._find_round(member, "Departing")
+        round_ = self.round
         self.window.departing.add(member)
         self._publish(events.HostDeparting(member.host, reason))
         is_planned = self.rounds.has_budget or self.rounds.preemptions_left is not None
-        if round_ is not None and is_planned and round_.is_unfinished(member):
-            round_.is_preempted |= not round_.exits.finished_hosts()
+        if round_ is not None and is_planned and round_.is_in_doubt(member):
+            round_.is_preempted |= not round_.finished
             self._record_failure(round_, RunFailure(FailureKind.PREEMPTED, reason, member.host))
 
     def _handle_new_round(self, member: Member, request: NewRound) -> None:
@@ -460,7 +463,7 @@ class Run:
         if self.state.closed_phase is Phase.FORMING:
             self._send_assignments()
         self.links.end_iteration()
-        if self.state.closed_phase in (Phase.FORMING, Phase.TRAINING):
+        if self.state.closed_phase is Phase.TRAINING:
             self._finish_if_complete()
 
     def fail(self, failure: RunFailure, *, expects_world: bool = False, inputs: DecisionInputs | None = None) -> None:
@@ -557,6 +560,8 @@ class Run:
             self.state.transition(Phase.TRAINING)
             round_.assignments_sent_at = self._seconds()
             self._publish(events.TrainingStarted(round_.world.round))
+            # A host may have failed while the world was forming.
+            self._schedule_evaluation()
 
     def _record_failure(self, round_: Round, failure: RunFailure) -> None:
         if final := self._failures.record(round_, self._hangs.explain(failure) if self._hangs else failure):
@@ -564,6 +569,7 @@ class Run:
 
     def _evaluate_round(self, round_: Round) -> None:
         now = self._seconds()
+        self._confirm_exits(round_)
         if unrestartable := self.rounds.report_unrestartable(round_, self.links, now):
             self._publish(events.CannotRestart(format_hosts(unrestartable)))
         match self.rounds.evaluate(round_, self.links, now):
@@ -573,6 +579,20 @@ class Run:
                 self.fail(failure)
             case None if any(now >= end for end in self._linger_deadlines(round_)):
                 self._close_lingering_links(round_)
+        if self.state.closed_phase is Phase.TRAINING:
+            members = filter(round_.is_in_doubt, round_.members)
+            if round_.roll_call.start(members, self.links, is_last=round_.exits.count == round_.world.world_size):
+                self._schedule_evaluation()
+
+    def _confirm_exits(self, round_: Round) -> None:
+        """Count exit code 0 as finished once every host has confirmed that nothing was stopping the round."""
+        if any(map(round_.is_unfinished, self.window.departing)):
+            return
+        is_ending = round_.first_failure is not None and not self.rounds.continues_on_failure
+        for member in round_.roll_call.collect():
+            is_waiting = member in self.links and member in round_.unconfirmed
+            if is_waiting and not is_ending and round_.confirm(member):
+                self.links[member].send_abort(UNNEEDED)
 
     def _linger_deadlines(self, round_: Round) -> Iterator[float]:
         """Yield the deadline for hosts to disconnect, once all ranks have exited."""
@@ -608,7 +628,8 @@ class Run:
     def _close_lingering_links(self, round_: Round) -> None:
         round_.last_exit_at = None
         for member in self.links:
-            if member not in round_.members or member in round_.awaiting_result:
+            is_waiting = any(member in hosts for hosts in (round_.awaiting_result, round_.unconfirmed, round_.idle))
+            if member not in round_.members or is_waiting:
                 continue
             reason = f"was still connected {self.settings.linger_secs:g} s after the last rank exited; disconnecting"
             self._publish(events.HostEvicted(member.host, member.offer.address, reason))
@@ -618,8 +639,10 @@ class Run:
         """End the run once no host has running ranks and the coordinator, if any, has exited."""
         round_ = self.round
         assert round_ is not None
-        if len(self.links) != len(self.ledger.spares) + len(round_.awaiting_result):
+        if len(self.links) != len(self.ledger.spares) + len(round_.awaiting_result) + len(round_.idle):
             return
+        if round_.first_failure is not None and not self.rounds.continues_on_failure:
+            return  # The restart policy decides.
         if not self.coordinators.finish(round_):
             return
         self.state.finish(

@@ -27,6 +27,7 @@ DELIVERY: Final = {
     FrameKind.NUMBERED: Delivery.AFTER_ABORT,
     FrameKind.CAN_RESTART: Delivery.BEST_EFFORT,
     FrameKind.ADVERTISED: Delivery.BEST_EFFORT,
+    FrameKind.PRESENT: Delivery.BEST_EFFORT,
     FrameKind.PROGRESS: Delivery.BEST_EFFORT,
     FrameKind.RANK_LOCATION: Delivery.BEST_EFFORT,
     FrameKind.REPLY_CHUNK: Delivery.BEST_EFFORT,

@@ -20,7 +20,7 @@ STOP_GRACE: Final = 30.0  # Default seconds between a rank's SIGTERM and SIGKILL
 MAX_GRACE: Final = 24 * 3600
 MAX_REASON: Final = 700  # This many characters always fit in a frame.
 UNNEEDED: Final = "the run is done, and this host was never needed"
-"""The Abort reason for an unused spare. Agents compare this exact string to exit with status 0."""
+"""The Abort reason for an unused spare or a finished host. Agents compare this exact string to exit with status 0."""
 SPARE_WAIT_SECS: Final = 366 * 24 * 3600  # Formation timeout sent to spares: effectively unlimited.
 MAX_NODES: Final = 1 << 20
 MAX_ADDRESSES: Final = 16  # In addition to the address that the host joined from.
@@ -101,6 +101,22 @@ class Departing(ExtensionFrame):
 
     KIND: ClassVar = FrameKind.DEPARTING
     reason: _Reason
+
+
+@dataclass(frozen=True, slots=True)
+class RollCall(ControllerFrame):
+    """The host replies with Present, unless something is stopping its ranks."""
+
+    KIND: ClassVar = FrameKind.ROLL_CALL
+    id: _U32
+
+
+@dataclass(frozen=True, slots=True)
+class Present(ExtensionFrame):
+    """Nothing was stopping the host's ranks when it received the RollCall with this ID."""
+
+    KIND: ClassVar = FrameKind.PRESENT
+    id: _U32
 
 
 @dataclass(frozen=True, slots=True)

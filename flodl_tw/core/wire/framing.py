@@ -67,6 +67,8 @@ class FrameKind(IntEnum):
     REPLY_CHUNK = 0x55
     OUTPUT_CHUNK = 0x56
     DEPARTING = 0x58
+    ROLL_CALL = 0x59
+    PRESENT = 0x5A
     RESUME = 0x68  # This and the following kinds are in resume.py.
     RENEW = 0x69
     ACK = 0x6A

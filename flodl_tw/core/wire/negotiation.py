@@ -30,6 +30,8 @@ class Feature(str, Enum):
     """The controller applies ``node_rank`` and ``nnodes``."""
     RELOAD = "reload"
     """The host accepts ``reloads_code`` in RoundEnded."""
+    ROLL_CALL = "roll-call"
+    """The controller applies ``answers_roll_call``, and accepts Departing from a host without ranks."""
 
     __str__ = str.__str__
 
@@ -76,6 +78,8 @@ class JoinOptions:
     """How long a refused host should keep trying to join."""
     ready_secs: Annotated[float | None, read_grace] = None
     """The time that a host needs between rounds. Unlike CanRestart, it is known before the world forms."""
+    answers_roll_call: Annotated[bool, Fields.get_bool] = False
+    """Whether the host replies to RollCall, and waits for confirmation after its ranks exit with 0."""
 
 
 NO_OPTIONS: Final = JoinOptions()
