@@ -53,6 +53,7 @@ from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.limits import Limits, scaled
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.resolver import ThreadResolver
+from flodl_tw.net.sockets import get_socket
 from flodl_tw.util.output_writer import STDERR, OutputWriter
 from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.reactor import IReactor
@@ -502,7 +503,7 @@ class Agent:
         elif assignment.group.heartbeats:
             link.start_heartbeats()
             if not (link.has_lease or self.hooks.has_local_controller):
-                self.guardian.start_watchdog(link.silence_secs)
+                self.guardian.start_watchdog(link.silence_secs, get_socket(link.transport))
         if self.settings.own_store and not (assignment.group and assignment.group.rank0_address):
             self.log("the controller did not send rank 0's address; MASTER_ADDR is unchanged")
         register_secrets({**(group.environ if group else {}), **self.environ})

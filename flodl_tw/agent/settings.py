@@ -104,6 +104,7 @@ class AgentSettings:
             nnodes=self.nnodes,
             ready_secs=self.max_ready_secs,
             answers_roll_call=True,
+            stop_grace=self.stop_grace,
         )
 
     @property

@@ -13,6 +13,7 @@ from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.errors import ViolationError, WireError
 from flodl_tw.core.wire.framing import MAGIC_BYTES, MAX_LATER_BYTES, Frame, FrameReader
 from flodl_tw.mux.peeker import IChannel, Peeker
+from flodl_tw.net.transports import UncleanEof
 from flodl_tw.util.timers import DeadlineQueue
 
 
@@ -73,7 +74,7 @@ class FramedProtocol(Protocol, ABC):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         # TLS has no half-close, so its clean shutdown also arrives here.
-        self._handle_disconnect(lost=not reason.check(ConnectionDone))
+        self._handle_disconnect(lost=not reason.check(ConnectionDone, UncleanEof))
 
     def mark_identified(self) -> None:
         """Mark the handshake as complete: cancel its timeout and apply the smaller size limit of later frames."""

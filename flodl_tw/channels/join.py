@@ -303,7 +303,9 @@ class JoinProtocol(FramedProtocol):
         self._factory.heartbeats.start(self)
 
     def heartbeat_timed_out(self) -> None:
-        """Reset a connection that is open but has no heartbeats: the agent is stopped or its machine hangs."""
+        """Handle a connection that is open but has no heartbeats: the agent is stopped or its machine hangs."""
+        if self.member and not sockets.is_unreachable(self.peeker.transport) and self.run.handle_freeze(self.member):
+            return
         self._link_ended(LinkCloseReason.SILENT)
         self.ended = True
         self.peeker.transport.abortConnection()

@@ -244,6 +244,15 @@ def rtt_ms(transport: ITransport) -> float | None:
     return struct.unpack_from("@I", info, _RTT_OFFSET)[0] / 1000 if len(info) == _RTT_OFFSET + 4 else None
 
 
+def is_unreachable(transport: ITransport) -> bool:
+    """Return whether the peer's kernel has left a retransmission or a keepalive probe unanswered."""
+    with suppress(OSError):
+        if sock := get_tcp_socket(transport):
+            # These bytes are tcpi_retransmits and tcpi_probes.
+            return any(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)[2:])
+    return False
+
+
 def get_tcp_socket(transport: ITransport) -> socket.socket | None:
     """Return the underlying TCP socket, or None for a Unix or in-memory transport."""
     handle = get_socket(transport)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 from twisted.internet.defer import Deferred
-from twisted.internet.error import ConnectionDone, ConnectionLost
+from twisted.internet.error import ConnectionDone
 from twisted.internet.interfaces import (
     IConsumer,
     IHalfCloseableDescriptor,
@@ -30,7 +30,7 @@ from twisted.protocols.policies import ProtocolWrapper, WrappingFactory
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, implementer
 
-from flodl_tw.net.transports import IStream
+from flodl_tw.net.transports import IStream, UncleanEof
 
 WrapBio = Callable[[ssl.MemoryBIO, ssl.MemoryBIO], ssl.SSLObject]
 """Creates a connection's SSLObject from its incoming and outgoing buffers."""
@@ -90,7 +90,7 @@ class TlsStream(ProtocolWrapper):
     def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]
         # Without close_notify, an attacker may have truncated the stream.
         if reason.check(ConnectionDone) and not self._is_closed and not self.disconnecting:
-            reason = Failure(ConnectionLost())
+            reason = Failure(UncleanEof())
         self._is_closed, self.connected = True, 0
         self.wrappedProtocol.connectionLost(self._close_reason or reason)
         # Break the reference cycle so that OpenSSL's buffers are freed immediately.

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Any, Final, Protocol
 
 from twisted.internet import tcp
+from twisted.internet.error import ConnectionLost
 from twisted.internet.interfaces import (
     IConsumer,
     IFileDescriptor,
@@ -31,6 +32,10 @@ from flodl_tw.util.platform import is_gvisor
 # Linux's struct tcp_info has eight bytes and then 32-bit words; the 13th is the time since the last ACK, in ms.
 _LAST_ACK_RECV_OFFSET: Final = 8 + 12 * 4
 _TCP_INFO_BYTES: Final = _LAST_ACK_RECV_OFFSET + 4
+
+
+class UncleanEof(ConnectionLost):
+    """The peer closed its TCP connection without TLS's close_notify, as a killed process does."""
 
 
 class MonitoredServer(tcp.Server):

@@ -11,6 +11,9 @@ Three more commands set deadlines, in milliseconds; 0 clears one. ``wMS`` termin
 arrives within MS. ``tMS`` terminates them when CLOCK_BOOTTIME reaches MS, and ``kMS`` kills them then, with no grace
 period. The guardian writes a NUL to stdout before it enforces a deadline.
 
+Descriptor 3 is a Unix socket in whose queue the agent may leave a copy of its control connection. If the agent dies or
+freezes, the guardian closes that connection once the ranks have exited, and only then does the next world form.
+
 The guardian survives the signals in ``MONITORED_SIGNALS``, and writes those sent by a supervisor (a scheduler, systemd)
 to stdout, one byte each. A supervisor signals the whole job, so the agent need not forward them.
 
@@ -30,6 +33,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 MONITORED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+MAILBOX = 3
 POLL_SECS = 0.05
 DEADLINE_POLL_SECS = 0.5
 CLOCK_BOOTTIME = 7
@@ -218,10 +222,28 @@ def _wait_for_command(descriptor: int, sessions: Sessions, deadlines: Deadlines)
     """Enforce the deadlines until the descriptor is readable."""
     while deadlines.is_set and not select.select([descriptor], [], [], DEADLINE_POLL_SECS)[0]:
         stopped = [_is_stopped(session) for session, reaped in sessions.known() if not reaped]
-        if deadlines.poll(get_boot_time(), is_suspended=bool(stopped) and all(stopped)) and sessions.processes():
+        if not deadlines.poll(get_boot_time(), is_suspended=bool(stopped) and all(stopped)):
+            continue
+        if sessions.processes():
             with suppress(OSError):
                 os.write(1, FENCED)
             terminate_sessions(sessions, deadlines.get_grace(get_boot_time()))
+        if not select.select([descriptor], [], [], 0)[0]:
+            close_connection()
+
+
+def close_connection() -> None:
+    """Close the agent's control connection, if the agent has left one."""
+    with suppress(OSError):
+        if select.select([MAILBOX], [], [], 0)[0]:
+            import socket
+
+            with socket.fromfd(MAILBOX, socket.AF_UNIX, socket.SOCK_DGRAM) as mailbox:
+                (descriptor,) = socket.recv_fds(mailbox, 1, 1)[1]
+            with socket.socket(fileno=descriptor) as connection:
+                connection.shutdown(socket.SHUT_WR)
+                # Unread data would turn the close into a reset, which does not show that the ranks have exited.
+                connection.recv(1 << 20, socket.MSG_DONTWAIT)
 
 
 def read_commands(descriptor: int, sessions: Sessions, deadlines: Deadlines) -> None:
@@ -345,6 +367,7 @@ def main() -> None:
     read_commands(0, sessions, deadlines)
     left = len(sessions.processes())
     terminate_sessions(sessions, deadlines.get_grace(get_boot_time()))
+    close_connection()
     if len(sys.argv) > 2 and not sessions.processes():
         # After a clean shutdown there is nothing to remove.
         remove_error_dirs(sys.argv[2])

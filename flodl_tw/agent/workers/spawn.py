@@ -7,6 +7,7 @@ import os
 import resource
 import select
 import signal
+import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -67,6 +68,7 @@ class Guardian(ProcessProtocol):
         self._environ = {name: environ[name] for name in ("PATH", "LANG", "TZ", "LD_LIBRARY_PATH") if name in environ}
         self._descriptors = descriptors or resource.getrlimit(resource.RLIMIT_NOFILE)
         self._pipe: int | None = None
+        self._mailbox: tuple[socket.socket, ...] = ()
         self._closing = False
         self._job_signal_times: dict[int, float] = {}
         self._process: Process | None = None
@@ -113,9 +115,13 @@ class Guardian(ProcessProtocol):
             str(os.getpid()),
             self.controller,
         ]
+        self._mailbox = self._mailbox or socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        for end in self._mailbox:
+            end.setblocking(False)
         read_fd, self._pipe = os.pipe()
+        fds: dict[int, int | str] = {0: read_fd, 1: "r", 2: 2, guardian.MAILBOX: self._mailbox[1].fileno()}
         try:
-            self._process = self._spawn_script(self, argv, self._environ, {0: read_fd, 1: "r", 2: 2})
+            self._process = self._spawn_script(self, argv, self._environ, fds)
         except OSError:
             self._close_pipe()
             raise
@@ -126,8 +132,16 @@ class Guardian(ProcessProtocol):
         """Return the PIDs of guardians that are cleaning up after dead agents of the same controller."""
         return guardian.find_orphans(self.controller)
 
-    def start_watchdog(self, secs: float) -> None:
-        """Make the guardian terminate all sessions if this process is frozen for ``secs``."""
+    def start_watchdog(self, secs: float, connection: socket.socket | None = None) -> None:
+        """Make the guardian terminate all sessions if this process is frozen for ``secs``.
+
+        If this process freezes or dies, ``connection`` closes when the sessions are empty.
+        """
+        if connection is not None and self._mailbox:
+            try:
+                socket.send_fds(self._mailbox[0], [b"c"], [connection.fileno()])
+            except OSError as error:
+                self._log(f"if this agent is killed, the next round will not wait for its ranks ({error.strerror})")
         self._watchdog = create_loop(
             self._reactor, self._send_deadline, "w", int((secs + WATCHDOG_INTERVAL_SECS) * 1000)
         )
@@ -138,6 +152,10 @@ class Guardian(ProcessProtocol):
             self._watchdog.stop()
             self._watchdog = None
             self._send_command("w", 0)
+            with suppress(OSError):
+                if self._mailbox:
+                    # Reading the message without its descriptor closes that copy of the connection.
+                    self._mailbox[1].recv(1)
 
     def now(self) -> float:
         """Return the time on the clock of the guardian's deadlines, which keeps running during system suspend."""
@@ -168,6 +186,8 @@ class Guardian(ProcessProtocol):
     def close(self) -> None:
         """Make the guardian terminate any remaining sessions and exit."""
         self._closing = True
+        for end in self._mailbox:
+            end.close()
         self._close_pipe()
 
     def childDataReceived(self, number: int, data: bytes) -> None:

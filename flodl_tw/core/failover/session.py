@@ -16,13 +16,11 @@ from flodl_tw.core.membership.world import World
 from flodl_tw.core.run import events
 from flodl_tw.core.run.control_links import ControlLink
 from flodl_tw.core.run.failure import FailureKind, RunFailure
-from flodl_tw.core.run.run import Run
+from flodl_tw.core.run.run import FENCE_MARGIN_SECS, Run
 from flodl_tw.core.wire.extensions import UNNEEDED, ExtensionFrame, RoundEnded
 from flodl_tw.core.wire.framing import Frame
 from flodl_tw.core.wire.resume import Ack, Lease, derive_session_id
 
-FENCE_MARGIN_SECS: Final = 5
-"""Allowance for clock drift and for SIGKILL to take effect."""
 ABORT_SAVE_SECS: Final = 1
 """How long an Abort waits for the run record, so that a run whose disk has failed can still end."""
 

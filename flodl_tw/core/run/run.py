@@ -44,6 +44,8 @@ from flodl_tw.core.wire.progress import ProgressReport
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.refusals import Refusal
 
+FENCE_MARGIN_SECS: Final = 5
+"""Allowance for clock drift and for SIGKILL to take effect."""
 ASSIGNMENT_BATCH_SIZE: Final = 256
 """Assignments sent per reactor iteration, so that a large world does not block the reactor."""
 
@@ -219,9 +221,8 @@ class Run:
         if close_reason is None:
             return
         if self.window.stopping.pop(member, None) is not None and close_reason is not LinkCloseReason.ABORTED:
-            last = self._previous_round
-            if last and last.is_unexplained and member not in self.window.departing and last.is_unfinished(member):
-                self._record_failure(last, self._failures.report_lost_host(last, member, end))
+            self._record_late_loss(member, end)
+            self._fence(self._previous_round, member, end)
         self.rounds.host_left(member)
         if self.round is not None and member in self.round.members:
             self.round.record_disconnect(member, close_reason)
@@ -230,6 +231,28 @@ class Run:
         elif self.state.closed_phase is not Phase.FAILED:
             self._remove_member(member, end)
         self._schedule_evaluation()
+
+    def handle_freeze(self, member: Member) -> bool:
+        """Handle a silent agent on a machine that responds. Return whether to wait for its guardian to disconnect."""
+        round_, grace = self.latest_round, member.offer.options.stop_grace
+        if grace is None or round_ is None or round_.is_resumable or self.rounds.continues_on_failure:
+            return False
+        if member in self.window.stopping:
+            self.window.expect_ready(member, round_.restartable[member])
+            self._record_late_loss(member, LinkCloseReason.SILENT)
+        elif round_ is self.round and round_.is_unfinished(member):
+            round_.roll_call.excuse(member)
+            self._record_failure(round_, self._failures.report_lost_host(round_, member, LinkCloseReason.SILENT))
+        else:
+            return False
+        self._schedule_evaluation()
+        return not self.state.has_ended
+
+    def _record_late_loss(self, member: Member, end: LinkCloseReason) -> None:
+        """Blame the previous round's failure on this host, if so far its ranks have reported only a lost peer."""
+        last = self._previous_round
+        if last and last.is_unexplained and member not in self.window.departing and last.is_unfinished(member):
+            self._record_failure(last, self._failures.report_lost_host(last, member, end))
 
     def record_host_failure(self, member: Member, failure: RunFailure) -> None:
         """Fail the current round if the host still had ranks in it."""
@@ -401,6 +424,16 @@ class Run:
             self.round = round_
             self.window.close()
 
+    def _fence(self, round_: Round | None, member: Member, end: LinkCloseReason | None) -> None:
+        """Delay the next world if a host's connection broke, because its ranks then take their grace period to stop.
+
+        EOF means that they have exited, an unreachable host is taken for dead, and a session has its own fence.
+        """
+        grace = member.offer.options.stop_grace
+        is_broken = end in (LinkCloseReason.RESET, LinkCloseReason.PROTOCOL_ERROR)
+        if is_broken and grace is not None and round_ and not round_.is_resumable and round_.is_unfinished(member):
+            self.window.stopping[member] = self._seconds() + grace + FENCE_MARGIN_SECS
+
     def _mark_ready(self, member: Member) -> None:
         del self.window.stopping[member]
         self._publish(events.HostReady(member.host, self.window.format_progress()))
@@ -508,7 +541,9 @@ class Run:
     def _evict_overdue_hosts(self) -> None:
         now = self._seconds()
         for member, deadline in list(self.window.stopping.items()):
-            if now >= deadline:
+            if now >= deadline and member not in self.links:
+                del self.window.stopping[member]
+            elif now >= deadline:
                 reason = "was disconnected: it was not ready for the next round in time"
                 self._publish(events.HostEvicted(member.host, member.offer.address, reason))
                 self._disconnect(member, "the ranks of the previous round did not exit in time")
@@ -613,6 +648,7 @@ class Run:
             if member not in self.links:
                 self.ledger.remove(member)
                 self._torchrun.members.discard(member)
+                self._fence(round_, member, round_.close_reasons.get(member))
                 continue
             if member in round_.restart_requesters:
                 continue

@@ -80,6 +80,8 @@ class JoinOptions:
     """The time that a host needs between rounds. Unlike CanRestart, it is known before the world forms."""
     answers_roll_call: Annotated[bool, Fields.get_bool] = False
     """Whether the host replies to RollCall, and waits for confirmation after its ranks exit with 0."""
+    stop_grace: Annotated[float | None, read_grace] = None
+    """The grace period of a host that closes its connection only after its ranks have exited, even if it is killed."""
 
 
 NO_OPTIONS: Final = JoinOptions()
