@@ -169,7 +169,7 @@ class Agent:
             # After a token is refused, send one hello per attempt and do not log the error again.
             max_hellos = 1 if awaits_token else MAX_SILENT_CLOSES
             outcome = await self._interruptible(Deferred.fromCoroutine(self._attempt(max_hellos)))
-            if outcome.can_rejoin:
+            if outcome.can_rejoin and self._stop is None:
                 self.log("the controller no longer knows this host; joining again")
                 continue
             if not (awaits_token and outcome.awaits_token):
@@ -257,14 +257,15 @@ class Agent:
     async def _join_and_run(self, max_hellos: int) -> Outcome:
         link: JoinLink | None = None
         try:
-            link, reply = await self._join_when_name_is_free(max_hellos)
+            link, reply = await self._join_when_there_is_room(max_hellos)
             while isinstance(reply, Reject) and (retry := await self.hooks.handle_refusal(reply.reason, self.settings)):
                 link.close()
                 self.settings = retry
-                link, reply = await self._join(max_hellos)
+                link, reply = await self._join_when_there_is_room(max_hellos)
             if not isinstance(reply, Accept):
                 return await self._diagnose_join_failure(link, reply)
-            return await self._run_rounds(link, reply)
+            outcome = await self._run_rounds(link, reply)
+            return replace(outcome, can_rejoin=link.can_rejoin)
         except ConnectFailedError as error:
             return transient(f"{error}: {CONNECT_HINT}")
         except ForeignServerError as error:
@@ -278,8 +279,8 @@ class Agent:
                     link.send_departing(f"its agent was {self._stop.text}")
                 await link.shut_down(is_urgent=self._stop is not None)
 
-    async def _join_when_name_is_free(self, max_hellos: int) -> tuple[JoinLink, LinkEvent]:
-        """Join the run. If this host's name is taken, retry for the time that the controller's refusal specifies."""
+    async def _join_when_there_is_room(self, max_hellos: int) -> tuple[JoinLink, LinkEvent]:
+        """Join the run. If another host may be leaving, retry for the time that the controller's refusal specifies."""
         deadline = None
         while True:
             link, reply = await self._join(max_hellos)
@@ -289,7 +290,7 @@ class Agent:
             link.close()
             if deadline is None:
                 deadline = self.reactor.seconds() + secs
-                self.log(f"another host has this name; waiting up to {secs} s to take its place")
+                self.log(f"another host has this name or place; waiting up to {secs} s in case it is leaving")
             await deferLater(self.reactor, REPLACEMENT_RETRY_SECS)
 
     async def _join(self, max_hellos: int) -> tuple[JoinLink, LinkEvent]:
@@ -452,8 +453,7 @@ class Agent:
             reason = event.reason
             return Outcome(CLEAN, reason) if reason == UNNEEDED else aborted(self.hooks.describe_abort(reason))
         if isinstance(event, LinkEnded):
-            outcome = transient(f"the control connection ended before the world formed ({event.how})")
-            return replace(outcome, can_rejoin=link.can_rejoin)
+            return transient(f"the control connection ended before the world formed ({event.how})")
         if not isinstance(event, WorldFormed):
             return transient(f"expected a world assignment, but the controller sent {type(event).__name__}")
         endpoint = self._wrap_rank(create_endpoint(self.reactor, *link.peer, self._limits.connect))

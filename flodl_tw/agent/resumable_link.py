@@ -34,6 +34,7 @@ from flodl_tw.core.wire.messages import Abort, Accept, Hello, WorldFormed
 from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
 from flodl_tw.core.wire.requests import Request
 from flodl_tw.core.wire.resume import (
+    OUT_OF_CONTACT,
     Ack,
     Goodbye,
     Lease,
@@ -136,6 +137,7 @@ class ResumableLink(JoinLink):
             case RoundEnded() if self._session.is_resumable:
                 return self._end_round(message.round)
             case Abort():
+                self.can_rejoin = message.reason.startswith(OUT_OF_CONTACT)
                 return self._session.abort()
             case ControllerFrame() if not isinstance(message, Request):
                 # The lease may have ended the round here before the controller knew.
@@ -206,7 +208,7 @@ class ResumableLink(JoinLink):
             await deferLater(self._clock, RECONNECT_SECS * self._connector.jitter() / 2)
             while not await self._try_to_resume(client := ResumeClient(self.talk, key)):
                 if not self.has_lease and (client.is_refused or self._clock.seconds() >= deadline):
-                    self.can_rejoin = client.is_refused and not self._session.is_aborted
+                    self.can_rejoin |= client.is_refused and not self._session.is_aborted
                     self._reconnecting = None
                     self._end(reason)
                     return

@@ -19,7 +19,7 @@ from flodl_tw.core.run.failure import FailureKind, RunFailure
 from flodl_tw.core.run.run import FENCE_MARGIN_SECS, Run
 from flodl_tw.core.wire.extensions import UNNEEDED, ExtensionFrame, RoundEnded
 from flodl_tw.core.wire.framing import Frame
-from flodl_tw.core.wire.resume import Ack, Lease, derive_session_id
+from flodl_tw.core.wire.resume import OUT_OF_CONTACT, Ack, Lease, derive_session_id
 
 ABORT_SAVE_SECS: Final = 1
 """How long an Abort waits for the run record, so that a run whose disk has failed can still end."""
@@ -227,7 +227,7 @@ class HostSession:
         elif now >= max(self.renewed_at, listening_since) + self.state.lease_secs:
             if self.connection is not None:
                 self._close_reason = LinkCloseReason.SILENT
-            self._expel(f"this host's round is over: it was out of contact for {self.state.lease_secs} s")
+            self._expel(f"{OUT_OF_CONTACT} for {self.state.lease_secs} s")
         elif self.connection is None or self._saved_round_ended is None:
             self.postpone_ready_deadline()
 
@@ -244,8 +244,11 @@ class HostSession:
 
     def _write_abort(self) -> None:
         self._aborted_at = math.inf
-        if self.connection is not None and self.state.abort_reason is not None:
-            self.connection.write_abort(self.state.abort_reason)
+        reason = self.state.abort_reason or ""
+        if reason.startswith(OUT_OF_CONTACT) and not self.run.is_resumable:
+            reason = "the run ended while this host was out of contact"
+        if self.connection is not None:
+            self.connection.write_abort(reason)
 
     def _expel(self, reason: str) -> None:
         self.state.abort_reason = self.state.abort_reason or reason

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from flodl_tw.core.formatting import format_count, format_goal
 from flodl_tw.core.membership.constraints import MODEL_CONSTRAINT, Offer
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.membership.quarantine import Quarantine
-from flodl_tw.core.membership.rank_multiple import count_usable_ranks
+from flodl_tw.core.membership.selection import count_usable_ranks, select_hosts
 from flodl_tw.core.membership.window_policy import (
     Failed,
     Formed,
@@ -75,7 +76,7 @@ class JoinWindow:
         self._first_opened = self._opened = seconds()
         self._initial_settings = settings.window
         self._max_ranks = settings.window.most_ranks
-        self._closed = False
+        self._closed = self._has_reopened = False
         self._layout = settings.launch.layout
         self._surplus = 0
         """Ranks that members offer beyond those in the cluster file."""
@@ -134,7 +135,7 @@ class JoinWindow:
         initial, rounds = self._initial_settings, self.rounds
         target = initial.target_ranks or previous_size
         self._max_ranks = max(target, previous_size, rounds.max_ranks or 0)
-        self._closed = False
+        self._closed, self._has_reopened = False, True
         self._opened = self._seconds()
         self.refused = 0
         self._refused.clear()
@@ -188,20 +189,28 @@ class JoinWindow:
             return True
         return is_first
 
-    def is_within_limit(self, hosts: int, ranks: int, max_ranks: int | None) -> bool:
-        """Return whether a world of this size is allowed. A maximum from ``--nnodes`` overrides ``max_ranks``."""
-        if self.torchrun.max_hosts is not None:
-            return hosts <= self.torchrun.max_hosts
-        return max_ranks is None or ranks <= max_ranks
-
     def _has_room(self, size: int, max_ranks: int | None) -> bool:
-        return self.is_within_limit(self.ledger.world_hosts + 1, self.ledger.world_ranks + size, max_ranks)
+        """Return whether a host fits into the world. A maximum from ``--nnodes`` overrides ``max_ranks``."""
+        if self.torchrun.max_hosts is not None:
+            return self.ledger.world_hosts < self.torchrun.max_hosts
+        return max_ranks is None or self.ledger.world_ranks + size <= max_ranks
+
+    def _select(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> list[Member]:
+        spares = (*self.find_eligible_spares(), *extra)
+        return select_hosts(members, spares, self.rounds.rank_multiple, max_ranks, self.torchrun.max_hosts)
+
+    def count_with_spares(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> int:
+        """Return the size of the world that ``members`` would form with the spares and ``extra`` hosts."""
+        return count_usable_ranks(self._select(members, max_ranks, *extra), self.rounds.rank_multiple)
 
     def promote_spares(self) -> None:
         """Move spares into the world, preferring those that fit its size limit."""
         ledger, target = self.ledger, self.settings.target_ranks or 0
-        for member in self.find_eligible_spares():
-            if self._has_room(member.size, self._max_ranks):
+        if self._has_room(1, self._max_ranks) or ledger.world_ranks % self.rounds.rank_multiple:
+            chosen = dict.fromkeys(self._select(ledger.world(), self._max_ranks))
+            for member in [member for member in ledger.world() if member not in chosen]:
+                ledger.demote(member)
+            for member in [member for member in chosen if member in ledger.spares]:
                 ledger.promote_spare(member)
         for member in sorted(self.find_eligible_spares(), key=lambda member: member.size):
             # An oversized host is better than none, unless the world size must be exact.
@@ -276,7 +285,15 @@ class JoinWindow:
         if phase is not None and not is_admitting:
             return create_closed_refusal(phase)
         self._update_rank_limit(full=phase is not None)
-        return self.ledger.check_offer(offer, self.age)
+        refusal = self.ledger.check_offer(offer, self.age)
+        if refusal and refusal.code is RefusalCode.TOO_MANY_RANKS and phase is None and self._can_displace(offer):
+            return None
+        return refusal
+
+    def _can_displace(self, offer: Offer) -> bool:
+        """Return whether the world would grow if this host took the place of smaller ones, which would be spares."""
+        count = partial(self.count_with_spares, list(self.ledger.world()), self._max_ranks)
+        return (self._allows_spares or self._has_reopened) and count(Member(offer, 0, 0)) > count()
 
     def record_refusal(self, offer: Offer, refusal: Refusal) -> bool:
         """Record a refusal and return whether it counts toward ``max_rejects`` (once per name and address)."""

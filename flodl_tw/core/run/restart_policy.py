@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from flodl_tw.core.formatting import format_count, join_truncated
-from flodl_tw.core.membership.constraints import RUN_ID_CONSTRAINT
+from flodl_tw.core.membership.constraints import RUN_ID_CONSTRAINT, Offer
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.quarantine import MAX_QUARANTINED, QuarantineEntry
-from flodl_tw.core.membership.rank_multiple import count_usable_ranks, find_surplus
+from flodl_tw.core.membership.selection import find_surplus
 from flodl_tw.core.membership.world import World, compute_digest
 from flodl_tw.core.run import events
 from flodl_tw.core.run.coordinator import CoordinatorState
@@ -31,6 +31,13 @@ MAX_LISTED_HOSTS: Final = 8
 SHORT_ROUND_SECS: Final = 60
 """A round that lasts this long resets the backoff."""
 MAX_DOUBLINGS: Final = 32
+MAX_INVITED: Final = 1024
+_OCCUPIED_CODES: Final = (
+    RefusalCode.DUPLICATE_HOST,
+    RefusalCode.DUPLICATE_NODE_RANK,
+    RefusalCode.WINDOW_CLOSED,
+    RefusalCode.TOO_MANY_RANKS,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +57,8 @@ class RestartPolicy:
         self.last_spare_joined_at = 0.0
         self.previous_members: tuple[Member, ...] = ()
         self._window = window
-        self._awaited: set[Member] = set()
-        """Members whose name another host is waiting for."""
+        self._invited: set[str] = set()
+        """Refused hosts that keep trying to join."""
 
     @property
     def number(self) -> int:
@@ -142,39 +149,51 @@ class RestartPolicy:
 
     def _can_replace(self, round_: Round, host: str) -> bool:
         others = [member for member in self._window.ledger.world() if member.host != host]
-        return self._count_with_spares(others, self._window.settings.most_ranks) >= round_.world.world_size
+        return self._window.count_with_spares(others, self._window.settings.most_ranks) >= round_.world.world_size
 
-    def _count_with_spares(self, members: list[Member], max_ranks: int | None) -> int:
-        """Return the size of the world that ``members`` would form with the spares that fit."""
-        ranks, added = sum(member.size for member in members), list[Member]()
-        for spare in self._window.find_eligible_spares():
-            if self._window.is_within_limit(len(members) + len(added) + 1, ranks + spare.size, max_ranks):
-                ranks += spare.size
-                added.append(spare)
-        return count_usable_ranks(members + added, self.settings.rank_multiple)
+    def invite_replacement(self, offer: Offer, refusal: Refusal, round_: Round | None) -> Refusal:
+        """Add a retry period to the refusal of a host whose name, node rank or place may soon be free.
 
-    def invite_replacement(self, holder: Member, refusal: Refusal, round_: Round | None) -> Refusal:
-        """Add a retry period to the refusal of a host that has the same name as the member ``holder``.
-
-        That member may be dead or saving its last checkpoint, so the name may soon be free.
+        The member that has it may be dead, or saving its last checkpoint.
         """
-        is_about_name = refusal.code in (RefusalCode.DUPLICATE_HOST, RefusalCode.WINDOW_CLOSED)
-        if round_ is None or self._state.has_ended or not is_about_name:
+        host, holder = offer.hello.host, self._window.ledger.member(offer.hello.host)
+        self._invited.discard(host)
+        if round_ is None or self._state.has_ended or refusal.code not in _OCCUPIED_CODES:
             return refusal
         if not self.has_budget and self._state.closed_phase is not None:
             return refusal
-        self._awaited.add(holder)
+        if holder is None and not (offer.options.answers_roll_call and self._may_lose_host(round_, host, refusal)):
+            return refusal
+        self._invited.add(host)
+        grace = round_.restartable.get(holder, 0) if holder else max(round_.restartable.values(), default=0)
         # Twice ready_secs also covers the heartbeat timeout.
-        secs = int(round_.restartable.get(holder, 0) + 2 * self.settings.ready_secs) + self.settings.resume_secs
-        hint = f"{refusal.hint}; if this host replaces the one with the same name, retry for {secs} s"
+        secs = int(grace + 2 * self.settings.ready_secs) + self.settings.resume_secs
+        hint = f"{refusal.hint}; if this host replaces another, retry for {secs} s"
         return replace(refusal, hint=hint, retry_secs=secs)
 
+    def _may_lose_host(self, round_: Round, host: str, refusal: Refusal) -> bool:
+        window = self._window
+        if len(self._invited) >= MAX_INVITED:
+            return False
+        if window.stopping or window.awaited or window.departing:
+            return True
+        if self._state.closed_phase is None:
+            return bool(window.hold_secs) or refusal.code is not RefusalCode.TOO_MANY_RANKS
+        is_intact = round_.roll_call.check(host)
+        round_.roll_call.forget(host)
+        return not is_intact or round_.first_failure is not None
+
     def host_left(self, member: Member) -> None:
-        """Keep the join window open if a replacement with the departed member's name is about to retry."""
+        """Keep the join window open for the replacements that are about to retry."""
         self._window.departing.discard(member)
-        if member in self._awaited:
-            self._awaited.remove(member)
-            self._window.hold(2 * REPLACEMENT_RETRY_SECS, member.host)
+        for host in self._invited:
+            if self._window.ledger.member(host) in (None, member):
+                self._window.hold(2 * REPLACEMENT_RETRY_SECS, host)
+
+    def host_joined(self, member: Member, now: float) -> None:
+        self._invited.discard(member.host)
+        if member in self._window.ledger.spares:
+            self.last_spare_joined_at = now
 
     def create_round(self, settings: RunSettings, salt: bytes, run_id: str, seconds: Callable[[], float]) -> Round:
         """Create the next round. Surviving hosts keep their order, and new hosts fill the gaps.
@@ -183,6 +202,7 @@ class RestartPolicy:
         run's key, ``salt``, because a server that their connections are forwarded to would not know a new one.
         """
         ledger = self._window.ledger
+        self._invited.clear()
         for member in find_surplus(list(ledger.world()), self.settings.rank_multiple):
             ledger.demote(member)
         if self.previous_members:
@@ -288,7 +308,7 @@ class RestartPolicy:
         ledger, max_ranks = self._window.ledger, self.settings.max_ranks
         if not max_ranks or not ledger.spares or round_.exits.count or self.restart_blocker(round_, links) is not None:
             return False
-        return self._count_with_spares(list(ledger.world()), max_ranks) > ledger.world_ranks
+        return self._window.count_with_spares(list(ledger.world()), max_ranks) > ledger.world_ranks
 
 
 def format_hosts(members: Sequence[Member]) -> str:

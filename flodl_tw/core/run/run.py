@@ -198,16 +198,15 @@ class Run:
             self.links.poll_eof()
         refusal = self.check_offer(offer)
         if refusal is not None:
-            if self.window.record_refusal(offer, refusal):
+            is_counted = self.window.record_refusal(offer, refusal)
+            refusal = self.rounds.invite_replacement(offer, refusal, self.latest_round)
+            if is_counted or refusal.retry_secs:
                 self._schedule_evaluation()
-            if holder is not None:
-                return self.rounds.invite_replacement(holder, refusal, self.round or self._previous_round)
             return refusal
         member = self.window.admit(offer)
         self.links.add(member, link)
         is_spare = member in self.ledger.spares
-        if is_spare:
-            self.rounds.last_spare_joined_at = self._seconds()
+        self.rounds.host_joined(member, self._seconds())
         ranks, progress = member.accepted_ranks, self.window.format_progress()
         self._publish(events.HostJoined(member.host, offer.address, ranks, offer.hello.libtorch, is_spare, progress))
         if listed := self.settings.launch.layout.find_mismatch(member):

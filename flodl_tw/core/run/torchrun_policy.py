@@ -8,6 +8,7 @@ from typing import Final
 
 from flodl_tw.core.membership.constraints import Offer
 from flodl_tw.core.membership.ledger import Ledger, Member
+from flodl_tw.core.membership.selection import find_surplus
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import OnLoss, RoundSettings, RunSettings
@@ -108,6 +109,9 @@ class TorchrunPolicy:
         assert self.nodes is not None
         nodes, ranks_per_host = self.nodes, self.nodes.local_world_size
         hosts, ranks = ledger.world_hosts, ledger.world_ranks
+        if ranks % (multiple := self._settings.rounds.rank_multiple):
+            surplus = find_surplus(list(ledger.world()), multiple)
+            hosts, ranks = hosts - len(surplus), ranks - sum(member.size for member in surplus)
         if hosts < nodes.min_nodes:
             self._quorum_at = None
             quorum = ranks + (nodes.min_nodes - hosts) * ranks_per_host

@@ -8,7 +8,7 @@ from flodl_tw.core.tokens import TOKEN_VARIABLE
 from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 
 REPLY_SECS: Final = 30  # Timeout for the controller's reply to a hello.
-REPLACEMENT_RETRY_SECS: Final = 1.0  # Delay between attempts while another host has the same name.
+REPLACEMENT_RETRY_SECS: Final = 1.0  # Delay between attempts to replace another host.
 MAX_SILENT_CLOSES: Final = 3  # Stop retrying after this many consecutive hellos get no reply.
 _PERMANENT_CODES: Final = frozenset(code.value for code in RefusalCode if not code.retry)
 

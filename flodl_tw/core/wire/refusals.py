@@ -57,7 +57,7 @@ class Refusal:
     subject: str = ""  # The quoted host name that precedes the problem, if any.
     value: str | None = None  # The host's side of a mismatch.
     expected: str | None = None
-    retry_secs: int = 0  # How long the host should keep retrying, because its name may soon be free.
+    retry_secs: int = 0  # How long the host should keep retrying, because its name or place may soon be free.
 
     @property
     def text(self) -> str:

@@ -13,6 +13,8 @@ from flodl_tw.core.wire.join_client import JoinClient
 
 UNKNOWN_SESSION: Final = encode_frame(ZERO_KEY, 4, FrameKind.RESUME, b"")
 """The reply to a Resume that matches no session. Anyone can forge it, so it never stops ranks."""
+OUT_OF_CONTACT: Final = "this host's round is over: it was out of contact"
+"""The start of the Abort reason for a host whose lease expired. Agents compare it, and join again."""
 _Number = Annotated[int, Fields.get_int]
 _Round = Annotated[int, lambda body, key: body.get_int(key, 0, MAX_U32)]
 

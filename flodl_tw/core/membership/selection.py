@@ -1,0 +1,82 @@
+"""Selects the hosts of a world, within its size limit and ``--rank-multiple``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from flodl_tw.core.membership.ledger import Member
+
+MAX_SWAPS_PER_SIZE: Final = 8
+MAX_SWAPS: Final = 24
+"""Bounds on the hosts that may leave, and those that may enter, to fill the last gap in a world."""
+
+
+def find_surplus(members: Sequence[Member], multiple: int) -> tuple[Member, ...]:
+    """Return the hosts to omit so that the world size becomes a multiple of ``--rank-multiple``.
+
+    Omit as few ranks as possible, and prefer to omit later hosts.
+    """
+    remainder = sum(member.size for member in members) % multiple
+    # Subset sum: the smallest rank count for each residue, and the hosts that add up to it.
+    best: dict[int, tuple[int, tuple[Member, ...]]] = {0: (0, ())}
+    for member in reversed(members):
+        if remainder in best and best[remainder][0] == remainder:
+            break
+        for ranks, hosts in list(best.values()):
+            total = ranks + member.size
+            if total % multiple not in best or total < best[total % multiple][0]:
+                best[total % multiple] = total, (*hosts, member)
+    return best[remainder][1]
+
+
+def count_usable_ranks(members: Sequence[Member], multiple: int) -> int:
+    """Return the size of the largest world that these hosts can form."""
+    return sum(member.size for member in members) - sum(member.size for member in find_surplus(members, multiple))
+
+
+def select_hosts(
+    world: Iterable[Member], spares: Iterable[Member], multiple: int, max_ranks: int | None, max_hosts: int | None
+) -> list[Member]:
+    """Return ``world`` with the spares that fit. Exchange hosts of different sizes if that gives a larger world.
+
+    ``max_hosts``, if set, replaces ``max_ranks`` as the limit and as the measure of size.
+    """
+
+    def measure(members: Iterable[Member]) -> int:
+        return sum(1 if max_hosts else member.size for member in members)
+
+    chosen, others, limit = list(world), list[Member](), max_hosts or max_ranks
+    if limit is None:
+        return [*chosen, *spares]
+    total = measure(chosen)
+    for spare in spares:
+        if total + measure([spare]) <= limit:
+            total += measure([spare])
+            chosen.append(spare)
+        else:
+            others.append(spare)
+    usable = total - measure(find_surplus(chosen, multiple))
+    if usable >= limit or not others:
+        return chosen
+    leaving = _sample_sizes(reversed(chosen))
+    kept = [member for member in chosen if member not in leaving]
+    # Subset sum: the first selection that reaches each size and residue, so that earlier hosts are preferred.
+    reached: dict[tuple[int, int], tuple[Member, ...]] = {(measure(kept), sum(m.size for m in kept) % multiple): ()}
+    for member in (*reversed(leaving), *_sample_sizes(others)):
+        step = measure([member])
+        for (size, residue), hosts in list(reached.items()):
+            if size + step <= limit:
+                reached.setdefault((size + step, (residue + member.size) % multiple), (*hosts, member))
+    best = max((size for size, residue in reached if not residue), default=0)
+    return [*kept, *reached[best, 0]] if best > usable else chosen
+
+
+def _sample_sizes(members: Iterable[Member]) -> list[Member]:
+    counts, sample = Counter[int](), []
+    for member in members:
+        counts[member.size] += 1
+        if counts[member.size] <= MAX_SWAPS_PER_SIZE:
+            sample.append(member)
+    return sample[:MAX_SWAPS]
