@@ -55,6 +55,7 @@ DECISION_TIMEOUT_SECS: Final = 60.0
 """Timeout for the controller to choose between abort and restart, counted from the last rank's exit."""
 EARLY_EXIT_SECS: Final = 5.0
 """Warn if other local ranks are still running this long after one exits with 0."""
+RESULT_NOTICE_SECS: Final = 2.0
 AWAITING_RESULT: Final = "all ranks on this host have exited; waiting for the result of the run"
 
 
@@ -250,7 +251,12 @@ class WorkerGroup:
             self.link.close()
 
     def _answer_roll_call(self, call: RollCall) -> None:
-        if not (self.link.has_lost_lease() or self._state.is_stopping or self.children.is_fenced):
+        if self.link.has_lost_lease() or self._state.is_stopping:
+            return
+        if self._state is GroupState.RUNNING and self.children.is_fenced:
+            # Reply after the first exit, which is reported as a failure.
+            self._on_event(call)
+        else:
             self.link.send_extension(Present(call.id))
 
     def _end_round(self, ended: RoundEnded) -> None:
@@ -335,7 +341,7 @@ class WorkerGroup:
             self.link.send_ready(self._round)
         elif self._state is GroupState.RUNNING and self._needs_confirmation:
             self._enter(GroupState.AWAITING_RESULT)
-            self._timers.append(after(self.clock, EARLY_EXIT_SECS, self.log, AWAITING_RESULT))
+            self._timers.append(after(self.clock, RESULT_NOTICE_SECS, self.log, AWAITING_RESULT))
             self._responder.upload_output()
             self.link.release_lease()
         else:

@@ -306,6 +306,7 @@ class TestWithController(InMemoryTestCase):
                 "failure": reason,
                 "failure_cause": mock.ANY,
                 "exited_ranks": 1,
+                "hold": None,
                 "rank_errors": [{"rank": 0, "type": "ValueError", "message": "boom", "line": ""}],
                 **FIRST_ROUND,
             },

@@ -35,6 +35,9 @@ def compare_parameters(released: list[list[Any]], current: list[list[Any]]) -> I
                 yield f"parameter {name} is missing"
         else:
             new_index, new_kind, new_default = by_name[name]
+            if default and new_default and isinstance(default[0], dict) and isinstance(new_default[0], dict):
+                # A default that is a dataclass may gain fields.
+                new_default = [{key: value for key, value in new_default[0].items() if key in default[0]}]
             if kind == "positional" and (new_index, new_kind) != (index, kind):
                 yield f"parameter {name} is no longer at position {index}"
             if default and default != new_default and not (new_default and default == ["<object>"]):

@@ -102,7 +102,7 @@ WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
     (SPARES, "crash:a crash:a", "sb", "a"),
     (SPARES, "crash:a crash:b crash:a", "ab", ""),
     ({}, "crash:a crash:a crash:a", "ab", ""),
-    ({"quorum": 2}, "join:s:2 crash:a crash:a", "ab", ""),
+    ({"quorum": 2}, "join:s:2 crash:a crash:a", "s", "a"),
     ({}, "drop:a join:a join:s drop:a join:a", "sb", "a"),
     (SPARES, "timeout:a timeout:a timeout:a", "ab", ""),
     (SPARES, "crash:a:-6 crash:a:-6", "ab", ""),

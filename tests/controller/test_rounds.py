@@ -65,15 +65,15 @@ class RoundsTestCase(InMemoryTestCase):
 
 
 class RestartTests(RoundsTestCase):
-    def test_larger_replacement_is_admitted_unless_the_size_is_exact(self) -> None:
-        for quorum, phase, size in ((1, "training", 3), (2, "waiting", 1)):
+    def test_larger_replacement_is_admitted_if_a_world_can_form_with_it(self) -> None:
+        for quorum, devices, phase, size in ((1, 2, "training", 3), (2, 2, "training", 2), (2, 3, "waiting", 1)):
             server, hosts = self.world(rounds(2, quorum=quorum), 2)
             hosts[1].reset()
             server.turn()
             self.ready(server, hosts[:1])
-            server.dial().join(host="larger", devices=2)
+            server.dial().join(host="larger", devices=devices)
             server.turn()
-            self.assertEqual((server.state()["phase"], server.state()["joined_ranks"]), (phase, size))
+            self.assertEqual((server.state()["phase"], server.controller.run.ledger.world_ranks), (phase, size))
 
     def test_rank_failure_restarts_all_hosts_on_the_same_connections(self) -> None:
         harness, peers = self.world(rounds(3))
@@ -423,16 +423,12 @@ class SpareHostTests(RoundsTestCase):
     def test_oversized_spare_leaves_free_ranks_for_other_hosts(self) -> None:
         harness = ClockedController(rounds(4, quorum=4, spare_ranks=2))
         harness.dial("10.0.0.1").join(host="first", devices=2)
-        large = harness.dial("10.0.0.9").join(host="large", devices=4)
-        self.assertRegex(large.reason, "^too-many-ranks: .*4 devices.*2 of 4 ranks")
-        odd = harness.dial("10.0.0.8").join(host="three", devices=3)
-        self.assertRegex(odd.reason, "^too-many-ranks: .*3 devices.*2 of 4 ranks")
+        large = harness.dial("10.0.0.9").join(host="large", devices=5)
+        self.assertRegex(large.reason, "^too-many-ranks: .*5 devices.*2 of 4 ranks")
         harness.dial("10.0.0.2").join(host="second", devices=1)
         self.assertIsInstance(harness.dial("10.0.0.3").join(host="spare", devices=2), Accept)
         harness.turn()
-        self.assertEqual(harness.state()["phase"], "waiting")
-        self.assertIsInstance(harness.dial("10.0.0.4").join(host="third", devices=1), Accept)
-        harness.turn()
+        self.assertEqual([member.host for member in harness.controller.run.ledger.spares], ["second"])
         self.assertEqual(harness.state()["phase"], "training")
 
     def test_unused_spare_is_released_when_the_run_succeeds(self) -> None:

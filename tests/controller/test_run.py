@@ -648,6 +648,7 @@ class RunSummaryTests(InMemoryTestCase):
             "failure": None,
             "exited_ranks": 0,
             "rank_errors": [],
+            "hold": None,
             **FIRST_ROUND,
         }
         self.assertEqual(run_summary(harness.controller.run), reason | {"failure_cause": None})

@@ -63,7 +63,7 @@ class FailoverTests(FailoverTestCase):
         self.assertIn(str(record), controller.stderr)
 
     def test_guardian_stops_the_ranks_of_a_frozen_agent_but_not_of_a_suspended_job(self) -> None:
-        """The three jobs run side by side, because the shortest heartbeat timeout is 15 s."""
+        """The four jobs run side by side, because the shortest heartbeat timeout is 15 s."""
         jobs = []
         for timeout in ("0", "0", "12"):
             options = ("--resume-timeout", timeout, "--target-ranks=1", "--max-restarts=1")
@@ -75,6 +75,13 @@ class FailoverTests(FailoverTestCase):
                 os.kill(pid, signal.SIGSTOP)
             jobs.append((agent, rank, stopped))
         (suspended, survivor, _), *frozen = jobs
+        port = self.start("--target-ranks=1", "--max-restarts=1", "--spare-ranks=1", scale=0.5).port
+        lost = self.join(port, "a", "--stop-grace=600", program=RANK)
+        old_rank, spare = self.wait_for_rank(lost), self.join(port, "spare", program=RANK)
+        lost.send_signal(signal.SIGSTOP)
+        # Only the guardian can end the wait for this host in time.
+        self.wait_for_rank(spare, 1)
+        self.assertFalse(alive(old_rank))
         self.wait_for_exits([rank for _, rank, _ in frozen], COMMAND_TIMEOUT)
         for _, _, stopped in jobs:
             for pid in reversed(stopped):

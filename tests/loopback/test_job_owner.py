@@ -8,7 +8,6 @@ from dataclasses import replace
 from unittest.mock import patch
 
 from twisted.internet.task import deferLater
-from twisted.trial.unittest import TestCase
 
 from flodl_tw.cli.client import RequestError, create_client
 from flodl_tw.cli.discovery import ControllerFinder
@@ -18,6 +17,7 @@ from flodl_tw.testing import SimulatedClient, make_hello
 from tests.loopback.agents import SH, TOKEN, AgentTestCase
 from tests.loopback.process import LOOPBACK, WAIT, free_port
 from tests.loopback.test_run_command import HELLO, NOBODY, PING, PONG
+from tests.waiting import ReactorTestCase, waits
 
 
 def send(port, data, user=None):
@@ -107,16 +107,17 @@ class OwnerTests(JobTestCase):
         self.assertEqual(post(job.port, "stacks", f"Authorization: Bearer {TOKEN}", user=NOBODY), 200)
 
 
-class DiscoveryTests(JobTestCase, TestCase):
+class DiscoveryTests(JobTestCase, ReactorTestCase):
     def setUp(self):
         from twisted.internet import reactor
 
         super().setUp()
         self.reactor = reactor
 
-    def tearDown(self):
+    @waits
+    async def tearDown(self):
         # Let the reactor close the last connection.
-        return deferLater(self.reactor, 0)
+        await deferLater(self.reactor, 0)
 
     async def find_port(self, address=None, default=None, c10d=None):
         """Return the chosen port. The default ports are replaced, because a real job may be using them."""
@@ -129,6 +130,7 @@ class DiscoveryTests(JobTestCase, TestCase):
             client = await ControllerFinder(self.reactor, OptionReader({"address": address}, self.environ), None).find()
         return int(client.address.rpartition(":")[2])
 
+    @waits
     async def test_default_ports_come_before_jobs(self):
         first, port = self.start_job(), self.start().port
         self.assertEqual(await self.find_port(), first.port)
@@ -139,6 +141,7 @@ class DiscoveryTests(JobTestCase, TestCase):
         with self.assertRaisesRegex(RequestError, f"{second.job_id}.*{first.job_id}.*--job"):
             await self.find_port()
 
+    @waits
     async def test_stale_entry_does_not_reach_the_job_that_has_its_port(self):
         job, stale_id = self.start_job(), "0" * 12
         self.jobs.add(replace(job, job_id=stale_id), bytes(16))

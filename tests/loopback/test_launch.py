@@ -23,7 +23,7 @@ class LaunchTests(AgentTestCase):
         early.wait_for_log("trying up to 600 s")
         # A new interpreter covers the launcher's real import order.
         owner = self.start_node("--nnodes 2 --node-rank 0", "echo $RANK", fresh=True)
-        owner.wait_for_log("the controller stays")
+        owner.wait_for_log("waiting for the result")
         second = self.start_node("--rdzv-id other", "echo $TORCHELASTIC_RUN_ID")
         second.wait_for_log("another --rdzv-id")
         done.touch()
@@ -42,7 +42,7 @@ class LaunchTests(AgentTestCase):
         owner.wait_for_log("joined")
         self.start_node("--nnodes 2", "true").wait_for_log("requires a token")
         other = self.start_node("--nnodes 2", "exec sleep 600", FLODL_JOIN_TOKEN=TOKEN)
-        owner.wait_for_log("the controller stays")
+        owner.wait_for_log("waiting for the result")
         owner.send_signal(signal.SIGTERM)
         self.assertEqual((owner.wait(), other.wait()), (143, 1))
 

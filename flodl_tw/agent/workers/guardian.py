@@ -229,18 +229,21 @@ def _wait_for_command(descriptor: int, sessions: Sessions, deadlines: Deadlines)
                 os.write(1, FENCED)
             terminate_sessions(sessions, deadlines.get_grace(get_boot_time()))
         if not select.select([descriptor], [], [], 0)[0]:
-            close_connection()
+            close_connection(is_agent_alive=True)
 
 
-def close_connection() -> None:
+def close_connection(*, is_agent_alive: bool = False) -> None:
     """Close the agent's control connection, if the agent has left one."""
-    with suppress(OSError):
+    with suppress(OSError, ValueError):
         if select.select([MAILBOX], [], [], 0)[0]:
             import socket
 
             with socket.fromfd(MAILBOX, socket.AF_UNIX, socket.SOCK_DGRAM) as mailbox:
-                (descriptor,) = socket.recv_fds(mailbox, 1, 1)[1]
-            with socket.socket(fileno=descriptor) as connection:
+                _, ((_, _, descriptor),), _, _ = mailbox.recvmsg(1, socket.CMSG_LEN(4), socket.MSG_PEEK)
+            with socket.socket(fileno=int.from_bytes(descriptor, sys.byteorder)) as connection:
+                if is_agent_alive and not select.select([connection], [], [], 0)[0]:
+                    # The controller has not ended the round. It may be paused too, and then both can continue.
+                    return
                 connection.shutdown(socket.SHUT_WR)
                 # Unread data would turn the close into a reset, which does not show that the ranks have exited.
                 connection.recv(1 << 20, socket.MSG_DONTWAIT)

@@ -37,9 +37,15 @@ def count_usable_ranks(members: Sequence[Member], multiple: int) -> int:
 
 
 def select_hosts(
-    world: Iterable[Member], spares: Iterable[Member], multiple: int, max_ranks: int | None, max_hosts: int | None
+    world: Iterable[Member],
+    spares: Iterable[Member],
+    multiple: int,
+    max_ranks: int | None,
+    max_hosts: int | None,
+    *,
+    can_swap: bool,
 ) -> list[Member]:
-    """Return ``world`` with the spares that fit. Exchange hosts of different sizes if that gives a larger world.
+    """Return ``world`` with the spares that fit. If ``can_swap``, exchange hosts if that gives a larger world.
 
     ``max_hosts``, if set, replaces ``max_ranks`` as the limit and as the measure of size.
     """
@@ -58,7 +64,7 @@ def select_hosts(
         else:
             others.append(spare)
     usable = total - measure(find_surplus(chosen, multiple))
-    if usable >= limit or not others:
+    if usable >= limit or not (others and can_swap):
         return chosen
     leaving = _sample_sizes(reversed(chosen))
     kept = [member for member in chosen if member not in leaving]

@@ -118,7 +118,7 @@ class JoinWindow:
     def _demote_barred(self) -> bool:
         """Take quarantined and departing members out of the world, and return whether it had any."""
         barred = self._find_barred().difference(self.ledger.spares)
-        for member in barred:
+        for member in sorted(barred, key=lambda member: member.host):
             self.ledger.demote(member)
         return bool(barred)
 
@@ -197,7 +197,10 @@ class JoinWindow:
 
     def _select(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> list[Member]:
         spares = (*self.find_eligible_spares(), *extra)
-        return select_hosts(members, spares, self.rounds.rank_multiple, max_ranks, self.torchrun.max_hosts)
+        multiple = self.rounds.rank_multiple
+        # Without a limit, an oversized host is added instead.
+        can_swap = self._has_size_limit or multiple > 1
+        return select_hosts(members, spares, multiple, max_ranks, self.torchrun.max_hosts, can_swap=can_swap)
 
     def count_with_spares(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> int:
         """Return the size of the world that ``members`` would form with the spares and ``extra`` hosts."""
@@ -291,7 +294,7 @@ class JoinWindow:
         return refusal
 
     def _can_displace(self, offer: Offer) -> bool:
-        """Return whether the world would grow if this host took the place of smaller ones, which would be spares."""
+        """Return whether the world would grow if this host took the place of smaller ones."""
         count = partial(self.count_with_spares, list(self.ledger.world()), self._max_ranks)
         return (self._allows_spares or self._has_reopened) and count(Member(offer, 0, 0)) > count()
 

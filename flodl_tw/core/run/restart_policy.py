@@ -94,7 +94,7 @@ class RestartPolicy:
 
     def may_be_preemption(self, round_: Round, failure: RunFailure) -> bool:
         """Return whether the decision about a rank's failure must wait, because a host may yet announce a departure."""
-        is_doubtful = is_stop_signal(failure) or (self.preemptions_left is not None and is_consequence(failure))
+        is_doubtful = is_stop_signal(failure) or is_consequence(failure)
         return is_doubtful and self.has_budget and not round_.roll_call.check(failure)
 
     def check_budget(self, failure: RunFailure) -> RunFailure | None:

@@ -255,7 +255,8 @@ class Run:
 
     def record_host_failure(self, member: Member, failure: RunFailure) -> None:
         """Fail the current round if the host still had ranks in it."""
-        if self.round is not None and self.round.is_unfinished(member):
+        if self.round is not None and self.round.is_in_doubt(member):
+            self.round.roll_call.excuse(member)
             self._fail_round(self.round, failure, can_restart=True)
 
     def rendezvous_failed(self, round_: Round, reason: str, *, can_restart: bool) -> None:

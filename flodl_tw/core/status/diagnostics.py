@@ -21,10 +21,6 @@ MAX_LISTED_HOSTS: Final = 8
 MAX_DIAGNOSTICS: Final = 20
 LONG_WAIT_SECS: Final = 10
 """Shorter waits in the store are normal and not reported."""
-_COORDINATOR_HEADLINES: Final = {
-    "starting": "waiting for the coordinator to start",
-    "finishing": "all ranks have exited; waiting for the coordinator to exit",
-}
 _AUTH_FAILURES: Final = {
     "no-token": ("had no token", "pass --token-file on the missing hosts"),
     "wrong-token": ("had a wrong token", "copy the controller's token file to the missing hosts"),
@@ -71,8 +67,10 @@ def format_headline(run: Document, diagnostics: Sequence[Diagnostic]) -> str:
         prefix = f"{'host' if len(worst.who) == 1 else 'hosts'} {', '.join(worst.who)}: " if worst.who else ""
         return prefix + worst.what
     state = (run.get("coordinator") or {}).get("state")
-    if state in _COORDINATOR_HEADLINES:
-        return _COORDINATOR_HEADLINES[state]
+    if state == "finishing":
+        return "all ranks have exited; waiting for the coordinator to exit"
+    if run.get("hold"):
+        return str(run["hold"])
     return PHASE_DESCRIPTIONS[run["phase"]] + ("; no problems detected" if run["phase"] == "training" else "")
 
 

@@ -15,7 +15,7 @@ from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.state import RestartCause
 from flodl_tw.core.sanitize import quote_name
-from flodl_tw.core.status.wait_reason import Obstacles, explain_wait
+from flodl_tw.core.status.wait_reason import Obstacles, explain_holds, explain_wait
 from flodl_tw.core.wire.refusals import RefusalCode
 
 MAX_RANK_ERRORS: Final = 64
@@ -36,6 +36,7 @@ def run_summary(run: Run) -> dict[str, object]:
         "failure_cause": cause and {**asdict(cause), "kind": cause.kind.value, "headline": cause.headline},
         "exited_ranks": 0 if run.round is None else run.round.exits.count,
         "rank_errors": [{"rank": rank, **asdict(error)} for rank, error in errors],
+        "hold": explain_holds(run.round.holds) if run.round and not cause else None,
         "round": rounds.number,
         "restarts": run.state.restarts,
         "restarts_left": rounds.restarts_left,

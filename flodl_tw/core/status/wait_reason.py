@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.membership.window_policy import StartMode, WindowSettings, WindowStatus, countdown
+from flodl_tw.core.run.round import Hold
 
 MAX_LISTED_HOSTS: Final = 4
 
@@ -53,6 +54,11 @@ def explain_wait(settings: WindowSettings, now: WindowStatus, obstacles: Obstacl
         )
         parts.append(f"{counts}: check --token-file on the missing hosts")
     return reason._replace(after="; ".join((reason.after, *parts)))
+
+
+def explain_holds(holds: Collection[Hold]) -> str | None:
+    """Return what the assignments of a formed world are waiting for, if anything."""
+    return "waiting for " + " and ".join(hold.value for hold in Hold if hold in holds) if holds else None
 
 
 def _describe_missing_quorum(settings: WindowSettings, now: WindowStatus) -> WaitReason:

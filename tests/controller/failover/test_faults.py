@@ -236,7 +236,7 @@ class LongOutageTests(FaultTestCase):
         self.crash()
         a.exit(0, 0)
         self.advance(LEASE + 13)
-        self.assertEqual((a.status, b.status), (0, 1))
+        self.assertEqual((a.status, b.status), (1, 1))
         self.restart_controller()
         self.advance(LEASE)
         self.assertEqual(self.current.phase.value, "failed")
@@ -306,7 +306,7 @@ class FenceTests(FaultTestCase):
         self.advance(LEASE + 3)
         self.a.is_frozen = False
         self.advance(2)
-        self.assertIn("round is over", self.a.outcome.text)
+        self.assertEqual(self.run_json()["waiting"], [{"host": "a", "ranks": 2}])
         self.assertEqual(self.count("rank-exited"), 0)
         self.assert_training([1], self.spare, restarts=1)
 
@@ -379,7 +379,7 @@ class DiskTests(FaultTestCase):
         a.exit(0, 0)
         self.advance(1)
         self.reset_link(a)
-        self.advance(5)
+        self.advance(3)
         self.assertIsNone(a.status)
         self.is_disk_hung = False
         self.advance(1)

@@ -83,7 +83,7 @@ class TestRounds(unittest.TestCase):
         world.assignments_sent_at = 0.0
         world.restartable = {members[name]: 30.0 for name in row.restartable}
         for name in row.finished:
-            world.exits.record_exit(members[name], members[name].accepted_from, 0)
+            world.record_exit(members[name], members[name].accepted_from, 0)
         world.first_failure = FAILURE if row.has_failure else None
         if row.has_spare:
             window.close()
