@@ -13,14 +13,14 @@ unexport PYTHONDONTWRITEBYTECODE
 # Keep each test class on one worker, because its tests may share a process.
 PYTEST := $(BIN)/python -m pytest --dist loadscope
 # These directories cover all of the core, even without their state machines. Tracing makes a test twice as slow.
-TRACED := $(addprefix tests/,core channels controller coordinator logs)
+TRACED := $(addprefix tests/,core channels controller coordinator logs simulation)
 STATE_MACHINES := $(shell find $(TRACED) -name 'test_*machine.py')
 
-.PHONY: unit test test-unit test-loopback test-torch fuzz demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
+.PHONY: unit test test-unit test-loopback test-torch fuzz simulation chaos nccl diagnosis diagnosis-ci demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
 
 # Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
-	$(PYTEST) -n auto --ignore=tests/loopback --ignore=tests/torch
+	$(PYTEST) -n auto --ignore=tests/chaos --ignore=tests/loopback --ignore=tests/torch
 
 # The full suite. The loopback tests mostly wait, so the other parts run beside them.
 test: $(VENV)/ready
@@ -29,10 +29,10 @@ test: $(VENV)/ready
 test-unit: $(VENV)/ready
 	$(PYTEST) $(TRACED) $(addprefix --ignore=,$(STATE_MACHINES)) --cov
 	$(PYTEST) $(STATE_MACHINES)
-	$(PYTEST) $(addprefix --ignore=,$(TRACED) tests/loopback tests/torch)
+	$(PYTEST) $(addprefix --ignore=,$(TRACED) tests/chaos tests/loopback tests/torch)
 
 test-loopback: $(VENV)/ready
-	$(PYTEST) -n 2 tests/loopback
+	$(PYTEST) -n 2 tests/chaos tests/loopback
 
 test-torch: $(VENV)/ready
 	$(PYTEST) tests/torch
@@ -40,6 +40,24 @@ test-torch: $(VENV)/ready
 # Flood and property tests with 100 times the input and a random seed. Takes over an hour; HOSTILE=10 is faster.
 fuzz: $(VENV)/ready
 	HOSTILE=$(or $(HOSTILE),100) $(PYTEST) -n auto tests/hostile $$(grep -rl --include='test_*.py' '^from hypothesis' tests)
+
+# Check the guarantees in seeded jobs, on a fake clock or with real processes. SEED=N RUNS=1 repeats one job.
+simulation: $(VENV)/ready
+	$(BIN)/python -m tests.simulation --runs $(or $(RUNS),20000) $(if $(SEED),--seed $(SEED))
+
+chaos: $(VENV)/ready
+	$(BIN)/python -m tests.chaos --runs $(or $(RUNS),200) --jobs $(or $(JOBS),8) $(if $(SEED),--seed $(SEED))
+
+# torch's NCCL process groups on a simulated device.
+nccl: torch-env
+	NCCL_TESTS=1 $(PYTEST) -n 2 tests/nccl
+
+# Score the final message of each job in the corpus beside torchrun's, or only the launcher's on a subset.
+diagnosis: $(VENV)/ready
+	$(BIN)/python -m tests.diagnosis --torchrun --jobs 2
+
+diagnosis-ci: $(VENV)/ready
+	$(BIN)/python -m tests.diagnosis --ci --jobs 2
 
 demo: $(VENV)/ready
 	$(BIN)/flodl-tw run -n 4 --hosts 2 -- $(BIN)/python examples/meet.py

@@ -67,7 +67,7 @@ class Host(NoProcess):
 
     has_survivors = False
 
-    def __init__(self, cluster: ClusterTestCase, name: str, **fields: Any) -> None:
+    def __init__(self, cluster: ClusterTestCase, name: str, size: int = 2, **fields: Any) -> None:
         self.clock = ManualReactor()
         self.clock.advance(cluster.now)
         super().__init__(self.clock, GRACE, {})
@@ -81,10 +81,10 @@ class Host(NoProcess):
         fields = {"token": TOKEN, "own_store": True, "stop_grace": GRACE, **fields}
         settings = AgentSettings((ADDRESS.host, ADDRESS.port), name, ("/bin/true",), **fields)
         resolver: Any = SimpleNamespace(look_up=lambda host: succeed([host]))
-        devices = select_cpu_devices(2)
+        devices = select_cpu_devices(size)
         self.agent = agent.Agent(self.clock, settings, devices, {}, self.lines, self, lambda: 0.5, resolver)
-        result = Deferred.fromCoroutine(self.agent.run())
-        result.addCallbacks(lambda outcome: setattr(self, "outcome", outcome), cluster.violations.append)
+        self.result = Deferred.fromCoroutine(self.agent.run())
+        self.result.addCallbacks(lambda outcome: setattr(self, "outcome", outcome), cluster.violations.append)
 
     @property
     def alive(self) -> list[Rank]:
@@ -142,9 +142,13 @@ class FakeChildren:
     def running_count(self) -> int:
         return sum(rank.running for rank in self.host.ranks)
 
+    @property
+    def is_fenced(self) -> bool:
+        return self.host.has_fenced(0)
+
     def start(self, prefix: str, argv: Any, environ: dict[str, str], *rest: Any) -> Rank:
         rank = Rank((environ["TORCHELASTIC_RUN_ID"], int(environ["TORCHELASTIC_RESTART_COUNT"])))
-        self.host.cluster.check_start(rank, environ)
+        self.host.cluster.check_start(self.host, rank, environ)
         self.host.ranks.append(rank)
         return rank
 
@@ -277,7 +281,7 @@ class ClusterTestCase(SynchronousTestCase):
         self.is_disk_hung = False
         self.writes = self.crash_points = self.crash_at = 0
 
-    def check_start(self, rank: Rank, environ: dict[str, str]) -> None:
+    def check_start(self, host: Host, rank: Rank, environ: dict[str, str]) -> None:
         if any(other.world != rank.world for host in self.hosts for other in host.alive):
             self.violations.append(f"{rank.world} started while another round was running")
         if (rank.world, environ["RANK"]) in self.started:

@@ -1,0 +1,130 @@
+"""The faults that a schedule draws from. Each records the restarts that it may cost."""
+
+import math
+from signal import SIGTERM
+
+from tests.controller.failover.cluster import LEASE
+from tests.simulation.machines import TCP_TIMEOUT_SECS
+
+HARMLESS_SECS = 5
+"""Delays that add up to no more than this must cost nothing."""
+
+
+def crash_rank(job, node):
+    if node.alive:
+        rank = job.rng.choice(node.alive)
+        job.worlds[rank.world].end(rank, 0, 3, b"ValueError: the loss is nan")
+        job.failures += 1
+
+
+def crash_rank_twice(job, node):
+    """Give the controller a reason to quarantine the host."""
+    crash_rank(job, node)
+    job.later(job.rng.choice((2, 7)), crash_rank, job, node)
+
+
+def signal_agent(job, node, delay=0):
+    job.later(delay, node.signals.append, SIGTERM)
+    job.preemptions += 1
+    _lose(job, node)
+
+
+def signal_all_processes(job, node):
+    """Signal the ranks and the agent in either order, as a scheduler does."""
+    node.terminate(math.inf)
+    signal_agent(job, node, job.rng.choice((0, 0.1)))
+
+
+def kill_agent(job, node):
+    node.is_dead = True
+    node.terminate()
+    job.failures += 1
+    _lose(job, node)
+
+
+def cut_power(job, node):
+    node.is_off = node.is_partitioned = True
+    for rank in node.alive:
+        job.worlds[rank.world].end(rank, 0, -9)
+    for wire in job.wires:
+        if wire.host is node:
+            job.later(TCP_TIMEOUT_SECS, wire.time_out)
+    kill_agent(job, node)
+
+
+def fail_health_check(job, node):
+    node.is_unhealthy = True
+    crash_rank(job, node)
+
+
+def reset_link(job, node):
+    job.reset_link(node)
+    if job.plan.has_failover:
+        _add_delay(job, 1, [node])
+        node.was_cut_off |= not job.is_recorded(node)
+    else:
+        job.failures += 1
+        _lose(job, node)
+
+
+def freeze_agent(job, node):
+    if not node.is_frozen:
+        secs = job.rng.choice((0.05, 0.5, 3, LEASE + 1, 29, 45))
+        node.is_frozen = True
+        job.later(secs, setattr, node, "is_frozen", False)
+        _add_delay(job, secs, [node])
+
+
+def delay_packets(job, node):
+    """Hold back the host's traffic. Only failover promises anything about a partition that outlasts TCP's timeout."""
+    if not node.is_partitioned:
+        secs = job.rng.choice((0.05, 0.5, 3, *((LEASE + 1, 30) if job.plan.has_failover else ())))
+        node.is_partitioned = True
+        job.later(secs, lambda: setattr(node, "is_partitioned", node.is_off))
+        _add_delay(job, secs, [node])
+
+
+def crash_controller(job, node):
+    if job.plan.has_failover and job.is_listening:
+        secs = job.rng.choice((0.1, 0.1, 3, LEASE + 1))
+        job.crash()
+        job.later(secs, job.start_controller)
+        _add_delay(job, secs + 1, job.hosts)
+        for each in job.hosts:
+            each.was_cut_off |= not job.is_recorded(each)
+
+
+def request_restart(job, node):
+    if job.is_listening and job.current.restart_blocker() is None:
+        job.current.restart("test", "here")
+
+
+def abort_run(job, node):
+    if job.is_listening:
+        job.current.abort("test", "here")
+
+
+def _add_delay(job, secs, nodes):
+    job.delay_secs += secs
+    job.calm_at = max(job.calm_at, job.now + secs)
+    if job.delay_secs > HARMLESS_SECS:
+        job.failures += 1
+        for node in nodes:
+            node.was_cut_off = True
+
+
+def _lose(job, node):
+    """Record that the host will not return, and usually start a replacement."""
+    if node.lost_at is None:
+        node.lost_at = job.now
+        if job.rng.random() < 0.8:
+            name = job.rng.choice((node.name, f"{node.name}+"))
+            job.later(job.rng.choice((0.1, 0.1, 2, 15)), job.add_node, name, node.size, node.node_rank)
+
+
+WEIGHTS = {
+    **dict.fromkeys((crash_rank, signal_agent, signal_all_processes, kill_agent, crash_controller), 8),
+    **dict.fromkeys((freeze_agent, delay_packets, reset_link), 6),
+    **dict.fromkeys((crash_rank_twice, cut_power, fail_health_check, request_restart), 3),
+    abort_run: 1,
+}

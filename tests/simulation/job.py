@@ -1,0 +1,214 @@
+"""The scheduler: runs one job, choosing at random among the events that could happen next."""
+
+import math
+import random
+from types import SimpleNamespace
+
+from twisted.internet.defer import succeed
+from twisted.internet.task import Clock, deferLater
+
+from flodl_tw.agent import agent, foreign_server
+from flodl_tw.agent.health import HealthChecker, UnhealthyError
+from flodl_tw.agent.resumable_link import RECONNECT_SECS
+from flodl_tw.core.run import events, roll_call
+from flodl_tw.net import sockets
+from flodl_tw.util.timers import CaughtErrors, after
+from tests.controller.failover.cluster import STEP, ClusterTestCase
+from tests.simulation import faults, rules
+from tests.simulation.machines import Node, World
+from tests.simulation.plan import draw_plan
+
+MAX_SECS = 900
+
+
+async def check_health(checker):
+    node = checker.guardian
+    if node.ranks and checker.settings.health_check:
+        await deferLater(node.clock, node.cluster.plan.health_secs)
+        if node.is_unhealthy:
+            node.lost_at = node.now()
+            raise UnhealthyError("ECC errors")
+
+
+def poll_status(clock, link, *rest):
+    """Stand in for the status poll, whose only effect on the run is to start the heartbeats."""
+    return SimpleNamespace(stop=after(clock, 4, link.start_heartbeats).cancel)
+
+
+class SimulationTestCase(ClusterTestCase):
+    def setUp(self):
+        super().setUp()
+        self.patch(HealthChecker, "_run_command", check_health)
+        self.patch(agent, "JoinProgress", poll_status)
+        self.patch(agent, "fetch_window_state", lambda *args: succeed(self.is_listening or None))
+        self.patch(foreign_server, "identify_server", lambda *args: succeed(None))
+        self.patch(roll_call, "secrets", SimpleNamespace(randbits=lambda bits: self.rng.randrange(1 << bits)))
+        self.patch(sockets, "is_unreachable", lambda transport: transport.host.is_partitioned)
+
+    def play_seed(self, seed):
+        """Run a random job with random faults, and return the violations of the rules."""
+        rng = random.Random(seed)
+        self.start_job(draw_plan(rng), rng)
+        for _ in range(rng.randint(1, 4)):
+            # Most of a job's time is uneventful, so aim many faults at the steps that follow an event.
+            count = len(self.events) + rng.randint(1, 8)
+            match rng.randrange(5):
+                case 0:
+                    self.run_until(lambda count=count: len(self.events) >= count, 3)
+                case 1:
+                    self.run_until(lambda: self.work_left <= 0, 8)
+                case 2 | 3:
+                    self.run_for(rng.uniform(0, 5))
+            self.run_until(lambda: rng.random() < 0.2)
+            if nodes := [node for node in self.hosts if node.is_present]:
+                self.inject(rng.choices(list(faults.WEIGHTS), list(faults.WEIGHTS.values()))[0], rng.choice(nodes))
+        return self.finish_job()
+
+    def start_job(self, plan, rng):
+        self.reset_cluster()
+        self.plan, self.rng, self.options = plan, rng, {"state-dir": "unused", **plan.options}
+        self.agenda = Clock()
+        self.agenda.advance(self.now)
+        self.worlds, self.trace, self.ending = {}, [], None
+        self._caught_errors = CaughtErrors.count
+        self.work_left = plan.work_secs
+        self.failures = self.preemptions = self.delay_secs = self.calm_at = 0
+        self.start_controller()
+        for index, size in enumerate(plan.sizes):
+            self.add_node("abc"[index], size, index if plan.has_node_ranks else None)
+        for index, size in enumerate(plan.spares):
+            self.later(rng.choice((0.5, 1, 3)), self.add_node, f"spare-{index}", size, None)
+
+    def finish_job(self):
+        self.run_until(lambda: False)
+        errors = ["internal error in a callback"] if CaughtErrors.count != self._caught_errors else []
+        return [*errors, *map(str, self.violations[:1]), *rules.find_violations(self)]
+
+    def inject(self, fault, node):
+        self.note(f"FAULT {fault.__name__} on {node.name}")
+        fault(self, node)
+
+    def note(self, text):
+        self.trace.append(f"{self.now:7.2f} {text}")
+
+    def describe(self):
+        return "\n".join((str(self.plan), *self.trace))
+
+    def later(self, secs, function, *args):
+        if secs:
+            self.agenda.callLater(secs, function, *args)
+        else:
+            function(*args)
+
+    def add_node(self, name, size, node_rank):
+        if self.ending is None:
+            self.hosts.append(node := Node(self, name, size, node_rank))
+            node.lines.output = SimpleNamespace(append=self.note)
+
+    def is_recorded(self, node):
+        """Return whether the host can expect a new controller to know it. Its admission takes a moment to save."""
+        return self.record.run is not None and self.joined_at.get(node.name, math.inf) < self.now
+
+    def start_controller(self):
+        if self.ending is not None and not self.record.results:
+            # The result was never saved, so this controller decides again.
+            self.ending = None
+        super().start_controller()
+        process = self.process
+        self.is_listening = True
+        process.server.controller.journal.listen(self._handle_event)
+        process.server.when_over().addCallback(lambda _: process.clock.callLater(0, self._stop_controller))
+
+    def reset_cluster(self):
+        super().reset_cluster()
+        self.joined_at = {}
+
+    def crash(self):
+        super().crash()
+        self.is_listening = False
+
+    def stop_agents(self):
+        """Unwind the coroutines of killed agents now, because the garbage collector would do so during another job."""
+        hosts, self.hosts = self.hosts, []
+        for node in hosts:
+            node.lines.output = []
+            # The first cancellation leaves the agent closing its link.
+            for _ in range(3):
+                node.result.cancel()
+
+    def check_start(self, host, rank, environ):
+        self.worlds.setdefault(rank.world, World(self, int(environ["WORLD_SIZE"]))).ranks[rank] = host
+
+    def check_send(self, host, data):
+        """Leave the order of writes and sends to the failover tests."""
+
+    def _stop_controller(self):
+        self.is_listening = False
+        self.process.server.stopService().addCallback(lambda _: self.crash())
+
+    def _handle_event(self, event):
+        self.note(f"controller: {event.payload.text}")
+        if isinstance(event.payload, events.HostJoined):
+            self.joined_at[event.payload.host] = self.now
+        elif isinstance(event.payload, events.RunEnded) and self.ending is None:
+            self.ending = rules.Ending.capture(self)
+
+    def run_for(self, secs):
+        self.later(secs, lambda: None)
+        self.run_until(lambda: False, secs)
+
+    def run_until(self, condition, secs=MAX_SECS):
+        end = min(self.now + secs, MAX_SECS)
+        while self.now < end and not condition():
+            if actions := self._list_actions():
+                self.rng.choice(actions)()
+            elif not self._advance_time():
+                return
+
+    def _list_actions(self):
+        for world in list(self.worlds.values())[-2:]:
+            world.update()
+        actions, process = [], self.process
+        for node in self.hosts:
+            if node.is_active:
+                actions += node.list_actions(self.now)
+        for wire in self.wires:
+            actions += wire.list_actions()
+        if process.is_alive:
+            if process.clock.calls and process.clock.calls[0].getTime() <= process.clock.rightNow:
+                actions.append(lambda: process.clock.advance(0))
+            if process.jobs and not self.is_disk_hung:
+                actions.append(self._write_to_disk)
+        return actions
+
+    def _write_to_disk(self):
+        self.process.jobs.pop(0)()
+
+    def _advance_time(self):
+        """Move to the next moment at which something happens. Return False if the job is over."""
+        alive = [rank for node in self.hosts for rank in node.alive]
+        self.violations += rules.check_overlap(alive)
+        for node in self.hosts:
+            if node.exited_at is None and not node.is_present:
+                node.exited_at = self.now
+                # A host that leaves while it cannot reach the controller counts as lost, not as preempted.
+                self.failures += node.lost_at is not None and self.now < self.calm_at + RECONNECT_SECS * 1.5
+        if self.ending and not self.agenda.calls and not any(node.is_present for node in self.hosts):
+            return False
+        self.wires = [wire for wire in self.wires if not wire.is_over]
+        clocks = [self.agenda, *(node.clock for node in self.hosts if node.is_active)]
+        clocks += [self.process.clock] if self.process.is_alive else []
+        delays = [clock.calls[0].getTime() - clock.rightNow for clock in clocks if clock.calls]
+        delays += [rank.exit_at - self.now for rank in alive]
+        is_working = bool(alive) and self.worlds[alive[0].world].is_working
+        delays += [self.work_left] if is_working else []
+        # The guardian polls, which matters only while its agent is frozen.
+        secs = min([STEP if any(node.is_frozen for node in self.hosts) else MAX_SECS, *delays]) + 1e-9
+        self.work_left -= secs * is_working
+        self.now += secs
+        self.process.clock.rightNow += secs
+        for node in self.hosts:
+            node.clock.rightNow = self.now
+            node.poll_guardian()
+        self.agenda.advance(secs)
+        return True

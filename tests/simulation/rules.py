@@ -1,0 +1,103 @@
+"""The four guarantees of ``docs/guarantees.md``, checked against what the simulated ranks and faults really did."""
+
+from dataclasses import dataclass
+
+from flodl_tw.core.run.failure import FailureKind, RunFailure
+from tests.controller.failover.cluster import GRACE
+
+PROMPT_SECS = GRACE + 5
+
+
+@dataclass
+class Ending:
+    """The state of the job when the controller decided its result."""
+
+    at: float
+    failure: RunFailure | None
+    is_finished: bool
+    has_budget: bool
+    has_released_host: bool
+    available: list
+    """The rank counts of the hosts that could have trained."""
+
+    @classmethod
+    def capture(cls, job):
+        run, options = job.current, job.plan.options
+        world = job.worlds.get((run.run_id, run.rounds.number))
+        if "max-preemptions" in options:
+            has_budget = job.failures <= options["max-restarts"] and job.preemptions <= options["max-preemptions"]
+        else:
+            has_budget = job.failures + job.preemptions <= options["max-restarts"]
+        return cls(
+            job.now,
+            run.state.failure,
+            world is not None and all(map(world.has_finished, world.ranks)),
+            has_budget,
+            not job.plan.nnodes and any(_has_finished(job, node) for node in job.hosts),
+            [node.size for node in job.hosts if (has_budget or node.is_present) and _is_available(job, node)],
+        )
+
+
+def _has_finished(job, node):
+    return bool(node.ranks) and all(job.worlds[rank.world].has_finished(rank) for rank in node.ranks[-node.size :])
+
+
+def _was_never_admitted(node):
+    return node.outcome is not None and not node.starts
+
+
+def _is_available(job, node):
+    """Return whether a host is healthy. One that was turned away counts, unless the job did not need it then."""
+    if node.lost_at is not None or node.name in job.current.window.quarantine or node.is_frozen or node.is_partitioned:
+        return False
+    if node.is_present:
+        return True
+    has_timed_out = "did not reply" in node.outcome.text or "cannot connect" in node.outcome.text
+    if node.was_cut_off and (has_timed_out or not job.plan.has_failover):
+        return False
+    if node.is_early and "duplicate-" in node.outcome.text:
+        # Before the first world, a duplicate is taken for a mistake.
+        return False
+    others = [other for other in job.hosts if other is not node and other.starts]
+    return all(min(other.lost_at or job.now, other.exited_at or 0) < node.started_at for other in others)
+
+
+def check_overlap(alive):
+    worlds = {rank.world for rank in alive}
+    return [f"overlap: {sorted(worlds)} ran at once"] if len(worlds) > len({run_id for run_id, _ in worlds}) else []
+
+
+def find_violations(job):
+    ending = job.ending
+    if ending is None:
+        yield "no world: the run never ended"
+        return
+    if ending.failure is None and not ending.is_finished:
+        yield "false success: the run is done, with work left"
+    if ending.failure is not None and not _is_justified(job, ending):
+        yield f"no world: the run failed needlessly ({ending.failure})"
+    for node in job.hosts:
+        yield from _check_node(job, ending, node)
+    yield from (f"protocol: {line}" for line in job.trace if "protocol" in line or "expected" in line)
+
+
+def _is_justified(job, ending):
+    if ending.failure.kind in (FailureKind.JOIN_WINDOW, FailureKind.NO_HOSTS):
+        return not job.plan.can_form_world(ending.available)
+    if "already finished" in str(ending.failure):
+        return ending.has_released_host
+    return ending.failure.kind is FailureKind.ABORTED or not ending.has_budget
+
+
+def _check_node(job, ending, node):
+    has_next_run = job.current.state.failure is not ending.failure
+    may_succeed = (has_next_run and node.was_cut_off) or (not job.plan.nnodes and _has_finished(job, node))
+    if node.status == 0 and ending.failure is not None and not may_succeed:
+        yield f"false success: {node.name} exited with 0, but the run failed"
+    if node.is_present:
+        yield f"status: {node.name} never exited"
+    elif node.lost_at is None and not node.was_cut_off and not _was_never_admitted(node):
+        if node.status and ending.failure is None:
+            yield f"status: {node.name} exited with {node.status}, but the run is done"
+        if node.exited_at > max(ending.at, job.calm_at) + PROMPT_SECS:
+            yield f"status: {node.name} exited late"

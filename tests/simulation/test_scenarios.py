@@ -1,0 +1,251 @@
+"""Restarts, health checks, departures, hangs and root causes, each over a plain and a resumable link."""
+
+import math
+import random
+from signal import SIGTERM
+
+from flodl_tw.agent.progress_reporter import ProgressReporter
+from flodl_tw.core.run.failure import FailureKind
+from flodl_tw.core.wire.progress import encode_progress
+from tests.controller.failover.cluster import GRACE, LEASE
+from tests.core.run.reporting import sample
+from tests.simulation import faults
+from tests.simulation.job import SimulationTestCase
+from tests.simulation.plan import Plan
+
+
+class Scenarios:
+    def start(self, sizes=(1, 1), options=(), *, secs=4, **fields):
+        self.patch(faults, "_lose", lambda job, node: setattr(node, "lost_at", job.now))
+        options = {"max-restarts": 3, "resume-timeout": self.lease_secs, **dict(options)}
+        options.setdefault("spare-ranks", sum(fields.get("spares", ())))
+        if "nnodes" not in fields:
+            options |= dict.fromkeys(("min-rank-start", "target-ranks"), sum(sizes))
+        self.start_job(Plan(list(sizes), options, **{"work_secs": 100, **fields}), random.Random(0))
+        for node in self.hosts:
+            node.stop_secs = node.finish_secs = 0
+        if secs:
+            self.run_for(secs)
+        return self.hosts[:]
+
+    def add(self, name, size=1, node_rank=None):
+        self.add_node(name, size, node_rank)
+        self.run_for(0.1)
+        return self.hosts[-1]
+
+    def assert_statuses(self, *statuses):
+        self.work_left = min(self.work_left, 3)
+        self.assertEqual(self.finish_job(), [], self.describe())
+        self.assertEqual([node.status for node in self.hosts], list(statuses), self.describe())
+
+    def test_rank_that_saves_before_its_agent_is_signalled_has_not_finished(self):
+        (a,) = self.start([1], {"max-restarts": 0}, on_term="saves")
+        a.terminate(math.inf)
+        faults.signal_agent(self, a, 0.1)
+        self.assert_statuses(143)
+        self.assertIsNotNone(self.ending.failure)
+
+    def test_rank_that_dies_before_its_agent_is_signalled_is_a_preemption(self):
+        a, _, _ = self.start(options={"max-restarts": 0, "max-preemptions": 1}, spares=[1], on_peer_loss="raises")
+        a.terminate(math.inf)
+        faults.signal_agent(self, a, 0.1)
+        self.assert_statuses(143, 0, 0)
+
+    def test_one_preemption_costs_one_restart(self):
+        a, _, _ = self.start(options={"max-restarts": 1}, spares=[1], on_peer_loss="raises")
+        a.terminate(math.inf)
+        a.is_frozen = True
+        self.later(0.05, setattr, a, "is_frozen", False)
+        faults.signal_agent(self, a, 0.1)
+        self.assert_statuses(143, 0, 0)
+
+    def test_round_can_end_before_a_host_has_read_its_assignment(self):
+        a, b = self.start(secs=0)
+        self.run_until(lambda: self.count("world-forms"))
+        b.is_frozen = True
+        self.later(1, faults.crash_rank, self, a)
+        self.later(2, setattr, b, "is_frozen", False)
+        self.assert_statuses(0, 0)
+
+    def test_nodes_of_different_sizes_meet_the_rank_multiple(self):
+        a, b, c = self.start([3, 3, 2], {"rank-multiple": 2, "rejoin-timeout": 1}, nnodes=(1, 3))
+        faults.signal_agent(self, b)
+        self.assert_statuses(0, 143, 0)
+        self.assertEqual((len(a.ranks), len(c.ranks)), (3, 4))
+
+    def test_peer_of_a_preempted_host_fails_without_restarts(self):
+        a, _ = self.start(options={"max-restarts": 0}, on_term="shares")
+        a.stop_secs = 2
+        faults.signal_agent(self, a)
+        self.assert_statuses(143, 1)
+
+    def test_peers_of_a_killed_agent_restart_after_its_ranks_have_saved(self):
+        a, b, _ = self.start(spares=[1], on_term="shares")
+        a.stop_secs = GRACE - 1
+        faults.kill_agent(self, a)
+        self.assert_statuses(None, 0, 0)
+        self.assertEqual(len(b.ranks), 2)
+
+    def test_early_finisher_exits_with_the_jobs_result_only_under_launch(self):
+        for fields, status in (({}, 0), ({"nnodes": (2, 2)}, 1)):
+            _, b = self.start(options={"max-restarts": 0}, work_secs=5, **fields)
+            b.finish_secs = 100
+            self.run_for(5)
+            faults.crash_rank(self, b)
+            self.assert_statuses(status, 3)
+
+    def test_launch_node_that_finished_early_takes_part_in_a_restart(self):
+        a, b = self.start(work_secs=5, nnodes=(2, 2))
+        b.finish_secs = 2 * LEASE
+        self.run_for(LEASE + 5)
+        faults.crash_rank(self, b)
+        self.assert_statuses(0, 0)
+        self.assertEqual(len(a.ranks), 2)
+
+    def test_slow_health_check_keeps_its_host(self):
+        a, _ = self.start(health_secs=GRACE + 40)
+        faults.crash_rank(self, a)
+        self.assert_statuses(0, 0)
+
+    def test_abort_interrupts_a_health_check(self):
+        a, _ = self.start(health_secs=50)
+        faults.crash_rank(self, a)
+        self.later(2, faults.abort_run, self, a)
+        self.assert_statuses(1, 1)
+
+    def test_unhealthy_host_is_replaced(self):
+        a, _, _ = self.start(spares=[1], health_secs=1)
+        faults.fail_health_check(self, a)
+        self.assert_statuses(1, 0, 0)
+
+    def test_replacement_with_a_new_name_waits_for_its_predecessor(self):
+        for fault, status in ((faults.kill_agent, None), (faults.cut_power, None), (faults.signal_agent, 143)):
+            for fields, node_rank in (({}, None), ({"nnodes": (2, 2), "has_node_ranks": True}, 0)):
+                a, _ = self.start(on_term="ignores", **fields)
+                fault(self, a)
+                self.add("new", node_rank=node_rank)
+                self.work_left = 40
+                self.run_for(39)
+                self.assert_statuses(status, 0, 0)
+
+    def test_late_host_is_refused_soon_if_no_host_is_leaving(self):
+        self.start()
+        late = self.add("late")
+        self.run_for(1.5)
+        self.assertIn("window-closed", late.outcome.text)
+
+    def test_small_spare_does_not_block_a_host_that_fits(self):
+        for is_late in (False, True):
+            a, _, small = self.start([2, 2], {"spare-ranks": 1 if is_late else 3}, spares=[1])
+            if not is_late:
+                self.add("fits", 2)
+            faults.signal_agent(self, a)
+            if is_late:
+                self.later(2, self.add_node, "new", 2, None)
+            self.assert_statuses(143, 0, 0, 0)
+            self.assertEqual(small.ranks, [])
+
+    def test_only_host_leaves_while_its_world_forms(self):
+        a, _ = self.start([1], spares=[1])
+        faults.crash_rank(self, a)
+        self.run_until(lambda: self.count("world-forms") == 2)
+        a.agent.handle_signal(SIGTERM)
+        a.lost_at, self.is_disk_hung = self.now, True
+        self.later(0.5, setattr, self, "is_disk_hung", False)
+        self.assert_statuses(143, 0)
+
+    def test_frozen_agents_ranks_stop_before_the_next_world(self):
+        for is_ending in (False, True):
+            a, b, spare = self.start(spares=[1], on_term="ignores")
+            a.is_frozen = True
+            if is_ending:
+                faults.crash_rank(self, b)
+            self.run_for(30 + GRACE + 3)
+            self.assertEqual((self.violations, len(spare.alive)), ([], 1))
+
+    def test_late_root_cause_replaces_a_peers_error(self):
+        a, _ = self.start(options={"max-restarts": 0}, on_peer_loss="raises")
+        a.is_partitioned = True
+        faults.crash_rank(self, a)
+        a.ranks[0].stderr_tail = b'Traceback (most recent call last):\n  File "a.py", line 3, in f\nOSError: full\n'
+        self.run_for(0.5)
+        self.assertEqual(self.current.state.failure.host, "b")
+        a.is_partitioned = False
+        self.run_for(0.5)
+        self.assertEqual(self.current.state.failure.host, "a")
+
+    def test_hang_restarts_the_round(self):
+        self.patch(ProgressReporter, "handle", lambda *args: None)
+        hosts = self.start(options={"hang-timeout": 5})
+        for tick in range(15):
+            for node in hosts:
+                node.agent._workers.link.send_progress(encode_progress(0, tick, 0, tick < 3, [sample(1)]))
+            self.run_for(1)
+        self.assertIs(self.current.state.first_restart_cause.kind, FailureKind.HANG)
+        self.assert_statuses(0, 0)
+
+    def test_controller_can_be_stopped_twice(self):
+        self.start()
+        controller = self.process.server.controller
+        controller.schedule_evaluation()
+        controller.stop()
+        controller.stop()
+        self.assertEqual(self.successResultOf(controller.when_over()).run_id, self.current.run_id)
+
+
+class PlainLinkTests(Scenarios, SimulationTestCase):
+    lease_secs = 0
+
+    def test_ranks_that_exit_at_once_do_not_cost_the_grace_period(self):
+        a, spare = self.start([1], spares=[1])
+        faults.kill_agent(self, a)
+        self.run_for(0.1)
+        self.assertEqual(len(spare.alive), 1)
+
+    def test_next_world_waits_for_the_ranks_behind_a_reset_connection(self):
+        a, _ = self.start([1], spares=[1], on_term="ignores")
+        faults.reset_link(self, a)
+        self.run_for(GRACE + 1)
+        self.assert_statuses(1, 0)
+
+    def test_frozen_spare_is_dropped(self):
+        _, spare = self.start([1], spares=[1], secs=10)
+        spare.is_frozen = True
+        self.run_for(31)
+        self.assertEqual(self.run_json()["waiting"], [])
+
+
+class ResumableLinkTests(Scenarios, SimulationTestCase):
+    lease_secs = LEASE
+
+    def test_spare_that_misses_the_finish_gets_the_result(self):
+        _, spare = self.start([1], spares=[1], work_secs=5)
+        self.crash()
+        spare.is_frozen = True
+        self.later(2, self.start_controller)
+        self.later(8, setattr, spare, "is_frozen", False)
+        self.assert_statuses(0, 0)
+
+    def test_result_survives_a_crash_at_any_step(self):
+        for steps in range(40):
+            self.start(spares=[1], work_secs=4.5)
+            self.run_until(lambda: self.count("rank-exited"))
+            self.run_until(iter([False] * steps + [True]).__next__)
+            if self.is_listening:
+                self.crash()
+                self.later(1, self.start_controller)
+            self.assert_statuses(0, 0, 0)
+
+    def test_host_that_returns_after_the_run_does_not_join_again(self):
+        a, _ = self.start(options={"max-restarts": 0})
+        self.patch(self, "_stop_controller", lambda: None)
+        a.is_frozen = True
+        self.later(LEASE + 2, setattr, a, "is_frozen", False)
+        self.run_for(LEASE + 5)
+        self.assertIn("the run ended", a.outcome.text)
+
+    def test_hold_for_the_record_is_shown(self):
+        self.start(secs=0)
+        self.is_disk_hung = True
+        self.run_for(1)
+        self.assertEqual(self.run_json()["headline"], "waiting for the run record to be saved")
