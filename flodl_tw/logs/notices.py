@@ -18,6 +18,8 @@ NOTICES: Final = (
     events.HostReleased,
     events.StoreNearlyFull,
     events.NcclVersionsDiffer,
+    events.HostsDiffer,
+    events.ConnectionTestFailed,
 )
 
 

@@ -515,6 +515,33 @@ class NcclVersionsDiffer(RunEvent):
 
 
 @dataclass(slots=True)
+class HostsDiffer(RunEvent):
+    """The hosts of a world have different scripts, torch versions or Python versions."""
+
+    NAME = "hosts-differ"
+    LEVEL = Level.WARN
+    differences: str
+
+    @property
+    def text(self) -> str:
+        return f"the hosts differ in {self.differences}; use the same on all hosts"
+
+
+@dataclass(slots=True)
+class ConnectionTestFailed(RunEvent):
+    """After startup stalled or failed, a test found that hosts of the world cannot connect to each other."""
+
+    NAME = "connection-test-failed"
+    LEVEL = Level.WARN
+    problem: str
+    hint: str
+
+    @property
+    def text(self) -> str:
+        return f"{self.problem}; {self.hint}"
+
+
+@dataclass(slots=True)
 class CoordinatorChanged(RunEvent):
     """The flodl coordinator of a round changed its state."""
 

@@ -30,6 +30,8 @@ class Feature(str, Enum):
     """The controller applies ``node_rank`` and ``nnodes``."""
     RELOAD = "reload"
     """The host accepts ``reloads_code`` in RoundEnded."""
+    STALL_DETAILS = "stall-details"
+    """The peer accepts the additional evidence about stalls, and their summary."""
     ROLL_CALL = "roll-call"
     """The controller applies ``answers_roll_call``, and accepts Departing from a host without ranks."""
 
