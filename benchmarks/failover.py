@@ -112,7 +112,7 @@ async def train(job: Job, faults: int, steps: int | None = None) -> dict[str, An
     proxy = WrappingFactory(ProxyFactory(LOOPBACK, job.port))
     port = reactor.listenTCP(0, proxy, interface=LOOPBACK).getHost().port
     await job.start_controller()
-    program = (python_with(NEWEST), HERE / "failover_train.py", "stop", *([steps] if steps else ()))
+    program = (python_with(NEWEST), HERE / "programs" / "failover_train.py", "stop", *([steps] if steps else ()))
     join = ("join", f"{LOOPBACK}:{port}", "--nproc=1", "--master-addr=rank0")
     agents = [job.spawn("agents.log", *join, f"--host={name}", "--", *program) for name in "ab"]
     await job.wait_for_log("agents.log", "] started", 2)

@@ -95,7 +95,7 @@ def measure(argv: Callable[[int], list[str]], schedule: list[Fault], secs: float
 
 
 def build_program(python: str, host: int, timeout: float = 0) -> tuple[str, ...]:
-    return (os.path.abspath(python), str(HERE.absolute() / "goodput_train.py"), str(host), str(timeout))
+    return (os.path.abspath(python), str(HERE.absolute() / "programs" / "goodput_train.py"), str(host), str(timeout))
 
 
 def measure_ours(python: str, schedule: list[Fault], secs: float, timeout: int) -> Result:

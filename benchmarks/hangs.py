@@ -31,7 +31,7 @@ from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
 from flodl_tw.testing import SimulatedClient, make_hello
 
 HANG_TIMEOUT_SECS = 3
-FORK_SERVER = str(HERE.parent / "peers" / "fork_server.py")
+FORK_SERVER = str(HERE.parent / "tests" / "support" / "fork_server.py")
 COMMAND = os.path.join(os.path.dirname(sys.executable), "flodl-tw")
 RANKS = 3
 PARTS = ("faults", "healthy", "exits", "steps", "controller")
@@ -41,7 +41,7 @@ ENVIRON = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
 class Benchmark:
     def __init__(self, options: argparse.Namespace, path: str) -> None:
         self.options = options
-        self.stand_in = (sys.executable, "-IS", FORK_SERVER, "run", path, str(HERE / "hang_ranks.py"))
+        self.stand_in = (sys.executable, "-IS", FORK_SERVER, "run", path, str(HERE / "programs" / "hang_ranks.py"))
 
     def run_world(self, case: tuple[str, int, int], *flags: str) -> tuple[int, str, float]:
         """Return a run's exit status, its output, and the time at which its last rank exited."""

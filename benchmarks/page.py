@@ -210,7 +210,12 @@ def hang(reactor: Any) -> Scenario:
     address = f"127.0.0.1:{scenario.server.port}"
     for host in ("node-a", "node-b"):
         join = [Path(sys.executable).with_name("flodl-tw"), "join", address, "--host", host, "--nproc", "2"]
-        argv = [*map(str, join), "--", str(python_with(NEWEST)), str(Path(__file__).with_name("hung_job.py"))]
+        argv = [
+            *map(str, join),
+            "--",
+            str(python_with(NEWEST)),
+            str(Path(__file__).parent / "programs" / "hung_job.py"),
+        ]
         scenario.agents.append(subprocess.Popen(argv, env={**os.environ, "GLOO_SOCKET_IFNAME": "lo"}))
 
     def is_stalled() -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
 from flodl_tw.core.run.events import EVENT_TYPES
 from flodl_tw.core.wire.refusals import RefusalCode
-from tests.web.test_metrics import everything
+from tests.support.web_views import everything
 
 ROOT = Path(__file__).parent.parent
 

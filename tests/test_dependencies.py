@@ -8,7 +8,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.backports import tomllib
-from tests.test_layout import ROOT, imports
+from tests.support.repository import ROOT, imports
 
 
 class DependencyTests(TestCase):

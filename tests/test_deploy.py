@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import re
 import unittest
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import yaml
 
-from tests.web.test_metrics import everything
+from tests.support.repository import DEPLOY, panels
+from tests.support.web_views import everything
 
-DEPLOY = Path(__file__).parent.parent / "deploy"
 SELECTOR = re.compile(r"(flodl_\w+)(?:{([^}]*)})?")
 MATCHER = re.compile(r'(\w+)(=~|!=|=)"([^"]*)"')
 
@@ -22,12 +20,6 @@ def alerts() -> list[dict[str, Any]]:
     """Return the rules in ``alerts.yml``."""
     groups = yaml.safe_load((DEPLOY / "alerts.yml").read_text())["groups"]
     return [rule for group in groups for rule in group["rules"]]
-
-
-def panels() -> list[dict[str, Any]]:
-    """Return the Grafana panels."""
-    found: list[dict[str, Any]] = json.loads((DEPLOY / "grafana.json").read_text())["panels"]
-    return found
 
 
 def queries() -> Iterator[str]:

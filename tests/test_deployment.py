@@ -7,7 +7,6 @@ import shlex
 import unittest
 from collections.abc import Iterator
 from functools import cache
-from pathlib import Path
 from typing import Any
 
 import yaml
@@ -18,8 +17,8 @@ from flodl_tw.launch.arguments import split_arguments
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.tap import Options
 from flodl_tw.web.resource import ENDPOINTS
+from tests.support.repository import DEPLOY
 
-DEPLOY = Path(__file__).parent.parent / "deploy"
 FILES = [path for path in DEPLOY.rglob("*") if path.is_file() and path.suffix != ".md"]
 CONTROLLER = "twistd -n --pidfile= flodl-controller"
 COMMAND = re.compile(rf"({CONTROLLER}|flodl-tw (?:join|launch|token|abort)) (.*?)(?= -- | [&|>]|$)", re.MULTILINE)

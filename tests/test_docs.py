@@ -17,24 +17,7 @@ from flodl_tw.core.wire.framing import CONTROL_MAGIC, DATA_MAGIC, HTTP_MAGICS, J
 from flodl_tw.limits import Limits
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.resource import ENDPOINTS, StatusResource
-
-ROOT = Path(__file__).parent.parent
-
-
-def table(document: str, first_heading: str) -> list[list[str]]:
-    """Return the rows of the table with this first heading, without backquotes."""
-    rows: list[list[str]] | None = None
-    for line in (ROOT / document).read_text().splitlines():
-        cells = [cell.strip().replace("`", "") for cell in line.strip("|").split("|")] if line.startswith("|") else None
-        if cells is not None and cells[0] == first_heading:
-            rows = []
-        elif rows is not None and cells is None:
-            return rows
-        elif rows is not None and cells is not None and not cells[0].startswith("---"):
-            rows.append(cells)
-    if rows is not None:
-        return rows
-    raise AssertionError(f"{document} has no table headed {first_heading!r}")
+from tests.support.repository import ROOT, table
 
 
 def headings(document: Path) -> set[str]:

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import ast
 import sys
 import unittest
-from collections.abc import Iterator
-from functools import cache
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 from flodl_tw._compat import MOVED_MODULES
+from tests.support.repository import ROOT, imports
 
-ROOT = Path(__file__).parent.parent
 LAYERS = (
     *("_compat", "core", "core.wire", "core.membership", "core.store", "core.run", "core.failover", "core.status"),
     *("limits", "util", "config", "torchrun", "net", "agent.gpu", "agent.rank_site", "agent.workers", "agent"),
@@ -23,36 +19,9 @@ LAYERS = (
 LAYER_INDEX = {layer: index for index, layer in enumerate(LAYERS)}
 
 
-def get_module_name(path: Path) -> str:
-    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-
-
 def get_layer(module: str) -> str:
     parts = module.removeprefix("flodl_tw.").split(".")
     return ".".join(parts[:2]) if ".".join(parts[:2]) in LAYERS else parts[0]
-
-
-def walk_statements(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield nodes like ``ast.walk``, but skip expressions, which cannot contain an import."""
-    yield node
-    for child in ast.iter_child_nodes(node):
-        if not isinstance(child, ast.expr):
-            yield from walk_statements(child)
-
-
-@cache
-def imports() -> dict[str, set[str]]:
-    """Map each module to the dotted names that it imports, including inside functions."""
-    found = {}
-    for path in (ROOT / "flodl_tw").rglob("*.py"):
-        names = found[get_module_name(path)] = set[str]()
-        for node in walk_statements(ast.parse(path.read_text())):
-            if isinstance(node, ast.Import):
-                names.update(alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                assert node.level == 0, f"{path} has a relative import, which this test cannot read"
-                names.update(f"{node.module}.{alias.name}" for alias in node.names)
-    return found
 
 
 def graph() -> dict[str, set[str]]:
@@ -114,3 +83,13 @@ class LayoutTests(unittest.TestCase):
             and not name.startswith(("flodl_tw.core.", "flodl_tw._compat."))
         }
         self.assertEqual(forbidden, set())
+
+    def test_no_file_imports_from_a_test_module(self) -> None:
+        forbidden = [
+            f"{module} imports {name}"
+            for directory in ("tests", "benchmarks", "docs", "peers")
+            for module, names in imports(directory).items()
+            for name in names
+            if name.startswith("tests.") and ".test_" in name
+        ]
+        self.assertEqual(forbidden, [], "move shared fixtures to tests/support")

@@ -17,7 +17,6 @@ from flodl_tw.agent.join_status import FIRST_POLL_SECS, LOG_INTERVAL_SECS, REDRA
 from flodl_tw.agent.link import HEARTBEAT_SECS
 from flodl_tw.agent.outcome import Outcome, permanent, rank_failed, transient
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS
 from flodl_tw.core.wire.framing import FrameKind, encode_frame
 from flodl_tw.core.wire.join_policy import REPLY_SECS
@@ -26,8 +25,9 @@ from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.limits import CLOSE_GRACE
 from flodl_tw.net.resolver import ThreadResolver
 from tests.agent.links import AgentTestCase, LinkTransport, decode_hello, entries
-from tests.core.wire.test_assignment import GROUP, envelope, hexed
 from tests.in_memory import TOKEN
+from tests.support.agent_doubles import Lines, NoProcess
+from tests.support.envelopes import GROUP, envelope, hexed
 
 HELLO = Hello("gpu-a", b"\0\1", (), "cpu", bytes(32))
 ACCEPT = Accept((4, 5), None, 600)
@@ -39,34 +39,6 @@ STATE = (
     b'"cap_remaining_secs":539,"members":[{"host":"gp'
 )
 HEARTBEAT = encode_frame(TOKEN, 4, FrameKind.CAN_RESTART, b"")
-
-
-class Lines:
-    def __init__(self) -> None:
-        self.output: list[str] = []
-
-    def write(self, number: int, data: bytes) -> None:
-        assert number == 2
-        self.output.append(data.decode().removesuffix("\n").removeprefix("flodl-tw: gpu-a: "))
-
-    def close_descriptor(self, descriptor: int) -> None:
-        pass
-
-    def retry_failed(self) -> None:
-        pass
-
-
-class NoProcess(Guardian):
-    """A guardian that counts starts without spawning a process."""
-
-    starts = 0
-    orphans: list[int] = []
-
-    def find_orphans(self) -> list[int]:
-        return self.orphans
-
-    def start(self) -> None:
-        self.starts += 1
 
 
 class InMemoryAgentTestCase(AgentTestCase):

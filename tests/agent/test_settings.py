@@ -5,23 +5,18 @@ from __future__ import annotations
 import os
 import socket
 import sys
-import tempfile
-import unittest
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.visibility import GpuView
-from flodl_tw.agent.settings import AgentSettings, find_program, is_flodl_program, read_agent_settings
-from flodl_tw.config.reader import OptionReader, environment_name
-from flodl_tw.core.errors import SettingError
+from flodl_tw.agent.settings import AgentSettings, find_program, is_flodl_program
+from flodl_tw.config.reader import environment_name
 from flodl_tw.core.tls import ClientTls
 from flodl_tw.core.wire.messages import Hello
 from tests.backports import chdir
+from tests.support.agent_settings import OTHER, TOKEN, SettingsTestCase
 
-TOKEN = "00112233445566778899aabbccddeeff"
-OTHER = "ffeeddccbbaa99887766554433221100"
 SIG = bytes(range(32))
 OPTION_TEXTS: tuple[tuple[str, str, str, Any, str, Any], ...] = (
     # the option, the field, a text and its value, another text and its value
@@ -49,43 +44,6 @@ INVALID_VALUES: tuple[tuple[str, tuple[str, ...], str], ...] = (
     ("gpu-ram-share", ("nan", "-0.5", "1e999", "½"), "0 to 1024"),
     ("stop-grace", ("inf", "86401", "30x"), "0 to 86400"),
 )
-
-
-class SettingsTestCase(unittest.TestCase):
-    def setUp(self) -> None:
-        temporary = tempfile.TemporaryDirectory(prefix="flodl-tw-")
-        self.addCleanup(temporary.cleanup)
-        self.directory = Path(temporary.name)
-
-    def parse(
-        self, options: Mapping[str, Any] | None = None, environ: Mapping[str, str] | None = None, **more: Any
-    ) -> tuple[AgentSettings, list[str]]:
-        values = {"controller": "10.0.0.100", **(options or {})}
-        return read_agent_settings(OptionReader(values, environ or {}), more.pop("program", [sys.executable]), **more)
-
-    def settings(
-        self, options: Mapping[str, Any] | None = None, environ: Mapping[str, str] | None = None, **more: Any
-    ) -> AgentSettings:
-        return self.parse(options, environ, **more)[0]
-
-    def refused(
-        self, options: Mapping[str, Any] | None = None, environ: Mapping[str, str] | None = None, **more: Any
-    ) -> str:
-        with self.assertRaises(SettingError) as caught:
-            self.parse(options, environ, **more)
-        line = str(caught.exception)
-        self.assertNotIn("\n", line)
-        return line
-
-    def assert_contains(self, text: str, *parts: str) -> None:
-        for part in parts:
-            self.assertIn(part, text)
-
-    def file(self, text: str, mode: int = 0o600) -> str:
-        path = self.directory / "token"
-        path.write_text(text)
-        path.chmod(mode)
-        return str(path)
 
 
 class TestGpuView(SettingsTestCase):

@@ -8,9 +8,9 @@ from flodl_tw.core.status.diagnostics import _check_store_usage
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.negotiation import JoinOptions
 from flodl_tw.testing import ClockedController, make_hello
-from tests.channels.test_store import MIB, StoreTestCase
 from tests.core.store.queries import q
 from tests.in_memory import window
+from tests.support.store_channel import MIB, StoreTestCase
 
 
 class HealthTests(StoreTestCase):

@@ -10,8 +10,8 @@ from twisted.logger import LogLevel
 from flodl_tw.core.wire.extensions import Advertised, Torchrun
 from flodl_tw.core.wire.preamble import encode_rank_preamble, encode_tunnel_preamble
 from flodl_tw.testing import ClockedController, FakeDial
-from tests.channels.test_store import PING, PONG, StoreTestCase, store_settings
 from tests.core.store.queries import HELLO
+from tests.support.store_channel import PING, PONG, StoreTestCase, store_settings
 
 OTHER_ADDRESS = "192.168.7.7"
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import json
 import ssl
-from dataclasses import replace
 from typing import Any
 from weakref import ref
 
@@ -17,7 +15,7 @@ from twisted.logger import LogLevel
 from twisted.protocols.tls import TLSMemoryBIOFactory
 
 from flodl_tw.channels.store import CHUNK_BYTES, MAX_IMMEDIATE_WAKEUPS
-from flodl_tw.core.run.settings import AfterRun, RunSettings
+from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.store.session import MAX_QUERIES_PER_FEED
 from flodl_tw.core.store.wire import Opcode, StoreLimits
 from flodl_tw.core.wire.framing import STORE_MAGIC
@@ -25,71 +23,10 @@ from flodl_tw.mux.capacity import Capacity
 from flodl_tw.testing import ClockedController, FakeDial, FakeTransport
 from tests.certificates import self_signed
 from tests.core.store.queries import HELLO, i64, listed, many, q, text
-from tests.in_memory import InMemoryTestCase, run_iterations, window
+from tests.in_memory import run_iterations
+from tests.support.store_channel import MIB, PING, PONG, StoreTestCase, store_settings
 
-PING = b"\x0d\1\2\3\4"
-PONG = b"\1\2\3\4"
 OK = b"\0"
-MIB = 1 << 20
-SMALL = StoreLimits(total_bytes=MIB, total_keys=100)
-
-
-def store_settings(limits: StoreLimits | None = SMALL, **fields: Any) -> RunSettings:
-    return replace(window(**fields), store=limits)
-
-
-class StoreTestCase(InMemoryTestCase):
-    """A world of two hosts, at 10.0.0.1 and 10.0.0.2."""
-
-    def create_harness(
-        self, *addresses: str, limits: StoreLimits | None = SMALL, after_run: AfterRun = AfterRun.HOLD, **fields: Any
-    ) -> ClockedController:
-        addresses = addresses or ("10.0.0.1", "10.0.0.2")
-        harness = ClockedController(store_settings(limits, target_ranks=len(addresses), **fields), after_run=after_run)
-        self.links = self.world(harness, *addresses)
-        return harness
-
-    def world(self, harness: ClockedController, *addresses: str) -> list[FakeDial]:
-        """Form a world with one host per address and return their connections."""
-        links = [harness.dial(address) for address in addresses]
-        for number, link in enumerate(links):
-            link.join(host=f"h{number}")
-        harness.turn()
-        for link in links:
-            link.messages()
-        self.assertEqual(harness.state()["phase"], "training")
-        self.clear_log()
-        return links
-
-    def client(self, harness: ClockedController, address: str = "10.0.0.1", data: bytes = b"") -> FakeDial:
-        conn = harness.dial(address, port=5000)
-        conn.send(HELLO + data)
-        return conn
-
-    def waiting(self, harness: ClockedController) -> list[Any]:
-        return self.view(harness)["waiting"]
-
-    def view(self, harness: ClockedController) -> dict[str, Any]:
-        response = harness.http(b"GET /store.json HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        view: dict[str, Any] = json.loads(response.partition(b"\r\n\r\n")[2])["store"]
-        return view
-
-    def assert_refused(self, harness: ClockedController, address: str, *reason: str) -> None:
-        self.clear_log()
-        before = harness.ends()["store-refused"]
-        client = self.client(harness, address, PING)
-        self.assertTrue(client.transport.aborted, address)
-        self.assertEqual(client.received(), b"")
-        harness.turn()
-        self.assertTrue(client.closed)
-        self.line("dropped", address, "on the store channel", *reason, level=LogLevel.info)
-        self.assertEqual(harness.ends()["store-refused"], before + 1)
-
-    def assert_admitted(self, harness: ClockedController, address: str) -> None:
-        client = self.client(harness, address, PING)
-        self.assertEqual(client.received(), PONG, address)
-        self.assertFalse(client.closed)
-        client.reset()
 
 
 class TestAdmission(StoreTestCase):

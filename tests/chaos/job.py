@@ -15,7 +15,7 @@ from tests.chaos import rank
 from tests.loopback.agents import script
 from tests.loopback.forking import spawn, start_server
 from tests.loopback.process import LOOPBACK, TWISTD_MODULES, WAIT, free_port, until
-from tests.loopback.test_warm_restart import PACKAGES
+from tests.support.fake_packages import PACKAGES
 
 Record = namedtuple("Record", "time node world event rank size pid")
 

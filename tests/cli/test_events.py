@@ -19,8 +19,8 @@ from flodl_tw.cli.runs import show_runs
 from flodl_tw.cli.screen import RED
 from flodl_tw.testing import ClockedController
 from flodl_tw.web.event_stream import encode_event
-from tests.cli.test_operator import NOT_A_CONTROLLER, FailingAgent, OperatorTestCase, Pages
 from tests.in_memory import join_hosts, window
+from tests.support.operator_commands import NOT_A_CONTROLLER, FailingAgent, OperatorTestCase, Pages
 
 
 class EventReaderTests(OperatorTestCase):

@@ -18,8 +18,8 @@ from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.wire.messages import Abort, Accept, JoinMessage, WorldFormed, encode_join
 from flodl_tw.limits import CLOSE_GRACE
 from flodl_tw.testing import ClockedController, SimulatedHost, make_hello
-from tests.cli.test_operator import OutputTestCase
 from tests.in_memory import TOKEN, window
+from tests.support.operator_commands import OutputTestCase
 from tests.wires import Wire, pump
 
 CONTROLLER = ("gpu-head", 29500)

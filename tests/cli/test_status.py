@@ -22,16 +22,9 @@ from flodl_tw.core.store.wire import Opcode, StoreLimits
 from flodl_tw.core.wire.extensions import CanRestart
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.testing import ClockedController
-from tests.cli.test_operator import (
-    LOOPBACK,
-    NOT_A_CONTROLLER,
-    REFUSED,
-    FailingAgent,
-    OperatorTestCase,
-    Pages,
-)
 from tests.core.store.queries import HELLO, many
 from tests.in_memory import join_hosts, window
+from tests.support.operator_commands import LOOPBACK, NOT_A_CONTROLLER, REFUSED, FailingAgent, OperatorTestCase, Pages
 
 DONE = r"127.0.0.1:29500 \w+ done"
 FAILED = r"127.0.0.1:29500 \w+ failed.*rank 0.*'gpu-a'.*code 3"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import tempfile
 import unittest
 from itertools import chain, pairwise
@@ -16,14 +15,14 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flodl_tw.config.cluster_file import KNOWN_KEYS, ClusterFile, read_cluster_file
+from flodl_tw.config.cluster_file import KNOWN_KEYS, read_cluster_file
 from flodl_tw.config.yaml_document import MAX_BYTES, MAX_DEPTH
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.membership.world import WorkerFields
 from flodl_tw.settings import ControllerSettings
+from tests.support.cluster_files import FILE, TOKEN, ClusterFileTestCase, summarize, texts
 
 SAMPLE = Path(__file__).parent / "cluster" / "fdl.yml"
-TOKEN = "0123456789abcdef0123456789abcdef"
 SAMPLE_SUMMARY = (
     {
         "port": "1337",
@@ -46,70 +45,13 @@ SAMPLE_SUMMARY = (
 
 DEFAULTS = (None, False, WorkerFields())
 
-# The tables below edit this file and refer to its line numbers.
-FILE = """\
-cluster:
-  controller:
-    host: head
-    port: 1400
-    join:
-      start: auto
-  workers:
-    - host: a
-      ranks: [0, 1]
-      local_devices: [0, 1]
-      nccl_socket_ifname: eth0
-      path: /srv
-      tunnel: false
-    - host: b
-      ranks: [2]
-      local_devices: all
-      nccl_socket_ifname: eth0
-      path: /srv
-      env: {A: b}
-  env: {C: d}
-  gpu_ram_share: 0.5
-"""
 BARE = "controller:\n  host: head\n  join:\n    discovery: true\n    min_rank_start: 2\n"
-
-
-def summarize(file: ClusterFile) -> tuple[object, ...]:
-    return texts(file), file.roster, (file.token, file.open_admission, file.walk_in)
-
-
-def texts(file: ClusterFile) -> dict[str, str]:
-    return {name: value.text for name, value in file.options.items()}
 
 
 def sample() -> dict[str, Any]:
     found = yaml.safe_load(SAMPLE.read_text())
     assert isinstance(found, dict)
     return found
-
-
-class ClusterFileTestCase(unittest.TestCase):
-    def setUp(self) -> None:
-        self.directory = Path(tempfile.mkdtemp())
-        self.addCleanup(shutil.rmtree, self.directory)
-
-    def read(self, content: str | bytes, start: str | None = None) -> ClusterFile:
-        path = self.directory / "fdl.yml"
-        path.write_bytes(content if isinstance(content, bytes) else content.encode())
-        return read_cluster_file(str(path), start)
-
-    def refused(self, content: str | bytes) -> str:
-        """Return the error message with the temporary directory removed."""
-        with self.assertRaises(SettingError) as caught:
-            self.read(content)
-            ControllerSettings.from_options({"cluster": self.directory / "fdl.yml", "port-file": "port"})
-        text = str(caught.exception).replace(f"{self.directory}/", "")
-        self.assertTrue(text.startswith("--cluster fdl.yml"), text)
-        self.assertTrue(text.isprintable(), text)
-        self.assertNotIn(TOKEN[:24], text)
-        return text
-
-    def refused_join(self, *lines: str, file: str = FILE) -> str:
-        return self.refused(file.replace("      start: auto\n", "".join(f"      {line}\n" for line in lines)))
 
 
 class ReadingTests(ClusterFileTestCase):

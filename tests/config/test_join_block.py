@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 from flodl_tw.agent.gpu.visibility import GpuView
 from flodl_tw.agent.settings import AgentSettings, read_agent_settings
 from flodl_tw.config.command_options import DEVICES
-from flodl_tw.config.join_block import IGNORED_KEYS, KEYS, JoinFile, read_join_file
+from flodl_tw.config.join_block import IGNORED_KEYS, KEYS, read_join_file
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.config.yaml_document import MAX_BYTES
 from flodl_tw.core.errors import SettingError
-from tests.agent.test_settings import OTHER, TOKEN, SettingsTestCase
+from tests.support.agent_settings import OTHER, TOKEN, FileTestCase
 
 FILE = f"""\
 description: a farm's worker
@@ -94,30 +94,6 @@ LEAKS: tuple[str, ...] = (
     f"controller: x:{TOKEN}",
     f"args: {TOKEN}'",
 )
-
-
-class FileTestCase(SettingsTestCase):
-    def setUp(self) -> None:
-        super().setUp()
-        self.path = self.directory / "fdl.yml"
-
-    def read(self, content: str | bytes, option: str = "--fdl-yml") -> JoinFile:
-        self.path.write_bytes(content if isinstance(content, bytes) else content.encode())
-        return read_join_file(str(self.path), option)
-
-    def read_settings(
-        self, content: str, options: dict[str, Any] | None = None, environ: dict[str, str] | None = None
-    ) -> AgentSettings:
-        file = self.read(content)
-        return read_agent_settings(OptionReader(options or {}, environ or {}), [sys.executable], file=file)[0]
-
-    def get_error(self, content: str | bytes, **more: Any) -> str:
-        """Return the error message with the temporary directory removed."""
-        with self.assertRaises(SettingError) as caught:
-            self.read_settings(content, **more) if isinstance(content, str) else self.read(content)
-        text = str(caught.exception)
-        self.assertTrue(text.isprintable(), text)
-        return text.replace(f"{self.directory}/", "")
 
 
 class TestReading(FileTestCase):

@@ -9,8 +9,8 @@ from flodl_tw.config.value_types import DeviceList, Duration, FractionalDuration
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.tls import ClientTls
 from flodl_tw.net.tls_context import ClientTlsContext
-from tests.config.test_cluster_file import FILE, TOKEN, ClusterFileTestCase, summarize, texts
-from tests.config.test_join_block import FileTestCase
+from tests.support.agent_settings import FileTestCase
+from tests.support.cluster_files import FILE, TOKEN, ClusterFileTestCase, summarize, texts
 
 
 class ValueTests(unittest.TestCase):

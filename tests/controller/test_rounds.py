@@ -19,11 +19,7 @@ from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.testing import ClockedController, FakeDial
 from tests.core.store.queries import HELLO, many
 from tests.in_memory import MANUAL, InMemoryTestCase, join_hosts, run_iterations, window
-
-
-def rounds(target: int | None = None, *, restarts: int = 2, quorum: int = 1, **fields: Any) -> RunSettings:
-    settings = window(target_ranks=target, min_rank_start=quorum)
-    return replace(settings, rounds=RoundSettings(max_restarts=restarts, **{"max_backoff_secs": 0, **fields}))
+from tests.support.restarts import rounds
 
 
 def ranks(peer: FakeDial) -> tuple[int, ...]:

@@ -7,8 +7,8 @@ from twisted.internet.testing import MemoryReactorClock
 from flodl_tw import ControllerServer, ControllerSettings
 from flodl_tw.config.socket_options import tune
 from flodl_tw.core.wire.framing import DATA_MAGIC
-from tests.forwarding.test_factory import CLIENT_ADDRESS, SocketTransport
 from tests.in_memory import InMemoryTestCase
+from tests.support.socket_transport import CLIENT_ADDRESS, SocketTransport
 
 
 class TimeoutTests(InMemoryTestCase):

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import gc
 import socket
-from typing import Any
 
 from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectError, ConnectionDone, ConnectionLost
-from twisted.internet.interfaces import ISystemHandle
 from twisted.internet.testing import MemoryReactorClock
 from twisted.logger import LogLevel
 from twisted.python.failure import Failure
-from zope.interface import implementer
 
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.wire.framing import DATA_MAGIC
@@ -21,40 +18,11 @@ from flodl_tw.limits import Limits
 from flodl_tw.logs.rate_limit import SUMMARY_INTERVAL_SECS
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.testing import FakePort, FakeTransport
+from flodl_tw.testing import FakePort
 from tests.in_memory import InMemoryTestCase
+from tests.support.socket_transport import CLIENT_ADDRESS, SocketTransport
 
-CLIENT_ADDRESS = IPv4Address("TCP", "10.0.0.1", 40000)
 BACKEND = IPv4Address("TCP", "10.0.0.9", 7001)
-
-
-@implementer(ISystemHandle)
-class SocketTransport(FakeTransport):
-    """A fake transport with half-close and a real socket handle."""
-
-    connected = True
-
-    def __init__(self, clock: Any, peer: IPv4Address) -> None:
-        super().__init__(clock, peer, reads=True)
-        self.handle = socket.socket()
-        self.is_write_closed = False
-
-    def getHandle(self) -> Any:
-        return self.handle
-
-    def unregisterProducer(self) -> None:  # noqa: N802  Twisted's name
-        self.producer = None
-
-    def loseWriteConnection(self) -> None:
-        self.is_write_closed = True
-
-    def lose(self, reason: Exception) -> None:
-        self.connected = False
-        super().lose(reason)
-
-    @property
-    def paused(self) -> bool:
-        return bool(self.producerState == "paused")
 
 
 class ForwardTestCase(InMemoryTestCase):

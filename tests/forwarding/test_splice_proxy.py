@@ -16,8 +16,8 @@ from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.forwarding.splice_proxy import SplicedConnection
 from flodl_tw.limits import Limits
 from flodl_tw.mux.factory import MuxFactory
-from tests.forwarding.test_factory import CLIENT_ADDRESS, SocketTransport
 from tests.in_memory import InMemoryTestCase
+from tests.support.socket_transport import CLIENT_ADDRESS, SocketTransport
 
 
 class ResourceExhaustionTests(InMemoryTestCase):

@@ -24,8 +24,8 @@ from flodl_tw.core.wire.rank_errors import RankError, encode_report
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.hello_json import hello_to_json
 from tests.core.store.queries import CAPTURES, HELLO, calls
-from tests.core.wire.test_framing import KEY, VECTORS
 from tests.in_memory import window
+from tests.support.wire_vectors import KEY, VECTORS
 
 FRAMES = tuple(bytes.fromhex(vector["frame_hex"]) for _, vector in VECTORS)
 PAYLOADS = tuple(frame[HEADER_BYTES:] for frame in FRAMES)

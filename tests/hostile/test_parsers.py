@@ -31,8 +31,8 @@ from flodl_tw.core.wire.proxy_protocol import parse_networks, read_header
 from flodl_tw.core.wire.rank_errors import decode_report, parse_stderr_tail, read_error_file
 from flodl_tw.torchrun.session import read_assignment
 from flodl_tw.web.hello_json import hello_from_json
-from tests.core.wire.test_framing import KEY
 from tests.hostile import corpus
+from tests.support.wire_vectors import KEY
 
 THOROUGH = settings(deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow])
 

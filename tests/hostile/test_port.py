@@ -5,25 +5,15 @@ from __future__ import annotations
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from flodl_tw.core.membership.window_policy import WindowSettings
-from flodl_tw.core.run.settings import AfterRun, RunSettings
-from flodl_tw.core.store.wire import StoreLimits
-from flodl_tw.core.wire.framing import JOIN_MAGIC, RENDEZVOUS_MAGIC
+from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.wire.messages import Accept
 from flodl_tw.core.wire.proxy_protocol import parse_networks
 from flodl_tw.testing import ClockedController, make_hello
 from tests.hostile import corpus
 from tests.in_memory import InMemoryTestCase
+from tests.support.port_requests import REQUESTS, RUN
 
-FRAMES = corpus.FRAMES
-REQUESTS = (
-    *(magic + frame for magic in (JOIN_MAGIC, RENDEZVOUS_MAGIC) for frame in FRAMES),
-    *corpus.HTTP,
-    *corpus.STORE,
-    *(header + request for header in corpus.PROXY for request in corpus.HTTP),
-)
 HOST, PROXY = "10.0.0.1", "10.0.0.7"
-RUN = RunSettings(window=WindowSettings(target_ranks=1, max_rejects=0), store=StoreLimits())
 
 
 class PortTests(InMemoryTestCase):

@@ -3,8 +3,8 @@
 from functools import partial
 
 from flodl_tw.logs.notices import log_notice
-from tests.controller.test_failure_policy import Cluster
 from tests.in_memory import InMemoryTestCase
+from tests.support.restarts import Cluster
 
 
 class NoticeTests(InMemoryTestCase):

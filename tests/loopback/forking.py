@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from peers import fork_server
+from tests.support import fork_server
 
 ALWAYS_FRESH = bool(os.environ.get("FRESH_PROCESSES"))
 """Whether every process gets a new interpreter."""

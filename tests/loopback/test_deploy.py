@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import unittest
 
-from tests.test_deployment import DEPLOY
+from tests.support.repository import DEPLOY
 
 
 class DeployTests(unittest.TestCase):

@@ -33,7 +33,7 @@ from tests.loopback.process import (
     read_all,
     reset,
 )
-from tests.loopback.test_store import PING, PONG, BlockingClient
+from tests.support.store_client import PING, PONG, BlockingClient
 
 # Connects to the store before and after a file appears, then fails so that round 1 connects again.
 LATE_RANK = """

@@ -4,29 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
-from pathlib import Path
-from typing import Any
 
 from tests.certificates import issue_certificate, write_pair
-from tests.loopback.agents import COMMAND_TIMEOUT, SH, TOKEN, AgentTestCase, Command
-from tests.loopback.process import Twistd, alive, free_port, until
-
-ENVIRON = {"FLODL_JOIN_TOKEN": TOKEN}
-RANK = (*SH, 'trap "exit 0" TERM; echo "round $TORCHELASTIC_RESTART_COUNT pid $$"; sleep 600 & wait')
-"""Exits with 0 on SIGTERM."""
-
-
-class FailoverTestCase(AgentTestCase):
-    def start_controller(self, state: Path, port: int, *options: str, **kwargs: Any) -> Twistd:
-        return self.launch(*options, port=port, state_dir=str(state), environ=ENVIRON, **kwargs)
-
-    def kill(self, controller: Twistd) -> None:
-        controller.process.kill()
-        controller.wait()
-
-    def wait_for_rank(self, agent: Command, round_number: int = 0) -> int:
-        agent.wait_for_output(b"round %d pid" % round_number)
-        return int(agent.out.split()[-1])
+from tests.loopback.agents import COMMAND_TIMEOUT
+from tests.loopback.process import alive, free_port, until
+from tests.support.failover import ENVIRON, RANK, FailoverTestCase
 
 
 class FailoverTests(FailoverTestCase):

@@ -47,9 +47,17 @@ from tests.loopback.process import (
     shared,
     until,
 )
+from tests.support.blocking_sockets import (
+    MIB,
+    endpoint,
+    listener,
+    poll_for_reset,
+    read_exactly,
+    run_in_threads,
+    was_reset,
+)
 from tests.waiting import ReactorTestCase, waits
 
-MIB = 1 << 20
 TCP_LINGER2 = 8
 TCP_REPAIR = 19
 CLOSE_WAIT = "08"
@@ -62,47 +70,9 @@ GROWTH_KIB = 20 * 1024
 NO_WORLD = ("--min-rank-start", "1000000", "--target-ranks", "1000000")
 
 
-def listener(backlog: int = 128, family: int = socket.AF_INET, address: Any = (LOOPBACK, 0)) -> socket.socket:
-    created = socket.socket(family, socket.SOCK_STREAM)
-    created.bind(address)
-    created.listen(backlog)
-    created.settimeout(WAIT)
-    return created
-
-
-def endpoint(backend: socket.socket) -> str:
-    """Return the Twisted endpoint string of a listening socket."""
-    if backend.family == socket.AF_UNIX:
-        return f"unix:{backend.getsockname()}"
-    return f"tcp:{LOOPBACK}:{backend.getsockname()[1]}"
-
-
-def read_exactly(sock: socket.socket, count: int) -> bytes:
-    """Read exactly ``count`` bytes."""
-    parts = bytearray()
-    while len(parts) < count:
-        part = sock.recv(min(count - len(parts), MIB))
-        if not part:
-            raise EOFError(f"EOF after {len(parts)} of {count} bytes")
-        parts += part
-    return bytes(parts)
-
-
 def are_idle(seconds: float, *socks: socket.socket) -> bool:
     """Return whether no socket receives data or EOF within ``seconds``."""
     return not select.select(socks, [], [], seconds)[0]
-
-
-def was_reset(sock: socket.socket, seconds: float = WAIT) -> bool:
-    """Discard incoming data and return whether the connection is reset within ``seconds``."""
-    sock.settimeout(seconds)
-    try:
-        read_all(sock)
-    except ConnectionResetError:
-        return True
-    except TimeoutError:
-        return False
-    return False
 
 
 def push(sock: socket.socket, seconds: float, seed: int = 1) -> tuple[int, str]:
@@ -394,27 +364,6 @@ def receive_digest(end: socket.socket, seed: int) -> str:
     return digest.hexdigest()
 
 
-@contextlib.contextmanager
-def run_in_threads(*bodies: Callable[[], object]) -> Iterator[None]:
-    """Run each callable in a thread during the block, then re-raise the first exception."""
-    failures: list[BaseException] = []
-
-    def run(body: Callable[[], object]) -> None:
-        try:
-            body()
-        except BaseException as error:
-            failures.append(error)
-
-    threads = [threading.Thread(target=run, args=(body,), daemon=True) for body in bodies]
-    for thread in threads:
-        thread.start()
-    yield
-    for thread in threads:
-        thread.join(WAIT)
-    if failures:
-        raise failures[0]
-
-
 class ResetTests(ForwardCase):
     def test_client_reset_reaches_backend(self) -> None:
         client, accepted = self.pair()
@@ -470,14 +419,6 @@ class ResetTests(ForwardCase):
         push(accepted, 0.5)
         reset(accepted)
         self.assertTrue(poll_for_reset(client))
-
-
-def poll_for_reset(sock: socket.socket, seconds: float = WAIT) -> bool:
-    """Return whether the connection is reset within ``seconds``, without reading from it."""
-    watch = select.poll()
-    # An empty mask still reports POLLERR, but ignores a readable EOF.
-    watch.register(sock, 0)
-    return any(event & select.POLLERR for _, event in watch.poll(seconds * 1000))
 
 
 class BackPressureTests(ForwardCase):

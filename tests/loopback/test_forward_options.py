@@ -21,7 +21,7 @@ from tests.loopback.process import (
     read_all,
     until,
 )
-from tests.loopback.test_forward import endpoint, listener, read_exactly, run_in_threads, was_reset
+from tests.support.blocking_sockets import endpoint, listener, read_exactly, run_in_threads, was_reset
 
 
 class SpliceOptionTests(ProcessTestCase):

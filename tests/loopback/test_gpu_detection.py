@@ -19,6 +19,7 @@ from flodl_tw.agent.gpu import detection
 from flodl_tw.agent.gpu.detection import NO_TOOL, PIPE_BYTES, GpuProbe, installed_nccl
 from flodl_tw.agent.gpu.devices import Gpu, Inventory
 from flodl_tw.agent.gpu.smi_parsers import parse_amd, parse_amd_smi, parse_nvidia
+from tests.support.gpu_detection import ProbeTestCase
 
 SYS_PIDFD_OPEN = 434
 UUID = "GPU-8932f937-d72c-4106-c12f-20bd9faed9f6"
@@ -53,39 +54,6 @@ class ProcessHandle:
 
     def close(self) -> None:
         os.close(self._fd)
-
-
-class ProbeTestCase(unittest.TestCase):
-    """Provides a PATH that contains only the fake tools that a test creates."""
-
-    def setUp(self) -> None:
-        directory = tempfile.TemporaryDirectory()
-        self.addCleanup(directory.cleanup)
-        self.directory = Path(directory.name)
-        self.environ = {"PATH": directory.name, "SYSTEM": os.defpath}
-        self.logged: list[str] = []
-        # Ignore any real tools on this machine.
-        patcher = mock.patch.object(detection, "TOOL_DIRS", ())
-        patcher.start()
-        self.addCleanup(patcher.stop)
-
-    def tool(self, name: str, *lines: str) -> None:
-        script = self.directory / name
-        script.write_text("\n".join(['#!/bin/sh\nPATH="$SYSTEM"', *lines, ""]))
-        script.chmod(0o755)
-
-    def create_printing_tool(self, name: str, text: str, *lines: str) -> None:
-        """Create a tool that prints ``text`` and then runs the shell commands in ``lines``."""
-        (self.directory / f"{name}.out").write_text(text)
-        self.tool(name, f'cat "{self.directory}/{name}.out"', *lines)
-
-    def inventory(self, timeout: float = 30.0) -> Inventory:
-        return GpuProbe(self.environ).inventory(self.logged.append, timeout)
-
-    def assert_no_gpus(self, inventory: Inventory, note_pattern: str, **flags: bool) -> None:
-        (note,) = inventory.notes
-        self.assertRegex(note, note_pattern)
-        self.assertEqual(inventory, Inventory(None, (), (note,), **flags))
 
 
 class NvidiaSmiTests(ProbeTestCase):

@@ -9,7 +9,7 @@ from flodl_tw.agent.gpu.advice import check_device_order, check_hidden_gpus
 from flodl_tw.agent.gpu.devices import select_devices
 from flodl_tw.agent.gpu.nccl import find_program_nccl
 from flodl_tw.core.errors import SettingError, TemporaryError
-from tests.loopback.test_gpu_detection import ProbeTestCase
+from tests.support.gpu_detection import ProbeTestCase
 
 ROWS = "0, GPU-a, A100, 81920, 8.0, Enabled\n1, GPU-b, T4, 15360, 7.5, [N/A]\n2, GPU-c, A100, 81920, 8.0, Enabled"
 LISTING = """GPU 0: A100 (UUID: GPU-a)

@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 
 from tests.loopback.agents import BASE, COMMAND_TIMEOUT
-from tests.test_packaging import archives
+from tests.support.distributions import archives
 
 PRINT_LOCATIONS = """
 import flodl_tw.cli.main, flodl_tw.tap, twisted.plugins.flodl_controller as plugin

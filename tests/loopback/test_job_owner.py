@@ -14,9 +14,11 @@ from flodl_tw.cli.discovery import ControllerFinder
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.storage.job_dir import JobDirectory
 from flodl_tw.testing import SimulatedClient, make_hello
+from tests.core.store.queries import HELLO
 from tests.loopback.agents import SH, TOKEN, AgentTestCase
 from tests.loopback.process import LOOPBACK, WAIT, free_port
-from tests.loopback.test_run_command import HELLO, NOBODY, PING, PONG
+from tests.loopback.users import NOBODY
+from tests.support.store_client import PING, PONG
 from tests.waiting import ReactorTestCase, waits
 
 

@@ -16,7 +16,7 @@ import unittest
 from flodl_tw.core.wire.messages import Accept, WorldFormed
 from flodl_tw.testing import SimulatedClient, make_hello
 from tests.loopback.process import TWISTD, WAIT, ProcessTestCase
-from tests.loopback.test_silence import FAR, NEAR, SKIP_REASON, Namespace
+from tests.support.namespaces import FAR, NEAR, SKIP_REASON, Namespace
 
 TUNSETIFF = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000

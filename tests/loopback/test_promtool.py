@@ -12,8 +12,8 @@ from typing import Any
 
 from flodl_tw.testing import ClockedController
 from tests.in_memory import join_hosts, window
-from tests.test_deploy import DEPLOY, panels
-from tests.web.test_resource import HttpResponse, build_request
+from tests.support.http_messages import HttpResponse, build_request
+from tests.support.repository import DEPLOY, panels
 
 TIMEOUT_SECS = 60
 EVERY_SECS = 15

@@ -15,10 +15,9 @@ from flodl_tw.core.wire.messages import WorldFormed
 from tests.core.store.queries import HELLO
 from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, SH, TOKEN, AgentTestCase, Command, in_sessions
 from tests.loopback.process import LOOPBACK, Twistd, body_of, until
+from tests.loopback.users import NOBODY
+from tests.support.store_client import PING, PONG
 
-PING, PONG = b"\x0d\1\2\3\4", b"\1\2\3\4"
-"""A store query and its response."""
-NOBODY = 65534
 MEET = str(Path(__file__).parents[2] / "examples" / "meet.py")
 
 

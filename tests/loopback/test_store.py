@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
-import struct
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -29,12 +27,10 @@ from tests.loopback.process import (
     is_closed_by_peer,
     until,
 )
+from tests.support.store_client import MIB, PING, PONG, BlockingClient
 
-MIB = 1 << 20
 VALUE = bytes(range(256)) * (8 * MIB // 256)
 """A value of the maximum size."""
-PING = b"\x0d\1\2\3\4"
-PONG = b"\1\2\3\4"
 POST = b"POST /abort HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n"
 NOISE = (
     b"SSH-2.0-scan\r\n",
@@ -65,35 +61,6 @@ with open(sys.argv[1], "w") as file:
 sys.exit(3)
 """
 REASON = "exited with code 3 (ValueError: no such shard: 7, at train.py:12 in main: load(7))"
-
-
-class BlockingClient:
-    """A blocking store client. ``buffer`` sets SO_RCVBUF."""
-
-    def __init__(self, port: int, buffer: int | None = None) -> None:
-        self.socket = socket.socket()
-        if buffer is not None:
-            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, buffer)
-        self.socket.settimeout(WAIT)
-        self.socket.connect((LOOPBACK, port))
-        self.socket.sendall(HELLO)
-
-    def read(self, count: int) -> bytes:
-        data = bytearray()
-        while len(data) < count:
-            part = self.socket.recv(min(MIB, count - len(data)))
-            if not part:
-                raise EOFError(f"{len(data)} of {count} bytes")
-            data += part
-        return bytes(data)
-
-    def query(self, query: bytes, size: int = 0) -> bytes:
-        """Send a query and return ``size`` bytes, or a length-prefixed value if ``size`` is 0."""
-        self.socket.sendall(query)
-        return self.read(size) if size else self.read(struct.unpack("<Q", self.read(8))[0])
-
-    def close(self) -> None:
-        self.socket.close()
 
 
 class StoreTestCase(ProcessTestCase):

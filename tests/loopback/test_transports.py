@@ -28,7 +28,7 @@ from flodl_tw.testing import HostEndedError, SimulatedHost, make_hello
 from tests.certificates import self_signed
 from tests.core.store.queries import HELLO, i64, many, q, text
 from tests.loopback.process import is_closed_by_peer, read_all, reset, until
-from tests.loopback.test_forward import poll_for_reset, read_exactly, run_in_threads, was_reset
+from tests.support.blocking_sockets import poll_for_reset, read_exactly, run_in_threads, was_reset
 from tests.waiting import ReactorTestCase, waits
 
 LOOPBACK = "127.0.0.1"

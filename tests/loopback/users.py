@@ -1,5 +1,6 @@
 """Running a command as another user."""
 
+NOBODY = 65534
 AS_OTHER_USER = (
     *("setpriv", "--reuid", "54321", "--clear-groups"),
     *("--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"),

@@ -18,9 +18,8 @@ from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.storage import run_archive
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
 from flodl_tw.util.io_thread import FileIoExecutor
-from tests.controller.test_failure_policy import BUG, TIMEOUT
-from tests.controller.test_rounds import rounds
 from tests.in_memory import InMemoryTestCase, join_hosts, window
+from tests.support.restarts import BUG, TIMEOUT, rounds
 
 
 class RunArchiveTests(InMemoryTestCase):

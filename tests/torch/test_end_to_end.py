@@ -15,8 +15,8 @@ from tests.certificates import self_signed, write_pair
 from tests.loopback.agents import COMMAND_TIMEOUT, AgentTestCase
 from tests.loopback.forking import ALWAYS_FRESH
 from tests.loopback.process import LOOPBACK, free_port, until
+from tests.support.repository import EXAMPLE
 from tests.torch import cases
-from tests.torch.test_resume import EXAMPLE
 
 needs_fresh_processes = unittest.skipUnless(ALWAYS_FRESH, "run `make environments` or `make torch`")
 

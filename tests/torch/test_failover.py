@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.loopback import test_failover
 from tests.loopback.process import LOOPBACK, free_port, until
+from tests.support.failover import ENVIRON as TOKEN_ENVIRON
+from tests.support.failover import FailoverTestCase
 from tests.torch.cases import ENVIRON, LONG, Newest
 
-PROGRAM = Path(__file__).parents[2] / "benchmarks" / "failover_train.py"
+PROGRAM = Path(__file__).parents[2] / "benchmarks" / "programs" / "failover_train.py"
 
 
-class FailoverTests(Newest, test_failover.FailoverTestCase):
+class FailoverTests(Newest, FailoverTestCase):
     def test_launched_ranks_survive_kill_9_and_create_a_group_afterwards(self) -> None:
         state, port = self.create_temp_dir(), free_port()
         options = ("--resume-timeout=10m", "--after-run=exit")
         controller = self.start_controller(state, port, *options).listening()
-        environ = ENVIRON | test_failover.ENVIRON | {"FLODL_TW_MASTER_ADDR": "rank0", "MASTER_PORT": str(free_port())}
+        environ = ENVIRON | TOKEN_ENVIRON | {"FLODL_TW_MASTER_ADDR": "rank0", "MASTER_PORT": str(free_port())}
         launch = ("launch", "--nnodes=2", f"--rdzv-endpoint={LOOPBACK}:{port}", "--no-python")
         program = self.program(PROGRAM, str(state / "stop"))
         nodes = [self.command(*launch, f"--host={name}", *program, environ=environ) for name in "ab"]

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
+from tests.support.repository import EXAMPLE
 from tests.torch.cases import ENVIRON, LONG, Newest
-
-EXAMPLE = Path(__file__).parents[2] / "examples" / "ddp.py"
 
 
 class ResumeTests(Newest):

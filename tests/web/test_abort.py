@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 from unittest import mock
 
 from twisted.logger import LogLevel
@@ -15,32 +14,9 @@ from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.testing import ClockedController, make_hello
 from tests.in_memory import MANUAL, TOKEN, join_hosts, run_iterations, window
-from tests.web.test_start import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
+from tests.support.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, AbortTestCase, post
 
 ABORT_REASON = "aborted by the operator: wrong data set"
-BODY = b'{"reason":"wrong data set"}'
-
-
-def post(body: bytes = BODY, host: str = "localhost:29500", token: str | None = None, **headers: str) -> bytes:
-    """Build a request. Underscores in header names become hyphens."""
-    target = "/abort" if token is None else f"/abort?token={token}"
-    lines = [f"POST {target} HTTP/1.1", f"Host: {host}", f"Content-Length: {len(body)}"]
-    lines += [f"{name.replace('_', '-')}: {value}" for name, value in headers.items()]
-    return "\r\n".join([*lines, "", ""]).encode("latin-1") + body
-
-
-class AbortTestCase(ActionTestCase):
-    def create_harness(self, *, hosts: int = 2, target: int | None = None, **options: Any) -> ClockedController:
-        settings = window(target_ranks=target, min_rank_start=target or 1)
-        harness = ClockedController(settings, token=TOKEN, **options)
-        self.hosts = [harness.dial(f"10.0.0.{number + 1}", token=TOKEN) for number in range(hosts)]
-        for number, conn in enumerate(self.hosts):
-            conn.join(host=f"h{number}")
-        harness.turn()
-        for conn in self.hosts:
-            conn.messages()
-        self.clear_log()
-        return harness
 
 
 class EffectTests(AbortTestCase):

@@ -10,7 +10,7 @@ from flodl_tw.core.run.events import TrainingStarted
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.testing import ClockedController, FakeDial
 from tests.in_memory import InMemoryTestCase, join_hosts, window
-from tests.web.test_resource import HttpResponse, build_request
+from tests.support.http_messages import HttpResponse, build_request
 
 BATCH_SECS = 0.25
 

@@ -11,9 +11,8 @@ from flodl_tw.core.run.settings import RoundSettings
 from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
 from flodl_tw.testing import ClockedController
 from tests.in_memory import TOKEN, join_hosts, window
-from tests.web.test_abort import BODY, AbortTestCase, post
-from tests.web.test_resource import HttpResponse, build_request
-from tests.web.test_start import LOOPBACK, REMOTE, WRONG_TOKEN
+from tests.support.http_messages import HttpResponse, build_request
+from tests.support.web_actions import BODY, LOOPBACK, REMOTE, WRONG_TOKEN, AbortTestCase, post
 
 
 def restart_request(body: bytes = BODY, **options: Any) -> bytes:

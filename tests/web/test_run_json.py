@@ -21,9 +21,10 @@ from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.testing import ClockedController, FakeDial
 from tests.core.run.reporting import ReportingWorld
 from tests.core.store.queries import HELLO, many
-from tests.in_memory import MANUAL, TOKEN, InMemoryTestCase, join_hosts, window
-from tests.test_docs import table
-from tests.web.test_resource import HttpResponse, build_request
+from tests.in_memory import MANUAL, TOKEN, join_hosts, window
+from tests.support.http_messages import HttpResponse, build_request
+from tests.support.repository import table
+from tests.support.web_views import RunJsonTestCase
 
 KINDS = {"int": (int,), "float": (int, float), "str": (str,), "bool": (bool,), "list": (list,), "dict": (dict,)}
 PAIRS = ("curve[]", "progress.series[]")
@@ -67,15 +68,6 @@ def paths(value: object, path: str) -> Iterator[tuple[str, object]]:
     elif isinstance(value, list) and path not in PAIRS:
         for part in value:
             yield from paths(part, f"{path}[]")
-
-
-class RunJsonTestCase(InMemoryTestCase):
-    def fetch(self, harness: ClockedController, query: str = "") -> Any:
-        return json.loads(HttpResponse(harness.http(build_request("GET", f"/run.json{query}"))).body)
-
-    def state_of(self, harness: ClockedController, host: str) -> tuple[str, str]:
-        """Return a host's state and connection state."""
-        return next((each["state"], each["link"]) for each in self.fetch(harness)["members"] if each["host"] == host)
 
 
 class SchemaTests(RunJsonTestCase):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import socket
 from typing import Any
 from unittest import mock
@@ -13,19 +12,11 @@ from flodl_tw.core.membership.window_policy import StartMode
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.limits import MAX_WRONG_TOKENS
 from flodl_tw.testing import ClockedController, make_hello
-from flodl_tw.web.auth import (
-    PROXY_HEADERS,
-    AuthRateLimiter,
-    AuthRequest,
-    detect_cross_site,
-    parse_host_header,
-)
+from flodl_tw.web.auth import PROXY_HEADERS, AuthRateLimiter, AuthRequest, detect_cross_site, parse_host_header
 from tests.in_memory import HYBRID, MANUAL, TOKEN, InMemoryTestCase, window
+from tests.support.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
 
 AUTO = StartMode.AUTO
-REMOTE = "10.0.0.50"
-LOOPBACK = "127.0.0.1"
-WRONG_TOKEN = "ff" * 16
 HOSTNAME = socket.gethostname()
 
 
@@ -37,13 +28,6 @@ def post(host: str | None = "localhost:29500", token: str | None = None, **heade
         lines.append(f"Host: {host}")
     lines += [f"{name.replace('_', '-')}: {value}" for name, value in headers.items()]
     return "\r\n".join([*lines, "", ""]).encode("latin-1")
-
-
-class ActionTestCase(InMemoryTestCase):
-    def send(self, harness: ClockedController, request: bytes, peer: str = LOOPBACK) -> tuple[int, dict[str, Any]]:
-        head, _, body = harness.http(request, peer).partition(b"\r\n\r\n")
-        self.assertEqual(self.flushLoggedErrors(), [])
-        return int(head.split()[1]), json.loads(body)
 
 
 class StartTestCase(ActionTestCase):

@@ -17,28 +17,14 @@ from flodl_tw.agent.gpu.devices import (
     select_devices,
 )
 from flodl_tw.core.errors import SettingError, TemporaryError
+from tests.support.gpus import CUDA, EIGHT, H100, MIG_A, MIG_B, UUIDS
 
-CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"
 ROCR = "ROCR_VISIBLE_DEVICES"
-H100 = "NVIDIA H100 (80GB, sm_90)"
 MI300 = "AMD Instinct MI300X (192GB, gfx942)"
-UUIDS = (
-    "GPU-8932f937-d72c-4106-c12f-20bd9faed9f6",
-    "GPU-89a10000-d72c-4106-c12f-20bd9faed9f6",
-    "GPU-0a000002-d72c-4106-c12f-20bd9faed9f6",
-    "GPU-0a000003-d72c-4106-c12f-20bd9faed9f6",
-    "GPU-0a000004-d72c-4106-c12f-20bd9faed9f6",
-    "GPU-0a000005-d72c-4106-c12f-20bd9faed9f6",
-    "GPU-0a000006-d72c-4106-c12f-20bd9faed9f6",
-    "GPU-0a000007-d72c-4106-c12f-20bd9faed9f6",
-)
-EIGHT = Inventory("NVIDIA", tuple(Gpu(index, uuid, H100, "sm90") for index, uuid in enumerate(UUIDS)))
 AMD = Inventory("AMD", tuple(Gpu(index, f"GPU-{index:016x}", MI300, "gfx942") for index in range(4)))
 NONE = Inventory(None, (), ("nvidia-smi printed 'No devices'",))
 NO_TOOLS = Inventory(None, (), ("no tools",), has_no_tool=True)
-MIG_A = "MIG-41b36413-b2d8-5c15-89cf-0f5d0d2a3c6e"
-MIG_B = "MIG-GPU-8932f937-d72c-4106-c12f-20bd9faed9f6/1/0"
 
 Row = tuple[int, str, str]
 

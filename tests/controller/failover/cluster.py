@@ -39,8 +39,8 @@ from flodl_tw.testing.memory import FakeEndpoint, FakeTransport
 from flodl_tw.util.io_thread import FileIoExecutor
 from flodl_tw.web.run_json import RunJson
 from tests.agent.links import ManualReactor
-from tests.agent.test_agent import Lines, NoProcess
 from tests.in_memory import TOKEN
+from tests.support.agent_doubles import Lines, NoProcess
 
 LEASE = 12
 GRACE = 6

@@ -8,7 +8,7 @@ from flodl_tw.core.run.events import DevicesDiffer
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
-from tests.config.test_cluster_file import ClusterFileTestCase
+from tests.support.cluster_files import ClusterFileTestCase
 
 ROSTER = """\
 controller: {host: head}

@@ -9,7 +9,7 @@ from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
 from flodl_tw.testing import ClockedController, make_hello
 from tests.in_memory import window
-from tests.web.test_resource import HttpResponse, build_request
+from tests.support.http_messages import HttpResponse, build_request
 
 
 def sample(count, **fields):

@@ -9,7 +9,7 @@ from flodl_tw.core.wire.extensions import CanRestart, Ready
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.run_json import RunJson
 from tests.in_memory import TOKEN, join_hosts, window
-from tests.web.test_run_json import RunJsonTestCase
+from tests.support.web_views import RunJsonTestCase
 
 
 class HostTests(RunJsonTestCase):

@@ -15,7 +15,7 @@ from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.status import state_json
 from flodl_tw.core.status.state_json import StateJson
 from flodl_tw.core.wire.messages import Hello
-from tests.core.wire.test_framing import VECTOR_DIR
+from tests.support.wire_vectors import VECTOR_DIR
 
 HEAD_KEYS = [
     "phase",

@@ -16,7 +16,7 @@ from flodl_tw.core.wire.challenge import (
 from flodl_tw.core.wire.framing import JOIN_MAGIC, Frame, FrameKind, FrameReader, encode_frame
 from flodl_tw.core.wire.join_client import JoinClient
 from flodl_tw.core.wire.messages import Accept, Hello, RankExited, Reject, decode_join, encode_join
-from tests.core.wire.test_framing import KEY, OTHER_KEY
+from tests.support.wire_vectors import KEY, OTHER_KEY
 
 HELLO = Hello("gpu-a", b"\0\1", ("GPU",) * 2, "cu128", bytes(32), model_sig=bytes(range(32)))
 CHALLENGE = bytes(range(16))

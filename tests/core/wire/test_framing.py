@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import json
 import struct
 import tracemalloc
 import unittest
 from collections.abc import Callable
 from itertools import pairwise
-from pathlib import Path
-from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -40,17 +37,7 @@ from flodl_tw.core.wire.framing import (
     encode_uint,
     frame_tag,
 )
-
-VECTOR_DIR = Path(__file__).parents[2] / "vectors"
-VECTORS: tuple[tuple[int, dict[str, Any]], ...] = tuple(
-    (version, vector)
-    for version in (2, 4)
-    for vector in json.loads((VECTOR_DIR / f"join-v{version}.json").read_text("utf-8"))["vectors"]
-)
-"""Frames recorded from flodl, with their protocol versions."""
-
-KEY = bytes.fromhex("00112233445566778899aabbccddeeff")
-OTHER_KEY = bytes.fromhex("ffeeddccbbaa99887766554433221100")
+from tests.support.wire_vectors import KEY, OTHER_KEY, VECTORS, header
 
 CHANNELS = (
     ("rendezvous", RENDEZVOUS_MAGIC, 0xF10D17E0),
@@ -59,10 +46,6 @@ CHANNELS = (
     ("join", JOIN_MAGIC, 0xF10D17E3),
     ("frame", FRAME_MAGIC, 0xF10D17C4),
 )
-
-
-def header(*, magic: bytes = FRAME_MAGIC, version: int = 4, kind: int = 7, length: int = 0) -> bytes:
-    return magic + struct.pack("<I8sII", version, bytes(8), kind, length)
 
 
 def read_all(reader: FrameReader) -> list[Frame]:

@@ -13,8 +13,7 @@ from flodl_tw.core.wire.framing import FRAME_MAGIC, JOIN_MAGIC, ZERO_KEY, FrameK
 from flodl_tw.core.wire.join_client import MAX_REPLY_BYTES, JoinClient, describe_foreign_server
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, JoinMessage, RankExited, Reject, WorldFormed, encode_join
 from flodl_tw.core.wire.rank_errors import RankError, encode_report
-from tests.core.wire.test_framing import KEY, OTHER_KEY, VECTORS, header
-from tests.core.wire.test_messages import described_join
+from tests.support.wire_vectors import KEY, OTHER_KEY, VECTORS, described_join, header
 
 JOIN_VECTORS = [(version, vector) for version, vector in VECTORS if vector["kind"] == FrameKind.JOIN]
 SALT = KEY.hex()

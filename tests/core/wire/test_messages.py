@@ -30,38 +30,10 @@ from flodl_tw.core.wire.messages import (
     join_payload,
     rendezvous_payload,
 )
-from tests.core.wire.test_framing import KEY, VECTORS
+from tests.support.wire_vectors import KEY, VECTORS, described_join
 
 Message = JoinMessage | RendezvousMessage
 SIG = bytes(range(32))
-
-
-def described_join(fields: dict[str, Any]) -> JoinMessage:
-    match fields["type"]:
-        case "Hello":
-            nccl = fields.get("nccl_version")
-            model = fields.get("model_sig")
-            return Hello(
-                host=fields["host"],
-                local_devices=bytes(fields["local_devices"]),
-                gpus=tuple(fields["gpus"]),
-                libtorch=fields["libtorch"],
-                dataset_sig=bytes.fromhex(fields["dataset_sig"]),
-                run_id=fields.get("run_id"),
-                nccl_version=None if nccl is None else tuple(nccl),
-                model_sig=None if model is None else bytes.fromhex(model),
-            )
-        case "Accept":
-            return Accept(tuple(fields["ranks"]), fields["salt_hex"], fields["formation_wait_secs"])
-        case "Reject":
-            return Reject(fields["reason"])
-        case "WorldFormed":
-            return WorldFormed(fields["envelope_hex"], fields["relay_spec_hex"])
-        case "RankExited":
-            return RankExited(fields["rank"], fields["code"])
-        case "Abort":
-            return Abort(fields["reason"])
-    raise AssertionError(fields["type"])
 
 
 def described_rendezvous(fields: dict[str, Any]) -> RendezvousMessage:

@@ -1,0 +1,33 @@
+"""Test doubles for an agent's output and processes."""
+
+from __future__ import annotations
+
+from flodl_tw.agent.workers.spawn import Guardian
+
+
+class Lines:
+    def __init__(self) -> None:
+        self.output: list[str] = []
+
+    def write(self, number: int, data: bytes) -> None:
+        assert number == 2
+        self.output.append(data.decode().removesuffix("\n").removeprefix("flodl-tw: gpu-a: "))
+
+    def close_descriptor(self, descriptor: int) -> None:
+        pass
+
+    def retry_failed(self) -> None:
+        pass
+
+
+class NoProcess(Guardian):
+    """A guardian that counts starts without spawning a process."""
+
+    starts = 0
+    orphans: list[int] = []
+
+    def find_orphans(self) -> list[int]:
+        return self.orphans
+
+    def start(self) -> None:
+        self.starts += 1
