@@ -73,6 +73,13 @@ class Scenarios:
         self.assert_statuses(0, 143, 0)
         self.assertEqual((len(a.ranks), len(c.ranks)), (3, 4))
 
+    def test_host_is_not_quarantined_if_too_few_nodes_would_remain(self):
+        a, _, _ = self.start(options={"rank-multiple": 2}, nnodes=(2, 2), spares=[2])
+        for _ in range(2):
+            faults.crash_rank(self, a)
+            self.run_for(5)
+        self.assert_statuses(0, 0, 0)
+
     def test_peer_of_a_preempted_host_fails_without_restarts(self):
         a, _ = self.start(options={"max-restarts": 0}, on_term="shares")
         a.stop_secs = 2

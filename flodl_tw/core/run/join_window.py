@@ -12,7 +12,7 @@ from flodl_tw.core.formatting import format_count, format_goal
 from flodl_tw.core.membership.constraints import MODEL_CONSTRAINT, Offer
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.membership.quarantine import Quarantine
-from flodl_tw.core.membership.selection import count_usable_ranks, select_hosts
+from flodl_tw.core.membership.selection import count_usable_ranks, find_surplus, select_hosts
 from flodl_tw.core.membership.window_policy import (
     Failed,
     Formed,
@@ -204,7 +204,11 @@ class JoinWindow:
 
     def count_with_spares(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> int:
         """Return the size of the world that ``members`` would form with the spares and ``extra`` hosts."""
-        return count_usable_ranks(self._select(members, max_ranks, *extra), self.rounds.rank_multiple)
+        chosen = self._select(members, max_ranks, *extra)
+        multiple, nodes = self.rounds.rank_multiple, self.torchrun.nodes
+        if nodes is not None and len(chosen) - len(find_surplus(chosen, multiple)) < nodes.min_nodes:
+            return 0
+        return count_usable_ranks(chosen, multiple)
 
     def promote_spares(self) -> None:
         """Move spares into the world, preferring those that fit its size limit."""
