@@ -66,8 +66,11 @@ def erase_secret_variable(name: str) -> None:
 
 
 def _overwrite(name: str) -> None:
-    # Imported lazily to keep startup fast.
-    import ctypes
+    try:
+        # Imported lazily to keep startup fast.
+        import ctypes
+    except ImportError:
+        raise SettingError(name, "", "a Python without ctypes cannot hide it", "use --token-file") from None
 
     getenv = ctypes.CDLL(None).getenv
     getenv.restype = ctypes.c_void_p

@@ -92,3 +92,9 @@ class EraseSecretTests(unittest.TestCase):
         os.unsetenv("FLODL_SECRET")
         erase_secret_variable("FLODL_SECRET")
         self.assertNotIn("FLODL_SECRET", os.environ)
+
+
+class MissingCtypesTests(unittest.TestCase):
+    def test_secret_that_cannot_be_hidden_is_refused(self):
+        with mock.patch.dict("sys.modules", ctypes=None), mock.patch.dict("os.environ", SECRET="value"):
+            self.assertRaisesRegex(SettingError, "ctypes.*--token-file", erase_secret_variable, "SECRET")
