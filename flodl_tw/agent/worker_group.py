@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from signal import SIGINT, SIGTERM
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -34,8 +34,7 @@ from flodl_tw.core.wire.extensions import (
     UNNEEDED,
     Advertised,
     CanRestart,
-    HangDeclared,
-    LocateRanks,
+    ControllerFrame,
     Present,
     RollCall,
     RoundEnded,
@@ -231,11 +230,11 @@ class WorkerGroup:
         can_end = self._can_restart and not self._state.is_stopping
         if isinstance(event, RoundEnded) and can_end and event.round == self._round:
             self._end_round(event)
-        elif isinstance(event, LocateRanks | HangDeclared):
-            self._progress.handle(event)
         elif isinstance(event, RollCall):
             # A scheduler may signal the ranks slightly before their agent.
             self._timers.append(after(self.clock, JOB_SIGNAL_SECS, self._answer_roll_call, event))
+        elif isinstance(event, ControllerFrame) and not isinstance(event, RoundEnded):
+            self._progress.handle(cast(Any, event))
         elif event == Abort(UNNEEDED) and not any(child.running for child in self._ranks):
             if self._state is GroupState.RUNNING:
                 self._enter(GroupState.CONFIRMED)

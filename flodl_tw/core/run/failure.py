@@ -51,6 +51,8 @@ class RunFailure:
     """The exception that the rank reported."""
     notes: tuple[str, ...] = ()
     """Context and hints, such as the reason why no restart followed."""
+    is_certain: bool = True
+    """Whether the evidence is strong enough to count toward the host's quarantine."""
 
     @property
     def headline(self) -> str:

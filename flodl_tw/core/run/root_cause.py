@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import re
 from signal import SIGABRT, SIGINT, SIGTERM
-from typing import Final
 
+from flodl_tw.core.error_patterns import DEVICE_ERROR, NETWORK_ERROR, PEER_ERROR
 from flodl_tw.core.run.failure import FailureKind, RunFailure
-
-_PEER_ERROR: Final = re.compile(
-    r"gloo.*(Connection (closed|reset|refused)|Broken pipe|(Read|Write) error|Timed out|timeout|Socket closed)"
-    r"|Connection closed by peer|Timed out waiting [0-9]+ms|Application timeout caused pair closure"
-    r"|ncclRemoteError|remote process exited|NCCL communicator was aborted|collective operation timeout"
-    r"|DistNetworkError|DistStoreError|monitoredBarrier|ProcessGroupNCCL.*(timeout|timed out)",
-    re.IGNORECASE,
-)
+from flodl_tw.core.wire.rank_errors import LAST_LINE_LABEL
 
 
 def is_consequence(failure: RunFailure) -> bool:
     """Return whether a rank only reported that a peer disconnected or that a collective timed out."""
     is_rank = failure.kind in (FailureKind.RANK_EXIT, FailureKind.RANK_ERROR)
-    return is_rank and _PEER_ERROR.search(failure.error or "") is not None
+    error = failure.error or ""
+    return is_rank and PEER_ERROR.search(error) is not None and DEVICE_ERROR.search(error) is None
+
+
+def is_unexplained_abort(failure: RunFailure) -> bool:
+    """Return whether a rank aborted without a recognized error, as NCCL's watchdog may make a waiting rank do."""
+    return failure.exit_code == -SIGABRT and (not failure.error or failure.error.startswith(LAST_LINE_LABEL))
 
 
 def is_stop_signal(failure: RunFailure) -> bool:
@@ -40,6 +38,8 @@ def choose_cause(first: RunFailure, other: RunFailure) -> RunFailure:
 
 def find_culprit(failure: RunFailure) -> str | None:
     """Return the host that caused the failure, for quarantine, or None if that is unclear."""
-    # NCCL's watchdog aborts the ranks that wait, and torchrun requests a restart on healthy hosts too.
-    is_unclear = failure.exit_code == -SIGABRT or failure.kind is FailureKind.TORCHRUN or is_consequence(failure)
-    return None if is_unclear or failure.kind in (FailureKind.PREEMPTED, FailureKind.LEASE_EXPIRED) else failure.host
+    # torchrun requests a restart on healthy hosts too.
+    if failure.kind in (FailureKind.TORCHRUN, FailureKind.PREEMPTED, FailureKind.LEASE_EXPIRED):
+        return None
+    is_unclear = is_consequence(failure) or is_unexplained_abort(failure) or NETWORK_ERROR.search(failure.error or "")
+    return None if is_unclear or not failure.is_certain else failure.host

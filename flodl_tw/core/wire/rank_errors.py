@@ -9,6 +9,7 @@ import re
 from dataclasses import asdict, dataclass
 from typing import Final
 
+from flodl_tw.core.error_patterns import NATIVE_ERRORS, NATIVE_LINE
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
 from flodl_tw.core.redaction import redact_secrets
@@ -19,6 +20,7 @@ MAX_FIELD_CHARS: Final = {"type": 120, "message": 580, "line": 300}
 """1,000 characters in total, which fit in a frame even at four bytes each."""
 NO_EXCEPTION: Final = "its last line"
 """The ``type`` of an error that is only the last line of stderr. Agents and JSON documents use this exact value."""
+LAST_LINE_LABEL: Final = "stderr's last line"
 CODE_INDENT: Final = "    "
 _FRAME = re.compile(r'\s*File "(?P<file>[^"\n]*)", line (?P<number>[0-9]+), in (?P<name>.*)')
 _TRACEBACK = "Traceback (most recent call last)"
@@ -38,7 +40,7 @@ class RankError:
 
     @property
     def text(self) -> str:
-        label = "stderr's last line" if self.type == NO_EXCEPTION else self.type
+        label = LAST_LINE_LABEL if self.type == NO_EXCEPTION else self.type
         summary = f"{label}: {self.message}" if self.message else label
         return f"{summary}, at {self.line}" if self.line else summary
 
@@ -86,6 +88,15 @@ def format_innermost_frame(stack: str) -> str:
     return ""
 
 
+def _find_native_error(lines: list[str]) -> RankError | None:
+    """Return the error for which torch's C++ code ended the process. Stack frames and notices follow it."""
+    text = "\n".join(filter(NATIVE_LINE.match, lines))
+    for kind, pattern in NATIVE_ERRORS:
+        if found := pattern.search(text):
+            return _create_error(kind, found[1], "")
+    return None
+
+
 def parse_stderr_tail(stderr: bytes) -> RankError | None:
     """Return the last Python exception or a Rust panic from stderr, falling back to the last line."""
     text = _ANSI_ESCAPE.sub("", stderr.decode("utf-8", "replace"))
@@ -96,6 +107,9 @@ def parse_stderr_tail(stderr: bytes) -> RankError | None:
     stack = lines[starts[-1] + 1 :] if starts else []
     raised = next((line for line in stack if not line.startswith(" ")), None)
     match = None if raised is None else _EXCEPTION.fullmatch(raised)
+    native = _find_native_error(stack or lines)
+    if native is not None and (match is None or native.message not in match[0]):
+        return native
     if match is None:
         if panic := _PANIC.search(text):
             # Rust prints a note or a backtrace after the message.
