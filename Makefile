@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest --dist loadscope
 TRACED := $(addprefix tests/,core channels controller coordinator logs simulation)
 STATE_MACHINES := $(shell find $(TRACED) -name 'test_*machine.py')
 
-.PHONY: unit test test-unit test-loopback test-torch fuzz simulation chaos nccl diagnosis diagnosis-ci demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
+.PHONY: unit test test-unit test-loopback test-torch test-fresh fuzz simulation chaos nccl diagnosis diagnosis-ci demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
 
 # Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
@@ -36,6 +36,10 @@ test-loopback: $(VENV)/ready
 
 test-torch: $(VENV)/ready
 	$(PYTEST) tests/torch
+
+# Forked test processes skip interpreter teardown and have extra modules loaded, which can hide a missing import.
+test-fresh: $(VENV)/ready
+	FRESH_PROCESSES=1 $(PYTEST) $(wildcard $(foreach name,launch hangs failover,tests/loopback/test_$(name)*.py tests/torch/test_$(name).py))
 
 # Flood and property tests with 100 times the input and a random seed. Takes over an hour; HOSTILE=10 is faster.
 fuzz: $(VENV)/ready
