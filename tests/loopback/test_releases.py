@@ -158,6 +158,35 @@ class MixedReleaseTests(ReleaseTestCase):
     def test_current_clients_restart_with_the_f0aff18_controller(self) -> None:
         self.check_restart_and_spare("f0aff18", CURRENT)
 
+    def check_failover_with_a_spare(self, server: str, client: str) -> None:
+        options = f"{PAIR} --max-restarts 1 --spare-ranks 1 --resume-timeout 10m --state-dir state --after-run exit"
+        controller = self.start_controller(server, options)
+        staying, leaving = (self.join(client, host, RANK, "--master-addr=rank0") for host in ("node-a", "node-b"))
+        for agent in (staying, leaving):
+            agent.wait_for("/2/0")
+        # An f0aff18 controller does not record spares, so they must join again.
+        spare = self.join(client, "node-spare", RANK, "--master-addr=rank0")
+        controller.wait_for("node-spare")
+        if server == CURRENT:
+            (record,) = self.directory.glob("state/*/record.jsonl")
+            until(lambda: "node-spare" in record.read_text(), "the spare in the run record")
+        controller.close()
+        controller = self.start_controller(server, options)
+        for agent in (staying, leaving):
+            agent.wait_for("has resumed")
+        controller.wait_for("node-spare")
+        leaving.child.send_signal(signal.SIGTERM)
+        self.assert_exits(leaving, 143)
+        rounds = [re.findall(r"\d/2/(\d)", self.assert_exits(agent)) for agent in (staying, spare)]
+        self.assertEqual(rounds, [["0", "1"], ["1"]])
+        self.assert_exits(controller)
+
+    def test_f0aff18_agents_survive_a_restart_of_the_current_controller(self) -> None:
+        self.check_failover_with_a_spare(CURRENT, "f0aff18")
+
+    def test_current_agents_survive_a_restart_of_the_f0aff18_controller(self) -> None:
+        self.check_failover_with_a_spare("f0aff18", CURRENT)
+
     def check_manual_start(self, server: str, client: str) -> None:
         controller = self.start_controller(server, "--start manual")
         agent = self.join(client, "node-a", 'echo "$RANK/$WORLD_SIZE"')

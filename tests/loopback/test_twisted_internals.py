@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from unittest import TestCase, mock
 
 from twisted.internet import process, tcp
-from twisted.internet.protocol import Protocol, ServerFactory
+from twisted.internet.protocol import ProcessProtocol, Protocol, ServerFactory
 from twisted.internet.testing import MemoryReactorClock
 from twisted.python.failure import Failure
 
@@ -48,3 +48,56 @@ class TwistedInternalsTests(TestCase):
             waitpid.reset_mock()
             _reap_orphans()
         waitpid.assert_called_once_with(orphan, 0)
+
+
+class UnforkedProcess(process.Process):
+    """Overrides ``_fork`` as a warm restart does, and keeps the child's descriptors in this process."""
+
+    def _fork(self, *args, **kwargs):
+        self.child_fds = {number: os.dup(descriptor) for number, descriptor in kwargs["fdmap"].items()}
+        self.pid = 1 << 24
+
+
+class ProcessInternalsTests(TestCase):
+    def setUp(self):
+        self.reactor, self.protocol = MemoryReactorClock(), mock.Mock(ProcessProtocol)
+        self.stdin = os.open(os.devnull, os.O_RDONLY)
+        self.addCleanup(os.close, self.stdin)
+        self.register = self.enterContext(mock.patch.object(process, "registerReapProcessHandler"))
+        self.enterContext(mock.patch.object(os, "fork", side_effect=AssertionError("Process._fork was bypassed")))
+        self.enterContext(mock.patch.object(os, "waitpid", return_value=(0, 0)))
+        fds = {0: self.stdin, 1: "r", 3: "w"}
+        self.process = UnforkedProcess(self.reactor, None, (), None, None, self.protocol, childFDs=fds)
+
+    def tearDown(self):
+        for descriptor in (*self.process.child_fds.values(), *(pipe.fileno() for pipe in self.process.pipes.values())):
+            os.close(descriptor)
+
+    def test_pid_set_by_fork_is_registered_for_reaping(self):
+        self.register.assert_called_once_with(1 << 24, self.process)
+
+    def test_fdmap_has_the_descriptors_of_the_child_in_order(self):
+        self.assertEqual(list(self.process.child_fds), [0, 1, 3])
+        self.assertTrue(os.path.sameopenfile(self.process.child_fds[0], self.stdin))
+        self.assertTrue(os.path.sameopenfile(self.process.child_fds[3], self.process.pipes[3].fileno()))
+
+    def test_pipes_can_be_read_without_the_reactor_and_do_not_block(self):
+        self.assertEqual(set(self.process.pipes), {1, 3})
+        os.write(self.process.child_fds[1], b"output")
+        self.assertEqual([self.process.pipes[1].doRead() for _ in range(2)], [None, None])
+        self.protocol.childDataReceived.assert_called_once_with(1, b"output")
+
+    def test_added_process_reader_is_read_paused_and_closed_like_a_pipe(self):
+        descriptor, writer = os.pipe()
+        reader = self.process.pipes[2] = process.ProcessReader(self.reactor, self.process, 2, descriptor)
+        os.write(writer, b"output")
+        os.close(writer)
+        self.assertIn(reader, self.reactor.getReaders())
+        reader.doRead()
+        self.protocol.childDataReceived.assert_called_once_with(2, b"output")
+        self.process.pauseProducing()
+        self.assertNotIn(reader, self.reactor.getReaders())
+        reader.connectionLost(Failure(reader.doRead()))
+        self.protocol.childConnectionLost.assert_called_once_with(2)
+        self.assertNotIn(2, self.process.pipes)
+        self.assertRaises(OSError, os.fstat, descriptor)
