@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
+
+from twisted.internet.defer import Deferred, succeed
 
 from flodl_tw.agent.gpu.devices import DeviceSelection
+from flodl_tw.agent.gpu.status import find_recovery_action
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.spawn import Guardian
@@ -30,7 +34,7 @@ class UnhealthyError(Exception):
 
 @dataclass(eq=False)
 class HealthChecker:
-    """Detects the GPUs again and runs ``--health-check``. The checks raise UnhealthyError."""
+    """Detects the GPUs again, checks their state and runs ``--health-check``. The checks raise UnhealthyError."""
 
     reactor: IReactor
     settings: AgentSettings
@@ -50,15 +54,26 @@ class HealthChecker:
         for note in current.notes:
             if note not in previous.notes:
                 self.log(note, "info")
+        if problem := await self._query_recovery(current):
+            raise UnhealthyError(problem)
         await self._run_command()
         return current
 
     async def check_between_rounds(self, offered: DeviceSelection) -> None:
         """Check the host, which must still have the devices that it joined with."""
+        recovery = self._query_recovery(offered)
         current = await self._detect_devices(offered)
         if current.devices != offered.devices:
             raise UnhealthyError(_describe_change(offered, current))
+        if problem := await recovery:
+            raise UnhealthyError(problem)
         await self._run_command()
+
+    def _query_recovery(self, selection: DeviceSelection) -> Deferred[str | None]:
+        if self.settings.detect_devices is None or not any(device.label for device in selection.devices):
+            return succeed(None)
+        query = partial(find_recovery_action, selection.devices, self.environ)
+        return defer_to_daemon_thread(self.reactor, "gpus", query).addErrback(lambda failure: None)
 
     async def _detect_devices(self, previous: DeviceSelection) -> DeviceSelection:
         detect = self.settings.detect_devices

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
+from flodl_tw.agent.error_reporter import ErrorReporter
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.group_state import TRANSITIONS, GroupState
 from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
@@ -27,7 +28,6 @@ from flodl_tw.agent.workers.oom import OomKills
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
-from flodl_tw.agent.workers.tracebacks import TracebackWatcher
 from flodl_tw.core.formatting import format_count, format_exit_code
 from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.core.wire.extensions import (
@@ -54,6 +54,8 @@ DECISION_TIMEOUT_SECS: Final = 60.0
 """Timeout for the controller to choose between abort and restart, counted from the last rank's exit."""
 EARLY_EXIT_SECS: Final = 5.0
 """Warn if other local ranks are still running this long after one exits with 0."""
+MIN_EXIT_SECS: Final = 10.0
+"""Time for a rank to exit after an uncaught exception, if ``--stop-grace`` is shorter."""
 RESULT_NOTICE_SECS: Final = 2.0
 AWAITING_RESULT: Final = "all ranks on this host have exited; waiting for the result of the run"
 
@@ -81,9 +83,9 @@ class WorkerGroup:
         self._errors = ErrorFiles()
         self._ranks: dict[Child, int] = {}
         """Maps each child to its local rank."""
-        self._reported_early: set[Child] = set()
-        """Ranks whose exception was reported before they exited."""
-        self._watchers: list[TracebackWatcher] = []
+        self._reporter = ErrorReporter(self.clock, self._errors, self.environ, self._send_error, self._await_exit)
+        self._stuck: set[Child] = set()
+        """Ranks that were killed because they did not exit after an uncaught exception."""
         self._relay: Child | None = None
         self._timers: list[PendingCall] = []
         self._state = GroupState.RUNNING
@@ -100,7 +102,8 @@ class WorkerGroup:
         self._input_modes = InputModes()
         self._stop_error: RankError | None = None
         """The error to report for ranks that were stopped because the agent received a signal."""
-        self.children = self.create_children(exited=self._on_exit, all_gone=self._on_all_exited)
+        all_gone = partial(self._reporter.call_in_order, self._on_all_exited)
+        self.children = self.create_children(exited=self._on_exit, all_gone=all_gone)
         self.monitor = RankMonitor(self.clock, self.children, self.environ)
         self._progress = ProgressReporter(self.clock, self.link, self.monitor, self.children, self._round, self.log)
         self._responder = Responder(self.link, self._round, self.assignment.world_size, self.monitor)
@@ -135,20 +138,20 @@ class WorkerGroup:
     def _start_rank(self, index: int, base: Mapping[str, str], warm: WarmStarter | None) -> None:
         settings, assignment, rank = self.settings, self.assignment, self.assignment.ranks[index]
         argv, environ = build_rank_command(settings, self.devices, assignment, base, index, self._errors.path(rank))
-        environ |= self.monitor.get_variables(rank, environ)
+        probe_variables = self.monitor.get_variables(rank, environ)
+        environ |= probe_variables
         setup = settings.rank_setups[index] if settings.rank_setups else None
         streams = [] if setup is None else setup.find_terminal_streams()
         spawn = None if warm is None else partial(warm.spawn, index)
         prefix, files = f"[{assignment.host}:r{rank}] ", self.logs.files(rank, self._round)
         child = self.children.start(prefix, argv, environ, files, self._share_stdin(rank), spawn, streams)
         self._ranks[child] = index
+        self._reporter.add(child, rank, environ, has_probe=bool(probe_variables))
         if setup is not None:
             child.set_prefixes(setup.format_prefixes(rank))
             setup.bind(child.session)
         self._responder.children[rank] = child
         self.monitor.add(rank, child)
-        self._watchers.append(TracebackWatcher(self.clock, partial(self._report_exception, child)))
-        child.on_stderr = self._watchers[-1].feed
 
     def _enter(self, state: GroupState) -> None:
         if state not in TRANSITIONS[self._state]:
@@ -168,6 +171,7 @@ class WorkerGroup:
         ``signalled`` is the signal the agent received, if any. SIGINT is forwarded unchanged, others as SIGTERM. A
         second signal escalates from SIGINT to SIGTERM, or from SIGTERM to SIGKILL.
         """
+        self._reporter.release()
         self._stop_signal_count += signalled is not None
         if signalled is not None and self._can_restart and self.link.has_feature(Feature.DEPARTURE):
             self.link.send_departing(f"its agent received {signal_name(signalled)}")
@@ -202,6 +206,7 @@ class WorkerGroup:
             self.children.kill()
 
     def _request_stop(self, reason: str) -> None:
+        self._reporter.stop()
         self._progress.stop()
         if count := self.children.running_count:
             processes = f"{count} process{'' if count == 1 else 'es'}"
@@ -221,8 +226,7 @@ class WorkerGroup:
 
     def _on_event(self, event: LinkEvent) -> None:
         if isinstance(event, Abort | RoundEnded):
-            for watcher in self._watchers:
-                watcher.flush()
+            self._reporter.flush(event.reason)
         if isinstance(event, Abort):
             self._responder.handle_abort()
         if self._state in (GroupState.STOPPING, GroupState.CONFIRMED):
@@ -231,8 +235,9 @@ class WorkerGroup:
         if isinstance(event, RoundEnded) and can_end and event.round == self._round:
             self._end_round(event)
         elif isinstance(event, RollCall):
+            reply = partial(self._answer_roll_call, event)
             # A scheduler may signal the ranks slightly before their agent.
-            self._timers.append(after(self.clock, JOB_SIGNAL_SECS, self._answer_roll_call, event))
+            self._timers.append(after(self.clock, JOB_SIGNAL_SECS, self._reporter.call_in_order, reply))
         elif isinstance(event, ControllerFrame) and not isinstance(event, RoundEnded):
             self._progress.handle(cast(Any, event))
         elif event == Abort(UNNEEDED) and not any(child.running for child in self._ranks):
@@ -264,15 +269,20 @@ class WorkerGroup:
         left = "" if ended.restarts_left is None else f" ({format_count(ended.restarts_left, 'restart')} left)"
         self._begin_stop(GroupState.RESTARTING, f"round {ended.round} has ended{left}: {ended.reason}")
 
-    def _report_exception(self, child: Child) -> None:
-        """Report the exception of a rank that is still exiting, so that its peers are not blamed."""
-        if not child.running or self._state.is_stopping or not self._can_report_errors:
-            return
-        index = self._ranks[child]
-        error = self._errors.read(self.assignment.ranks[index]) or parse_stderr_tail(child.stderr_tail)
-        if error is not None and error.line:
-            self._reported_early.add(child)
-            self.link.report_error(self.link.talk.ranks[index], error)
+    def _send_error(self, child: Child, error: RankError) -> None:
+        if self._can_report_errors:
+            self.link.report_error(self.link.talk.ranks[self._ranks[child]], error)
+
+    def _await_exit(self, child: Child) -> None:
+        secs = max(self.settings.stop_grace, MIN_EXIT_SECS)
+        self._timers.append(after(self.clock, secs, self._kill_stuck, child, secs))
+
+    def _kill_stuck(self, child: Child, secs: float) -> None:
+        if child.running and not self._state.is_stopping:
+            rank = self.assignment.ranks[self._ranks[child]]
+            self.log(f"killing rank {rank}: a thread or exit handler has kept it alive {secs:g} s after its exception")
+            self._stuck.add(child)
+            self.monitor.kill(rank)
 
     def _on_exit(self, child: Child, code: int) -> None:
         if child is self._relay:
@@ -283,17 +293,27 @@ class WorkerGroup:
         if index is None or self._state is GroupState.RESTARTING:
             return
         rank = self.assignment.ranks[index]
-        error = self._errors.read(rank) if code else None
-        if error is not None:
-            self.log(f"rank {rank} raised an exception: {error.text}")
-        elif self._state.is_stopping or not code:
-            error = self._stop_error
-        else:
-            error, phrase = explain_exit(code, child.stderr_tail, self._oom_kills.describe)
-            if phrase:
-                self.log(f"rank {rank} {phrase}")
-        if error is not None and self._can_report_errors and child not in self._reported_early:
-            self.link.report_error(self.link.talk.ranks[index], error)
+        if child in self._stuck:
+            code = 1  # As Python would have exited.
+        if error := self._find_error(child, rank, code):
+            self._reporter.report(child, error)
+        self._reporter.call_in_order(partial(self._report_exit, index, code))
+
+    def _find_error(self, child: Child, rank: int, code: int) -> RankError | None:
+        recorded = self._errors.read(rank) if code else None
+        if recorded is not None:
+            self.log(f"rank {rank} raised an exception: {recorded.text}")
+        if self._state.is_stopping or not code:
+            return recorded or self._stop_error
+        if error := self._errors.read_traceback(rank) or recorded:
+            return error
+        error, phrase = explain_exit(code, child.stderr_tail, self._oom_kills.describe)
+        if phrase:
+            self.log(f"rank {rank} {phrase}")
+        return error
+
+    def _report_exit(self, index: int, code: int) -> None:
+        rank = self.assignment.ranks[index]
         if code or not self._state.is_stopping:
             # A rank that exits with 0 on request has not finished its work. Leaving it unreported makes the controller
             # count it as a failure, so other hosts do not wait for it.
@@ -350,6 +370,7 @@ class WorkerGroup:
         self._enter(GroupState.DONE)
         for timer in self._timers:
             timer.cancel()
+        self._reporter.stop()
         self._progress.stop()
         self.monitor.close()
         self._errors.close()

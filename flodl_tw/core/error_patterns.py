@@ -44,3 +44,15 @@ NATIVE_ERRORS: Final = tuple(
     )
 )
 """The type and the message of the errors in such lines, most specific first."""
+
+OUT_OF_MEMORY: Final = re.compile(r"CUDA (?:error: )?out of memory(?:.*?\bGPU (?P<gpu>[0-9]{1,3})\b)?")
+INVALID_DEVICE: Final = _any_of(r"invalid device ordinal", r"Duplicate GPU detected")
+CHECKPOINT_ERROR: Final = "CheckpointException"
+"""torch.distributed.checkpoint raises this on every rank if one of them fails."""
+CHECKPOINT_RANKS: Final = re.compile(rf"{CHECKPOINT_ERROR} on ranks? ([0-9]{{1,9}})(?:-([0-9]{{1,9}}))?")
+"""The type that an agent reports for it, if the failed ranks are known and consecutive."""
+LIBRARY_FILE: Final = _any_of(
+    r"/(site|dist)-packages/", r"/lib(64)?/python3[.0-9t]*/", r"^<(?!string>)", r"/torchinductor_", r"/bin/[^/.]+$"
+)
+"""A source file that was installed or generated, and so is not the user's."""
+PROGRESS_BAR: Final = _any_of(r"[0-9]%\|", r"[0-9?] ?(it/s|s/it)[\],]", r"\[[0-9:]{5,9}<[0-9:?]", "━━━")

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from signal import SIGINT, SIGKILL, SIGTERM
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
+from twisted.internet.defer import Deferred
+
+from flodl_tw.agent import error_reporter
 from flodl_tw.agent.gpu.devices import select_cpu_devices
+from flodl_tw.agent.gpu.status import GpuUsage
 from flodl_tw.agent.link import LinkEnded
 from flodl_tw.agent.outcome import Outcome, aborted, rank_failed, stopped
 from flodl_tw.agent.settings import AgentSettings
@@ -18,6 +24,9 @@ from flodl_tw.core.wire.extensions import CanRestart, RoundEnded
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.rank_errors import RankError
 from tests.agent.links import AgentTestCase
+
+STACK = 'Traceback (most recent call last):\n  File "a.py", line 1, in f\nRuntimeError: '
+LOST_PEER = Abort("rank 0 exited (Connection closed by peer)")
 
 
 class FakeChildren:
@@ -286,3 +295,64 @@ class TestRelay(HostTestCase):
         self.children.end(0, -SIGTERM)
         self.exit_ranks(-SIGTERM)
         self.assertEqual(self.outcome(), ENDED)
+
+
+class ErrorReporterTests(HostTestCase):
+    def print_error(self, message, *, is_fatal=False):
+        child = self.children.started[1]
+        if is_fatal:
+            Path(child.environ["TORCHELASTIC_ERROR_FILE"] + ".traceback").write_text(f"\n{STACK}{message}")
+        child.session, child.stderr_tail = 7, f"{STACK}{message}\n".encode()
+        child.on_stderr(child.stderr_tail)
+        self.reactor.advance(1)
+
+    def test_rank_that_outlives_its_exception_is_killed(self):
+        kill = self.host.monitor.kill = mock.Mock()
+        self.print_error("bad", is_fatal=True)
+        self.reactor.advance(29)
+        kill.assert_not_called()
+        self.reactor.advance(1)
+        kill.assert_called_once_with(1)
+        self.children.end(1, -9)
+        (_, error), exited = self.link.reports
+        self.assertEqual((error.message, exited), ("bad", (5, 1)))
+
+    def test_logged_exception_is_reported_once_a_peer_is_lost(self):
+        self.print_error("bad")
+        self.assertEqual(self.link.reports, [])
+        self.link.deliver(LOST_PEER)
+        self.assertEqual(self.link.reports[0][1].type, "logged RuntimeError")
+
+    def test_routine_exception_is_not_reported(self):
+        self.print_error("bad")
+        self.reactor.advance(60)
+        self.print_error("bad")
+        self.link.deliver(LOST_PEER)
+        self.assertEqual(self.link.reports, [])
+
+    def test_exception_caused_by_the_stop_is_not_reported(self):
+        self.link.deliver(LOST_PEER)
+        self.print_error("terminated", is_fatal=True)
+        self.children.end(1, 1)
+        self.assertEqual(self.link.reports, [(5, 1)])
+
+    def run_out_of_memory(self):
+        query = Deferred()
+        self.patch(error_reporter, "defer_to_daemon_thread", lambda *args: query)
+        self.print_error("CUDA out of memory.")
+        self.children.end(1, 1)
+        self.children.end(0, 1)
+        self.assertEqual(self.link.reports, [])
+        return query
+
+    def test_exits_follow_the_gpu_hint(self):
+        self.run_out_of_memory().callback(GpuUsage([("2", "a"), ("3", "b")], [("99", "b", "500", "python")]))
+        self.assertIn("GPU 3 is in use by PID 99", self.link.reports[0][1].message)
+        self.assertEqual(self.link.reports[1:], [(5, 1), (4, 1)])
+        self.assertEqual(self.successResultOf(self.host.done).status, 1)
+
+    def test_abort_does_not_wait_for_the_gpu_hint(self):
+        self.run_out_of_memory()
+        self.link.deliver(LOST_PEER)
+        self.assertEqual(self.link.reports[1:], [(5, 1), (4, 1)])
+        self.assertEqual(self.successResultOf(self.host.done).status, 1)

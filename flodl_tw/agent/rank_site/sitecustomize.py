@@ -52,6 +52,10 @@ def main() -> None:
             __import__("flodl_probe").Probe(*address.split())
         except Exception:  # noqa: S110  The rank runs unmonitored.
             pass
+        try:  # noqa: SIM105
+            __import__("flodl_errors").install(os.environ["TORCHELASTIC_ERROR_FILE"])
+        except Exception:  # noqa: S110  The agent falls back to stderr.
+            pass
     sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != DIRECTORY]
     # Run the sitecustomize that this one hides. If there is none, site ignores the ImportError.
     del sys.modules["sitecustomize"]

@@ -1,7 +1,7 @@
 """Explains the exit of a rank that failed without recording an exception."""
 
 from collections.abc import Callable
-from signal import SIGBUS, SIGKILL
+from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV
 from typing import Final
 
 from flodl_tw.core.wire.rank_errors import RankError, parse_stderr_tail
@@ -19,4 +19,5 @@ def explain_exit(code: int, stderr: bytes, describe_kill: Callable[[], str]) -> 
     if code == -SIGKILL:
         error = RankError("killed externally", describe_kill(), "")
         return error, f"was {error.text}"
-    return parse_stderr_tail(stderr), ""
+    has_crashed = any(code in (-number, 128 + number) for number in (SIGSEGV, SIGABRT, SIGFPE, SIGILL))
+    return parse_stderr_tail(stderr, has_crashed=has_crashed), ""

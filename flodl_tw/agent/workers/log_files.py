@@ -12,8 +12,9 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from pathlib import Path
 
+from flodl_tw.agent.rank_site.flodl_errors import SUFFIX
 from flodl_tw.agent.workers.guardian import ERROR_DIR_PREFIX
-from flodl_tw.core.wire.rank_errors import MAX_ERROR_FILE, RankError, read_error_file
+from flodl_tw.core.wire.rank_errors import MAX_ERROR_FILE, RankError, read_error_file, read_traceback_file
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 
 
@@ -92,7 +93,7 @@ class LogFiles:
 
 
 class ErrorFiles:
-    """A private directory for one round, in which torch's ``@record`` writes each rank's fatal exception."""
+    """A private directory for one round, in which ``flodl_errors`` and torch's ``@record`` write exceptions."""
 
     def __init__(self) -> None:
         self._directory: Path | None = None
@@ -114,16 +115,23 @@ class ErrorFiles:
         return None if self._directory is None else str(self._directory / f"rank.{rank:03d}.json")
 
     def read(self, rank: int) -> RankError | None:
-        """Return the rank's recorded exception, or None if it is missing or unreadable."""
+        """Return the exception that ``@record`` wrote, or None if it is missing or unreadable."""
+        return self._read(rank, "", read_error_file)
+
+    def read_traceback(self, rank: int) -> RankError | None:
+        """Return the exception that ended the rank's main thread, if it was recorded."""
+        return self._read(rank, SUFFIX, read_traceback_file)
+
+    def _read(self, rank: int, suffix: str, parse: Callable[[bytes], RankError | None]) -> RankError | None:
         path = self.path(rank)
         if path is None:
             return None
         try:
-            with open(_open_regular(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+            with open(_open_regular(path + suffix, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
                 data = file.read(MAX_ERROR_FILE + 1)
         except OSError:
             return None
-        return read_error_file(data) if len(data) <= MAX_ERROR_FILE else None
+        return parse(data) if len(data) <= MAX_ERROR_FILE else None
 
     def close(self) -> None:
         if self._directory is not None:

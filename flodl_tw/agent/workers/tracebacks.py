@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from typing import Final
@@ -10,6 +11,10 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 SETTLE_SECS: Final = 0.02
 """Time for the rest of the traceback to arrive."""
+RECENT_SECS: Final = 10.0
+"""How long a logged exception can explain a failure."""
+QUIET_SECS: Final = 600.0
+"""A rank that survived another exception within this time logs them routinely."""
 # torch.distributed's sys.excepthook adds the prefix, so an exception that is only logged does not match.
 UNCAUGHT: Final = re.compile(rb"\[rank[0-9]+\]: Traceback \(most recent call last\)")
 _WRAP: Final = re.compile(rb"\n(?!\[rank[0-9]+\]:)(?=[^\r\n]*\n)")
@@ -21,15 +26,29 @@ def unwrap_traceback(data: bytes) -> bytes:
 
 
 class TracebackWatcher:
-    """Calls ``raised`` once, shortly after a rank's stderr shows an uncaught exception."""
+    """Calls ``raised`` shortly after a rank's stderr shows a traceback."""
 
     def __init__(self, clock: IReactorTime, raised: Callable[[], None]) -> None:
         self._clock = clock
         self._raised = raised
         self._timer: IDelayedCall | None = None
+        self._first_at = self._last_at = -math.inf
+        self.is_uncaught = False
+
+    @property
+    def has_new_traceback(self) -> bool:
+        """Whether the rank has only just started to print tracebacks."""
+        return self._clock.seconds() - self._first_at < RECENT_SECS
 
     def feed(self, data: bytes) -> None:
-        if self._timer is None and UNCAUGHT.search(data):
+        if b"Traceback (most recent call last)" not in data:
+            return
+        now = self._clock.seconds()
+        if now - self._last_at > QUIET_SECS:
+            self._first_at = now
+        self._last_at = now
+        self.is_uncaught |= UNCAUGHT.search(data) is not None
+        if self._timer is None or not self._timer.active():
             self._timer = self._clock.callLater(SETTLE_SECS, self._raised)
 
     def flush(self) -> None:

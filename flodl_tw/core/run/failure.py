@@ -59,6 +59,10 @@ class RunFailure:
         """One line without the exception or the notes."""
         return " ".join(self._format_cause().splitlines())
 
+    @property
+    def is_from_rank(self) -> bool:
+        return self.kind in (FailureKind.RANK_EXIT, FailureKind.RANK_ERROR)
+
     def with_notes(self, *notes: str) -> RunFailure:
         return replace(self, notes=(*self.notes, *notes))
 
@@ -66,6 +70,8 @@ class RunFailure:
         return "; ".join((self._format_cause() + (f" ({self.error})" if self.error else ""), *self.notes))
 
     def _format_cause(self) -> str:
+        if self.is_from_rank and self.detail:
+            return self.detail
         template, status = _TEMPLATES.get(self.kind, "{detail}"), format_exit_code(self.exit_code or 0)
         return template.format(host=self.host, rank=self.rank, detail=self.detail, status=status)
 

@@ -11,7 +11,7 @@ from flodl_tw.core.run import events
 from flodl_tw.core.run.coordinator import MISSING_HINT, needs_coordinator
 from flodl_tw.core.run.failure import FailureKind, RunFailure
 from flodl_tw.core.run.restart_policy import RestartPolicy
-from flodl_tw.core.run.root_cause import is_consequence
+from flodl_tw.core.run.root_cause import find_culprit, is_provisional
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.state import RunState
 
@@ -43,7 +43,7 @@ class FailureRecorder:
         """Record a failure. Return the cause with which the run must fail now, if any."""
         state, policy, number = self.state, self.policy, round_.world.round
         before, cause = round_.first_failure, round_.record_failure(failure)
-        if state.failure is not None and is_consequence(state.failure) and cause is not before:
+        if state.failure is not None and is_provisional(state.failure) and cause is not before:
             # The evidence was in flight when the run failed.
             state.failure = policy.add_restart_history(cause)
             self.publish(events.CauseRevised(number, str(cause)))
@@ -53,7 +53,26 @@ class FailureRecorder:
             can_wait = policy.continues_on_failure or policy.may_be_preemption(round_, cause)
             return None if can_wait else policy.check_budget(cause)
         elif cause is not before:
-            state.revise_last_round(cause)
-            for event in (events.CauseRevised(number, str(cause)), *policy.apply_quarantine(round_)):
-                self.publish(event)
+            self._revise_last_round(round_, before, cause)
         return None
+
+    def update_attribution(self, round_: Round) -> None:
+        """Revise the round's failure if other ranks have since reported the same error."""
+        state, before = self.state, round_.first_failure
+        if before is None or (cause := round_.attribution.apply(before)) is before:
+            return
+        round_.first_failure = cause
+        if state.failure is not None:
+            state.failure = round_.attribution.apply(state.failure)
+            if cause.headline != before.headline:
+                self.publish(events.CauseRevised(round_.world.round, str(cause)))
+        elif round_.world.round != state.round_number:
+            self._revise_last_round(round_, before, cause)
+
+    def _revise_last_round(self, round_: Round, before: RunFailure | None, cause: RunFailure) -> None:
+        self.state.revise_last_round(cause)
+        self.publish(events.CauseRevised(round_.world.round, str(cause)))
+        blamed = find_culprit(before) if before else None
+        if blamed != find_culprit(cause):
+            for event in (*self.policy.retract_blame(round_, blamed), *self.policy.apply_quarantine(round_)):
+                self.publish(event)

@@ -17,7 +17,7 @@ from flodl_tw.core.run import events
 from flodl_tw.core.run.coordinator import CoordinatorState
 from flodl_tw.core.run.failure import FailureKind, RunFailure, format_earlier_cause
 from flodl_tw.core.run.join_window import JoinWindow
-from flodl_tw.core.run.root_cause import find_culprit, is_consequence, is_stop_signal
+from flodl_tw.core.run.root_cause import find_culprit, is_consequence, is_provisional, is_stop_signal
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.run.state import RestartCause, RunState
@@ -25,6 +25,7 @@ from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.core.wire.extensions import STOP_GRACE
 from flodl_tw.core.wire.join_policy import REPLACEMENT_RETRY_SECS
+from flodl_tw.core.wire.rank_errors import CRASH
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
 MAX_LISTED_HOSTS: Final = 8
@@ -111,7 +112,9 @@ class RestartPolicy:
         """
         # Python exits with 1 after an uncaught exception.
         code = {FailureKind.RANK_EXIT: failure.exit_code, FailureKind.RANK_ERROR: 1}.get(failure.kind)
-        if code not in self.settings.fatal_exit_codes or round_.is_preempted or is_consequence(failure):
+        if failure.kind is FailureKind.RANK_ERROR and (failure.error or "").startswith(f"{CRASH}:"):
+            return None
+        if code not in self.settings.fatal_exit_codes or round_.is_preempted or is_provisional(failure):
             return None
         return failure.with_notes(f"not restarting: code {code} is in --fatal-exit-codes")
 
@@ -133,8 +136,8 @@ class RestartPolicy:
         history, quarantine, failure = self._state.history, self._window.quarantine, round_.first_failure
         if failure is None or (host := find_culprit(failure)) is None:
             return
-        previous, history.suspect = history.suspect, host
-        if host != previous or host in quarantine:
+        round_.earlier_suspect, history.suspect = history.suspect, host
+        if host != round_.earlier_suspect or host in quarantine:
             return
         if predecessors := [name for name, rank in history.replaced.items() if rank == failure.rank and name != host]:
             for name in predecessors:
@@ -143,9 +146,21 @@ class RestartPolicy:
                     yield events.HostReleased(name, f"rank {failure.rank} also fails on {host!r}")
         elif self._can_replace(round_, host) and len(quarantine) < MAX_QUARANTINED:
             quarantine[host] = QuarantineEntry(f"it caused two failures in a row (last: {failure.headline})")
+            round_.has_quarantined = True
             if failure.rank is not None:
                 history.replaced[host] = failure.rank
             yield events.HostQuarantined(host, quarantine[host].reason)
+
+    def retract_blame(self, round_: Round, host: str | None) -> Iterator[events.RunEvent]:
+        """Undo ``apply_quarantine`` for a host that later evidence has cleared."""
+        if host is None:
+            return
+        history, quarantine = self._state.history, self._window.quarantine
+        history.suspect = round_.earlier_suspect
+        if round_.has_quarantined and host in quarantine and not quarantine[host].by_operator:
+            del quarantine[host]
+            history.replaced.pop(host, None)
+            yield events.HostReleased(host, f"it did not cause the failure of round {round_.world.round}")
 
     def _can_replace(self, round_: Round, host: str) -> bool:
         others = [member for member in self._window.ledger.world() if member.host != host]

@@ -6,14 +6,23 @@ from signal import SIGABRT, SIGINT, SIGTERM
 
 from flodl_tw.core.error_patterns import DEVICE_ERROR, NETWORK_ERROR, PEER_ERROR
 from flodl_tw.core.run.failure import FailureKind, RunFailure
-from flodl_tw.core.wire.rank_errors import LAST_LINE_LABEL
+from flodl_tw.core.wire.rank_errors import LAST_LINE_LABEL, LOGGED, strip_location
 
 
 def is_consequence(failure: RunFailure) -> bool:
     """Return whether a rank only reported that a peer disconnected or that a collective timed out."""
-    is_rank = failure.kind in (FailureKind.RANK_EXIT, FailureKind.RANK_ERROR)
-    error = failure.error or ""
-    return is_rank and PEER_ERROR.search(error) is not None and DEVICE_ERROR.search(error) is None
+    error = strip_location(failure.error or "")
+    return failure.is_from_rank and PEER_ERROR.search(error) is not None and DEVICE_ERROR.search(error) is None
+
+
+def is_logged(failure: RunFailure) -> bool:
+    """Return whether a rank only printed an exception, which it may have survived."""
+    return failure.kind is FailureKind.RANK_ERROR and (failure.error or "").startswith(LOGGED)
+
+
+def is_provisional(failure: RunFailure) -> bool:
+    """Return whether any direct evidence would replace this failure as the root cause."""
+    return is_consequence(failure) or is_logged(failure)
 
 
 def is_unexplained_abort(failure: RunFailure) -> bool:
@@ -30,6 +39,8 @@ def choose_cause(first: RunFailure, other: RunFailure) -> RunFailure:
     """Return the likelier root cause: ``first``, unless it only reports a lost peer and ``other`` does not."""
     if other.kind is FailureKind.PREEMPTED and is_stop_signal(first):
         # The signal reached the rank before its agent.
+        return other
+    if is_logged(first) and not is_provisional(other) and other.host is not None:
         return other
     if not is_consequence(first) or is_consequence(other) or other.host is None:
         return first

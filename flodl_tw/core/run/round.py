@@ -10,12 +10,13 @@ from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.world import World
+from flodl_tw.core.run.attribution import ErrorAttribution, describe_error
 from flodl_tw.core.run.coordinator import CoordinatorState
 from flodl_tw.core.run.exits import ExitTracker
 from flodl_tw.core.run.failure import FailureKind, RunFailure
 from flodl_tw.core.run.progress import WorldProgress
 from flodl_tw.core.run.roll_call import RollCaller
-from flodl_tw.core.run.root_cause import choose_cause, is_consequence
+from flodl_tw.core.run.root_cause import choose_cause, is_consequence, is_provisional
 from flodl_tw.core.store.world_store import WorldStore
 
 MAX_LISTED_MOVES: Final = 8
@@ -38,6 +39,10 @@ class Round:
         self.store = store
         self.members = dict(world.assignments)
         self.exits = ExitTracker(self.members)
+        self.attribution = ErrorAttribution(self.members, self.exits.errors, world.world_size)
+        self.earlier_suspect: str | None = None
+        self.has_quarantined = False
+        """With ``earlier_suspect``, what to undo if later evidence clears the host that this round blamed."""
         self.progress = WorldProgress(self.members)
         self.close_reasons: dict[Member, LinkCloseReason] = {}
         self.first_failure: RunFailure | None = None
@@ -84,7 +89,7 @@ class Round:
     @property
     def is_unexplained(self) -> bool:
         """Whether the round has failed, but its ranks have so far reported only a lost peer."""
-        return self.first_failure is not None and is_consequence(self.first_failure)
+        return self.first_failure is not None and is_provisional(self.first_failure)
 
     def is_unfinished(self, member: Member) -> bool:
         """Return whether the loss of this host would fail the round."""
@@ -154,14 +159,22 @@ class Round:
                     self.first_failure = choose_cause(self.first_failure, raised)
         else:
             self.first_failure = choose_cause(self.first_failure, failure)
+        self.first_failure = self.attribution.apply(self.first_failure)
         return self.first_failure
+
+    def explain_hang(self, hang: RunFailure) -> RunFailure:
+        """Return the exception of a rank that only seems to hang because it cannot exit, or else ``hang``."""
+        if hang.kind is not FailureKind.HANG or (hang.rank is not None and hang.rank not in self.exits.errors):
+            return hang
+        raised = next((each for each in self._find_exceptions() if not is_provisional(each)), None)
+        return hang if raised is None else self.attribution.apply(raised)
 
     def _find_exceptions(self) -> Iterator[RunFailure]:
         """Yield the exceptions of ranks that have not exited yet, oldest first."""
         hosts = {rank: member.host for member in self.members for rank in self.exits.running_ranks(member)}
         for rank, error in self.exits.errors.items():
             if rank in hosts and error.line:
-                yield RunFailure(FailureKind.RANK_ERROR, "", hosts[rank], rank, error=error.text)
+                yield describe_error(hosts[rank], rank, error)
 
     def add_cleanup(self, cleanup: Callable[[], None]) -> None:
         self._cleanups.append(cleanup)

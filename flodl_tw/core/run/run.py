@@ -13,6 +13,7 @@ from flodl_tw.core.membership.ledger import Member, describe_patch_mismatch
 from flodl_tw.core.membership.quarantine import Quarantine, QuarantineEntry
 from flodl_tw.core.membership.window_policy import DecisionInputs, Formed, Phase
 from flodl_tw.core.run import events
+from flodl_tw.core.run.attribution import describe_error
 from flodl_tw.core.run.control_links import ControlLink, ControlLinks
 from flodl_tw.core.run.coordinator_tracker import CoordinatorTracker
 from flodl_tw.core.run.events import RunEvent
@@ -324,9 +325,14 @@ class Run:
         round_ = self._find_round(member, "a report") or self._previous_round
         assert round_ is not None
         rank = round_.exits.record_error(member, accepted_rank, error)
-        if error.line and round_.is_unexplained:
-            self._record_failure(round_, RunFailure(FailureKind.RANK_ERROR, "", member.host, rank, error=error.text))
-            self._schedule_evaluation()
+        if not error.line:
+            return
+        round_.attribution.add(member.host, error)
+        if round_.is_unexplained:
+            self._record_failure(round_, describe_error(member.host, rank, error))
+        else:
+            self._failures.update_attribution(round_)
+        self._schedule_evaluation()
 
     def record_progress(self, member: Member, message: ProgressReport | RankLocation) -> None:
         """Pass a message to the hang detector. Ignore one that is not from a round in training."""
@@ -485,7 +491,7 @@ class Run:
     def evaluate(self) -> None:
         """Act on all input since the last call. Call at the end of a reactor iteration, never from a handler."""
         if self.round and self._hangs and not self.state.has_ended and (hang := self._hangs.evaluate(self._seconds())):
-            self._fail_round(self.round, hang, can_restart=True)
+            self._fail_round(self.round, self.round.explain_hang(hang), can_restart=True)
         if self.is_open:
             self._evaluate_window()
         elif self.round is not None and self.state.closed_phase is Phase.TRAINING:
@@ -599,7 +605,9 @@ class Run:
             self._schedule_evaluation()
 
     def _record_failure(self, round_: Round, failure: RunFailure) -> None:
-        if final := self._failures.record(round_, self._hangs.explain(failure) if self._hangs else failure):
+        if self._hangs:
+            failure = round_.explain_hang(self._hangs.explain(failure))
+        if final := self._failures.record(round_, failure):
             self.fail(final)
 
     def _evaluate_round(self, round_: Round) -> None:

@@ -1,19 +1,28 @@
 """Extraction and encoding of the exception that made a rank fail.
 
-torch's ``@record`` writes it to ``TORCHELASTIC_ERROR_FILE``, and the agent forwards it in a REPORT frame.
+The agent reads it from the rank's traceback file, torch's error file or stderr, and forwards it in a REPORT frame.
 """
 
 from __future__ import annotations
 
 import re
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Final
 
-from flodl_tw.core.error_patterns import NATIVE_ERRORS, NATIVE_LINE
+from flodl_tw.core.error_patterns import CHECKPOINT_ERROR, NATIVE_ERRORS, NATIVE_LINE, PROGRESS_BAR
 from flodl_tw.core.errors import WireError
+from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import truncate
+from flodl_tw.core.traceback_text import (
+    EXCEPTION,
+    PrintedException,
+    find_headers,
+    format_user_frame,
+    parse_frames,
+    parse_traceback,
+)
 
 MAX_ERROR_FILE: Final = 4 << 20  # Bytes to read; a typical traceback is a few KiB.
 MAX_FIELD_CHARS: Final = {"type": 120, "message": 580, "line": 300}
@@ -21,13 +30,18 @@ MAX_FIELD_CHARS: Final = {"type": 120, "message": 580, "line": 300}
 NO_EXCEPTION: Final = "its last line"
 """The ``type`` of an error that is only the last line of stderr. Agents and JSON documents use this exact value."""
 LAST_LINE_LABEL: Final = "stderr's last line"
-CODE_INDENT: Final = "    "
-_FRAME = re.compile(r'\s*File "(?P<file>[^"\n]*)", line (?P<number>[0-9]+), in (?P<name>.*)')
-_TRACEBACK = "Traceback (most recent call last)"
+LOGGED: Final = "logged "
+"""Precedes the ``type`` of an exception that a running rank printed, and may have survived."""
+CRASH: Final = "crash"
+"""The ``type`` of a fatal signal in native code."""
+MAX_REMARK_CHARS: Final = 240
+_LOCATION = re.compile(r", at [^,]*:[0-9]+ in .*")
+_FAULT = re.compile(r"Fatal Python error: (Segmentation fault|Illegal instruction|Floating.point exception|Aborted)")
+_FAULT_STACK = re.compile(r"^(?:Stack|Current thread .*) \(most recent call first\):\r?\n((?:  .*\n)+)", re.MULTILINE)
 _ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;?]*[ -/]*[@-~]")
-_RANK_PREFIX = re.compile(r"^\[rank[0-9]+\]: ?")  # torch adds this to each line.
+# torch's prefix, then the margin of an exception group.
+_LINE_PREFIX = re.compile(r"^(\[rank[0-9]+\]: ?)?( +\| | +\+-[-+ 0-9]*$)?")
 _PANIC = re.compile(r"^thread .{0,200} panicked at (?P<location>.*):\n(?P<message>.*)", re.MULTILINE)
-_EXCEPTION = re.compile(r"(?P<type>[A-Za-z_][\w.]*)(?:: ?(?P<message>.*))?", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +58,19 @@ class RankError:
         summary = f"{label}: {self.message}" if self.message else label
         return f"{summary}, at {self.line}" if self.line else summary
 
+    def with_remark(self, remark: str) -> RankError:
+        """Append a remark, if any, shortening the message to make room."""
+        if not remark:
+            return self
+        remark = f" ({truncate(sanitize_field('message', remark), MAX_REMARK_CHARS)})"
+        message = truncate(self.message, MAX_FIELD_CHARS["message"] - len(remark)) + remark
+        return replace(self, message=message.lstrip())
+
+
+def strip_location(text: str) -> str:
+    """Remove the source line from an error's text, so that patterns cannot match the user's code."""
+    return _LOCATION.sub("", text)
+
 
 def sanitize_field(name: str, text: str) -> str:
     """Collapse text to one printable line without secrets, truncated to the limit for field ``name``."""
@@ -54,6 +81,30 @@ def sanitize_field(name: str, text: str) -> str:
 
 def _create_error(kind: str, message: str, line: str) -> RankError:
     return RankError(sanitize_field("type", kind), sanitize_field("message", message), sanitize_field("line", line))
+
+
+def _summarize(raised: PrintedException) -> RankError:
+    original, location = raised.unwrap()
+    error = _create_error(original.type, original.message, location)
+    if original is not raised:
+        return error.with_remark(f"wrapped in {raised}")
+    return error.with_remark(f"while handling {raised.context}" if raised.context else "")
+
+
+def _split_lines(text: str) -> list[str]:
+    lines = (_LINE_PREFIX.sub("", line, count=1) for line in re.split(r"[\r\n]+", text))
+    return [line for line in lines if line.strip()]
+
+
+def read_traceback_file(data: bytes) -> RankError | None:
+    """Return the exception that ``flodl_errors`` recorded inside a rank, or None if the file is malformed."""
+    header, _, text = data.decode("utf-8", "replace").partition("\n")
+    raised = parse_traceback(_split_lines(text), has_other_output=False)
+    if raised is None:
+        return None
+    if ranks := [int(rank) for rank in re.findall(r"[0-9]{1,9}", header)]:
+        raised.type = f"{CHECKPOINT_ERROR} on {format_ranks(ranks)}"
+    return _summarize(raised)
 
 
 def read_error_file(data: bytes) -> RankError | None:
@@ -69,23 +120,12 @@ def read_error_file(data: bytes) -> RankError | None:
         content = content.get("message")
     if not isinstance(content, str):
         return None
-    match = _EXCEPTION.fullmatch(content.strip())
+    lines = _split_lines(stack) if isinstance(stack, str) else []
+    if len(find_headers(lines)) > 1 and (raised := parse_traceback(lines, has_other_output=False)):
+        return _summarize(raised)
+    match = EXCEPTION.fullmatch(content.strip())
     kind, message = (match["type"], match["message"] or "") if match else ("error", content)
-    location = format_innermost_frame(stack) if isinstance(stack, str) else ""
-    return _create_error(kind, message, location)
-
-
-def format_innermost_frame(stack: str) -> str:
-    """Return ``file:line in name: code`` for a traceback's innermost frame, or an empty string."""
-    lines = stack.splitlines()
-    for index in range(len(lines) - 1, -1, -1):
-        found = _FRAME.fullmatch(lines[index])
-        if found is not None:
-            # If the source is unavailable, the next line is the exception or another frame.
-            code = lines[index + 1] if index + 1 < len(lines) else ""
-            code = code.strip() if code.startswith(CODE_INDENT) else ""
-            return f"{found['file']}:{found['number']} in {found['name']}" + (f": {code}" if code else "")
-    return ""
+    return _create_error(kind, message, format_user_frame(parse_frames(lines)))
 
 
 def _find_native_error(lines: list[str]) -> RankError | None:
@@ -97,26 +137,44 @@ def _find_native_error(lines: list[str]) -> RankError | None:
     return None
 
 
-def parse_stderr_tail(stderr: bytes) -> RankError | None:
-    """Return the last Python exception or a Rust panic from stderr, falling back to the last line."""
-    text = _ANSI_ESCAPE.sub("", stderr.decode("utf-8", "replace"))
-    lines = [_RANK_PREFIX.sub("", line, count=1) for line in re.split(r"[\r\n]+", text) if line.strip()]
-    if not lines:
-        return None
-    starts = [index for index, line in enumerate(lines) if line.startswith(_TRACEBACK)]
-    stack = lines[starts[-1] + 1 :] if starts else []
-    raised = next((line for line in stack if not line.startswith(" ")), None)
-    match = None if raised is None else _EXCEPTION.fullmatch(raised)
-    native = _find_native_error(stack or lines)
-    if native is not None and (match is None or native.message not in match[0]):
+def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError | None:
+    """Return the last exception, native error or Rust panic from stderr, falling back to the last line.
+
+    ``has_crashed`` means that the process died of a signal for which faulthandler prints a stack.
+    """
+    text, crash = _ANSI_ESCAPE.sub("", stderr.decode("utf-8", "replace")), None
+    if has_crashed and (faults := list(_FAULT.finditer(text))):
+        text, crash = text[: faults[-1].start()], _parse_fault(faults[-1])
+    lines = _split_lines(text)
+    raised = parse_traceback(lines, has_other_output=True)
+    native = _find_native_error(lines[max(find_headers(lines), default=0) :])
+    if native is not None and (raised is None or native.message not in raised.message):
         return native
-    if match is None:
-        if panic := _PANIC.search(text):
-            # Rust prints a note or a backtrace after the message.
-            return _create_error("panic", panic["message"], panic["location"])
-        return _create_error(NO_EXCEPTION, lines[-1], "")
-    location = format_innermost_frame("\n".join(stack[: stack.index(match[0])]))
-    return _create_error(match["type"], match["message"] or "", location)
+    # Only an uncaught exception has torch's prefix.
+    if crash is not None and (raised is None or "]: Traceback" not in text):
+        return crash
+    if raised is not None:
+        return _summarize(raised)
+    if panic := _PANIC.search(text):
+        # Rust prints a note or a backtrace after the message.
+        return _create_error("panic", panic["message"], panic["location"])
+    last = next(filter(None, map(_strip_progress_bar, reversed(lines))), None)
+    return None if last is None else _create_error(NO_EXCEPTION, last, "")
+
+
+def _strip_progress_bar(line: str) -> str:
+    """Return the line, or only the text after its progress bar. A bar ends with a bracket, not with a newline."""
+    bar = PROGRESS_BAR.search(line)
+    return line if bar is None else line[bar.start() :].partition("]")[2].strip()
+
+
+def _parse_fault(fault: re.Match[str]) -> RankError | None:
+    if fault[1] == "Aborted":
+        # The reason for an abort precedes the stack.
+        return None
+    stack = _FAULT_STACK.search(fault.string, fault.end())
+    frames = parse_frames(stack[1].splitlines()) if stack else []
+    return _create_error(CRASH, fault[1], format_user_frame(frames[::-1]))
 
 
 def encode_report(rank: int, error: RankError) -> bytes:

@@ -11,13 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flodl_tw.core.errors import WireError
+from flodl_tw.core.traceback_text import format_user_frame, parse_frames
 from flodl_tw.core.wire.framing import MAX_LATER_BYTES
 from flodl_tw.core.wire.rank_errors import (
     MAX_FIELD_CHARS,
     RankError,
     decode_report,
     encode_report,
-    format_innermost_frame,
     parse_stderr_tail,
     read_error_file,
     sanitize_field,
@@ -173,7 +173,7 @@ class TestLastLine(unittest.TestCase):
             (STACK + "\nDuring handling …\n" + '  File "b.py", line 1, in g\n    h()\nE', "b.py:1 in g: h()"),
         ):
             with self.subTest(stack=stack[-60:]):
-                self.assertEqual(format_innermost_frame(stack), expected)
+                self.assertEqual(format_user_frame(parse_frames(stack.splitlines())), expected)
 
 
 class TestReport(unittest.TestCase):

@@ -1,0 +1,84 @@
+"""Queries nvidia-smi for the state of the GPUs. The queries block, and return nothing if the tool fails."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from flodl_tw.agent.gpu.detection import NVIDIA, Tool
+from flodl_tw.agent.gpu.devices import CUDA_VARIABLE, Device
+from flodl_tw.core.error_patterns import OUT_OF_MEMORY
+from flodl_tw.core.formatting import format_count, join_truncated
+
+USAGE_TIMEOUT_SECS: Final = 2.0
+RECOVERY_TIMEOUT_SECS: Final = 10.0
+MAX_LISTED_PROCESSES: Final = 3
+
+
+def _query(environ: Mapping[str, str], timeout: float, *queries: str) -> list[list[list[str]]]:
+    """Run the queries in parallel, and return the rows of each. The first column must be a number."""
+    deadline, tables = time.monotonic() + timeout, []
+    for query, tool in [(query, Tool((*NVIDIA[:2], query), environ)) for query in queries]:
+        commas, lines = query.count(","), tool.read_output(deadline).splitlines()
+        rows = [[field.strip() for field in line.split(",", commas)] for line in lines]
+        tables.append([row for row in rows if len(row) > commas and row[0].isdecimal() and tool.error is None])
+    return tables
+
+
+def _is_selected(entry: str, index: str, uuid: str) -> bool:
+    return entry == index or (entry.startswith("GPU-") and uuid.startswith(entry))
+
+
+def find_recovery_action(devices: Sequence[Device], environ: Mapping[str, str]) -> str | None:
+    """Describe a device that needs a reset or a reboot, if any. Drivers before 570 reject the query."""
+    entries = [entry for device in devices for entry in device.mask.split(",")]
+    [rows] = _query(environ, RECOVERY_TIMEOUT_SECS, "--query-gpu=index,uuid,gpu_recovery_action")
+    for index, uuid, action in rows:
+        found = re.search("reset|reboot", action.lower())
+        if found and any(_is_selected(entry, index, uuid) for entry in entries):
+            fix = f"run nvidia-smi --gpu-reset -i {index}" if found[0] == "reset" else "reboot the host"
+            return f"the driver reports that GPU {index} needs a {found[0]}; {fix}"
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class GpuUsage:
+    gpus: Sequence[Sequence[str]] = ()
+    """The index and UUID of each GPU."""
+    processes: Sequence[Sequence[str]] = ()
+    """The PID, GPU UUID, memory in MiB and program of each process."""
+
+    def explain(self, error: str, environ: Mapping[str, str], pid: int) -> str:
+        """Return a hint, if any, for a rank that ran out of memory or chose an invalid device."""
+        visible = self._find_visible(environ)
+        found = OUT_OF_MEMORY.search(error)
+        if found is None:
+            ranks = int(environ["LOCAL_WORLD_SIZE"])
+            fix = "lower --nproc-per-node (or --nproc)" if ranks > len(visible) else "select the GPU by LOCAL_RANK"
+            counts = (
+                f"the host runs {format_count(ranks, 'rank')} and this one sees {format_count(len(visible), 'GPU')}"
+            )
+            return f"{counts}; {fix}" if visible else ""
+        ordinal = 0 if len(visible) == 1 else int(found["gpu"] or environ["LOCAL_RANK"])
+        if ordinal >= len(visible):
+            return ""
+        index, uuid = visible[ordinal]
+        rows = [row for row in self.processes if row[1] == uuid and row[0] != str(pid)]
+        rows.sort(key=lambda row: -int(row[2]) if row[2].isdecimal() else 0)
+        others = [f"PID {other} ({os.path.basename(name)[:20]}, {mib} MiB)" for other, _, mib, name in rows]
+        return f"GPU {index} is in use by {join_truncated(others, MAX_LISTED_PROCESSES)}" if others else ""
+
+    def _find_visible(self, environ: Mapping[str, str]) -> Sequence[Sequence[str]]:
+        if CUDA_VARIABLE not in environ:
+            return self.gpus
+        entries = environ[CUDA_VARIABLE].replace(",", " ").split()
+        return [gpu for entry in entries for gpu in self.gpus if _is_selected(entry, *gpu)]
+
+
+def query_usage(environ: Mapping[str, str]) -> GpuUsage:
+    queries = "--query-gpu=index,uuid", "--query-compute-apps=pid,gpu_uuid,used_memory,process_name"
+    return GpuUsage(*_query(environ, USAGE_TIMEOUT_SECS, *queries))

@@ -1,0 +1,71 @@
+"""Records the uncaught exception of a rank, and makes a crash in native code print the Python stack.
+
+It must run on Python 3.6. Programs replace ``sys.excepthook``, and call it for errors that they survive, so this module
+instead wraps the first step of interpreter shutdown, which precedes the wait for other threads and ``atexit``.
+"""
+
+import os
+import sys
+
+SUFFIX = ".traceback"
+"""Appended to the path of torch's error file. Its first line lists the ranks on which a checkpoint failed."""
+MAX_PART_CHARS = 1 << 16
+
+
+def install(error_file: str) -> None:
+    import faulthandler
+    import threading
+
+    pid, shutdown = os.getpid(), vars(threading)["_shutdown"]
+
+    def record_and_shut_down() -> None:
+        try:
+            if os.getpid() == pid:
+                _record(error_file + SUFFIX)
+        except Exception:  # noqa: S110  The agent falls back to stderr.
+            pass
+        shutdown()
+
+    vars(threading)["_shutdown"] = record_and_shut_down
+    if not faulthandler.is_enabled():
+        faulthandler.enable(2, all_threads=False)
+
+
+def _record(path: str) -> None:
+    error, stack = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
+    if error is None or stack is None or isinstance(error, KeyboardInterrupt):
+        return
+    # Consoles, pytest and C extensions also set sys.last_value, for exceptions that did not end the program.
+    if stack.tb_frame.f_back or stack.tb_frame.f_code.co_name not in ("<module>", "_run_module_as_main"):
+        return
+    import traceback
+
+    parts = traceback.format_exception(type(error), error, stack)
+    with open(path + ".new", "w", encoding="utf-8", errors="replace") as file:
+        print(*_find_failed_ranks(error), file=file)
+        for part in parts:
+            print(_shorten(part), file=file)
+    os.replace(path + ".new", path)
+
+
+def _shorten(part: str) -> str:
+    """Truncate a long message. If it quotes the traceback of each rank, keep only complete ones."""
+    if len(part) <= MAX_PART_CHARS:
+        return part
+    return part[:MAX_PART_CHARS].rsplit("\nTraceback (most recent call last): (RANK", 1)[0]
+
+
+def _find_failed_ranks(error: BaseException) -> "list[int]":
+    """Return the ranks on which a distributed checkpoint failed, if its group numbers them as the world does."""
+    import traceback
+
+    if type(error).__name__ != "CheckpointException":
+        return []
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        wrapper = frame.f_locals.get("self")
+        if wrapper is not None and type(wrapper).__name__ == "_DistWrapper":
+            if not wrapper.use_dist:
+                return [int(os.environ["RANK"])]
+            if wrapper.group is None or wrapper.group.size() == int(os.environ["WORLD_SIZE"]):
+                return sorted(getattr(error, "failures", ()))
+    return []

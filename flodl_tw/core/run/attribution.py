@@ -1,0 +1,77 @@
+"""Decides which rank an exception belongs to, given what the other ranks of its round have reported."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+from flodl_tw.core.error_patterns import CHECKPOINT_ERROR, CHECKPOINT_RANKS
+from flodl_tw.core.membership.ledger import Member
+from flodl_tw.core.run.failure import FailureKind, RunFailure
+from flodl_tw.core.run.root_cause import is_consequence
+from flodl_tw.core.wire.rank_errors import CRASH, LOGGED, RankError
+
+SHARED_NOTE: Final = "ranks on other hosts failed with the same error"
+
+
+def describe_error(host: str, rank: int, error: RankError) -> RunFailure:
+    """Return the failure of a rank that has reported an error, but not yet its exit."""
+    failure = RunFailure(FailureKind.RANK_ERROR, "", host, rank, error=error.text)
+    if error.type.startswith(LOGGED):
+        detail = f"rank {rank} of host {host!r} logged an exception just before the failure"
+        return replace(failure, detail=detail, is_certain=False)
+    return replace(failure, detail=f"rank {rank} of host {host!r} crashed") if error.type == CRASH else failure
+
+
+def _get_signature(error: RankError) -> tuple[str, ...]:
+    """Identify an error without the directories, numbers and hints that can differ between ranks."""
+    location = error.line.partition(" in ")[0].rpartition("/")[2]
+    return error.type.rpartition(".")[2], location, *re.findall(r"[^\W\d]+", error.message)[:3]
+
+
+class ErrorAttribution:
+    def __init__(self, members: Mapping[Member, range], errors: Mapping[int, RankError], world_size: int) -> None:
+        self._members = members
+        self._errors = errors
+        self._world_size = world_size
+        self._counts: Counter[tuple[str, ...]] = Counter()
+        self._hosts: defaultdict[tuple[str, ...], set[str]] = defaultdict(set)
+
+    def add(self, host: str, error: RankError) -> None:
+        signature = _get_signature(error)
+        self._counts[signature] += 1
+        self._hosts[signature].add(host)
+
+    def apply(self, failure: RunFailure) -> RunFailure:
+        """Return a corrected failure if the exception is not that rank's own, or else ``failure`` itself."""
+        error = None if failure.rank is None else self._errors.get(failure.rank)
+        if error is None or not failure.is_from_rank or is_consequence(failure):
+            return failure
+        if error.type.startswith(CHECKPOINT_ERROR):
+            revised = self._attribute_checkpoint(failure, error)
+        else:
+            revised = self._attribute_shared(failure, error)
+        return failure if revised == failure else revised
+
+    def _attribute_shared(self, failure: RunFailure, error: RankError) -> RunFailure:
+        signature = _get_signature(error)
+        notes = tuple(note for note in failure.notes if note != SHARED_NOTE)
+        if self._counts[signature] == self._world_size > 1:
+            detail = f"all {self._world_size} ranks failed with the same error"
+            return replace(failure, detail=detail, notes=notes, is_certain=False)
+        if len(self._hosts[signature]) > 1 and failure.is_certain:
+            return replace(failure, notes=(SHARED_NOTE, *notes), is_certain=False)
+        return failure
+
+    def _attribute_checkpoint(self, failure: RunFailure, error: RankError) -> RunFailure:
+        if found := CHECKPOINT_RANKS.fullmatch(error.type):
+            first, last = int(found[1]), int(found[2] or found[1])
+            if failure.rank == first == last:
+                return failure
+            for member, ranks in self._members.items():
+                if first in ranks and last in ranks and last - first + 1 < self._world_size:
+                    return replace(failure, kind=FailureKind.RANK_ERROR, host=member.host, rank=first, exit_code=None)
+        return replace(failure, detail="a distributed checkpoint failed", host=None, rank=None, is_certain=False)

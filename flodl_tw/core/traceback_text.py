@@ -1,0 +1,115 @@
+"""Finds the original exception and the user's line in the text of a Python traceback."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from flodl_tw.core.error_patterns import CHECKPOINT_ERROR, LIBRARY_FILE
+
+EXCEPTION: Final = re.compile(r"(?P<type>[A-Za-z_][\w.<>]*)(?:: ?(?P<message>.*))?", re.DOTALL)
+_FRAME: Final = re.compile(r'\s*File "(?P<file>[^"\n]*)", line (?P<number>[0-9]+),? in (?P<name>.*)')
+# An unfinished line, such as a progress bar, can precede the header.
+_HEADER: Final = re.compile(r"(?P<worker>^Original )?Traceback \(most recent call last\):(?P<rank> \(RANK [0-9]+\))?$")
+_CAUSE: Final = "The above exception was the direct cause"
+_CONTEXT: Final = "During handling of the above exception"
+_CODE_INDENT: Final = "    "
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    file: str
+    number: str
+    name: str
+    code: str
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.number} in {self.name}" + (f": {self.code}" if self.code else "")
+
+
+@dataclass(slots=True)
+class PrintedException:
+    """One exception of a chain. ``frames`` starts with the outermost call."""
+
+    type: str
+    message: str
+    frames: list[Frame]
+    cause: PrintedException | None = None
+    context: PrintedException | None = None
+    callers: list[Frame] = field(default_factory=list)
+    """The frames that re-raised it, if it came from a worker or another rank."""
+
+    def __str__(self) -> str:
+        return f"{self.type}: {self.message}" if self.message else self.type
+
+    def unwrap(self) -> tuple[PrintedException, str]:
+        """Return the original exception and its location."""
+        chain = [self]
+        # A cause without a message, such as queue.Empty, explains less than its wrapper.
+        while (cause := chain[-1].cause) is not None and cause.message:
+            chain.append(cause)
+        return chain[-1], format_user_frame([*self.callers, *(frame for each in chain for frame in each.frames)])
+
+
+def parse_frames(lines: Sequence[str]) -> list[Frame]:
+    # If the source is unavailable, the next line is the exception or another frame.
+    return [
+        Frame(found["file"], found["number"], found["name"], code.strip() if code.startswith(_CODE_INDENT) else "")
+        for line, code in zip(lines, [*lines[1:], ""], strict=False)
+        if (found := _FRAME.fullmatch(line))
+    ]
+
+
+def format_user_frame(frames: Sequence[Frame]) -> str:
+    """Format the innermost frame of the user's code, or else the innermost frame, if any."""
+    candidates = [frame for frame in frames if not LIBRARY_FILE.search(frame.file)] or frames
+    return str(candidates[-1]) if candidates else ""
+
+
+def find_headers(lines: Sequence[str]) -> dict[int, re.Match[str]]:
+    """Return the first line of each traceback, by index."""
+    return {index: found for index, line in enumerate(lines) if (found := _HEADER.search(line))}
+
+
+def parse_traceback(lines: Sequence[str], *, has_other_output: bool) -> PrintedException | None:
+    """Return the last exception in ``lines``, none of which may be blank."""
+    headers = find_headers(lines)
+    last: PrintedException | None = None
+    for (start, header), end in zip(headers.items(), [*headers, len(lines)][1:], strict=True):
+        previous, last = last, _parse_block(lines[start + 1 : end], has_other_output)
+        if last is None:
+            continue
+        if header["rank"]:
+            last.type, last.message = CHECKPOINT_ERROR, str(last)
+        if previous is None:
+            continue
+        link = lines[start - 1]
+        if header["worker"] or header["rank"]:
+            last.callers = previous.callers or previous.frames
+        elif link.startswith(_CAUSE) or (link.startswith(_CONTEXT) and _is_raised_by_handler(last, previous)):
+            last.cause, last.callers = previous, previous.callers
+        elif link.startswith(_CONTEXT):
+            last.context, last.callers = previous, previous.callers
+    return last
+
+
+def _is_raised_by_handler(error: PrintedException, handled: PrintedException) -> bool:
+    """Return whether an ``except`` block wrapped an exception without using ``from``."""
+    pairs = zip(error.frames[-1:], handled.frames, strict=False)
+    return any(raiser.code.startswith("raise ") and raiser.name == catcher.name for raiser, catcher in pairs)
+
+
+def _parse_block(lines: Sequence[str], has_other_output: bool) -> PrintedException | None:
+    index = next((index for index, line in enumerate(lines) if not line.startswith(" ")), None)
+    if index is None or (found := EXCEPTION.fullmatch(lines[index])) is None:
+        return None
+    message = [found["message"] or ""]
+    for line in lines[index + 1 :]:
+        if line.startswith((_CAUSE, _CONTEXT, '"""', "Exception raised from ")):
+            break
+        if has_other_output and not line[0].isspace():
+            break
+        message.append(line)
+    return PrintedException(found["type"], "\n".join(message).strip(), parse_frames(lines[:index]))

@@ -1,0 +1,81 @@
+"""Blame and quarantine for errors that several ranks report, on an in-memory controller."""
+
+from dataclasses import replace
+
+from flodl_tw.core.run.failure import FailureKind, RunFailure
+from tests.in_memory import InMemoryTestCase
+from tests.support.restarts import BUG, TIMEOUT, Cluster
+
+ERRORS = {
+    "bug": BUG,
+    "moved": replace(BUG, message="bad batch 12", line=f"/other/{BUG.line}"),
+    "other": replace(BUG, line="train.py:9 in main"),
+    "init": replace(BUG, line='train.py:3 in main: init_process_group("gloo", timeout=limit)'),
+    "peer": TIMEOUT,
+    "logged": replace(BUG, type="logged ValueError"),
+    "segfault": replace(BUG, type="crash", message="Segmentation fault"),
+    "ecc": replace(BUG, type="CUDA error", message="uncorrectable ECC error encountered", line=""),
+    "disk": replace(BUG, type="CheckpointException on rank 1"),
+    "disks": replace(BUG, type="CheckpointException on ranks 0-1"),
+    "subgroup": replace(BUG, type="CheckpointException"),
+}
+ALL = "all 2 ranks failed with the same error"
+# The steps of one round, the start of its cause, and the host that is quarantined after two such rounds.
+ROUNDS = (
+    ("throw:a+throw:b:moved+crash:a", ALL, ""),
+    ("throw:a+crash:a+throw:b", ALL, ""),
+    ("throw:a+crash:a+throw:b:other", "rank 0 of host 'a' exited", "a"),
+    ("throw:a:init+crash:a", "rank 0 of host 'a' exited", "a"),
+    ("throw:a:ecc+crash:a:-6", "rank 0 of host 'a' exited", "a"),
+    ("throw:a:disk+crash:a+throw:b:disk", "rank 1 of host 'b' raised", "b"),
+    ("throw:b:disk+crash:b", "rank 1 of host 'b' exited", "b"),
+    ("throw:a:disks+crash:a", "a distributed checkpoint failed", ""),
+    ("throw:a:subgroup+crash:a", "a distributed checkpoint failed", ""),
+    ("throw:a:peer+crash:a+throw:b:logged", "rank 1 of host 'b' logged", ""),
+    ("throw:a:peer+crash:a+throw:b:segfault", "rank 1 of host 'b' crashed", "b"),
+)
+
+
+class ErrorCluster(Cluster):
+    def throw(self, host, error="bug"):
+        super().throw(host, ERRORS[error])
+
+    @property
+    def quarantined(self):
+        return "".join(self.harness.controller.quarantine)
+
+
+class AttributionTests(InMemoryTestCase):
+    def test_causes_and_quarantine(self):
+        for steps, cause, quarantined in ROUNDS:
+            cluster = ErrorCluster("abs").play(f"{steps} {steps}")
+            self.assertRegex(str(cluster.run.state.ended_rounds[-1].reason), f"^{cause}", steps)
+            self.assertEqual(cluster.quarantined, quarantined, steps)
+
+    def test_late_report_of_the_same_error_releases_the_host(self):
+        cluster = ErrorCluster("abs").play("crash:a throw:a+crash:a+throw:b")
+        self.assertEqual((cluster.quarantined, len(cluster.world)), ("", 2))
+        self.line("did not cause the failure of round 1")
+
+    def test_error_on_some_of_the_hosts_does_not_count(self):
+        cluster = ErrorCluster("abcs", target=3).play("throw:a+crash:a+throw:b " * 2)
+        self.assertIn("ranks on other hosts", str(cluster.run.state.ended_rounds[-1].reason))
+        self.assertEqual(cluster.quarantined, "")
+
+    def test_direct_evidence_replaces_a_logged_exception(self):
+        cluster = ErrorCluster("abc", target=3, fatal_exit_codes=frozenset({1}))
+        cluster.play("throw:a:peer+crash:a+throw:b:logged+crash:c:-9")
+        self.assertEqual((cluster.run.failure, cluster.run.state.ended_rounds[-1].reason.host), (None, "c"))
+
+    def test_report_just_after_the_exit_revises_the_failure(self):
+        for restarts in (0, 1):
+            run = ErrorCluster(restarts=restarts).play("throw:a").run
+            first, second = run.round.members
+            run.rank_exited(first, 0, 1)
+            run.record_rank_error(second, 1, BUG)
+            self.assertEqual((run.state.failure or run.round.first_failure).headline, ALL)
+
+    def test_rank_that_raised_is_not_reported_as_hung(self):
+        round_ = ErrorCluster().play("throw:b").run.round
+        for rank, kind in ((None, FailureKind.RANK_ERROR), (1, FailureKind.RANK_ERROR), (0, FailureKind.HANG)):
+            self.assertIs(round_.explain_hang(RunFailure(FailureKind.HANG, rank=rank)).kind, kind)

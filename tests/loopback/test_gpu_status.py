@@ -1,0 +1,45 @@
+"""Hints and health from a stand-in for nvidia-smi."""
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest import TestCase
+
+from flodl_tw.agent.gpu.devices import Device
+from flodl_tw.agent.gpu.status import GpuUsage, find_recovery_action
+
+USAGE = GpuUsage(
+    [("0", "GPU-a"), ("1", "GPU-b")],
+    [("7", "GPU-b", "9", "python"), ("8", "GPU-b", "[N/A]", "x"), ("9", "GPU-b", "500", "/env/python")],
+)
+OTHERS = "GPU 1 is in use by PID 9 (python, 500 MiB), PID 8 (x, [N/A] MiB)"
+
+
+class GpuStatusTests(TestCase):
+    def test_hints_follow_the_visibility_mask(self):
+        for error, mask, hint in (
+            ("CUDA out of memory. GPU 1 has", "0,1", OTHERS),
+            ("CUDA out of memory. GPU 1 has", "1,0", ""),
+            ("CUDA error: out of memory", "GPU-b", OTHERS),
+            ("CUDA out of memory.", "MIG-c", ""),
+            (
+                "invalid device",
+                "1",
+                "the host runs 2 ranks and this one sees 1 GPU; lower --nproc-per-node (or --nproc)",
+            ),
+            ("invalid device", "0,1", "the host runs 2 ranks and this one sees 2 GPUs; select the GPU by LOCAL_RANK"),
+        ):
+            environ = {"CUDA_VISIBLE_DEVICES": mask, "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "2"}
+            self.assertEqual(USAGE.explain(error, environ, 7), hint)
+
+    def test_only_an_offered_gpu_that_needs_recovery_is_unhealthy(self):
+        for script, expected in (
+            ("echo 1, GPU-b, Reset", "GPU 1 needs a reset"),
+            ("echo 1, GPU-b, Reboot", "reboot the host"),
+            ("echo 0, GPU-a, Reset; echo 1, GPU-b, None", "^None$"),
+            ("echo not a valid field to query; exit 2", "^None$"),
+        ):
+            with TemporaryDirectory() as directory:
+                tool = Path(directory, "nvidia-smi")
+                tool.write_text(f"#!/bin/sh\n{script}\n")
+                tool.chmod(0o755)
+                self.assertRegex(str(find_recovery_action([Device(1, "1", "H100")], {"PATH": directory})), expected)
