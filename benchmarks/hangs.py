@@ -25,7 +25,7 @@ from itertools import cycle, islice
 
 from shared import HERE, TIMEOUT_SECS, controller, raise_descriptor_limit
 
-from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE
+from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE, add_to_path
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
 from flodl_tw.testing import SimulatedClient, make_hello
@@ -95,6 +95,7 @@ class Benchmark:
             listener.listen()
             listener.settimeout(TIMEOUT_SECS)
             environ = {**ENVIRON, SOCKET_VARIABLE: f"{listener.getsockname()[1:].decode()} 0"}
+            environ["PYTHONPATH"] = add_to_path(environ.get("PYTHONPATH", ""))
             rank = subprocess.Popen((*self.stand_in, "exit", str(index)), env=environ, stderr=subprocess.PIPE)
             with listener.accept()[0] as probe, suppress(ConnectionError):
                 while probe.recv(4096):
