@@ -16,9 +16,17 @@ from twisted.internet.interfaces import IReactorTime
 from flodl_tw.agent.link import JoinLink
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.processes import Children
-from flodl_tw.core.wire.extensions import HangDeclared, LocateRanks, RankLocation
+from flodl_tw.core.wire.extensions import ControllerFrame, HangDeclared, LocateRanks, RankLocation, StallReported
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.progress import RANKS_PER_REPORT, RankStack, encode_progress
+from flodl_tw.core.wire.progress import (
+    ACTIVE,
+    MAX_NAME_CHARS,
+    RANKS_PER_REPORT,
+    WAITING,
+    RankStack,
+    StackFrame,
+    encode_progress,
+)
 from flodl_tw.util.timers import PendingCall, after
 
 REPLY_SECS: Final = 0.2
@@ -61,18 +69,18 @@ class ProgressReporter:
             self.monitor.kill(self._hung_rank)
         self._timer = self._hung_rank = None
 
-    def handle(self, message: LocateRanks | HangDeclared) -> None:
-        if message.round != self.round:
-            return
-        if isinstance(message, LocateRanks):
-            for rank in self.monitor.ranks:
-                self.monitor.get_stack(rank).addCallback(self._send_location)
-            return
-        self.max_grace = HANG_GRACE_SECS
-        self.children.grace = min(self.children.grace, HANG_GRACE_SECS)
-        if message.rank is not None and message.rank in self.monitor.ranks:
-            self._hung_rank = message.rank
-            Deferred.fromCoroutine(self.monitor.get_final_stack(message.rank)).addCallback(self._report_hung_rank)
+    def handle(self, message: ControllerFrame) -> None:
+        match message:
+            case LocateRanks(self.round):
+                for rank in self.monitor.ranks:
+                    self.monitor.get_stack(rank).addCallback(self._send_location)
+            case StallReported(self.round):
+                self.log(message.reason)
+            case HangDeclared(self.round):
+                self.max_grace, self._hung_rank = HANG_GRACE_SECS, message.rank
+                self.children.grace = min(self.children.grace, HANG_GRACE_SECS)
+                for rank in self.monitor.ranks:
+                    Deferred.fromCoroutine(self._collect_evidence(rank, is_suspect=rank == message.rank))
 
     def _schedule_poll(self) -> None:
         # All hosts sample at the start of each wall-clock second, so that their counters are comparable.
@@ -85,21 +93,40 @@ class ProgressReporter:
     def _report(self, tick: int) -> None:
         self._schedule_poll()
         ranks = self.monitor.sample()
+        if not self.link.has_feature(Feature.STALL_DETAILS):
+            ranks = [(count, rank._replace(probe=rank.probe.replace(WAITING, ACTIVE))) for count, rank in ranks]
         for first in range(0, len(ranks), RANKS_PER_REPORT):
             collectives, samples = zip(*ranks[first : first + RANKS_PER_REPORT], strict=True)
             self.link.send_progress(encode_progress(self.round, tick, first, max(collectives), samples))
 
-    def _report_hung_rank(self, stack: RankStack) -> None:
-        if stack.frames:
-            self.log(f"stack of rank {stack.rank}, innermost call first (from {stack.source}):")
-        for frame in stack.frames:
-            self.log(f"  {frame}")
+    async def _collect_evidence(self, rank: int, *, is_suspect: bool) -> None:
+        """Read a rank's stack and flight recorder. The controller ends the round when it has every location."""
+        reading = Deferred.fromCoroutine(self.monitor.get_final_stack(rank))
+        path, error = await self.monitor.save_recorder(rank)
+        stack = await reading
+        if path or error:
+            self.log(f"flight recorder of rank {rank}: " + (f"saved to {path}" if path else f"not saved ({error})"))
+        if is_suspect:
+            self._log_stack(f"stack of rank {rank}, innermost call first (from {stack.source}):", stack.frames)
+            self._log_stack(f"stack of {stack.awaited} of rank {rank}:", stack.awaited_frames)
         self._send_location(stack)
+
+    def _log_stack(self, title: str, frames: tuple[StackFrame, ...]) -> None:
+        if frames:
+            self.log(title)
+        for frame in frames:
+            self.log(f"  {frame}")
 
     def _send_location(self, stack: RankStack) -> None:
         if self._timer is None:
             return
-        function, path, line = stack.location or ("", "", 0)
-        # The location appears in run.json, which needs no token, so omit the directory.
-        file = os.path.basename(path)
-        self.link.send_extension(RankLocation(self.round, stack.rank, function, file, line, stack.is_waiting))
+        awaited = ""
+        if stack.awaited_frames and self.link.has_feature(Feature.STALL_DETAILS):
+            awaited = f"{stack.awaited} in {_locate(stack._replace(frames=stack.awaited_frames))}"[:MAX_NAME_CHARS]
+        self.link.send_extension(RankLocation(self.round, stack.rank, *_locate(stack), stack.is_waiting, awaited))
+
+
+def _locate(stack: RankStack) -> StackFrame:
+    function, path, line = stack.location or ("", "", 0)
+    # The location appears in run.json, which needs no token, so omit the directory.
+    return StackFrame(function, os.path.basename(path), line)

@@ -9,7 +9,7 @@ from flodl_tw.core.run import events
 from flodl_tw.core.wire.refusals import RefusalCode
 
 NOTICES: Final = (
-    events.ProgressStalled,
+    events.HangTimeoutInactive,
     events.ProgressResumed,
     events.StragglerFound,
     events.CauseRevised,
@@ -26,5 +26,8 @@ NOTICES: Final = (
 def log_notice(log: Callable[[str, str], None], event: events.Event) -> None:
     payload = event.payload
     is_unhealthy = isinstance(payload, events.HostRefused) and payload.code == RefusalCode.UNHEALTHY.value
-    if is_unhealthy or isinstance(payload, NOTICES):
+    if isinstance(payload, events.ProgressStalled):
+        # The agents log where the ranks are.
+        log(payload.headline, payload.level.value)
+    elif is_unhealthy or isinstance(payload, NOTICES):
         log(payload.text, payload.level.value)

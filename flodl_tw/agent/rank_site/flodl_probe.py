@@ -2,11 +2,18 @@
 
 It runs in the rank's interpreter (Python 3.6 or newer), where flodl-tw may not be installed. It imports only modules
 that are built in or already loaded, so it never imports torch or hides a module of the program's. A thread answers the
-agent's one-byte requests with lines of tab-separated fields.
+agent's one-byte requests with lines of tab-separated fields. Forked DataLoader workers run a probe too, for stacks.
 """
 
 import os
 import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING or __package__:
+    from flodl_tw.agent.rank_site import flodl_threads, flodl_torch_state
+else:
+    import flodl_threads
+    import flodl_torch_state
 
 MAX_FRAMES = 64
 COMPILER_FILES = ("torch/_dynamo/convert_frame.py", "torch/_inductor/compile_fx.py")
@@ -14,7 +21,7 @@ DEBUGGER_FRAMES = {("interaction", "pdb.py"), ("do_wait_suspend", "pydevd.py")}
 
 
 class Probe:
-    def __init__(self, address: str, rank: str) -> None:
+    def __init__(self, address: str, rank: str, *, is_worker: bool = False) -> None:
         import _signal  # type: ignore[import-not-found]
         import _socket
         import _thread
@@ -35,6 +42,9 @@ class Probe:
         self._pid, self._main_thread = os.getpid(), _thread.get_ident()
         self._dump_signal = _signal.SIGRTMIN + 5
         self._counters: "list[str]" = []  # noqa: UP037
+        self._operations: "list[object]" = []  # noqa: UP037
+        self._address, self._rank, self._is_worker = address, rank, is_worker
+        self._activity = flodl_threads.ActivityMeter(self._main_thread) if os.environ.get("WORLD_SIZE") == "1" else None
         self._running = _thread.allocate_lock()
         self._running.acquire()
         # The thread inherits the mask, so it never takes a signal that the program blocks or waits for.
@@ -48,8 +58,10 @@ class Probe:
         # Dumping all threads can crash a busy process.
         faulthandler.register(self._dump_signal, self._descriptor, all_threads=False)
         if hasattr(os, "register_at_fork"):
-            os.register_at_fork(after_in_child=self._close_in_child)
-        self._send(["rank", rank])
+            os.register_at_fork(after_in_child=self._handle_fork)
+        self._send(["worker" if is_worker else "rank", rank])
+        if not is_worker:
+            flodl_torch_state.enable_recorder()
 
     def _has_socket(self) -> bool:
         try:
@@ -82,9 +94,7 @@ class Probe:
                 if not request:
                     return
                 try:
-                    reply = (
-                        ["stack", *self._read_stack()[: 3 * MAX_FRAMES]] if request == b"s" else self._read_counters()
-                    )
+                    reply = self._handle(request)
                 except Exception:
                     reply = ["error"]
                 self._send(reply)
@@ -92,23 +102,49 @@ class Probe:
             self._call_socket("shutdown", self._sockets.SHUT_RDWR)
             self._running.release()
 
+    def _handle(self, request: object) -> "list[str]":
+        if request == b"s":
+            self._send(["awaited", *self._find_awaited()])
+            return ["stack", *self._read_stack()[: 3 * MAX_FRAMES]]
+        if request == b"f":
+            try:
+                return ["recorder", flodl_torch_state.dump_recorder(self._rank), ""]
+            except Exception as error:
+                return ["recorder", "", str(error)]
+        return self._read_counters()
+
+    def _find_awaited(self) -> "list[str]":
+        """Return the PID of the worker that the main thread waits for, or else 0 and the awaited thread's frames."""
+        try:
+            thread = flodl_threads.find_awaited_thread(self._main_thread)
+            pid = flodl_torch_state.find_awaited_worker(flodl_threads.list_frames(self._main_thread) + thread)
+            return [str(pid), *flodl_threads.format_frames([] if pid else thread[:MAX_FRAMES])]
+        except Exception:
+            return ["0"]
+
     def _read_counters(self) -> "list[str]":
-        c10d = sys.modules.get("torch.distributed.distributed_c10d")
-        if c10d is None:
-            return ["debugger" if self._is_in_debugger() else "idle"]
-        fields = []
-        for group, name in list(c10d._world.pg_names.items()):
-            # Disjoint groups can share a name, so add the first member.
-            first = next(iter(c10d._world.pg_group_ranks.get(group, ())), 0)
-            # A group reports only its default backend, which misses half of "cpu:gloo,cuda:nccl".
-            backends = {group._get_backend(device) for device in group._device_types} or {group}
-            fields += [f"{name}/{first}", str(sum(backend._get_sequence_number_for_group() for backend in backends))]
+        fields, has_device = flodl_torch_state.read_groups()
         previous, self._counters = self._counters, fields
         if fields == previous and self._is_in_debugger():
             return ["debugger"]
         if not fields:
-            return ["counters"] if "init_process_group" in self._read_stack() else ["idle"]
-        return ["loading" if fields == previous and self._is_loading() else "counters", *fields]
+            return ["counters", ""] if "init_process_group" in self._read_stack() else ["idle"]
+        kind = "loading" if fields == previous and self._is_loading() else "counters"
+        return [kind, self._read_flags(has_device, fields == previous), *fields]
+
+    def _read_flags(self, has_device: bool, is_paused: bool) -> str:
+        """Return whether the rank uses a GPU, may be waiting for it, and made progress that the counters miss."""
+        operations, is_unfinished = flodl_torch_state.read_operations() if has_device else ([], False)
+        previous, self._operations = self._operations, operations
+        # Waiting for a GPU uses CPU time too.
+        is_active = is_paused and not is_unfinished and self._activity is not None and self._activity.poll()
+        flags = {
+            "device": has_device,
+            "recorded": operations,
+            "waiting": has_device and (is_unfinished or not operations),
+            "working": is_active or (operations and operations != previous),
+        }
+        return " ".join(name for name, is_set in flags.items() if is_set)
 
     def _is_in_debugger(self) -> bool:
         stack = self._read_stack()
@@ -125,12 +161,9 @@ class Probe:
         return any("-packages/" in file for file in modules) or any(file.endswith(COMPILER_FILES) for file in files)
 
     def _read_stack(self) -> "list[str]":
-        fields: "list[str]" = []  # noqa: UP037
-        frame = sys._current_frames().get(self._main_thread)
-        while frame is not None:
-            fields += [frame.f_code.co_name, frame.f_code.co_filename, str(frame.f_lineno or 0)]
-            frame = frame.f_back
-        return fields
+        fields = flodl_threads.format_frames(flodl_threads.list_frames(self._main_thread))
+        # A forked worker's outer frames are copies of its parent's.
+        return fields[: fields.index("_worker_loop") + 3] if self._is_worker and "_worker_loop" in fields else fields
 
     def _stop(self) -> None:
         """End the thread. If it were inside torch during interpreter shutdown, the process would abort."""
@@ -138,7 +171,14 @@ class Probe:
             self._call_socket("shutdown", self._sockets.SHUT_RDWR)
             self._running.acquire(timeout=5)
 
-    def _close_in_child(self) -> None:
-        if self._has_socket():
-            self._faulthandler.unregister(self._dump_signal)
-            os.close(self._descriptor)
+    def _handle_fork(self) -> None:
+        if not self._has_socket():
+            return
+        self._faulthandler.unregister(self._dump_signal)
+        os.close(self._descriptor)
+        try:
+            callers = flodl_threads.list_frames(sys.modules["_thread"].get_ident())
+            if not self._is_worker and flodl_torch_state.find_loader_frame(callers, "__init__"):
+                Probe(self._address, self._rank, is_worker=True)
+        except Exception:  # noqa: S110  The worker runs without a probe.
+            pass

@@ -17,7 +17,7 @@ from twisted.internet.task import deferLater
 from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE, add_to_path
 from flodl_tw.agent.workers import py_spy
 from flodl_tw.agent.workers.guardian import read_proc_stat
-from flodl_tw.agent.workers.probe_link import ProbeLink
+from flodl_tw.agent.workers.probe_link import Frames, ProbeLink
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.core.wire.progress import ACTIVE, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
 from flodl_tw.net.factory import QuietFactory
@@ -25,6 +25,9 @@ from flodl_tw.net.factory import QuietFactory
 PROBE_TIMEOUT_SECS: Final = 0.5
 DUMP_POLL_SECS: Final = 0.05
 DUMP_POLLS: Final = 10
+RECORDER_TIMEOUT_SECS: Final = 1.5
+MAX_WORKER_PROBES: Final = 32
+"""Per rank. Each needs a file descriptor."""
 
 
 def read_process(pid: int) -> tuple[str, float, int]:
@@ -41,6 +44,7 @@ class _Rank:
     def __init__(self, child: Child, now: float) -> None:
         self.child = child
         self.probes: list[ProbeLink] = []
+        self.workers: list[ProbeLink] = []
         self._sampled_at = self._progressed_at = self._state_since = now
         self._state, self._cpu_secs = "", 0.0
         self._is_in_debugger = False
@@ -76,7 +80,7 @@ class _Rank:
             self._progressed_at = now
         idle, silent = round(now - self._progressed_at), probe.unanswered_polls
         return collectives, sample._replace(
-            probe=probe.state, counters=probe.counters, idle_secs=idle, silent_secs=silent
+            probe=probe.detailed_state, counters=probe.counters, idle_secs=idle, silent_secs=silent
         )
 
 
@@ -127,7 +131,7 @@ class RankMonitor:
         return [rank.sample(self._clock.seconds()) for rank in self._ranks.values()]
 
     def get_stack(self, rank: int) -> Deferred[RankStack]:
-        """Return a rank's stack within 1.5 s, without disturbing it. The stack is empty if it cannot be read."""
+        """Return a rank's stack within 2 s, without disturbing it. The stack is empty if it cannot be read."""
         return Deferred.fromCoroutine(self._read_stack(rank))
 
     async def get_final_stack(self, rank: int) -> RankStack:
@@ -145,6 +149,15 @@ class RankMonitor:
                 return RankStack(rank, "faulthandler", tuple(probe.dumped_frames))
         return stack
 
+    async def save_recorder(self, rank: int) -> tuple[str, str]:
+        """Have a rank dump torch's flight recorder. Return the path and the error, either of which may be empty."""
+        if (probe := self._ranks[rank].probe) is None or not probe.is_open or not probe.has_recorder:
+            return "", ""
+        try:
+            return await probe.save_recorder().addTimeout(RECORDER_TIMEOUT_SECS, self._clock)
+        except defer.TimeoutError:
+            return "", f"no reply within {RECORDER_TIMEOUT_SECS:g} s"
+
     def kill(self, rank: int) -> None:
         """Send SIGKILL to a rank and its descendants."""
         self._children.guardian.sessions.signal(SIGKILL, {self._ranks[rank].child.session})
@@ -152,7 +165,8 @@ class RankMonitor:
     def close(self) -> None:
         if self._port is not None:
             self._port.stopListening()
-        for probe in self._list_probes():
+        workers = [worker for rank in self._ranks.values() for worker in rank.workers if worker.is_open]
+        for probe in (*self._list_probes(), *workers):
             probe.transport.loseConnection()
 
     def _list_probes(self) -> list[ProbeLink]:
@@ -160,7 +174,10 @@ class RankMonitor:
 
     def _register(self, number: int, probe: ProbeLink) -> None:
         rank = self._ranks[number]
-        rank.probes = [*(other for other in rank.probes if other.is_open), probe]
+        links = rank.workers if probe.is_worker else rank.probes
+        links[:] = [*(other for other in links if other.is_open), probe]
+        if len(rank.workers) > MAX_WORKER_PROBES:
+            rank.workers.pop().transport.loseConnection()
 
     async def _read_stack(self, number: int) -> RankStack:
         if number not in self.ranks:
@@ -169,6 +186,20 @@ class RankMonitor:
         if (probe := rank.probe) is not None and probe.is_open and probe.unanswered_polls <= 1:
             with suppress(defer.TimeoutError):
                 frames = await probe.request_stack().addTimeout(PROBE_TIMEOUT_SECS, self._clock)
-                return RankStack(number, "probe", frames)
+                pid, thread = probe.awaited
+                if pid:
+                    return RankStack(number, "probe", frames, "a DataLoader worker", await self._read_worker(rank, pid))
+                return RankStack(number, "probe", frames, "a thread", thread)
         frames = await py_spy.read_stack(self._clock, self._children.guardian, self._environ, rank.pid)
         return RankStack(number, "py-spy" if frames else None, frames)
+
+    async def _read_worker(self, rank: _Rank, pid: int) -> Frames:
+        with suppress(defer.TimeoutError):
+            for worker in rank.workers:
+                if worker.pid == pid and worker.is_open:
+                    return await worker.request_stack().addTimeout(PROBE_TIMEOUT_SECS, self._clock)
+        with suppress(OSError, OverflowError):
+            # The PID may be from another namespace.
+            if os.getsid(pid) == rank.child.session:
+                return await py_spy.read_stack(self._clock, self._children.guardian, self._environ, pid)
+        return ()

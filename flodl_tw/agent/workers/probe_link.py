@@ -18,12 +18,28 @@ from twisted.internet.protocol import connectionDone
 from twisted.protocols.basic import LineOnlyReceiver
 from twisted.python.failure import Failure
 
-from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IDLE, MAX_FRAMES, NO_SIGNAL, STARTING, UNKNOWN, StackFrame
+from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.wire.progress import (
+    ACTIVE,
+    FINISHED,
+    IDLE,
+    MAX_FRAMES,
+    MAX_NAME_CHARS,
+    NO_SIGNAL,
+    STARTING,
+    UNKNOWN,
+    WAITING,
+    StackFrame,
+)
 from flodl_tw.util.one_shot import OneShot
 
 Frames = tuple[StackFrame, ...]
 _CREDENTIALS: Final = struct.Struct("iII")
 _DUMP_LINE: Final = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+) in (?P<function>.*)')
+
+
+def _parse_frames(fields: tuple[str, ...]) -> Frames:
+    return tuple(map(StackFrame.sanitized, fields[::3], fields[1::3], fields[2::3]))[:MAX_FRAMES]
 
 
 class ProbeLink(LineOnlyReceiver):
@@ -43,8 +59,24 @@ class ProbeLink(LineOnlyReceiver):
         """Collectives issued since the monitor last reset this."""
         self.unanswered_polls = 0
         self.dumped_frames: list[StackFrame] = []
+        self.is_worker = False
+        """Whether the probe runs in a DataLoader worker, which is not polled."""
+        self.awaited: tuple[int, Frames] = 0, ()
+        """The PID of the worker, or the frames of the thread, that the last stack was waiting for."""
+        self._flags: list[str] = []
+        self._recorder: OneShot[tuple[str, str]] | None = None
         self._register = register
         self._stack: OneShot[Frames] | None = None
+
+    @property
+    def has_recorder(self) -> bool:
+        return "recorded" in self._flags
+
+    @property
+    def detailed_state(self) -> str:
+        # Calls such as torch.save hold the GIL while they wait for the GPU.
+        may_wait = ("device" if self.unanswered_polls else "waiting") in self._flags
+        return WAITING if may_wait and self.state in (ACTIVE, UNKNOWN) else self.state
 
     def connectionMade(self) -> None:
         try:
@@ -81,6 +113,13 @@ class ProbeLink(LineOnlyReceiver):
             self.transport.write(b"s")
         return self._stack.wait()
 
+    def save_recorder(self) -> Deferred[tuple[str, str]]:
+        """Have the rank dump torch's flight recorder. Return the path and the error, either of which may be empty."""
+        if self._recorder is None:
+            self._recorder = OneShot()
+            self.transport.write(b"f")
+        return self._recorder.wait()
+
     def request_dump(self) -> None:
         """Have faulthandler fill ``dumped_frames``. This interrupts system calls and resumes a stopped process."""
         number = signal.SIGRTMIN + 5
@@ -103,14 +142,18 @@ class ProbeLink(LineOnlyReceiver):
             self.transport.loseConnection()
 
     def _handle(self, kind: str, *fields: str) -> None:
-        if kind == "rank":
+        if kind in ("rank", "worker"):
+            self.is_worker = kind == "worker"
             self._register(int(fields[0]), self)
         elif kind in ("counters", "loading"):
-            pairs = zip(fields[::2], fields[1::2], strict=True)
+            self._flags = fields[0].split()
+            pairs = zip(fields[1::2], fields[2::2], strict=True)
             counters = {crc32(name.encode()): int(count) % (1 << 64) for name, count in pairs}
             # A counter falls if its group was recreated, which is progress too.
             self.collectives += sum(abs(count - self.counters.get(group, 0)) for group, count in counters.items())
-            self.state = ACTIVE if kind == "counters" and any(counters.values()) else STARTING
+            self.collectives = max(self.collectives, int("working" in self._flags))
+            has_started = any(counters.values()) or "recorded" in self._flags
+            self.state = ACTIVE if kind == "counters" and has_started else STARTING
             self.counters, self.is_in_debugger, self.unanswered_polls = counters, False, 0
         elif kind == "debugger":
             self.is_in_debugger, self.unanswered_polls = True, 0
@@ -119,6 +162,12 @@ class ProbeLink(LineOnlyReceiver):
             self.is_in_debugger, self.unanswered_polls = False, 0
         elif kind == "stack" and self._stack is not None:
             waiting, self._stack = self._stack, None
-            waiting.fire(tuple(map(StackFrame.sanitized, fields[::3], fields[1::3], fields[2::3]))[:MAX_FRAMES])
+            waiting.fire(_parse_frames(fields))
+        elif kind == "awaited":
+            self.awaited = int(fields[0]), _parse_frames(fields[1:])
+        elif kind == "recorder" and self._recorder is not None:
+            path, error = (make_printable(field, MAX_NAME_CHARS) for field in fields)
+            saved, self._recorder = self._recorder, None
+            saved.fire((path, error))
         elif (match := _DUMP_LINE.fullmatch(kind)) and len(self.dumped_frames) < MAX_FRAMES:
             self.dumped_frames.append(StackFrame.sanitized(**match.groupdict()))

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from flodl_tw.core.wire.extensions import RankLocation
-from flodl_tw.core.wire.progress import IDLE, RankSample
+from flodl_tw.core.wire.progress import IDLE, WAITING, RankSample
 
 MIN_SILENT_SECS: Final = 2
 MIN_DISK_WAIT_SECS: Final = 5
@@ -22,6 +22,17 @@ Samples = Mapping[int, RankSample]
 class Suspects(NamedTuple):
     ranks: list[int]
     evidence: str
+    is_certain: bool = True
+    """Whether the evidence is strong enough to count toward quarantine."""
+
+
+def _find_ranges(samples: Samples) -> dict[int, tuple[int, int]]:
+    """Return the lowest and highest count in each group."""
+    counts = defaultdict[int, list[int]](list)
+    for sample in samples.values():
+        for group, count in sample.counters.items():
+            counts[group].append(count)
+    return {group: (min(seen), max(seen)) for group, seen in counts.items()}
 
 
 class GroupCounters:
@@ -36,12 +47,8 @@ class GroupCounters:
         self._comparable: set[int] = set()
 
     def update(self, samples: Samples) -> None:
-        counts = defaultdict[int, list[int]](list)
-        for sample in samples.values():
-            for group, count in sample.counters.items():
-                counts[group].append(count)
-        previous, self._ranges = self._ranges, {group: (min(seen), max(seen)) for group, seen in counts.items()}
-        self._comparable &= counts.keys()
+        previous, self._ranges = self._ranges, _find_ranges(samples)
+        self._comparable &= self._ranges.keys()
         for group, (low, high) in self._ranges.items():
             old_low, old_high = previous.get(group, (0, 0))
             # A busy group's counts are rarely equal when sampled, but they differ by much less than they grow.
@@ -51,41 +58,61 @@ class GroupCounters:
                 self._comparable.discard(group)
 
     def find_behind(self, samples: Samples) -> list[int]:
-        """Return the ranks that lag in one process group's collectives and are not waiting in another group."""
-        lows = {group: low for group, (low, high) in self._ranges.items() if low < high and group in self._comparable}
+        """Return the ranks that lag in one process group, and are not waiting in another group or for their GPU."""
+        ranges = _find_ranges(samples)
+        lows = {group: low for group, (low, high) in ranges.items() if low < high and group in self._comparable}
         return [
             rank
             for rank, sample in samples.items()
-            if {count == lows[group] for group, count in sample.counters.items() if group in lows} == {True}
+            if sample.probe != WAITING
+            and {count == lows[group] for group, count in sample.counters.items() if group in lows} == {True}
         ]
 
 
+def select_responsive(samples: Samples) -> Samples:
+    """Return the samples whose counters are current."""
+    return {rank: sample for rank, sample in samples.items() if sample.silent_secs < MIN_SILENT_SECS}
+
+
 def find_suspects(samples: Samples, behind: Collection[int], locations: Mapping[int, RankLocation]) -> Suspects | None:
-    """Return the ranks most likely to have caused a stall. Ignore symptoms that most ranks share."""
-    found = (Suspects(sorted(ranks), evidence) for evidence, ranks in _list_evidence(samples, behind, locations))
-    return next((suspects for suspects in found if 0 < 2 * len(suspects.ranks) <= max(2, len(samples))), None)
+    """Return the ranks most likely to have caused a stall.
+
+    Return None if most ranks share the strongest symptom: a weaker rule would single out the healthy minority.
+    """
+    found = next((suspects for suspects in _list_evidence(samples, behind, locations) if suspects.ranks), None)
+    return found if found and 2 * len(found.ranks) <= max(2, len(samples)) else None
 
 
 def _list_evidence(
     samples: Samples, behind: Collection[int], locations: Mapping[int, RankLocation]
-) -> Iterator[tuple[str, Collection[int]]]:
-    items = samples.items()
-    yield "is stopped by a signal or debugger", [rank for rank, sample in items if sample.state in "Tt"]
+) -> Iterator[Suspects]:
+    items, responsive = sorted(samples.items()), select_responsive(samples)
+    yield Suspects([rank for rank, sample in items if sample.state in "Tt"], "is stopped by a signal or debugger")
     blocked = [rank for rank, sample in items if sample.state == "D" and sample.state_secs >= MIN_DISK_WAIT_SECS]
-    yield "is blocked in the kernel", blocked
-    yield "is unresponsive", [rank for rank, sample in items if sample.silent_secs >= MIN_SILENT_SECS]
-    yield "has not called init_process_group", [rank for rank, sample in items if sample.probe == IDLE]
-    busy = {rank for rank, location in locations.items() if not location.is_waiting}
-    is_complete = len(locations) == len(samples) > 1
-    # If the lagging ranks are waiting too and exactly one rank is not, the counters include sends and receives.
-    if not (is_complete and len(busy) == 1 and len(samples) > 2 and busy.isdisjoint(behind)):
-        yield "is behind in collectives", busy.intersection(behind) or behind
+    yield Suspects(blocked, "is blocked in the kernel")
+    absent = sorted(rank for rank, sample in responsive.items() if sample.probe == IDLE)
+    yield Suspects(absent, "has not called init_process_group")
+    silent = samples.keys() - responsive.keys()
+    on_device = {rank for rank, sample in items if sample.probe == WAITING}
+    waiting = on_device | {rank for rank, location in locations.items() if location.is_waiting}
+    busy = locations.keys() - waiting
+    is_complete = len(busy) + len(waiting) == len(samples) > 1
+    # Most ranks can lag in a group that counts sends and receives, so that alone does not end the search.
+    is_minority = 2 * len(behind) <= len(samples)
+    lagging = busy.intersection(behind) or set(behind if is_minority else ()) - waiting
+    yield Suspects(sorted(lagging), "is behind in collectives")
+    yield Suspects(sorted(silent - waiting), "is unresponsive", is_certain=False)
     if is_complete:
-        yield "is not waiting for its peers", busy
+        yield Suspects(sorted(busy), "is not waiting for its peers", is_certain=not silent)
+    if on_device or silent:
+        # A healthy rank waits for its GPU at whichever line synchronizes next.
+        return
+    yield Suspects(sorted(behind if is_minority else ()), "is behind in collectives", is_certain=False)
+    if is_complete:
         lines = {rank: (location.function, location.line) for rank, location in locations.items()}
         common, count = Counter(lines.values()).most_common(1)[0]
-        if 2 * count > len(lines):
-            yield "has a different stack than its peers", [rank for rank, line in lines.items() if line != common]
+        others = sorted(rank for rank, line in lines.items() if line != common and 2 * count > len(lines))
+        yield Suspects(others, "has a different stack than its peers", is_certain=False)
 
 
 class StragglerDetector:

@@ -448,9 +448,15 @@ class ProgressStalled(RunEvent):
     function: str | None = None
     file: str | None = None
     line: int | None = None
+    locations: str | None = None
+    """Where the ranks are, grouped by source line."""
 
     @property
     def text(self) -> str:
+        return self.headline + (f"; {self.locations}" if self.locations else "")
+
+    @property
+    def headline(self) -> str:
         pause = f"no progress for {self.secs} s" + (" during startup" if self.startup else "")
         if self.rank is None:
             return f"{pause}: the evidence does not single out a rank"
@@ -468,6 +474,20 @@ class ProgressResumed(RunEvent):
     @property
     def text(self) -> str:
         return f"progress resumed after {self.secs} s"
+
+
+@dataclass(slots=True)
+class HangTimeoutInactive(RunEvent):
+    """A hang timeout is set, but cannot apply to this round's ranks."""
+
+    NAME = "hang-timeout-inactive"
+    LEVEL = Level.WARN
+    problem: str
+    hint: str
+
+    @property
+    def text(self) -> str:
+        return f"--hang-timeout does not apply: {self.problem}; {self.hint}"
 
 
 @dataclass(slots=True)

@@ -5,21 +5,23 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from math import inf
 from signal import SIGABRT
 from typing import Final
 
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.membership.ledger import Member
-from flodl_tw.core.run.blame import Suspects, find_suspects
+from flodl_tw.core.run.blame import Samples, Suspects, find_suspects, select_responsive
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.events import ProgressResumed, ProgressStalled, RunEvent, StragglerFound
 from flodl_tw.core.run.failure import FailureKind, RunFailure
-from flodl_tw.core.run.root_cause import is_consequence
+from flodl_tw.core.run.root_cause import find_culprit, is_consequence
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import HangSettings
-from flodl_tw.core.wire.extensions import HangDeclared, LocateRanks, RankLocation
+from flodl_tw.core.run.stall_text import explain_inactive_timeout, format_locations
+from flodl_tw.core.wire.extensions import ControllerFrame, HangDeclared, LocateRanks, RankLocation, StallReported
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.progress import FINISHED, ProgressReport, RankSample
+from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL, STARTING, WAITING, ProgressReport, RankSample
 
 JITTER_SECS: Final = 0.2
 """Reports are a second apart, so one that arrives slightly early must not delay a limit by a second."""
@@ -27,6 +29,8 @@ SETTLE_SECS: Final = 0.3
 """Minimum wait for stacks, during which another host can still report progress."""
 STACK_WAIT_SECS: Final = 2.0
 MIN_TORCH_TIMEOUT_SECS: Final = 3
+MIN_UNMONITORED_SECS: Final = 20
+"""Time for imports before the warning that the hang timeout does not apply."""
 _TIMEOUT: Final = re.compile(r"timed out|timeout", re.IGNORECASE)
 
 
@@ -34,13 +38,16 @@ _TIMEOUT: Final = re.compile(r"timed out|timeout", re.IGNORECASE)
 class _StackQuery:
     sent_at: float
     pending: set[int]
+    is_early: bool = False
+    """Whether the pause is too short to report."""
     locations: dict[int, RankLocation] = field(default_factory=dict)
 
 
 class HangDetector:
     """Detects stalls and hangs in one round.
 
-    It collects the ranks' stacks before it reports a stall, and the suspect's stack again before it fails the round.
+    It locates the ranks before it reports a stall, and again before it fails the round. It also locates them during
+    any pause of record length, because they exit if torch's own timeout expires first.
     """
 
     def __init__(
@@ -54,7 +61,12 @@ class HangDetector:
         self._links = links
         self._publish = publish
         self._query: _StackQuery | None = None
-        self._is_hang_declared = False
+        self._is_hang_declared = self._is_certain = self._has_warned = False
+        self._early_query_secs: float = MIN_TORCH_TIMEOUT_SECS
+        # The evidence from the last query in this pause.
+        self._samples: Samples = {}
+        self._locations: dict[int, RankLocation] = {}
+        self._paused_secs = 0.0
 
     def record(self, member: Member, message: ProgressReport | RankLocation, now: float) -> bool:
         """Apply a host's message, and return whether ``evaluate`` or ``deadlines`` must be called."""
@@ -69,15 +81,36 @@ class HangDetector:
         is_new_tick = progress.record(member, report, now)
         if report.collectives:
             self._query = self.stall = None
+            self._samples, self._locations, self._paused_secs = {}, {}, 0
+            self._early_query_secs = max(MIN_TORCH_TIMEOUT_SECS, progress.longest_pause_secs + 1)
             if stall is not None:
                 self._publish(ProgressResumed(round(pause)))
         if is_new_tick:
             self._report_straggler()
-            is_new_stall = self.stall is None and self._has_stalled()
-            if self._query is None and (is_new_stall or self._has_timed_out()):
-                self._query = _StackQuery(now, set(self._get_running_samples()))
-                self._broadcast(LocateRanks(report.round))
+            self._warn_if_unmonitored()
+            self._locate_if_due(now)
         return is_new_tick
+
+    def _locate_if_due(self, now: float) -> None:
+        if self._query is not None and not self._query.is_early:
+            return
+        pause = self._progress.pause_secs
+        if self._has_timed_out() or (self.stall is None and self._has_stalled(self._settings.stall_secs)):
+            self._query = _StackQuery(now, set(self._get_running_samples()))
+        elif self.stall is None and self._has_stalled(self._early_query_secs):
+            self._query = _StackQuery(now, set(self._get_running_samples()), is_early=True)
+            self._early_query_secs = 2 * pause
+        else:
+            return
+        self._broadcast(LocateRanks(self._round.world.round))
+
+    def _warn_if_unmonitored(self) -> None:
+        progress, timeout, startup = self._progress, self._settings.timeout_secs, self._settings.startup_secs
+        if self._has_warned or timeout is None or self._round.exits.count:
+            return
+        if progress.elapsed_secs - progress.monitored_at >= min(max(timeout, MIN_UNMONITORED_SECS), startup or inf):
+            self._has_warned = True
+            self._publish(explain_inactive_timeout(progress.get_samples(), progress.world_size))
 
     def _record_location(self, member: Member, location: RankLocation) -> bool:
         """Store a rank's reply to the pending stack query. Return whether it was the last reply outstanding."""
@@ -103,15 +136,26 @@ class HangDetector:
         self._query = None
         if self._is_hang_declared:
             assert self.stall is not None
-            self.stall = _add_location(self.stall, query.locations)
-            return self._create_failure(self.stall)
-        is_new, self.stall = self.stall is None, self._diagnose(query.locations)
+            self.stall = _add_locations(self.stall, self._samples, self._locations | query.locations)
+            return self._create_failure(self.stall, self._is_certain)
+        samples, number = self._get_unfinished_samples(), self._round.world.round
+        # Ranks that are exiting after torch's timeout no longer show what they waited for.
+        if query.is_early and self._samples and any(sample.probe == FINISHED for sample in samples.values()):
+            return None
+        self._samples, self._locations, self._paused_secs = samples, query.locations, self._progress.pause_secs
+        if query.is_early:
+            return None
+        is_new = self.stall is None
+        self.stall, self._is_certain = self._diagnose(samples, query.locations)
         if is_new:
             self._publish(self.stall)
+            summary = f"stalled for {self.stall.secs} s: {self.stall.locations or 'no rank reported its stack'}"
+            self._broadcast(StallReported(number, summary), Feature.STALL_DETAILS)
         if self._has_timed_out():
-            self._is_hang_declared, rank = True, self.stall.rank
-            self._query = _StackQuery(now, set() if rank is None else {rank})
-            self._broadcast(HangDeclared(self._round.world.round, rank))
+            self._is_hang_declared, suspect = True, self.stall.rank
+            pending = {rank for host in self._list_hosts(Feature.STALL_DETAILS) for rank in self._round.members[host]}
+            self._query = _StackQuery(now, pending if suspect is None else pending | {suspect})
+            self._broadcast(HangDeclared(number, suspect))
         return None
 
     def explain(self, failure: RunFailure) -> RunFailure:
@@ -119,17 +163,35 @@ class HangDetector:
 
         Return a failure that describes the hang, or else ``failure`` unchanged.
         """
-        stall, error = self.stall, failure.error or ""
-        # NCCL's watchdog aborts the process.
-        is_peer_error = failure.exit_code == -SIGABRT or is_consequence(failure)
-        if failure.kind is not FailureKind.RANK_EXIT or not (is_peer_error or self._is_hang_declared):
+        if failure.kind not in (FailureKind.RANK_EXIT, FailureKind.RANK_ERROR):
             return failure
-        if stall is None and _TIMEOUT.search(error) and self._progress.pause_secs >= MIN_TORCH_TIMEOUT_SECS:
-            # torch's timeout is shorter than the stall limit, so only the counters are available.
-            stall = self._diagnose({})
-            if stall.rank is None:
+        stall, is_certain = self.stall, self._is_certain
+        if not self._is_hang_declared:
+            # NCCL's watchdog aborts the process.
+            if not (is_consequence(failure) or (failure.exit_code == -SIGABRT and find_culprit(failure) is None)):
                 return failure
-        return failure if stall is None else self._create_failure(stall).with_notes(f"then {failure}")
+            has_paused = self._samples or self._has_paused_for(MIN_TORCH_TIMEOUT_SECS)
+            if has_paused and _TIMEOUT.search(failure.error or ""):
+                stall, is_certain = self._diagnose_timeout(failure.rank)
+                if stall.rank is None and stall.startup and self.stall is None:
+                    # Every rank is present, so the connection error is the better lead.
+                    return failure
+        return failure if stall is None else self._create_failure(stall, is_certain).with_notes(f"then {failure}")
+
+    def _diagnose_timeout(self, waiter: int | None) -> tuple[ProgressStalled, bool]:
+        """Diagnose the pause as it was before the rank ``waiter`` timed out."""
+        samples, locations = self._get_unfinished_samples(), {}
+        for rank, current in samples.items():
+            earlier = self._samples.get(rank, current)
+            # A rank is idle again after init_process_group has failed.
+            if current.probe in (FINISHED, NO_SIGNAL, IDLE) or earlier.probe == WAITING:
+                samples[rank] = earlier
+            if rank == waiter:
+                samples[rank] = earlier._replace(probe=earlier.probe.replace(IDLE, STARTING), state="S", silent_secs=0)
+            has_arrived = earlier.probe == IDLE != samples[rank].probe
+            if (location := self._locations.get(rank)) and not has_arrived:
+                locations[rank] = replace(location, is_waiting=location.is_waiting or rank == waiter)
+        return self._diagnose(samples, locations, waiter)
 
     def _has_paused_for(self, secs: float) -> bool:
         return self._progress.pause_secs + JITTER_SECS >= max(1, secs)
@@ -138,9 +200,9 @@ class HangDetector:
         running = {rank for member in self._round.members for rank in self._round.exits.running_ranks(member)}
         return {rank: sample for rank, sample in self._progress.get_samples().items() if rank in running}
 
-    def _has_stalled(self) -> bool:
+    def _has_stalled(self, secs: float) -> bool:
         # A failed rank already explains the pause.
-        is_paused = self._has_paused_for(self._settings.stall_secs) and self._round.first_failure is None
+        is_paused = self._has_paused_for(secs) and self._round.first_failure is None
         return is_paused and any(sample.probe != FINISHED for sample in self._get_running_samples().values())
 
     def _has_timed_out(self) -> bool:
@@ -152,26 +214,32 @@ class HangDetector:
         # A rank whose progress is unknown may still be making progress.
         return limit is not None and progress.monitored_ranks == progress.world_size and self._has_paused_for(limit)
 
-    def _diagnose(self, locations: dict[int, RankLocation]) -> ProgressStalled:
-        progress = self._progress
+    def _get_unfinished_samples(self) -> dict[int, RankSample]:
         # A rank that failed with a timeout is evidence, but one that finished only looks unresponsive.
         finished = set(self._round.exits.successful_ranks())
-        samples = {rank: sample for rank, sample in progress.get_samples().items() if rank not in finished}
-        progress.groups.update(samples)
-        stall = ProgressStalled(round(progress.pause_secs), not progress.has_started)
-        suspects = find_suspects(samples, progress.groups.find_behind(samples), locations)
-        if suspects is None and finished and len(samples) == 1:
-            suspects = Suspects(list(samples), "is still running after its peers finished")
-        if suspects is None:
-            return stall
-        rank, *others = suspects.ranks
-        evidence = suspects.evidence + (f", like {format_count(len(others), 'other rank')}" if others else "")
-        stall = replace(stall, rank=rank, host=progress.find_member(rank).host, evidence=evidence)
-        return _add_location(stall, locations)
+        return {rank: sample for rank, sample in self._progress.get_samples().items() if rank not in finished}
 
-    def _create_failure(self, stall: ProgressStalled) -> RunFailure:
-        text = replace(stall, secs=max(stall.secs, round(self._progress.pause_secs))).text
-        return RunFailure(FailureKind.HANG, f"hang: {text}", stall.host, stall.rank)
+    def _diagnose(
+        self, samples: Samples, locations: dict[int, RankLocation], waiter: int | None = None
+    ) -> tuple[ProgressStalled, bool]:
+        """Return the stall, and whether the evidence against its suspect counts toward quarantine."""
+        progress = self._progress
+        progress.groups.update(samples)
+        stall = ProgressStalled(round(max(progress.pause_secs, self._paused_secs)), not progress.has_started)
+        behind = [rank for rank in progress.groups.find_behind(select_responsive(samples)) if rank != waiter]
+        suspects = find_suspects(samples, behind, {rank: locations[rank] for rank in samples if rank in locations})
+        if suspects is None and len(samples) == 1 and set(self._round.exits.successful_ranks()):
+            suspects = Suspects(list(samples), "is still running after its peers finished", is_certain=False)
+        if suspects is not None:
+            rank, *others = suspects.ranks
+            evidence = suspects.evidence + (f", like {format_count(len(others), 'other rank')}" if others else "")
+            stall = replace(stall, rank=rank, host=progress.find_member(rank).host, evidence=evidence)
+        return _add_locations(stall, samples, locations), suspects is not None and suspects.is_certain
+
+    def _create_failure(self, stall: ProgressStalled, is_certain: bool) -> RunFailure:
+        text = replace(stall, secs=max(stall.secs, round(self._progress.pause_secs))).headline
+        notes = (stall.locations,) if stall.locations else ()
+        return RunFailure(FailureKind.HANG, f"hang: {text}", stall.host, stall.rank, notes=notes, is_certain=is_certain)
 
     def _report_straggler(self) -> None:
         previous, found = self.straggler, self._progress.straggler
@@ -182,12 +250,15 @@ class HangDetector:
         if previous is None or previous.rank != found.rank:
             self._publish(self.straggler)
 
-    def _broadcast(self, message: LocateRanks | HangDeclared) -> None:
-        for member in self._round.members:
-            if member in self._links and Feature.PROGRESS in member.offer.options.features:
-                self._links[member].send_extension(message)
+    def _list_hosts(self, feature: Feature) -> list[Member]:
+        return [host for host in self._round.members if host in self._links and feature in host.offer.options.features]
+
+    def _broadcast(self, message: ControllerFrame, feature: Feature = Feature.PROGRESS) -> None:
+        for member in self._list_hosts(feature):
+            self._links[member].send_extension(message)
 
 
-def _add_location(stall: ProgressStalled, locations: dict[int, RankLocation]) -> ProgressStalled:
+def _add_locations(stall: ProgressStalled, samples: Samples, locations: dict[int, RankLocation]) -> ProgressStalled:
+    stall = replace(stall, locations=format_locations(samples, locations, stall.rank))
     found = None if stall.rank is None else locations.get(stall.rank)
     return stall if found is None else replace(stall, function=found.function, file=found.file, line=found.line)

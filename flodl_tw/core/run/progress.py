@@ -9,7 +9,17 @@ from typing import Final
 from flodl_tw.core.errors import ViolationError
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.blame import GroupCounters, StragglerDetector
-from flodl_tw.core.wire.progress import ACTIVE, IDLE, RANKS_PER_REPORT, STARTING, UNKNOWN, ProgressReport, RankSample
+from flodl_tw.core.wire.progress import (
+    ACTIVE,
+    FINISHED,
+    IDLE,
+    RANKS_PER_REPORT,
+    STARTING,
+    UNKNOWN,
+    WAITING,
+    ProgressReport,
+    RankSample,
+)
 
 MAX_REPORT_GAP_SECS: Final = 2.5
 """A longer gap between reports means that the controller or the job was suspended. It counts as one second."""
@@ -28,6 +38,8 @@ class WorldProgress:
         """The latest reports, by first world rank, with their senders and the value of ``elapsed_secs``."""
         self.world_size = sum(map(len, members.values()))
         self.monitored_ranks = 0
+        self.monitored_at = 0.0
+        """The last ``elapsed_secs`` at which all ranks were monitored, or one had finished or was in a debugger."""
         self.has_started = False
         """Whether every monitored rank has issued a collective, and none is importing or compiling."""
         self.elapsed_secs = self.pause_secs = self.longest_pause_secs = self.progressing_secs = 0.0
@@ -76,7 +88,10 @@ class WorldProgress:
         for first, (_, received_at, report) in self.reports.items():
             age = int(self.elapsed_secs - received_at)
             for rank, sample in enumerate(report.unpack(), first):
-                samples[rank] = sample._replace(silent_secs=age) if age > MAX_REPORT_GAP_SECS else sample
+                samples[rank] = sample
+                if age > MAX_REPORT_GAP_SECS:
+                    # A busy GPU does not explain a silent agent.
+                    samples[rank] = sample._replace(silent_secs=age, probe=sample.probe.replace(WAITING, ACTIVE))
         return samples
 
     def find_member(self, rank: int) -> Member:
@@ -85,8 +100,10 @@ class WorldProgress:
     def _finish_tick(self) -> None:
         probes = "".join([report.probes for _, _, report in self.reports.values()])
         self._has_debugger = any(report.has_debugger for _, _, report in self.reports.values())
-        active, starting, idle, unknown = map(probes.count, (ACTIVE, STARTING, IDLE, UNKNOWN))
+        active, starting, idle, unknown = map(probes.replace(WAITING, ACTIVE).count, (ACTIVE, STARTING, IDLE, UNKNOWN))
         self.monitored_ranks = active + starting + idle + unknown if active or starting else 0
+        if self.monitored_ranks == self.world_size or self._has_debugger or FINISHED in probes:
+            self.monitored_at = self.elapsed_secs
         if not self.monitored_ranks:
             return
         had_started, self.has_started = self.has_started, not (starting or idle)

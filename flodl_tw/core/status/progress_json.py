@@ -9,7 +9,7 @@ from typing import Final
 
 from flodl_tw.core.run.progress import WorldProgress
 from flodl_tw.core.run.run import Run
-from flodl_tw.core.wire.progress import ACTIVE, FINISHED, RANKS_PER_REPORT, STARTING
+from flodl_tw.core.wire.progress import ACTIVE, FINISHED, RANKS_PER_REPORT, STARTING, WAITING
 
 MAX_LISTED_RANKS: Final = 512
 
@@ -48,8 +48,8 @@ def _list_ranks(progress: WorldProgress, suspects: list[int]) -> Iterator[tuple[
                 "host": member.host,
                 "pid": sample.pid,
                 "state": sample.state,
-                "monitored": sample.probe in (STARTING, ACTIVE),
-                "idle_secs": sample.idle_secs if sample.probe in (ACTIVE, FINISHED) else None,
+                "monitored": sample.probe in (STARTING, ACTIVE, WAITING),
+                "idle_secs": sample.idle_secs if sample.probe in (ACTIVE, WAITING, FINISHED) else None,
                 "cpu_percent": sample.cpu_percent,
                 "rss_bytes": sample.rss_bytes,
             }

@@ -149,7 +149,7 @@ class Advertised(ExtensionFrame):
 
 @dataclass(frozen=True, slots=True)
 class LocateRanks(ControllerFrame):
-    """The world has stalled. The host replies with a RankLocation for each running rank."""
+    """Progress has paused. The host replies with a RankLocation for each running rank."""
 
     KIND: ClassVar = FrameKind.LOCATE_RANKS
     round: _U32
@@ -166,13 +166,25 @@ class RankLocation(ExtensionFrame):
     file: _Reason
     line: _U32
     is_waiting: Annotated[bool, Fields.get_bool]
+    awaited: _Reason = ""
+    """The worker or thread that the rank is waiting for, and its line."""
+
+
+@dataclass(frozen=True, slots=True)
+class StallReported(ControllerFrame):
+    """The host logs where the ranks of the stalled world are."""
+
+    KIND: ClassVar = FrameKind.STALL_REPORTED
+    round: _U32
+    reason: _Reason
 
 
 @dataclass(frozen=True, slots=True)
 class HangDeclared(ControllerFrame):
     """The round is about to fail as hung.
 
-    The host of ``rank`` reports that rank's current source line, and kills the rank when the round ends.
+    The host of ``rank`` reports that rank's current source line, and kills the rank when the round ends. With
+    Feature.STALL_DETAILS, every host dumps its ranks' flight recorders and then reports their lines.
     """
 
     KIND: ClassVar = FrameKind.HANG_DECLARED

@@ -66,6 +66,7 @@ class FrameKind(IntEnum):
     REQUEST = 0x54  # See requests.py.
     REPLY_CHUNK = 0x55
     OUTPUT_CHUNK = 0x56
+    STALL_REPORTED = 0x57
     DEPARTING = 0x58
     ROLL_CALL = 0x59
     PRESENT = 0x5A

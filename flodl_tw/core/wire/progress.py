@@ -28,6 +28,7 @@ IDLE: Final = "i"  # It has not called init_process_group.
 STARTING: Final = "s"  # It has not issued a collective, or is importing or compiling.
 UNKNOWN: Final = "u"  # It was idle or starting when it stopped responding.
 ACTIVE: Final = "a"
+WAITING: Final = "w"  # It is active, and may be waiting for its GPU. Needs Feature.STALL_DETAILS.
 FINISHED: Final = "f"  # It has destroyed its process groups, or is exiting.
 IN_DEBUGGER: Final = NO_SIGNAL, "t"
 """The probe and process states of a rank in a debugger. Older controllers treat it as unmonitored."""
@@ -35,7 +36,7 @@ IN_DEBUGGER: Final = NO_SIGNAL, "t"
 _HEADER: Final = struct.Struct("<IIBBI")
 _RANK: Final = struct.Struct("<IIQIIIB")
 _COUNTER: Final = struct.Struct("<IQ")
-_STATES: Final = re.compile(rb"(?:[-isuaf][A-Za-z?])+")
+_STATES: Final = re.compile(rb"(?:[-isuawf][A-Za-z?])+")
 _LIBRARY: Final = re.compile(r"/(?:site|dist)-packages/|/lib(?:64)?/python3|^<frozen ")
 
 
@@ -120,6 +121,9 @@ class RankStack(NamedTuple):
     rank: int
     source: str | None = None
     frames: tuple[StackFrame, ...] = ()
+    awaited: str = ""
+    awaited_frames: tuple[StackFrame, ...] = ()
+    """The kind and frames of the worker or thread that the main thread is waiting for. They are not in the JSON."""
 
     @property
     def location(self) -> StackFrame | None:

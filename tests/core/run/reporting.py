@@ -26,6 +26,7 @@ class ReportingWorld:
         self.hosts = [self.harness.dial(f"10.0.0.{rank + 1}") for rank in range(3)]
         self.function = "step"
         """The function in which ranks are found, or None if hosts do not reply."""
+        self.received = []
         self._counts = {}
         for rank, host in enumerate(self.hosts):
             features = frozenset(() if rank in old else {Feature.PROGRESS, *extra_features})
@@ -45,7 +46,8 @@ class ReportingWorld:
                 host.send(host.talk.encode_progress(payload))
             for _ in range(2):
                 for rank, host in enumerate(self.hosts[: len(samples)]):
-                    if {LocateRanks, HangDeclared} & set(map(type, host.messages())) and self.function is not None:
+                    self.received += (messages := host.messages())
+                    if {LocateRanks, HangDeclared} & set(map(type, messages)) and self.function is not None:
                         host.send(host.talk.encode_extension(RankLocation(0, rank, self.function, "a.py", 7, False)))
                 self.harness.turn()
                 self.harness.clock.advance(0.5)

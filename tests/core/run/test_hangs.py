@@ -7,10 +7,12 @@ from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.run import progress
 from flodl_tw.core.run.blame import GroupCounters, find_suspects
 from flodl_tw.core.run.failure import FailureKind
+from flodl_tw.core.run.root_cause import find_culprit
 from flodl_tw.core.run.settings import HangSettings
-from flodl_tw.core.wire.extensions import RankLocation
+from flodl_tw.core.run.stall_text import format_locations
+from flodl_tw.core.wire.extensions import LocateRanks, RankLocation, StallReported
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL, STARTING, UNKNOWN, encode_progress
+from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL, STARTING, UNKNOWN, WAITING, encode_progress
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.settings import ControllerSettings
 from tests.core.run.reporting import ReportingWorld, sample
@@ -45,7 +47,9 @@ class HangTests(InMemoryTestCase):
             world = ReportingWorld(limit).train().report(4, 3, 4, secs=limit)
             self.assertIsNone(world.run.failure)
             self.assert_hang(world.report(4, 3, 4), 1)
-            self.assertEqual(world.run.failure, f"hang: no progress for {limit} s: {FINDING}")
+            self.assertEqual(
+                world.run.failure, f"hang: no progress for {limit} s: {FINDING}; ranks 0-2 in step (a.py:7)"
+            )
 
     def test_timeout_restarts_and_late_reports_are_ignored(self):
         run = ReportingWorld(5, restarts=1).train().report(4, 3, 4, secs=9).run
@@ -132,13 +136,96 @@ class HangTests(InMemoryTestCase):
         self.assertEqual(world.hosts[2].messages(), [])
 
     def test_only_a_timeout_is_attributed_to_the_stall(self):
-        cases = ((3, 70, TIMEOUT, 1), (3, 15, TIMEOUT, 1), (4, 15, TIMEOUT, 0), (3, 1, TIMEOUT, 0), (3, 70, "bug", 0))
+        cases = (
+            (3, 70, TIMEOUT, 1),
+            (3, 15, TIMEOUT, 1),
+            (4, 15, TIMEOUT, None),
+            (3, 1, TIMEOUT, 0),
+            (3, 70, "bug", 0),
+        )
         for count, secs, message, rank in cases:
             world = ReportingWorld().train().report(4, count, 4, secs=secs)
             talk, error = world.hosts[0].talk, RankError("RuntimeError", message, "")
             world.hosts[0].send(talk.encode_error_report(0, error) + talk.encode_exit(0, 1))
             self.assertEqual(world.run.state.failure.rank, rank)
             self.assertIn(message, world.run.failure)
+
+    def time_out(self, world, rank, message=TIMEOUT, code=1):
+        host, error = world.hosts[rank], RankError("RuntimeError", message, "")
+        host.send(host.talk.encode_error_report(rank, error) + host.talk.encode_exit(rank, code))
+        return world
+
+    def test_short_torch_timeout_shows_the_line_without_reporting_a_stall(self):
+        world = ReportingWorld().train().report(4, 3, 4, secs=8)
+        self.assertIsNone(world.run.hangs.stall)
+        self.assertIn(FINDING, self.time_out(world, 0).run.failure)
+
+    def test_absent_rank_is_named_after_its_peers_leave_init_process_group(self):
+        idle, starting = sample(0, probe=IDLE), sample(0, probe=STARTING)
+        world = ReportingWorld().report(idle, starting, starting, secs=8).report(idle, idle, idle, secs=3)
+        self.assert_hang(self.time_out(world, 1), 0)
+        self.assertIn("has not called init_process_group, in step", world.run.failure)
+
+    def test_rank_that_arrived_late_is_not_blamed_for_a_connection_timeout(self):
+        idle, starting = sample(0, probe=IDLE), sample(0, probe=STARTING)
+        world = ReportingWorld().report(idle, starting, starting, secs=16).report(*[starting] * 3, secs=3)
+        self.assertIs(self.time_out(world, 1).run.state.failure.kind, FailureKind.RANK_EXIT)
+
+    def test_lagging_rank_that_waited_for_its_gpu_is_not_blamed_as_it_exits(self):
+        lagging, ahead = sample(4, probe=WAITING), sample(9, probe=WAITING)
+        world = ReportingWorld().train().report(lagging, ahead, ahead, secs=5)
+        self.assert_hang(self.time_out(world.report(sample(4, probe=FINISHED), ahead, ahead, secs=5), 2), None)
+
+    def test_gpu_error_during_a_stall_stays_the_cause(self):
+        world = ReportingWorld().train().report(4, 3, 4, secs=70)
+        self.time_out(world, 0, "CUDA error: uncorrectable ECC error encountered", -6)
+        self.assertEqual(find_culprit(world.run.state.failure), "h0")
+
+    def test_crash_while_the_last_stack_is_read_does_not_hide_the_hang(self):
+        world = ReportingWorld(5).train()
+        world.function = None
+        self.assertIsNone(world.report(4, 3, 4, secs=8).run.failure)
+        self.assert_hang(self.time_out(world, 0, "interrupted"), 1)
+
+    def test_recurring_pause_is_queried_once(self):
+        world = ReportingWorld().train()
+        for count in range(4, 9):
+            world.report(count, count, count, secs=5)
+        self.assertEqual(world.received.count(LocateRanks(0)), len(world.hosts))
+
+    def test_only_current_agents_receive_the_locations(self):
+        summary = StallReported(0, "stalled for 60 s: ranks 0-2 in step (a.py:7)")
+        for features, count in (([Feature.STALL_DETAILS], 3), ([], 0)):
+            world = ReportingWorld(65, extra_features=features).train().report(3, 3, 3, secs=70)
+            self.assertEqual(world.received.count(summary), count)
+
+    def test_silence_does_not_count_toward_quarantine(self):
+        for second, culprit in ((sample(3, silent_secs=5), None), (3, "h1")):
+            world = ReportingWorld(5).train().report(4, second, 4, secs=7)
+            self.assert_hang(world, 1)
+            self.assertEqual(find_culprit(world.run.state.failure), culprit)
+
+    def test_hung_gpu_names_no_rank(self):
+        for silent_secs in (0, 5):
+            lagging, ahead = sample(4, probe=WAITING, silent_secs=silent_secs), sample(9, probe=WAITING)
+            self.assert_hang(ReportingWorld(5).train().report(lagging, ahead, ahead, secs=7), None)
+
+    def test_lagging_rank_outranks_a_silent_one_with_stale_counters(self):
+        self.assert_hang(ReportingWorld(5).train().report(sample(3, silent_secs=5), 7, 8, secs=7), 1)
+
+    def test_rank_that_waits_for_its_gpu_is_not_a_straggler(self):
+        world = ReportingWorld().train()
+        for count in range(4, 70):
+            world.report(count, sample(count - 1, probe=WAITING), count)
+        self.assertIsNone(world.run.hangs.straggler)
+
+    def test_timeout_that_cannot_apply_warns_once(self):
+        ReportingWorld().report(*[sample(0, probe=IDLE)] * 3, secs=50)
+        ReportingWorld(5, 600).train().report(3, 3, sample(3, probe=FINISHED), secs=50)
+        ReportingWorld(5, 600).report(*[sample(0, probe=IDLE)] * 3, secs=50)
+        self.assertIn("no rank has called init_process_group", self.line("--hang-timeout does not apply"))
+        ReportingWorld(5, 600, old=[2]).report(1, sample(0, probe=NO_SIGNAL), secs=50)
+        self.line("--hang-timeout does not apply: the progress of ranks 1-2 cannot be read")
 
     def test_straggler_is_reported_once_and_clears(self):
         world = ReportingWorld(5).straggle(122)
@@ -188,7 +275,6 @@ class BlameTests(TestCase):
             ({"state": "T"}, 2),
             ({"state": "D", "state_secs": 9}, 2),
             ({"state": "D"}, 0),
-            ({"silent_secs": 3}, 2),
         ):
             samples = dict(enumerate([sample(1), sample(2), sample(2, **fields)]))
             self.assertEqual(find_suspects(samples, [0], {}).ranks, [rank])
@@ -198,3 +284,21 @@ class BlameTests(TestCase):
             locations = {rank: RankLocation(0, rank, "f", "a.py", n, rank != busy) for rank, n in enumerate(lines)}
             suspects = find_suspects(dict.fromkeys(locations, sample(1)), [], locations)
             self.assertEqual(suspects and suspects.ranks, ranks)
+
+    def test_healthy_minority_is_not_blamed(self):
+        locations = {rank: RankLocation(0, rank, "f", "a.py", 1 if rank else 2, rank == 0) for rank in range(4)}
+        for stuck in (sample(0, probe=IDLE), sample(1), sample(1, silent_secs=5)):
+            self.assertIsNone(find_suspects({0: sample(2), 1: stuck, 2: stuck, 3: stuck}, [], locations))
+
+    def test_locations_are_grouped_with_the_suspect_first(self):
+        samples = dict(enumerate([sample(1, silent_secs=3), *[sample(2, probe=WAITING)] * 2, sample(1)]))
+        locations = dict.fromkeys((1, 2), RankLocation(0, 1, "step", "a.py", 7, False))
+        locations[3] = RankLocation(0, 3, "save", "a.py", 9, False, "a thread in write (b.py:2)")
+        self.assertEqual(
+            format_locations(samples, locations, 3).split("; "),
+            [
+                "rank 3 in save (a.py:9), with a thread in write (b.py:2)",
+                "rank 0 at an unknown line, unresponsive",
+                "ranks 1-2 in step (a.py:7), possibly waiting for the GPU",
+            ],
+        )

@@ -1,0 +1,89 @@
+"""Inspects a rank's threads for the probe. Must run on Python 3.6."""
+
+import os
+import sys
+import time
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from types import FrameType
+
+MIN_THREAD_CPU_SECS = 0.002
+"""CPU time between two polls that shows work. A loop that only sleeps uses less."""
+MIN_PROCESS_CPU_SECS = 0.2
+"""The same for the whole process, whose background threads stay active during a hang."""
+
+
+def list_frames(thread: int) -> "list[FrameType]":
+    """Return a thread's frames, innermost first."""
+    frames = []
+    frame = sys._current_frames().get(thread)
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back
+    return frames
+
+
+def format_frames(frames: "list[FrameType]") -> "list[str]":
+    """Return the function, file and line of each frame, in one list."""
+    fields = []
+    for frame in frames:
+        fields += [frame.f_code.co_name, frame.f_code.co_filename, str(frame.f_lineno or 0)]
+    return fields
+
+
+def _find_instance(frames: "list[FrameType]", method: str, file: str) -> object:
+    # Never read the locals of the program's own frames: the snapshot would keep its tensors alive.
+    calls = (frame for frame in frames if frame.f_code.co_name == method and frame.f_code.co_filename.endswith(file))
+    return next((frame.f_locals.get("self") for frame in calls), None)
+
+
+def _is_library(frame: "FrameType") -> bool:
+    file = frame.f_code.co_filename
+    return "-packages/" in file or file.startswith((os.path.dirname(os.__file__), "<frozen "))
+
+
+def find_awaited_thread(waiter: int) -> "list[FrameType]":
+    """Return the frames of the thread that ``waiter`` is waiting for, or none if that is unclear."""
+    frames = list_frames(waiter)[:4]
+    if not frames or not frames[0].f_code.co_filename.endswith("/threading.py"):
+        return []
+    joined, future = _find_instance(frames, "join", "/threading.py"), _find_instance(frames, "result", "/_base.py")
+    if joined is not None:
+        return list_frames(getattr(joined, "ident", 0))
+    stacks = [list_frames(thread.ident) for thread in sys.modules["threading"].enumerate() if thread.ident != waiter]
+    for stack in stacks if future is not None else ():
+        if getattr(_find_instance(stack, "run", "/futures/thread.py"), "future", None) is future:
+            return stack
+    # A queue or an event has no owner.
+    own = [stack for stack in stacks if not all(map(_is_library, stack))]
+    return own[0] if len(own) == 1 else []
+
+
+class ActivityMeter:
+    """Detects work in the only rank of a world, which needs no collectives."""
+
+    def __init__(self, main_thread: int) -> None:
+        self._thread = main_thread
+        self._position: object = None
+        self._thread_secs = self._process_secs = 0.0
+
+    def poll(self) -> bool:
+        """Return whether the main thread has moved or written output, or the rank has computed, since the last call."""
+        position, thread_secs, process_secs = self._position, self._thread_secs, self._process_secs
+        self._position = format_frames(list_frames(self._thread)), self._read_written_bytes()
+        self._process_secs = time.process_time()
+        if hasattr(time, "pthread_getcpuclockid"):
+            self._thread_secs = time.clock_gettime(time.pthread_getcpuclockid(self._thread))
+        return (
+            self._position != position
+            or self._thread_secs - thread_secs >= MIN_THREAD_CPU_SECS
+            or self._process_secs - process_secs >= MIN_PROCESS_CPU_SECS
+        )
+
+    def _read_written_bytes(self) -> bytes:
+        try:
+            with open(f"/proc/self/task/{os.getpid()}/io", "rb") as file:
+                return file.read().partition(b"wchar:")[2].partition(b"\n")[0]
+        except OSError:
+            return b""
