@@ -5,7 +5,7 @@ import sys
 
 from tests.loopback.agents import AgentTestCase
 
-HANGING = """
+PRELUDE = """
 import ctypes, os, signal, sys, time, types
 
 class Group:
@@ -26,7 +26,36 @@ def hang(fault):
 polls = []
 world = types.SimpleNamespace(pg_names={Group(): "0"}, pg_group_ranks={})
 sys.modules["torch.distributed.distributed_c10d"] = types.SimpleNamespace(_world=world)
-hang(sys.argv[1]) if os.environ["RANK"] == "1" else time.sleep(600)
+"""
+HANGING = PRELUDE + 'hang(sys.argv[1]) if os.environ["RANK"] == "1" else time.sleep(600)'
+AWAITING = """
+import concurrent.futures, multiprocessing, queue, threading
+def read_sample():
+    time.sleep(600)
+LOADER = '''
+class Loader:
+    _task_info, _rcvd_idx = {7: (1,)}, 7
+    def __init__(self):
+        self._workers = [multiprocessing.get_context("fork").Process(target=f) for f in (signal.pause, read_sample)]
+        for worker in self._workers:
+            worker.start()
+    def _get_data(self):
+        time.sleep(600)
+'''
+exec(compile(LOADER, "/site-packages/dataloader.py", "exec"))
+thread = threading.Thread(target=read_sample)
+[
+    lambda: Loader()._get_data(),
+    lambda: thread.start() or thread.join(),
+    lambda: thread.start() or queue.Queue().get(),
+    lambda: concurrent.futures.ThreadPoolExecutor().submit(read_sample).result(),
+][int(os.environ["RANK"])]()
+"""
+ALONE = """
+for step in range(25):
+    print(step) or time.sleep(0.2)
+print("worked")
+time.sleep(600)
 """
 OBSERVING = """
 import json, os, signal, sys, threading, time
@@ -65,6 +94,19 @@ class ProbeTests(AgentTestCase):
             self.assertEqual(run.wait(), 1)
             self.assertIn(finding, run.wait_for_log("run failed: hang"))
             self.assertIn("killing rank 1", run.err)
+
+    def test_hang_shows_the_line_of_the_awaited_worker_or_thread(self):
+        run = self.start("-n", "4", "--hang-timeout", "2", program=[PRELUDE + AWAITING])
+        self.assertEqual(run.wait(), 1)
+        message = run.err.partition("run failed: hang")[2]
+        self.assertEqual(message.count("with a DataLoader worker in read_sample"), 1, run.err)
+        self.assertEqual(message.count("with a thread in read_sample"), 3, run.err)
+
+    def test_only_rank_is_hung_only_when_it_stops_working(self):
+        run = self.start("-n", "1", "--hang-timeout", "2", program=[PRELUDE + ALONE])
+        self.assertEqual(run.wait(), 1)
+        self.assertIn(b"worked", run.out)
+        self.assertIn("run failed: hang", run.err)
 
     def test_program_behaves_the_same_with_and_without_the_probe(self):
         site = self.create_temp_dir()

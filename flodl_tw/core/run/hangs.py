@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from math import inf
-from signal import SIGABRT
-from typing import Final
+from typing import Final, NamedTuple
 
+from flodl_tw.core.error_patterns import TIMEOUT
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.blame import Samples, Suspects, find_suspects, select_responsive
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.events import ProgressResumed, ProgressStalled, RunEvent, StragglerFound
 from flodl_tw.core.run.failure import FailureKind, RunFailure
-from flodl_tw.core.run.root_cause import find_culprit, is_consequence
+from flodl_tw.core.run.root_cause import is_consequence, is_unexplained_abort
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import HangSettings
 from flodl_tw.core.run.stall_text import explain_inactive_timeout, format_locations
@@ -31,7 +30,6 @@ STACK_WAIT_SECS: Final = 2.0
 MIN_TORCH_TIMEOUT_SECS: Final = 3
 MIN_UNMONITORED_SECS: Final = 20
 """Time for imports before the warning that the hang timeout does not apply."""
-_TIMEOUT: Final = re.compile(r"timed out|timeout", re.IGNORECASE)
 
 
 @dataclass(slots=True)
@@ -41,6 +39,19 @@ class _StackQuery:
     is_early: bool = False
     """Whether the pause is too short to report."""
     locations: dict[int, RankLocation] = field(default_factory=dict)
+
+
+class _Snapshot(NamedTuple):
+    """The ranks during a pause."""
+
+    pause_secs: float
+    samples: Samples
+    locations: dict[int, RankLocation]
+
+
+class _Diagnosis(NamedTuple):
+    stall: ProgressStalled
+    is_certain: bool
 
 
 class HangDetector:
@@ -63,10 +74,8 @@ class HangDetector:
         self._query: _StackQuery | None = None
         self._is_hang_declared = self._is_certain = self._has_warned = False
         self._early_query_secs: float = MIN_TORCH_TIMEOUT_SECS
-        # The evidence from the last query in this pause.
-        self._samples: Samples = {}
-        self._locations: dict[int, RankLocation] = {}
-        self._paused_secs = 0.0
+        self._snapshot: _Snapshot | None = None
+        self._previous_pause: _Snapshot | None = None
 
     def record(self, member: Member, message: ProgressReport | RankLocation, now: float) -> bool:
         """Apply a host's message, and return whether ``evaluate`` or ``deadlines`` must be called."""
@@ -81,7 +90,8 @@ class HangDetector:
         is_new_tick = progress.record(member, report, now)
         if report.collectives:
             self._query = self.stall = None
-            self._samples, self._locations, self._paused_secs = {}, {}, 0
+            if self._snapshot is not None:
+                self._previous_pause, self._snapshot = self._snapshot._replace(pause_secs=pause), None
             self._early_query_secs = max(MIN_TORCH_TIMEOUT_SECS, progress.longest_pause_secs + 1)
             if stall is not None:
                 self._publish(ProgressResumed(round(pause)))
@@ -136,17 +146,18 @@ class HangDetector:
         self._query = None
         if self._is_hang_declared:
             assert self.stall is not None
-            self.stall = _add_locations(self.stall, self._samples, self._locations | query.locations)
+            assert self._snapshot is not None
+            self.stall = _add_locations(self.stall, self._snapshot.samples, self._snapshot.locations | query.locations)
             return self._create_failure(self.stall, self._is_certain)
         samples, number = self._get_unfinished_samples(), self._round.world.round
         # Ranks that are exiting after torch's timeout no longer show what they waited for.
-        if query.is_early and self._samples and any(sample.probe == FINISHED for sample in samples.values()):
+        if query.is_early and self._snapshot and any(sample.probe == FINISHED for sample in samples.values()):
             return None
-        self._samples, self._locations, self._paused_secs = samples, query.locations, self._progress.pause_secs
+        self._snapshot = _Snapshot(self._progress.pause_secs, samples, query.locations)
         if query.is_early:
             return None
         is_new = self.stall is None
-        self.stall, self._is_certain = self._diagnose(samples, query.locations)
+        self.stall, self._is_certain = self._diagnose(self._snapshot)
         if is_new:
             self._publish(self.stall)
             summary = f"stalled for {self.stall.secs} s: {self.stall.locations or 'no rank reported its stack'}"
@@ -163,35 +174,46 @@ class HangDetector:
 
         Return a failure that describes the hang, or else ``failure`` unchanged.
         """
-        if failure.kind not in (FailureKind.RANK_EXIT, FailureKind.RANK_ERROR):
+        is_rank = failure.kind in (FailureKind.RANK_EXIT, FailureKind.RANK_ERROR)
+        if not (is_rank and (self._is_hang_declared or is_consequence(failure) or is_unexplained_abort(failure))):
             return failure
-        stall, is_certain = self.stall, self._is_certain
-        if not self._is_hang_declared:
-            # NCCL's watchdog aborts the process.
-            if not (is_consequence(failure) or (failure.exit_code == -SIGABRT and find_culprit(failure) is None)):
-                return failure
-            has_paused = self._samples or self._has_paused_for(MIN_TORCH_TIMEOUT_SECS)
-            if has_paused and _TIMEOUT.search(failure.error or ""):
-                stall, is_certain = self._diagnose_timeout(failure.rank)
-                if stall.rank is None and stall.startup and self.stall is None:
-                    # Every rank is present, so the connection error is the better lead.
-                    return failure
-        return failure if stall is None else self._create_failure(stall, is_certain).with_notes(f"then {failure}")
+        found = None if self.stall is None else _Diagnosis(self.stall, self._is_certain)
+        if not self._is_hang_declared and TIMEOUT.search(failure.error or ""):
+            found = self._diagnose_previous_pause(failure.rank) or self._diagnose_timeout(failure.rank)
+        return failure if found is None else self._create_failure(*found).with_notes(f"then {failure}")
 
-    def _diagnose_timeout(self, waiter: int | None) -> tuple[ProgressStalled, bool]:
-        """Diagnose the pause as it was before the rank ``waiter`` timed out."""
+    def _diagnose_previous_pause(self, waiter: int | None) -> _Diagnosis | None:
+        """Diagnose a pause that only seemed to end: a rank that NCCL has aborted can enqueue more collectives."""
+        previous, current = self._previous_pause, self._progress.get_samples()
+        if previous is None or previous.pause_secs <= self._progress.pause_secs:
+            return None
+        stuck = {
+            rank
+            for rank, sample in previous.samples.items()
+            if current[rank].counters == sample.counters and current[rank].idle_secs >= sample.idle_secs
+        }
+        found = self._diagnose(previous, waiter) if stuck else None
+        return found if found and found.stall.rank in {None, *stuck - {waiter}} else None
+
+    def _diagnose_timeout(self, waiter: int | None) -> _Diagnosis | None:
+        """Diagnose the current pause as it was before the rank ``waiter`` timed out."""
+        if self._snapshot is None and not self._has_paused_for(MIN_TORCH_TIMEOUT_SECS):
+            return None
+        snapshot = self._snapshot or _Snapshot(0, {}, {})
         samples, locations = self._get_unfinished_samples(), {}
         for rank, current in samples.items():
-            earlier = self._samples.get(rank, current)
+            earlier = snapshot.samples.get(rank, current)
             # A rank is idle again after init_process_group has failed.
             if current.probe in (FINISHED, NO_SIGNAL, IDLE) or earlier.probe == WAITING:
                 samples[rank] = earlier
             if rank == waiter:
                 samples[rank] = earlier._replace(probe=earlier.probe.replace(IDLE, STARTING), state="S", silent_secs=0)
             has_arrived = earlier.probe == IDLE != samples[rank].probe
-            if (location := self._locations.get(rank)) and not has_arrived:
+            if (location := snapshot.locations.get(rank)) and not has_arrived:
                 locations[rank] = replace(location, is_waiting=location.is_waiting or rank == waiter)
-        return self._diagnose(samples, locations, waiter)
+        found = self._diagnose(_Snapshot(snapshot.pause_secs, samples, locations), waiter)
+        # If no rank is missing at startup, the connection error is the better lead.
+        return None if found.stall.rank is None and found.stall.startup and self.stall is None else found
 
     def _has_paused_for(self, secs: float) -> bool:
         return self._progress.pause_secs + JITTER_SECS >= max(1, secs)
@@ -219,13 +241,10 @@ class HangDetector:
         finished = set(self._round.exits.successful_ranks())
         return {rank: sample for rank, sample in self._progress.get_samples().items() if rank not in finished}
 
-    def _diagnose(
-        self, samples: Samples, locations: dict[int, RankLocation], waiter: int | None = None
-    ) -> tuple[ProgressStalled, bool]:
-        """Return the stall, and whether the evidence against its suspect counts toward quarantine."""
-        progress = self._progress
+    def _diagnose(self, snapshot: _Snapshot, waiter: int | None = None) -> _Diagnosis:
+        progress, samples, locations = self._progress, snapshot.samples, snapshot.locations
         progress.groups.update(samples)
-        stall = ProgressStalled(round(max(progress.pause_secs, self._paused_secs)), not progress.has_started)
+        stall = ProgressStalled(round(snapshot.pause_secs), not progress.has_started)
         behind = [rank for rank in progress.groups.find_behind(select_responsive(samples)) if rank != waiter]
         suspects = find_suspects(samples, behind, {rank: locations[rank] for rank in samples if rank in locations})
         if suspects is None and len(samples) == 1 and set(self._round.exits.successful_ranks()):
@@ -234,7 +253,7 @@ class HangDetector:
             rank, *others = suspects.ranks
             evidence = suspects.evidence + (f", like {format_count(len(others), 'other rank')}" if others else "")
             stall = replace(stall, rank=rank, host=progress.find_member(rank).host, evidence=evidence)
-        return _add_locations(stall, samples, locations), suspects is not None and suspects.is_certain
+        return _Diagnosis(_add_locations(stall, samples, locations), suspects is not None and suspects.is_certain)
 
     def _create_failure(self, stall: ProgressStalled, is_certain: bool) -> RunFailure:
         text = replace(stall, secs=max(stall.secs, round(self._progress.pause_secs))).headline

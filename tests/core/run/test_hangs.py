@@ -160,6 +160,16 @@ class HangTests(InMemoryTestCase):
         self.assertIsNone(world.run.hangs.stall)
         self.assertIn(FINDING, self.time_out(world, 0).run.failure)
 
+    def test_collective_after_an_nccl_abort_does_not_hide_the_hang(self):
+        for secs in (10, 600):
+            world = ReportingWorld().train().report(4, 3, 4, secs=secs).report(5, 3, 4, secs=2)
+            self.assertIn(f"for {secs - 1} s: {FINDING}", self.time_out(world, 0).run.failure)
+
+    def test_suspect_that_has_resumed_is_not_blamed_for_a_later_timeout(self):
+        for last in (4, 5):
+            world = ReportingWorld().train().report(4, 3, 4, secs=10).report(5, 5, last)
+            self.assertIs(self.time_out(world, 0).run.state.failure.kind, FailureKind.RANK_EXIT)
+
     def test_absent_rank_is_named_after_its_peers_leave_init_process_group(self):
         idle, starting = sample(0, probe=IDLE), sample(0, probe=STARTING)
         world = ReportingWorld().report(idle, starting, starting, secs=8).report(idle, idle, idle, secs=3)
