@@ -163,6 +163,7 @@ class ShortOutageTests(FaultTestCase):
         self.assert_training([0], a, b)
 
     def test_time_away_does_not_count_as_a_hang(self) -> None:
+        self.patch(ProgressReporter, "handle", lambda *args: None)
         a, b = self.train(resume_timeout=60, hang_timeout=10)
 
         def report(secs: int, collectives: int) -> None:
@@ -182,7 +183,6 @@ class ShortOutageTests(FaultTestCase):
         self.restart_controller()
         report(5, 0)
         self.assert_training([0], a, b)
-        self.patch(ProgressReporter, "handle", lambda *args: None)
         report(15, 0)
         self.assertIs(self.current.state.first_restart_cause.kind, FailureKind.HANG)
 
