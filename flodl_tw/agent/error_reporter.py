@@ -15,7 +15,14 @@ from flodl_tw.agent.workers.log_files import ErrorFiles
 from flodl_tw.agent.workers.processes import Child
 from flodl_tw.agent.workers.tracebacks import TracebackWatcher
 from flodl_tw.core.error_patterns import CHECKPOINT_ERROR, INVALID_DEVICE, OUT_OF_MEMORY, PEER_ERROR, TIMEOUT
-from flodl_tw.core.wire.rank_errors import LOGGED, RankError, parse_stderr_tail, sanitize_field, strip_location
+from flodl_tw.core.wire.rank_errors import (
+    LOGGED,
+    RankError,
+    explain_aborted_communicator,
+    parse_stderr_tail,
+    sanitize_field,
+    strip_location,
+)
 from flodl_tw.util.threads import defer_to_daemon_thread
 from flodl_tw.util.timers import PendingCall, after
 
@@ -81,6 +88,8 @@ class ErrorReporter:
         if rank.is_reported:
             return
         rank.is_reported = True
+        if not error.type.startswith(LOGGED):
+            error = explain_aborted_communicator(error, child.stderr_tail)
         if _needs_gpu_hint(error) and self._usage is None and not self._is_stopped:
             self._usage, self._is_querying = GpuUsage(), True
             reactor = cast(IReactorFromThreads, self.clock)

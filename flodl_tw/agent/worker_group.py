@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from signal import SIGINT, SIGTERM
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -239,7 +239,7 @@ class WorkerGroup:
             # A scheduler may signal the ranks slightly before their agent.
             self._timers.append(after(self.clock, JOB_SIGNAL_SECS, self._reporter.call_in_order, reply))
         elif isinstance(event, ControllerFrame) and not isinstance(event, RoundEnded):
-            self._progress.handle(cast(Any, event))
+            self._progress.handle(event)
         elif event == Abort(UNNEEDED) and not any(child.running for child in self._ranks):
             if self._state is GroupState.RUNNING:
                 self._enter(GroupState.CONFIRMED)

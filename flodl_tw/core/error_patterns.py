@@ -8,6 +8,7 @@ def _any_of(*patterns: str) -> re.Pattern[str]:
     return re.compile("|".join(patterns), re.IGNORECASE)
 
 
+COMMUNICATOR_ABORTED: Final = "NCCL communicator was aborted"
 PEER_ERROR: Final = _any_of(
     r"gloo.*(Connection (closed|reset|refused)|Broken pipe|(Read|Write) error|Timed out|timeout|Socket closed)",
     r"Connection closed by peer",
@@ -15,7 +16,7 @@ PEER_ERROR: Final = _any_of(
     r"Application timeout caused pair closure",
     r"DistNetworkError|DistStoreError|monitoredBarrier",
     r"ncclRemoteError|remote process exited",
-    r"NCCL communicator was aborted",
+    COMMUNICATOR_ABORTED,
     r"collective operation timeout",
     r"ProcessGroupNCCL.*(timeout|timed out)",
     r"NCCL.*operation timed out",
@@ -51,6 +52,8 @@ CHECKPOINT_ERROR: Final = "CheckpointException"
 """torch.distributed.checkpoint raises this on every rank if one of them fails."""
 CHECKPOINT_RANKS: Final = re.compile(rf"{CHECKPOINT_ERROR} on ranks? ([0-9]{{1,9}})(?:-([0-9]{{1,9}}))?")
 """The type that an agent reports for it, if the failed ranks are known and consecutive."""
+BOILERPLATE: Final = ("Exception raised from ", "Search for `cuda", "CUDA kernel errors might", "GPU device may be out")
+"""The first line of the general advice or the C++ stack that torch appends to a message."""
 LIBRARY_FILE: Final = _any_of(
     r"/(site|dist)-packages/", r"/lib(64)?/python3[.0-9t]*/", r"^<(?!string>)", r"/torchinductor_", r"/bin/[^/.]+$"
 )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from flodl_tw.core.error_patterns import CHECKPOINT_ERROR, LIBRARY_FILE
+from flodl_tw.core.error_patterns import BOILERPLATE, CHECKPOINT_ERROR, LIBRARY_FILE
 
 EXCEPTION: Final = re.compile(r"(?P<type>[A-Za-z_][\w.<>]*)(?:: ?(?P<message>.*))?", re.DOTALL)
 _FRAME: Final = re.compile(r'\s*File "(?P<file>[^"\n]*)", line (?P<number>[0-9]+),? in (?P<name>.*)')
@@ -107,7 +107,7 @@ def _parse_block(lines: Sequence[str], has_other_output: bool) -> PrintedExcepti
         return None
     message = [found["message"] or ""]
     for line in lines[index + 1 :]:
-        if line.startswith((_CAUSE, _CONTEXT, '"""', "Exception raised from ")):
+        if line.startswith((_CAUSE, _CONTEXT, '"""', *BOILERPLATE)):
             break
         if has_other_output and not line[0].isspace():
             break

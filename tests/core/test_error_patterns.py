@@ -6,7 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.core.run.failure import FailureKind, RunFailure
 from flodl_tw.core.run.root_cause import find_culprit, is_consequence
-from flodl_tw.core.wire.rank_errors import parse_stderr_tail
+from flodl_tw.core.wire.rank_errors import RankError, explain_aborted_communicator, parse_stderr_tail
 
 LOG = "[rank1]:[E1225 09:55:49.202209202 ProcessGroupNCCL.cpp:638] [TC][rank=1][name=0] "
 WHAT = "  what():  [PG ID 0 Rank 1] Process group watchdog thread terminated with exception: "
@@ -35,6 +35,13 @@ class AbortTests(SynchronousTestCase):
         for prefix in (LOG, WHAT):
             failure = abort(prefix + ECC)
             self.assertEqual((failure.error, find_culprit(failure)), (ECC, "a"))
+
+    def test_aborted_communicator_is_explained_by_the_watchdog(self):
+        aborted = RankError("RuntimeError", "NCCL communicator was aborted after a previous error", "a.py:1 in f")
+        other, stderr = replace(aborted, message="bad batch"), (LOG + ECC).encode()
+        self.assertEqual(explain_aborted_communicator(aborted, stderr).text, f"{ECC}, at a.py:1 in f")
+        self.assertEqual(explain_aborted_communicator(aborted, b""), aborted)
+        self.assertEqual(explain_aborted_communicator(other, stderr), other)
 
     def test_uncertain_failure_does_not_count(self):
         self.assertIsNone(find_culprit(replace(abort(LOG + ECC), is_certain=False)))

@@ -28,8 +28,8 @@ PARTIAL_SECS: Final = 1.0
 """Delay before an unfinished line is flushed."""
 TERMINAL_PARTIAL_SECS: Final = 0.02
 """The same delay on a terminal, where the line may be a prompt or the echo of a key."""
-TAIL_BYTES: Final = 16384
-"""Amount of stderr kept to explain a failure."""
+TAIL_BYTES: Final = 49152
+"""Amount of stderr kept to explain a failure. C++ and Python stacks can follow the reason for an abort."""
 PIPE_READS: Final = 32
 """Enough reads to empty a pipe or a pseudo-terminal."""
 DRAIN_SECS: Final = 2.0

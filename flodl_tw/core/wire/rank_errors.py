@@ -9,7 +9,13 @@ import re
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
-from flodl_tw.core.error_patterns import CHECKPOINT_ERROR, NATIVE_ERRORS, NATIVE_LINE, PROGRESS_BAR
+from flodl_tw.core.error_patterns import (
+    CHECKPOINT_ERROR,
+    COMMUNICATOR_ABORTED,
+    NATIVE_ERRORS,
+    NATIVE_LINE,
+    PROGRESS_BAR,
+)
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
@@ -135,6 +141,14 @@ def _find_native_error(lines: list[str]) -> RankError | None:
         if found := pattern.search(text):
             return _create_error(kind, found[1], "")
     return None
+
+
+def explain_aborted_communicator(error: RankError, stderr: bytes) -> RankError:
+    """If the exception only says that NCCL's watchdog aborted a communicator, return the reason that it logged."""
+    if COMMUNICATOR_ABORTED not in error.message:
+        return error
+    native = _find_native_error(_split_lines(stderr.decode("utf-8", "replace")))
+    return error if native is None else replace(native, line=error.line)
 
 
 def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError | None:
