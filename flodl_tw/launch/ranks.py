@@ -25,6 +25,7 @@ from flodl_tw.config.reader import OptionReader, parse_value
 from flodl_tw.config.value_types import Integer
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.core.membership.ledger import MAX_DEVICES
+from flodl_tw.core.sanitize import format_value
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
 TOOL_MARKERS: Final = ("pipx_metadata.json", "uv-receipt.toml")
@@ -44,16 +45,25 @@ def build_program(options: OptionReader, script: list[str]) -> list[str]:
 
 def _choose_python(options: OptionReader) -> str:
     """Return ``$PYTHON_EXEC`` or this interpreter, or the active one if this is a tool installation without torch."""
+    path = options.environ.get("PATH")
     if python := options.get_env("PYTHON_EXEC"):
+        if shutil.which(python, path=path) is None:
+            hint = "set it to a Python interpreter, or unset it"
+            raise SettingError("PYTHON_EXEC", format_value(python), "there is no such executable", hint)
         return python
     if not any(os.path.exists(os.path.join(sys.prefix, name)) for name in TOOL_MARKERS) or find_spec("torch"):
         return sys.executable
     # If both a venv and a conda environment are active, only PATH shows which was activated last.
-    path = options.environ.get("PATH")
-    python = shutil.which("python", path=path) or shutil.which("python3", path=path) or sys.executable
-    text = f"flodl-tw's own environment has no torch; ranks run in {python}. Set PYTHON_EXEC to use another Python."
-    print(format_log_line(text), file=sys.stderr)
-    return python
+    python = shutil.which("python", path=path) or shutil.which("python3", path=path)
+    if python is None:
+        text = (
+            f"flodl-tw's own environment has no torch, and there is no python on PATH; ranks run in {sys.executable}. "
+            "Activate your training environment, or set PYTHON_EXEC."
+        )
+    else:
+        text = f"flodl-tw's own environment has no torch; ranks run in {python}. Set PYTHON_EXEC to use another Python."
+    print(format_log_line(text, "info" if python else "warn"), file=sys.stderr)
+    return python or sys.executable
 
 
 def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows_cpu: bool = True) -> DeviceSelection:

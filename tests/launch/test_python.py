@@ -8,6 +8,7 @@ from pathlib import Path
 from unittest import TestCase, mock
 
 from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.errors import SettingError
 from flodl_tw.launch import ranks
 
 
@@ -36,4 +37,13 @@ class InterpreterTests(TestCase):
         self.assertEqual(self.choose("uv-receipt.toml", has_torch=True), (sys.executable, ""))
 
     def test_python_exec_takes_precedence(self):
-        self.assertEqual(self.choose("uv-receipt.toml", PYTHON_EXEC="/opt/python"), ("/opt/python", ""))
+        self.assertEqual(self.choose("uv-receipt.toml", PYTHON_EXEC="python"), ("python", ""))
+
+    def test_missing_python_exec_is_named(self):
+        with self.assertRaisesRegex(SettingError, "PYTHON_EXEC.*/missing/python.*unset it"):
+            self.choose("pyvenv.cfg", PYTHON_EXEC="/missing/python")
+
+    def test_tool_warns_if_path_has_no_python(self):
+        python, log = self.choose("uv-receipt.toml", PATH="/missing")
+        self.assertEqual(python, sys.executable)
+        self.assertIn("no python on PATH", log)
