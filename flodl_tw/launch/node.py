@@ -19,6 +19,7 @@ from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.config import command_options, controller_options
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import classify
+from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.run.events import Event, HostJoined, HostRefused
 from flodl_tw.core.run.failure import RunFailure
@@ -44,6 +45,7 @@ OUTAGE_WARNING: Final = (
     "hosts of a running job are reconnecting to this port; waiting for their controller instead of starting one "
     "(to start another job, choose another port)"
 )
+MAX_LOGGED_REFUSALS: Final = 64
 _BUSY_CODES: Final = (RefusalCode.WINDOW_CLOSED.value, RefusalCode.RUN_MISMATCH.value)
 
 
@@ -130,6 +132,7 @@ class Node(LocalController):
         self._controller_flags = controller_flags
         self._started_at = clock.seconds()
         self._logged: set[str] = set()
+        self._refused: set[tuple[str, str]] = set()
         self._waiting: Deferred[object] | None = None
         self._can_host = job.is_host is not False
         self._checks_outage = can_resume and not job.is_host_explicit
@@ -161,6 +164,8 @@ class Node(LocalController):
         server = self._serve(listener, interface)
         self._is_unconfirmed = local is None
         server.controller.journal.listen(self._confirm_endpoint)
+        server.controller.journal.listen(self._log_refusal)
+        server.front.on_drop = self._log_drop
         self._log(f"started the controller on port {server.port}", "info")
         if self._settings.private_only and not interface:
             self._log(NO_TOKEN_WARNING, "warn")
@@ -168,6 +173,23 @@ class Node(LocalController):
     def _confirm_endpoint(self, event: Event) -> None:
         if self._is_unconfirmed and isinstance(event.payload, (HostJoined, HostRefused)) and event.payload.host:
             self._is_unconfirmed = False
+
+    def _log_refusal(self, event: Event) -> None:
+        refused = event.payload
+        # log_notice prints unhealthy hosts.
+        if isinstance(refused, HostRefused) and refused.code != RefusalCode.UNHEALTHY.value:
+            self._log_first_refusal(refused.host, refused.code, refused.text)
+
+    def _log_drop(self, address: str, code: DropReason, reason: str) -> None:
+        if code in (DropReason.NO_TOKEN, DropReason.WRONG_TOKEN, DropReason.PUBLIC_ADDRESS):
+            self._log_first_refusal(
+                address, code.value, f"refused {address}: {reason.removeprefix('on the join channel: ')}"
+            )
+
+    def _log_first_refusal(self, node: str, code: str, line: str) -> None:
+        if (node, code) not in self._refused and len(self._refused) < MAX_LOGGED_REFUSALS:
+            self._refused.add((node, code))
+            self._log(line, "warn")
 
     def _stop_unused_controller(self) -> None:
         """Stop this node's controller if the reply that just arrived cannot have come from it."""

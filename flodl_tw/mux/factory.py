@@ -82,6 +82,7 @@ class MuxFactory(ServerFactory):
         """The latest addresses that used an unsupported protocol."""
         self.divert: DivertCallback = divert or (lambda peeker, transport, head: False)
         self._close_callbacks: list[Callable[[], None]] = []
+        self.on_drop: Callable[[str, DropReason, str], None] = lambda address, code, reason: None
         self.limited_log = RateLimitedLog(clock)
         self.at_close(self.limited_log.clear)
         self.peek_deadlines: DeadlineQueue[Peeker] = self.create_deadline_queue(limits.peek, self._peek_expired)

@@ -135,6 +135,7 @@ class Mux(Protocol):
     foreign_protocols: Counter[str]
     foreign_peers: deque[str]
     limited_log: RateLimitedLog
+    on_drop: Callable[[str, DropReason, str], None]
     peek_deadlines: DeadlineQueue[Peeker]
     pending: PendingConnections[Peeker]
     routes: Mapping[bytes, IChannelFactory]
@@ -258,6 +259,7 @@ class Peeker:
     def log_drop(self, code: DropReason, reason: str, *, warn: bool = False) -> None:
         """Count a close caused by the peer, and log it with rate limiting."""
         self.count_close(code)
+        self._mux.on_drop(self.peer, code, reason)
         # Warnings are rate-limited per reason, so that one problem cannot hide another.
         level, kind = (LogLevel.warn, f"{code.value}: {reason}") if warn else (LogLevel.info, code.value)
         self._mux.limited_log.log(self.peer, kind, f"dropped {self.endpoint}: {reason}", level)
