@@ -60,7 +60,9 @@ class Environment:
             self._run(*pytest, *arguments, **environ)
         else:
             self._run(*pytest, "-rsf", "tests/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
-            self._run(*pytest, *(f"--ignore=tests/{name}" for name in ("loopback", "torch", "flodl")), **environ)
+            self._run(
+                *pytest, *(f"--ignore=tests/{name}" for name in ("chaos", "loopback", "torch", "flodl")), **environ
+            )
 
     def _run(self, *command: str | Path, **variables: str) -> None:
         environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}

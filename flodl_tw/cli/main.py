@@ -154,10 +154,10 @@ def _run_command(command: Callable[[Mapping[str, str]], int], *, is_portable: bo
             # These are forwarded to the ranks. Ignore them until the ranks have started.
             signal.signal(number, lambda received, frame: None)
     environ = dict(os.environ)
-    for name in (TOKEN_VARIABLE, "FLODL_INTERNAL_AGENT_JSON"):
-        # Keep secrets out of child processes.
-        erase_secret_variable(name)
     try:
+        for name in (TOKEN_VARIABLE, "FLODL_INTERNAL_AGENT_JSON"):
+            # Keep secrets out of child processes.
+            erase_secret_variable(name)
         if not is_portable:
             require_linux()
         return command(environ)
