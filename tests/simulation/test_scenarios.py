@@ -80,6 +80,12 @@ class Scenarios:
             self.run_for(5)
         self.assert_statuses(0, 0, 0)
 
+    def test_large_node_stands_by_if_the_small_ones_are_needed(self):
+        a, _, _ = self.start([2, 1, 1], {"rank-multiple": 3, "rejoin-timeout": 1}, nnodes=(3, 4))
+        self.add("d")
+        self.assert_statuses(0, 0, 0, 0)
+        self.assertEqual(a.ranks, [])
+
     def test_peer_of_a_preempted_host_fails_without_restarts(self):
         a, _ = self.start(options={"max-restarts": 0}, on_term="shares")
         a.stop_secs = 2

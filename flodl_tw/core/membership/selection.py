@@ -64,7 +64,7 @@ def select_hosts(
         else:
             others.append(spare)
     usable = total - measure(find_surplus(chosen, multiple))
-    if usable >= limit or not (others and can_swap):
+    if usable >= limit or not ((others or max_hosts) and can_swap):
         return chosen
     leaving = _sample_sizes(reversed(chosen))
     kept = [member for member in chosen if member not in leaving]

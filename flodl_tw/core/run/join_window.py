@@ -155,7 +155,7 @@ class JoinWindow:
     def refresh(self) -> None:
         """Promote spares and apply torchrun's ``--nnodes``, before deciding whether the window closes."""
         self._demote_barred()
-        if self.ledger.spares:
+        if self.ledger.spares or (self.torchrun.max_hosts and self.ledger.world_ranks % self.rounds.rank_multiple):
             self.promote_spares()
         self._recount_surplus()
         if self.torchrun.nodes is not None:
@@ -219,6 +219,8 @@ class JoinWindow:
                 ledger.demote(member)
             for member in [member for member in chosen if member in ledger.spares]:
                 ledger.promote_spare(member)
+        if self.torchrun.max_hosts:
+            return
         for member in sorted(self.find_eligible_spares(), key=lambda member: member.size):
             # An oversized host is better than none, unless the world size must be exact.
             if ledger.world_ranks < target and self._initial_settings.most_ranks is None and self._has_room(0, None):

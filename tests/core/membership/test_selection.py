@@ -38,15 +38,13 @@ class SelectionTests(TestCase):
             self.assertLessEqual(measure(chosen), limit, case)
             usable = set(chosen) - set(find_surplus(chosen, multiple))
             self.assertEqual(count_ranks(usable) % multiple, 0, case)
-            # If all hosts fit, find_surplus decides, and it maximizes ranks even under a host limit.
-            goal, bound = (measure, limit) if limit < measure(hosts) else (count_ranks, count_ranks(hosts))
-            self.assertEqual(goal(usable), find_largest(hosts, multiple, goal, bound), case)
+            self.assertEqual(measure(usable), find_largest(hosts, multiple, measure, limit), case)
             self.assertEqual(select_hosts(world, spares, multiple, *limits, can_swap=False)[:split], world, case)
 
     def test_world_has_the_most_ranks_within_a_rank_limit(self):
         self.compare_with_brute_force(count_ranks)
 
-    def test_world_has_the_most_hosts_if_a_host_limit_excludes_some(self):
+    def test_world_has_the_most_hosts_within_a_host_limit(self):
         self.compare_with_brute_force(len)
 
     def test_many_equal_spares_do_not_hide_the_one_that_fills_the_gap(self):
