@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
 from twisted.internet.address import IPv6Address
@@ -59,6 +59,7 @@ class JoinLink(Protocol):
         self._ready_round: int | None = None
         self._has_departed = False
         self.on_request: Callable[[Request], None] = lambda request: None
+        self.on_startup_request: Callable[[Request, list[int]], Awaitable[Mapping[str, object]]] | None = None
         self.ended = False
         self.can_rejoin = False
         """Whether the link ended because a running controller no longer knows this host."""

@@ -14,6 +14,7 @@ from flodl_tw.core.output_tail import archived_bytes_per_rank
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import RankStack
 from flodl_tw.core.wire.requests import CHUNK_BYTES, OutputChunk, ReplyChunk, Request, encode_base64, split_chunks
+from flodl_tw.core.wire.startup import REQUEST_NAMES
 
 
 @dataclass(eq=False)
@@ -57,6 +58,9 @@ class Responder:
                 return {"error": "the rank has not started"}
             start, data = self.children[request.rank].output.read(request.offset)
             return {"offset": start, "data": encode_base64(data)}
+        if request.name in REQUEST_NAMES and self.link.on_startup_request is not None:
+            sessions = [child.session for child in self.children.values() if child.running]
+            return dict(await self.link.on_startup_request(request, sessions))
         return {"error": f"unknown request {request.name!r}; upgrade flodl-tw on the host"}
 
     def handle_abort(self) -> None:

@@ -32,11 +32,22 @@ class AgentRequests:
         self._slots = DeferredSemaphore(MAX_IN_FLIGHT)
         self._pending: dict[tuple[Member, int], tuple[bytearray, Deferred[None]]] = {}
 
-    async def send(self, run: Run, member: Member, name: str, rank: int = 0, offset: int = 0) -> Fields:
+    async def send(
+        self,
+        run: Run,
+        member: Member,
+        name: str,
+        rank: int = 0,
+        offset: int = 0,
+        *,
+        backend: str = "",
+        address: str = "",
+        port: int = 0,
+    ) -> Fields:
         """Return the reply to a request about the current round. Raise AgentRequestError or ShapeError."""
         if Feature.REQUESTS not in member.offer.options.features:
             raise AgentRequestError("the host's agent does not support this; use flodl-tw join 0.2.0 or later")
-        request = Request(next(self._ids), name, run.rounds.number, rank, offset)
+        request = Request(next(self._ids), name, run.rounds.number, rank, offset, backend, address, port)
         exchange = Deferred.fromCoroutine(self._exchange(run, member, request))
         try:
             reply = Fields(decode_object(await exchange.addTimeout(TIMEOUT_SECS, self._clock), "the reply"))

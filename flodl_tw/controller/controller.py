@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
@@ -11,8 +12,9 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
 from flodl_tw.controller.agent_requests import AgentRequests
+from flodl_tw.controller.startup_checks import StartupChecks
 from flodl_tw.core.membership.quarantine import Quarantine
-from flodl_tw.core.membership.window_policy import describe_formation, describe_window
+from flodl_tw.core.membership.window_policy import Phase, describe_formation, describe_window
 from flodl_tw.core.membership.world import World
 from flodl_tw.core.run.events import RunResumed, WindowOpened
 from flodl_tw.core.run.failure import FailureKind, RunFailure
@@ -131,6 +133,8 @@ class Controller:
     def stop(self, reason: str = "the controller was stopped") -> None:
         """Abort the run on every host, unless it is resumable. The multiplexer closes the remaining connections."""
         self._stopped = True
+        if self._checks is not None:
+            self._checks.stop()
         self._cancel_timer()
         if self._evaluation_call is not None:
             self._evaluation_call.cancel()
@@ -166,6 +170,7 @@ class Controller:
         )
         if self.sessions is not None:
             self.sessions.watch(self.run)
+        self._checks: StartupChecks | None = None
         self._state_json = StateJson(self.run)
         self._formed: OneShot[World] = OneShot()
         self._ended: OneShot[RunEnd] = OneShot()
@@ -181,12 +186,25 @@ class Controller:
     def _run_scheduled_evaluation(self) -> None:
         self._evaluation_call = None
         self._evaluate()
+        if self.run.state.closed_phase is Phase.TRAINING:
+            self._start_checks()
         run, formed, ended = self.run, self._formed, self._ended
         if run.is_over and self._rearm:
             self._start_next_run(run)
         self._notify(run, formed, ended)
         self.timeline.record(self.clock.seconds(), self.run.phase, self.run.ledger.joined_ranks)
         self._update_timer()
+
+    def _start_checks(self) -> None:
+        """Start the current round's startup checks, once."""
+        run, last = self.run, self._checks
+        if run.round is None or (last is not None and last.round is run.round):
+            return
+        publish, reported = partial(self.journal.publish, run.run_id), last.reported if last else set()
+        self._checks = StartupChecks(
+            self.clock, self.requests, run, run.round, publish, self.schedule_evaluation, reported
+        )
+        self._checks.start()
 
     def _start_next_run(self, last: Run) -> None:
         self.results.append(last.result)

@@ -27,6 +27,9 @@ PEER_ERROR: Final = _any_of(
 TIMEOUT: Final = _any_of(r"timed out", r"timeout")
 NETWORK_ERROR: Final = _any_of(r"ncclSystemError", r"unhandled system error")
 """Either end of a connection may be at fault."""
+GLOO_CONNECT_ERROR: Final = _any_of(r"connectFullMesh", r"Unable to find address for", r"gloo.*\b(connect|refused)\b")
+NCCL_CONNECT_ERROR: Final = _any_of(r"nccl(System|Remote|Internal)Error", r"no socket interface", r"socket\w*Connect")
+"""During startup, these two call for a connection test between the hosts."""
 DEVICE_ERROR: Final = _any_of(r"(CUDA|HIP) error: ")
 """The rank's own GPU failed, even if NCCL's watchdog reports it."""
 

@@ -22,7 +22,7 @@ _PATH_FLAGS = re.compile(r"-[uBO]*[EIsS][EIsSuBO]*")
 
 def find_program_nccl(program: Sequence[str], environ: Mapping[str, str]) -> tuple[int, int, int] | None:
     """Return the NCCL version installed in a Python program's environment, or None if it is unknown."""
-    python = _find_interpreter(program, environ) if program else []
+    python = find_interpreter(program, environ) if program else []
     if not python or "libnccl" in environ.get("LD_PRELOAD", ""):
         return None
     if python == [sys.executable]:
@@ -32,16 +32,16 @@ def find_program_nccl(program: Sequence[str], environ: Mapping[str, str]) -> tup
     return installed_nccl(output.splitlines()[-1].split(":")) if output and query.error is None else None
 
 
-def _find_interpreter(program: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+def find_interpreter(program: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return the Python interpreter and its path flags, or an empty list for any other program."""
     search_path = environ.get("PATH", os.defpath)
-    argv = program if _is_python(program[0]) else _read_shebang(shutil.which(program[0], path=search_path) or "")
-    python = shutil.which(argv[0], path=search_path) if argv and _is_python(argv[0]) else None
+    argv = program if is_python(program[0]) else _read_shebang(shutil.which(program[0], path=search_path) or "")
+    python = shutil.which(argv[0], path=search_path) if argv and is_python(argv[0]) else None
     flags = takewhile(lambda argument: argument.startswith("-"), argv[1:])
     return [os.path.abspath(python), *filter(_PATH_FLAGS.fullmatch, flags)] if python else []
 
 
-def _is_python(path: str) -> bool:
+def is_python(path: str) -> bool:
     return _PYTHON.fullmatch(os.path.basename(path)) is not None
 
 

@@ -256,6 +256,9 @@ class RestartPolicy:
         if round_.first_failure is not None and not self.continues_on_failure:
             if self.may_be_preemption(round_, round_.first_failure):
                 return None
+            if round_.connections.is_testing(round_.first_failure):
+                return None
+            round_.first_failure = round_.connections.explain(round_.first_failure)
             if final := self.check_budget(round_.first_failure):
                 return final
             if round_.find_unrestartable(links) and now < self._can_restart_deadline(round_):

@@ -11,6 +11,7 @@ from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.world import World
 from flodl_tw.core.run.attribution import ErrorAttribution, describe_error
+from flodl_tw.core.run.connectivity import ConnectionState
 from flodl_tw.core.run.coordinator import CoordinatorState
 from flodl_tw.core.run.exits import ExitTracker
 from flodl_tw.core.run.failure import FailureKind, RunFailure
@@ -65,6 +66,7 @@ class Round:
         self.coordinator = CoordinatorState.IDLE
         self.awaiting_result: set[Member] = set()
         """Connected hosts whose ranks exited with 0 and that wait for the coordinator's result."""
+        self.connections = ConnectionState()
         self.roll_call = RollCaller()
         self.unconfirmed: set[Member] = set()
         """Hosts whose ranks all exited with 0, possibly because something was stopping the round."""

@@ -514,6 +514,7 @@ class Run:
         if self.state.has_ended:
             return
         lost = expects_world or not self.is_open or bool(self.ledger.joined_hosts)
+        failure = self.round.connections.explain(failure) if self.round else failure
         is_abort = failure.kind is FailureKind.ABORTED
         self.state.finish(failure if is_abort else self.rounds.add_restart_history(failure))
         self._abort_due = True

@@ -32,6 +32,8 @@ class Feature(str, Enum):
     """The host accepts ``reloads_code`` in RoundEnded."""
     STALL_DETAILS = "stall-details"
     """The peer accepts the additional evidence about stalls, and their summary."""
+    STARTUP_CHECKS = "startup-checks"
+    """The host replies to ``software``, ``listen`` and ``connect`` requests."""
     ROLL_CALL = "roll-call"
     """The controller applies ``answers_roll_call``, and accepts Departing from a host without ranks."""
 

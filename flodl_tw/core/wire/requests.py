@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Final
 
+from flodl_tw.core.addresses import MAX_PORT
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.wire.extensions import ControllerFrame, ExtensionFrame
@@ -21,7 +22,10 @@ _Str = Annotated[str, Fields.get_str]
 
 @dataclass(frozen=True, slots=True)
 class Request(ControllerFrame):
-    """A request for ``stacks``, or for the ``output`` of ``rank`` from byte ``offset``."""
+    """A request for ``stacks``, or for the ``output`` of ``rank`` from byte ``offset``.
+
+    ``Feature.STARTUP_CHECKS`` adds ``software``, ``listen`` and ``connect``, and the last three fields.
+    """
 
     KIND: ClassVar = FrameKind.REQUEST
     id: _Int
@@ -29,6 +33,9 @@ class Request(ControllerFrame):
     round: _Int
     rank: _Int = 0
     offset: _Int = 0
+    backend: _Str = ""
+    address: _Str = ""
+    port: Annotated[int, lambda body, key: body.get_int(key, 0, MAX_PORT)] = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from flodl_tw import server
-from flodl_tw.agent import agent, worker_group
+from flodl_tw.agent import agent, startup_checks, worker_group
 from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.outcome import Outcome
 from flodl_tw.agent.progress_reporter import ProgressReporter
@@ -250,6 +250,7 @@ class ClusterTestCase(SynchronousTestCase):
         self.patch(worker_group, "OomKills", lambda: SimpleNamespace(describe=str))
         self.patch(ProgressReporter, "start", lambda *args, **kwargs: None)
         self.patch(ErrorFiles, "open", lambda *args: None)
+        self.patch(startup_checks, "defer_to_daemon_thread", lambda *args: succeed({}))
         self.hosts: list[Host] = []
         self.reset_cluster()
         self.addCleanup(self.stop_agents)

@@ -1,0 +1,63 @@
+"""Predicts the address on which Gloo or NCCL listens. These functions block."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from flodl_tw.core.addresses import LOOPBACK, classify
+from flodl_tw.core.wire.startup import GLOO, NCCL, VARIABLES, Endpoint
+from flodl_tw.net.interfaces import Interface
+
+NCCL_CONF: Final = "/etc/nccl.conf"
+NCCL_PREFERENCES: Final = ("ib", "^docker,lo", "docker", "lo")
+
+
+def predict_gloo(interfaces: Sequence[Interface], environ: Mapping[str, str]) -> Endpoint:
+    """Return the first named interface, or else the first local address of the machine's name, or else loopback."""
+    if setting := environ.get(VARIABLES[GLOO]):
+        addresses = {interface.name: interface.address for interface in reversed(interfaces)}
+        names = setting.rstrip(",").split(",")
+        if not all(name in addresses for name in names):
+            return Endpoint(setting=setting)
+        return Endpoint(names[0], addresses[names[0]], setting=setting)
+    owners = {interface.address: interface.name for interface in interfaces}
+    with suppress(OSError, UnicodeError):
+        for entry in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
+            address = str(entry[4][0])
+            if address in owners or classify(address).loopback:
+                return Endpoint(owners.get(address, "lo"), address)
+    return Endpoint("lo", LOOPBACK)
+
+
+def predict_nccl(interfaces: Sequence[Interface], environ: Mapping[str, str]) -> Endpoint:
+    """Return the first interface that the variable selects. By default, prefer InfiniBand and avoid docker and lo."""
+    environ = {**_read_nccl_files(environ), **environ}
+    setting = environ.get(VARIABLES[NCCL], "")
+    needs_ipv6 = {"AF_INET": False, "AF_INET6": True}.get(environ.get("NCCL_SOCKET_FAMILY", ""))
+    for pattern in (setting,) if setting else NCCL_PREFERENCES:
+        # Whether NCCL skips an interface without a carrier depends on its version, so those come last.
+        for name, address, _ in sorted(interfaces, key=lambda interface: not interface.is_running):
+            if needs_ipv6 in (None, ":" in address) and _is_selected(name, pattern):
+                return Endpoint(name, address, setting=setting)
+    return Endpoint(setting=setting)
+
+
+def _is_selected(name: str, pattern: str) -> bool:
+    """Match a list of prefixes. A leading ``^`` inverts the list, and ``=`` requires exact names."""
+    listed = pattern.removeprefix("^")
+    items = tuple(filter(None, listed.removeprefix("=").split(",")))
+    return (name in items if listed.startswith("=") else name.startswith(items)) != pattern.startswith("^")
+
+
+def _read_nccl_files(environ: Mapping[str, str]) -> dict[str, str]:
+    values: dict[str, str] = {}
+    for path in (environ.get("NCCL_CONF_FILE") or f"{environ.get('HOME', '')}/.nccl.conf", NCCL_CONF):
+        with suppress(OSError):
+            for line in Path(path).read_text(errors="replace").splitlines():
+                name, _, value = line.partition("=")
+                values.setdefault(name, value)
+    return values

@@ -1,0 +1,129 @@
+"""A host's part in the startup checks: it describes its software, listens for its peers and connects to them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from errno import EHOSTUNREACH
+from functools import partial
+from typing import Any, Final
+
+from twisted.internet import error
+from twisted.internet.defer import gatherResults
+from twisted.internet.protocol import Protocol
+
+from flodl_tw.agent.backend_addresses import predict_gloo, predict_nccl
+from flodl_tw.agent.connector import create_endpoint
+from flodl_tw.agent.software import describe_software
+from flodl_tw.agent.workers.monitor import RankMonitor
+from flodl_tw.core.addresses import classify, is_address
+from flodl_tw.core.wire import startup
+from flodl_tw.core.wire.requests import Request
+from flodl_tw.core.wire.startup import Endpoint, Listeners
+from flodl_tw.net.factory import QuietFactory
+from flodl_tw.net.interfaces import find_listening_addresses, list_interfaces, read_network_id
+from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.threads import defer_to_daemon_thread
+from flodl_tw.util.timers import PendingCall, after
+
+CONNECT_SECS: Final = 4
+"""Long enough for two lost SYN packets."""
+LISTEN_SECS: Final = 20
+"""Outlasts the controller's timeouts for ``listen`` and ``connect`` together."""
+
+
+class _CloseImmediately(Protocol):
+    def connectionMade(self) -> None:
+        assert self.transport is not None
+        self.transport.loseConnection()
+
+
+_FACTORY: Final[Any] = QuietFactory(_CloseImmediately)
+
+
+@dataclass(eq=False)
+class StartupResponder:
+    """Handles one round's requests. ``environ`` is the ranks' environment."""
+
+    reactor: IReactor
+    monitor: RankMonitor
+    program: Sequence[str]
+    environ: Mapping[str, str]
+
+    def __post_init__(self) -> None:
+        self._ports: dict[str, Any] = {}
+        self._timer: PendingCall | None = None
+
+    async def reply(self, request: Request, sessions: Collection[int]) -> Mapping[str, object]:
+        """Return the reply to a request. ``sessions`` are the ranks' process sessions."""
+        try:
+            if request.name == "listen":
+                return await self._listen(request, sessions)
+            if request.name == "connect":
+                return await self._connect(request)
+            describe = partial(describe_software, self.program, self.environ)
+            return await defer_to_daemon_thread(self.reactor, "software", describe)
+        except OSError as failure:
+            return {"error": str(failure)}
+
+    async def _listen(self, request: Request, sessions: Collection[int]) -> Mapping[str, object]:
+        """Listen where ``request.backend`` would or, without one, where the waiting ranks do."""
+        endpoints = {}
+        if request.backend or await self._are_ranks_waiting():
+            found = await defer_to_daemon_thread(self.reactor, "interfaces", lambda: self._predict(request, sessions))
+            for name, endpoint in found.items():
+                with suppress(error.CannotListenError):
+                    endpoints[name] = self._open(endpoint) if endpoint.address else endpoint
+        return asdict(Listeners(read_network_id(), endpoints))
+
+    async def _connect(self, request: Request) -> Mapping[str, object]:
+        """Open and close a connection to a host on another machine, without sending data."""
+        address = request.address
+        if not is_address(address):
+            return {"error": f"{address!r} is not an IP address"}
+        if classify(address).loopback or any(interface.address == address for interface in list_interfaces()):
+            return {"result": startup.LOCAL}
+        try:
+            await create_endpoint(self.reactor, address, request.port, CONNECT_SECS).connect(_FACTORY)
+        except (error.TimeoutError, error.TCPTimedOutError):
+            return {"result": startup.TIMED_OUT}
+        except error.ConnectionRefusedError:
+            return {"result": startup.REFUSED}
+        except error.ConnectError as failure:
+            is_unroutable = isinstance(failure, error.NoRouteError) or failure.osError == EHOSTUNREACH
+            return {"result": startup.NO_ROUTE} if is_unroutable else {"error": str(failure)}
+        return {"result": startup.CONNECTED}
+
+    def _close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        while self._ports:
+            self._ports.popitem()[1].stopListening()
+
+    async def _are_ranks_waiting(self) -> bool:
+        stacks = await gatherResults([self.monitor.get_stack(rank) for rank in self.monitor.ranks])
+        # A rank that holds the GIL while it connects has no readable stack.
+        return all("/torch/distributed/" in stack.frames[0].file for stack in stacks if stack.frames)
+
+    def _predict(self, request: Request, sessions: Collection[int]) -> dict[str, Endpoint]:
+        interfaces, listening = list_interfaces(), find_listening_addresses(sessions)
+        endpoints = {}
+        for backend, predict in ((startup.GLOO, predict_gloo), (startup.NCCL, predict_nccl)):
+            if request.backend in ("", backend):
+                endpoint = predict(interfaces, self.environ)
+                # The program may use only one backend, or set the variable itself.
+                if request.backend or endpoint.address in listening:
+                    endpoints[backend] = endpoint
+        for name, address, _ in interfaces:
+            if endpoints and address == request.address:
+                endpoints[startup.CONTROL] = Endpoint(name, address)
+        return endpoints
+
+    def _open(self, endpoint: Endpoint) -> Endpoint:
+        if endpoint.address not in self._ports:
+            self._ports[endpoint.address] = self.reactor.listenTCP(0, _FACTORY, 50, endpoint.address)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = after(self.reactor, LISTEN_SECS, self._close)
+        return replace(endpoint, port=self._ports[endpoint.address].getHost().port)

@@ -1,0 +1,174 @@
+"""Compares the software of a round's hosts, and tests their connections if startup stalls or fails."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+
+from flodl_tw.controller.agent_requests import AgentRequestError, AgentRequests
+from flodl_tw.core.addresses import classify, is_address
+from flodl_tw.core.json_fields import Fields, ShapeError
+from flodl_tw.core.run.connectivity import (
+    Finding,
+    find_failed_backend,
+    find_missing_interface,
+    find_unreachable,
+    plan_attempts,
+)
+from flodl_tw.core.run.events import ConnectionTestFailed, HostsDiffer, RunEvent
+from flodl_tw.core.run.failure import RunFailure
+from flodl_tw.core.run.round import Round
+from flodl_tw.core.run.run import Run
+from flodl_tw.core.run.software import describe_differences
+from flodl_tw.core.wire.negotiation import Feature
+from flodl_tw.core.wire.startup import SOFTWARE, Listeners, read_text
+
+COMPARE_AFTER_SECS: Final = 0.5
+"""Lets the hosts start their ranks first."""
+POLL_SECS: Final = 4
+STALL_SECS: Final = 4
+RETEST_SECS: Final = 30
+"""The additional pause after a test in which every connection succeeded."""
+STARTUP_COLLECTIVES: Final = 10
+"""Startup lasts until each rank has issued this many, because NCCL connects only when a group is first used."""
+Key = TypeVar("Key")
+Reply = TypeVar("Reply")
+
+
+@dataclass(eq=False)
+class StartupChecks:
+    """The checks of one round. A host that does not reply is no evidence of a fault."""
+
+    clock: IReactorTime
+    requests: AgentRequests
+    run: Run
+    round: Round
+    publish: Callable[[RunEvent], None]
+    schedule_evaluation: Callable[[], None]
+    reported: set[str]
+    """The kinds of software difference that the run has already warned about."""
+
+    def __post_init__(self) -> None:
+        self._members = {m.host: m for m in self.round.members if Feature.STARTUP_CHECKS in m.offer.options.features}
+        self._tasks: list[Deferred[None]] = []
+        self._has_tested_failure = self._is_testing_failure = False
+
+    def start(self) -> None:
+        if len(self._members) < 2:
+            return
+        self.round.add_cleanup(self.stop)
+        self._spawn(self._compare_software())
+        if any(_is_remote(member.offer.address) for member in self._members.values()):
+            self._watching = self._spawn(self._watch())
+            self.round.connections.is_testing = self._handle_failure
+
+    def stop(self) -> None:
+        self.round.connections.is_testing = lambda failure: False
+        for task in self._tasks:
+            task.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> Deferred[None]:
+        task = Deferred.fromCoroutine(work)
+        task.addErrback(lambda failure: failure.trap(CancelledError))
+        self._tasks.append(task)
+        return task
+
+    async def _compare_software(self) -> None:
+        await deferLater(self.clock, COMPARE_AFTER_SECS)
+        hosts = await _collect(
+            {host: self.requests.send(self.run, member, "software") for host, member in self._members.items()},
+            lambda reply: {key: read_text(reply, key) for key in SOFTWARE if key in reply},
+        )
+        differences = describe_differences(hosts)
+        if differences.keys() - self.reported:
+            self.reported.update(differences)
+            self.publish(HostsDiffer(" and ".join(differences.values())))
+
+    def _is_starting(self) -> bool:
+        counts = (sum(sample.counters.values()) for sample in self.round.progress.get_samples().values())
+        return min(counts, default=0) < STARTUP_COLLECTIVES
+
+    async def _watch(self) -> None:
+        while self._is_starting():
+            if self.round.connections.finding is None and self.round.progress.pause_secs >= STALL_SECS:
+                await self._test_stall()
+            await deferLater(self.clock, POLL_SECS)
+        self.round.connections.finding = None
+
+    async def _test_stall(self) -> None:
+        hosts = await self._listen("")
+        # A host lists nothing until its ranks wait for their peers. Until all do, the start may only be slow.
+        if hosts and all(listeners.endpoints for listeners in hosts.values()):
+            finding = await self._connect(hosts, "")
+            if finding is None:
+                await deferLater(self.clock, RETEST_SECS)
+            elif self.round.progress.pause_secs >= STALL_SECS:
+                self._report(finding)
+
+    def _handle_failure(self, failure: RunFailure) -> bool:
+        backend = find_failed_backend(failure)
+        if backend and not (self._has_tested_failure or self.round.connections.finding) and self._is_starting():
+            self._has_tested_failure = self._is_testing_failure = True
+            self._watching.cancel()
+            self._spawn(self._test_failure(backend, failure.error or ""))
+        return bool(backend) and self._is_testing_failure
+
+    async def _test_failure(self, backend: str, error: str) -> None:
+        try:
+            hosts = await self._listen(backend)
+            if finding := find_missing_interface(hosts, backend) or await self._connect(hosts, error):
+                self._report(finding)
+        finally:
+            self._is_testing_failure = False
+            self.schedule_evaluation()
+
+    async def _listen(self, backend: str) -> dict[str, Listeners]:
+        # A host that joined over loopback is on this machine, so it has the address that the others connected to.
+        own = next(filter(_is_remote, (member.offer.dialed for member in self._members.values())), "")
+        requests = {}
+        for host, member in self._members.items():
+            address = member.offer.address if _is_remote(member.offer.address) else own and classify(own).text
+            requests[host] = self.requests.send(self.run, member, "listen", backend=backend, address=address)
+        return await _collect(requests, Listeners.from_json)
+
+    async def _connect(self, hosts: Mapping[str, Listeners], error: str) -> Finding | None:
+        send, members = self.requests.send, self._members
+        requests = {
+            attempt: send(self.run, members[attempt.source], "connect", address=attempt.address, port=attempt.port)
+            for attempt in plan_attempts(hosts)
+        }
+        results = await _collect(requests, lambda reply: read_text(reply, "result"))
+        # A host that has left has closed its listeners.
+        results = {attempt: result for attempt, result in results.items() if members[attempt.target] in self.run.links}
+        return find_unreachable(hosts, results, error)
+
+    def _report(self, finding: Finding) -> None:
+        self.round.connections.finding = finding
+        self.publish(ConnectionTestFailed(finding.problem, finding.hint))
+
+
+def _is_remote(address: str) -> bool:
+    return is_address(address) and not classify(address).loopback
+
+
+async def _collect(
+    requests: Mapping[Key, Coroutine[Any, Any, Fields]], read: Callable[[Fields], Reply]
+) -> dict[Key, Reply]:
+    """Send requests concurrently, and return the valid replies."""
+    pending = {key: Deferred.fromCoroutine(request) for key, request in requests.items()}
+    replies = {}
+    try:
+        for key, reply in pending.items():
+            with suppress(AgentRequestError, ShapeError):
+                replies[key] = read(await reply)
+    except CancelledError:
+        for reply in pending.values():
+            reply.addErrback(lambda failure: None).cancel()
+        raise
+    return replies

@@ -1,0 +1,165 @@
+"""Plans the connection test between a world's hosts, and turns its results into a finding."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+from flodl_tw.core.addresses import classify
+from flodl_tw.core.error_patterns import GLOO_CONNECT_ERROR, NCCL_CONNECT_ERROR
+from flodl_tw.core.formatting import join_truncated
+from flodl_tw.core.run.failure import FailureKind, RunFailure
+from flodl_tw.core.run.root_cause import is_consequence, is_unexplained_abort
+from flodl_tw.core.wire.rank_errors import strip_location
+from flodl_tw.core.wire.startup import (
+    CONNECTED,
+    CONTROL,
+    GLOO,
+    LOCAL,
+    NCCL,
+    NO_ROUTE,
+    REFUSED,
+    TIMED_OUT,
+    VARIABLES,
+    Listeners,
+)
+
+MAX_LISTED_HOSTS: Final = 3
+FIREWALL_HINT: Final = (
+    "check the firewall or security group: ranks listen on random ports, so allow all TCP ports between the hosts"
+)
+_CONNECTION_ERRORS: Final = {GLOO: GLOO_CONNECT_ERROR, NCCL: NCCL_CONNECT_ERROR}
+_IPV4: Final = re.compile(r"(?<![0-9.])(?:[0-9]{1,3}\.){3}[0-9]{1,3}(?![0-9.])")
+
+
+class Attempt(NamedTuple):
+    """A connection from host ``source`` to a listener of host ``target``."""
+
+    source: str
+    target: str
+    address: str
+    port: int
+
+
+class Finding(NamedTuple):
+    """A network fault. ``misconfigured`` names the hosts whose ranks cannot start, whatever their peers do."""
+
+    problem: str
+    hint: str
+    misconfigured: tuple[str, ...] = ()
+
+
+@dataclass(eq=False)
+class ConnectionState:
+    """The effect of the connection test on one round's failure."""
+
+    finding: Finding | None = None
+    is_testing: Callable[[RunFailure], bool] = lambda failure: False
+    """Starts a test if the failure calls for one, and returns whether the round must wait for its result."""
+
+    def explain(self, failure: RunFailure) -> RunFailure:
+        """Add the finding to a failure that a network fault can cause, and clear the host that reported it."""
+        if self.finding is None or not _is_symptom(failure):
+            return failure
+        if failure.kind is FailureKind.HANG:
+            failure = RunFailure(FailureKind.HANG, "hang: the ranks could not connect at startup", notes=failure.notes)
+        note = f"{self.finding.problem}; {self.finding.hint}"
+        if note in failure.notes:
+            return failure
+        is_certain = failure.is_certain and failure.host in self.finding.misconfigured
+        return replace(failure, notes=(note, *failure.notes), is_certain=is_certain)
+
+
+def _is_symptom(failure: RunFailure) -> bool:
+    is_hang = failure.kind is FailureKind.HANG or is_unexplained_abort(failure)
+    return is_hang or is_consequence(failure) or bool(find_failed_backend(failure))
+
+
+def find_failed_backend(failure: RunFailure) -> str:
+    """Return the backend that may have failed to connect, or an empty string for any other failure."""
+    error = strip_location(failure.error or "")
+    return next((name for name, pattern in _CONNECTION_ERRORS.items() if pattern.search(error)), "")
+
+
+def plan_attempts(hosts: Mapping[str, Listeners]) -> list[Attempt]:
+    """Arrange the machines in a ring, in which each connects to the listeners of the next one."""
+    machines = {listeners.network: host for host, listeners in hosts.items()}
+    if len(machines) < 2:
+        return []
+    *others, last = machines.values()
+    sources = dict(zip(machines, (last, *others), strict=True))
+    attempts = (
+        Attempt(sources[listeners.network], host, endpoint.address, endpoint.port)
+        for host, listeners in hosts.items()
+        for endpoint in listeners.endpoints.values()
+        if endpoint.address
+    )
+    return list(dict.fromkeys(attempts))
+
+
+def find_missing_interface(hosts: Mapping[str, Listeners], backend: str) -> Finding | None:
+    """Return a finding if the backend's interface variable matches nothing on some host."""
+    names = [host for host, each in hosts.items() if backend in each.endpoints and not each.endpoints[backend].address]
+    if not names:
+        return None
+    host = names[0]
+    setting = f"{VARIABLES[backend]}={hosts[host].endpoints[backend].setting}"
+    problem = f"{setting} matches no interface with an address on host {host!r}{_format_others(names)}"
+    return Finding(problem, _suggest_interface(host, hosts[host], [backend]), tuple(names))
+
+
+def find_unreachable(hosts: Mapping[str, Listeners], results: Mapping[Attempt, str], error: str = "") -> Finding | None:
+    """Return a finding if a backend's address is unreachable. ``error`` is the rank's error, if one has failed."""
+    failed = [
+        attempt
+        for attempt, result in results.items()
+        if result in (LOCAL, TIMED_OUT, REFUSED, NO_ROUTE) and _list_backends(hosts[attempt.target], attempt.address)
+    ]
+    # If the error names only other addresses, the program has chosen its own interface.
+    named = _IPV4.findall(error)
+    first = next((attempt for attempt in failed if not named or attempt.address in named), None)
+    if first is None:
+        return None
+    source, target, address, port = first
+    listeners, result = hosts[target], results[first]
+    backends = _list_backends(listeners, address)
+    endpoint, control = listeners.endpoints[backends[0]], listeners.endpoints.get(CONTROL)
+    problem = f"host {source!r} cannot connect to host {target!r} at {address} on {endpoint.interface}"
+    others = _format_others([target, *(attempt.target for attempt in failed)])
+    if result != LOCAL:
+        problem += f" (port {port}: {result})"
+        if control is not None and control.address == address:
+            return Finding(problem + others, FIREWALL_HINT)
+    elif not classify(address).loopback:
+        problem += " (both hosts have that address)"
+    hint = _suggest_interface(target, listeners, backends)
+    if endpoint.setting:
+        problem += f", which {VARIABLES[backends[0]]}={endpoint.setting} selects"
+    elif backends[0] == GLOO:
+        problem += ", which Gloo chooses by resolving the machine's name"
+        hint += ", or correct that name in /etc/hosts"
+    else:
+        problem += ", which NCCL chooses by default"
+    hint += ", and likewise on the others" if others else ""
+    control_result = control and results.get(Attempt(source, target, control.address, control.port))
+    if control_result != CONNECTED and (control_result or result != LOCAL):
+        hint = f"{hint}; also {FIREWALL_HINT}" if result == LOCAL else f"{FIREWALL_HINT}; if it persists, {hint}"
+    return Finding(problem + others, hint)
+
+
+def _list_backends(listeners: Listeners, address: str) -> list[str]:
+    return [name for name, endpoint in listeners.endpoints.items() if name != CONTROL and endpoint.address == address]
+
+
+def _suggest_interface(host: str, listeners: Listeners, backends: list[str]) -> str:
+    variables = [VARIABLES[backend] for backend in backends]
+    if control := listeners.endpoints.get(CONTROL):
+        return f"set {' and '.join(f'{name}={control.interface}' for name in variables)} on {host!r}"
+    return f"set {' and '.join(variables)} on {host!r} to an interface that the other hosts can reach"
+
+
+def _format_others(hosts: list[str]) -> str:
+    _, *others = map(repr, dict.fromkeys(hosts))
+    return f"; the test also failed for {join_truncated(others, MAX_LISTED_HOSTS)}" if others else ""

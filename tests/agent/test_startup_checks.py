@@ -1,0 +1,54 @@
+"""The predicted interfaces of Gloo and NCCL, and the description of a host's software."""
+
+import platform
+import sys
+import tempfile
+from pathlib import Path
+from unittest import TestCase, mock
+
+from flodl_tw.agent import backend_addresses
+from flodl_tw.agent.backend_addresses import predict_gloo, predict_nccl
+from flodl_tw.agent.software import describe_software
+from flodl_tw.net.interfaces import Interface
+
+INTERFACES = [Interface(name, f"10.0.0.{n}") for n, name in enumerate(("lo", "docker0", "eth10", "eth1", "ib0"))]
+
+
+class PredictionTests(TestCase):
+    def setUp(self):
+        patch = mock.patch.object(backend_addresses, "NCCL_CONF", "/dev/null")
+        patch.start()
+        self.addCleanup(patch.stop)
+
+    def test_nccl_default(self):
+        names = [predict_nccl(INTERFACES[:count], {}).interface for count in (1, 2, 4, 5)]
+        self.assertEqual(names, ["lo", "docker0", "eth10", "ib0"])
+
+    def test_nccl_variable(self):
+        cases = {"eth1": "eth10", "=eth1": "eth1", "^lo,docker": "eth10", "^=lo,docker": "docker0", "ens": ""}
+        for setting, name in cases.items():
+            self.assertEqual(predict_nccl(INTERFACES, {"NCCL_SOCKET_IFNAME": setting}).interface, name)
+
+    def test_nccl_file(self):
+        with tempfile.TemporaryDirectory() as home:
+            Path(home, ".nccl.conf").write_text("NCCL_SOCKET_IFNAME==eth1\n")
+            self.assertEqual(predict_nccl(INTERFACES, {"HOME": home}).interface, "eth1")
+
+    def test_gloo_needs_exact_names(self):
+        for setting, name in {"eth1,ib0": "eth1", "eth": "", "eth1,ens5": ""}.items():
+            self.assertEqual(predict_gloo(INTERFACES, {"GLOO_SOCKET_IFNAME": setting}).interface, name)
+
+
+class SoftwareTests(TestCase):
+    def test_script_module_and_command(self):
+        versions = {"python": platform.python_version(), "torch": "2.6.0+cpu"}
+        with tempfile.TemporaryDirectory() as directory, mock.patch.object(sys, "path", [directory, *sys.path]):
+            Path(directory, "torch").mkdir()
+            Path(directory, "torch/version.py").write_text("__version__ = '2.6.0+cpu'\n")
+            script = Path(directory, "train.py")
+            script.touch()
+            for arguments in (["-X", "dev", str(script)], ["-u", "-m", "train"]):
+                software = describe_software([sys.executable, *arguments], {})
+                self.assertEqual(software, {**versions, "script": "sha256 e3b0c442"})
+            self.assertEqual(describe_software([sys.executable, "-c", str(script)], {}), versions)
+        self.assertEqual(describe_software(["/bin/true"], {}), {})
