@@ -15,12 +15,13 @@ class DependencyTests(TestCase):
     def test_declared_dependencies_match_the_imports(self):
         requirements = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
         distributions, imported = packages_distributions(), set()
+        in_ranks = {path.stem for path in (ROOT / "flodl_tw/agent/rank_site").glob("*.py")}
         for name in set().union(*imports().values()):
             top, *rest = name.split(".")
             if top == "zope":
                 imported.add(f"zope-{rest[0]}")
             # Only the rendezvous backend imports torch, and torchrun loads that.
-            elif top not in {*sys.stdlib_module_names, "flodl_tw", "torch"}:
+            elif top not in {*sys.stdlib_module_names, *in_ranks, "flodl_tw", "torch"}:
                 # Python 3.10 lists only the distributions that have a top_level.txt.
                 imported.update(map(canonicalize_name, distributions.get(top, [top])))
         self.assertEqual(imported - {"flodl-tw"}, {canonicalize_name(Requirement(r).name) for r in requirements})

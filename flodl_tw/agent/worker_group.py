@@ -246,7 +246,11 @@ class WorkerGroup:
             else:
                 self.stop(ALL_CLEAN)
         elif isinstance(event, Abort):
-            self.stop(aborted(self.describe_abort(event.reason)))
+            reason = self.describe_abort(event.reason)
+            if self._state is GroupState.AWAITING_DECISION and reason == event.reason:
+                # The outcome names only the local rank, which may have failed because of another host.
+                self.log(aborted(reason).text)
+            self.stop(aborted(reason))
         elif isinstance(event, LinkEnded):
             when = " before the result was confirmed" if self._state is GroupState.AWAITING_RESULT else ""
             self.stop(transient(f"the control connection ended ({event.how}){when}"))

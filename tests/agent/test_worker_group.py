@@ -229,6 +229,11 @@ class TestRound(HostTestCase):
             self.link.deliver(event)
             self.assertEqual(self.outcome(), rank_failed(0, 5))
 
+    def test_failed_host_logs_the_cause_of_the_runs_failure(self) -> None:
+        self.end_all(1)
+        self.link.deliver(Abort("host 'b' was lost"))
+        self.assertIn("host 'b' was lost", self.lines[-1])
+
     def test_decision_timeout(self) -> None:
         self.end_all(5)
         self.reactor.advance(DECISION_TIMEOUT_SECS)

@@ -21,6 +21,7 @@ from flodl_tw.core.run.stall_text import explain_inactive_timeout, format_locati
 from flodl_tw.core.wire.extensions import ControllerFrame, HangDeclared, LocateRanks, RankLocation, StallReported
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL, STARTING, WAITING, ProgressReport, RankSample
+from flodl_tw.core.wire.rank_errors import strip_location
 
 JITTER_SECS: Final = 0.2
 """Reports are a second apart, so one that arrives slightly early must not delay a limit by a second."""
@@ -178,7 +179,7 @@ class HangDetector:
         if not (is_rank and (self._is_hang_declared or is_consequence(failure) or is_unexplained_abort(failure))):
             return failure
         found = None if self.stall is None else _Diagnosis(self.stall, self._is_certain)
-        if not self._is_hang_declared and TIMEOUT.search(failure.error or ""):
+        if not self._is_hang_declared and TIMEOUT.search(strip_location(failure.error or "")):
             found = self._diagnose_previous_pause(failure.rank) or self._diagnose_timeout(failure.rank)
         return failure if found is None else self._create_failure(*found).with_notes(f"then {failure}")
 
