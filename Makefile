@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest --dist loadscope
 TRACED := $(addprefix tests/,core channels controller coordinator logs simulation)
 STATE_MACHINES := $(shell find $(TRACED) -name 'test_*machine.py')
 
-.PHONY: unit test test-unit test-loopback test-torch test-fresh fuzz simulation chaos nccl diagnosis diagnosis-ci demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
+.PHONY: unit test test-unit test-loopback test-torch test-fresh fuzz simulation chaos network nccl diagnosis diagnosis-ci demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
 
 # Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
@@ -51,6 +51,10 @@ simulation: $(VENV)/ready
 
 chaos: $(VENV)/ready
 	$(BIN)/python -m tests.chaos --runs $(or $(RUNS),200) --jobs $(or $(JOBS),8) $(if $(SEED),--seed $(SEED))
+
+# Firewalls and wrong interfaces, with real gloo in network namespaces.
+network: torch-env
+	NETWORK_TESTS=1 $(PYTEST) -n 2 --dist load tests/torch/test_network.py
 
 # torch's NCCL process groups on a simulated device.
 nccl: torch-env
