@@ -1,4 +1,4 @@
-"""A small DDP training script that resumes from a checkpoint after a rank or host fails.
+"""A small DDP training script that saves on SIGTERM, and resumes from its checkpoint after a stop or a failure.
 
 It is an ordinary PyTorch program and also runs unchanged under torchrun.
 
@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 import tempfile
+import threading
 import uuid
 from collections.abc import Iterator
 from itertools import islice
@@ -28,6 +30,8 @@ from torch.utils.data.distributed import DistributedSampler
 EPOCHS = 5
 SAVE_EVERY = 20
 """Steps between checkpoints."""
+STOPPED = 128 + signal.SIGTERM
+"""The exit status after SIGTERM. Status 0 would mean that training has finished."""
 
 
 class ResumableSampler(DistributedSampler):
@@ -37,6 +41,58 @@ class ResumableSampler(DistributedSampler):
 
     def __iter__(self) -> Iterator[int]:
         return islice(super().__iter__(), self.used // self.num_replicas, None)
+
+
+class StopRequest:
+    """Lets all ranks stop after the same step when any of them receives SIGTERM.
+
+    Saving inside a signal handler could capture a half-finished optimizer step.
+    """
+
+    def __init__(self, max_step_secs: float) -> None:
+        self._is_signaled = False
+        self._agreed = threading.Event()
+        # Reading a flag from the GPU would synchronize its stream.
+        self._group = None if dist.get_backend() == "gloo" else dist.new_group(backend="gloo")
+        # Python handlers do not run during a collective, so a thread receives the signal through a pipe.
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        signal.signal(signal.SIGTERM, lambda number, frame: None)
+        threading.Thread(target=self._watch, args=(reader, max_step_secs), daemon=True).start()
+
+    def _watch(self, reader: int, max_step_secs: float) -> None:
+        while signal.SIGTERM not in os.read(reader, 64):
+            pass
+        self._is_signaled = True
+        if not self._agreed.wait(max_step_secs):
+            # The step is probably blocked on a dead peer. Waiting for SIGKILL would only delay the restart.
+            os.write(2, b"the step did not finish within --max-step-secs of SIGTERM; exiting without saving\n")
+            os._exit(STOPPED)
+
+    def poll(self) -> bool:
+        """Return whether to stop. Every rank must call this after the same steps."""
+        count = torch.tensor(int(self._is_signaled))
+        dist.all_reduce(count, group=self._group)
+        if count:
+            self._agreed.set()
+        return self._agreed.is_set()
+
+
+def protect_worker(worker_id: int) -> None:
+    """Keep a DataLoader worker alive if the scheduler signals every process. Its death would interrupt the save.
+
+    With SIG_IGN, a crashed rank would hang at exit, when multiprocessing terminates and joins its workers.
+    """
+    rank_pid = os.getppid()
+
+    def exit_with_rank() -> None:
+        while signal.sigwaitinfo([signal.SIGTERM]).si_pid != rank_pid and os.getppid() == rank_pid:
+            pass
+        os._exit(0)
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    threading.Thread(target=exit_with_rank, daemon=True).start()
 
 
 def select_device() -> torch.device:
@@ -77,7 +133,8 @@ def load(path: Path) -> dict[str, Any] | None:
     return found[0]
 
 
-def train(device: torch.device, checkpoint: Path, die_at: int | None) -> None:
+def train(device: torch.device, checkpoint: Path, die_at: int | None, workers: int, max_step_secs: float) -> int:
+    """Train until the last epoch or SIGTERM, and return the exit status."""
     rank, world_size = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
     layers = torch.nn.Sequential(torch.nn.Linear(2, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1)).to(device)
@@ -85,6 +142,15 @@ def train(device: torch.device, checkpoint: Path, die_at: int | None) -> None:
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     data = create_dataset()
     sampler = ResumableSampler(data, seed=2)
+    loader = DataLoader(
+        data,
+        32,
+        multiprocessing_context="fork" if workers else None,
+        sampler=sampler,
+        num_workers=workers,
+        worker_init_fn=protect_worker,
+        persistent_workers=workers > 0,
+    )
     step = first_epoch = 0
     if (saved := load(checkpoint)) is not None:
         layers.load_state_dict(saved["model"])
@@ -92,9 +158,10 @@ def train(device: torch.device, checkpoint: Path, die_at: int | None) -> None:
         step, first_epoch, sampler.used = saved["step"], saved["epoch"], saved["used"]
         if rank == 0:
             print(f"resuming at step {step}, from {checkpoint}", flush=True)
+    stop = StopRequest(max_step_secs)
     for epoch in range(first_epoch, EPOCHS):
         sampler.set_epoch(epoch)
-        for points, values in DataLoader(data, batch_size=32, sampler=sampler):
+        for points, values in loader:
             if step == die_at and rank == world_size - 1:
                 sys.exit(f"rank {rank} exits at step {step} (--die-at)")
             optimizer.zero_grad()
@@ -103,14 +170,20 @@ def train(device: torch.device, checkpoint: Path, die_at: int | None) -> None:
             optimizer.step()
             step += 1
             sampler.used += len(points) * world_size
-            if step % SAVE_EVERY == 0 and rank == 0:
+            should_stop = stop.poll()
+            if (should_stop or step % SAVE_EVERY == 0) and rank == 0:
                 state = {"model": layers.state_dict(), "optimizer": optimizer.state_dict()}
                 save({**state, "step": step, "epoch": epoch, "used": sampler.used}, checkpoint)
+            if should_stop:
+                if rank == 0:
+                    print(f"saved step {step} after SIGTERM", flush=True)
+                return STOPPED
         sampler.used = 0
         if rank == 0:
             with torch.no_grad():
                 points, values = (tensor.to(device) for tensor in data.tensors)
                 print(f"epoch {epoch}: loss {torch.nn.functional.mse_loss(layers(points), values):.6f}", flush=True)
+    return 0
 
 
 @record
@@ -118,6 +191,8 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--die-at", type=int, metavar="STEP", help="make one rank fail at this step of the first round")
     parser.add_argument("--checkpoint", type=Path, metavar="DIR", help="default: a temporary directory per run")
+    parser.add_argument("--workers", type=int, default=0, help="DataLoader workers per rank")
+    parser.add_argument("--max-step-secs", type=float, default=2, help="time to finish the current step after SIGTERM")
     arguments = parser.parse_args()
     # Each run has its own ID, so a new run starts from scratch.
     default_directory = Path(tempfile.gettempdir(), f"ddp-{os.environ.get('TORCHELASTIC_RUN_ID')}")
@@ -128,9 +203,12 @@ def main() -> None:
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     if dist.get_rank() == 0:
         print(f"round {restart_count}: {dist.get_world_size()} ranks, {dist.get_backend()}, {device.type}", flush=True)
-    train(device, directory / "checkpoint.pt", None if restart_count else arguments.die_at)
+    die_at = None if restart_count else arguments.die_at
+    status = train(device, directory / "checkpoint.pt", die_at, arguments.workers, arguments.max_step_secs)
     dist.barrier()  # Wait for rank 0, which saves and evaluates last.
     dist.destroy_process_group()
+    if status:
+        sys.exit(status)
 
 
 if __name__ == "__main__":
