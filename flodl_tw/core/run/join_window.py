@@ -10,6 +10,7 @@ from typing import Final
 
 from flodl_tw.core.formatting import format_count, format_goal
 from flodl_tw.core.membership.constraints import MODEL_CONSTRAINT, Offer
+from flodl_tw.core.membership.expected import ExpectedHosts
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.selection import count_usable_ranks, find_surplus, select_hosts
@@ -54,6 +55,7 @@ class JoinWindow:
             model_sig=settings.model_sig,
             max_ranks=settings.window.most_ranks,
         )
+        self.expected = ExpectedHosts(settings.expected_hosts, settings.required_run_id)
         self.armed = False
         """Whether the operator has started the run."""
         self.refused = 0
@@ -160,6 +162,11 @@ class JoinWindow:
         self._recount_surplus()
         if self.torchrun.nodes is not None:
             self.settings = self.torchrun.derive_window(self.settings, self.ledger, self.elapsed)
+        if self.expected.is_complete:
+            # No other host can join, but the operator can still include an excluded one.
+            can_grow = any(entry.by_operator and self.ledger.member(host) for host, entry in self.quarantine.items())
+            cap = self._initial_settings.cap_secs if can_grow else 0
+            self.settings = replace(self.settings, window_secs=0, cap_secs=cap)
 
     def _recount_surplus(self) -> None:
         if self._layout.derived and self._counted_moves != self.ledger.moves:
@@ -307,6 +314,7 @@ class JoinWindow:
     def record_refusal(self, offer: Offer, refusal: Refusal) -> bool:
         """Record a refusal and return whether it counts toward ``max_rejects`` (once per name and address)."""
         self.refused_hosts.add(quote_name(offer.hello.host), offer.address, refusal, self.age)
+        self.expected.record(offer, refusal)
         # A late or unhealthy host is not misconfigured, and must not fail a window that has a quorum.
         is_exempt = refusal.code in (RefusalCode.WINDOW_CLOSED, RefusalCode.UNHEALTHY)
         if is_exempt or self._closed or not self._initial_settings.max_rejects:
@@ -335,6 +343,7 @@ class JoinWindow:
             if not is_spare:
                 # Another hello may arrive before the next evaluation.
                 self.refresh()
+        self.expected.record(offer)
         return member
 
     def restore_member(self, member: Member) -> None:
@@ -346,6 +355,9 @@ class JoinWindow:
 
     def create_failure(self, failed: Failed) -> RunFailure:
         """Return the failure of this window, with notes on refused and unauthenticated connections."""
+        if self.expected.is_complete:
+            absent = self.expected.describe_absent(self.ledger)
+            return RunFailure(FailureKind.JOIN_WINDOW, f"too few nodes, and no other node can join: {absent}")
         counts = ", ".join(f"{count} had {problem}" for problem, count in self.auth_failures.most_common())
         notes = self.refused_hosts.summarize(), f"unauthenticated connections: {counts}" if counts else ""
         kind = FailureKind.NO_HOSTS if failed.is_empty else FailureKind.JOIN_WINDOW
@@ -390,7 +402,7 @@ class JoinWindow:
 
     @property
     def _allows_spares(self) -> bool:
-        return bool(self.rounds.spare_ranks or self.rounds.max_ranks)
+        return bool(self.rounds.spare_ranks or self.rounds.max_ranks or self.expected.missing)
 
     @property
     def _has_size_limit(self) -> bool:

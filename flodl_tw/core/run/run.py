@@ -169,6 +169,9 @@ class Run:
 
     def check_offer(self, offer: Offer) -> Refusal | None:
         """Return why the host would be refused if it joined now, or None. The refusal is not recorded."""
+        if not self.is_open and self.window.expected.is_awaited(offer):
+            # Admit it even if the run has ended, so that it learns the result.
+            return self.window.check_offer(offer, Phase.TRAINING)
         if offer.options.nnodes and self.round is not None and self.round.finished:
             # The node has moved on to its next job. As a spare of this one, it would exit without running anything.
             return self.window.check_offer(offer, Phase.DONE)
@@ -201,11 +204,12 @@ class Run:
         if refusal is not None:
             is_counted = self.window.record_refusal(offer, refusal)
             refusal = self.rounds.invite_replacement(offer, refusal, self.latest_round)
-            if is_counted or refusal.retry_secs:
+            if is_counted or refusal.retry_secs or self.window.expected.is_complete:
                 self._schedule_evaluation()
             return refusal
         member = self.window.admit(offer)
         self.links.add(member, link)
+        self._abort_due |= self.state.has_ended
         is_spare = member in self.ledger.spares
         self.rounds.host_joined(member, self._seconds())
         ranks, progress = member.accepted_ranks, self.window.format_progress()
@@ -498,7 +502,7 @@ class Run:
             self._evaluate_round(self.round)
         if self._abort_due:
             self._abort_due = False
-            self.links.abort(self.failure or "")
+            self.links.abort(UNNEEDED if self.failure is None else self.failure)
         if self.state.closed_phase is Phase.FORMING:
             self._send_assignments()
         self.links.end_iteration()

@@ -84,6 +84,8 @@ class RunSettings:
     hangs: HangSettings = field(default_factory=HangSettings)
     required_run_id: str | None = None
     """The run ID that every host must report."""
+    expected_hosts: int = 0
+    """The number of hosts that a scheduler has started, if no others can join; otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,13 +12,13 @@ from flodl_tw.core.errors import WireError
 from flodl_tw.core.membership.constraints import Offer
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.run import Run
-from flodl_tw.core.run.settings import RunSettings
-from flodl_tw.core.wire.extensions import CanRestart, Ready
+from flodl_tw.core.run.settings import RoundSettings, RunSettings
+from flodl_tw.core.wire.extensions import UNNEEDED, CanRestart, Ready
 from flodl_tw.core.wire.messages import Hello
 from flodl_tw.core.wire.negotiation import JoinOptions, encode_options, extract_options
 
 
-class NodeTests(unittest.TestCase):
+class NodeTestCase(unittest.TestCase):
     def start(self, min_nodes: int, max_nodes: int, **settings: Any) -> None:
         self.now, self.options = 0.0, JoinOptions(nnodes=(min_nodes, max_nodes))
         self.job = Run(RunSettings(required_run_id="7", **settings), bytes(16), lambda: self.now, lambda: None)
@@ -34,6 +34,8 @@ class NodeTests(unittest.TestCase):
         self.job.evaluate()
         return "".join(member.host * member.size for member in self.job.round.members) if self.job.round else ""
 
+
+class NodeTests(NodeTestCase):
     def test_nodes_are_counted_whatever_their_size(self) -> None:
         self.start(3, 3)
         self.join("a")
@@ -94,3 +96,65 @@ class NodeTests(unittest.TestCase):
         for nnodes in ((0, 1), (2, 1), (1,), (1, 1 << 40)):
             self.assertRaises(WireError, self.join, "a", nnodes=nnodes)
         self.assertRaises(WireError, self.join, "a", node_rank=-1)
+
+
+class ExpectedHostTests(NodeTestCase):
+    def train(self, hosts, min_nodes, max_nodes):
+        self.start(min_nodes, max_nodes, expected_hosts=len(hosts), rounds=RoundSettings(max_restarts=1))
+        self.members = {host: self.join(host) for host in hosts}
+        self.assertEqual(self.advance(), hosts[:max_nodes])
+        for member in self.job.round.members:
+            self.job.handle_extension(member, CanRestart(1))
+
+    def restart(self):
+        self.assertEqual((self.advance(), self.advance(), self.job.failure), ("", "", None))
+        for member in list(self.job.window.stopping):
+            self.job.handle_extension(member, Ready(0))
+        return self.advance()
+
+    def test_lost_node_is_not_awaited(self):
+        for nnodes, world in (((2, 3), "ac"), ((2, 2), "ac"), ((1, 8), "ac"), ((3, 3), "")):
+            self.train("abc", *nnodes)
+            self.job.link_closed(self.members["b"], LinkCloseReason.CLOSED)
+            self.assertEqual(self.restart(), world)
+        self.assertIn("no other node can join: 'b' has left", self.job.failure)
+
+    def test_run_fails_only_once_every_node_can_learn_why(self):
+        self.start(3, 3, expected_hosts=3)
+        self.join("a")
+        self.join("b", unhealthy="no GPU")
+        self.assertEqual((self.advance(100), self.job.failure), ("", None))
+        self.join("c", nnodes=(2, 2))
+        self.advance()
+        self.assertRegex(self.job.failure, r"'b' was refused \(no GPU\), 'c' was refused .*--nnodes")
+
+    def test_other_jobs_and_nodes_that_will_retry_do_not_count(self):
+        self.start(1, 2, expected_hosts=2)
+        self.join("a", node_rank=0)
+        self.join("x", run_id="8", unhealthy="no GPU")
+        self.join("b", node_rank=0)
+        self.assertEqual(self.advance(), "")
+        self.join("b")
+        self.assertEqual(self.advance(), "ab")
+
+    def test_excluded_node_is_awaited_until_the_join_timeout(self):
+        self.train("ab", 2, 2)
+        self.job.exclude("b", "slow", "127.0.0.1")
+        self.assertEqual((self.restart(), self.advance(599), self.job.failure), ("", "", None))
+        self.advance(1)
+        self.assertIn("'b' is quarantined", self.job.failure)
+
+    def test_late_node_learns_the_result(self):
+        for code in (0, 3):
+            self.start(1, 1, expected_hosts=2)
+            member = self.join("a")
+            self.advance()
+            self.job.rank_exited(member, 0, code)
+            self.job.link_closed(member, LinkCloseReason.CLOSED)
+            self.advance()
+            self.assertTrue(self.job.is_over)
+            # This node has moved on to the step's next command.
+            self.assertIn("window-closed", self.join("a").reason)
+            link = self.job.links[self.join("b")]
+            self.advance()
+            link.send_abort.assert_called_once_with(self.job.failure if code else UNNEEDED)
