@@ -26,7 +26,7 @@ from flodl_tw.agent.connector import (
 from flodl_tw.agent.console import format_log_line, overwrite_line
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.health import HealthChecker, UnhealthyError
-from flodl_tw.agent.hooks import AgentHooks
+from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
 from flodl_tw.agent.join_status import JoinProgress, fetch_window_state
 from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
 from flodl_tw.agent.outcome import CLEAN, Outcome, aborted, closed_silently, rejected, stopped, transient
@@ -40,7 +40,7 @@ from flodl_tw.agent.workers.model_signature import PROBE_SECS, query_signature
 from flodl_tw.agent.workers.processes import Children
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT
-from flodl_tw.core.environ import inheritable_environ
+from flodl_tw.core.environ import inheritable_environ, is_slurm_job, select_slurm_variables
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.redaction import register_secrets
 from flodl_tw.core.sanitize import make_printable
@@ -80,10 +80,6 @@ NO_REPLY_HINT: Final = (
 NO_TLS_HINT: Final = "in a row during the TLS handshake: check that the controller has --tls-cert"
 
 Result = TypeVar("Result")
-
-
-class ForeignServerError(Exception):
-    """Another kind of server listens at the controller's address."""
 
 
 class WorldError(Exception):
@@ -133,6 +129,7 @@ class Agent:
         self._used_ports: set[int] = set()
         """Tunnel ports of earlier rounds."""
         self._progress = ""
+        self._has_logged_occupied = False
 
     def log(self, line: str, level: str = "info") -> None:
         text = format_log_line(make_printable(line), level, host=make_printable(self.settings.host))
@@ -203,6 +200,9 @@ class Agent:
             return
         if number in (SIGUSR1, SIGUSR2):
             return
+        if number == SIGTERM and self._stop == stopped(SIGTERM) and is_slurm_job(self.environ):
+            # Slurm repeats SIGTERM when GraceTime ends, and sends SIGKILL itself after KillWait.
+            return
         first, self._stop = self._stop, self._stop or stopped(number)
         if self._workers is not None:
             self._workers.stop(self._stop, signalled=number)
@@ -234,7 +234,7 @@ class Agent:
             self._interrupt = None
 
     async def _attempt(self, max_hellos: int) -> Outcome:
-        self._ran_secs = 0.0
+        self._ran_secs, self._has_logged_occupied = 0.0, False
         try:
             self.choice = await self._health.check_before_join(self.choice)
             return await self._join_and_run(max_hellos)
@@ -243,11 +243,12 @@ class Agent:
             return transient(f"this host is unhealthy: {error}")
 
     async def _report_unhealthy(self, reason: str) -> None:
-        """Try once to report why this host is unhealthy, in a join request that the controller will refuse."""
+        """Report why this host is unhealthy, in a join request that the controller will refuse."""
         hello = self.settings.hello((), self.choice.libtorch)
         factory = QuietFactory(lambda: JoinLink(self.reactor, self._limits, hello, self._token.get(self.log)))
-        with suppress(ConnectFailedError, defer.TimeoutError):
-            link: JoinLink = await replace(self._connector, timeout=0, log=lambda line: None).connect(factory)
+        connector = replace(self._connector, timeout=0, log=lambda line: None)
+        with suppress(ConnectFailedError, UnusableEndpointError, defer.TimeoutError):
+            link: JoinLink = await (self._connector if self.hooks.is_awaited else connector).connect(factory)
             try:
                 link.send_hello(JoinOptions(unhealthy=reason))
                 await link.next(self._limits.connect)
@@ -268,7 +269,7 @@ class Agent:
             return replace(outcome, can_rejoin=link.can_rejoin)
         except ConnectFailedError as error:
             return transient(f"{error}: {CONNECT_HINT}")
-        except ForeignServerError as error:
+        except UnusableEndpointError as error:
             return transient(f"{self.settings.endpoint} {error}")
         except defer.TimeoutError:
             return transient(f"{self.settings.endpoint} is connected but did not reply in time")
@@ -290,6 +291,8 @@ class Agent:
             link.close()
             if deadline is None:
                 deadline = self.reactor.seconds() + secs
+            if not self._has_logged_occupied:
+                self._has_logged_occupied = True
                 self.log(f"another host has this name or place; waiting up to {secs} s in case it is leaving")
             await deferLater(self.reactor, REPLACEMENT_RETRY_SECS)
 
@@ -328,7 +331,7 @@ class Agent:
         except defer.TimeoutError:
             if server is None:
                 raise
-            raise ForeignServerError(server) from None
+            raise UnusableEndpointError(server) from None
 
     async def _identify_server(self, link: JoinLink) -> str | None:
         # Imported here to keep it out of the agent's startup time.
@@ -365,7 +368,7 @@ class Agent:
             return transient(f"TLS handshake with {self.settings.endpoint} failed: {reply.how}")
         if await fetch_window_state(self.reactor, *link.peer, self._wrap) is None:
             if server := await self._identify_server(link):
-                raise ForeignServerError(server)
+                raise UnusableEndpointError(server)
             foreign = NO_REPLY_HINT if self.settings.trust is None else NO_TLS_HINT
             return transient(f"{self.settings.endpoint} closed {MAX_SILENT_CLOSES} connections {foreign}")
         waits = self.settings.persist and self._token.read is not None
@@ -505,6 +508,8 @@ class Agent:
             f"{format_count(assignment.num_workers, 'host')}, this host runs {format_ranks(assignment.ranks)}{digest}"
         )
         names = find_overridden_variables(self.environ, assignment, own_store=self.settings.own_store)
+        if self.settings.rank_setups:
+            names = sorted(names - select_slurm_variables(self.environ).keys())
         if names:
             self.log(f"overriding or removing inherited environment variables for the ranks: {', '.join(names)}")
         if assignment.group is None:

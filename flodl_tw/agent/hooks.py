@@ -7,6 +7,10 @@ from collections.abc import Sequence
 from flodl_tw.agent.settings import AgentSettings
 
 
+class UnusableEndpointError(Exception):
+    """No controller at the endpoint can admit this host. The message follows the endpoint in a sentence."""
+
+
 class AgentHooks:
     """Callbacks through which a command customizes its agent. The default implementations have no effect."""
 
@@ -15,12 +19,17 @@ class AgentHooks:
         """Whether the controller runs in this process, so that suspending the agent suspends it too."""
         return False
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the controller will wait for this host until it joins or reports that it cannot."""
+        return False
+
     def describe_abort(self, reason: str) -> str:
         """Return the text to log for the reason in an Abort message."""
         return reason
 
     async def prepare_connection(self, addresses: Sequence[str]) -> None:
-        """Receive the controller's resolved addresses before each connection attempt."""
+        """Receive the controller's addresses before each connection attempt. May raise UnusableEndpointError."""
 
     def handle_accept(self) -> None:
         """React to the controller's admission of this host."""

@@ -6,6 +6,7 @@ from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.visibility import GpuView, rank_view
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.environment import rank_environ
+from flodl_tw.core.environ import select_slurm_variables
 from flodl_tw.core.wire.assignment import Assignment
 
 
@@ -28,4 +29,4 @@ def build_rank_command(
     if not settings.rank_setups:
         return settings.program, environ
     setup = settings.rank_setups[index]
-    return setup.expand(settings.program), environ | {"ROLE_NAME": setup.role}
+    return setup.expand(settings.program), environ | select_slurm_variables(base) | {"ROLE_NAME": setup.role}

@@ -28,6 +28,7 @@ from flodl_tw.agent.workers.oom import OomKills
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
+from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.formatting import format_count, format_exit_code
 from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.core.wire.extensions import (
@@ -197,7 +198,8 @@ class WorkerGroup:
 
     def _escalate(self, name: str) -> None:
         if self._stop_signal_count == 1:
-            self.log(f"received {name} while stopping; send it again to skip the grace period")
+            hint = "" if is_slurm_job(self.environ) else "; send it again to skip the grace period"
+            self.log(f"received {name} while stopping{hint}")
         elif self._stop_signal == SIGINT:
             self._stop_signal = SIGTERM
             self._request_stop(f"received {name}")

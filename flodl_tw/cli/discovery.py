@@ -102,7 +102,8 @@ class ControllerFinder:
         if matches[0].remote_hosts or matches[0].hostname == socket.gethostname():
             raise RequestError(f"{label}: no response from {_describe(matches)}; check that it is still running")
         raise RequestError(
-            f"{label}: {_describe(matches[:1])} listens only on loopback; run the command on that machine"
+            f"{label}: {_describe(matches[:1])} listens only on loopback; run the command on that machine "
+            "(under Slurm: srun --overlap --jobid ID)"
         )
 
     async def _choose(self, records: Iterable[JobRecord]) -> ControllerClient | None:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import NoReturn
 
 from flodl_tw.agent.console import can_show_progress, set_log_format
 from flodl_tw.agent.gpu.devices import DeviceSelection
@@ -23,17 +24,22 @@ from flodl_tw.config.command_options import DEVICES, HOST, MASTER_ADDR
 from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.config.shared_options import RANK_MULTIPLE
 from flodl_tw.core.addresses import LOOPBACK
-from flodl_tw.core.errors import SettingError
+from flodl_tw.core.environ import is_slurm_job
+from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.launch.arguments import describe_unused, read_variables
 from flodl_tw.launch.job import build_launch_settings, run_job
 from flodl_tw.launch.node import Node, find_controller_flags
 from flodl_tw.launch.ranks import build_program, choose_devices, read_rank_setups
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
-from flodl_tw.launch.slurm import read_slurm_defaults
+from flodl_tw.launch.slurm import divide_gpus, read_slurm_defaults, read_step
 
 
 def _warn(line: str) -> None:
     log(line, "warn")
+
+
+def _raise(error: Exception) -> NoReturn:
+    raise error
 
 
 def read_options(args: Mapping[str, object], environ: Mapping[str, str]) -> tuple[OptionReader, OptionReader]:
@@ -45,6 +51,7 @@ def read_options(args: Mapping[str, object], environ: Mapping[str, str]) -> tupl
     accepted = {name: text for name, text in environ.items() if name not in excluded}
     defaults = read_variables(args, accepted)
     defaults = read_slurm_defaults(OptionReader(args, accepted, defaults)) | defaults
+    accepted |= divide_gpus(OptionReader(args, accepted, defaults))
     options = OptionReader(args, accepted, defaults)
     set_log_format(options)
     store_variable = environment_name(MASTER_ADDR.name)
@@ -64,7 +71,22 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         if job.endpoint is None:
             raise SettingError("--rdzv-endpoint", "", "TLS needs a separate controller", "pass its address")
         job = replace(job, is_host=False)
-    choice = choose_devices(options, _warn)
+    settings = replace(
+        settings,
+        controller=job.endpoint or settings.controller,
+        run_id=job.run_id,
+        nnodes=job.nnodes,
+        connect_timeout=settings.connect_timeout or job.join_secs,
+    )
+    try:
+        choice = choose_devices(options, _warn)
+    except (SettingError, TemporaryError) as error:
+        if job.launchers:
+            # Report this node as unhealthy, so that the others do not wait for it.
+            _run_node(
+                options, job, replace(settings, detect_devices=partial(_raise, error)), DeviceSelection((), "cpu")
+            )
+        raise
     if job.nnodes[1] == 1 and len(choice.devices) % options[RANK_MULTIPLE]:
         raise options.error(RANK_MULTIPLE, "it does not divide --nproc-per-node", "change one of them")
     for line in (*describe_unused(options), *warnings, *choice.notes):
@@ -75,10 +97,6 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
     inherits_gpus = settings.gpu_view is GpuView.ALL and DEVICES not in options
     settings = replace(
         settings,
-        controller=job.endpoint or settings.controller,
-        run_id=job.run_id,
-        nnodes=job.nnodes,
-        connect_timeout=settings.connect_timeout or job.join_secs,
         gpu_view=GpuView.INHERITED if inherits_gpus else settings.gpu_view,
         rank_setups=read_rank_setups(options, choice.devices, _warn),
         terminal=can_share_terminal(options),
@@ -107,9 +125,14 @@ def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, c
         can_resume=settings.own_store and settings.token is not None,
     )
     if job.endpoint is None:
-        server = node.start_controller(LOOPBACK, 0)
+        # The owner of a Slurm job queries it from a login node. Joins and the store stay closed to other machines.
+        is_remote = is_slurm_job(environ) and opt.RDZV_ENDPOINT not in options
+        server = node.start_controller("" if is_remote else LOOPBACK, 0)
         settings = replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token)
     elif can_rename:
+        if (step := read_step(options)) and step.local_task:
+            # The controller counts tasks by name, and one that exits early would free its reservation.
+            settings = replace(settings, host=f"{settings.host}-task{step.local_task}")
         settings = replace(settings, host=node.reservation.acquire(job, settings.host))
     agents.add(settings, choice, node)
     agents.log(f"dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")

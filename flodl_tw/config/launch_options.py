@@ -12,7 +12,9 @@ RDZV_ENDPOINT = NODES.add(
 RDZV_ID = NODES.add("rdzv-id", Utf8("ID"), "none", "Job ID, which all nodes must share.")
 RDZV_BACKEND = NODES.add("rdzv-backend", Text("NAME"), "static", "With static, node 0 always starts the controller.")
 RDZV_CONF = NODES.add("rdzv-conf", Text("KEY=VALUE,..."), None, "join_timeout, timeout, last_call_timeout, is_host.")
-STANDALONE = NODES.add("standalone", Flag(), False, "Run a single node on a free loopback port.")
+STANDALONE = NODES.add(
+    "standalone", Flag(), False, "Run a single node on a free port: on loopback, except under Slurm."
+)
 MASTER_ADDR = NODES.add("master-addr", Text("HOST"), "127.0.0.1", "Controller address, without --rdzv-endpoint.")
 MASTER_PORT = NODES.add("master-port", Integer(0, 65535), 29500, "Controller port, without --rdzv-endpoint.")
 

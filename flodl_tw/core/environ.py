@@ -56,6 +56,16 @@ def is_launcher_variable(name: str) -> bool:
     return name in _LAUNCHER or (name.startswith(_LAUNCHER_PREFIXES) and name not in _STORE)
 
 
+def is_slurm_job(environ: Mapping[str, str]) -> bool:
+    """Return whether Slurm started this process or an ancestor on a compute node."""
+    return bool(environ.get("SLURMD_NODENAME"))
+
+
+def select_slurm_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that ``launch`` passes on as torchrun does, although they describe the launcher's task."""
+    return {name: value for name, value in environ.items() if name.startswith("SLURM_")}
+
+
 def inheritable_environ(base: Mapping[str, str]) -> dict[str, str]:
     """Return ``base`` without flodl's internals, flodl-tw's settings and credentials, and other launchers' state."""
     return {name: value for name, value in base.items() if not _is_removed(name)}

@@ -45,7 +45,7 @@ def build_launch_settings(options: OptionReader, job: Rendezvous, token: bytes |
         **dict.fromkeys(("rejoin-timeout", "grow-after"), job.last_call_secs),
     }
     settings = build_controller_settings(options, "launch", defaults)
-    run = replace(settings.run, required_run_id=job.run_id)
+    run = replace(settings.run, required_run_id=job.run_id, expected_hosts=job.launchers)
     return replace(
         settings,
         run=run,

@@ -14,7 +14,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from flodl_tw.agent.hooks import AgentHooks
+from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.config import command_options, controller_options
 from flodl_tw.config.reader import OptionReader
@@ -37,6 +37,7 @@ from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.timers import after
 
 RETRY_SECS: Final = 2.0
+POLL_SECS: Final = 0.2
 NO_TOKEN_WARNING: Final = (
     "no token: any machine on a private network can join with this --rdzv-id; "  # noqa: S105
     "create one with flodl-tw token, and pass --token-file on every node"
@@ -46,6 +47,12 @@ OUTAGE_WARNING: Final = (
     "(to start another job, choose another port)"
 )
 MAX_LOGGED_REFUSALS: Final = 64
+PUBLIC_ENDPOINT: Final = (
+    "is a public address, which needs a token: create one with flodl-tw token, and pass --token-file on every node"
+)
+NODE_RANK_WARNING: Final = (
+    "several nodes have the same --node-rank; ordering them by arrival. Remove the option, or give each node its own"
+)
 _BUSY_CODES: Final = (RefusalCode.WINDOW_CLOSED.value, RefusalCode.RUN_MISMATCH.value)
 
 
@@ -139,12 +146,24 @@ class Node(LocalController):
         self._is_unconfirmed = False
         """Whether the endpoint is not a local address, and no host has reached this node's controller through it."""
         self._unused_stopped: Deferred[None] = defer.succeed(None)
+        self._has_attempted = self._has_reply = self._has_joined = False
+
+    @property
+    def is_awaited(self) -> bool:
+        return bool(self._job.launchers) and not self._has_joined
 
     async def prepare_connection(self, addresses: Sequence[str]) -> None:
         job = self._job
         if self.server is not None or job.endpoint is None or not self._can_host:
             return
         local = next(filter(is_local_address, addresses), None)
+        needs_token = self._settings.private_only and not any(classify(address).private for address in addresses)
+        # The first attempt may reach a separate controller that admits anyone.
+        if needs_token and self._has_attempted and not self._has_reply:
+            if job.launchers:
+                raise UnusableEndpointError(PUBLIC_ENDPOINT)
+            self._log_once(f"{job.endpoint[0]} {PUBLIC_ENDPOINT}", "warn")
+        self._has_attempted = True
         if not (job.is_host or local):
             return
         # With several nodes, listen on all interfaces: the name may resolve to loopback only on this machine.
@@ -156,6 +175,8 @@ class Node(LocalController):
             return
         with ExitStack() as cleanup:
             cleanup.enter_context(listener)
+            if needs_token and local:
+                raise UnusableEndpointError(PUBLIC_ENDPOINT)
             if self._checks_outage and await detect_outage(self._clock, listener):
                 self._can_host = False
                 self._log(OUTAGE_WARNING, "warn")
@@ -164,6 +185,8 @@ class Node(LocalController):
         server = self._serve(listener, interface)
         self._is_unconfirmed = local is None
         server.controller.journal.listen(self._confirm_endpoint)
+        if job.can_drop_node_rank:
+            server.controller.journal.listen(self._warn_about_node_ranks)
         server.controller.journal.listen(self._log_refusal)
         server.front.on_drop = self._log_drop
         self._log(f"started the controller on port {server.port}", "info")
@@ -191,6 +214,13 @@ class Node(LocalController):
             self._refused.add((node, code))
             self._log(line, "warn")
 
+    def _warn_about_node_ranks(self, event: Event) -> None:
+        # Once a world has formed, the refused node is more likely a replacement.
+        is_first_window = self.server is not None and self.server.controller.run.latest_round is None
+        code = event.payload.code if isinstance(event.payload, HostRefused) else None
+        if is_first_window and code == RefusalCode.DUPLICATE_NODE_RANK.value:
+            self._log_once(NODE_RANK_WARNING, "warn")
+
     def _stop_unused_controller(self) -> None:
         """Stop this node's controller if the reply that just arrived cannot have come from it."""
         if self.server is None or not self._is_unconfirmed:
@@ -202,6 +232,7 @@ class Node(LocalController):
 
     def handle_accept(self) -> None:
         self._stop_unused_controller()
+        self._has_joined = True
         # The job has a controller. If that one exits, a new one would run the job again.
         self._can_host = False
         if self.server is None and self._controller_flags:
@@ -210,7 +241,11 @@ class Node(LocalController):
 
     async def handle_refusal(self, reason: str, settings: AgentSettings) -> AgentSettings | None:
         self._stop_unused_controller()
+        self._has_reply = True
         code = read_refusal_code(reason)
+        can_drop = self._job.can_drop_node_rank and settings.node_rank is not None
+        if code == RefusalCode.DUPLICATE_NODE_RANK.value and can_drop:
+            return replace(settings, node_rank=None)
         if code == RefusalCode.DUPLICATE_HOST.value and self._can_rename:
             self._can_rename = False
             return replace(settings, host=add_suffix(settings.host))
@@ -231,12 +266,16 @@ class Node(LocalController):
         if self.server is None or self.stop_status:
             return
         run = self.server.controller.run
-        if run.is_open and not run.links:
+        if run.is_open and not run.links and (self._is_unconfirmed or not self._job.launchers):
             return
         notice = after(self._clock, RETRY_SECS, self._log, "the controller stays up until all nodes finish", "info")
         self._waiting = self.server.when_over().addCallback(lambda result: None)
         with suppress(CancelledError):
             await self._waiting
+        # A task that arrives after the controller has stopped would hold the allocation until its join timeout.
+        deadline = self._clock.seconds() + self._job.last_call_secs
+        while (run.window.expected.missing or run.links) and not self.stop_status and self._clock.seconds() < deadline:
+            await deferLater(self._clock, POLL_SECS)
         notice.cancel()
 
     async def stop(self) -> None:

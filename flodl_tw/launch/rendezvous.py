@@ -15,6 +15,7 @@ from flodl_tw.core.addresses import parse_endpoint
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value
 from flodl_tw.core.wire.extensions import MAX_NODES
+from flodl_tw.launch.slurm import count_launchers, describe_misuse
 
 C10D_PORT: Final = 29400
 JOIN_SECS: Final = 600
@@ -25,7 +26,7 @@ _SHORT_BOOLEANS: Final = {"t": "1", "y": "1", "f": "0", "n": "0"}
 
 @dataclass(frozen=True, slots=True)
 class Rendezvous:
-    """A job's rendezvous options. Without an ``endpoint``, the job has one node and uses a free loopback port."""
+    """A job's rendezvous options. Without an ``endpoint``, the job has one node and uses a free port."""
 
     endpoint: tuple[str, int] | None
     nnodes: tuple[int, int]
@@ -35,6 +36,10 @@ class Rendezvous:
     is_host: bool | None
     """Whether this node starts the controller. If None, it does so if the endpoint's address is local."""
     is_host_explicit: bool = False
+    launchers: int = 0
+    """The number of launchers, including spares, if one Slurm step started all of them; otherwise 0."""
+    can_drop_node_rank: bool = False
+    """Whether a node joins without its ``--node-rank`` if another node has the same one."""
 
 
 def read_rendezvous(options: OptionReader, warn: Callable[[str], None]) -> Rendezvous:
@@ -50,6 +55,9 @@ def read_rendezvous(options: OptionReader, warn: Callable[[str], None]) -> Rende
     is_host = True if backend == "static" and rank == 0 else None
     if text := conf.get("is_host"):
         is_host = parse_value(Flag(), f"{source} is_host", _SHORT_BOOLEANS.get(text.lower(), text))
+    launchers = count_launchers(options, nnodes)
+    for line in describe_misuse(options, nnodes):
+        warn(line)
     return Rendezvous(
         endpoint,
         nnodes,
@@ -58,6 +66,8 @@ def read_rendezvous(options: OptionReader, warn: Callable[[str], None]) -> Rende
         max(1, secs.get("last_call_timeout", LAST_CALL_SECS)),
         is_host,
         is_host_explicit="is_host" in conf,
+        launchers=launchers,
+        can_drop_node_rank=backend != "static" or bool(launchers),
     )
 
 
@@ -77,7 +87,7 @@ def _read_endpoint(options: OptionReader, max_nodes: int, warn: Callable[[str], 
             raise options.error(opt.NNODES, "--standalone runs a single node", "use --rdzv-endpoint instead")
         for option in (opt.RDZV_ENDPOINT, *static):
             if option in options:
-                warn(f"{options.source(option)} has no effect. --standalone picks a free loopback port.")
+                warn(f"{options.source(option)} has no effect. --standalone picks a free port.")
         return None
     for option in static if text else ():
         warn(f"{options.source(option)} has no effect. --rdzv-endpoint takes precedence.")

@@ -1,16 +1,19 @@
-"""Defaults for a launcher that ``srun`` started."""
+"""What a launcher derives from its Slurm job step: option defaults, the set of nodes and its share of the GPUs."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final
 
+from flodl_tw.agent.gpu.devices import CUDA_VARIABLE, HIP_VARIABLE
 from flodl_tw.config import launch_options as opt
-from flodl_tw.config.command_options import NODE_RANK
+from flodl_tw.config.command_options import DEVICES, NODE_RANK
 from flodl_tw.config.reader import OptionReader, SourcedValue, parse_value
 from flodl_tw.config.value_types import Integer
+from flodl_tw.core.errors import SettingError
 
 FIRST_PORT: Final = 20000
 PORT_COUNT: Final = 10000
@@ -20,37 +23,120 @@ FIRST_SPECIAL_STEP: Final = 0xFFFFFFF0
 """Batch scripts and salloc shells have step IDs from here up."""
 
 
+@dataclass(frozen=True, slots=True)
+class Step:
+    """The job step in which this process is a task."""
+
+    job: int
+    number: int
+    first_host: str
+    nodes: int
+    tasks: int
+    task: int
+    local_tasks: int
+    local_task: int
+    gpus: int
+    """The step's GPUs on this node."""
+
+
 def parse_first_host(hostlist: str) -> str:
     """Return the first name in a Slurm host list, such as ``gpu03`` for ``gpu[03-05,9],login``."""
     return re.sub(r"\[([0-9]+)[^\]]*\]", r"\1", hostlist).partition(",")[0]
 
 
-def read_slurm_defaults(options: OptionReader) -> dict[str, SourcedValue]:
-    """Return the option values that describe the job step, if this process is one of its tasks."""
+def count_local_tasks(counts: str, node: int) -> int:
+    """Return a node's entry in a list of task counts, in which ``2(x3),1`` means 2, 2, 2, 1."""
+    for count, repeats in re.findall(r"([0-9]{1,9})(?:\(x([0-9]{1,9})\))?", counts):
+        node -= int(repeats or 1)
+        if node < 0:
+            return int(count)
+    return 1
+
+
+def read_step(options: OptionReader) -> Step | None:
+    """Return the job step, or None unless a non-interactive ``srun`` started this process."""
 
     def read_number(name: str) -> int:
         return parse_value(Integer(0, 1 << 32), name, options.get_env(name) or "0")
 
     hosts, step = options.get_env("SLURM_STEP_NODELIST"), options.get_env("SLURM_STEP_ID") or ""
     if not (hosts and step.isdecimal()) or int(step) >= FIRST_SPECIAL_STEP or options.get_env("SLURM_PTY_PORT"):
+        return None
+    return Step(
+        job=read_number("SLURM_JOB_ID"),
+        number=int(step),
+        first_host=parse_first_host(hosts),
+        nodes=read_number("SLURM_STEP_NUM_NODES"),
+        tasks=read_number("SLURM_STEP_NUM_TASKS"),
+        task=read_number("SLURM_PROCID"),
+        local_tasks=count_local_tasks(options.get_env("SLURM_STEP_TASKS_PER_NODE") or "", read_number("SLURM_NODEID")),
+        local_task=read_number("SLURM_LOCALID"),
+        gpus=read_number("SLURM_GPUS_ON_NODE"),
+    )
+
+
+def read_slurm_defaults(options: OptionReader) -> dict[str, SourcedValue]:
+    """Return the option values that describe the job step, if this process is one of its tasks."""
+    if (step := read_step(options)) is None:
         return {}
-    job, tasks = read_number("SLURM_JOB_ID"), read_number("SLURM_STEP_NUM_TASKS")
     values = {}
-    if read_number("SLURM_GPUS_ON_NODE") and tasks == read_number("SLURM_STEP_NUM_NODES"):
+    if step.gpus and step.tasks == step.nodes:
         values[opt.NPROC_PER_NODE.name] = SourcedValue("gpu", "SLURM_GPUS_ON_NODE")
-    max_nodes = options.get(opt.NNODES, str(tasks)).rpartition(":")[2]
-    if tasks < 2 or max_nodes == "1" or options[opt.STANDALONE]:
+    max_nodes = options.get(opt.NNODES, str(step.tasks)).rpartition(":")[2]
+    if step.tasks < 2 or max_nodes == "1" or options[opt.STANDALONE]:
         return values
-    values[opt.NNODES.name] = SourcedValue(str(tasks), "SLURM_STEP_NUM_TASKS")
-    if max_nodes == str(tasks):
+    values[opt.NNODES.name] = SourcedValue(str(step.tasks), "SLURM_STEP_NUM_TASKS")
+    if max_nodes == str(step.tasks):
         # Otherwise the job may span several steps, whose task IDs overlap.
-        values[NODE_RANK.name] = SourcedValue(str(read_number("SLURM_PROCID")), "SLURM_PROCID")
+        values[NODE_RANK.name] = SourcedValue(str(step.task), "SLURM_PROCID")
     if not options[opt.RDZV_ENDPOINT] and opt.MASTER_ADDR not in options:
-        port = FIRST_PORT + (job + STEP_STRIDE * int(step)) % PORT_COUNT
-        values[opt.MASTER_ADDR.name] = SourcedValue(parse_first_host(hosts), "SLURM_STEP_NODELIST")
+        port = FIRST_PORT + (step.job + STEP_STRIDE * step.number) % PORT_COUNT
+        values[opt.MASTER_ADDR.name] = SourcedValue(step.first_host, "SLURM_STEP_NODELIST")
         values[opt.MASTER_PORT.name] = SourcedValue(str(port), "SLURM_JOB_ID")
-        values[opt.RDZV_ID.name] = SourcedValue(f"{job}.{step}", "SLURM_JOB_ID")
+        values[opt.RDZV_ID.name] = SourcedValue(f"{step.job}.{step.number}", "SLURM_JOB_ID")
     return values
+
+
+def count_launchers(options: OptionReader, nnodes: tuple[int, int]) -> int:
+    """Return the step's task count if its tasks are all the nodes of this job, otherwise 0."""
+    step = read_step(options)
+    if step is None or nnodes[1] == 1:
+        return 0
+    # Other steps can add nodes only if there is room for them and they know the endpoint.
+    if step.tasks < nnodes[1] and options.source(opt.MASTER_ADDR) != "SLURM_STEP_NODELIST":
+        return 0
+    if step.tasks < nnodes[0]:
+        raise options.error(opt.NNODES, f"srun started only {step.tasks} tasks", "lower it, or request more nodes")
+    return step.tasks
+
+
+def describe_misuse(options: OptionReader, nnodes: tuple[int, int]) -> Iterator[str]:
+    """Yield a warning if the launchers do not match the allocation."""
+    step, nodes = read_step(options), options.get_env("SLURM_JOB_NUM_NODES") or ""
+    if step is None:
+        if nodes.isdecimal() and nodes != "1":
+            yield f"this Slurm job has {nodes} nodes, but this command runs on one. Use srun flodl-tw launch."
+    elif step.task == 0 and step.tasks > step.nodes and step.tasks > nnodes[1] > 1:
+        yield f"--nnodes counts tasks, so only {nnodes[1]} of {step.tasks} will train. Use srun --ntasks-per-node 1."
+    elif step.task == 0 and step.tasks < nnodes[0] and nodes == str(step.nodes):
+        yield f"--nnodes needs {nnodes[0]} launchers, but srun started {step.tasks}. Waiting for other steps or jobs."
+
+
+def divide_gpus(options: OptionReader) -> dict[str, str]:
+    """Return the mask variable with this task's share, if several tasks of one job see all of the node's GPUs."""
+    step = read_step(options)
+    if step is None or step.local_tasks < 2 or not step.gpus or DEVICES in options:
+        return {}
+    name = next(filter(options.get_env, (HIP_VARIABLE, CUDA_VARIABLE, "ROCR_VISIBLE_DEVICES")), None)
+    gpus = options.environ[name].split(",") if name else []
+    if name is None or len(gpus) != step.gpus or options.get(opt.NNODES, "1").rpartition(":")[2] == "1":
+        return {}
+    share, ranks = step.gpus // step.local_tasks, options.get(opt.NPROC_PER_NODE, "1").strip()
+    if share < (parse_value(Integer(1), options.source(opt.NPROC_PER_NODE), ranks) if ranks.isdecimal() else 1):
+        problem = f"too few GPUs for the ranks of {step.local_tasks} tasks on this node"
+        hint = "use srun --ntasks-per-node 1, or pass --devices to share GPUs"
+        raise SettingError("SLURM_GPUS_ON_NODE", step.gpus, problem, hint)
+    return {name: ",".join(gpus[share * step.local_task :][:share])}
 
 
 def read_slurm_ids(environ: Mapping[str, str]) -> list[str]:

@@ -49,6 +49,48 @@ class OptionTests(unittest.TestCase):
         self.assertIsNone(self.read("--standalone", **SRUN).endpoint)
         self.assertIsNone(self.read("", SLURM_PTY_PORT="1", **SRUN).endpoint)
 
+    def test_step_is_the_whole_job_unless_other_steps_can_join(self):
+        for line, count in (
+            ("", 4),
+            ("--nnodes 2:8", 4),
+            ("--nnodes 3 --master-addr a", 4),
+            ("--nnodes 2:8 --master-addr a", 0),
+            ("--nnodes 1", 0),
+        ):
+            self.assertEqual((self.read(line, **SRUN).launchers, self.warnings), (count, []), line)
+        with self.assertRaisesRegex(SettingError, "srun started only 4 tasks"):
+            self.read("--nnodes 5", **SRUN)
+
+    def test_launchers_that_do_not_match_the_allocation_get_a_warning(self):
+        first = SRUN | {"SLURM_PROCID": "0"}
+        for line, environ, text in (
+            ("", {}, "Use srun"),
+            ("--nnodes 4", first | {"SLURM_STEP_NUM_TASKS": "8"}, "only 4 of 8"),
+            ("--nnodes 5 --master-addr a", first, "srun started 4"),
+        ):
+            self.read(line, SLURM_JOB_NUM_NODES="4", **environ)
+            (warning,) = self.warnings
+            self.assertIn(text, warning)
+
+    def test_tasks_divide_gpus_that_they_all_see(self):
+        step = SRUN | {"SLURM_STEP_NUM_TASKS": "9", "SLURM_STEP_TASKS_PER_NODE": "3(x2),2,1", "SLURM_LOCALID": "1"}
+        for line, node, mask, share in (
+            ("", "1", "4,5,6,7", "5"),
+            ("--nproc-per-node gpu", "2", "4,5,6,7", "6,7"),
+            ("", "3", "4,5,6,7", "4,5,6,7"),
+            ("", "2", "6,7", "6,7"),
+            ("--devices 4", "2", "4,5,6,7", "4,5,6,7"),
+            ("--standalone", "2", "4,5,6,7", "4,5,6,7"),
+        ):
+            self.read(line, SLURM_NODEID=node, CUDA_VISIBLE_DEVICES=mask, **step)
+            self.assertEqual(self.options.environ["CUDA_VISIBLE_DEVICES"], share, (line, node))
+        with self.assertRaisesRegex(SettingError, "--ntasks-per-node 1"):
+            self.read("--nproc-per-node 4", CUDA_VISIBLE_DEVICES="4,5,6,7", **step)
+
+    def test_static_rendezvous_outside_slurm_needs_distinct_node_ranks(self):
+        jobs = self.read("--nnodes 2"), self.read("--nnodes 2 --rdzv-backend c10d"), self.read("", **SRUN)
+        self.assertEqual([job.can_drop_node_rank for job in jobs], [False, True, True])
+
     def test_each_unused_setting_gets_one_line(self) -> None:
         self.read("--start_method fork --rdzv-conf read_timeout=5", TORCHELASTIC_ENABLE_FILE_TIMER="1", PET_X="1")
         names = [line.split()[0] for line in self.warnings]

@@ -2,13 +2,16 @@
 
 import socket
 import tempfile
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
+from flodl_tw.agent.hooks import UnusableEndpointError
 from flodl_tw.agent.outcome import ALL_CLEAN
+from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.run.events import HostJoined
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY, FrameKind, encode_frame
@@ -47,8 +50,9 @@ class NodeTests(SynchronousTestCase):
     def log(self, line, level):
         self.lines.append(line)
 
-    def create_node(self, is_host=None, **options):
+    def create_node(self, is_host=None, launchers=0, **options):
         job = Rendezvous(("head", self.port), (2, 2), "7", 600, 30, is_host, is_host_explicit=is_host is not None)
+        job = replace(job, launchers=launchers, can_drop_node_rank=bool(launchers))
         return Node(self.clock, job, self.settings, self.log, self.environ, can_rename=False, **options)
 
     def prepare(self, node, address=LOCAL):
@@ -61,6 +65,22 @@ class NodeTests(SynchronousTestCase):
         self.assertFalse(node.has_local_controller)
         self.prepare(node)
         self.assertTrue(node.has_local_controller)
+
+    def test_public_endpoint_needs_a_token(self):
+        self.settings = replace(self.settings, private_only=True)
+        task, other = self.create_node(launchers=2), self.create_node()
+        for node in (task, other, other):
+            self.prepare(node, REMOTE)
+        self.assertEqual(["--token-file" in line for line in self.lines], [True])
+        self.failureResultOf(task.prepare_connection([REMOTE]), UnusableEndpointError)
+        self.patch(node_module, "is_local_address", REMOTE.__eq__)
+        self.failureResultOf(self.create_node().prepare_connection([REMOTE]), UnusableEndpointError)
+
+    def test_node_drops_a_duplicate_node_rank(self):
+        settings = AgentSettings(("head", self.port), "a", ("true",), node_rank=0)
+        for launchers, expected in ((2, replace(settings, node_rank=None)), (0, None)):
+            retry = self.create_node(launchers=launchers).handle_refusal("duplicate-node-rank: taken", settings)
+            self.assertEqual(self.successResultOf(retry), expected)
 
     def test_admitted_node_never_starts_a_controller(self):
         for is_host in (None, True):

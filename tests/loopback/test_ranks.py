@@ -202,6 +202,16 @@ class SignalTests(RunningAgentTestCase):
         self.assertEqual(agent.wait(), 1, agent.err)
         self.assertEqual(link.read_remaining(), [])
 
+    def test_under_slurm_a_second_sigterm_keeps_the_grace_period(self):
+        directory, agent, link = self.start_agent("--stop-grace", "600", ranks=1, environ={"SLURMD_NODENAME": "node1"})
+        for _ in range(2):
+            agent.send_signal(signal.SIGTERM)
+            until(lambda: self.recipients(directory, "SIGTERM") == ["0"], "SIGTERM")
+            time.sleep(2 * SIGNAL_DEBOUNCE_SECS)
+        (directory / "release").touch()
+        self.assertEqual(agent.wait(), 143, agent.err)
+        self.assertEqual(link.read_remaining(), [])
+
     def test_repeated_sigint_escalates_to_sigterm_then_sigkill(self) -> None:
         directory, agent, link = self.start_agent("--stop-grace", "600", ranks=1, ignore_term=True)
         for name in ("SIGINT", "SIGTERM"):

@@ -254,11 +254,11 @@ class Children:
         grace period, the whole session gets SIGKILL.
         """
         children = self._children if only is None else [only]
-        (self.signal if is_forwarded else self._send)(number, children)
+        (self.signal if is_forwarded or self.guardian.stop_delay else self._send)(number, children)
         # A stopped process handles the signal only after SIGCONT.
         self.guardian.sessions.signal(SIGCONT, {child.session for child in children})
         if self._kill_at is None or only is None:
-            self._kill_at = self.clock.seconds() + self.grace
+            self._kill_at = self.clock.seconds() + self.guardian.stop_delay + self.grace
         # Scanning /proc is slow, so defer it until every child has been signalled.
         self._watch(min(POLL_SECS, self.grace))
 
@@ -325,6 +325,9 @@ class Children:
             self._poll.stop()
 
     def _terminate_leftovers(self, left: Iterable[int]) -> None:
+        if self.guardian.is_stopped_by_slurm:
+            # They already have the signal. A program whose wrapper script died of it may still be saving.
+            return
         running = {child.session for child in self._children if child.running}
         if sessions := set(left) - running - self._terminated_sessions:
             self._terminated_sessions |= sessions

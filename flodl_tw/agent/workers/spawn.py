@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 
 from flodl_tw.agent.workers import exec_wrapper, guardian, log_files
 from flodl_tw.agent.workers.guardian import Sessions
+from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.util.timers import create_loop
 
@@ -28,6 +29,8 @@ SIGNALS: Final = guardian.MONITORED_SIGNALS
 """The signals that the agent handles or forwards."""
 JOB_SIGNAL_SECS: Final = 0.2
 """Maximum gap between the agent and the guardian receiving a signal sent to the whole job."""
+SLURM_SIGNAL_SECS: Final = 0.5
+"""Allowance for a signal from Slurm to reach this node, after another node has reacted to it."""
 EARLY_EXIT_SECS: Final = 1.0
 MAX_EARLY_EXITS: Final = 5
 """Stop restarting the guardian after this many consecutive early exits."""
@@ -58,6 +61,8 @@ class Guardian(ProcessProtocol):
         descriptors: tuple[int, int] | None = None,
     ) -> None:
         self.sessions = Sessions()
+        self.stop_delay = SLURM_SIGNAL_SECS if is_slurm_job(environ) else 0.0
+        """How long to wait before stopping ranks, in case the scheduler is about to signal them."""
         self._log = log
         self._started = 0.0
         self._early_exits = 0
@@ -196,6 +201,11 @@ class Guardian(ProcessProtocol):
             self._log("the guardian process stopped the ranks, because this agent froze or --resume-timeout expired")
         self._job_signal_times |= dict.fromkeys(data, self._reactor.seconds())
 
+    @property
+    def is_stopped_by_slurm(self) -> bool:
+        """Whether Slurm has sent SIGTERM to every process of this task."""
+        return bool(self.stop_delay) and signal.SIGTERM in self._job_signal_times
+
     def forward_signal(self, number: int, forward: Callable[[], None]) -> None:
         """Call ``forward`` unless the guardian reports that the signal was sent to the whole job."""
         since = self._reactor.seconds() - JOB_SIGNAL_SECS
@@ -204,7 +214,7 @@ class Guardian(ProcessProtocol):
             if self._job_signal_times.get(number, -math.inf) < since:
                 forward()
 
-        self._reactor.callLater(JOB_SIGNAL_SECS, decide)
+        self._reactor.callLater(max(JOB_SIGNAL_SECS, self.stop_delay), decide)
 
     def processExited(self, reason: Failure) -> None:
         self._close_pipe()

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from signal import SIGTERM
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock, call, patch
 
 from twisted.internet.error import ProcessDone
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from flodl_tw.agent.workers.processes import Child, Children
+from flodl_tw.agent.workers.spawn import SLURM_SIGNAL_SECS, Guardian
 from flodl_tw.core.output_tail import format_lines
 from tests.in_memory import InMemoryTestCase
 
@@ -18,6 +21,9 @@ UNUSED_PID = 1 << 30
 
 
 class FakeGuardian:
+    stop_delay = 0.0
+    is_stopped_by_slurm = False
+
     def __init__(self) -> None:
         self.sessions = self
         self.poll_count = 0
@@ -84,3 +90,21 @@ class StopTests(InMemoryTestCase):
         self.assertEqual(self.guardian.poll_count, 0)
         self.clock.advance(0.02)
         self.assertEqual(self.guardian.poll_count, 1)
+
+    def test_under_slurm_no_process_gets_a_second_sigterm(self):
+        for has_slurm_signaled in (False, True):
+            clock = Clock()
+            guardian = Guardian(clock, 30, {"SLURMD_NODENAME": "node1"})
+            guardian.spawn, guardian.sessions = self.guardian.spawn, Mock(poll_remaining=self.guardian.poll_remaining)
+            children = Children(clock, guardian, self.children.sink, 30, exited=Mock(), all_gone=Mock(), log=Mock())
+            child = children.start("", ("true",), {}, {})
+            with patch("os.kill") as kill:
+                children.stop()
+                clock.advance(SLURM_SIGNAL_SECS - 0.1)
+                if has_slurm_signaled:
+                    guardian.childDataReceived(1, bytes([SIGTERM]))
+                clock.advance(1)
+            self.assertEqual(kill.mock_calls, [] if has_slurm_signaled else [call(UNUSED_PID, SIGTERM)])
+            child.processExited(Failure(ProcessDone(None)))
+            clock.advance(1)
+            self.assertEqual(call(SIGTERM, {UNUSED_PID}) not in guardian.sessions.signal.mock_calls, has_slurm_signaled)
