@@ -61,7 +61,16 @@ class DeploymentTests(unittest.TestCase):
                 else:
                     own_args = split_arguments(argv)[0] if name == "launch" else argv
                     build_parser(name).parse_args([name, *own_args])
-        self.assertEqual(count, {"flodl-controller": 4, "join": 3, "launch": 1, "token": 2, "abort": 1})
+        self.assertEqual(count, {"flodl-controller": 4, "join": 3, "launch": 2, "token": 2, "abort": 1})
+
+    def test_launch_job_finds_its_first_pod(self) -> None:
+        job, service, _ = yaml.safe_load_all((DEPLOY / "kubernetes/launch.yaml").read_text())
+        pod = job["spec"]["template"]["spec"]
+        command = pod["containers"][0]["command"]
+        self.assertEqual(pod["subdomain"], service["metadata"]["name"])
+        self.assertIn(f"--rdzv-endpoint={job['metadata']['name']}-0.{pod['subdomain']}:{DEFAULT_PORT}", command)
+        for key in ("completions", "parallelism"):
+            self.assertIn(f"--nnodes={job['spec'][key]}", command)
 
     def test_files_use_default_port(self) -> None:
         named = {int(port) for path in FILES for port in re.findall(r"\b29\d\d\d\b", path.read_text())}

@@ -35,6 +35,7 @@ spec:
             - --
             - python
             - train.py
+          terminationMessagePolicy: FallbackToLogsOnError
           resources:
             limits: {nvidia.com/gpu: 8}
           securityContext:

@@ -15,27 +15,48 @@
 #SBATCH --open-mode=append
 set -euo pipefail
 
+# In a job array, a plain job ID can refer to every task.
+job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
 port=$((20000 + SLURM_JOB_ID % 10000))
 token=$PWD/.token.$SLURM_JOB_ID
 trap 'rm -f "$token"' EXIT
 rm -f "$token"
 flodl-tw token "$token" >/dev/null
 
+# This script dies with the first node, and under --no-kill Slurm would keep the job running without it. So the nodes
+# take turns, one every 20 s, to check that the job still has that node.
+watch_first_node() {
+    local job=$1 first=$2 found
+    sleep $((20 * SLURM_PROCID))
+    until found=$(squeue --noheader --jobs="$job" --nodelist="$first") && [[ -z $found ]] &&
+        [[ $(squeue --noheader --jobs="$job" --states=running) ]] && scontrol requeue "$job"; do
+        sleep $((20 * SLURM_NTASKS))
+    done
+}
+if ((SLURM_NNODES > 1)); then
+    srun --overlap --no-kill --job-name=watchdog --output=none \
+        bash -c "$(declare -f watch_first_node); watch_first_node $job $SLURMD_NODENAME" 2>/dev/null &
+fi
+
 # Train with at least half of the nodes. Some Slurm releases do not pass --cpus-per-task on to srun.
-srun --no-kill --kill-on-bad-exit=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
-    flodl-tw launch --nnodes "$(((SLURM_NNODES + 1) / 2)):$SLURM_NNODES" --master-port "$port" --token-file "$token" \
-    --rdzv-conf last_call_timeout=60 --max-restarts 3 --stop-grace 120 --no-python "$@" &
+srun --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+    flodl-tw launch --nnodes "$(((SLURM_NNODES + 1) / 2)):$SLURM_NNODES" --token-file "$token" \
+    --rdzv-endpoint "$SLURMD_NODENAME:$port" --rdzv-id "$SLURM_JOB_ID" --rdzv-conf last_call_timeout=60 \
+    --max-restarts 3 --stop-grace 120 --no-python "$@" &
 step=$!
 
-requeue=
-trap 'requeue=yes; flodl-tw abort --reason "job time limit reached" "127.0.0.1:$port" || true' USR1
-status=0
+is_out_of_time=
+trap 'is_out_of_time=yes; flodl-tw abort --reason "job time limit reached" "$SLURMD_NODENAME:$port" || true' USR1
 # A trapped signal interrupts wait while srun is still running.
 while kill -0 "$step" 2>/dev/null; do
-    status=0
-    wait "$step" || status=$?
+    wait "$step" || true
 done
-if [[ $requeue ]]; then
-    scontrol requeue "$SLURM_JOB_ID"
+wait "$step" && exit
+status=$?
+
+# Slurm does not requeue a preempted job that exits within its GraceTime. A cancelled job is no longer running.
+preempted_at=$(squeue --noheader --jobs="$job" --states=running --Format=PreemptTime)
+if [[ $preempted_at && ($is_out_of_time || $preempted_at == *[0-9]*) ]]; then
+    scontrol requeue "$job"
 fi
 exit "$status"
