@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest --dist loadscope
 TRACED := $(addprefix tests/,core channels controller coordinator logs simulation)
 STATE_MACHINES := $(shell find $(TRACED) -name 'test_*machine.py')
 
-.PHONY: unit test test-unit test-loopback test-torch test-fresh fuzz simulation chaos network nccl diagnosis diagnosis-ci demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
+.PHONY: unit test test-unit test-loopback test-torch test-fresh fuzz simulation chaos network nccl slurm diagnosis diagnosis-ci demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
 
 # Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
@@ -106,6 +106,11 @@ flodl-build: $(VENV)/ready
 # Train the example in network namespaces. Other targets skip these tests; here a missing prerequisite is a failure.
 flodl: flodl-build
 	FLODL_TESTS=1 $(PYTEST) -n 2 tests/flodl
+
+# Run jobs on a real Slurm in namespaces. Needs root and tests/slurm/install.sh. FULL=1 adds the slow cases.
+# Each test has its own cluster and mostly waits.
+slurm: torch-env
+	SLURM_TESTS=1 SLURM_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/slurm
 
 trial: $(VENV)/ready
 	$(BIN)/python -m twisted.trial tests

@@ -1,0 +1,95 @@
+"""A real Slurm cluster on one machine: a login node, and four compute nodes with eight fake GPUs each.
+
+Each host has its own network, host name, mount and PID namespaces. A bridge on the login node connects them, and there
+is no outside route. Run Slurm's commands only through ``Cluster.run``: without a configuration, they search DNS.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+TOOLS = ("slurmctld", "slurmd", "sbatch", "munged", "unshare", "nsenter", "ip")
+NODES = ("node1", "node2", "node3", "node4")
+NAMESPACES = ("--net", "--uts", "--mount", "--pid", "--ipc")
+TIMEOUT = 180
+
+
+class Cluster:
+    """Keeps its files in ``directory``, whose path must be short enough for a Unix socket."""
+
+    def __init__(self, directory, subnet, slurmd_timeout):
+        self.directory = directory
+        self.home = directory / "home"
+        self.environ = {
+            "PATH": os.pathsep.join((str(directory), os.path.dirname(sys.executable), os.environ["PATH"])),
+            "HOME": str(self.home),
+            "TMPDIR": "/run/tmp",
+            "SLURM_CONF": str(directory / "slurm.conf"),
+            "OMP_NUM_THREADS": "1",
+        }
+        self._addresses = {name: f"{subnet}.{number}" for number, name in enumerate((*NODES, "login"), 1)}
+        self._processes = {}
+        self._init_pids = {}
+        self._write_files(slurmd_timeout)
+
+    def _write_files(self, slurmd_timeout):
+        shutil.copytree(Path(__file__).parent / "site", self.directory, dirs_exist_ok=True)
+        shutil.copytree(Path(__file__).parent / "programs", self.home)
+        hosts = {"localhost": "127.0.0.1", **self._addresses}
+        (self.directory / "hosts").write_text("".join(f"{address} {name}\n" for name, address in hosts.items()))
+        with (self.directory / "slurm.conf").open("a") as file:
+            file.write(f"AuthInfo=socket={self.directory}/munge.socket\nSlurmdTimeout={slurmd_timeout}\n")
+
+    def start(self):
+        # The v2 plugin needs systemd. Older releases cannot disable cgroups, but their v1 plugin stays idle.
+        version = subprocess.check_output(["unshare", "--net", "slurmd", "-V"], env=self.environ, text=True).split()[1]
+        plugin = "disabled" if version >= "24.11" else "cgroup/v1"
+        (self.directory / "cgroup.conf").write_text(f"CgroupPlugin={plugin}\n")
+        self._boot("login")
+        for name in NODES:
+            self._boot(name)
+            # Enter only the network namespace, so that the node's PID stays valid.
+            ip = f"nsenter --target {self._init_pids['login']} --net ip"
+            link = f"link add {name} up master br0 type veth peer name eth0 netns {self._init_pids[name]}"
+            subprocess.run(f"{ip} {link}".split(), check=True, timeout=TIMEOUT)
+            print(file=self._processes[name].stdin, flush=True)
+
+    def _boot(self, name):
+        log_path = self.directory / f"{name}.log"
+        with log_path.open("a") as log:
+            process = self._processes[name] = subprocess.Popen(
+                ["unshare", *NAMESPACES, "--kill-child", "bash", "init.sh", name, self._addresses[name]],
+                cwd=self.directory,
+                env=self.environ,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+            )
+        line = process.stdout.readline()
+        assert line, f"{name} did not boot: {log_path.read_text()}"
+        self._init_pids[name] = int(line)
+
+    def run(self, line, *, check=True):
+        """Run a shell command in the home directory on the login node, and return its stdout."""
+        enter = ["nsenter", f"--target={self._init_pids['login']}", *NAMESPACES, "env", f"--chdir={self.home}"]
+        result = subprocess.run(
+            [*enter, "bash", "-c", line], env=self.environ, input="", capture_output=True, text=True, timeout=TIMEOUT
+        )
+        assert not (check and result.returncode), f"{line} exited with {result.returncode}: {result.stderr}"
+        return result.stdout.strip()
+
+    def crash(self, name):
+        """Simulate a power failure. The link is removed first, so that peers see no closed connections."""
+        self.run(f"ip link delete {name}")
+        self._processes.pop(name).communicate(timeout=TIMEOUT)
+
+    def mark_down(self, name):
+        """Mark a crashed node as down, as slurmctld would after SlurmdTimeout."""
+        self.run(f"scontrol update nodename={name} state=down reason=crashed")
+
+    def stop(self):
+        while self._processes:
+            self._processes.popitem()[1].communicate(timeout=TIMEOUT)
