@@ -55,7 +55,7 @@ wait "$step" && exit
 status=$?
 
 # Slurm does not requeue a preempted job that exits within its GraceTime. A cancelled job is no longer running.
-preempted_at=$(squeue --noheader --jobs="$job" --states=running --Format=PreemptTime)
+preempted_at=$(squeue --noheader --jobs="$job" --states=running,signaling --Format=PreemptTime)
 if [[ $preempted_at && ($is_out_of_time || $preempted_at == *[0-9]*) ]]; then
     scontrol requeue "$job"
 fi

@@ -14,6 +14,8 @@ from tests.slurm.cluster import TIMEOUT, TOOLS, Cluster
 
 ROOT = Path(__file__).parents[2]
 C10D = "--rdzv-backend c10d --rdzv-endpoint node1:29500 --rdzv-id $SLURM_JOB_ID"
+FINAL_STATES = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL", "PREEMPTED")
+"""A running job also passes through brief states, such as SIGNALING and RESIZING."""
 slow = unittest.skipUnless(os.environ.get("SLURM_FULL") == "1", "set SLURM_FULL=1 to run the slow Slurm tests")
 
 
@@ -82,7 +84,7 @@ class SlurmTestCase(unittest.TestCase):
         return dict(re.findall(r"(\w+)=(\S*)", self.shell(f"scontrol show job {self.job}")))
 
     def assert_ends(self, state, status=None):
-        self.wait_until(lambda: self.query_job()["JobState"] not in ("PENDING", "RUNNING", "COMPLETING"))
+        self.wait_until(lambda: self.query_job()["JobState"] in FINAL_STATES)
         job = self.query_job()
         self.assertEqual(job["JobState"], state)
         if status is not None:
@@ -101,7 +103,7 @@ class SlurmTestCase(unittest.TestCase):
 
     def resume_after_requeue(self):
         """Wait until the job is requeued, and skip the two minutes for which Slurm would delay it."""
-        self.wait_until(lambda: self.query_job()["JobState"] not in ("RUNNING", "COMPLETING"))
+        self.wait_until(lambda: self.query_job()["JobState"] in ("PENDING", *FINAL_STATES))
         self.assertEqual(self.query_job()["JobState"], "PENDING")
         self.wait_until(lambda: not self.shell("squeue --noheader --partition=urgent"))
         # A node rejects a credential from the same second in which it revoked the previous one.
