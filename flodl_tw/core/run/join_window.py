@@ -10,7 +10,6 @@ from typing import Final
 
 from flodl_tw.core.formatting import format_count, format_goal
 from flodl_tw.core.membership.constraints import MODEL_CONSTRAINT, Offer
-from flodl_tw.core.membership.expected import ExpectedHosts
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.selection import count_usable_ranks, find_surplus, select_hosts
@@ -28,7 +27,7 @@ from flodl_tw.core.membership.window_policy import (
 from flodl_tw.core.run.failure import FailureKind, RunFailure
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import RunSettings
-from flodl_tw.core.run.torchrun_policy import TorchrunPolicy
+from flodl_tw.core.run.torchrun_policy import ExpectedHosts, TorchrunPolicy
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, Torchrun
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode, RefusedHosts

@@ -6,17 +6,56 @@ from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
+from flodl_tw.core.formatting import join_truncated
 from flodl_tw.core.membership.constraints import Offer
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.membership.selection import find_surplus
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import OnLoss, RoundSettings, RunSettings
+from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.wire.extensions import STOP_GRACE, Torchrun
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
 GRACE_SECS: Final = 1.0
 """How long a window that is ready to close waits for the newest host's torchrun settings."""
+MAX_LISTED: Final = 4
+
+
+class ExpectedHosts:
+    """A fixed set of hosts that are never replaced, such as a Slurm step's tasks. A ``count`` of 0 is an open set."""
+
+    def __init__(self, count: int, run_id: str | None) -> None:
+        self._count, self._run_id = count, run_id
+        self._arrived: dict[str, Refusal | None] = {}
+
+    @property
+    def missing(self) -> int:
+        """The number of hosts that have been neither admitted nor finally refused."""
+        return self._count - len(self._arrived)
+
+    @property
+    def is_complete(self) -> bool:
+        return bool(self._count) and not self.missing
+
+    def is_awaited(self, offer: Offer) -> bool:
+        return bool(self.missing) and offer.hello.run_id == self._run_id and offer.hello.host not in self._arrived
+
+    def record(self, offer: Offer, refusal: Refusal | None = None) -> None:
+        """Record a host's admission or refusal, unless the host will try again."""
+        is_final = refusal is None or refusal.code is RefusalCode.UNHEALTHY or not refusal.code.retry
+        if is_final and self.is_awaited(offer):
+            self._arrived[offer.hello.host] = refusal
+
+    def describe_absent(self, ledger: Ledger) -> str:
+        """List the hosts that are not in the world, with the reason for each."""
+        parts = []
+        for host, refusal in self._arrived.items():
+            if (member := ledger.member(host)) is None:
+                parts.append(f"{quote_name(host)} " + (f"was refused ({refusal.problem})" if refusal else "has left"))
+            elif member in ledger.spares:
+                parts.append(f"{quote_name(host)} is quarantined or does not fit")
+        return join_truncated(parts, MAX_LISTED) or "check --nnodes and --rank-multiple"
 
 
 class TorchrunPolicy:
