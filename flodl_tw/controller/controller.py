@@ -12,7 +12,6 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.python.failure import Failure
 
 from flodl_tw.controller.agent_requests import AgentRequests
-from flodl_tw.controller.startup_checks import StartupChecks
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.window_policy import Phase, describe_formation, describe_window
 from flodl_tw.core.membership.world import World
@@ -31,6 +30,7 @@ from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import PendingCall, after, call_guarded
 
 if TYPE_CHECKING:
+    from flodl_tw.controller.startup_checks import StartupChecks
     from flodl_tw.core.failover.registry import SessionRegistry
 
 MAX_PAST_RUNS: Final = 16
@@ -200,6 +200,9 @@ class Controller:
         run, last = self.run, self._checks
         if run.round is None or (last is not None and last.round is run.round):
             return
+        # Imported here to keep it out of the startup time.
+        from flodl_tw.controller.startup_checks import StartupChecks
+
         publish, reported = partial(self.journal.publish, run.run_id), last.reported if last else set()
         self._checks = StartupChecks(
             self.clock, self.requests, run, run.round, publish, self.schedule_evaluation, reported
