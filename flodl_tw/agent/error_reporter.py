@@ -64,6 +64,11 @@ class ErrorReporter:
         if has_probe and self._timer is None:
             self._timer = after(self.clock, POLL_SECS, self._poll)
 
+    def list_quiet_ranks(self) -> list[int]:
+        """Return the ranks that have shown no error."""
+        ranks = self._ranks.values()
+        return [rank.number for rank in ranks if not (rank.is_reported or rank.watcher.has_new_traceback)]
+
     def stop(self) -> None:
         """Stop watching, because the signal that stops the ranks can itself cause exceptions."""
         self._is_stopped = True

@@ -237,9 +237,9 @@ class WorkerGroup:
         if isinstance(event, RoundEnded) and can_end and event.round == self._round:
             self._end_round(event)
         elif isinstance(event, RollCall):
-            reply = partial(self._answer_roll_call, event)
-            # A scheduler may signal the ranks slightly before their agent.
-            self._timers.append(after(self.clock, JOB_SIGNAL_SECS, self._reporter.call_in_order, reply))
+            if event.has_failed:
+                self.monitor.poll()
+            self._schedule_reply(event, self.clock.seconds() + (MIN_EXIT_SECS if event.has_failed else 0))
         elif isinstance(event, ControllerFrame) and not isinstance(event, RoundEnded):
             self._progress.handle(event)
         elif event == Abort(UNNEEDED) and not any(child.running for child in self._ranks):
@@ -260,12 +260,21 @@ class WorkerGroup:
             self.stop(transient(f"the controller sent an unexpected {type(event).__name__} during the run"))
             self.link.close()
 
-    def _answer_roll_call(self, call: RollCall) -> None:
+    def _schedule_reply(self, call: RollCall, deadline: float) -> None:
+        reply = partial(self._answer_roll_call, call, deadline)
+        # A scheduler may signal the ranks slightly before their agent.
+        self._timers.append(after(self.clock, JOB_SIGNAL_SECS, self._reporter.call_in_order, reply))
+
+    def _answer_roll_call(self, call: RollCall, deadline: float) -> None:
         if self.link.has_lost_lease() or self._state.is_stopping:
             return
+        quiet = self._reporter.list_quiet_ranks()
         if self._state is GroupState.RUNNING and self.children.is_fenced:
             # Reply after the first exit, which is reported as a failure.
-            self._on_event(call)
+            self._schedule_reply(call, deadline)
+        elif self.clock.seconds() < deadline and any(map(self.monitor.has_left_groups, quiet)):
+            # Such a rank's exit may be the cause of its peers' errors.
+            self._schedule_reply(call, deadline)
         else:
             self.link.send_extension(Present(call.id))
 

@@ -10,7 +10,7 @@ RDZV_ENDPOINT = NODES.add(
     "rdzv-endpoint", Text("HOST[:PORT]"), None, "Node that runs the controller (default port: 29400)."
 )
 RDZV_ID = NODES.add("rdzv-id", Utf8("ID"), "none", "Job ID, which all nodes must share.")
-RDZV_BACKEND = NODES.add("rdzv-backend", Text("NAME"), "static", "With static, node 0 always starts the controller.")
+RDZV_BACKEND = NODES.add("rdzv-backend", Text("NAME"), "static", "With static, node 0 tries to start the controller.")
 RDZV_CONF = NODES.add("rdzv-conf", Text("KEY=VALUE,..."), None, "join_timeout, timeout, last_call_timeout, is_host.")
 STANDALONE = NODES.add(
     "standalone", Flag(), False, "Run a single node on a free port: on loopback, except under Slurm."

@@ -35,7 +35,7 @@ class ChainTests(TestCase):
         ):
             recorded = json.dumps({"message": {"message": "E: x", "extraInfo": {"py_callstack": text}}})
             for error in (
-                parse_stderr_tail(f"{BAR}{text}uploading\n".encode()),
+                parse_stderr_tail(f"{BAR}{text}[INFO] uploading\n".encode()),
                 read_traceback_file(f"\n{text}".encode()),
                 read_error_file(recorded.encode()),
             ):

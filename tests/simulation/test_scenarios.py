@@ -6,6 +6,7 @@ from signal import SIGTERM
 
 from flodl_tw.agent.progress_reporter import ProgressReporter
 from flodl_tw.core.run.failure import FailureKind
+from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.wire.progress import encode_progress
 from tests.controller.failover.cluster import GRACE, LEASE
 from tests.core.run.reporting import sample
@@ -176,7 +177,19 @@ class Scenarios:
             self.run_for(30 + GRACE + 3)
             self.assertEqual((self.violations, len(spare.alive)), ([], 1))
 
+    def test_rank_that_has_left_its_group_gets_time_to_exit(self):
+        for secs, host in ((3, "a"), (60, "b")):
+            a, b = self.start(options={"max-restarts": 0})
+            self.patch(a.agent._workers.monitor, "has_left_groups", lambda rank: True)
+            self.worlds[b.ranks[0].world].end(b.ranks[0], 0, 1, b"Connection closed by peer")
+            self.later(secs, faults.crash_rank, self, a)
+            self.run_for(12)
+            self.assertEqual(self.ending.failure.host, host)
+            self.assertEqual("only lost a peer" in self.current.failure, host == "b")
+
     def test_late_root_cause_replaces_a_peers_error(self):
+        # As with older agents, the run fails without a roll call.
+        self.patch(RestartPolicy, "awaits_cause", lambda *args: False)
         a, _ = self.start(options={"max-restarts": 0}, on_peer_loss="raises")
         a.is_partitioned = True
         faults.crash_rank(self, a)

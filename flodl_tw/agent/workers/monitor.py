@@ -19,7 +19,7 @@ from flodl_tw.agent.workers import py_spy
 from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import Frames, ProbeLink
 from flodl_tw.agent.workers.processes import Child, Children
-from flodl_tw.core.wire.progress import ACTIVE, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
+from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
 from flodl_tw.net.factory import QuietFactory
 
 PROBE_TIMEOUT_SECS: Final = 0.5
@@ -104,6 +104,11 @@ class RankMonitor:
     def has_progress(self) -> bool:
         """Whether any rank has reported a torch.distributed collective."""
         return any(any(probe.counters.values()) for rank in self._ranks.values() for probe in rank.probes)
+
+    def has_left_groups(self, rank: int) -> bool:
+        """Return whether a running rank had destroyed its process groups at the last poll."""
+        probe = self._ranks[rank].probe
+        return self._ranks[rank].child.running and probe is not None and probe.state == FINISHED
 
     def listen(self) -> None:
         """Listen on the Unix socket where ranks report progress. Raise CannotListenError if out of file descriptors."""

@@ -50,7 +50,7 @@ class FailureRecorder:
         elif fatal := policy.check_fatal(round_, cause) or policy.check_fatal(round_, failure):
             return fatal
         elif number == state.round_number:
-            can_wait = policy.continues_on_failure or policy.may_be_preemption(round_, cause)
+            can_wait = policy.continues_on_failure or policy.awaits_cause(round_, cause)
             return None if can_wait or round_.connections.is_testing(cause) else policy.check_budget(cause)
         elif cause is not before:
             self._revise_last_round(round_, before, cause)

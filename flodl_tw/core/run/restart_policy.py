@@ -93,10 +93,10 @@ class RestartPolicy:
         is_preemption = failure.kind is FailureKind.PREEMPTED and self.preemptions_left is not None
         return RestartCause.PREEMPTION if is_preemption else RestartCause.FAILURE
 
-    def may_be_preemption(self, round_: Round, failure: RunFailure) -> bool:
-        """Return whether the decision about a rank's failure must wait, because a host may yet announce a departure."""
-        is_doubtful = is_stop_signal(failure) or is_consequence(failure)
-        return is_doubtful and self.has_budget and not round_.roll_call.check(failure)
+    def awaits_cause(self, round_: Round, failure: RunFailure) -> bool:
+        """Return whether the decision about a rank's failure must wait, because a host may yet report its cause."""
+        is_doubtful = is_consequence(failure) or (is_stop_signal(failure) and self.has_budget)
+        return is_doubtful and round_.has_roll_call and not round_.roll_call.check(failure)
 
     def check_budget(self, failure: RunFailure) -> RunFailure | None:
         """Return the failure that ends the run if the budget for this kind of failure is spent."""
@@ -254,7 +254,7 @@ class RestartPolicy:
     def evaluate(self, round_: Round, links: Collection[Member], now: float) -> RestartDecision | RunFailure | None:
         """Return a restart decision, a failure that ends the run, or None to keep training."""
         if round_.first_failure is not None and not self.continues_on_failure:
-            if self.may_be_preemption(round_, round_.first_failure):
+            if self.awaits_cause(round_, round_.first_failure):
                 return None
             if round_.connections.is_testing(round_.first_failure):
                 return None
@@ -307,6 +307,8 @@ class RestartPolicy:
 
     def add_restart_history(self, failure: RunFailure) -> RunFailure:
         """Return the failure with a note on the restarts that preceded it, if any."""
+        if is_consequence(failure):
+            failure = failure.with_notes("this rank only lost a peer, and no other rank reported a cause")
         if not self._state.restarts:
             return failure
         restarts = self._state.restarts

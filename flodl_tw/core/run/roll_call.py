@@ -57,7 +57,7 @@ class RollCaller:
             return False
         self._covered, self._queued = self._covered | self._queued, {}
         # A reply to an earlier controller must not count.
-        self._call = RollCall(secrets.randbits(32))
+        self._call = RollCall(secrets.randbits(32), any(isinstance(each, RunFailure) for each in self._covered))
         for member in members:
             if member in links and member.offer.options.answers_roll_call:
                 self._awaited.add(member)

@@ -67,6 +67,7 @@ class Round:
         self.awaiting_result: set[Member] = set()
         """Connected hosts whose ranks exited with 0 and that wait for the coordinator's result."""
         self.connections = ConnectionState()
+        self.has_roll_call = any(member.offer.options.answers_roll_call for member in self.members)
         self.roll_call = RollCaller()
         self.unconfirmed: set[Member] = set()
         """Hosts whose ranks all exited with 0, possibly because something was stopping the round."""

@@ -109,6 +109,8 @@ class RollCall(ControllerFrame):
 
     KIND: ClassVar = FrameKind.ROLL_CALL
     id: _U32
+    has_failed: Annotated[bool, Fields.get_bool] = False
+    """Whether the round has failed. The host then first waits briefly for ranks that have left their process groups."""
 
 
 @dataclass(frozen=True, slots=True)

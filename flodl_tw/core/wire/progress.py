@@ -37,7 +37,7 @@ _HEADER: Final = struct.Struct("<IIBBI")
 _RANK: Final = struct.Struct("<IIQIIIB")
 _COUNTER: Final = struct.Struct("<IQ")
 _STATES: Final = re.compile(rb"(?:[-isuawf][A-Za-z?])+")
-_LIBRARY: Final = re.compile(r"/(?:site|dist)-packages/|/lib(?:64)?/python3|^<frozen ")
+_LIBRARY: Final = re.compile(r"/(?:site|dist)-packages/|/lib(?:64)?/python3|^<frozen |/rank_site/flodl_")
 
 
 class RankSample(NamedTuple):

@@ -167,12 +167,14 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
     # Only an uncaught exception has torch's prefix.
     if crash is not None and (raised is None or "]: Traceback" not in text):
         return crash
+    last = next(filter(None, map(_strip_progress_bar, reversed(lines))), None)
     if raised is not None:
-        return _summarize(raised)
+        # The program may have survived this exception, and then exited with a message. Logs start with a bracket.
+        is_final = "]: Traceback" in text or not last or last.startswith("[") or last.strip() in str(raised)
+        return _summarize(raised).with_remark("" if is_final else f"followed by: {last}")
     if panic := _PANIC.search(text):
         # Rust prints a note or a backtrace after the message.
         return _create_error("panic", panic["message"], panic["location"])
-    last = next(filter(None, map(_strip_progress_bar, reversed(lines))), None)
     return None if last is None else _create_error(NO_EXCEPTION, last, "")
 
 

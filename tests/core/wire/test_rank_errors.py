@@ -263,3 +263,9 @@ class TestText(unittest.TestCase):
         ):
             with self.subTest(error):
                 self.assertEqual(error.text, expected)
+
+
+class LaterOutputTests(unittest.TestCase):
+    def test_exit_message_after_a_logged_exception_is_kept(self):
+        stderr = b'Traceback (most recent call last):\n  File "a.py", line 3, in f\nImportError: apex\nno data\n'
+        self.assertEqual(parse_stderr_tail(stderr).message, "apex (followed by: no data)")
