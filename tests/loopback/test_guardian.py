@@ -456,3 +456,15 @@ class KilledAgentTests(AgentTestCase):
         agent.process.wait()
         self.wait_for_exits(children)
         self.assertEqual(list(base.iterdir()), [])
+
+    def test_rank_that_is_already_saving_gets_no_second_sigterm(self) -> None:
+        trace = self.create_temp_dir() / "trace"
+        script = f"trap 'echo term >>{trace}' TERM; echo $$; while :; do sleep 0.05; done"
+        command = self.command("run", "-n", "1", "--stop-grace=2", "--", "sh", "-c", script)
+        command.wait_for_output(b"\n")
+        command.send_signal(signal.SIGTERM)
+        self.wait_for_file(trace)
+        time.sleep(0.2)
+        command.send_signal(signal.SIGKILL)
+        self.wait_for_exits([int(command.out.split()[-1])])
+        self.assertEqual(trace.read_text(), "term\n")

@@ -5,7 +5,7 @@ usage: guardian.py GRACE_SECONDS [PREFIX [AGENT_PID CONTROLLER]]
 The agent writes lines to stdin: ``+ID`` before a session's program runs, ``.ID`` when its leader exits, and ``-ID``
 when it is empty. On EOF, each leader gets SIGTERM, then the rest of its session once it exits, and everything gets
 SIGKILL after the grace period. Finally, the error file directories that start with PREFIX are removed. A later agent
-uses AGENT_PID and CONTROLLER to find this process.
+uses AGENT_PID and CONTROLLER to find this process. ``sID`` means that the agent has already sent the leader SIGTERM.
 
 Three more commands set deadlines, in milliseconds; 0 clears one. ``wMS`` terminates the sessions unless another ``w``
 arrives within MS. ``tMS`` terminates them when CLOCK_BOOTTIME reaches MS, and ``kMS`` kills them then, with no grace
@@ -60,6 +60,8 @@ class Sessions:
     def __init__(self) -> None:
         self._reaped: dict[int, bool] = {}
         self._unseen: dict[int, int] = {}
+        self.terminated: set[int] = set()
+        """Sessions whose leader already has SIGTERM. A second one could interrupt its save."""
 
     def __len__(self) -> int:
         return len(self._reaped)
@@ -79,6 +81,7 @@ class Sessions:
     def forget(self, session: int) -> None:
         self._reaped.pop(session, None)
         self._unseen.pop(session, None)
+        self.terminated.discard(session)
 
     def processes(self) -> dict[int, list[int]]:
         """Return the PIDs in each non-empty session, excluding zombies."""
@@ -117,7 +120,7 @@ class Sessions:
     def signal_leaders(self, number: int) -> None:
         """Signal each live session leader, but not its children."""
         for session, found in self.processes().items():
-            if session in found:
+            if session in found and session not in self.terminated:
                 with suppress(OSError):
                     os.kill(session, number)
 
@@ -255,6 +258,7 @@ def read_commands(descriptor: int, sessions: Sessions, deadlines: Deadlines) -> 
         b"+": sessions.record,
         b".": sessions.mark_reaped,
         b"-": sessions.forget,
+        b"s": sessions.terminated.add,
         b"w": deadlines.set_watchdog,
         b"t": deadlines.set_terminate_time,
         b"k": deadlines.set_kill_time,

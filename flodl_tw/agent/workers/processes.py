@@ -239,13 +239,14 @@ class Children:
         chosen = list(children)
         self.guardian.forward_signal(number, lambda: self._send(number, chosen))
 
-    @staticmethod
-    def _send(number: int, children: Iterable[Child]) -> None:
+    def _send(self, number: int, children: Iterable[Child]) -> None:
         """Signal only the direct children, because their descendants may not expect it."""
         for child in children:
             if child.running:
                 with suppress(OSError):
                     os.kill(child.session, number)
+                    if number == SIGTERM:
+                        self.guardian.mark_terminated(child.session)
 
     def stop(self, only: Child | None = None, number: int = SIGTERM, *, is_forwarded: bool = False) -> None:
         """Signal all children, or ``only``, and start the grace period. ``is_forwarded`` marks a relayed signal.

@@ -183,6 +183,9 @@ class Guardian(ProcessProtocol):
         self.sessions.mark_reaped(session)
         self._send_command(".", session)
 
+    def mark_terminated(self, session: int) -> None:
+        self._send_command("s", session)
+
     def forget(self, session: int) -> None:
         self.sessions.forget(session)
         self._fenced.discard(session)
