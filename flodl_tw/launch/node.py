@@ -185,8 +185,6 @@ class Node(LocalController):
         server = self._serve(listener, interface)
         self._is_unconfirmed = local is None
         server.controller.journal.listen(self._confirm_endpoint)
-        if job.can_drop_node_rank:
-            server.controller.journal.listen(self._warn_about_node_ranks)
         server.controller.journal.listen(self._log_refusal)
         server.front.on_drop = self._log_drop
         self._log(f"started the controller on port {server.port}", "info")
@@ -200,7 +198,13 @@ class Node(LocalController):
     def _log_refusal(self, event: Event) -> None:
         refused = event.payload
         # log_notice prints unhealthy hosts.
-        if isinstance(refused, HostRefused) and refused.code != RefusalCode.UNHEALTHY.value:
+        if not isinstance(refused, HostRefused) or refused.code == RefusalCode.UNHEALTHY.value:
+            return
+        # Once a world has formed, a node with a duplicate rank is more likely a replacement.
+        is_first_window = self.server is not None and self.server.controller.run.latest_round is None
+        if is_first_window and self._job.can_drop_node_rank and refused.code == RefusalCode.DUPLICATE_NODE_RANK.value:
+            self._log_once(NODE_RANK_WARNING, "warn")
+        else:
             self._log_first_refusal(refused.host, refused.code, refused.text)
 
     def _log_drop(self, address: str, code: DropReason, reason: str) -> None:
@@ -213,13 +217,6 @@ class Node(LocalController):
         if (node, code) not in self._refused and len(self._refused) < MAX_LOGGED_REFUSALS:
             self._refused.add((node, code))
             self._log(line, "warn")
-
-    def _warn_about_node_ranks(self, event: Event) -> None:
-        # Once a world has formed, the refused node is more likely a replacement.
-        is_first_window = self.server is not None and self.server.controller.run.latest_round is None
-        code = event.payload.code if isinstance(event.payload, HostRefused) else None
-        if is_first_window and code == RefusalCode.DUPLICATE_NODE_RANK.value:
-            self._log_once(NODE_RANK_WARNING, "warn")
 
     def _stop_unused_controller(self) -> None:
         """Stop this node's controller if the reply that just arrived cannot have come from it."""
