@@ -468,3 +468,18 @@ class KilledAgentTests(AgentTestCase):
         command.send_signal(signal.SIGKILL)
         self.wait_for_exits([int(command.out.split()[-1])])
         self.assertEqual(trace.read_text(), "term\n")
+
+    def test_ranks_of_a_frozen_agent_stop_if_its_connection_is_reset(self) -> None:
+        launcher = self.start_launcher()
+        program, environ = ("sh", "-c", "echo $$; exec sleep 600"), {"FLODL_NET_TIMEOUT_SCALE": "20"}
+        agent = self.join(launcher.port, "a", program=program, environ=environ)
+        link = launcher.accept_host()
+        link.accept(0)
+        link.form([0], 1, flodl_tw={"group_rank": 0, "group_world_size": 1, "run_id": "x", "heartbeats": True})
+        agent.wait_for_output(b"\n")
+        agent.send_signal(signal.SIGSTOP)
+        rank = int(agent.out.split()[-1])
+        self.assertTrue(alive(rank))
+        # The unread heartbeat makes this a reset.
+        link.close()
+        self.wait_for_exits([rank], 60)

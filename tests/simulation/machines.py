@@ -97,6 +97,8 @@ class Node(Host):
             world.end(rank, grace, -SIGKILL)
 
     def poll_guardian(self):
+        if self.is_frozen and self._watchdog and any(wire.is_reset for wire in self.cluster.wires if wire.host is self):
+            self.deadlines.set_watchdog(1)
         if self.deadlines.poll(self.now(), is_suspended=False):
             self._has_fenced = True
             self._fenced_ranks.update(self.alive)

@@ -55,8 +55,8 @@ def _is_available(job, node):
     has_timed_out = "did not reply" in node.outcome.text or "cannot connect" in node.outcome.text
     if node.was_cut_off and (has_timed_out or not job.plan.has_failover):
         return False
-    if node.is_early and "duplicate-" in node.outcome.text:
-        # Before the first world, a duplicate is taken for a mistake.
+    if node.is_early and "refused this host" in node.outcome.text:
+        # Before the first world, a duplicate or a surplus host is taken for a mistake.
         return False
     others = [other for other in job.hosts if other is not node and other.starts]
     return all(min(other.lost_at or job.now, other.exited_at or 0) < node.started_at for other in others)

@@ -32,10 +32,16 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import socket
+
 MONITORED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 MAILBOX = 3
 POLL_SECS = 0.05
 DEADLINE_POLL_SECS = 0.5
+FROZEN_SECS = 2.5
+"""An agent that sends no command for this long cannot be relied on to notice a reset connection."""
 CLOCK_BOOTTIME = 7
 """Linux's value. Python lacks the name if it was built with old headers."""
 NEVER = float("inf")
@@ -223,7 +229,11 @@ def _is_stopped(pid: int) -> bool:
 
 def _wait_for_command(descriptor: int, sessions: Sessions, deadlines: Deadlines) -> None:
     """Enforce the deadlines until the descriptor is readable."""
+    since = time.monotonic()
     while deadlines.is_set and not select.select([descriptor], [], [], DEADLINE_POLL_SECS)[0]:
+        if time.monotonic() >= since + FROZEN_SECS and _is_connection_reset():
+            # The controller now waits only for the grace period.
+            deadlines.set_watchdog(1)
         stopped = [_is_stopped(session) for session, reaped in sessions.known() if not reaped]
         if not deadlines.poll(get_boot_time(), is_suspended=bool(stopped) and all(stopped)):
             continue
@@ -235,21 +245,36 @@ def _wait_for_command(descriptor: int, sessions: Sessions, deadlines: Deadlines)
             close_connection(is_agent_alive=True)
 
 
+def _copy_connection() -> socket.socket:
+    """Return a copy of the agent's control connection. Raise OSError or ValueError if the agent has left none."""
+    if not select.select([MAILBOX], [], [], 0)[0]:
+        raise BlockingIOError
+    import socket
+
+    with socket.fromfd(MAILBOX, socket.AF_UNIX, socket.SOCK_DGRAM) as mailbox:
+        _, ((_, _, descriptor),), _, _ = mailbox.recvmsg(1, socket.CMSG_LEN(4), socket.MSG_PEEK)
+    return socket.socket(fileno=int.from_bytes(descriptor, sys.byteorder))
+
+
+def _is_connection_reset() -> bool:
+    with suppress(OSError, ValueError), _copy_connection() as connection:
+        poller = select.poll()
+        poller.register(connection, select.POLLERR | select.POLLHUP)
+        return bool(poller.poll(0))
+    return False
+
+
 def close_connection(*, is_agent_alive: bool = False) -> None:
     """Close the agent's control connection, if the agent has left one."""
-    with suppress(OSError, ValueError):
-        if select.select([MAILBOX], [], [], 0)[0]:
-            import socket
+    with suppress(OSError, ValueError), _copy_connection() as connection:
+        import socket
 
-            with socket.fromfd(MAILBOX, socket.AF_UNIX, socket.SOCK_DGRAM) as mailbox:
-                _, ((_, _, descriptor),), _, _ = mailbox.recvmsg(1, socket.CMSG_LEN(4), socket.MSG_PEEK)
-            with socket.socket(fileno=int.from_bytes(descriptor, sys.byteorder)) as connection:
-                if is_agent_alive and not select.select([connection], [], [], 0)[0]:
-                    # The controller has not ended the round. It may be paused too, and then both can continue.
-                    return
-                connection.shutdown(socket.SHUT_WR)
-                # Unread data would turn the close into a reset, which does not show that the ranks have exited.
-                connection.recv(1 << 20, socket.MSG_DONTWAIT)
+        if is_agent_alive and not select.select([connection], [], [], 0)[0]:
+            # The controller has not ended the round. It may be paused too, and then both can continue.
+            return
+        connection.shutdown(socket.SHUT_WR)
+        # Unread data would turn the close into a reset, which does not show that the ranks have exited.
+        connection.recv(1 << 20, socket.MSG_DONTWAIT)
 
 
 def read_commands(descriptor: int, sessions: Sessions, deadlines: Deadlines) -> None:
