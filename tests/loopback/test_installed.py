@@ -12,6 +12,9 @@ from tests.loopback.agents import BASE, COMMAND_TIMEOUT
 from tests.support.distributions import archives
 
 PRINT_LOCATIONS = """
+import os, twisted.plugins
+# An installed wheel's plugin would take precedence.
+twisted.plugins.__path__.sort(key=lambda path: not path.startswith(os.getcwd()))
 import flodl_tw.cli.main, flodl_tw.tap, twisted.plugins.flodl_controller as plugin
 from twisted.application.service import IServiceMaker
 from twisted.plugin import getPlugins

@@ -62,7 +62,7 @@ class Process:
 
     def __init__(self, release: str, code: str, argv: list[str], directory: Path, environ: dict[str, str]) -> None:
         source = str(extract(release))
-        check = f"import sys, flodl_tw; assert flodl_tw.__file__.startswith({source!r})"
+        check = f"import os, sys, flodl_tw; assert os.path.samefile(flodl_tw.__path__[0], {source + '/flodl_tw'!r})"
         with tempfile.NamedTemporaryFile(dir=directory, delete=False) as log:
             self.log = Path(log.name)
         server = start_server(*TWISTD_MODULES) if release == CURRENT else start_server(*LIBRARIES)
