@@ -46,7 +46,15 @@ srun --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_C
 step=$!
 
 is_out_of_time=
-trap 'is_out_of_time=yes; flodl-tw abort --reason "job time limit reached" "$SLURMD_NODENAME:$port" || true' USR1
+stop_training() {
+    is_out_of_time=yes
+    # The controller may not be listening yet.
+    while kill -0 "$step" 2>/dev/null; do
+        flodl-tw abort --reason "job time limit reached" "$SLURMD_NODENAME:$port" || { sleep 2 && continue; }
+        break
+    done
+}
+trap stop_training USR1
 # A trapped signal interrupts wait while srun is still running.
 while kill -0 "$step" 2>/dev/null; do
     wait "$step" || true

@@ -123,6 +123,7 @@ def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, c
         can_rename=can_rename,
         controller_flags=find_controller_flags(options),
         can_resume=settings.own_store and settings.token is not None,
+        health_check_secs=settings.health_check_timeout if settings.health_check else 0,
     )
     if job.endpoint is None:
         # The owner of a Slurm job queries it from a login node. Joins and the store stay closed to other machines.

@@ -131,9 +131,11 @@ class Node(LocalController):
         can_rename: bool,
         controller_flags: Sequence[str] = (),
         can_resume: bool = False,
+        health_check_secs: float = 0,
     ) -> None:
         super().__init__(clock, settings, log, environ)
         self._job = job
+        self._late_task_secs = job.last_call_secs + health_check_secs
         self.reservation = NameReservation()
         self._can_rename = can_rename
         self._controller_flags = controller_flags
@@ -270,7 +272,7 @@ class Node(LocalController):
         with suppress(CancelledError):
             await self._waiting
         # A task that arrives after the controller has stopped would hold the allocation until its join timeout.
-        deadline = self._clock.seconds() + self._job.last_call_secs
+        deadline = self._clock.seconds() + self._late_task_secs
         while (run.window.expected.missing or run.links) and not self.stop_status and self._clock.seconds() < deadline:
             await deferLater(self._clock, POLL_SECS)
         notice.cancel()

@@ -116,6 +116,8 @@ def describe_misuse(options: OptionReader, nnodes: tuple[int, int]) -> Iterator[
     if step is None:
         if nodes.isdecimal() and nodes != "1":
             yield f"this Slurm job has {nodes} nodes, but this command runs on one. Use srun flodl-tw launch."
+    elif step.task == 0 and step.tasks > nnodes[1] == 1:
+        yield f"each of the {step.tasks} tasks runs its own job. For one job, omit --nnodes 1 and --standalone."
     elif step.task == 0 and step.tasks > step.nodes and step.tasks > nnodes[1] > 1:
         yield f"--nnodes counts tasks, so only {nnodes[1]} of {step.tasks} will train. Use srun --ntasks-per-node 1."
     elif step.task == 0 and step.tasks < nnodes[0] and nodes == str(step.nodes):

@@ -110,6 +110,10 @@ class OptionTests(unittest.TestCase):
             job = self.read(f"--rdzv-conf={conf}")
             self.assertEqual((job.join_secs, job.last_call_secs, self.warnings), (5, 2, []))
 
+    def test_single_node_jobs_in_one_step_get_a_warning(self) -> None:
+        self.read("--nnodes 1", **{**SRUN, "SLURM_PROCID": "0"})
+        self.assertRegex(self.warnings[0], "each of the 4 tasks runs its own job")
+
     def test_invalid_endpoint_is_shown_once(self) -> None:
         with self.assertRaisesRegex(SettingError, "^--rdzv-endpoint") as caught:
             self.read("--rdzv-endpoint head:x")

@@ -48,6 +48,12 @@ class NodeTests(SlurmTestCase):
         self.assertEqual({event["host"] for event in self.find_events("done")}, {"node2", "node3"})
 
     @slow
+    def test_spare_whose_health_check_outlasts_the_job_gets_the_result(self):
+        check = "--health-check '[ $(hostname) != node3 ] || sleep 20'"
+        self.launch(3, f"--nnodes 2 --rdzv-conf last_call_timeout=1 {check}")
+        self.assert_completes(2)
+
+    @slow
     def test_any_node_can_lose_the_race_to_join(self):
         for _ in range(8):
             self.launch(3, "--nnodes 2")
