@@ -61,7 +61,9 @@ def reset_link(job, node):
     job.reset_link(node)
     if job.plan.has_failover:
         _add_delay(job, 1, [node])
-        node.was_cut_off |= not job.is_recorded(node)
+        if not job.is_recorded(node):
+            job.failures += 1
+            node.was_cut_off = True
     else:
         job.failures += 1
         _lose(job, node)

@@ -24,6 +24,7 @@ MAX_SECS = 900
 async def check_health(checker):
     node = checker.guardian
     if node.ranks and checker.settings.health_check:
+        node.checked_at = node.now() + node.cluster.plan.health_secs
         await deferLater(node.clock, node.cluster.plan.health_secs)
         if node.is_unhealthy:
             node.lost_at = node.now()

@@ -59,6 +59,7 @@ class Node(Host):
 
     def __init__(self, job, name, size, node_rank):
         self.is_dead = self.is_off = self.is_unhealthy = self.was_cut_off = False
+        self.checked_at = 0
         self.lost_at = None
         """When a fault removed the host for good."""
         self.started_at, self.exited_at = job.now, None

@@ -51,7 +51,8 @@ def _is_available(job, node):
     if node.lost_at is not None or node.name in job.current.window.quarantine or node.is_frozen or node.is_partitioned:
         return False
     if node.is_present:
-        return True
+        # The controller cannot wait for the health check of a host that it has lost.
+        return not (node.was_cut_off and node.checked_at > job.now)
     has_timed_out = "did not reply" in node.outcome.text or "cannot connect" in node.outcome.text
     if node.was_cut_off and (has_timed_out or not job.plan.has_failover):
         return False
