@@ -60,6 +60,8 @@ def _is_available(job, node):
         # Before the first world, a duplicate or a surplus host is taken for a mistake.
         return False
     others = [other for other in job.hosts if other is not node and other.starts]
+    if "window-closed" in node.outcome.text and any(other.lost_at and _has_finished(job, other) for other in others):
+        return False
     return all(min(other.lost_at or job.now, other.exited_at or 0) < node.started_at for other in others)
 
 
