@@ -38,7 +38,8 @@ class StoreCalls:
         reference, actual = map(json.loads, done.stdout.splitlines())
         for (call, expected), (actual_call, result) in zip(reference["results"], actual["results"], strict=True):
             self.assertEqual((actual_call, result), (call, expected))
-        self.assertEqual(set(reference["called"]), self.calls)
+        # On a recent Python, even the oldest available torch has some of the newer methods.
+        self.assertEqual(self.calls - set(reference["called"]), set())
         self.assertEqual(actual, reference)
         self.assertGreater(len(actual["results"]), 300)
         # Each disconnected client is logged.
