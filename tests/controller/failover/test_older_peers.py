@@ -11,13 +11,26 @@ from flodl_tw.core.failover.session import HostSession
 from flodl_tw.core.wire.negotiation import Feature
 from tests.controller.failover.cluster import GRACE, ClusterTestCase
 
+UNKNOWN = {"answers_roll_call": False, "stop_grace": None, "ready_secs": None}
+
+
+class MixedWorldTests(ClusterTestCase):
+    def test_roll_call_does_not_wait_for_an_older_agent(self):
+        get_options = AgentSettings.join_options.fget
+        options = property(lambda each: replace(get_options(each), **(UNKNOWN if each.host == "b" else {})))
+        self.patch(AgentSettings, "join_options", options)
+        newer, older = self.train()
+        older.is_frozen = True
+        newer.exit(0, 0)
+        self.advance(1)
+        self.assertEqual((newer.status, older.status), (0, None))
+
 
 class OlderPeerTests(ClusterTestCase):
     def setUp(self):
         super().setUp()
         get_options, has_feature = AgentSettings.join_options.fget, JoinLink.has_feature
-        unknown = {"answers_roll_call": False, "stop_grace": None, "ready_secs": None}
-        self.patch(AgentSettings, "join_options", property(lambda each: replace(get_options(each), **unknown)))
+        self.patch(AgentSettings, "join_options", property(lambda each: replace(get_options(each), **UNKNOWN)))
         self.patch(JoinLink, "has_feature", lambda link, name: name != Feature.ROLL_CALL and has_feature(link, name))
 
     def test_can_restart_allows_for_the_health_check(self):
