@@ -30,7 +30,9 @@ def archives() -> tuple[dict[str, bytes], dict[str, bytes]]:
     with tempfile.TemporaryDirectory(prefix="flodl-tw-") as directory:
         sdist = build_archive(build.build_sdist, ROOT, directory)
         with tarfile.open(sdist) as archive:
-            archive.extractall(directory, filter="data")
+            # Debian 12's Python has no extraction filters.
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(directory)
         unpacked = Path(directory, NAME)
         source = {str(path.relative_to(unpacked)): path.read_bytes() for path in unpacked.rglob("*") if path.is_file()}
         with zipfile.ZipFile(build_archive(build.build_wheel, unpacked, directory)) as wheel:
