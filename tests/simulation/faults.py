@@ -26,6 +26,8 @@ def crash_rank_twice(job, node):
 def signal_agent(job, node, delay=0):
     job.later(delay, node.signals.append, SIGTERM)
     job.preemptions += 1
+    # An agent can announce its departure only once it is admitted.
+    job.failures += not node.starts and job.joined_at.get(node.name, job.now) >= job.now
     _lose(job, node)
 
 
