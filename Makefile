@@ -74,7 +74,7 @@ demo: $(VENV)/ready
 docs: $(VENV)/ready
 	$(BIN)/python docs/generate_options.py
 	$(BIN)/python -m docs.generate_tables
-	$(BIN)/python benchmarks/report.py --render
+	$(BIN)/python -m benchmarks.report --render
 
 check: $(VENV)/ready
 	$(BIN)/ruff format --check .
@@ -117,11 +117,11 @@ trial: $(VENV)/ready
 
 # Benchmark joins. AGAINST="REV ..." interleaves git revisions in the same run.
 bench: $(VENV)/ready
-	$(BIN)/python benchmarks/join.py --against "$(AGAINST)"
+	$(BIN)/python -m benchmarks.join --against "$(AGAINST)"
 
 # Measure the tables of docs/performance.md, or only SECTIONS="joins store". Use an idle machine.
 figures: $(VENV)/ready
-	$(BIN)/python benchmarks/report.py $(SECTIONS) --against "$(AGAINST)"
+	$(BIN)/python -m benchmarks.report $(SECTIONS) --against "$(AGAINST)"
 
 # Build an sdist, a wheel and an SBOM in dist/.
 dist: $(VENV)/ready

@@ -22,8 +22,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from shared import controller, cpu_secs, memory, print_header, print_row
-
+from benchmarks.shared import controller, cpu_secs, memory, print_header, print_row
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY
 from flodl_tw.core.wire.messages import Accept, WorldFormed, encode_join

@@ -11,14 +11,10 @@ Run `make flodl-build` first.
 from __future__ import annotations
 
 import argparse
-import sys
 import time
 from dataclasses import dataclass
 
-from shared import HERE, TIMEOUT_SECS, print_header, print_row
-
-sys.path.insert(0, str(HERE.parent))
-
+from benchmarks.shared import TIMEOUT_SECS, print_header, print_row
 from tests.flodl.cluster import Cluster
 from tests.flodl.network import Process
 

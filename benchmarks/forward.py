@@ -18,10 +18,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from join import single_joins
-from revisions import add_against_option, export_trees, interleave
-from shared import HERE, TIMEOUT_SECS, Comparison, Server, controller, raise_descriptor_limit
-
+from benchmarks.join import single_joins
+from benchmarks.revisions import add_against_option, export_trees, interleave
+from benchmarks.shared import HERE, TIMEOUT_SECS, Comparison, Server, controller, raise_descriptor_limit
 from flodl_tw.core.wire.framing import DATA_MAGIC
 
 CHUNK_BYTES = 256 * 1024

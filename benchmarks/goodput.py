@@ -22,9 +22,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from agent import ProcessGroup, Torchrun, find_torchrun, join_argv, listen, process_group
-from figures import OURS
-from shared import HERE, Comparison, controller
+from benchmarks.agent import ProcessGroup, Torchrun, find_torchrun, join_argv, listen, process_group
+from benchmarks.figures import OURS
+from benchmarks.shared import HERE, Comparison, controller
 
 HOSTS = 2
 RESTARTS = "--max-restarts=1000"

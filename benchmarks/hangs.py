@@ -1,6 +1,6 @@
 """Hang detection: accuracy, delay and cost.
 
-    python benchmarks/hangs.py --torch-python PATH [--runs 30 --exits 500] [PART ...]
+    python -m benchmarks.hangs --torch-python PATH [--runs 30 --exits 500] [PART ...]
 
 The controller, agents and probe are real. To save imports, ranks are forked from one interpreter.
 """
@@ -23,8 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import cycle, islice
 
-from shared import HERE, TIMEOUT_SECS, controller, raise_descriptor_limit
-
+from benchmarks.shared import HERE, TIMEOUT_SECS, controller, raise_descriptor_limit
 from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE, add_to_path
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress

@@ -22,9 +22,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from figures import OURS
-from revisions import add_against_option, export_trees, interleave
-from shared import (
+from benchmarks.figures import OURS
+from benchmarks.revisions import add_against_option, export_trees, interleave
+from benchmarks.shared import (
     HERE,
     TIMEOUT_SECS,
     Comparison,
@@ -36,7 +36,6 @@ from shared import (
     raise_descriptor_limit,
     run_server,
 )
-
 from flodl_tw.core.wire.framing import FRAME_MAGIC, HTTP_MAGICS
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.testing import SimulatedClient, make_hello

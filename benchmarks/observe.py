@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from shared import (
+from benchmarks.shared import (
     Server,
     close_all,
     connect_many,
@@ -33,8 +33,7 @@ from shared import (
     raise_descriptor_limit,
     run_server,
 )
-from tls import connect_plain, join
-
+from benchmarks.tls import connect_plain, join
 from flodl_tw.util.files import write_atomically
 
 SCRAPERS = 50
@@ -116,7 +115,7 @@ def p99(values: list[float]) -> float:
 
 def measure_monitored_joins(count: int, join_rate: int) -> tuple[tuple[float, float, float], dict[str, float]]:
     """Measure joins under monitoring load, and the renders per change of each document."""
-    command = (sys.executable, __file__, "--watch")
+    command = (sys.executable, "-m", "benchmarks.observe", "--watch")
     with (
         controller("--min-rank-start=1000000") as server,
         subprocess.Popen((*command, str(server.port)), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as watchers,
@@ -198,7 +197,7 @@ def servers(kinds: list[str]) -> Iterator[tuple[float, float]]:
         close_all(hosts)
         for kind in kinds:
             Path(directory, "port").unlink(missing_ok=True)
-            with run_server(sys.executable, __file__, "--serve", kind, directory=directory) as other:
+            with run_server(sys.executable, "-m", "benchmarks.observe", "--serve", kind, directory=directory) as other:
                 yield requests(other)
 
 

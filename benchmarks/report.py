@@ -22,10 +22,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from figures import Row, draw_chart, format_table
-from revisions import add_against_option
-from shared import ROOT, ROWS_VARIABLE
-from store import find_torch
+from benchmarks.figures import Row, draw_chart, format_table
+from benchmarks.revisions import add_against_option
+from benchmarks.shared import ROOT, ROWS_VARIABLE
+from benchmarks.store import find_torch
 
 RESULTS = "docs/performance.json"
 CHART = "docs/performance.svg"
@@ -43,16 +43,16 @@ class Section:
 
 
 SECTIONS = {
-    "joins": Section("join.py", omit="^1,600 hosts: form", can_compare=True),
-    "restarts": Section("restart.py --turns 5", "torchrun", "first line", needs_torch=True),
-    "goodput": Section("goodput.py", needs_torch=True),
-    "flodl": Section("flodl.py", "flodl's launcher"),
-    "forwarding": Section("forward.py", can_compare=True),
-    "store": Section("store.py", "TCPStore (libuv)", "^WAIT.*queries", needs_torch=True),
-    "tls": Section("tls.py --rounds 3", "plaintext", "^the same"),
-    "agents": Section("agent.py --rounds 1 --agents 16", "no agent", "…|PSS|proportional", needs_torch=True),
-    "rounds": Section("rounds.py --rounds 2 --agents 8", "no agent", "…"),
-    "monitoring": Section("observe.py --rounds 1", omit="renders|p99, server CPU"),
+    "joins": Section("join", omit="^1,600 hosts: form", can_compare=True),
+    "restarts": Section("restart --turns 5", "torchrun", "first line", needs_torch=True),
+    "goodput": Section("goodput", needs_torch=True),
+    "flodl": Section("flodl", "flodl's launcher"),
+    "forwarding": Section("forward", can_compare=True),
+    "store": Section("store", "TCPStore (libuv)", "^WAIT.*queries", needs_torch=True),
+    "tls": Section("tls --rounds 3", "plaintext", "^the same"),
+    "agents": Section("agent --rounds 1 --agents 16", "no agent", "…|PSS|proportional", needs_torch=True),
+    "rounds": Section("rounds --rounds 2 --agents 8", "no agent", "…"),
+    "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU"),
 }
 BARS = (
     # Label, section, row, baseline.
@@ -76,9 +76,11 @@ def describe_machine() -> str:
 def run_script(script: str, *args: str, timeout: float) -> list[Row]:
     """Run a benchmark and return its rows. Raise SubprocessError if it fails or times out."""
     with tempfile.NamedTemporaryFile("r") as file:
-        command = [sys.executable, str(ROOT / "benchmarks" / script), *args]
+        command = [sys.executable, "-m", f"benchmarks.{script}", *args]
         environ = {**os.environ, ROWS_VARIABLE: file.name, "PYTHONDONTWRITEBYTECODE": ""}
-        with subprocess.Popen(command, env=environ, stdin=subprocess.DEVNULL, start_new_session=True) as process:
+        with subprocess.Popen(
+            command, cwd=ROOT, env=environ, stdin=subprocess.DEVNULL, start_new_session=True
+        ) as process:
             try:
                 process.wait(timeout)
             finally:
@@ -105,7 +107,7 @@ def measure_section(section: Section, options: argparse.Namespace) -> dict[str, 
         row = rows.setdefault(name, Row(name, unit, {}))
         row.samples.update({contender or section.baseline: values for contender, values in samples.items()})
     return {
-        "command": f"python benchmarks/{' '.join(command)}" + (" --torch-python PATH" if torch else ""),
+        "command": f"python -m benchmarks.{' '.join(command)}" + (" --torch-python PATH" if torch else ""),
         "machine": describe_machine(),
         "date": time.strftime("%Y-%m-%d"),
         "load_average": load,

@@ -22,7 +22,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
-from shared import HERE, TIMEOUT_SECS, print_header, print_row
+from benchmarks.shared import TIMEOUT_SECS, print_header, print_row
 
 FAULTS = {"sigkill": signal.SIGKILL, "exception": signal.SIGUSR1}
 SETTLE_SECS = 2.0
@@ -129,7 +129,6 @@ def run_launcher(name: str, python: str, ranks: int) -> dict[str, float]:
 
 
 def main() -> None:
-    sys.path.append(str(HERE.parent))
     from peers.torch_env import NEWEST, python_with
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])

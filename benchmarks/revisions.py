@@ -10,8 +10,8 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from figures import OURS
-from shared import ROOT
+from benchmarks.figures import OURS
+from benchmarks.shared import ROOT
 
 
 def add_against_option(parser: argparse.ArgumentParser) -> None:

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from agent import (
+from benchmarks.agent import (
     PYTHON,
     SETTLE_SECS,
     TIMEOUT_SECS,
@@ -33,8 +33,7 @@ from agent import (
     listen,
     process_group,
 )
-from shared import controller, print_header, print_row
-
+from benchmarks.shared import controller, print_header, print_row
 from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.testing import SimulatedClient, make_hello

@@ -18,8 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
-from figures import OURS, Row, format_table
-
+from benchmarks.figures import OURS, Row, format_table
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY
 from flodl_tw.core.wire.messages import encode_join
 from flodl_tw.testing import make_hello

@@ -17,8 +17,7 @@ import threading
 import time
 from collections import deque
 
-from shared import TIMEOUT_SECS, Server, controller, cpu_secs, memory
-
+from benchmarks.shared import TIMEOUT_SECS, Server, controller, cpu_secs, memory
 from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
 from flodl_tw.core.wire.framing import DATA_MAGIC
 from flodl_tw.core.wire.messages import Accept, WorldFormed

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from shared import (
+from benchmarks.shared import (
     TIMEOUT_SECS,
     Server,
     close_all,
@@ -37,7 +37,6 @@ from shared import (
     raise_descriptor_limit,
     run_server,
 )
-
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.store.wire import VALIDATE_MAGIC, Opcode
 from flodl_tw.core.wire.messages import WorldFormed

@@ -21,9 +21,17 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from shared import TIMEOUT_SECS, Server, close_all, controller, hello, print_header, print_row, raise_descriptor_limit
-from store import GREETING, VALUE, get, put, recv_exactly
-
+from benchmarks.shared import (
+    TIMEOUT_SECS,
+    Server,
+    close_all,
+    controller,
+    hello,
+    print_header,
+    print_row,
+    raise_descriptor_limit,
+)
+from benchmarks.store import GREETING, VALUE, get, put, recv_exactly
 from flodl_tw.core.wire.framing import FRAME_MAGIC
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.testing import SimulatedClient
@@ -121,7 +129,7 @@ def handshakes(port: int, count: int) -> None:
 
 def joins_under_load(server: Server, count: int, first: int) -> list[float]:
     """Return plaintext join latencies in milliseconds while a subprocess performs ``count`` handshakes."""
-    command = (sys.executable, __file__, "--client-of", str(server.port), "--burst", str(count))
+    command = (sys.executable, "-m", "benchmarks.tls", "--client-of", str(server.port), "--burst", str(count))
     elapsed = []
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None

@@ -32,9 +32,9 @@ class ReportTests(unittest.TestCase):
             shutil.copy(ROOT / page, self.root / page)
 
     def run_report(self, *args: str) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, self.root / "benchmarks/report.py", f"--torch-python={sys.executable}", *args]
+        command = [sys.executable, "-m", "benchmarks.report", f"--torch-python={sys.executable}", *args]
         environ = {**os.environ, "PYTHONPATH": str(ROOT)}
-        return subprocess.run(command, env=environ, capture_output=True, text=True, timeout=120)
+        return subprocess.run(command, cwd=self.root, env=environ, capture_output=True, text=True, timeout=120)
 
     def test_published_figures_match_the_saved_results(self) -> None:
         self.assertEqual(self.run_report("--render").returncode, 0)
