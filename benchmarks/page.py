@@ -1,8 +1,6 @@
 """Capture dashboard screenshots in ``docs/screenshots``, or measure the dashboard's browser CPU usage.
 
 Uses a real controller with an adjustable clock and simulated hosts. Requires chromium and chromium-driver.
-
-usage: python -m benchmarks.page pictures|cost
 """
 
 from __future__ import annotations
@@ -25,10 +23,10 @@ from twisted.internet.defer import ensureDeferred
 from twisted.internet.endpoints import TCP4ServerEndpoint
 from twisted.internet.threads import blockingCallFromThread
 
+from benchmarks.shared import BenchmarkParser, find_torch, raise_descriptor_limit
 from flodl_tw import ControllerServer, ControllerSettings
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
-from peers.torch_env import NEWEST, python_with
 from tests.browser import Browser
 from tests.core.store.queries import HELLO, many, q
 from tests.loopback.process import Client, until
@@ -205,7 +203,7 @@ def fleet(reactor: Any) -> Scenario:
 
 
 def hang(reactor: Any) -> Scenario:
-    """Run a real DDP job until its stall is reported, which takes two minutes. Requires ``make torch-env``."""
+    """Run a real DDP job until its stall is reported, which takes two minutes."""
     scenario = Scenario(reactor, min_rank_start=4, target_ranks=4)
     address = f"127.0.0.1:{scenario.server.port}"
     for host in ("node-a", "node-b"):
@@ -213,7 +211,7 @@ def hang(reactor: Any) -> Scenario:
         argv = [
             *map(str, join),
             "--",
-            str(python_with(NEWEST)),
+            find_torch(),
             str(Path(__file__).parent / "programs" / "hung_job.py"),
         ]
         scenario.agents.append(subprocess.Popen(argv, env={**os.environ, "GLOO_SOCKET_IFNAME": "lo"}))
@@ -265,21 +263,21 @@ def pictures(reactor: Any, browser: Browser, only: str = "") -> None:
             print(name, browser.console_messages() or "")
 
 
-def cost(reactor: Any, browser: Browser, secs: str = "20") -> None:
-    """Measure browser CPU usage with 2,000 hosts and ten events per second.
+def cost(reactor: Any, browser: Browser, hosts: int, secs: int) -> None:
+    """Measure browser CPU usage with ten events per second.
 
     Tasks are measured in CPU time to exclude other load on the machine.
     """
-    with closing(Scenario(reactor, min_rank_start=16001)) as scenario:
-        scenario.fill(2000, interval=0)
+    with closing(Scenario(reactor, min_rank_start=8 * hosts + 1)) as scenario:
+        scenario.fill(hosts, interval=0)
         # Discard the trace of the browser's start page, which has longer tasks.
         leave(browser)
         browser.driver.get(f"http://127.0.0.1:{scenario.server.port}/")
-        until(lambda: browser.run("return document.querySelectorAll('#grid > div').length") == 2000, "the grid")
+        until(lambda: browser.run("return document.querySelectorAll('#grid > div').length") == hosts, "the grid")
         time.sleep(3)
         started_at, spent = time.monotonic(), browser.cpu_secs()
-        for event in range(10 * int(secs)):
-            host = f"gpu-{event // 2 * 7 + 1:02}"
+        for event in range(10 * secs):
+            host = f"gpu-{event // 2 * 7 % hosts + 1:02}"
             if event % 2:
                 scenario.join(host)
             else:
@@ -298,12 +296,23 @@ def leave(browser: Browser) -> float:
 
 
 def main() -> None:
+    parser = BenchmarkParser(__doc__, smoke="--hosts=50 --secs=1")
+    parser.add_argument("task", nargs="?", choices=("cost", "pictures"), default="cost", help="what to do")
+    parser.add_argument("prefix", nargs="?", default="", help="take only the pictures whose names start with this")
+    parser.add_argument("--hosts", type=int, default=2000, help="simulated hosts, for cost")
+    parser.add_argument("--secs", type=int, default=20, help="duration, for cost")
+    options = parser.parse_options()
+    raise_descriptor_limit()
+
     from twisted.internet import reactor
 
     running = Thread(target=lambda: reactor.run(installSignalHandlers=False), daemon=True)  # type: ignore[attr-defined]
     running.start()
-    with closing(Browser(traced=sys.argv[1] == "cost")) as browser:
-        {"pictures": pictures, "cost": cost}[sys.argv[1]](reactor, browser, *sys.argv[2:])
+    with closing(Browser(traced=options.task == "cost")) as browser:
+        if options.task == "cost":
+            cost(reactor, browser, options.hosts, options.secs)
+        else:
+            pictures(reactor, browser, options.prefix)
     reactor.callFromThread(reactor.stop)  # type: ignore[attr-defined]
     running.join()
 

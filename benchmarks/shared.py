@@ -1,13 +1,15 @@
-"""Shared benchmark helpers: server processes, concurrent connections and result tables."""
+"""Shared benchmark helpers: options, server processes, concurrent connections and result tables."""
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
 import os
 import re
 import resource
 import select
+import shutil
 import socket
 import statistics
 import subprocess
@@ -22,6 +24,7 @@ from benchmarks.figures import OURS, Row, format_table
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY
 from flodl_tw.core.wire.messages import encode_join
 from flodl_tw.testing import make_hello
+from peers import framework_env, torch_env
 
 HERE = Path(__file__).parent
 ROOT = HERE.absolute().parent
@@ -33,6 +36,54 @@ PORTS_PER_ADDRESS = 8000
 IP_BIND_ADDRESS_NO_PORT = 24
 ROWS_VARIABLE = "BENCHMARK_ROWS"
 """Names a file that receives each result row as a line of JSON, for ``report.py``."""
+
+
+class BenchmarkParser(argparse.ArgumentParser):
+    """A benchmark's command line. ``smoke`` holds the options that ``--smoke`` stands for."""
+
+    def __init__(self, description: str | None, *, smoke: str) -> None:
+        prog = f"python -m benchmarks.{Path(sys.argv[0]).stem}"
+        super().__init__(prog, description=description, formatter_class=HelpFormatter)
+        self._smoke = smoke.split()
+        self._has_frameworks = False
+        self.add_argument("--smoke", action="store_true", help=f"only check that the benchmark works: {smoke}")
+
+    def add_torch_option(self, *, frameworks: bool = False) -> None:
+        self._has_frameworks = frameworks
+        needs = "torch, transformers and Lightning" if frameworks else "torch"
+        text = f"an interpreter that has {needs} (default: one that is built in the user's cache)"
+        self.add_argument("--torch-python", metavar="PATH", type=find_interpreter, help=text)
+
+    def parse_options(self) -> argparse.Namespace:
+        """Parse the command line, find torch if needed, and give child processes Python's default settings."""
+        options = self.parse_args()
+        if options.smoke:
+            options = self.parse_args(namespace=self.parse_args(self._smoke))
+        for name in ("PYTHONDONTWRITEBYTECODE", "PYTHONUNBUFFERED"):
+            os.environ.pop(name, None)
+        if "torch_python" in options and options.torch_python is None:
+            options.torch_python = find_torch(frameworks=self._has_frameworks)
+        return options
+
+
+class HelpFormatter(argparse.RawDescriptionHelpFormatter):
+    def _get_help_string(self, action: argparse.Action) -> str | None:
+        has_default = action.default and action.default != argparse.SUPPRESS
+        return f"{action.help} (default: %(default)s)" if has_default else action.help
+
+
+def find_interpreter(name: str) -> str:
+    if (path := shutil.which(name)) is None:
+        raise argparse.ArgumentTypeError(f"{name} is not executable: pass the path of a Python interpreter")
+    return os.path.abspath(path)
+
+
+def find_torch(*, frameworks: bool = False) -> str:
+    """Return the cached interpreter with the newest torch, building its environment if needed."""
+    try:
+        return str(framework_env.ensure_environment() if frameworks else torch_env.ensure_environment(torch_env.NEWEST))
+    except torch_env.BuildError as error:
+        raise SystemExit(f"cannot install torch: {error}") from None
 
 
 class Server:
