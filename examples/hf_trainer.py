@@ -1,0 +1,81 @@
+"""A tiny GPT-2 under Hugging Face's Trainer. It resumes after a crash, and loses no step to a planned stop.
+
+usage: flodl-tw launch --nproc-per-node 2 --max-restarts 3 examples/hf_trainer.py [--checkpoint DIR] [--steps N]
+"""
+
+import argparse
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments, set_seed
+
+GLOBAL_BATCH = 96  # A multiple of every world size, so that Trainer resumes at the same sample after scaling.
+SAVE_EVERY = 20
+
+
+class AgreedStop(TrainerCallback):
+    """Saves and exits after the same step on all ranks if any receives SIGTERM, and marks complete checkpoints."""
+
+    def on_train_begin(self, args, state, control, **kwargs) -> None:
+        self.signals, self.should_stop = [], False
+        self.group = dist.new_group(backend="gloo")  # Reading a flag from the GPU would synchronize its stream.
+        signal.signal(signal.SIGTERM, lambda number, frame: self.signals.append(number))
+
+    def on_step_end(self, args, state, control, **kwargs) -> None:
+        count = torch.tensor(len(self.signals))
+        dist.all_reduce(count, group=self.group)
+        if count:
+            self.should_stop = control.should_save = True
+
+    def on_save(self, args, state, control, **kwargs) -> None:
+        dist.barrier(self.group)  # Every rank writes a part of the checkpoint.
+        if state.is_world_process_zero:
+            Path(args.output_dir, f"checkpoint-{state.global_step}", "complete").touch()
+        if self.should_stop:
+            dist.destroy_process_group()
+            sys.exit(128 + signal.SIGTERM)  # Status 0 would mean that training has finished.
+
+
+def find_checkpoint(directory: Path) -> str | None:
+    """Return the newest marked checkpoint. ``resume_from_checkpoint=True`` would also choose a half-written one."""
+    paths = [str(marker.parent) for marker in directory.glob("checkpoint-*/complete")]
+    return max(paths, key=lambda path: int(path.rpartition("-")[2]), default=None)
+
+
+def create_trainer(directory: Path, steps: int) -> Trainer:
+    has_gpu = torch.cuda.is_available()
+    arguments = TrainingArguments(
+        str(directory),
+        use_cpu=not has_gpu,
+        ddp_backend="nccl" if has_gpu else "gloo",
+        ddp_find_unused_parameters=False,
+        per_device_train_batch_size=GLOBAL_BATCH // int(os.environ["WORLD_SIZE"]),
+        learning_rate=0.01,
+        max_steps=steps,
+        logging_steps=SAVE_EVERY,
+        save_steps=SAVE_EVERY,
+        save_total_limit=3,
+        report_to="none",
+    )
+    set_seed(0)
+    config = GPT2Config(vocab_size=32, n_positions=8, n_embd=16, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
+    sequences = (torch.randint(32, (16 * GLOBAL_BATCH, 1)) + torch.arange(8)) % 32  # The model learns to count.
+    data = [{"input_ids": tokens, "labels": tokens} for tokens in sequences]
+    return Trainer(GPT2LMHeadModel(config), arguments, train_dataset=data, callbacks=[AgreedStop()])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--checkpoint", type=Path, default="checkpoints/hf_trainer", help="a shared directory")
+    parser.add_argument("--steps", type=int, default=200)
+    options = parser.parse_args()
+    create_trainer(options.checkpoint, options.steps).train(resume_from_checkpoint=find_checkpoint(options.checkpoint))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
