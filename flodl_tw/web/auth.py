@@ -113,7 +113,7 @@ def detect_cross_site(attempt: AuthRequest, token_is_valid: bool, own_names: fro
     host = (attempt.host or "").lower()
     # Browsers omit the default port from both Origin and Host.
     if attempt.origin is not None and (not host or attempt.origin.lower() not in (f"http://{host}", f"https://{host}")):
-        return f"its Origin {attempt.origin!r} is not this server"
+        return f"its Origin {attempt.origin!r} is not this server (a reverse proxy must forward the Host header)"
     if (attempt.fetch_site or "").lower() == "cross-site":
         return "its Sec-Fetch-Site is cross-site"
     if attempt.host is None or token_is_valid:
@@ -152,8 +152,10 @@ def authorize(
         for _ in attempt.tokens:
             limiter.record_failure(attempt.address)
     if forgery_reason is not None:
-        raise HttpError(403, f"a possible cross-site request may not {verb}: {forgery_reason}")
+        error = f"a possible cross-site request may not {verb}: {forgery_reason}"
+        raise HttpError(403, error, needs_token=detect_cross_site(attempt, True, own_names) is None)
     if lacks_token:
         problem = "the one sent is wrong" if attempt.tokens else "none was sent"
         qualifier = f" {remote_reason}" if remote_reason else ""
-        raise HttpError(403, f"{noun}{qualifier} needs the token, and {problem}: send Authorization: Bearer TOKEN")
+        error = f"{noun}{qualifier} needs the token, and {problem}: send Authorization: Bearer TOKEN"
+        raise HttpError(403, error, needs_token=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, cast
 
 from twisted.internet.interfaces import IPushProducer, ITransport
@@ -34,9 +35,12 @@ def encode_event(name: str, data: dict[str, object], seq: int | None = None) -> 
 
 
 class EventStreams:
-    """The set of connected event stream clients."""
+    """The set of connected event stream clients. ``render_run`` returns ``run.json``."""
 
-    def __init__(self, mux: MuxFactory, notifier: EventNotifier, max_streams: int) -> None:
+    def __init__(
+        self, mux: MuxFactory, notifier: EventNotifier, max_streams: int, render_run: Callable[[], bytes]
+    ) -> None:
+        self._render_run = render_run
         self.max_streams = max_streams
         self._streams: dict[EventStream, None] = {}
         self._notifier = notifier
@@ -94,6 +98,15 @@ class EventStreams:
             self._wait()
         for stream in list(self._streams):
             stream.send_pending()
+        if self._notifier.is_closed:
+            self._send_final()
+
+    def _send_final(self) -> None:
+        """Send the last ``run.json``, because the port closes before clients could request it."""
+        if streams := [stream for stream in self._streams if stream.wants_final and not stream.paused]:
+            event = b"event: final\ndata: %s\n\n" % self._render_run()
+            for stream in streams:
+                stream.write(event)
 
     def _send_heartbeats(self) -> None:
         for stream in list(self._streams):
@@ -104,12 +117,13 @@ class EventStreams:
 class EventStream:
     """One client's stream. ``seq`` is the last event sent to it."""
 
-    __slots__ = ("_peeker", "_stalled", "_streams", "_transport", "paused", "seq")
+    __slots__ = ("_peeker", "_stalled", "_streams", "_transport", "paused", "seq", "wants_final")
 
     _transport: IStream
 
-    def __init__(self, streams: EventStreams, peeker: Peeker, seq: int) -> None:
+    def __init__(self, streams: EventStreams, peeker: Peeker, seq: int, wants_final: bool) -> None:
         self.seq = seq
+        self.wants_final = wants_final
         self.paused = False
         self._stalled = False
         self._streams = streams
@@ -136,12 +150,15 @@ class EventStream:
     def send_pending(self) -> None:
         while not self.paused and self.seq != self._streams.seq:
             self.seq, chunk = self._streams.chunk_after(self.seq)
-            send(self._transport, chunk)
+            self.write(chunk)
+
+    def write(self, data: bytes) -> None:
+        send(self._transport, data)
 
     def send_heartbeat(self) -> None:
         """Send a heartbeat, or drop the client if it has read nothing since the previous one."""
         if not self.paused:
-            send(self._transport, _HEARTBEAT)
+            self.write(_HEARTBEAT)
         elif self._stalled:
             self._peeker.log_drop(DropReason.UNREAD_RESPONSE, "the client is not reading its event stream")
             self._unsubscribe()

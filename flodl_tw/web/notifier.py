@@ -23,7 +23,7 @@ class EventNotifier:
         self._clock = clock
         self._next: OneShot[None] | None = None
         self._timer: PendingCall | None = None
-        self._closed = False
+        self.is_closed = False
 
     def wait(self) -> Deferred[None]:
         """Fire ``BATCH_SECS`` after the next event."""
@@ -34,14 +34,14 @@ class EventNotifier:
 
     def close(self) -> None:
         """Wake all waiters now and send no further notifications."""
-        self._closed = True
+        self.is_closed = True
         if self._timer is not None:
             self._timer.cancel()
         if self._next is not None:
             self._notify()
 
     def _on_event(self, event: Event) -> None:
-        if self._timer is None and not self._closed:
+        if self._timer is None and not self.is_closed:
             self._timer = after(self._clock, BATCH_SECS, self._notify)
 
     def _notify(self) -> None:

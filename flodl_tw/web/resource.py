@@ -109,7 +109,7 @@ class StatusResource:
         self._run_json = RunJson(controller, front)
         self._page = Dashboard(self._run_json)
         self._mux = front
-        self._streams = EventStreams(front, news, max_listeners)
+        self._streams = EventStreams(front, news, max_listeners, self._run_json.body)
         self._auth_limiter = AuthRateLimiter(controller.clock.seconds)
         self._held = 0
         self._inspections = 0
@@ -161,8 +161,8 @@ class StatusResource:
         if request.method == b"HEAD":
             return await respond(request, 200, b"", b"text/event-stream")
         assert isinstance(channel, ResponseChannel)
-        now = self.controller.journal.seq
-        channel.switch_channel(lambda peeker: EventStream(self._streams, peeker, now if seq is None else seq))
+        start, wants_final = self.controller.journal.seq if seq is None else seq, request.args.get(b"final") == [b"1"]
+        channel.switch_channel(lambda peeker: EventStream(self._streams, peeker, start, wants_final))
         return None
 
     @app.route("/healthz", methods=["GET"])
@@ -296,9 +296,9 @@ class StatusResource:
             needs_token = False
         elif self._mux.private_only and (attempt.remote_reason or (job and not needs_token)):
             # Any host can join such a job and learn the session salt, so the salt cannot authenticate an operator.
-            hint = "as the job's owner, use --job or localhost on the controller's machine, or launch with --token-file"
+            hint = "as the job's owner, use --job or localhost on the controller's machine, or send its operator token"
             problem = f"{noun} {attempt.remote_reason or 'from another user'} is not allowed in a job without a token"
-            raise HttpError(403, f"{problem}: {hint}", local_only=True)
+            raise HttpError(403, f"{problem}: {hint}", local_only=True, needs_token=True)
         elif self._token_qualifier:
             needs_token, noun = True, noun + self._token_qualifier
         elif job and not (needs_token or attempt.remote_reason):
@@ -309,7 +309,8 @@ class StatusResource:
     @app.handle_errors(HttpError)
     def declined(self, request: IRequest, failure: Failure) -> Response:
         assert isinstance(failure.value, HttpError)
-        return respond_json(request, failure.value.code, failure.value.body)
+        job = {"job_id": self._job.job_id} if self._job else {}
+        return respond_json(request, failure.value.code, {**failure.value.body, **job})
 
     @app.handle_errors(NotFound)
     def unknown(self, request: IRequest, failure: Failure) -> Response:

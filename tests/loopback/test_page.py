@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import unittest
 from threading import Thread
 from typing import Any
 
 from flodl_tw.core.wire.messages import Accept, Reject
-from tests.browser import Browser, find_skip_reason
-from tests.loopback.agents import AgentTestCase
-from tests.loopback.process import LOOPBACK, Client, Twistd, free_port, shared, until
+from tests.loopback.process import LOOPBACK, Client, Twistd, free_port
+from tests.support.page import REMOTE_NAME, PageTestCase
 
 TOKEN = "00112233445566778899aabbccddeeff"
-REMOTE_NAME = "head.example"
-"""The browser resolves this name to loopback, but the controller treats it as remote."""
 
 
 class InterruptibleProxy:
@@ -61,37 +57,11 @@ class InterruptibleProxy:
         self._listener.close()
 
 
-@unittest.skipIf(find_skip_reason(), find_skip_reason() or "")
-class BrowserTests(AgentTestCase):
-    def setUp(self) -> None:
-        self.browser = shared(self, lambda: Browser(f"--host-resolver-rules=MAP {REMOTE_NAME} {LOOPBACK}"))
-
+class BrowserTests(PageTestCase):
     def start_and_show(self, *options: str, after_run: str = "hold") -> Twistd:
         controller = self.launch("--after-run", after_run, *options).listening()
         self.show(f"{LOOPBACK}:{controller.port}")
         return controller
-
-    def show(self, address: str) -> None:
-        """Open the page and wait until it is live."""
-        self.address = address
-        self.browser.driver.get(f"http://{address}/")
-        self.wait_for_text("live", "#live")
-
-    def text(self, selector: str) -> str:
-        return str(self.browser.run("return document.querySelector(arguments[0])?.innerText ?? ''", selector))
-
-    def wait_for_text(self, text: str, selector: str = "body") -> None:
-        try:
-            until(lambda: text in self.text(selector), text)
-        except AssertionError:
-            self.fail(f"{text!r} is not in {selector}: {self.text(selector)!r}")
-
-    def assert_no_console_errors(self) -> None:
-        self.assertEqual([line for line in self.browser.console_messages() if self.address in line], [])
-
-    def click(self, selector: str) -> None:
-        """Click through WebDriver, which requires a visible element."""
-        self.browser.driver.find_element("css selector", selector).click()
 
     def join_host(self, port: int, host: str, **fields: Any) -> Client:
         client = Client(port)

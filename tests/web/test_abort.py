@@ -144,7 +144,9 @@ class RefusalTests(AbortTestCase):
             harness.controller.run.fail(RunFailure(FailureKind.STOPPED, "the first cause"))
             harness.turn()
             response = self.send(harness, request, peer)
-            self.assertEqual((response[0], list(response[1])), (code, ["error"]), name)
+            self.assertEqual(
+                (response[0], list(response[1])), (code, ["error", "needs_token"] if code == 403 else ["error"]), name
+            )
             self.assertIn(reason, response[1]["error"], name)
             self.assertEqual(harness.controller.run.failure, "the first cause", name)
 

@@ -85,7 +85,9 @@ class RestartTests(AbortTestCase):
         for request, peer, code, reason in table:
             harness = self.create_harness()
             response = self.send(harness, request, peer)
-            self.assertEqual((response[0], list(response[1])), (code, ["error"]), reason)
+            self.assertEqual(
+                (response[0], list(response[1])), (code, ["error", "needs_token"] if code == 403 else ["error"]), reason
+            )
             self.assertIn(reason, response[1]["error"])
             self.assertEqual([conn.messages() for conn in self.hosts], [[], []])
 

@@ -8,7 +8,7 @@ const list = create("ol", { tabIndex: 0, ariaLabel: "Events, newest first" });
 let waiting = [];
 
 /** Queue an event for the next animation frame. */
-export function showEvent(name, data) {
+export function showEvent({ name, data }) {
   if (!waiting.length) requestAnimationFrame(write);
   waiting.push(name === "gap" || name === "dropped" ? { text: "Some events are missing here." } : data);
 }

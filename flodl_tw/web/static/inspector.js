@@ -1,16 +1,16 @@
 // A dialog with a rank's logs or stacks. A token entered here stays in memory until the page is closed.
 
-import { counted, create, formatRanges, setText } from "./elements.js";
+import { counted, create, formatRanges } from "./elements.js";
+import { TokenPrompt } from "./token.js";
 
 const POLL_MS = 2000;
 const title = create("h2");
-const errorLine = create("p", { className: "wrong", role: "alert" });
-const token = create("input", { className: "secret", autocomplete: "off", spellcheck: false });
-const form = create("form", { hidden: true }, create("label", {}, "Token (32 hex digits, from --token-file)", token));
+const prompt = new TokenPrompt();
+const form = create("form", {}, prompt.element);
 const content = create("div", { className: "content", tabIndex: 0 });
 const refresh = create("button", { onclick: load }, "Refresh");
 const close = create("button", { autofocus: true, onclick: () => dialog.close() }, "Close");
-const dialog = create("dialog", { id: "inspector" }, title, errorLine, form, content, create("p", { className: "buttons" }, refresh, close));
+const dialog = create("dialog", { id: "inspector" }, title, form, prompt.errorLine, content, create("p", { className: "buttons" }, refresh, close));
 let target = null;
 let generation = 0; // Invalidates the responses and timers of earlier loads.
 let rendered = "";
@@ -19,7 +19,7 @@ let rendered = "";
 export function inspect(kind, rank) {
   target = { kind, rank };
   title.textContent = dialog.ariaLabel = rank === null ? "Stacks of all ranks" : `${kind === "logs" ? "Logs" : "Stack"} of rank ${rank}`;
-  errorLine.textContent = rendered = "";
+  prompt.errorLine.textContent = rendered = "";
   content.replaceChildren("Loading…");
   document.body.append(dialog);
   dialog.showModal();
@@ -29,14 +29,9 @@ export function inspect(kind, rank) {
 async function load() {
   const current = ++generation;
   const { kind, rank } = target;
-  const headers = token.value ? { Authorization: `Bearer ${token.value.trim()}` } : {};
-  const reply = await fetch(kind, { method: "POST", headers, body: JSON.stringify({ rank }) }).catch(() => null);
-  const result = (await reply?.json().catch(() => null)) ?? { error: "The controller did not respond." };
+  const result = await prompt.post(kind, JSON.stringify({ rank }), rank === null ? kind : `${kind} --rank ${rank}`);
   if (current !== generation) return;
-  setText(errorLine, result.error ?? "");
-  form.hidden = reply?.status !== 403;
-  if (!form.hidden) token.select();
-  if (result.error) {
+  if (!result) {
     if (!rendered) content.replaceChildren();
     return;
   }

@@ -1,8 +1,9 @@
 // Follows the controller's event stream and reloads run.json after events.
 
 const IDLE_TIMEOUT_MS = 40_000; // The controller sends a line every 15 s.
+const LOAD_TIMEOUT_MS = 15_000;
 const RETRY_MS = 1_000;
-const STREAM_LIMIT_RETRY_MS = 30_000;
+const STREAM_RETRY_MS = 30_000;
 const POLL_MS = 5_000; // Store waits and round-trip times change without events.
 const COOLDOWN_FACTOR = 8; // Pause between reloads, as a multiple of the render time.
 const LOOK_BACK = 50; // Number of past events to show when the page opens.
@@ -13,13 +14,26 @@ export function follow({ show, onEvent, onConnection }) {
   let isStale = false;
   let busy = false;
   let seq = null;
+  let isReachable = true;
+  let isStreaming = false;
+  let finalAt = -1;
+
+  function reportConnection() {
+    onConnection(!isReachable ? null : isStreaming ? "live" : `every ${POLL_MS / 1000} s`);
+  }
 
   /** Load and show run.json. Return the time taken, excluding the wait for the controller. */
   async function load() {
-    const response = await fetch("run.json", { headers: tag ? { "If-None-Match": tag } : {} }).catch(() => null);
+    const requestedAt = performance.now();
+    const options = { headers: tag ? { "If-None-Match": tag } : {}, signal: AbortSignal.timeout(LOAD_TIMEOUT_MS) };
+    // A cached copy would have old times.
+    const response = await fetch("run.json", { ...options, cache: "no-store" }).catch(() => null);
     const started = performance.now();
     const run = response?.ok ? await response.json().catch(() => null) : null;
-    if (!run) return 0;
+    // A proxy responds with an error or a login page when it cannot reach the controller.
+    isReachable = Boolean(run) || response?.status === 304;
+    reportConnection();
+    if (!run || requestedAt <= finalAt) return 0;
     tag = response.headers.get("ETag") ?? "";
     seq ??= Math.max(0, run.seq - LOOK_BACK);
     show(run);
@@ -48,16 +62,22 @@ export function follow({ show, onEvent, onConnection }) {
     };
     resetWatchdog();
     try {
-      const response = await fetch(`events?since=${seq}`, { signal: aborter.signal, cache: "no-store" });
+      // jupyter-server-proxy buffers the response unless Accept has exactly this value.
+      const headers = { Accept: "text/event-stream" };
+      const response = await fetch(`events?since=${seq}&final=1`, { headers, signal: aborter.signal, cache: "no-store" });
       if (!response.ok) {
         clearTimeout(watchdog);
-        onConnection(`every ${POLL_MS / 1000} s`);
-        await sleep(STREAM_LIMIT_RETRY_MS);
+        await sleep(STREAM_RETRY_MS);
         return;
       }
-      onConnection("live");
+      isStreaming = true;
       refresh();
       for await (const event of parseEvents(response.body, resetWatchdog)) {
+        if (event.name === "final") {
+          finalAt = performance.now();
+          show(event.data);
+          continue;
+        }
         if (event.id) seq = event.id;
         onEvent(event);
         refresh();
@@ -66,13 +86,13 @@ export function follow({ show, onEvent, onConnection }) {
       // The connection failed or closed; the caller retries.
     }
     clearTimeout(watchdog);
-    onConnection(null);
+    isStreaming = false;
   }
 
   async function connectForever() {
     for (;;) {
-      if (seq === null) await load();
-      if (seq !== null) await listen();
+      await load();
+      if (isReachable) await listen();
       await sleep(RETRY_MS);
     }
   }

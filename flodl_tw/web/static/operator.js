@@ -1,20 +1,18 @@
 // Start, restart and abort buttons with a confirmation dialog. The token is never stored.
 
 import { counted, create } from "./elements.js";
+import { TokenPrompt } from "./token.js";
 
 const bar = document.getElementById("operator");
 const statusLine = create("p", { id: "answer", role: "status" });
 const title = create("h2");
 const text = create("p");
 const reason = create("input", { name: "reason", maxLength: 200, autocomplete: "off" });
-// Not a password field, because browsers would offer to save the token.
-const token = create("input", { name: "token", className: "secret", autocomplete: "off", spellcheck: false });
+const prompt = new TokenPrompt();
 const reasonLabel = create("label", {}, "Reason (logged and sent to every host)", reason);
-const tokenLabel = create("label", {}, "Token (32 hex digits, from --token-file)", token);
-const errorLine = create("p", { className: "wrong", role: "alert" });
 const submit = create("button", { type: "submit" });
 const cancel = create("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
-const form = create("form", {}, title, text, reasonLabel, tokenLabel, errorLine, create("p", { className: "buttons" }, cancel, submit));
+const form = create("form", {}, title, text, reasonLabel, prompt.element, prompt.errorLine, create("p", { className: "buttons" }, cancel, submit));
 const dialog = create("dialog", {}, form);
 document.body.append(dialog);
 let run = null;
@@ -64,30 +62,22 @@ function confirmAction(name) {
   text.textContent = describe();
   submit.textContent = label;
   reasonLabel.hidden = name === "start";
-  tokenLabel.hidden = true;
-  errorLine.textContent = statusLine.textContent = "";
+  statusLine.textContent = "";
   dialog.showModal();
 }
 
 form.onsubmit = async (event) => {
   event.preventDefault();
   submit.disabled = true;
-  const headers = token.value ? { Authorization: `Bearer ${token.value.trim()}` } : {};
   const body = action !== "start" && reason.value.trim() ? JSON.stringify({ reason: reason.value.trim() }) : "";
-  const reply = await fetch(action, { method: "POST", headers, body }).catch(() => null);
-  const result = (await reply?.json().catch(() => null)) ?? {};
+  const result = await prompt.post(action, body, action);
   submit.disabled = false;
-  if (reply?.ok) {
+  if (result) {
     statusLine.textContent = ACTIONS[action].done();
     dialog.close();
-    return;
-  }
-  errorLine.textContent = result.error ?? "The controller did not respond.";
-  if (reply?.status === 403) {
-    tokenLabel.hidden = false;
-    token.focus();
   }
 };
 dialog.onclose = () => {
-  token.value = reason.value = "";
+  reason.value = "";
+  prompt.clear();
 };

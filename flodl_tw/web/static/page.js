@@ -60,16 +60,8 @@ function onConnection(status) {
   tick();
 }
 
-function onEvent({ name, data }) {
-  showEvent(name, data);
-  // The controller may exit before run.json can be fetched again.
-  if (name === "run-ended" && run && !run.failure_cause && data.run_id === run.run_id) {
-    show({ ...run, phase: data.phase, failure: data.why, stalled_secs: null, headline: data.why ?? data.text });
-  }
-}
-
 document.querySelector("h1").ariaLive = "polite";
-follow({ show, onEvent, onConnection });
+follow({ show, onEvent: showEvent, onConnection });
 setInterval(tick, 1000);
 for (const code of document.querySelectorAll("#join code")) {
   const copy = create("button", {}, "Copy");
