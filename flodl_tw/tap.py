@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Sequence
 from functools import partial
@@ -16,6 +17,7 @@ from flodl_tw._compat import OPTION_DEFAULTS
 from flodl_tw.config.controller_options import CLUSTER, CONTROLLER, OPEN_ADMISSION, SCOPED, START
 from flodl_tw.config.reader import OptionReader, environment_name, normalize_flags
 from flodl_tw.config.shared_options import LOG_FORMAT, TOKEN_FILE
+from flodl_tw.config.spelling import suggest_option
 from flodl_tw.config.value_types import Flag, Repeated
 from flodl_tw.controller.token_watcher import TokenFile, load_cluster_token, load_file_token
 from flodl_tw.core.errors import SettingError
@@ -88,7 +90,9 @@ class Options(usage.Options):
         except SettingError as error:
             raise refuse_start(error) from None
         except usage.UsageError as error:
-            raise refuse_start(f"{error}; --help lists the options") from None
+            unknown = re.findall(r"option (\S+) not recognized", str(error))
+            hint = suggest_option(unknown, CONTROLLER) or "--help lists the options"
+            raise refuse_start(f"{error}; {hint}") from None
         if self.parent is not None:
             # Imported late, because --help needs neither Twisted's logger nor threads.
             from flodl_tw.logs.observers import LogOutput

@@ -158,7 +158,11 @@ class ControllerClient:
         if problem := describe_tls_error(cause):
             return RequestError(f"TLS handshake with {self.address} failed: {problem}")
         if isinstance(cause, errors.ConnectionClosed):
-            hint = "it needs --tls-cert to accept TLS" if self._tls else "if it requires TLS, use --tls-pin or --tls-ca"
+            hint = (
+                "TLS needs flodl-tw controller --tls-cert"
+                if self._tls
+                else "if it requires TLS, use --tls-pin or --tls-ca"
+            )
             return self._unreachable_error(f"it closed the connection without a complete response ({hint})")
         if isinstance(error, ResponseFailed):
             return self.protocol_error("the response is not HTTP")
@@ -167,7 +171,7 @@ class ControllerClient:
     def _unreachable_error(self, reason: str) -> UnreachableError:
         return UnreachableError(
             f"cannot reach {self.address}: {reason}; check the host, the port (default {DEFAULT_PORT}, or {FDL_PORT} "
-            "for flodl's launcher) and that the controller has not exited after its run (see --after-run)"
+            "for flodl's launcher) and that the controller is still running (see flodl-tw controller --after-run)"
         )
 
 

@@ -11,18 +11,21 @@ from importlib import import_module
 from typing import Final, NoReturn
 
 from flodl_tw import __version__
-from flodl_tw.cli.terminal import install_pid1_handlers, log
+from flodl_tw.cli.terminal import Printer, install_pid1_handlers, log
 from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.option import Command
 from flodl_tw.config.reader import normalize_flags
+from flodl_tw.config.spelling import suggest_command, suggest_option
 from flodl_tw.config.value_types import Flag, Repeated
 from flodl_tw.core.errors import PERMANENT, TRANSIENT, SettingError, TemporaryError
+from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import TOKEN_VARIABLE, erase_secret_variable, redact_token_like, reject_token_argument
 from flodl_tw.util.platform import is_linux, require_linux
 from flodl_tw.util.stdio import open_standard_descriptors
 
 Handler = Callable[[Mapping[str, object], list[str], Mapping[str, str]], int]
 """A command: takes the parsed arguments, the program and the environment, and returns the exit status."""
+FLAGS: Final = ("--help", "-h", "--version", "--completion")
 MODULES: Final = {
     **dict.fromkeys(("join", "run"), "worker"),
     **dict.fromkeys(("start", "abort", "restart", "exclude", "include"), "operator"),
@@ -53,13 +56,13 @@ class Parser(argparse.ArgumentParser):
                 )
 
     def format_help(self) -> str:
-        from flodl_tw.config.help import format_help
+        from flodl_tw.config.help import format_help, format_overview
 
-        return format_help(self.prog, self._command, "-h, --help") + "\n" if self._command else super().format_help()
+        return (format_help(self.prog, self._command, "-h, --help") if self._command else format_overview()) + "\n"
 
-    def error(self, message: str) -> NoReturn:
+    def error(self, message: str, hint: str = "") -> NoReturn:
         # A mistyped argument may contain the token.
-        log(f"{redact_token_like(message)}; {self.prog} --help lists the options")
+        log(f"{make_printable(redact_token_like(message))}; {hint or f'{self.prog} --help lists the options'}")
         raise SystemExit(PERMANENT)
 
 
@@ -71,24 +74,24 @@ class AppendWithComma(argparse.Action):
         setattr(namespace, self.dest, value if previous is None else f"{previous},{value}")
 
 
+class PrintCompletion(argparse.Action):
+    def __call__(self, parser: object, namespace: object, value: object, option: str | None = None) -> NoReturn:
+        from flodl_tw.cli.completion import format_script
+
+        printer = Printer()
+        printer.show(format_script(str(value)))
+        raise SystemExit(int(printer.failed))
+
+
 def build_parser(only: str | None = None) -> Parser:
     """Build the parser. If ``only`` names a command, skip the others to save startup time."""
-    parser = Parser(
-        "flodl-tw",
-        allow_abbrev=False,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        description=f"Launch and manage distributed training.\n\nExample:\n  flodl-tw run {COMMANDS['run'].example}",
-        epilog="See flodl-tw COMMAND --help for options.\n"
-        "All commands but flodl-tw token also read options from the\n"
-        "environment: FLODL_TW_STOP_GRACE sets the default for --stop-grace.",
-    )
+    parser = Parser("flodl-tw", allow_abbrev=False)
+    parser.add_argument("--completion", action=PrintCompletion, choices=("bash", "zsh"), default=argparse.SUPPRESS)
     parser.add_argument("--version", action="version", version=f"flodl-tw {__version__}")
-    commands = parser.add_subparsers(title="commands", dest="command", required=True, metavar="COMMAND")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for name, command in COMMANDS.items():
         if name == only or only not in COMMANDS:
-            commands.add_parser(name, help=command.summary, allow_abbrev=False).declare(command)
-    if only not in COMMANDS:
-        commands.add_parser("controller", help="Run a controller in the foreground, like twistd flodl-controller.")
+            commands.add_parser(name, allow_abbrev=False).declare(command)
     return parser
 
 
@@ -100,7 +103,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from flodl_tw.cli.controller import run_controller
 
         return run_controller(argv[1:])
-    is_portable = not argv or argv[0] in ("token", "replay", "--version", "--help", "-h")
+    is_portable = not argv or argv[0] in ("token", "replay", *FLAGS)
     return _run_command(lambda environ: _dispatch(argv, environ), is_portable=is_portable)
 
 
@@ -123,18 +126,21 @@ def _dispatch(argv: list[str], environ: Mapping[str, str]) -> int:
     if own_args and own_args[0] in COMMANDS:
         own_args = normalize_flags(own_args, COMMANDS[own_args[0]].options)
     parser = build_parser(own_args[0] if own_args else None)
+    if own_args and (word := own_args[0]) not in COMMANDS and word.partition("=")[0] not in FLAGS:
+        parser.error(f"unknown command {word!r}", suggest_command(word, FLAGS))
     parsed, unknown = parser.parse_known_args(own_args)
     parser.prog = f"flodl-tw {parsed.command}"
     if COMMANDS[parsed.command].operand and parsed.address is None:
         if unknown and not unknown[0].startswith("-"):
             # argparse skips an optional argument if an option separates it from the operand.
             parsed.address, parsed.name = parsed.name, unknown.pop(0)
-        elif parsed.job is None:
+        elif parsed.job is None and not unknown:
             parser.error("expected HOST[:PORT] NAME, or --job ID NAME")
     if unknown:
         lacks_separator = COMMANDS[parsed.command].has_program and split == len(argv) and not unknown[0].startswith("-")
         hint = " (put PROGRAM and its arguments after --)" if lacks_separator else ""
-        parser.error(f"unrecognized arguments: {' '.join(unknown)}{hint}")
+        suggestion = "" if lacks_separator else suggest_option(unknown, COMMANDS[parsed.command])
+        parser.error(f"unrecognized arguments: {' '.join(unknown)}{hint}", suggestion)
     if program and not COMMANDS[parsed.command].has_program:
         parser.error(f"{parsed.command} does not run a program; remove the arguments after --")
     options = {name.replace("_", "-"): value for name, value in vars(parsed).items()}

@@ -26,10 +26,10 @@ def replay(options: Mapping[str, object], program: list[str], environ: Mapping[s
         with open(path, "rb") as file, TextIOWrapper(file, detect_encoding(file.peek()), "replace") as text:
             count, differences = replay_decisions((line.encode() for line in text), log)
     except OSError as error:
-        hint = "pass an --event-log file or a saved response of GET /runs/RUN_ID"
+        hint = "pass the file of flodl-tw controller --event-log, or a saved response of GET /runs/RUN_ID"
         raise SettingError("FILE", make_printable(path), f"it cannot be read ({error.strerror})", hint) from None
     if not count:
-        hint = "pass a JSON event log (--event-log), one object per line"
+        hint = "pass a JSON event log (flodl-tw controller --event-log), one object per line"
         raise SettingError("FILE", make_printable(path), "it contains no decisions", hint)
     for line in differences:
         printer.show(line)

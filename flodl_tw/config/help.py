@@ -5,10 +5,44 @@ from __future__ import annotations
 import shutil
 import textwrap
 
+from flodl_tw.config.command_options import COMMANDS
+from flodl_tw.config.controller_options import CONTROLLER
 from flodl_tw.config.option import AnyOption, Command
 from flodl_tw.config.value_types import Flag, Repeated
 
-_INDENT = " " * 28
+ALL_COMMANDS = {**COMMANDS, "controller": CONTROLLER}
+COMMAND_GROUPS = {
+    "Run a job": ("launch", "run"),
+    "Inspect a job": ("status", "report", "stacks", "logs", "events", "runs", "wait"),
+    "Control a job": ("restart", "abort", "exclude", "include", "start"),
+    "Use a separate controller": ("controller", "join", "token", "tunnel", "rehearse", "replay"),
+}
+_OVERVIEW = """\
+usage: flodl-tw COMMAND [options]
+
+Launch and manage distributed training.
+
+Example:
+  flodl-tw launch --nproc-per-node 8 train.py
+{commands}
+
+Options:
+  -h, --help          Show this help. flodl-tw COMMAND --help lists its options.
+  --version           Show the version.
+  --completion SHELL  Print a completion script for bash or zsh:
+                      eval "$(flodl-tw --completion bash)"
+
+All commands but token also read options from the environment:
+FLODL_TW_STOP_GRACE sets the default for --stop-grace."""
+
+
+def format_overview() -> str:
+    """Return the help of ``flodl-tw`` itself."""
+    lines = []
+    for title, names in COMMAND_GROUPS.items():
+        lines += ["", f"{title}:"]
+        lines += [_format_row(name, ALL_COMMANDS[name].summary, indent=14) for name in names if name in ALL_COMMANDS]
+    return _OVERVIEW.format(commands="\n".join(lines))
 
 
 def list_sections(command: Command) -> dict[str, list[AnyOption]]:
@@ -52,8 +86,8 @@ def format_help(prog: str, command: Command, help_flags: str) -> str:
     return "\n".join([*lines, "", _format_row(help_flags, "Show this help and exit.")])
 
 
-def _format_row(syntax: str, text: str, default: str = "") -> str:
-    width = min(max(shutil.get_terminal_size().columns, 60), 120) - len(_INDENT) - 1
+def _format_row(syntax: str, text: str, default: str = "", *, indent: int = 28) -> str:
+    width = min(max(shutil.get_terminal_size().columns, 60), 120) - indent - 1
     lines = textwrap.wrap(f"{text} (default: {default})" if default else text, width, break_on_hyphens=False)
-    head = f"  {syntax}  ".ljust(len(_INDENT))
-    return (head if len(head) == len(_INDENT) else f"  {syntax}\n{_INDENT}") + f"\n{_INDENT}".join(lines)
+    head, newline = f"  {syntax}  ".ljust(indent), "\n" + " " * indent
+    return (head if len(head) == indent else f"  {syntax}{newline}") + newline.join(lines)

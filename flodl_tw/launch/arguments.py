@@ -11,6 +11,7 @@ from flodl_tw.config.command_options import COMMANDS, NO_PROBE, STOP_GRACE
 from flodl_tw.config.option import AnyOption
 from flodl_tw.config.reader import OptionReader, SourcedValue
 from flodl_tw.config.shared_options import HANG_TIMEOUT
+from flodl_tw.config.spelling import suggest_option
 from flodl_tw.config.value_types import Flag
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value
@@ -39,7 +40,7 @@ def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
         flag, equals, value = argument.partition("=")
         if not flag.startswith("--") and len(flag) > 2:
             flag, equals, value = argument[:2], "=", argument[2:]
-        option = _find_option(flag)
+        option = _find_option(flag, argument)
         if not equals and not isinstance(option.type, Flag) and rest and not rest[0].startswith("--"):
             equals, value = "=", rest.popleft()
         own.append(f"--{option.name}{equals}{value}")
@@ -51,7 +52,7 @@ def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     return own, list(rest)
 
 
-def _find_option(flag: str) -> AnyOption:
+def _find_option(flag: str, argument: str) -> AnyOption:
     reject_token_argument([flag])
     spelled = flag.replace("_", "-")
     if spelled in _FLAGS:
@@ -64,7 +65,9 @@ def _find_option(flag: str) -> AnyOption:
     if len(matches) == 1:
         return _FLAGS[matches[0]]
     problem = f"it could be {' or '.join(matches)}" if matches else "unknown option"
-    raise SettingError(format_value(redact_token_like(flag)), "", problem, "flodl-tw launch --help lists the options")
+    hint = "write it in full" if matches else suggest_option([argument], COMMANDS["launch"])
+    shown = format_value(redact_token_like(argument.partition("=")[0]))
+    raise SettingError(shown, "", problem, hint or "flodl-tw launch --help lists the options")
 
 
 def read_variables(args: Mapping[str, object], environ: Mapping[str, str]) -> dict[str, SourcedValue]:

@@ -1,0 +1,99 @@
+"""Generates shell completion scripts from the option declarations (``flodl-tw --completion SHELL``)."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+
+from flodl_tw.config.help import ALL_COMMANDS
+from flodl_tw.config.option import AnyOption, Command
+from flodl_tw.config.value_types import Flag, OneOf, Repeated
+
+# With -o default, bash completes file names if there is no other match. It splits --flag=value into three words.
+_BASH = """\
+_flodl_tw() {
+    local current=$2 words= switches= valued= pending= word
+    local -a typed
+    local -A choices
+    read -ra typed <<<"${COMP_LINE:0:COMP_POINT}."
+    case ${typed[1]} in
+%(cases)s
+        --completion) words='bash zsh' ;;
+    esac
+    if ((COMP_CWORD == 1)); then
+        words='%(commands)s'
+        [[ $current == -* ]] && words='--help --version --completion'
+    elif [[ $switches ]]; then
+        for word in "${typed[@]:2:${#typed[@]}-3}"; do
+            if [[ $pending ]]; then
+                pending=
+            elif [[ " $valued " == *" ${word//_/-} "* ]]; then
+                pending=$word
+            elif [[ $word == -- || (${typed[1]} == launch && $word != -*) ]]; then
+                return
+            fi
+        done
+        [[ ${typed[-1]} == -*=* ]] && pending=${typed[-1]%%%%=*}
+        if [[ $pending ]]; then
+            words=${choices[${pending//_/-}]-}
+        elif [[ $current == -* ]]; then
+            words="$switches $valued"
+        fi
+    fi
+    COMPREPLY=($(compgen -W "$words" -- "$current"))
+}
+complete -o default -F _flodl_tw flodl-tw"""
+_ZSH = """\
+#compdef flodl-tw
+_flodl_tw() {
+    if ((CURRENT == 2)); then
+        local -a subcommands=(%(commands)s)
+        [[ $PREFIX == -* ]] && subcommands=(--help --version --completion)
+        _describe command subcommands
+        return
+    fi
+    shift words
+    ((CURRENT--))
+    case $words[1] in
+%(cases)s
+        --completion) compadd bash zsh ;;
+    esac
+}
+if [[ $zsh_eval_context[-1] == loadautofunc ]]; then _flodl_tw; else compdef _flodl_tw flodl-tw; fi"""
+
+
+def format_script(shell: str) -> str:
+    if shell == "bash":
+        template, format_case, commands = _BASH, _format_bash_case, list(ALL_COMMANDS)
+    else:
+        template, format_case = _ZSH, _format_zsh_case
+        commands = [f"{name}:{command.summary}" for name, command in ALL_COMMANDS.items()]
+    cases = "\n".join(f"        {name}) {format_case(command)} ;;" for name, command in ALL_COMMANDS.items())
+    return template % {"cases": cases, "commands": shlex.join(commands)}
+
+
+def _format_bash_case(command: Command) -> str:
+    switches, valued, choices = ["--help"], list[str](), []
+    for option in command.options:
+        (switches if isinstance(option.type, Flag) else valued).extend(option.flags)
+        if isinstance(option.type, OneOf):
+            choices.append(f"[--{option.name}]='{' '.join(option.type.choices)}'")
+    return f"switches='{' '.join(switches)}' valued='{' '.join(valued)}' choices=({' '.join(choices)})"
+
+
+def _format_zsh_case(command: Command) -> str:
+    specs = [spec for option in command.options for spec in _list_zsh_specs(option)]
+    # The arguments after a script are its own.
+    script = ["(-):script:_files"] if command.argument and command.argument.name == "script" else []
+    return shlex.join(["_arguments", "-S", ":", "--help[Show the help.]", *specs, *script, "*:argument:_files"])
+
+
+def _list_zsh_specs(option: AnyOption) -> Iterator[str]:
+    kind, text = option.type, re.sub(r"[][\\:]", r"\\\g<0>", option.help)
+    action = "_files" if kind.metavar in ("FILE", "DIR", "PATH", "COMMAND") else " "
+    if isinstance(kind, OneOf):
+        action = f"({' '.join(kind.choices)})"
+    for flag in option.flags:
+        repeat = "*" if isinstance(kind, Repeated) else ""
+        yield f"{flag}[{text}]" if isinstance(kind, Flag) else f"{repeat}{flag}=[{text}]:value:{action}"

@@ -1,0 +1,44 @@
+"""Suggests what a mistyped command or option was meant to be. Imports are deferred to save startup time."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from flodl_tw.config.option import Command
+
+
+def find_nearest(word: str, names: Collection[str]) -> str | None:
+    """Return the name that ``word`` abbreviates or most resembles, or None if none is close."""
+    from difflib import get_close_matches
+
+    word = word.lower().replace("_", "-")
+    longer = [name for name in names if len(word) > 2 and (name.startswith(word) or name.endswith(f"-{word}"))]
+    return next(iter(get_close_matches(word, longer or names, 1, 0 if longer else 0.7)), None)
+
+
+def suggest_command(word: str, flags: Iterable[str]) -> str:
+    """Return a hint for a first argument that is neither a command nor one of ``flags``."""
+    from flodl_tw.config.help import ALL_COMMANDS
+
+    if word.endswith(".py") or any(
+        word.partition("=")[0].replace("_", "-") in option.flags for option in ALL_COMMANDS["launch"].options
+    ):
+        return "put a command first, such as flodl-tw launch"
+    nearest = find_nearest(word, [*ALL_COMMANDS, *flags])
+    return f"did you mean {nearest}?" if nearest else "flodl-tw --help lists the commands"
+
+
+def suggest_option(arguments: Iterable[str], command: Command) -> str:
+    """Return a question or statement that corrects the first unknown option in ``arguments``, or an empty string."""
+    from flodl_tw.config.help import ALL_COMMANDS
+
+    names = ["help", *(option.name for option in command.options)]
+    for typed in (argument.partition("=")[0].lstrip("-") for argument in arguments if argument.startswith("-")):
+        word = typed.replace("_", "-")
+        owners = [name for name, other in ALL_COMMANDS.items() if any(word == item.name for item in other.options)]
+        hints = [f"--{word} belongs to flodl-tw {', '.join(owners)}"] if owners and word not in names else []
+        if nearest := find_nearest(word, names):
+            hints.append(f"did you mean --{nearest}?")
+        if hints:
+            return "; ".join(hints)
+    return ""
