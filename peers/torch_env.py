@@ -137,6 +137,7 @@ class Steps:
     def run(self, label: str, *command: str) -> None:
         """Run a command. On failure, raise BuildError with its last lines of output."""
         started_at = time.monotonic()
+        print(f"  {label} ", end="", flush=True)
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -147,10 +148,11 @@ class Steps:
             start_new_session=True,
         )
         try:
-            output, _ = process.communicate(timeout=max(self._deadline - started_at, 1.0))
+            output = self._wait(process)
         except subprocess.TimeoutExpired:
             raise BuildError(f"{label} exceeded the build timeout of {BUILD_TIMEOUT_SECS:g} s") from None
         finally:
+            print(f" {time.monotonic() - started_at:.0f} s", flush=True)
             if process.returncode is None:
                 # Kill the whole group, because pip starts a second pip in the new environment.
                 os.killpg(process.pid, signal.SIGKILL)
@@ -158,7 +160,16 @@ class Steps:
         if process.returncode:
             tail = " / ".join(output.strip().splitlines()[-3:])
             raise BuildError(f"{label} failed with {process.returncode}: {tail}")
-        print(f"  {label}: {time.monotonic() - started_at:.0f} s", flush=True)
+
+    def _wait(self, process: subprocess.Popen[str]) -> str:
+        """Return the process's output, printing a dot every few seconds."""
+        while True:
+            print(".", end="", flush=True)
+            try:
+                return process.communicate(timeout=3)[0]
+            except subprocess.TimeoutExpired:
+                if time.monotonic() > self._deadline:
+                    raise
 
 
 def main(*, skip_oldest: bool = False) -> int:
