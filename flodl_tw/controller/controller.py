@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -15,13 +16,14 @@ from flodl_tw.controller.agent_requests import AgentRequests
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.window_policy import Phase, describe_formation, describe_window
 from flodl_tw.core.membership.world import World
-from flodl_tw.core.run.events import RunResumed, WindowOpened
+from flodl_tw.core.run.events import Event, HostJoined, RunResumed, WindowOpened
 from flodl_tw.core.run.failure import FailureKind, RunFailure
 from flodl_tw.core.run.run import Run, RunEnd
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.run.state import RunState
 from flodl_tw.core.status.event_counts import EventCounts
 from flodl_tw.core.status.output_archive import OutputArchive
+from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.state_json import StateJson
 from flodl_tw.core.status.timeline import Timeline
 from flodl_tw.core.tokens import SALT_BYTES
@@ -61,7 +63,8 @@ class Controller:
         self.output = OutputArchive()
         self.event_counts = EventCounts()
         self.journal.listen(self.event_counts.record)
-        self.timeline = Timeline(clock.seconds())
+        self.reporter = ReportBuilder(clock.seconds())
+        self.journal.listen_to_batches(self._report_event)
         self.started_at = self.journal.wall_clock()
         """The Unix time at which the current run started."""
         self.quarantine: Quarantine = {}
@@ -78,6 +81,19 @@ class Controller:
     @property
     def credentialed(self) -> bool:
         return self.token is not None
+
+    @property
+    def timeline(self) -> Timeline:
+        return self.reporter.timeline
+
+    def report_view(self) -> dict[str, object]:
+        """Return the part of the current run's report that needs no token."""
+        return self.reporter.build(self.clock.seconds()).as_public_json()
+
+    def _report_event(self, events: Sequence[Event]) -> None:
+        # Only joins are batched, and the report does not need them.
+        if type(events[0].payload) is not HostJoined:
+            self.reporter.record(events[0], self.run, self.clock.seconds())
 
     def previous_runs(self) -> list[dict[str, object]]:
         """Return the results of earlier runs, for ``run.json``."""
@@ -110,12 +126,14 @@ class Controller:
     def start(self) -> None:
         """Open the current run's join window. Call as soon as the port listens, in the same reactor iteration."""
         if self.run.is_resumable:
-            self.run.window.open(age=max(0, self.journal.wall_clock() - self.started_at))
+            age = max(0, self.journal.wall_clock() - self.started_at)
+            self.run.window.open(age=age)
+            self.timeline.started_at = self.clock.seconds() - age
             self.journal.publish(self.run.run_id, RunResumed(self.run.rounds.number, len(self.run.links)))
             self.schedule_evaluation()
             return
         self.run.window.open()
-        self.timeline, self.started_at = Timeline(self.clock.seconds()), self.journal.wall_clock()
+        self.reporter, self.started_at = ReportBuilder(self.clock.seconds()), self.journal.wall_clock()
         window = self.settings.window
         opened = WindowOpened(
             describe_window(window),
@@ -179,6 +197,8 @@ class Controller:
         number = self.run.rounds.number
         self.run.evaluate()
         self.output.observe(self.run)
+        if self.run.round is not None:
+            self.reporter.observe(self.run, self.clock.seconds())
         if self.run.rounds.number != number:
             self._formed = OneShot()
         self.journal.flush()

@@ -4,7 +4,7 @@ import unittest
 from unittest import mock
 
 from flodl_tw.agent.health import UnhealthyError
-from flodl_tw.core.redaction import redact_secrets, register_secrets
+from flodl_tw.core.redaction import redact_command, redact_output, redact_secrets, register_secrets
 from flodl_tw.core.tokens import REDACTED, parse_token
 from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_report, parse_stderr_tail
 
@@ -24,6 +24,27 @@ class RedactionTests(unittest.TestCase):
     def test_only_the_password_of_a_url_is_hidden(self):
         register_secrets({"DATABASE_URL": "postgres://me:hunter22@db/runs"})
         self.assertEqual(redact_secrets("postgres://me:hunter22@db/runs"), f"postgres://me:{REDACTED}@db/runs")
+
+    def test_secret_arguments_are_hidden_in_the_command_and_in_output(self):
+        forms = ("--api-key {}", "--wandb_key={}", "env HF_TOKEN={}", "db.password={}", "--db=pg://me:{}@db/x")
+        for index, form in enumerate(forms):
+            secret = f"hunter2{index}"
+            self.assertEqual(" ".join(redact_command(form.format(secret).split())), form.format(REDACTED))
+            self.assertEqual(redact_output(f"using {secret}"), f"using {REDACTED}")
+
+    def test_unregistered_secrets_are_hidden_by_their_form(self):
+        for text in (
+            *("HF_TOKEN=QQQQQQ x", "Namespace(api_key='Q Q')", '{"password": "Q"}', "sh -c 'a --api-key QQQQQQ'"),
+            *("['--hf-token', 'Q']", "https://me:Q@Q@host/", "Authorization: Bearer QQQQQQQQ", "hf_" + "Q" * 34),
+        ):
+            self.assertNotIn("Q", redact_output(text))
+
+    def test_ordinary_arguments_and_output_stay(self):
+        for text in (
+            "train.py --max-tokens 100000 --tokenizer llama-3 --token-file run.token --use-token --pad_token_id=128001",
+            "ms_per_token=0.123456 KeyError: 'weight' token = tokenizer(text) http://host:80/a@b",
+        ):
+            self.assertEqual((redact_output(text), redact_command(text.split()[1:])), (text, text.split()[1:]))
 
     def test_ordinary_values_stay(self):
         names = ("TOKENIZER", "MAX_TOKENS", "HF_TOKEN_PATH", "SSH_AUTH_SOCK", "PWD", "OLDPWD", "MONKEY", "GIT_AUTHOR")

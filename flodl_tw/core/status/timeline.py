@@ -1,9 +1,10 @@
-"""The time that a run spent in each phase, and its rank count over time."""
+"""Where a run's wall time went, and its phases and rank count over time."""
 
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
 
 from flodl_tw.core.membership.window_policy import Phase
 
@@ -11,23 +12,57 @@ MAX_POINTS: Final = 500
 """At this size the curve is downsampled to half, evenly over time."""
 MAX_PHASES: Final = 100
 """Only recent phases are kept, because a run can restart indefinitely."""
+MAX_SEGMENTS: Final = 200
+STARTING, PROGRESSING, STALLED, RESTARTING, UNKNOWN = ACTIVITIES = (
+    "starting",
+    "progressing",
+    "stalled",
+    "restarting",
+    "unknown",
+)
+MIXED: Final = "mixed"
+"""The kind of the segment into which the oldest ones are merged."""
+
+
+class Segment(NamedTuple):
+    kind: str
+    start: float
+    end: float
 
 
 class Timeline:
-    """Samples of the phase and rank count, timed in seconds since the start of the run."""
+    """Contiguous segments of activity, and samples of the phase and rank count, in seconds since the run started."""
 
-    def __init__(self, started_at: float) -> None:
-        self._started_at = started_at
+    def __init__(self, started_at: float, segments: Iterable[Segment] = (), totals: Mapping[str, float] = {}) -> None:
+        self.started_at = started_at
+        self.segments = list(segments)
+        self.totals = {kind: totals.get(kind, 0.0) for kind in ACTIVITIES}
         self._entered: deque[tuple[Phase, float]] = deque([(Phase.WAITING, 0.0)], maxlen=MAX_PHASES)
         self._points: list[tuple[float, int]] = [(0.0, 0)]
         self._min_interval = 0.0
         """Minimum seconds between points. The newest point is always kept."""
 
+    @property
+    def end(self) -> float:
+        return self.segments[-1].end if self.segments else 0.0
+
+    def extend(self, kind: str, until: float) -> None:
+        """Assign the time between the last segment and ``until``, if any, to an activity."""
+        segments, start, until = self.segments, self.end, round(until, 3)
+        if until <= start:
+            return
+        self.totals[kind] = round(self.totals[kind] + until - start, 3)
+        if segments and segments[-1].kind == kind:
+            start = segments.pop().start
+        segments.append(Segment(kind, start, until))
+        if len(segments) > MAX_SEGMENTS:
+            segments[:2] = [Segment(MIXED, 0.0, segments[1].end)]
+
     def record(self, now: float, phase: Phase, ranks: int) -> None:
         if phase is not self._entered[-1][0]:
-            self._entered.append((phase, now - self._started_at))
+            self._entered.append((phase, now - self.started_at))
         if ranks != self._points[-1][1]:
-            self._add((now - self._started_at, ranks))
+            self._add((now - self.started_at, ranks))
 
     def _add(self, point: tuple[float, int]) -> None:
         points = self._points
@@ -42,7 +77,7 @@ class Timeline:
 
     def phases(self, now: float) -> list[dict[str, object]]:
         """Return the phases in order, with their durations."""
-        ends = [*[at for _, at in self._entered][1:], now - self._started_at]
+        ends = [*[at for _, at in self._entered][1:], now - self.started_at]
         spans = zip(self._entered, ends, strict=True)
         return [{"phase": phase.value, "secs": round(end - at, 3)} for (phase, at), end in spans]
 

@@ -1,0 +1,122 @@
+"""The report of a run. Its field names are JSON keys, both stored and printed."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from typing import Final
+
+from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.status.timeline import ACTIVITIES, Segment
+
+FORMAT: Final = 1
+MAX_SECS: Final = 10**10
+RUNNING, DONE, FAILED, INTERRUPTED, RESTARTED = "running", "done", "failed", "interrupted", "restarted"
+CUT_OFF: Final = "cut-off"
+"""The result of a run whose controller exited without recording one."""
+
+
+@dataclass(slots=True)
+class RoundReport:
+    """One round. ``host`` and ``rank`` are to blame for its failure, if the evidence names them."""
+
+    round: int
+    start: float
+    end: float | None = None
+    result: str = RUNNING
+    cause: str | None = None
+    host: str | None = None
+    rank: int | None = None
+    stack_rank: int | None = None
+    stack: tuple[str, ...] = ()
+    """Innermost call last."""
+    output_rank: int | None = None
+    output: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class Report:
+    """A run's first ``secs`` seconds. Times count from ``began_at``, and the hosts are those of the last round."""
+
+    run_id: str = ""
+    job_id: str | None = None
+    command: tuple[str, ...] = ()
+    script: str | None = None
+    """The program's base name, which needs no token to read."""
+    began_at: float = 0.0
+    secs: float = 0.0
+    result: str = RUNNING
+    reason: str | None = None
+    world_size: int = 0
+    host_count: int = 0
+    hosts: tuple[str, ...] = ()
+    longest_pause_secs: float = 0.0
+    totals: dict[str, float] = field(default_factory=dict)
+    segments: list[Segment] = field(default_factory=list)
+    rounds: list[RoundReport] = field(default_factory=list)
+
+    @property
+    def restarts(self) -> int:
+        return self.rounds[-1].round if self.rounds else 0
+
+    def as_json(self) -> dict[str, object]:
+        return {"format": FORMAT, **asdict(self), "segments": [segment._asdict() for segment in self.segments]}
+
+    def as_public_json(self) -> dict[str, object]:
+        """Return the times and causes, without the command, stacks and output."""
+        keys = ("round", "start", "end", "result", "cause", "host", "rank")
+        return {
+            **{key: getattr(self, key) for key in ("script", "result", "secs", "totals", "longest_pause_secs")},
+            "activity": self.segments[-1].kind if self.segments and self.result == RUNNING else None,
+            "segments": [segment._asdict() for segment in self.segments],
+            "rounds": [{key: getattr(entry, key) for key in keys} for entry in self.rounds],
+        }
+
+    @classmethod
+    def from_json(cls, body: Fields) -> Report:
+        """Read the output of ``as_json``, or raise ShapeError."""
+        if body.get_int("format") != FORMAT:
+            raise body.make_error("format", f"{FORMAT}; upgrade flodl-tw")
+        return cls(
+            body.get_str("run_id"),
+            body.get_optional("job_id", body.get_str),
+            body.get_strs("command"),
+            body.get_optional("script", body.get_str),
+            read_secs(body, "began_at"),
+            read_secs(body, "secs"),
+            body.get_str("result"),
+            body.get_optional("reason", body.get_str),
+            body.get_int("world_size"),
+            body.get_int("host_count"),
+            body.get_strs("hosts"),
+            read_secs(body, "longest_pause_secs"),
+            {kind: read_secs(body.get_object("totals"), kind) for kind in ACTIVITIES},
+            [
+                Segment(segment.get_str("kind"), read_secs(segment, "start"), read_secs(segment, "end"))
+                for segment in body.get_objects("segments")
+            ],
+            list(map(_read_round, body.get_objects("rounds"))),
+        )
+
+
+def read_secs(body: Fields, key: str) -> float:
+    """Return a duration or Unix time that can be formatted, or raise ShapeError."""
+    secs = body.get_number(key)
+    if not 0 <= secs <= MAX_SECS:
+        raise body.make_error(key, f"from 0 to {MAX_SECS}")
+    return secs
+
+
+def _read_round(body: Fields) -> RoundReport:
+    return RoundReport(
+        body.get_int("round"),
+        read_secs(body, "start"),
+        body.get_optional("end", lambda key: read_secs(body, key)),
+        body.get_str("result"),
+        body.get_optional("cause", body.get_str),
+        body.get_optional("host", body.get_str),
+        body.get_optional("rank", body.get_int),
+        body.get_optional("stack_rank", body.get_int),
+        body.get_strs("stack"),
+        body.get_optional("output_rank", body.get_int),
+        body.get_strs("output"),
+    )

@@ -1,0 +1,189 @@
+"""Builds a run's report from its events, live or archived. A live run adds its ranks' progress."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import islice
+from typing import Final
+
+from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.redaction import redact_output
+from flodl_tw.core.run import events
+from flodl_tw.core.run.failure import FailureKind, RunFailure
+from flodl_tw.core.run.progress import MAX_REPORT_GAP_SECS, MAX_STEP_SECS, WorldProgress
+from flodl_tw.core.run.run import Run
+from flodl_tw.core.run.state import RestartCause
+from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.report import DONE, FAILED, INTERRUPTED, RESTARTED, RUNNING, Report, RoundReport
+from flodl_tw.core.status.timeline import PROGRESSING, RESTARTING, STALLED, STARTING, UNKNOWN, Timeline
+from flodl_tw.core.wire.progress import NO_SIGNAL
+
+MAX_ROUNDS: Final = 32
+MAX_HOSTS: Final = 256
+MAX_CAUSE_CHARS: Final = 4000
+MAX_IMPORT_SECS: Final = 120
+"""How long Python ranks count as starting before there is any sign that they use torch.distributed."""
+_LOADING: Final = "loading"
+"""Time that counts as starting if the ranks go on to use torch.distributed, and otherwise as unknown."""
+
+
+def _clean(text: str) -> str:
+    return make_printable(redact_output(text), MAX_CAUSE_CHARS)
+
+
+class ReportBuilder:
+    """Accumulates a report in bounded memory. ``now`` is always on the same clock as ``started_at``.
+
+    The time since the last collective stays out of the timeline, because only later events show what it was.
+    """
+
+    def __init__(self, started_at: float, earlier: Report | None = None) -> None:
+        self.report = earlier or Report()
+        """Everything but the times, which ``build`` adds."""
+        self.timeline = Timeline(started_at, self.report.segments, self.report.totals)
+        self._activity = STARTING
+        self._is_stalled = self._has_probe = False
+        self._signal: str | None = None
+        self._remote_signal: str | None = None
+        self._failure: RunFailure | None = None
+        self._sampled_at = self._elapsed_secs = self._pause_start = 0.0
+
+    def build(self, now: float) -> Report:
+        timeline = Timeline(0, self.timeline.segments, self.timeline.totals)
+        if self.report.result == RUNNING:
+            at = now - self.timeline.started_at
+            patience = MAX_IMPORT_SECS if self._has_probe else MAX_REPORT_GAP_SECS
+            is_importing = self._activity == _LOADING and not self._is_stalled and at - timeline.end < patience
+            timeline.extend(STARTING if is_importing else self._classify(at), at)
+        return replace(self.report, secs=timeline.end, totals=timeline.totals, segments=timeline.segments)
+
+    def interrupt(self, signal_name: str) -> None:
+        """Record that a signal is stopping the job, so that the failures that follow are not blamed."""
+        if self.report.result == RUNNING:
+            self._signal = self._signal or f"received {signal_name}"
+
+    def record(self, event: events.Event, run: Run, now: float) -> None:
+        """Apply an event of a live run."""
+        self.observe(run, now)
+        self.apply(Fields(event.as_json()), now)
+        if type(event.payload) in (events.WorldForming, events.RunResumed) and run.round is not None:
+            report, members = self.report, run.round.members
+            report.world_size, report.host_count = run.round.world.world_size, len(members)
+            report.hosts = tuple(member.host for member in islice(members, MAX_HOSTS))
+            self._open_round(run.round.world.round, self.timeline.end)
+
+    def apply(self, event: Fields, now: float) -> None:
+        """Apply an event's JSON, or raise ShapeError."""
+        report, at = self.report, max(self.timeline.end, round(now - self.timeline.started_at, 3))
+        if not report.run_id:
+            report.run_id, report.began_at = event.get_str("run_id"), round(event.get_number("time") - at, 3)
+        match event.get_str("event"):
+            case events.WorldForming.NAME:
+                report.world_size, report.host_count = event.get_int("ranks"), event.get_int("hosts")
+                self._open_round(event.get_int("round"), at)
+            case "receipt":
+                report.hosts = tuple(host.get_str("host") for host in event.get_objects("hosts")[:MAX_HOSTS])
+            case events.TrainingStarted.NAME:
+                self._switch(_LOADING, at)
+            case events.RunResumed.NAME:
+                self._activity, self._is_stalled = UNKNOWN, False
+                self._switch(UNKNOWN, at)
+            case events.ProgressStalled.NAME:
+                if not self._elapsed_secs:
+                    # Without progress samples, only the event says when the stall began.
+                    self._switch(STARTING if event.get_bool("startup") else UNKNOWN, at - event.get_int("secs"))
+                self._is_stalled = True
+            case events.ProgressResumed.NAME:
+                self._switch(self._activity, at)
+            case events.HostDeparting.NAME if event.get_str("host") in report.hosts and not self._failure:
+                # Ctrl-C on another host interrupts the run only if no further round forms.
+                if event.get_str("reason").endswith("SIGINT"):
+                    self._remote_signal = f"host {event.get_str('host')!r} received SIGINT"
+            case events.RoundOver.NAME:
+                result = FAILED if event.get_str("cause") == RestartCause.FAILURE.value else RESTARTED
+                self._close_round(result, _clean(str(event.values.get("why"))), at)
+            case events.CauseRevised.NAME if report.rounds and not (self._signal or self._failure):
+                report.rounds[-1].cause = _clean(event.get_str("reason"))
+                report.reason = report.reason and report.rounds[-1].cause
+            case events.RunEnded.NAME:
+                if event.get_str("phase") == DONE:
+                    report.result, self._signal = DONE, None
+                elif self._signal or self._remote_signal:
+                    report.result, report.reason = INTERRUPTED, self._signal or self._remote_signal
+                else:
+                    report.result, report.reason = FAILED, _clean(str(event.values.get("why")))
+                self._close_round(report.result, report.reason, at)
+
+    def observe(self, run: Run, now: float) -> None:
+        """Take what events lack from a live run: its progress, and the rank to blame."""
+        report, round_ = self.report, run.latest_round
+        if round_ is None or not report.rounds or report.rounds[-1].round != round_.world.round:
+            return
+        entry, failure = report.rounds[-1], round_.first_failure
+        if entry.end is None and round_.progress.elapsed_secs >= self._elapsed_secs + 0.5:
+            self._sample(round_.progress, now - self.timeline.started_at)
+        if run.round is round_ and run.state.failure and (failure is None or failure.kind is run.state.failure.kind):
+            failure = run.state.failure
+        if failure is not None and failure is not self._failure and not self._signal:
+            self._failure = failure
+            entry.cause, entry.host, entry.rank = _clean(str(failure)), failure.host, failure.rank
+            report.reason = _clean(str(run.failure)) if report.result == FAILED else report.reason
+            # torch's own timeout can end a hang before it is reported as a stall.
+            self._is_stalled |= failure.kind is FailureKind.HANG and entry.end is None
+
+    def _sample(self, progress: WorldProgress, at: float) -> None:
+        reports = [report for _, _, report in progress.reports.values()]
+        missed_secs = at - self._sampled_at - (progress.elapsed_secs - self._elapsed_secs)
+        was_suspended = bool(self._elapsed_secs) and missed_secs > MAX_REPORT_GAP_SECS
+        pause_start = progress.elapsed_secs - progress.pause_secs
+        has_advanced = pause_start > self._pause_start + 0.001
+        self._sampled_at, self._elapsed_secs, self._pause_start = at, progress.elapsed_secs, pause_start
+        self._has_probe = any(report.probes.strip(NO_SIGNAL) for report in reports)
+        self.report.longest_pause_secs = max(self.report.longest_pause_secs, round(progress.longest_pause_secs, 1))
+        if self._is_stalled and not has_advanced:
+            return
+        if not progress.monitored_ranks and self._activity == _LOADING:
+            return
+        if was_suspended or not progress.monitored_ranks or any(report.has_debugger for report in reports):
+            self._activity = UNKNOWN
+            return
+        if has_advanced or self._activity == _LOADING:
+            # A startup that was reported as a stall and then completed was only slow.
+            is_startup = self._activity in (STARTING, _LOADING)
+            kind = STARTING if is_startup else STALLED if self._is_stalled else self._activity
+            self.timeline.extend(kind, at - max(progress.pause_secs, 1 if is_startup and progress.has_started else 0))
+        elif self._activity == UNKNOWN:
+            return
+        self._activity = PROGRESSING if progress.has_started else STARTING
+        self.timeline.extend(self._activity, at - progress.pause_secs if has_advanced else 0)
+
+    def _classify(self, at: float) -> str:
+        """Return the activity for the time that the timeline does not cover yet."""
+        if self._is_stalled:
+            return STALLED
+        is_quiet = self._activity == PROGRESSING and at - self.timeline.end > MAX_STEP_SECS
+        return UNKNOWN if is_quiet or self._activity == _LOADING else self._activity
+
+    def _switch(self, activity: str, at: float) -> None:
+        self.timeline.extend(self._classify(at), at)
+        self._activity, self._is_stalled = activity, False
+
+    def _open_round(self, number: int, at: float) -> None:
+        rounds = self.report.rounds
+        if rounds and rounds[-1].round == number:
+            return
+        if len(rounds) >= MAX_ROUNDS:
+            # Keep the first round and the last failure.
+            is_last_failure = rounds[1].result == FAILED and all(entry.result != FAILED for entry in rounds[2:])
+            del rounds[2 if is_last_failure else 1]
+        rounds.append(RoundReport(number, at))
+        self._failure = self._remote_signal = None
+        self._elapsed_secs = self._pause_start = 0.0
+
+    def _close_round(self, result: str, cause: str | None, at: float) -> None:
+        self._switch(UNKNOWN if self._signal else RESTARTING, at)
+        for entry in self.report.rounds[-1:]:
+            if entry.end is None:
+                if self._signal:
+                    result, cause = FAILED if entry.cause else INTERRUPTED, None
+                entry.end, entry.result, entry.cause = at, result, entry.cause or cause
