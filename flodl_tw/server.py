@@ -49,7 +49,6 @@ from flodl_tw.settings import ControllerSettings
 from flodl_tw.storage.replay_cache import HelloReplayCache
 from flodl_tw.storage.run_archive import RunArchive
 from flodl_tw.storage.state_dir import get_lock
-from flodl_tw.storage.state_watcher import StateDirWatcher
 from flodl_tw.util.io_thread import FileIoExecutor, create_io_executor
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import after
@@ -135,7 +134,14 @@ class ControllerServer(MultiService):
         self.event_log = None if log is None else EventLog(log, journal, self.disk)
         self.past_runs: RunArchive | None = None
         if settings.history is not None:
-            self.past_runs = RunArchive(self.controller, settings.history, settings.drained_run, self.disk, is_draining)
+            self.past_runs = RunArchive(
+                self.controller,
+                settings.history,
+                settings.drained_run,
+                self.disk,
+                is_draining,
+                is_job=settings.job is not None,
+            )
         self.capacity = Capacity.from_descriptor_limit(reactor, sockets.get_descriptor_limit())
         self._forwarded: list[ForwardFactory] = []
         self._replay_cache = HelloReplayCache(settings.said_hellos, self.disk)
@@ -157,12 +163,13 @@ class ControllerServer(MultiService):
         self._files = MultiService()
         self._files.setServiceParent(self)
         # Services stop in reverse order: the I/O thread finishes its writes before the files close.
+        # The archive queues its last writes before that, so that a hung disk cannot block the exit.
         watcher = tls.watcher if tls else None
         for service in (
             self.event_log,
-            self.past_runs,
             self._replay_cache,
             self.disk,
+            self.past_runs,
             self._token,
             self._failover,
             watcher,
@@ -170,6 +177,8 @@ class ControllerServer(MultiService):
             if service is not None:
                 service.setServiceParent(self._files)
         if settings.said_hellos is not None and get_lock(directory := settings.said_hellos.parent) is not None:
+            from flodl_tw.storage.state_watcher import StateDirWatcher
+
             has_history = settings.history is not None
             StateDirWatcher(reactor, self.disk, directory, has_history=has_history).setServiceParent(self._files)
         self._listener = Listener(reactor, listen, self.front, self._wait_for_forwards)

@@ -96,7 +96,7 @@ class ControllerFinder:
             raise RequestError(make_printable(text))
         matches = [job for job in matches if not self._directory.has_ended(job.job_id)]
         if not matches:
-            raise RequestError(f"{label}: the job has ended; see its output for the result")
+            raise RequestError(f"{label}: the job has ended; flodl-tw report shows its result")
         if client := await self._choose(matches):
             return client
         if matches[0].remote_hosts or matches[0].hostname == socket.gethostname():

@@ -174,6 +174,20 @@ PORT = TUNNEL.add("port", Integer(0, 65535), DEFAULT_PORT, "Port to listen on at
 JOBS = Group("Options")
 JOB = JOBS.add("job", Text("ID"), None, "Your launch or run job, by its job ID, --rdzv-id or Slurm job ID.")
 
+HISTORY = Group("Logging")
+HISTORY.add(
+    "state-dir",
+    Text("DIR"),
+    None,
+    "Directory for the job's history and report.",
+    default_help="~/.local/state/flodl-tw",
+)
+
+REPORT = Group("Options")
+REPORT_STATE_DIR = REPORT.add("state-dir", Text("DIR"), None, "Read the state directory of a job or a controller.")
+REPORT_JSON = REPORT.add("json", Flag(), False, "Print JSON instead of text.")
+HTML = REPORT.add("html", Text("FILE"), None, "Write a self-contained web page instead of text.")
+
 _ADDRESS = Argument(
     "address", "HOST[:PORT]", f"Controller address (default: 127.0.0.1:{DEFAULT_PORT}, or else your running job)."
 )
@@ -186,7 +200,7 @@ COMMANDS = {
     "run": Command(
         "Run PROGRAM on this machine with a built-in controller.",
         "-n 4 -- python train.py",
-        (STANDALONE, shared.RESTARTS, *_WORKERS),
+        (STANDALONE, shared.RESTARTS, *_WORKERS, HISTORY),
         common=(TOTAL_NPROC, DEVICES, shared.MAX_RESTARTS),
         has_program=True,
     ),
@@ -210,6 +224,7 @@ COMMANDS = {
     ),
     "stacks": Command("Show ranks' Python stacks, grouping identical ones.", "node-a", (STACKS, *_OPERATOR), _ADDRESS),
     "logs": Command("Show a rank's recent output.", "node-a --rank 0 --follow", (LOGS, *_OPERATOR), _ADDRESS),
+    "report": Command("Show a job's result, failures and lost time.", "--html report.html", (JOBS, REPORT)),
     "runs": Command("List recent runs and their results.", "node-a --json", (OUTPUT, JOBS, TLS), _ADDRESS),
     "wait": Command("Wait for the run; exit with 0 if it succeeds or 1 if it fails.", "node-a", (JOBS, TLS), _ADDRESS),
     "start": Command("Close the join window and start training.", "node-a --token-file run.token", _OPERATOR, _ADDRESS),

@@ -12,8 +12,10 @@ from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.failure import RunFailure
+from flodl_tw.core.status.report import INTERRUPTED
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.rendezvous import Rendezvous
+from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.limits import SCALE_VARIABLE
 from flodl_tw.settings import ControllerSettings
 
@@ -63,13 +65,20 @@ def combine_outcomes(outcomes: list[Outcome]) -> Outcome:
 
 
 async def run_job(
-    agents: AgentRunner, controller: LocalController, report: Callable[[AgentRunner, RunFailure], None]
+    agents: AgentRunner,
+    controller: LocalController,
+    report: Callable[[AgentRunner, RunFailure], None],
+    reporter: JobReporter | None = None,
 ) -> int:
     """Run the agents, report any failure and stop the controller. Return the command's exit status."""
+    if reporter:
+        reporter.start(controller.server)
     outcome = combine_outcomes(await agents.run())
     await controller.wait_for_result()
-    failure = controller.failure
-    if failure is not None:
+    failure, server = controller.failure, controller.server
+    if failure and server and not (reporter and server.controller.reporter.report.result == INTERRUPTED):
         report(agents, failure)
     await controller.stop()
+    if reporter:
+        await reporter.finish(server)
     return outcome.status or controller.stop_status or (TRANSIENT if failure else 0)

@@ -1,21 +1,38 @@
-"""A running controller's entry in the job directory."""
+"""A job's entry and history in the job directory."""
 
 from __future__ import annotations
 
+import os
 import secrets
 import socket
+import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
+from flodl_tw.agent.gpu.nccl import is_python
+from flodl_tw.agent.outcome import signal_name
 from flodl_tw.core.addresses import LOOPBACK, classify, is_address
-from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.redaction import redact_command, register_secrets
+from flodl_tw.core.sanitize import MAX_VALUE_CHARS, make_printable
 from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.launch.slurm import read_slurm_ids
 from flodl_tw.server import ControllerServer
+from flodl_tw.settings import ControllerSettings
 from flodl_tw.storage.job_dir import ID_BYTES, JobDirectory, JobRecord
 from flodl_tw.util.timers import after
 from flodl_tw.web.auth import JobIdentity
+
+
+def find_script_name(program: Sequence[str]) -> str:
+    """Return the base name of a program's Python script or module, or else of its executable."""
+    name = program[0]
+    for previous, argument in zip(program, program[1:] if is_python(name) else (), strict=False):
+        if not argument.startswith("-") and previous not in ("-W", "-X"):
+            name = name if previous.endswith("c") else argument
+            break
+    return make_printable(os.path.basename(name), MAX_VALUE_CHARS)
 
 
 class Registration:
@@ -23,43 +40,97 @@ class Registration:
 
     def __init__(self, environ: Mapping[str, str], log: Callable[[str, str], None]) -> None:
         self.identity = JobIdentity(secrets.token_hex(ID_BYTES), secrets.token_bytes(SALT_BYTES))
-        self._directory = JobDirectory(environ)
-        self._slurm_ids = read_slurm_ids(environ)
-        self._log = log
+        self.script: str | None = None
+        self.report_command: list[str] = []
+        """The command that shows the job's report, once the job is recorded."""
+        self._environ, self._log = environ, log
+        self._directories = [JobDirectory(environ)]
+        """The user's, then the one in ``--state-dir``, if any. The last one holds the history."""
+        self._server: ControllerServer | None = None
+        register_secrets(environ)
+        self._command = ("flodl-tw", *map(make_printable, redact_command(sys.argv[1:])))
+
+    def configure(self, settings: ControllerSettings) -> ControllerSettings:
+        """Return ``settings`` with the job's identity and history directory."""
+        directory = JobDirectory(self._environ, settings.state_dir)
+        if directory.path != self._directories[0].path:
+            self._directories.append(directory)
+        return replace(settings, job=self.identity, history=directory.get_history(self.identity.job_id))
 
     def open(self, server: ControllerServer, interface: str, names: tuple[str, ...]) -> None:
         """Record the job. ``interface`` is a loopback address, or empty if other machines can connect to ``names``."""
-        hostname, rdzv_id = socket.gethostname(), server.controller.settings.required_run_id
+        self._server = server
         hosts = [name for name in names if name != "localhost" and not (is_address(name) and classify(name).loopback)]
-        record = JobRecord(
-            job_id=self.identity.job_id,
-            aliases=tuple(dict.fromkeys(filter(None, (rdzv_id, *self._slurm_ids)))),
-            started_at=time.time(),
-            hostname=hostname,
-            port=server.port,
-            local_address=interface or LOOPBACK,
-            remote_hosts=() if interface else tuple(dict.fromkeys((*hosts, hostname))),
-        )
-        submit = partial(server.disk.submit, self._directory.path, partial(self._write, record), self._report)
+        record = self._create_record(server.controller.settings.required_run_id, interface or LOOPBACK, server.port)
+        if not interface:
+            record = replace(record, remote_hosts=tuple(dict.fromkeys((*hosts, record.hostname))))
         # The I/O thread starts only once the reactor runs.
-        after(server.controller.clock, 0, submit)
+        after(server.controller.clock, 0, self._start, server, record)
+
+    def record_endpoint(self, endpoint: tuple[str, int], rdzv_id: str | None) -> Callable[[], None]:
+        """Return a blocking function that records where the controller is, in case it is not on this node."""
+        record = self._create_record(rdzv_id, *endpoint)
+
+        def write() -> None:
+            for directory in self._directories:
+                directory.write_joined(record)
+
+        return write
+
+    def record_signal(self, number: int) -> None:
+        if self._server is not None:
+            self._server.controller.reporter.interrupt(signal_name(number))
 
     def close(self, server: ControllerServer) -> None:
-        server.disk.submit(self._directory.path, partial(self._directory.mark_ended, self.identity.job_id))
+        for directory in self._directories:
+            server.disk.submit(directory.path, partial(directory.mark_ended, self.identity.job_id))
 
     def remove(self, server: ControllerServer) -> None:
-        server.disk.submit(self._directory.path, partial(self._directory.remove, self.identity.job_id))
+        for directory in self._directories:
+            server.disk.submit(directory.path, partial(directory.remove, self.identity.job_id))
 
-    def _write(self, record: JobRecord) -> OSError | None:
+    def _create_record(self, rdzv_id: str | None, address: str, port: int) -> JobRecord:
+        return JobRecord(
+            job_id=self.identity.job_id,
+            aliases=tuple(dict.fromkeys(filter(None, (rdzv_id, *read_slurm_ids(self._environ))))),
+            started_at=time.time(),
+            hostname=socket.gethostname(),
+            port=port,
+            local_address=address,
+            remote_hosts=(),
+            history=make_printable(str(self._directories[-1].get_history(self.identity.job_id))),
+        )
+
+    def _start(self, server: ControllerServer, record: JobRecord) -> None:
+        if not server.running:
+            return
+        report = server.controller.reporter.report
+        report.job_id, report.command, report.script = record.job_id, self._command, self.script
+        for directory in self._directories:
+            server.disk.submit(
+                directory.path, partial(self._write, directory, record), partial(self._report, directory)
+            )
+        if server.past_runs is not None:
+            server.past_runs.start_recording()
+
+    def _write(self, directory: JobDirectory, record: JobRecord) -> OSError | None:
         try:
-            self._directory.add(record, self.identity.operator_token)
+            directory.add(record, self.identity.operator_token)
         except OSError as error:
             return error
         return None
 
-    def _report(self, error: OSError | None) -> None:
+    def _report(self, directory: JobDirectory, error: OSError | None) -> None:
+        is_default = directory is self._directories[0]
         if error is None:
-            self._log(f"job ID: {self.identity.job_id}", "info")
+            if not self.report_command:
+                self._log(f"job ID: {self.identity.job_id}", "info")
+                location = () if is_default else ("--state-dir", str(directory.path.parent))
+                self.report_command = ["flodl-tw", "report", "--job", self.identity.job_id, *location]
+            return
+        self.report_command = []
+        problem = make_printable(f"cannot record the job in {directory.path} ({error.strerror})")
+        if not is_default:
+            self._log(f"{problem}; choose another --state-dir", "warn")
         elif not isinstance(error, FileNotFoundError):  # Service accounts often have no home.
-            problem = f"cannot record the job in {self._directory.path} ({error.strerror})"
-            self._log(make_printable(f"{problem}; pass its address to other commands, or set XDG_STATE_HOME"), "info")
+            self._log(f"{problem}; pass its address to other commands, or set XDG_STATE_HOME", "info")

@@ -40,6 +40,7 @@ class JobRecord:
     port: int
     local_address: str
     remote_hosts: tuple[str, ...]
+    history: str | None = None
 
 
 def read_record(path: Path) -> JobRecord:
@@ -57,31 +58,60 @@ def read_record(path: Path) -> JobRecord:
         fields.get_int("port", 1, MAX_PORT),
         fields.get_str("local_address"),
         fields.get_strs("remote_hosts"),
+        fields.get_optional("history", fields.get_str),
     )
 
 
-class JobDirectory:
-    """One subdirectory per job, with its record and, until the job ends, its operator token."""
+def _write_record(path: Path, record: JobRecord) -> None:
+    fields = {key: value for key, value in asdict(record).items() if value is not None}
+    write_atomically(path, json.dumps({"format": FORMAT, **fields}) + "\n")
 
-    def __init__(self, environ: Mapping[str, str]) -> None:
+
+class JobDirectory:
+    """One subdirectory per job, with its record, its history and, until the job ends, its operator token."""
+
+    def __init__(self, environ: Mapping[str, str], state_dir: Path | None = None) -> None:
         # STATE_DIRECTORY does not apply, because the user's shell would not find a service's jobs there.
         self._home = Path(environ.get("HOME") or os.path.expanduser("~"))
         state = Path(environ.get("XDG_STATE_HOME", ""))
-        self.path = (state if state.is_absolute() else self._home / ".local/state") / "flodl-tw/jobs"
+        default = (state if state.is_absolute() else self._home / ".local/state") / "flodl-tw"
+        self.path = (state_dir or default) / "jobs"
 
-    def add(self, record: JobRecord, token: bytes) -> None:
-        """Record a running job and remove the oldest ones, or raise OSError."""
+    def _create(self) -> None:
         # stat() also keeps a missing home from being created. Under sudo, root must not take over ~/.local.
         if self.path.is_relative_to(self._home) and self._home.stat().st_uid != 0 and os.geteuid() == 0:
             raise PermissionError(errno.EPERM, "the home directory belongs to another user")
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._check_private()
+
+    def add(self, record: JobRecord, token: bytes) -> None:
+        """Record a running job and remove the oldest ones, or raise OSError."""
+        self._create()
         self._prune()
         directory = self.path / record.job_id
         directory.mkdir(mode=0o700)
         (directory / "token").touch(mode=0o600)
         (directory / "token").write_text(token.hex() + "\n", encoding="ascii")
-        write_atomically(directory / "job.json", json.dumps({"format": FORMAT, **asdict(record)}) + "\n")
+        self.get_history(record.job_id).mkdir(mode=0o700)
+        _write_record(directory / "job.json", record)
+
+    def get_history(self, job_id: str) -> Path:
+        return self.path / job_id / "runs"
+
+    def write_joined(self, record: JobRecord) -> None:
+        """Record the latest launch with an endpoint, which is its ``local_address`` and ``port``.
+
+        All nodes use one file, so that a large job with a shared home does not displace the other jobs.
+        """
+        with suppress(OSError):
+            self._create()
+            _write_record(self.path / "joined.json", record)
+
+    def read_joined(self) -> JobRecord | None:
+        with suppress(OSError, ValueError):
+            self._check_private()
+            return read_record(self.path / "joined.json")
+        return None
 
     def mark_ended(self, job_id: str) -> None:
         with suppress(OSError):

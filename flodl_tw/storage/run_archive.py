@@ -17,10 +17,12 @@ from twisted.logger import Logger
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.membership.window_policy import Phase
 from flodl_tw.core.membership.world import World
+from flodl_tw.core.redaction import redact_output
 from flodl_tw.core.run.events import (
     CauseRevised,
     CoordinatorChanged,
     Event,
+    Level,
     RoundOver,
     RunEnded,
     RunEvent,
@@ -29,8 +31,8 @@ from flodl_tw.core.run.events import (
     WorldForming,
 )
 from flodl_tw.core.status.json_log import EVENT_LOGGER, format_event_line, format_json_line
+from flodl_tw.core.status.report import CUT_OFF
 from flodl_tw.core.status.run_json import constraints_view, host_view
-from flodl_tw.core.tokens import redact_known_tokens
 from flodl_tw.core.version import VERSION
 from flodl_tw.logs.event_log import LineFile
 from flodl_tw.util.files import write_atomically
@@ -42,16 +44,17 @@ MAX_EVENT_BYTES: Final = 16 << 20
 """Beyond this size, a run records only its worlds and the results of its rounds and of the run."""
 MAX_WORLD_BYTES: Final = 64 << 20
 """Beyond this size, only the run's result is recorded: a large world in a restart loop would fill the disk."""
-CUT_OFF: Final = "cut-off"
-"""The phase of a run whose controller exited without recording a result."""
+JOB_SIZE_DIVISOR: Final = 64
+"""Lowers both limits for ``launch`` and ``run``, whose history is in a home directory."""
 Summary = dict[str, Any]
 _log = Logger()
 
 
 class RunArchive(Service):
-    """Records each run as ``ID.json`` (summary) and ``ID.jsonl`` (events and memberships) in a dedicated directory.
+    """Records each run as ``ID.json`` (summary), ``ID.jsonl`` (events and memberships) and ``ID.report``.
 
     Write errors are only logged. ``drained`` is the ID of a run that the previous controller is still recording.
+    With ``is_job``, the directory does not exist yet, and nothing touches the disk before ``start_recording``.
     """
 
     def __init__(
@@ -61,7 +64,13 @@ class RunArchive(Service):
         drained: str | None = None,
         disk: FileIoExecutor | None = None,
         is_predecessor_alive: Callable[[], bool] = lambda: True,
+        *,
+        is_job: bool = False,
     ) -> None:
+        # Imported here because a controller without history does not need it.
+        from flodl_tw.storage.report_writer import ReportWriter
+
+        self._is_job = is_job
         self._controller = controller
         self._directory = directory
         self._drained = drained
@@ -74,11 +83,21 @@ class RunArchive(Service):
         self._event_file: LineFile | None = None
         self._failed = False
         self._unsaved: dict[Path, str] = {}
-        self._load()
-        controller.journal.listen_to_batches(self._record)
+        self._reports = ReportWriter(controller, directory, self._disk)
+        if not is_job:
+            self._load()
+            self.start_recording()
+
+    def start_recording(self) -> None:
+        journal = self._controller.journal
+        journal.flush()
+        for event in journal.since(0) or ():
+            self._record([event])
+        journal.listen_to_batches(self._record)
 
     def stopService(self) -> None:
         super().stopService()
+        self._reports.stop()
         self._disk.submit(self._directory, self._write_summaries)
         self._disk.submit(self._directory, self._close)
 
@@ -152,13 +171,14 @@ class RunArchive(Service):
         summary = self._runs.get(event.run_id)
         if summary is None:
             return
-        self._write(event.run_id, *map(format_event_line, events), max_bytes=_size_limit(payload))
+        self._write(event.run_id, *map(_format_line, events), max_bytes=_size_limit(payload))
+        self._reports.record(payload)
         match payload:
             case WorldForming():
                 self._record_world(event, payload, summary)
             case RoundOver() if summary["rounds"]:
                 summary["rounds"][-1]["why"] = payload.why
-            case RunEnded() if payload.lost or payload.phase == Phase.DONE.value:
+            case RunEnded() if self._is_job or payload.lost or payload.phase == Phase.DONE.value:
                 summary.update(phase=payload.phase, failure=payload.why, ended_at=round(event.at, 3))
             case RunEnded():
                 # Empty join windows would evict real runs from the history.
@@ -197,7 +217,7 @@ class RunArchive(Service):
         self._write(event.run_id, line, max_bytes=MAX_WORLD_BYTES)
 
     def _write(self, run_id: str, *lines: str, max_bytes: float) -> None:
-        if self._written < max_bytes:
+        if self._written * (JOB_SIZE_DIVISOR if self._is_job else 1) < max_bytes:
             path = self._path(run_id, "jsonl")
             self._disk.submit(path, lambda: self._append(path, lines))
             self._written += sum(map(len, lines))
@@ -214,7 +234,7 @@ class RunArchive(Service):
         self._event_file.write(*lines)
 
     def _save(self, summary: Summary) -> None:
-        path, text = self._path(summary["run_id"], "json"), redact_known_tokens(json.dumps(summary)) + "\n"
+        path, text = self._path(summary["run_id"], "json"), json.dumps(_redact(summary)) + "\n"
         self._submit_essential(path, lambda: self._replace(path, text))
 
     def _submit_essential(self, path: Path, work: Callable[[], None]) -> None:
@@ -248,9 +268,23 @@ class RunArchive(Service):
 
     def _unlink(self, run_id: str) -> None:
         self._unsaved.pop(self._path(run_id, "json"), None)
-        for suffix in ("json", "jsonl"):
+        for suffix in ("json", "jsonl", "report"):
             with suppress(OSError):
                 os.unlink(self._path(run_id, suffix))
+
+
+def _redact(value: object) -> object:
+    if isinstance(value, dict):
+        return {key: _redact(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return list(map(_redact, value))
+    return redact_output(value) if isinstance(value, str) else value
+
+
+def _format_line(event: Event) -> str:
+    line = format_event_line(event)
+    # Only warnings and errors quote the ranks.
+    return line if event.payload.level is Level.INFO else json.dumps(_redact(json.loads(line)), separators=(",", ":"))
 
 
 def _new_summary(run_id: str, began_at: float) -> Summary:

@@ -15,16 +15,16 @@ def unwritable_error(option: str, path: Path, error: OSError) -> SettingError:
     return SettingError(option, path, f"it cannot be written ({error.strerror})", "check the directory and its owner")
 
 
-def _create_temp_file(path: Path) -> TextIO:
+def _create_temp_file(path: Path, mode: int = 0o666) -> TextIO:
     """Create a file next to ``path``. Its name is predictable, so O_EXCL guards against planted symlinks."""
     temp = path.with_name(f".{path.name}.{os.getpid()}")
     # A killed process with the same PID may have left it behind.
     temp.unlink(missing_ok=True)
-    return temp.open("x", encoding="ascii")
+    return open(temp, "x", encoding="ascii", opener=lambda name, flags: os.open(name, flags, mode))
 
 
-def write_atomically(path: Path, text: str) -> None:
-    file = _create_temp_file(path)
+def write_atomically(path: Path, text: str, mode: int = 0o666) -> None:
+    file = _create_temp_file(path, mode)
     temp = Path(file.name)
     try:
         with file:

@@ -31,7 +31,7 @@ class JobDirectoryTests(unittest.TestCase):
     def test_record_outlives_the_token(self):
         self.assertEqual(self.jobs.read_token(RECORD.job_id), TOKEN)
         self.jobs.mark_ended(RECORD.job_id)
-        self.assertEqual(os.listdir(self.file.parent), ["job.json"])
+        self.assertEqual(sorted(os.listdir(self.file.parent)), ["job.json", "runs"])
         self.assertEqual(self.jobs.read_records(self.fail), [RECORD])
 
     def test_unusable_records_are_reported(self):

@@ -117,7 +117,8 @@ class RunArchiveTests(InMemoryTestCase):
         harness.clock.pump([601] * 3)
         runs = json.loads(self.get(harness, "/runs"))["runs"]
         self.assertEqual((len(runs), runs[1]["run_id"]), (run_archive.MAX_RUNS, last))
-        self.assertEqual(len(list(self.directory.iterdir())), 2 * run_archive.MAX_RUNS)
+        # The open join window has no report.
+        self.assertEqual(len(list(self.directory.iterdir())), 3 * run_archive.MAX_RUNS - 1)
 
     def test_size_limits_keep_final_event(self) -> None:
         for events, worlds, kept in (

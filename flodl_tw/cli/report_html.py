@@ -1,0 +1,81 @@
+"""A report as one HTML file, without scripts or external resources."""
+
+from __future__ import annotations
+
+import html
+from collections.abc import Iterator
+from typing import Final
+
+from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status import report_text as text
+from flodl_tw.core.status.report import DONE, Report
+
+MIN_LABEL_GAP: Final = 0.03
+"""The share of the timeline that a round's number needs."""
+_HEAD: Final = """<!DOCTYPE html>
+<html lang="en">
+<meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<style>
+:root { --ground: #fcfcfb; --ink: #1c2024; --soft: #5f666d; --quiet: #eff1f2; --color: #a4abb2; }
+@media (prefers-color-scheme: dark) { :root { --ground: #14171a; --ink: #e4e7ea; --soft: #959ea7; --quiet: #1e2327; } }
+body { max-width: 62rem; margin: 2.5rem auto; padding: 0 1rem; font: 15px/1.5 system-ui, sans-serif;
+  color: var(--ink); background: var(--ground); overflow-wrap: anywhere; print-color-adjust: exact; }
+h1 { font-size: 26px; margin: 0; }
+h2 { font-size: 17px; margin: 0; }
+:is(h1, h2, dt, summary)::first-letter { text-transform: uppercase; }
+header, section { margin: 2rem 0; padding-left: 1rem; border-left: 4px solid var(--color); }
+dl { display: grid; grid-template-columns: 6rem 1fr; gap: .3rem; }
+dd { margin: 0; }
+dt, summary, .axis { color: var(--soft); }
+pre { margin: .3rem 0 .8rem; padding: .7rem; font-size: 13px; white-space: pre-wrap; background: var(--quiet); }
+.strip { display: flex; height: 2.2rem; border-radius: 4px; overflow: hidden; }
+.strip span, .keys i { background: var(--color); }
+.marks { position: relative; height: 1.5rem; margin-top: .7rem; }
+.marks a { position: absolute; padding-left: .3rem; border-left: 1px solid; color: inherit; white-space: nowrap; }
+.axis { display: flex; justify-content: space-between; font-size: 13px; }
+.keys { display: flex; flex-wrap: wrap; gap: .3rem 1.4rem; }
+.keys i { display: inline-block; width: .7rem; height: .7rem; margin-right: .4rem; border-radius: 2px; }
+.progressing, .done { --color: #3a9970; }
+.starting, .running { --color: #5b8fc7; }
+.stalled, .failed, .cut-off { --color: #cf4438; }
+.restarting, .restarted, .interrupted { --color: #dfa63e; }
+</style>"""
+
+
+def _escape(value: str) -> str:
+    return html.escape(make_printable(value))
+
+
+def format_html(report: Report) -> str:
+    headline = _escape(text.format_headline(report))
+    parts = [_HEAD, f'<title>{headline}</title><header class="{_escape(report.result)}"><h1>{headline}</h1><dl>']
+    parts += [f"<dt>{label}</dt><dd>{_escape(value)}</dd>" for label, value in text.list_properties(report)]
+    parts += ["</dl></header>", *_format_timeline(report)]
+    for entry in report.rounds:
+        parts.append(f'<section id="round-{entry.round}" class="{_escape(entry.result)}">')
+        parts.append(f"<h2>{_escape(text.format_round(report, entry))}</h2><p>{_escape(entry.cause or '')}</p>")
+        for title, lines in text.list_evidence(entry):
+            block, state = "\n".join(map(_escape, lines)), "" if entry.result == DONE else " open"
+            parts.append(f"<details{state}><summary>{title}</summary><pre>{block}</pre></details>")
+        parts.append("</section>")
+    return "\n".join([*parts, "</html>\n"])
+
+
+def _format_timeline(report: Report) -> Iterator[str]:
+    total, last = report.secs or 1, -1.0
+    yield '<h2>Timeline by round</h2><div class="marks">'
+    for entry in report.rounds:
+        if (position := entry.start / total) >= last + MIN_LABEL_GAP:
+            last = position
+            yield f'<a href="#round-{entry.round}" style="left: {position:.2%}">{entry.round}</a>'
+    yield '</div><div class="strip" aria-hidden="true">'
+    for kind, start, end in report.segments:
+        title = _escape(f"{kind} for {text.format_secs(end - start)}")
+        yield f'<span class="{_escape(kind)}" style="width: {(end - start) / total:.3%}" title="{title}"></span>'
+    ticks = "".join(f"<span>{text.format_secs(report.secs * half / 2)}</span>" for half in range(3))
+    yield f'</div><div class="axis">{ticks}</div><p class="keys">'
+    for kind, label in text.format_totals(report).items():
+        yield f'<span><i class="{kind}"></i>{label}</span>'
+    yield "</p>"

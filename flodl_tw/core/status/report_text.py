@@ -1,0 +1,91 @@
+"""The text form of a report, and the summary that ends a job's console output."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from flodl_tw.core.formatting import format_count, format_duration
+from flodl_tw.core.sanitize import make_printable, truncate
+from flodl_tw.core.status.report import DONE, FAILED, INTERRUPTED, Report, RoundReport
+
+MAX_LISTED_HOSTS: Final = 16
+MAX_SUMMARY_ROUNDS: Final = 3
+MAX_BRIEF_CHARS: Final = 240
+_RESULTS: Final = {DONE: "succeeded", "cut-off": "ended without a result", "unknown": "result unknown"}
+
+
+def format_secs(secs: float) -> str:
+    return f"{secs:.1f} s" if secs < 10 else format_duration(round(secs))
+
+
+def _format_time(at: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(at))
+
+
+def format_headline(report: Report) -> str:
+    name = f"job {report.job_id}" if report.job_id else f"run {report.run_id}"
+    restarts = f" and {format_count(report.restarts, 'restart')}" if report.restarts else ""
+    return f"{name}: {_RESULTS.get(report.result, report.result)} after {format_secs(report.secs)}{restarts}"
+
+
+def format_totals(report: Report) -> dict[str, str]:
+    """Describe the time and share of each activity that took any."""
+    total = sum(report.totals.values())
+    return {
+        kind: f"{kind} {format_secs(secs)} ({secs / total:.0%})" for kind, secs in report.totals.items() if secs >= 0.05
+    }
+
+
+def list_properties(report: Report) -> Iterator[tuple[str, str]]:
+    if report.reason:
+        is_repeated = any(entry.cause == report.reason for entry in report.rounds)
+        yield "reason", truncate(report.reason, MAX_BRIEF_CHARS) if is_repeated else report.reason
+    if report.command:
+        yield "command", shlex.join(report.command)
+    yield "started", _format_time(report.began_at)
+    if report.host_count:
+        size = f"{format_count(report.world_size, 'rank')} on {format_count(report.host_count, 'host')}"
+        names = ", ".join(report.hosts[:MAX_LISTED_HOSTS])
+        yield "hosts", f"{size}: {names}" + (", ..." if report.host_count > MAX_LISTED_HOSTS else "")
+    if report.rounds and (omitted := report.restarts + 1 - len(report.rounds)):
+        yield "omitted", format_count(omitted, "earlier round")
+
+
+def format_round(report: Report, entry: RoundReport) -> str:
+    title = f"round {entry.round}: {_RESULTS.get(entry.result, entry.result)}"
+    if entry.end is None:
+        return f"{title}, started at {_format_time(report.began_at + entry.start)}"
+    return f"{title} at {_format_time(report.began_at + entry.end)}, after {format_secs(entry.end - entry.start)}"
+
+
+def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:
+    if entry.stack:
+        yield f"stack of rank {entry.stack_rank}, innermost call last", entry.stack
+    if entry.output:
+        yield f"last output of rank {entry.output_rank}", entry.output
+
+
+def format_report(report: Report) -> list[str]:
+    rows = (*list_properties(report), ("time", ", ".join(format_totals(report).values())))
+    lines = [format_headline(report), *(f"  {label:<9}{text}" for label, text in rows if text)]
+    for entry in report.rounds:
+        lines += ["", format_round(report, entry), *([f"  {entry.cause}"] if entry.cause else ())]
+        for title, block in list_evidence(entry):
+            lines += [f"  {title}:", *(f"    {line}" for line in block)]
+    return list(map(make_printable, lines))
+
+
+def format_summary(report: Report) -> list[str]:
+    """Summarize an ended job, unless it was healthy. The console has just shown the final failure, so omit that."""
+    is_interrupted = report.result == INTERRUPTED
+    if not (is_interrupted or report.restarts or (report.result == FAILED and report.rounds)):
+        return []
+    lines = [format_headline(report) + (f" ({report.reason})" if is_interrupted else "")]
+    earlier = [entry for entry in report.rounds if entry.cause not in (None, report.reason)]
+    for entry in earlier[-MAX_SUMMARY_ROUNDS:]:
+        lines.append(truncate(f"  round {entry.round}: {entry.cause}", MAX_BRIEF_CHARS))
+    lines.append(f"  time: {', '.join(format_totals(report).values()) or format_secs(report.secs)}")
+    return list(map(make_printable, lines))
