@@ -91,7 +91,7 @@ class ControllerFinder:
         label = f"--job {format_value(self._job)}"
         matches = [job for job in records if self._job in (job.job_id, *job.aliases)]
         if not matches:
-            hint = "use the job ID that launch or run printed, the --rdzv-id or the Slurm job ID"
+            hint = "use the job ID that launch or run printed, that of launch --rdzv-id, or the Slurm job ID"
             text = "; ".join((f"{label}: no such job in {self._directory.path}", hint, *problems[:3]))
             raise RequestError(make_printable(text))
         matches = [job for job in matches if not self._directory.has_ended(job.job_id)]

@@ -33,7 +33,7 @@ async def show_runs(client: ControllerClient, write: LineWriter, *, as_json: boo
     past = history.get_optional("runs", history.get_objects)
     if past is None:
         raise RequestError(
-            f"run history is off at {client.address}; start the controller with --state-dir and a fixed --port"
+            f"run history is off at {client.address}; start flodl-tw controller with --state-dir and a fixed --port"
         )
     if as_json:
         write(escape_json(body.decode("utf-8"), sys.stdout))
