@@ -13,6 +13,7 @@ from functools import partial
 
 from flodl_tw.agent.gpu.nccl import is_python
 from flodl_tw.agent.outcome import signal_name
+from flodl_tw.agent.runner import STOP_SIGNALS
 from flodl_tw.core.addresses import LOOPBACK, classify, is_address
 from flodl_tw.core.redaction import redact_command, register_secrets
 from flodl_tw.core.sanitize import MAX_VALUE_CHARS, make_printable
@@ -78,7 +79,7 @@ class Registration:
         return write
 
     def record_signal(self, number: int) -> None:
-        if self._server is not None:
+        if self._server is not None and number in STOP_SIGNALS:
             self._server.controller.reporter.interrupt(signal_name(number))
 
     def close(self, server: ControllerServer) -> None:
