@@ -6,12 +6,14 @@ import contextlib
 import errno
 import os
 import stat
+from collections.abc import Sequence
 from pathlib import Path
 
 from twisted.application.service import Service
 from twisted.logger import Logger
 
 from flodl_tw.core.errors import SettingError
+from flodl_tw.core.run.events import Event
 from flodl_tw.core.status.json_log import format_event_line
 from flodl_tw.logs.appender import Appender
 from flodl_tw.logs.journal import Journal
@@ -63,7 +65,10 @@ class EventLog(LineFile, Service):
             hint = "choose a writable file, or use --log-format json to get every event in the log"
             raise SettingError("--event-log", path, f"it cannot be written ({error.strerror})", hint) from None
         self._disk = disk
-        journal.listen_to_batches(lambda events: disk.submit(path, lambda: self.write(*map(format_event_line, events))))
+        journal.listen_to_batches(self._record)
+
+    def _record(self, events: Sequence[Event]) -> None:
+        self._disk.append(self.path, lambda lines: self.write(*lines), [format_event_line(event) for event in events])
 
     def stopService(self) -> None:
         super().stopService()

@@ -9,7 +9,7 @@ import os
 import select
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -120,7 +120,7 @@ class RotatingLogFile(Appender):
             raise SettingError("--logfile", str(self.path), problem, hint) from None
 
     def write(self, text: str) -> None:
-        self._disk.submit(self.path, lambda: self._append(text.encode("utf-8", "backslashreplace")))
+        self._disk.append(self.path, self._write_lines, [text])
 
     def flush(self) -> None:
         """Do nothing: writes are queued immediately."""
@@ -130,6 +130,9 @@ class RotatingLogFile(Appender):
         # The flag makes the next write retry, in case a full I/O queue drops this job.
         self._should_reopen = True
         self._disk.submit(self.path, self._reopen_if_needed)
+
+    def _write_lines(self, lines: Sequence[str]) -> None:
+        self._append("".join(lines).encode("utf-8", "backslashreplace"), len(lines))
 
     def _validate(self, descriptor: int) -> None:
         # This rejects pipes but accepts /dev/null.

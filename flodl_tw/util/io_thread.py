@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from queue import SimpleQueue
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from twisted.application.service import Service
-from twisted.internet.interfaces import IReactorCore, IReactorFromThreads, IReactorTime
+from twisted.internet.interfaces import IDelayedCall, IReactorCore, IReactorFromThreads, IReactorTime
 from twisted.logger import Logger
 
 from flodl_tw.core.tokens import format_path
 from flodl_tw.util.process_limit import describe_process_limit
-from flodl_tw.util.timers import PendingCall, after, call_guarded, create_loop
+from flodl_tw.util.timers import call_guarded, create_loop
 
 STALL_SECS: Final = 10.0
 """A job that runs this long is reported as stalled. It is also the interval between checks."""
@@ -23,8 +23,19 @@ FINISH_SECS: Final = 1.0
 """How long shutdown waits for a single job."""
 MAX_FINISH_WAITS: Final = 3
 MAX_QUEUED_JOBS: Final = 1 << 14
+MAX_MERGED_JOBS: Final = 256
+BURST_APPENDS: Final = 32
+BURST_DELAY_SECS: Final = 0.05
+"""How long an append may wait if ``BURST_APPENDS`` others preceded it within a second."""
 T = TypeVar("T")
 _log = Logger()
+
+
+class _Job(NamedTuple):
+    path: object
+    work: Callable[..., object]
+    lines: Sequence[str] | None = None
+    """The argument of ``work``, if the job is an append."""
 
 
 class FileIoExecutor(Service):
@@ -41,6 +52,13 @@ class FileIoExecutor(Service):
         result = work()
         if callback is not None:
             callback(result)
+
+    def append(self, path: object, write: Callable[[Sequence[str]], object], lines: Sequence[str]) -> None:
+        """Submit ``write(lines)``. The call may also receive the lines of later appends to ``path``.
+
+        A file's lines stay in order, and never move past a job from ``submit``.
+        """
+        self.submit(path, partial(write, lines))
 
     def finish(self) -> None:
         """Wait for queued jobs while they make progress. Later jobs run synchronously."""
@@ -66,14 +84,17 @@ class ThreadedFileIoExecutor(FileIoExecutor):
         self._reactor = IReactorCore(reactor)
         self._clock = IReactorTime(reactor)
         self._from_thread = IReactorFromThreads(reactor).callFromThread
-        self._jobs: deque[Callable[[], object]] = deque()
+        self._jobs: deque[_Job] = deque()
         self._wakeups: SimpleQueue[bool] = SimpleQueue()
         """True runs the queued jobs; False also stops the thread. Wakeups are costly, so they are batched."""
-        self._wake_timer: PendingCall | None = None
+        self._wake_timer: IDelayedCall | None = None
+        self._append_times: deque[float] = deque(maxlen=BURST_APPENDS)
         self._thread: threading.Thread | None = None
         self._is_running = self._finished = self._is_abandoned = False
         self._current_job: tuple[object, float] | None = None
         """The path and start time of the running job."""
+        self._merged_jobs = 0
+        """Appends that have left the queue and are being written."""
         self._stalled_path: str | None = None
         self._dropped = 0
         self._last_dropped_path: object = None
@@ -88,14 +109,19 @@ class ThreadedFileIoExecutor(FileIoExecutor):
             self._dropped += 1
             self._last_dropped_path = path
         elif self._is_running:
-            self._jobs.append(partial(self._work, path, work, callback))
-            if threading.get_ident() == self._reactor_thread:
-                self._wake_timer = self._wake_timer or after(self._clock, 0, self._wake)
-            else:
-                # Any thread may log, but only the reactor thread may set timers.
-                self._wakeups.put(True)
+            self._enqueue(_Job(path, work if callback is None else lambda: self._from_thread(callback, work())), 0)
         else:
             super().submit(path, work, callback)
+
+    def append(self, path: object, write: Callable[[Sequence[str]], object], lines: Sequence[str]) -> None:
+        if not self._is_running or len(self._jobs) >= MAX_QUEUED_JOBS:
+            super().append(path, write, lines)
+            return
+        # After each system call, the thread takes the GIL from the reactor. In a burst, make fewer and larger writes.
+        now, times = self._clock.seconds(), self._append_times
+        is_burst = len(times) == BURST_APPENDS and now - times[0] < 1
+        times.append(now)
+        self._enqueue(_Job(path, write, lines), BURST_DELAY_SECS if is_burst else 0)
 
     def finish(self) -> None:
         self._finished = True
@@ -109,13 +135,14 @@ class ThreadedFileIoExecutor(FileIoExecutor):
                     break
             self._is_abandoned = self._thread.is_alive()
             if self._is_abandoned:
-                self._dropped += len(self._jobs)
+                self._dropped += len(self._jobs) + self._merged_jobs
                 self._last_dropped_path = (before or self._current_job or (self._last_dropped_path,))[0]
             self._report_dropped()
         if self._watchdog.running:
             self._watchdog.stop()
         if self._wake_timer is not None:
             self._wake_timer.cancel()
+            self._wake_timer = None
 
     def _start(self) -> None:
         if self._finished:
@@ -131,6 +158,16 @@ class ThreadedFileIoExecutor(FileIoExecutor):
         self._is_running = True
         self._watchdog.start(STALL_SECS, now=False)
 
+    def _enqueue(self, job: _Job, delay: float) -> None:
+        self._jobs.append(job)
+        if threading.get_ident() != self._reactor_thread:
+            # Any thread may log, but only the reactor thread may set timers.
+            self._wakeups.put(True)
+        elif self._wake_timer is None:
+            self._wake_timer = self._clock.callLater(delay, self._wake)
+        elif not delay and self._wake_timer.getTime() > self._clock.seconds():
+            self._wake_timer.reset(0)
+
     def _wake(self) -> None:
         self._wake_timer = None
         self._wakeups.put(True)
@@ -139,15 +176,35 @@ class ThreadedFileIoExecutor(FileIoExecutor):
         more = True
         while more:
             more = self._wakeups.get()
-            while self._jobs:
-                call_guarded(self._jobs.popleft())
-                self._current_job = None
+            # Later jobs wait for their own wakeup. Taking each as it arrives would leave nothing to merge.
+            remaining = len(self._jobs)
+            while remaining:
+                if self._jobs[0].lines is None:
+                    job = self._jobs.popleft()
+                    self._work(job.path, job.work)
+                    remaining -= 1
+                else:
+                    remaining -= self._run_appends(min(remaining, MAX_MERGED_JOBS))
 
-    def _work(self, path: object, work: Callable[[], T], callback: Callable[[T], object] | None) -> None:
+    def _run_appends(self, max_jobs: int) -> int:
+        """Run the appends at the head of the queue with one write per file, and return their number."""
+        files: dict[object, tuple[Callable[..., object], list[str]]] = {}
+        count = 0
+        while count < max_jobs and (lines := self._jobs[0].lines) is not None:
+            job = self._jobs.popleft()
+            _, merged = files.setdefault(job.path, (job.work, []))
+            merged.extend(lines)
+            count += 1
+        self._merged_jobs = count
+        for path, (write, merged) in files.items():
+            self._work(path, partial(write, merged))
+        self._merged_jobs = 0
+        return count
+
+    def _work(self, path: object, work: Callable[[], object]) -> None:
         self._current_job = path, self._clock.seconds()
-        result = work()
-        if callback is not None:
-            self._from_thread(callback, result)
+        call_guarded(work)
+        self._current_job = None
 
     def _check_stall(self) -> None:
         job = self._current_job

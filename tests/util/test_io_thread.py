@@ -12,7 +12,7 @@ from twisted.internet.task import Clock
 from twisted.logger import LogLevel
 from zope.interface import implementer
 
-from flodl_tw.util.io_thread import STALL_SECS, ThreadedFileIoExecutor
+from flodl_tw.util.io_thread import BURST_APPENDS, BURST_DELAY_SECS, MAX_MERGED_JOBS, STALL_SECS, ThreadedFileIoExecutor
 from tests.in_memory import InMemoryTestCase
 
 PATH = "/nfs/events"
@@ -101,6 +101,60 @@ class ThreadedExecutorTests(InMemoryTestCase):
         self.executor.finish()
         self.assertEqual(self.done, list(range(9)))
 
+    def test_appends_are_merged_by_file_but_not_across_other_jobs(self) -> None:
+        self.run_reactor()
+        writes: list[object] = []
+        for line in ("a1", "b1", "a2"):
+            self.executor.append(line[0], writes.append, [line])
+        self.executor.submit("a", partial(writes.append, "rotate"))
+        self.executor.append("a", writes.append, ["a3", "a4"])
+        self.executor.finish()
+        self.executor.append("a", writes.append, ["a5"])
+        self.assertEqual(writes, [["a1", "a2"], ["b1"], "rotate", ["a3", "a4"], ["a5"]])
+
+    def append_lines(self, count: int) -> None:
+        for _ in range(count):
+            self.executor.append(PATH, lambda lines: self.done.append(len(lines)), ["line"])
+
+    def test_merged_writes_and_queued_appends_are_bounded(self) -> None:
+        self.run_reactor()
+        with mock.patch("flodl_tw.util.io_thread.MAX_QUEUED_JOBS", MAX_MERGED_JOBS + 1):
+            self.append_lines(MAX_MERGED_JOBS + 3)
+        self.executor.finish()
+        self.assertEqual(self.done, [MAX_MERGED_JOBS, 1])
+        self.line(PATH, "lost: 2")
+
+    def test_only_appends_in_a_burst_wait(self) -> None:
+        self.run_reactor()
+
+        def count_wakeups(secs: float) -> int:
+            with mock.patch.object(self.executor, "_wakeups", wraps=self.executor._wakeups) as wakeups:
+                self.reactor.advance(secs)
+            return int(wakeups.put.call_count)
+
+        for expected in [1] * BURST_APPENDS + [0, 0]:
+            self.append_lines(1)
+            self.assertEqual(count_wakeups(0), expected)
+        self.assertEqual(count_wakeups(BURST_DELAY_SECS), 1)
+        self.append_lines(1)
+        self.executor.submit(PATH, lambda: None)
+        self.assertEqual((count_wakeups(0), count_wakeups(2)), (1, 0))
+        self.append_lines(1)
+        self.assertEqual(count_wakeups(0), 1)
+        self.executor.finish()
+        self.assertEqual(sum(self.done), BURST_APPENDS + 4)
+
+    def test_appends_in_an_abandoned_write_count_as_lost(self) -> None:
+        self.run_reactor()
+        started = threading.Event()
+        for _ in range(3):
+            self.executor.append(PATH, lambda lines: (started.set(), self.unblocked.wait()), ["line"])
+        self.reactor.advance(0)
+        self.assertTrue(started.wait(WAIT))
+        with mock.patch("flodl_tw.util.io_thread.FINISH_SECS", 0.01):
+            self.executor.finish()
+        self.line(PATH, "lost: 3")
+
     def test_stall_is_logged_once_and_excess_writes_are_dropped(self) -> None:
         self.run_reactor()
         self.hang()
@@ -124,6 +178,7 @@ class ThreadedExecutorTests(InMemoryTestCase):
                 self.executor.submit(PATH, lambda: self.done.append(0))
             last = threading.Event()
             self.executor.submit(PATH, last.set, self.fail)
+            self.reactor.advance(0)
             self.unblocked.set()
             self.assertTrue(last.wait(WAIT))
             while self.executor._current_job is not None:
