@@ -2,13 +2,15 @@
 
 Each workload uses a new controller on loopback. Clients use Python's ``ssl`` module.
 
-usage: tls.py [--rounds N] [--joins N] [--burst N]
+The system's OpenSSL configuration selects the key exchange, which can dominate a join: in OpenSSL 3.0, a handshake
+with P-384 costs ten times as much as one with X25519. One row therefore measures the handshake alone.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import re
 import select
 import socket
 import ssl
@@ -23,6 +25,7 @@ from pathlib import Path
 
 from benchmarks.shared import (
     TIMEOUT_SECS,
+    BenchmarkParser,
     Server,
     close_all,
     controller,
@@ -154,23 +157,63 @@ def run_handshakes(port: int, count: int) -> None:
 
 
 @contextlib.contextmanager
-def serving(*options: str) -> Iterator[Server]:
-    """Run a controller with a self-signed certificate."""
+def create_certificate() -> Iterator[tuple[Path, Path]]:
+    """Yield the paths of a self-signed certificate and its key."""
     with tempfile.TemporaryDirectory() as directory:
         key, certificate = Path(directory, "key"), Path(directory, "cert")
         command = (*OPENSSL.split(), "-keyout", str(key), "-out", str(certificate))
         subprocess.run(command, check=True, stderr=subprocess.DEVNULL)
-        with controller(f"--tls-cert={certificate}", f"--tls-key={key}", *options) as server:
-            yield server
+        yield certificate, key
+
+
+@contextlib.contextmanager
+def serving(*options: str) -> Iterator[Server]:
+    """Run a controller with a self-signed certificate."""
+    with (
+        create_certificate() as (certificate, key),
+        controller(f"--tls-cert={certificate}", f"--tls-key={key}", *options) as server,
+    ):
+        yield server
+
+
+def measure_bare_handshake(count: int) -> float:
+    """Return the server side's CPU microseconds per handshake, in memory and without flodl-tw."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.num_tickets = 0
+    with create_certificate() as files:
+        context.load_cert_chain(*files)
+    cpu = 0.0
+    for _ in range(count):
+        to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = CONTEXT.wrap_bio(to_client, to_server)
+        server = context.wrap_bio(to_server, to_client, server_side=True)
+        while server.version() is None:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                client.do_handshake()
+            started = time.process_time()
+            with contextlib.suppress(ssl.SSLWantReadError):
+                server.do_handshake()
+            cpu += time.process_time() - started
+    return cpu / count * 1e6
+
+
+def find_key_exchange(port: int) -> str:
+    """Return the group that the ``openssl`` command negotiates, because the ``ssl`` module does not report it."""
+    command = ("openssl", "s_client", "-brief", "-connect", f"127.0.0.1:{port}")
+    report = subprocess.run(command, input="", capture_output=True, text=True, timeout=TIMEOUT_SECS).stderr
+    match = re.search(r"(?:Temp Key|group): (?:ECDH, )?([\w-]+)", report)
+    return match[1] if match else "unknown group"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--joins", type=int, default=300)
-    parser.add_argument("--burst", "--crowd", type=int, default=500)
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --joins=10 --burst=10")
+    parser.add_argument("--rounds", type=int, default=5, metavar="N", help="samples per measurement")
+    parser.add_argument("--joins", type=int, default=300, metavar="N", help="joins per sample")
+    parser.add_argument("--burst", "--crowd", type=int, default=500, metavar="N", help="concurrent handshakes")
     parser.add_argument("--client-of", type=int, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parser.parse_options()
+    if (smallest := min(arguments.rounds, arguments.joins, arguments.burst)) < 1:
+        parser.error(f"{smallest} rounds, joins or handshakes: use at least 1")
     if arguments.client_of:
         run_handshakes(arguments.client_of, arguments.burst)
         return
@@ -181,11 +224,12 @@ def main() -> None:
         figures.setdefault(name, []).append(figure)
 
     with serving("--min-rank-start=1000000", "--max-rejects=0") as server:
-        first = 0
+        first, group = 0, find_key_exchange(server.port)
         for _ in range(arguments.rounds):
             for name, connect in (("clear", connect_plain), ("tls", connect_tls)):
                 record(f"join {name}", joins(server, connect, arguments.joins, first))
                 first += arguments.joins
+            record("handshake", measure_bare_handshake(arguments.joins))
             idle = []
             for _ in range(300):
                 started = time.perf_counter()
@@ -209,6 +253,7 @@ def main() -> None:
                 record(f"wall {name}", wall)
     print_header("plaintext")
     print_row("server CPU per join", figures["join tls"], figures["join clear"], "µs", "2.5 x")
+    print_row(f"OpenSSL's handshake alone ({group})", figures["handshake"], None, "µs", "")
     print_row("server CPU per store query", figures["query tls"], figures["query clear"], "µs", "1.6 x")
     print_row("store query latency", figures["wall tls"], figures["wall clear"], "µs", "1.6 x")
     print_row(
