@@ -3,12 +3,12 @@
 The controller and the baseline in ``peer.py`` run on loopback. Use their ratios to compare machines. On a shared
 machine, CPU time is more stable than wall time.
 
-usage: join.py [--rounds N] [--hosts N,N,...] [--against REV,...]
+In a burst, all hosts connect at once. Under the steady load, 32 clients each wait for a reply before they open
+the next connection.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import secrets
 import select
@@ -19,7 +19,8 @@ import struct
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.figures import OURS
@@ -27,6 +28,7 @@ from benchmarks.revisions import add_against_option, export_trees, interleave
 from benchmarks.shared import (
     HERE,
     TIMEOUT_SECS,
+    BenchmarkParser,
     Comparison,
     Server,
     close_all,
@@ -41,6 +43,11 @@ from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.testing import SimulatedClient, make_hello
 
 BASELINE = "bare Twisted"
+STEADY_CLIENTS = 32
+SETTLE_SECS = 0.2
+"""Time for the controller's queued file writes, whose CPU time counts too."""
+Replies = dict[socket.socket, bytes]
+SteadyLoad = Callable[[int, list[bytes]], Replies]
 
 
 @contextlib.contextmanager
@@ -72,15 +79,79 @@ def reset_all(sockets: list[socket.socket]) -> None:
         sock.close()
 
 
+def send_greeting(port: int, greeting: bytes) -> socket.socket:
+    sock = socket.socket()
+    sock.settimeout(TIMEOUT_SECS)
+    sock.connect(("127.0.0.1", port))
+    sock.sendall(greeting)
+    return sock
+
+
+def receive(sock: socket.socket) -> bytes:
+    if not (data := sock.recv(4096)):
+        raise SystemExit("the server has closed a connection")
+    return data
+
+
+def join_with_epoll(port: int, greetings: list[bytes]) -> Replies:
+    replies: Replies = {}
+    waiting: dict[int, socket.socket] = {}
+    with select.epoll() as poller:
+        while len(replies) < len(greetings):
+            while len(waiting) < STEADY_CLIENTS and (index := len(replies) + len(waiting)) < len(greetings):
+                sock = send_greeting(port, greetings[index])
+                waiting[sock.fileno()] = sock
+                poller.register(sock, select.EPOLLIN | select.EPOLLONESHOT)
+            if not (events := poller.poll(TIMEOUT_SECS, 1)):
+                raise SystemExit(f"{len(waiting)} hosts got no reply in {TIMEOUT_SECS:g} s")
+            sock = waiting.pop(events[0][0])
+            replies[sock] = receive(sock)
+    return replies
+
+
+def join_with_threads(port: int, greetings: list[bytes]) -> Replies:
+    def join(greeting: bytes) -> tuple[socket.socket, bytes]:
+        sock = send_greeting(port, greeting)
+        return sock, receive(sock)
+
+    with ThreadPoolExecutor(STEADY_CLIENTS) as pool:
+        return dict(pool.map(join, greetings))
+
+
+STEADY_LOADS = {"epoll": join_with_epoll, "threads": join_with_threads}
+
+
+def measure_steady(count: int, server: Server, load: SteadyLoad, token: bytes | None) -> tuple[float, float]:
+    """Return the seconds until every host has its assignment, and the CPU microseconds per host."""
+    greetings = [SimulatedClient(token=token).hello(make_hello(f"node-{index}")) for index in range(count)]
+    cpu, started = server.cpu_secs(), time.perf_counter()
+    replies = load(server.port, greetings)
+    for sock in replies:
+        # A refused host gets one frame and then EOF.
+        while count_frames(replies[sock]) < 2:
+            replies[sock] += receive(sock)
+    wall = time.perf_counter() - started
+    time.sleep(SETTLE_SECS)
+    cost = (server.cpu_secs() - cpu) / count * 1e6
+    reset_all(list(replies))
+    return wall, cost
+
+
+@contextlib.contextmanager
+def admission_option(token: bytes | None) -> Iterator[str]:
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write((token or b"").hex().encode())
+        yield f"--token-file={file.name}" if token else "--open-admission"
+
+
 def measure_agent_burst(count: int, tree: Path) -> float:
     """Return the CPU microseconds per host with flodl-tw's own handshake: options and a token challenge."""
     token = secrets.token_bytes(16)
     clients = [SimulatedClient(token=token, proves=True) for _ in range(count)]
     hellos = [client.hello(make_hello(f"node-{index}", 8), DEFAULT_OPTIONS) for index, client in enumerate(clients)]
-    with tempfile.NamedTemporaryFile(buffering=0) as file:
-        file.write(token.hex().encode())
+    with admission_option(token) as admission:
         options = (f"--target-ranks={8 * count}", f"--max-pending={4 * count}")
-        with controller(*options, tree=tree, admission=f"--token-file={file.name}") as server:
+        with controller(*options, tree=tree, admission=admission) as server:
             cpu = server.cpu_secs()
             sockets = [socket.create_connection(("127.0.0.1", server.port), TIMEOUT_SECS) for _ in clients]
             for sock, greeting in zip(sockets, hellos, strict=True):
@@ -88,9 +159,7 @@ def measure_agent_burst(count: int, tree: Path) -> float:
             waiting = dict(zip(sockets, clients, strict=True))
             while waiting := {sock: client for sock, client in waiting.items() if client.envelope is None}:
                 for sock, client in waiting.items():
-                    if not (data := sock.recv(4096)):
-                        raise SystemExit("the server has closed a connection")
-                    client.feed(data)
+                    client.feed(receive(sock))
                     if proof := client.take_output():
                         sock.sendall(proof)
             cost = (server.cpu_secs() - cpu) / count * 1e6
@@ -165,10 +234,33 @@ def stop_secs(*, reads: bool) -> float:
         return elapsed
 
 
-def start_server(name: str, trees: dict[str, Path], count: int) -> contextlib.AbstractContextManager[Server]:
-    if name == BASELINE:
-        return baseline(count)
-    return controller(f"--target-ranks={count}", f"--max-pending={4 * count}", tree=trees[name])
+def find_free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        return int(sock.getsockname()[1])
+
+
+@contextlib.contextmanager
+def start_server(
+    name: str, trees: dict[str, Path], count: int, token: bytes | None = None, *, has_history: bool = False
+) -> Iterator[Server]:
+    # On port 0, the controller saves neither its run history nor its replay cache.
+    port = find_free_port() if has_history else 0
+    options = (f"--target-ranks={count}", f"--max-pending={4 * count}", f"--port={port}")
+    with (
+        admission_option(token) as admission,
+        baseline(count) if name == BASELINE else controller(*options, tree=trees[name], admission=admission) as server,
+    ):
+        yield server
+
+
+def compare_steady(table: Comparison, trees: dict[str, Path], count: int, rounds: int, load: SteadyLoad) -> None:
+    """Measure the cheapest and the most expensive configuration."""
+    for label, token in (("steady", None), ("steady, token and history", secrets.token_bytes(16))):
+        for name in interleave([BASELINE, *trees], rounds):
+            with start_server(name, trees, count, token, has_history=token is not None) as server:
+                secs, cpu = measure_steady(count, server, load, token)
+            table.add(f"{count:,} hosts, {label}: form the world", "s", name, secs)
+            table.add(f"{count:,} hosts, {label}: CPU per host", "µs", name, cpu)
 
 
 def compare_bursts(table: Comparison, trees: dict[str, Path], sizes: list[int], rounds: int) -> None:
@@ -198,23 +290,36 @@ def compare_latency(table: Comparison, trees: dict[str, Path], rounds: int) -> N
             close_all(stuck)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--hosts", default="1600,2000,8000,16000")
-    add_against_option(parser)
-    options = parser.parse_args()
-    sizes = [int(size) for size in options.hosts.split(",")]
-    if max(sizes) + 100 > (limit := raise_descriptor_limit()):
-        parser.error(f"--hosts {max(sizes)}: the limit is {limit} open files; raise ulimit -Hn or use fewer hosts")
-    table = Comparison()
-    with export_trees(options.against) as trees:
-        # This goes first because a tree's first start also builds twistd's plugin cache.
-        compare_latency(table, trees, options.rounds)
-        compare_bursts(table, trees, sizes, options.rounds)
-    for _ in range(options.rounds):
+def measure_stops(table: Comparison, rounds: int) -> None:
+    for _ in range(rounds):
         table.add("SIGTERM to exit", "ms", OURS, stop_secs(reads=True) * 1e3)
         table.add("SIGTERM to exit with stalled peers", "ms", OURS, stop_secs(reads=False) * 1e3)
+
+
+def main() -> None:
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --hosts=20 --steady-hosts=40")
+    parser.add_argument("--rounds", type=int, default=3, metavar="N", help="samples per measurement")
+    parser.add_argument("--hosts", default="1600,2000,8000,16000", metavar="N,...", help="hosts in each burst")
+    parser.add_argument("--steady-hosts", type=int, default=2000, metavar="N", help="hosts in the steady load")
+    parser.add_argument("--clients", choices=STEADY_LOADS, default="epoll", help="how the steady load's clients wait")
+    parser.add_argument("--only-steady", action="store_true", help="measure only the steady load")
+    add_against_option(parser)
+    options = parser.parse_options()
+    if not all(size.isdecimal() for size in options.hosts.split(",")):
+        parser.error(f"--hosts {options.hosts}: expected integers separated by commas")
+    sizes = [] if options.only_steady else [int(size) for size in options.hosts.split(",")]
+    if (smallest := min(options.rounds, options.steady_hosts, *sizes)) < 1:
+        parser.error(f"{smallest} hosts or rounds: use at least 1")
+    if (largest := max([options.steady_hosts, *sizes])) + 100 > (limit := raise_descriptor_limit()):
+        parser.error(f"{largest} hosts: the limit is {limit} open files; raise ulimit -Hn or use fewer hosts")
+    table = Comparison()
+    with export_trees(options.against) as trees:
+        if not options.only_steady:
+            # This goes first because a tree's first start also builds twistd's plugin cache.
+            compare_latency(table, trees, options.rounds)
+            compare_bursts(table, trees, sizes, options.rounds)
+            measure_stops(table, options.rounds)
+        compare_steady(table, trees, options.steady_hosts, options.rounds, STEADY_LOADS[options.clients])
     table.print()
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import struct
 import sys
+import tempfile
 import unittest
 from collections import Counter
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ import flodl_tw
 from flodl_tw import RoundSettings, RunSettings, StoreLimits, WindowSettings
 from flodl_tw.core.store.wire import VALIDATE_MAGIC, Opcode
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, NO_OPTIONS
-from flodl_tw.testing import ClockedController, make_hello
+from flodl_tw.testing import ClockedController, SimulatedClient, make_hello
 
 PACKAGE = f"{Path(flodl_tw.__file__).parent}/"
 
@@ -85,6 +86,30 @@ class CallBudgetTests(unittest.TestCase):
 
     def test_join_with_options_and_challenge(self) -> None:
         self.assert_budget(self.form_world(100, 8, bytes(range(16))), 100, 330)
+
+    def join_steadily(self, hosts: int, clients: int) -> Counter[str]:
+        """Join ``clients`` hosts per reactor iteration, with a token, the run history and the replay cache's file."""
+        token, calls = bytes(range(16)), Counter[str]()
+        with tempfile.TemporaryDirectory() as directory:
+            settings, hellos = RunSettings(window=WindowSettings(target_ranks=hosts)), Path(directory, "hellos")
+            controller = ClockedController(settings, token=token, history=Path(directory), said_hellos=hellos)
+            for index in range(1, hosts + 1):
+                data = SimulatedClient(token=token).hello(make_hello(f"h{index}"))
+                with count_calls(calls):
+                    controller.dial().send(data)
+                    if index % clients == 0:
+                        controller.turn()
+            self.assertEqual(controller.state()["phase"], "training")
+            controller.server.stopService()
+            controller.turn()
+            self.assertEqual(len(hellos.read_text().splitlines()), hosts)
+        return calls
+
+    def test_steady_joins(self) -> None:
+        self.assert_budget(self.join_steadily(320, clients=32), 320, 320)
+
+    def test_one_join_per_reactor_iteration(self) -> None:
+        self.assert_budget(self.join_steadily(100, clients=1), 100, 410)
 
     def test_cost_per_join_does_not_grow_with_the_world(self) -> None:
         for multiple in (1, 4):
