@@ -31,7 +31,7 @@ class LineFile(Appender):
 
     def write(self, *lines: str) -> None:
         """Append lines without raising."""
-        self._append("".join(f"{line}\n" for line in lines).encode(), len(lines))
+        self._append("\n".join((*lines, "")).encode(), len(lines))
 
     def reopen(self) -> None:
         """Recreate the file if it was moved away."""

@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from itertools import count
 from pathlib import Path
 from typing import Final, TextIO, cast
@@ -23,6 +24,7 @@ from twisted.logger import (
     LogLevel,
     eventAsText,
     formatEventAsClassicLogText,
+    formatTime,
 )
 from twisted.python.usage import Options
 
@@ -41,6 +43,8 @@ DISK_FULL_RETRY_SECS: Final = 10.0
 MAX_FILE_BYTES: Final = 1_000_000
 _log = Logger()
 _outputs: list[LogOutput] = []
+# Formatting the time is half the cost of a line, and the result changes only once a second.
+_format_second = lru_cache(maxsize=1)(formatTime)
 
 
 class StandardOutput:
@@ -239,7 +243,7 @@ def observer() -> ILogObserver:
 
 
 def format_text(event: LogEvent) -> str | None:
-    line = formatEventAsClassicLogText(event)
+    line = formatEventAsClassicLogText(event, lambda when: _format_second(when and int(when)))
     return None if line is None else redact_known_tokens(line)
 
 
