@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from twisted.internet import defer
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.error import CannotListenError
+from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 
 from flodl_tw.agent.connector import (
@@ -23,7 +24,7 @@ from flodl_tw.agent.connector import (
     create_endpoint,
     create_tls_wrapper,
 )
-from flodl_tw.agent.console import format_log_line, overwrite_line
+from flodl_tw.agent.console import Detail, format_log_line, is_hidden, is_quiet, overwrite_line
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.health import HealthChecker, UnhealthyError
 from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
@@ -57,6 +58,7 @@ from flodl_tw.net.sockets import get_socket
 from flodl_tw.util.output_writer import STDERR, OutputWriter
 from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.timers import PendingCall, after
 
 if TYPE_CHECKING:
     from flodl_tw.agent.warm.starter import WarmStarter
@@ -68,12 +70,14 @@ MAX_WAIT: Final = 1 << 31
 LONG_RUN_SECS: Final = 120.0
 """A run of at least this length resets the backoff."""
 LATE_REPLY_SECS: Final = 2
+SLOW_CONNECT_SECS: Final = 10.0
+"""A quiet console omits connection errors for this long, because the nodes of a job start in any order."""
 ORPHAN_POLL_SECS: Final = 0.5
 CONNECT_HINT: Final = (
     f"check that the controller is running on that port (default {DEFAULT_PORT}; flodl uses {FDL_PORT})"
 )
 NO_REPLY_HINT: Final = (
-    "in a row without a reply, and ignores status requests. If the controller uses --tls-required, pass "
+    "in a row without a reply, and ignores status requests. If flodl-tw controller uses --tls-required, pass "
     "--tls-pin or --tls-ca. If you use flodl-tw launch over public addresses, pass --token-file on every node. "
     "Otherwise check the address, and that any proxy forwards raw TCP"
 )
@@ -132,6 +136,8 @@ class Agent:
         self._has_logged_occupied = False
 
     def log(self, line: str, level: str = "info") -> None:
+        if is_hidden(line):
+            return
         text = format_log_line(make_printable(line), level, host=make_printable(self.settings.host))
         start, self._progress = overwrite_line("") if self._progress else "", ""
         self.sink.write(STDERR, f"{start}{text}\n".encode("utf-8", "backslashreplace"))
@@ -160,6 +166,10 @@ class Agent:
             self._warm.start(predict_rank_environ(self.environ, len(self.choice.devices)))
 
     async def _run_attempts(self) -> Outcome:
+        if failure := self.settings.startup_failure:
+            self.log(failure.text, "error")
+            await self._interruptible(Deferred.fromCoroutine(self._report_unhealthy(str(UnhealthyError(failure.text)))))
+            return failure
         await self._interruptible(Deferred.fromCoroutine(self._wait_for_orphans()))
         retries, awaits_token = 0, False
         while self._stop is None:
@@ -170,7 +180,11 @@ class Agent:
                 self.log("the controller no longer knows this host; joining again")
                 continue
             if not (awaits_token and outcome.awaits_token):
-                self.log(f"{outcome.text} (status {outcome.status})", "error" if outcome.status else "info")
+                line, is_error = (
+                    f"{outcome.text} (status {outcome.status})",
+                    outcome.status and outcome != stopped(SIGINT),
+                )
+                self.log(line if outcome.status else Detail(line), "error" if is_error else "info")
             awaits_token = outcome.awaits_token
             if not (self.settings.persist and outcome.retry) or self._stop is not None:
                 return outcome
@@ -304,11 +318,11 @@ class Agent:
         factory = QuietFactory(partial(self._create_link, hello))
         for attempt in range(max_hellos):
             if attempt:
-                self.log(f"{self.settings.endpoint} closed the connection during the handshake; retrying")
+                self.log(Detail(f"{self.settings.endpoint} closed the connection during the handshake; retrying"))
                 # A persistent agent waits longer, because the controller may be restarting behind a proxy.
                 pause = MIN_DELAY if self.settings.persist else PAUSE_SECS
                 await deferLater(self.reactor, pause * (0.5 + self.jitter()))
-            link: JoinLink = await self._connector.connect(factory)
+            link = await self._connect(factory)
             link.send_hello(self.settings.join_options)
             try:
                 reply = await self._wait_for_reply(link)
@@ -318,6 +332,20 @@ class Agent:
             if not isinstance(reply, LinkEnded) or reply.fault or reply.unknown:
                 break
         return link, reply
+
+    async def _connect(self, factory: Factory[JoinLink]) -> JoinLink:
+        if not is_quiet():
+            return await self._connector.connect(factory)
+        notices: list[PendingCall] = []
+
+        def log_later(line: str) -> None:
+            notices.append(after(self.reactor, SLOW_CONNECT_SECS, self.log, line))
+
+        try:
+            return await replace(self._connector, log=log_later).connect(factory)
+        finally:
+            for notice in notices:
+                notice.cancel()
 
     async def _wait_for_reply(self, link: JoinLink) -> LinkEvent:
         """Return the reply to a hello. If it is late, check whether the peer is a server that will never reply."""
@@ -391,7 +419,8 @@ class Agent:
             if wait >= SPARE_WAIT_SECS
             else f"{position}; waiting for the world (up to {wait} s)"
         )
-        self.log(f"joined {self.settings.endpoint} {detail}")
+        line = f"joined {self.settings.endpoint} {detail}"
+        self.log(line if wait >= SPARE_WAIT_SECS else Detail(line))
         self.hooks.handle_accept()
         try:
             # Start the guardian early so that it is ready before the ranks.
@@ -407,7 +436,7 @@ class Agent:
                 return self._stop
             if await self._check_between_rounds(link):
                 link.send_ready(outcome.round)
-                self.log(f"ready for round {outcome.round + 1}; waiting for its world")
+                self.log(Detail(f"ready for round {outcome.round + 1}; waiting for its world"))
             # The controller times out restarts, and the link reports a dead controller.
             wait = MAX_WAIT
 
@@ -502,16 +531,19 @@ class Agent:
     async def _run_workers(self, link: JoinLink, assignment: Assignment) -> Outcome | RoundEnded:
         group = assignment.group
         again = f" again, as round {group.round}" if group and group.round else ""
-        digest = f"; membership digest {group.receipt}" if group and group.receipt else ""
-        self.log(
+        digest = f"; membership digest {group.receipt}" if group and group.receipt and not is_quiet() else ""
+        line = (
             f"the world has formed{again}: {format_count(assignment.world_size, 'rank')} on "
             f"{format_count(assignment.num_workers, 'host')}, this host runs {format_ranks(assignment.ranks)}{digest}"
         )
+        self.log(line if again else Detail(line))
         names = find_overridden_variables(self.environ, assignment, own_store=self.settings.own_store)
         if self.settings.rank_setups:
             names = sorted(names - select_slurm_variables(self.environ).keys())
         if names:
-            self.log(f"overriding or removing inherited environment variables for the ranks: {', '.join(names)}")
+            self.log(
+                Detail(f"overriding or removing inherited environment variables for the ranks: {', '.join(names)}")
+            )
         if assignment.group is None:
             self.log("connected to flodl's native controller: torchrun's environment variables will not be set")
         elif assignment.group.heartbeats:

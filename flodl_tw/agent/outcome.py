@@ -62,7 +62,8 @@ def rank_failed(rank: int, code: int) -> Outcome:
 
 
 def stopped(number: int) -> Outcome:
-    return Outcome(SIGNAL_BASE + number, f"stopped by {signal_name(number)}", retry=False)
+    verb = "interrupted" if number == signal.SIGINT else "stopped"
+    return Outcome(SIGNAL_BASE + number, f"{verb} by {signal_name(number)}", retry=False)
 
 
 def signal_name(number: int) -> str:

@@ -24,7 +24,7 @@ from twisted.logger import (
 )
 
 from flodl_tw.agent.agent import Agent
-from flodl_tw.agent.console import format_log_line
+from flodl_tw.agent.console import format_log_line, is_hidden
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.outcome import Outcome, transient
@@ -96,7 +96,8 @@ class AgentRunner:
         return agent
 
     def log(self, line: str, level: str = "info") -> None:
-        self.sink.write(STDERR, f"{format_log_line(line, level)}\n".encode("utf-8", "backslashreplace"))
+        if not is_hidden(line):
+            self.sink.write(STDERR, f"{format_log_line(line, level)}\n".encode("utf-8", "backslashreplace"))
 
     def show_log(self, min_level: str) -> None:
         """Print Twisted log events at ``min_level`` and above."""

@@ -31,6 +31,7 @@ from flodl_tw.core.wire.negotiation import ALL_FEATURES, JoinOptions
 from flodl_tw.limits import SCALE_VARIABLE, parse_scale
 
 if TYPE_CHECKING:
+    from flodl_tw.agent.outcome import Outcome
     from flodl_tw.agent.workers.rank_setup import RankSetup
     from flodl_tw.config.join_block import JoinFile
 
@@ -90,6 +91,8 @@ class AgentSettings:
     """Repeats GPU detection. It blocks, and raises SettingError or TemporaryError."""
     preload: tuple[str, ...] = ()
     """The modules that the fork server imports, in order. Empty without warm restarts."""
+    startup_failure: Outcome | None = None
+    """Why this host cannot run the program. The agent reports it to the controller instead of joining."""
 
     @property
     def max_ready_secs(self) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
@@ -13,9 +14,9 @@ from flodl_tw.agent.console import can_show_progress, set_log_format
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.gpu.nccl import find_program_nccl
 from flodl_tw.agent.gpu.visibility import GpuView
-from flodl_tw.agent.outcome import stopped
+from flodl_tw.agent.outcome import permanent, stopped, transient
 from flodl_tw.agent.runner import AgentRunner
-from flodl_tw.agent.settings import AgentSettings, read_agent_settings
+from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
 from flodl_tw.agent.workers.spawn import SIGNALS
 from flodl_tw.cli.standalone import can_share_terminal, log_failure
 from flodl_tw.cli.terminal import STOP_SIGNALS, log, prepare_reactor, run_reactor
@@ -31,6 +32,7 @@ from flodl_tw.launch.job import build_launch_settings, run_job
 from flodl_tw.launch.node import Node, find_controller_flags
 from flodl_tw.launch.ranks import build_program, choose_devices, read_rank_setups
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
+from flodl_tw.launch.script import check_script
 from flodl_tw.launch.slurm import divide_gpus, read_slurm_defaults, read_step
 
 
@@ -64,7 +66,16 @@ def read_options(args: Mapping[str, object], environ: Mapping[str, str]) -> tupl
 def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options, agent_options = read_options(args, environ)
     job = read_rendezvous(options, _warn)
-    program = build_program(options, [str(args["script"]), *program])
+    failure = None
+    try:
+        program = build_program(options, [str(args["script"]), *program])
+        check_script(find_program(program))
+    except (SettingError, TemporaryError) as error:
+        if job.nnodes[1] == 1:
+            raise
+        # Connect only to report the error to the other nodes. The program is never started.
+        failure, program = (permanent if isinstance(error, SettingError) else transient)(str(error)), [sys.executable]
+        job = job if job.launchers else replace(job, is_host=False)
     nccl = find_program_nccl(program, environ)
     settings, warnings = read_agent_settings(agent_options, program, nccl=nccl)
     if settings.trust is not None:
@@ -78,6 +89,8 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         nnodes=job.nnodes,
         connect_timeout=settings.connect_timeout or job.join_secs,
     )
+    if failure is not None:
+        return _run_node(options, job, replace(settings, startup_failure=failure), DeviceSelection((), "cpu"))
     try:
         choice = choose_devices(options, _warn)
     except (SettingError, TemporaryError) as error:
@@ -103,8 +116,6 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
     )
     if settings.log_dir is None and (options[opt.REDIRECTS], options[opt.TEE]) != ("0", "0"):
         settings = replace(settings, log_dir=Path(tempfile.mkdtemp(prefix="flodl-tw-logs-")))
-    if settings.log_dir is not None:
-        log(f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err")
     return _run_node(options, job, settings, choice)
 
 
@@ -136,7 +147,9 @@ def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, c
             settings = replace(settings, host=f"{settings.host}-task{step.local_task}")
         settings = replace(settings, host=node.reservation.acquire(job, settings.host))
     agents.add(settings, choice, node)
-    agents.log(f"dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")
+    if settings.startup_failure is None:
+        saved = f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err; " if settings.log_dir else ""
+        agents.log(f"{saved}dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")
 
     def handle_signal(number: int) -> None:
         agents.handle_signal(number)

@@ -7,10 +7,12 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from importlib import import_module
 from typing import Final, NoReturn
 
 from flodl_tw import __version__
+from flodl_tw.agent.console import job_console
 from flodl_tw.cli.terminal import Printer, install_pid1_handlers, log
 from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.option import Command
@@ -26,6 +28,7 @@ from flodl_tw.util.stdio import open_standard_descriptors
 Handler = Callable[[Mapping[str, object], list[str], Mapping[str, str]], int]
 """A command: takes the parsed arguments, the program and the environment, and returns the exit status."""
 FLAGS: Final = ("--help", "-h", "--version", "--completion")
+LOG_LEVELS: Final = {"launch": "WARNING", "run": "INFO", "join": "INFO"}
 MODULES: Final = {
     **dict.fromkeys(("join", "run"), "worker"),
     **dict.fromkeys(("start", "abort", "restart", "exclude", "include"), "operator"),
@@ -104,14 +107,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
         return run_controller(argv[1:])
     is_portable = not argv or argv[0] in ("token", "replay", *FLAGS)
-    return _run_command(lambda environ: _dispatch(argv, environ), is_portable=is_portable)
+    level = LOG_LEVELS.get(argv[0]) if argv else None
+    with job_console(os.environ, level) if level else nullcontext():
+        return _run_command(lambda environ: _dispatch(argv, environ), is_portable=is_portable)
 
 
 def agent_main() -> int:
     """Run ``flodl-tw-agent PROGRAM ARGS…``, the agent that launchers such as ``fdl join --bin`` start."""
     from flodl_tw.cli import worker
 
-    return _run_command(lambda environ: worker.join_from_launcher({}, sys.argv[1:], environ))
+    with job_console(os.environ):
+        return _run_command(lambda environ: worker.join_from_launcher({}, sys.argv[1:], environ))
 
 
 def _dispatch(argv: list[str], environ: Mapping[str, str]) -> int:

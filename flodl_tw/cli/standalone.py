@@ -23,6 +23,7 @@ from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import TOKEN_VARIABLE
 from flodl_tw.launch.job import build_run_settings, run_job
 from flodl_tw.launch.node import LocalController
+from flodl_tw.launch.script import check_script
 from flodl_tw.util.reactor import IReactor
 
 
@@ -74,6 +75,7 @@ def run_world(
     if controller_settings.run.hangs.timeout_secs and options[opt.NO_PROBE]:
         raise options.error(shared.HANG_TIMEOUT, "needs the progress probe", "remove it or --no-probe")
     settings, warnings = read_agent_settings(options, program)
+    check_script(settings.program)
     if options[opt.DEVICES] is None and options[opt.NPROC] is not None and settings.gpu_view is GpuView.ALL:
         settings = replace(settings, gpu_view=GpuView.INHERITED)
     settings = replace(settings, terminal=can_share_terminal(options))

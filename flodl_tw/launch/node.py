@@ -14,6 +14,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from flodl_tw.agent.console import LONG_WAIT_SECS, Detail, is_quiet
 from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.config import command_options, controller_options
@@ -165,7 +166,7 @@ class Node(LocalController):
             if job.launchers:
                 raise UnusableEndpointError(PUBLIC_ENDPOINT)
             self._log_once(f"{job.endpoint[0]} {PUBLIC_ENDPOINT}", "warn")
-        self._has_attempted = True
+        is_retry, self._has_attempted = self._has_attempted and not self._has_reply, True
         if not (job.is_host or local):
             return
         # With several nodes, listen on all interfaces: the name may resolve to loopback only on this machine.
@@ -173,7 +174,9 @@ class Node(LocalController):
         try:
             listener = sockets.listen(interface, job.endpoint[1], self._settings.limits)
         except SettingError:
-            self._log_once(f"port {job.endpoint[1]} is in use or privileged; expecting a controller there", "info")
+            line = f"port {job.endpoint[1]} is in use or privileged; expecting a controller there"
+            if is_retry or not is_quiet():
+                self._log_once(line, "info")
             return
         with ExitStack() as cleanup:
             cleanup.enter_context(listener)
@@ -189,7 +192,7 @@ class Node(LocalController):
         server.controller.journal.listen(self._confirm_endpoint)
         server.controller.journal.listen(self._log_refusal)
         server.front.on_drop = self._log_drop
-        self._log(f"started the controller on port {server.port}", "info")
+        self._log(Detail(f"started the controller on port {server.port}"), "info")
         if self._settings.private_only and not interface:
             self._log(NO_TOKEN_WARNING, "warn")
 
@@ -225,7 +228,7 @@ class Node(LocalController):
         if self.server is None or not self._is_unconfirmed:
             return
         server, self.server, self._can_host = self.server, None, False
-        self._log("another controller serves the endpoint; stopping the one on this node", "info")
+        self._log(Detail("another controller serves the endpoint; stopping the one on this node"), "info")
         self._registration.remove(server)
         self._unused_stopped = server.stopService()
 
@@ -267,7 +270,8 @@ class Node(LocalController):
         run = self.server.controller.run
         if run.is_open and not run.links and (self._is_unconfirmed or not self._job.launchers):
             return
-        notice = after(self._clock, RETRY_SECS, self._log, "the controller stays up until all nodes finish", "info")
+        secs = LONG_WAIT_SECS if is_quiet() and self._has_joined else RETRY_SECS
+        notice = after(self._clock, secs, self._log, "the controller stays up until all nodes finish", "info")
         self._waiting = self.server.when_over().addCallback(lambda result: None)
         with suppress(CancelledError):
             await self._waiting

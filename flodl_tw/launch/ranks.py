@@ -11,7 +11,7 @@ from dataclasses import replace
 from importlib.util import find_spec
 from typing import Final
 
-from flodl_tw.agent.console import format_log_line
+from flodl_tw.agent.console import format_log_line, is_quiet
 from flodl_tw.agent.gpu.advice import check_device_order
 from flodl_tw.agent.gpu.detection import GpuProbe
 from flodl_tw.agent.gpu.devices import CUDA_VARIABLE, HIDES_ALL, HIP_VARIABLE, Device, DeviceSelection, select_devices
@@ -62,7 +62,8 @@ def _choose_python(options: OptionReader) -> str:
         )
     else:
         text = f"flodl-tw's own environment has no torch; ranks run in {python}. Set PYTHON_EXEC to use another Python."
-    print(format_log_line(text, "info" if python else "warn"), file=sys.stderr)
+    if python is None or not is_quiet():
+        print(format_log_line(text, "info" if python else "warn"), file=sys.stderr)
     return python or sys.executable
 
 

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError  # noqa: A004  Twisted's own
 
 from flodl_tw.agent.agent import CONNECT_HINT, LATE_REPLY_SECS, ORPHAN_POLL_SECS, Agent
-from flodl_tw.agent.console import overwrite_line
+from flodl_tw.agent.console import job_console, overwrite_line
 from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.join_status import FIRST_POLL_SECS, LOG_INTERVAL_SECS, REDRAW_INTERVAL_SECS
 from flodl_tw.agent.link import HEARTBEAT_SECS
@@ -101,6 +101,28 @@ class InMemoryAgentTestCase(AgentTestCase):
         for part in parts:
             self.assertIn(part, outcome.text)
         self.assertEqual(self.sink.output[-1], f"{outcome.text} (status {status})")
+
+
+class TestQuietConsole(InMemoryAgentTestCase):
+    def setUp(self) -> None:
+        self.enterContext(job_console({}, "WARNING"))
+        super().setUp()
+        self.reactor.run_thread_callback()
+        self.reactor.refuse(REFUSED)
+
+    def test_long_wait_for_the_controller_is_explained(self) -> None:
+        self.assertEqual(self.sink.output, [])
+        self.reactor.advance(10)
+        self.assertIn("cannot connect to gpu-head:29500 yet", self.sink.output[0])
+
+    def test_only_a_long_wait_for_the_world_is_logged(self) -> None:
+        self.reactor.advance(0.5)
+        self.send(self.accept_hello(), ACCEPT)
+        for secs in (4, 60):
+            self.reactor.advance(secs)
+            self.respond(STATE)
+        (line,) = self.sink.output
+        self.assertIn("still waiting for the world: 6 of 8 ranks joined", line)
 
 
 class TestJoinReplies(InMemoryAgentTestCase):

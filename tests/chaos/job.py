@@ -133,7 +133,12 @@ class Job:
         (self.directory / "token").touch(0o600)
         (self.directory / "token").write_text(self._token)
         (self.directory / "alive").mkdir()
-        self.environ = {"PATH": os.environ["PATH"], "HOME": str(directory), "TMPDIR": str(directory)}
+        self.environ = {
+            "PATH": os.environ["PATH"],
+            "HOME": str(directory),
+            "TMPDIR": str(directory),
+            "LOGLEVEL": "INFO",
+        }
         if options.resume_timeout:
             self.environ["FLODL_TW_MASTER_ADDR"] = "rank0"
         if options.is_warm:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -98,8 +99,9 @@ def _build_environ(case: Case, launcher: str, python: Path, directory: Path) -> 
 
 
 def _read_console(log: Path) -> str:
-    """Return a node's output without directory names, which could match a cause."""
-    return log.read_text(errors="replace").replace(str(log.parent), ".").replace(f"{PROGRAMS}/", "")
+    """Return a node's output without timestamps and directory names, which could match a cause."""
+    text = re.sub(r"[\d-]{10} [\d:]{8} (?=flodl-tw:)", "", log.read_text(errors="replace"))
+    return text.replace(str(log.parent), ".").replace(f"{PROGRAMS}/", "")
 
 
 def _wait(case: Case, launcher: str, processes: list[subprocess.Popen], log: Path) -> None:

@@ -122,7 +122,8 @@ class Command:
         self.directory = Path(self._temp_dir.name)
         self._out, self._err = self.directory / "out", self.directory / "err"
         self.started_at = time.monotonic()
-        env = {**BASE, **(environ or {})}
+        # Tests wait for routine lines, which launch omits by default.
+        env = {**BASE, **({"LOGLEVEL": "INFO"} if argv[:1] == ("launch",) else {}), **(environ or {})}
         if not (wrapper or fresh) and can_fork(environ):
             is_agent = argv[:1] == ("join",) and "--check" not in argv
             wrapper, server = (sys.executable,), start_server(*(AGENT_MODULES if is_agent else TWISTD_MODULES))

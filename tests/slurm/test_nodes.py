@@ -34,6 +34,13 @@ class NodeTests(SlurmTestCase):
             self.assert_ends("FAILED", 1)
             self.assertRegex(self.read("out"), f"no other node can join.*'{node}'.*health check")
 
+    def test_script_that_one_node_lacks_ends_the_job(self):
+        for node in ("node1", "node2"):
+            script = f"$([ $(hostname) = {node} ] && echo missing.py || echo rank.py)"
+            self.submit("-N2", f"srun bash -c 'exec flodl-tw launch --max-restarts 3 {script}'")
+            self.assert_ends("FAILED", 2)
+            self.assertRegex(self.read("out"), f"no other node can join.*'{node}'.*missing.py")
+
     def test_node_without_working_gpus_ends_the_job(self):
         self.touch("broken.node2")
         self.launch(2, "")

@@ -53,7 +53,7 @@ class StartupTests(unittest.TestCase):
         (self.network.directory / f"{host}.py").write_text(script)
         boot = ("unshare", "--uts", "--mount", "sh", "-ec", BOOT, host)
         command = ("flodl-tw", "launch", "--nnodes=2", "--rdzv-backend=c10d", "--rdzv-endpoint=a:29500", *options)
-        environ["PYTHON_EXEC"] = str(python)
+        environ |= {"PYTHON_EXEC": str(python), "LOGLEVEL": "INFO"}
         return self.network.spawn(*boot, *command, f"{host}.py", host=host, environ=environ)
 
     def assert_fails_with(self, nodes, pattern):

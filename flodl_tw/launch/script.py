@@ -1,0 +1,47 @@
+"""Detects a missing script or module before any rank starts, because a restart cannot help."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
+
+from flodl_tw.agent.warm.program import find_program_error
+from flodl_tw.core.errors import SettingError, TemporaryError
+from flodl_tw.core.sanitize import format_value
+
+
+def check_script(argv: Sequence[str]) -> None:
+    """Raise an error if Python is certain not to find its program. The error's exit status is the same as Python's."""
+    # A wrapper may run Python in a container or in another directory.
+    if find_program_error(argv):
+        return
+    name, *rest = argv[2:] if argv[1] == "-u" else argv[1:]
+    # launch substitutes ${local_rank}.
+    if name == "-m" and rest and "$" not in rest[0]:
+        if _is_this_python(argv[0]) and _is_module_missing(rest[0].partition(".")[0]):
+            hint = "check the name, and install it or add its directory to PYTHONPATH"
+            raise TemporaryError(f"module {format_value(rest[0])}: {argv[0]} cannot find it; {hint}")
+    elif not name.startswith("-") and "$" not in name:
+        with suppress(OSError):
+            try:
+                os.stat(name)
+            except FileNotFoundError:
+                problem = "there is no such file" + ("" if os.path.isabs(name) else f" in {os.getcwd()}")
+                hint = "check the path on every node" + ("" if name.endswith(".py") else ", or use -m for a module")
+                raise SettingError("script", format_value(name), problem, hint) from None
+
+
+def _is_this_python(python: str) -> bool:
+    """Return whether ``python`` has this process's module search path."""
+    return python == sys.executable and not (
+        sys.flags.ignore_environment or sys.flags.no_user_site or sys.flags.no_site
+    )
+
+
+def _is_module_missing(name: str) -> bool:
+    """Look for a top-level module. Finding a submodule would run its package's code."""
+    return bool(name) and name not in sys.modules and not (PathFinder.find_spec(name, [""]) or find_spec(name))

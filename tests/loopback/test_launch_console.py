@@ -1,0 +1,68 @@
+"""What ``flodl-tw launch`` prints by default."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+from tests.loopback.agents import BASE, COMMAND_TIMEOUT, SH, AgentTestCase, Command, script
+from tests.loopback.process import free_port
+
+TIMESTAMP = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d "
+
+
+class ConsoleTestCase(AgentTestCase):
+    def start_node(self, *argv: str, **environ: str) -> Command:
+        return self.command("launch", "--max-restarts=2", *argv, environ={"LOGLEVEL": "", **environ})
+
+
+class ConsoleTests(ConsoleTestCase):
+    def test_only_own_lines_in_a_file_have_timestamps(self) -> None:
+        argv = ("--no-python", *SH, "echo text >&2")
+        node = self.start_node(*argv)
+        self.assertEqual((node.wait(), node.lines("text")), (0, ["text"]))
+        self.assertRegex(node.err, f"^{TIMESTAMP}flodl-tw: dashboard: ")
+        argv = (script("flodl-tw"), "launch", *argv)
+        piped = subprocess.check_output(argv, env=BASE, stderr=subprocess.STDOUT, text=True, timeout=COMMAND_TIMEOUT)
+        self.assertRegex(piped, "^flodl-tw: dashboard: ")
+
+    def test_json_log_keeps_the_routine_lines(self) -> None:
+        node = self.start_node("--log-format=json", "--no-python", "true")
+        self.assertEqual(node.wait(), 0)
+        records = [json.loads(line) for line in node.err.splitlines()]
+        self.assertIn(("info", "rank 0 exited with code 0"), [(each["level"], each["text"]) for each in records])
+
+
+class MissingScriptTests(ConsoleTestCase):
+    def test_error_has_the_fix_and_pythons_exit_status(self) -> None:
+        for argv, status, pattern in (
+            (("trian.py",), 2, "'trian.py': there is no such file in /.*; check the path"),
+            (("pkg.train",), 2, "use -m for a module"),
+            (("-m", "missing.train"), 1, "module 'missing.train'.*PYTHONPATH"),
+        ):
+            for node in (self.start_node(*argv), self.command("run", "-n1", "--", sys.executable, *argv)):
+                self.assertEqual((node.wait(), node.err.count("\n")), (status, 1), node.err)
+                self.assertRegex(node.err, pattern)
+
+    def test_programs_that_only_the_rank_can_find_still_run(self) -> None:
+        directory = self.create_temp_dir()
+        (directory / "rank0.py").write_text("print('ran')")
+        wrapper = directory / "python"
+        wrapper.write_text(f'#!/bin/sh\ncd {directory} && exec {sys.executable} "$@"')
+        wrapper.chmod(0o755)
+        for node in (
+            self.start_node(f"{directory}/rank${{local_rank}}.py"),
+            self.start_node("rank0.py", PYTHON_EXEC=str(wrapper)),
+        ):
+            self.assertEqual((node.wait(), node.out), (0, b"ran\n"), node.err)
+        argv = (script("flodl-tw"), "launch", "-m", "rank0")
+        self.assertEqual(subprocess.check_output(argv, env=BASE, cwd=directory, timeout=COMMAND_TIMEOUT), b"ran\n")
+
+    def test_waiting_node_logs_the_error_and_admits_the_corrected_node(self) -> None:
+        options = ("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{free_port()}")
+        first = self.start_node(*options, "--no-python", "true")
+        first.wait_for_log("no token")
+        self.assertEqual(self.start_node(*options, "trian.py").wait(), 2)
+        first.wait_for_log("'trian.py': there is no such file")
+        self.assertEqual((self.start_node(*options, "--no-python", "true").wait(), first.wait()), (0, 0))
