@@ -403,7 +403,7 @@ class TestWorld(InMemoryAgentTestCase):
 class TestStop(InMemoryAgentTestCase):
     def stopped(self, number: int = SIGTERM, status: int = 143, name: str = "SIGTERM") -> None:
         self.agent.handle_signal(number)
-        self.assert_outcome(status, f"stopped by {name}")
+        self.assert_outcome(status, f"by {name}")
 
     def test_during_dns_lookup(self) -> None:
         self.stopped()

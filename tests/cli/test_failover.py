@@ -16,7 +16,7 @@ from flodl_tw.cli.run_text import format_failover
 from flodl_tw.cli.status import wait_for_end
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.json_fields import Fields
-from flodl_tw.launch.arguments import _find_option
+from flodl_tw.launch.arguments import split_arguments
 
 RUN = {"run_id": "1", "phase": "training", "seq": 1, "failover": {"resume_timeout_secs": 60}}
 
@@ -52,5 +52,5 @@ class FailoverTests(SynchronousTestCase):
         self.assertIn("disk full", lines[-1])
 
     def test_launch_explains_where_resume_timeout_belongs(self) -> None:
-        error = self.assertRaises(SettingError, _find_option, "--resume_timeout")
+        error = self.assertRaises(SettingError, split_arguments, ["--resume_timeout"])
         self.assertIn("flodl-tw controller", str(error))
