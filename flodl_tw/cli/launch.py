@@ -32,6 +32,7 @@ from flodl_tw.launch.job import build_launch_settings, run_job
 from flodl_tw.launch.node import Node, find_controller_flags
 from flodl_tw.launch.ranks import build_program, choose_devices, read_rank_setups
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
+from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
 from flodl_tw.launch.slurm import divide_gpus, read_slurm_defaults, read_step
 
@@ -66,9 +67,9 @@ def read_options(args: Mapping[str, object], environ: Mapping[str, str]) -> tupl
 def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options, agent_options = read_options(args, environ)
     job = read_rendezvous(options, _warn)
-    failure = None
+    script, failure = [str(args["script"]), *program], None
     try:
-        program = build_program(options, [str(args["script"]), *program])
+        program = build_program(options, script)
         check_script(find_program(program))
     except (SettingError, TemporaryError) as error:
         if job.nnodes[1] == 1:
@@ -90,7 +91,8 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         connect_timeout=settings.connect_timeout or job.join_secs,
     )
     if failure is not None:
-        return _run_node(options, job, replace(settings, startup_failure=failure), DeviceSelection((), "cpu"))
+        settings = replace(settings, program=tuple(script), startup_failure=failure)
+        return _run_node(options, job, settings, DeviceSelection((), "cpu"))
     try:
         choice = choose_devices(options, _warn)
     except (SettingError, TemporaryError) as error:
@@ -152,13 +154,14 @@ def _run_node(options: OptionReader, job: Rendezvous, settings: AgentSettings, c
         agents.log(f"{saved}dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")
 
     def handle_signal(number: int) -> None:
+        node.registration.record_signal(number)
         agents.handle_signal(number)
         if number in STOP_SIGNALS:
             node.interrupt(stopped(number).status)
             # Free the host name now: a replacement launcher may start while these ranks save a checkpoint.
             node.reservation.release()
 
-    main = partial(run_job, agents, node, log_failure)
+    main = partial(run_job, agents, node, log_failure, JobReporter(reactor, node.registration, settings, agents.log))
     status = run_reactor(reactor, main, on_signal=handle_signal, signals=SIGNALS, log_error=agents.log)
     agents.close()
     return status

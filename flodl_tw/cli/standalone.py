@@ -23,6 +23,7 @@ from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import TOKEN_VARIABLE
 from flodl_tw.launch.job import build_run_settings, run_job
 from flodl_tw.launch.node import LocalController
+from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
 from flodl_tw.util.reactor import IReactor
 
@@ -85,8 +86,14 @@ def run_world(
     if (nnodes := environ.get("PET_NNODES", "")).rpartition(":")[2] not in ("", "0", "1"):
         agents.log(f"PET_NNODES is {make_printable(nnodes)}, but run uses only this node; use flodl-tw launch", "warn")
 
+    controller = LocalController(reactor, controller_settings, agents.log, environ)
+    reporter = JobReporter(reactor, controller.registration, settings, agents.log)
+
+    def handle_signal(number: int) -> None:
+        controller.registration.record_signal(number)
+        agents.handle_signal(number)
+
     async def main() -> int:
-        controller = LocalController(reactor, controller_settings, agents.log, environ)
         server = controller.start_controller(LOOPBACK, 0)
         agents.log(f"dashboard: http://{LOOPBACK}:{server.port}/")
         for index, share in enumerate(split(choice.devices, hosts)):
@@ -94,10 +101,10 @@ def run_world(
             # The token never leaves this process.
             local = replace(settings, controller=(LOOPBACK, server.port), host=host, token=server.controller.token)
             agents.add(local, replace(choice, devices=share), controller)
-        return await run_job(agents, controller, log_failure)
+        return await run_job(agents, controller, log_failure, reporter)
 
     # The controller's log would duplicate the agents' messages.
     agents.show_log("critical")
-    status = run_reactor(reactor, main, on_signal=agents.handle_signal, signals=SIGNALS, log_error=agents.log)
+    status = run_reactor(reactor, main, on_signal=handle_signal, signals=SIGNALS, log_error=agents.log)
     agents.close()
     return status

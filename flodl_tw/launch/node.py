@@ -78,8 +78,8 @@ class LocalController(AgentHooks):
         environ: Mapping[str, str],
     ) -> None:
         self._clock, self._log = clock, log
-        self._registration = Registration(environ, log)
-        self._settings = replace(settings, job=self._registration.identity)
+        self.registration = Registration(environ, log)
+        self._settings = self.registration.configure(settings)
         self.server: ControllerServer | None = None
         self.stop_status = 0
         """The exit status for the signal that interrupted the command, or 0."""
@@ -103,7 +103,7 @@ class LocalController(AgentHooks):
         self.server = ControllerServer(self._clock, self._settings, listener)
         self.server.controller.journal.listen(partial(log_notice, self._log))
         self.server.startService()
-        self._registration.open(self.server, interface, self._settings.allowed_hosts)
+        self.registration.open(self.server, interface, self._settings.allowed_hosts)
         return self.server
 
     async def wait_for_result(self) -> None:
@@ -114,7 +114,7 @@ class LocalController(AgentHooks):
 
     async def stop(self) -> None:
         if self.server is not None:
-            self._registration.close(self.server)
+            self.registration.close(self.server)
             await self.server.stopService()
 
 
@@ -229,7 +229,7 @@ class Node(LocalController):
             return
         server, self.server, self._can_host = self.server, None, False
         self._log(Detail("another controller serves the endpoint; stopping the one on this node"), "info")
-        self._registration.remove(server)
+        self.registration.remove(server)
         self._unused_stopped = server.stopService()
 
     def handle_accept(self) -> None:

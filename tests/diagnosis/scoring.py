@@ -27,7 +27,9 @@ class Outcome:
         """The final message. torchrun's includes every failure in its summary, with the tracebacks."""
         start = "run failed:" if self.launcher == LAUNCH else "ChildFailedError:"
         # Any node on this machine may have started the controller.
-        return next((console[console.index(start) :].strip() for console in self.consoles if start in console), "")
+        text = next((console[console.index(start) :] for console in self.consoles if start in console), "")
+        # The closing summary is about the whole job, including earlier rounds.
+        return re.split(r"flodl-tw: job \w+: failed after", text)[0].strip()
 
 
 @dataclass(frozen=True)
