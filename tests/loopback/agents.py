@@ -17,6 +17,7 @@ import tempfile
 import time
 from collections import deque
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -94,7 +95,8 @@ def kill_all(seen: Mapping[int, int]) -> None:
     """Kill each PID whose start time still matches, which guards against PID reuse."""
     for pid, start_time in seen.items():
         if start_ticks(pid) == start_time and alive(pid):
-            os.kill(pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
 
 # Commands

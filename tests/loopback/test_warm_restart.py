@@ -43,6 +43,8 @@ if __name__ == "__main__":
         time.sleep(0.02)
     print(json.dumps(dict(
         pid=os.getpid(), is_warm=is_warm, environ=dict(os.environ), process=process, neighbour=neighbour.VALUE,
+        result=globals().get("result"),
+        preloaded=sorted(n for n, m in sys.modules.items() if vars(m).get("PID", os.getpid()) != os.getpid()),
         random=torch.default_generator.random(), **torch.SETTINGS, **torch._dynamo.torch_settings,
     )))
     while True:
@@ -193,6 +195,87 @@ class WarmRankTests(WarmTestCase):
         self.assertEqual((report["threads"], report["environ"]["OMP_NUM_THREADS"]), ("5", "5"))
 
 
+class ExitTests(WarmTestCase):
+    def test_unclosed_files_keep_their_data_and_finalizers_run(self) -> None:
+        code = """
+number = os.environ["TORCHELASTIC_RESTART_COUNT"]
+file = open(f"{os.environ['TMPDIR']}/{number}", "w")
+file.write("kept")
+class Results:
+    def __del__(self, write=os.write): write(1, f"finalized in round {number}\\n".encode())
+results = Results() if number in "23" else None
+sys.excepthook = lambda *_: None
+signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
+"""
+        self.write_script(before_group=code, awaits_probe=True)
+        self.start_run()
+        self.wait_for_server()
+        for number in (signal.SIGALRM, signal.SIGALRM, signal.SIGALRM, signal.SIGUSR2):
+            self.assertTrue(self.restart(number)[0]["is_warm"], self.agent.err)
+        self.assertEqual([(self.root / name).read_text() for name in "0123"], ["kept"] * 4)
+        self.assertEqual(re.findall(rb"finalized in round (.)", self.agent.out), [b"2", b"3"])
+        self.assertEqual(self.agent.out.count(b"pickled State"), 4)
+
+
+class FrameworkTests(WarmTestCase):
+    """Stand-ins with the names of frameworks. ``tests/frameworks`` runs the real ones."""
+
+    def install(self, name: str, code: str = "") -> None:
+        self.write(f"site/{name.replace('.', '/')}/__init__.py", f"import os\nPID = os.getpid()\n{code}")
+
+    def restart_with(self, packages: str) -> list[Any]:
+        self.agent.wait_for_log(f") with torch, {packages}")
+        return self.restart_until_warm()
+
+    def test_only_frameworks_that_the_program_imported_are_preloaded(self) -> None:
+        for name in ("transformers", "transformers.trainer", "transformers.unused", "timm", "peft", "other", "trl"):
+            self.install(name, "dict(os.environ)")
+        self.write("job/trl.py", "")
+        code = """
+os.environ["TRACKER"] = str(os.getpid())
+import importlib.util, other, transformers.trainer, trl
+importlib.util.find_spec("peft")
+try:
+    import transformers.missing
+except ImportError:
+    import timm
+"""
+        self.write_script(before_dynamo=code)
+        self.start_run(ranks=2)
+        for report in self.restart_with("transformers, timm"):
+            self.assertEqual(report["preloaded"], ["timm", "transformers", "transformers.trainer"])
+        self.assertEqual(self.agent.lines("not preloading"), [])
+
+    def test_import_draws_the_same_random_numbers(self) -> None:
+        self.install("lightning", "import random; random.getrandbits(24); random.random()")
+        self.write_script(before_torch="import random; random.seed(1); import lightning; result = random.random()")
+        (cold,) = self.start_run()
+        (warm,) = self.restart_with("lightning")
+        self.assertEqual((warm["result"], warm["preloaded"]), (cold["result"], ["lightning"]))
+
+    def test_module_that_reads_a_variable_of_each_rank_is_left_out_with_its_importers(self) -> None:
+        self.install("accelerate", "SHARD = os.getenv('SHARD')")
+        self.install("peft", "import accelerate, timm")
+        self.install("timm")
+        code = "os.environ['SHARD'] = os.environ['RANK']; import accelerate, peft; result = accelerate.SHARD"
+        self.write_script(before_dynamo=code)
+        self.start_run(ranks=2)
+        reports = self.restart_with("timm")
+        self.assertEqual([(each["result"], each["preloaded"]) for each in reports], [("0", ["timm"]), ("1", ["timm"])])
+
+    def test_patch_before_an_import_takes_effect(self) -> None:
+        self.install("accelerate", "from torch.cuda import is_initialized")
+        self.install("timm")
+        code = "torch.cuda.is_initialized = list; import accelerate, timm; result = accelerate.is_initialized()"
+        self.write_script(before_group=code, awaits_probe=True)
+        self.start_run()
+        self.agent.wait_for_log("with torch, accelerate, timm")
+        self.assertEqual(self.restart()[0]["result"], [])
+        self.assertIn("replaces torch.cuda.is_initialized", self.agent.wait_for_log("not preloading accelerate"))
+        (report,) = self.restart_with("timm")
+        self.assertEqual((report["result"], report["preloaded"]), ([], ["timm"]))
+
+
 class ColdStartTests(WarmTestCase):
     def test_unforeseen_variable_restarts_the_rank_cold_until_the_host_stays_cold(self) -> None:
         self.write_script(
@@ -214,21 +297,30 @@ class ColdStartTests(WarmTestCase):
         self.assertEqual((report["is_warm"], report["disable"]), (False, "1"))
         self.assertIn("TORCH_COMPILE_DISABLE", self.agent.wait_for_log("cold start: torch._dynamo"))
 
-    def test_unsafe_preloads_are_refused(self) -> None:
+    def test_unsafe_preload_is_left_out_and_the_rest_stay_warm(self) -> None:
         for code, reason in {
             "import torch; torch.cuda.is_initialized = lambda: True": "initialized CUDA",
             "import threading, time; threading.Timer(600, print).start()": "started a thread",
             "file = open(__file__)": "library.py open",
             "import random; random.seed(0)": "random number generator",
             "import os; os.getenv('RANK')": "library was preloaded with a different RANK",
+            "import torch; torch.default_generator.random()": "random number generator",
+            "import os; os._exit(3)": "the fork server exited",
             "import neighbour": "No module named 'neighbour'",
         }.items():
             with self.subTest(reason):
                 self.write("site/library.py", code)
-                self.start_run("--preload=library")
-                self.assertIn(reason, self.agent.wait_for_log("restarts will be cold"))
-                self.assert_restart_is_cold(reason)
+                self.start_run("--preload=library,colorsys")
+                self.assertIn(reason, self.agent.wait_for_log("not preloading library"))
+                self.agent.wait_for_log("with torch, colorsys")
+                self.assertTrue(self.restart()[0]["is_warm"], self.agent.err)
                 self.agent.send_signal(signal.SIGTERM)
+
+    def test_unsafe_torch_makes_restarts_cold(self) -> None:
+        self.write("site/torch/cuda.py", "def is_initialized(): return True")
+        self.start_run()
+        self.agent.wait_for_log("restarts will be cold")
+        self.assert_restart_is_cold("importing torch initialized CUDA")
 
     def test_stale_or_dead_server_is_replaced(self) -> None:
         self.write_script(has_group=False)
@@ -259,9 +351,11 @@ class ColdStartTests(WarmTestCase):
     def test_module_that_hides_a_preloaded_one_is_used(self) -> None:
         self.write("site/neighbour.py", "VALUE = 'installed'")
         self.start_run("--preload=neighbour")
-        self.agent.wait_for_log("restarts will be cold")
-        self.assert_restart_is_cold("job/neighbour.py hides a preloaded module")
+        self.assertIn("job/neighbour.py hides", self.agent.wait_for_log("not preloading neighbour"))
+        self.assertEqual(self.restart_until_warm()[0]["neighbour"], 1)
         (self.root / "job/neighbour.py").unlink()
+        self.start_run("--preload=neighbour")
+        self.wait_for_server()
         self.write("vendor/neighbour.py", "VALUE = 'vendored'")
         self.write_script(before_torch=f"sys.path.insert(0, '{self.root}/vendor'); import neighbour")
         self.assertEqual(self.restart()[0]["neighbour"], "vendored")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 PACKAGES = {
     "torch/__init__.py": """
-import ctypes, os, random, sys, tempfile
+import array, ctypes, os, random, sys, tempfile
 IMPORTED_BY = os.getpid()
 getenv = ctypes.CDLL(None).getenv
 getenv.restype = ctypes.c_char_p
 SETTINGS = {"threads": (getenv(b"OMP_NUM_THREADS") or b"").decode(), "logs": os.environ.get("TORCH_LOGS")}
 default_generator = random.Random()
-default_generator.initial_seed = default_generator.getstate
+default_generator.get_state = lambda: array.array("Q", default_generator.getstate()[1])
 scratch = tempfile.TemporaryDirectory()
 print("torch warns", file=sys.stderr)
 from torch import cuda

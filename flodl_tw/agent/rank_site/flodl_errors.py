@@ -31,16 +31,24 @@ def install(error_file: str) -> None:
         faulthandler.enable(2, all_threads=False)
 
 
-def _record(path: str) -> None:
+def find_uncaught() -> "BaseException | None":
+    """Return the exception that ended the program, unless it is KeyboardInterrupt."""
     error, stack = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
     if error is None or stack is None or isinstance(error, KeyboardInterrupt):
-        return
+        return None
     # Consoles, pytest and C extensions also set sys.last_value, for exceptions that did not end the program.
     if stack.tb_frame.f_back or stack.tb_frame.f_code.co_name not in ("<module>", "_run_module_as_main"):
+        return None
+    return sys.last_value
+
+
+def _record(path: str) -> None:
+    error = find_uncaught()
+    if error is None:
         return
     import traceback
 
-    parts = traceback.format_exception(type(error), error, stack)
+    parts = traceback.format_exception(type(error), error, sys.last_traceback)
     with open(path + ".new", "w", encoding="utf-8", errors="replace") as file:
         print(*_find_failed_ranks(error), file=file)
         for part in parts:

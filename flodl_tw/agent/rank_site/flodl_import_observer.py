@@ -1,19 +1,48 @@
-"""Reports a cold rank's import-time environment, so that the fork server can import with the same values."""
+"""Reports what a rank imports and with which environment, so that the fork server can do the same."""
 
 import os
+import sys
+
+FRAMEWORKS = frozenset(
+    {
+        *("accelerate", "datasets", "peft", "timm", "torchvision", "transformers", "trl"),
+        *("lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics"),
+    }
+)
+"""The packages that are preloaded without ``--preload``. An arbitrary import could have effects outside the process."""
+
+
+def is_framework(name: str) -> bool:
+    return name.partition(".")[0] in FRAMEWORKS
+
+
+def _list_running_imports() -> "list[str]":
+    """Return the modules that this thread is importing, innermost first."""
+    names = []
+    frame = sys._getframe().f_back
+    while frame is not None:
+        if frame.f_code.co_name == "_find_and_load_unlocked":
+            names.append(frame.f_locals["name"])
+        frame = frame.f_back
+    return names
 
 
 class ImportObserver:
-    """A ``sys.meta_path`` entry that reports which environment variables the program changed before each import."""
+    """A ``sys.meta_path`` entry that reports imports of ``modules`` and of frameworks.
+
+    Each report has the environment variables that the program had changed by then.
+    """
 
     def __init__(self, path: str, *modules: str) -> None:
         self._path = path
         self._modules = modules
         self._environ = dict(os.environ)
         self._pid = os.getpid()
+        self._search_path = list(sys.path)
+        self._frameworks = set(FRAMEWORKS)
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        if name not in self._modules or os.getpid() != self._pid:
+        if not (name in self._modules or self._is_candidate(name)) or os.getpid() != self._pid:
             return
         now = dict(os.environ)
         changes = {key: now.get(key) for key, _ in now.items() ^ self._environ.items()}
@@ -23,6 +52,24 @@ class ImportObserver:
         except OSError:
             # A warm rank repeats the comparison itself.
             return
+
+    def _is_candidate(self, name: str) -> bool:
+        if name.partition(".")[0] not in self._frameworks:
+            return False
+        running = _list_running_imports()
+        if running[:1] != [name]:
+            # The program only checks whether the module is installed.
+            return False
+        if "." in name:
+            # Frameworks load their parts lazily. Preloading the outermost import covers those within it.
+            return not any(is_framework(outer) and outer in sys.modules for outer in running[1:])
+        finder = sys.modules["_frozen_importlib_external"].PathFinder
+        spec = finder.find_spec(name)
+        is_installed = spec is not None and spec.origin and spec == finder.find_spec(name, self._search_path)
+        # Many programs have a module of their own with this name on PYTHONPATH.
+        if not is_installed or (name == "datasets" and "-packages/" not in spec.origin):
+            self._frameworks.discard(name)
+        return name in self._frameworks
 
     def invalidate_caches(self) -> None:
         pass

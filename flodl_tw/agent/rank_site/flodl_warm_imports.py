@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import importlib
 import opcode
 import os
@@ -11,6 +12,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any, NoReturn
+
+RANK_READERS: dict[str, Callable[[Any], int]] = {
+    "lightning.fabric.utilities.rank_zero": lambda module: module._get_rank() or 0,
+    "lightning_fabric.utilities.rank_zero": lambda module: module._get_rank() or 0,
+    "torchmetrics.utilities.prints": lambda module: int(os.environ.get("LOCAL_RANK", "0")),
+}
+"""These modules set ``rank_zero_only.rank`` from the environment when imported. A forked rank sets it again."""
+MAX_DRAWS = 1000
+"""The most numbers that an import may draw from ``random``."""
 
 
 def diff_environ(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str | None]:
@@ -55,14 +65,14 @@ def list_directory(path: str) -> list[str]:
         return []
 
 
-def find_shadowing_file(names: set[str], path: list[str], new_entries: Iterable[str]) -> str | None:
-    """Return a file that shadows a preloaded module now that the search ``path`` has ``new_entries``, or None."""
+def find_shadowed_module(names: set[str], path: list[str], new_entries: Iterable[str]) -> tuple[str, str]:
+    """Return a preloaded module and the file that hides it now that ``path`` has ``new_entries``, or empty strings."""
     for name in names & {file.partition(".")[0] for entry in new_entries for file in list_directory(entry)}:
         spec = PathFinder.find_spec(name, path)
         loaded = getattr(sys.modules.get(name), "__file__", None)
         if spec and spec.origin and loaded and os.path.realpath(spec.origin) != os.path.realpath(loaded):
-            return spec.origin
-    return None
+            return name, spec.origin
+    return "", ""
 
 
 def has_process_group() -> bool:
@@ -90,7 +100,7 @@ class ImportTrigger:
             code = frame.f_code
             is_statement = code.co_code[frame.f_lasti] == opcode.opmap["IMPORT_NAME"]
             # A failed attribute lookup on the module also reads the flag.
-            if is_statement or code.co_name == "_find_and_load" or "__import__" in code.co_names:
+            if is_statement or code.co_name in ("_find_and_load", "import_and_record") or "__import__" in code.co_names:
                 self.callback = None
                 callback()
         return False
@@ -99,12 +109,15 @@ class ImportTrigger:
 @contextmanager
 def _record_reads(names: set[str]) -> Iterator[None]:
     environ_type: Any = type(os.environ)
-    original = environ_type.__getitem__
+    original, before = environ_type.__getitem__, set(os.environ)
+    by_caller: dict[object, set[str]] = {}
 
     def get_item(environ: object, name: str | bytes) -> object:
-        # Copying the environment for a subprocess is not a dependency on every variable.
-        if sys._getframe(1).f_code.co_name not in ("copy", "__iter__"):
-            names.add(os.fsdecode(name))
+        frame = sys._getframe(1)
+        while frame.f_back and frame.f_globals.get("__name__") in ("os", "collections.abc"):
+            frame = frame.f_back
+        if frame.f_globals.get("__name__") not in RANK_READERS:
+            by_caller.setdefault((frame.f_code, frame.f_lasti), set()).add(os.fsdecode(name))
         return original(environ, name)
 
     environ_type.__getitem__ = get_item
@@ -112,6 +125,52 @@ def _record_reads(names: set[str]) -> Iterator[None]:
         yield
     finally:
         environ_type.__getitem__ = original
+    # Copying the environment, as for a subprocess, is not a dependency on every variable.
+    everything = before.intersection(os.environ)
+    names.update(*(read for read in by_caller.values() if not read >= everything))
+
+
+@contextmanager
+def _record_from_imports(names: set[tuple[str, str]]) -> Iterator[None]:
+    """Record the module and name of each ``from MODULE import NAME``."""
+    original = builtins.__import__
+    is_recording = True
+
+    def import_and_record(*args: Any, **kwargs: Any) -> Any:
+        module = original(*args, **kwargs)
+        if is_recording and len(args) > 3 and args[3]:
+            names.update((getattr(module, "__name__", ""), name) for name in args[3])
+        return module
+
+    builtins.__import__ = import_and_record
+    try:
+        yield
+    finally:
+        is_recording = False
+        if builtins.__import__ is import_and_record:
+            builtins.__import__ = original
+
+
+def _look_up(module: str, name: str) -> object:
+    """Return a module's attribute or None, without making a lazy module import it."""
+    return getattr(sys.modules.get(module), "__dict__", {}).get(name)
+
+
+def _count_draws(state: object) -> int | None:
+    """Return how many 32-bit numbers ``random`` has generated since it had ``state``, or None if it was seeded."""
+    random = sys.modules["random"]
+    generator, wanted = random.Random(), random.getstate()
+    generator.setstate(state)
+    for count in range(MAX_DRAWS):
+        if generator.getstate() == wanted:
+            return count
+        generator.getrandbits(32)
+    return None
+
+
+def _set_ranks(modules: set[str]) -> None:
+    for name in modules.intersection(RANK_READERS):
+        sys.modules[name].rank_zero_only.rank = RANK_READERS[name](sys.modules[name])
 
 
 @contextmanager
@@ -131,10 +190,13 @@ def _capture(descriptor: int, output: dict[int, bytes]) -> Iterator[None]:
 
 
 class Preload:
-    """Imports a module after the ``earlier`` ones, and records the import's inputs and effects."""
+    """Imports a module after the ``earlier`` ones, and records the import's inputs and effects.
 
-    def __init__(self, name: str, earlier: list[Preload]) -> None:
-        self.name = name
+    ``is_observed`` means that the module was not requested, but seen in a rank.
+    """
+
+    def __init__(self, name: str, earlier: list[Preload], *, is_observed: bool) -> None:
+        self.name, self.is_observed = name, is_observed
         self.environ = dict(os.environ)
         self.reads: set[str] = set()
         self.output: dict[int, bytes] = {}
@@ -143,11 +205,18 @@ class Preload:
         self._earlier_writes: set[str] = {variable for other in earlier for variable in other.writes}
         for other in earlier:
             other.trigger.callback = partial(self._add_dependency, other)
-        before = set(sys.modules)
+        before, random_state = set(sys.modules), importlib.import_module("random").getstate()
+        copied: set[tuple[str, str]] = set()
         with ExitStack() as stack:
             for recorder in (_capture(1, self.output), _capture(2, self.output), _record_reads(self.reads)):
                 stack.enter_context(recorder)
+            if is_observed:
+                stack.enter_context(_record_from_imports(copied))
             importlib.import_module(name)
+        self.draws = _count_draws(random_state)
+        packages = {other.name for other in earlier}
+        self._copied = [key for key in copied if key[0] in before and key[0].partition(".")[0] in packages]
+        self._originals: dict[tuple[str, str], object] = {}
         for other in earlier:
             other.trigger.callback = None
         self.writes: dict[str, str | None] = diff_environ(self.environ, os.environ)
@@ -157,11 +226,19 @@ class Preload:
     def _add_dependency(self, other: Preload) -> None:
         self.dependencies[other] = diff_environ(self.environ, os.environ)
 
+    def save_originals(self) -> None:
+        """Remember the functions and classes that the import took from earlier preloads."""
+        self._originals = {key: value for key in self._copied if callable(value := _look_up(*key))}
+
+    def find_patch(self) -> str | None:
+        """Return one of those that the program has replaced. A fresh import would have taken the replacement."""
+        return next((".".join(key) for key, value in self._originals.items() if _look_up(*key) is not value), None)
+
     def find_conflicts(self, environ: Mapping[str, str], per_rank: Iterable[str]) -> set[str]:
         """Return the variables in ``environ`` that might have changed the result of the import."""
         changed = set(diff_environ(self.environ, environ))
-        if self.name.startswith("torch.") or not self.modules:
-            # torch's native libraries were already loaded.
+        if self.name.startswith("torch.") or self.is_observed or not self.modules:
+            # Native libraries were already loaded, or saw the same environment as in the observed rank.
             return changed & self.reads
         # Native code's getenv() calls are not recorded, so assume that it read everything else.
         return changed & self.reads | changed.difference(per_rank, self._earlier_writes)
@@ -173,10 +250,10 @@ class Preload:
 class ImportGuard:
     """Checks each preloaded module when a forked rank first imports it.
 
-    Calls ``abandon`` if a fresh import might have had a different result.
+    Calls ``abandon`` with the module and the reason if a fresh import might have had a different result.
     """
 
-    def __init__(self, preloads: list[Preload], per_rank: list[str], abandon: Callable[[str], NoReturn]) -> None:
+    def __init__(self, preloads: list[Preload], per_rank: list[str], abandon: Callable[[str, str], NoReturn]) -> None:
         self._pending = [preload for preload in preloads if preload.modules]
         self._per_rank = per_rank
         self._abandon = abandon
@@ -185,6 +262,7 @@ class ImportGuard:
         self._is_replaying = False
         for preload in self._pending:
             preload.trigger.callback = partial(self._replay, preload, {})
+            _set_ranks(preload.modules)
 
     def check_assignments(self) -> None:
         """Check environment variables for conflicts as soon as the program sets them.
@@ -198,8 +276,8 @@ class ImportGuard:
         variable = os.fsdecode(name)
         for preload in self._pending:
             is_conflict = variable in preload.reads and preload.environ.get(variable) != os.fsdecode(value)
-            if is_conflict and not self._is_replaying and not has_process_group():
-                self._abandon(preload.describe_conflict([variable]))
+            if is_conflict and not preload.is_observed and not self._is_replaying and not has_process_group():
+                self._abandon(preload.name, preload.describe_conflict([variable]))
         self._putenv(name, value)
 
     def _replay(self, preload: Preload, changes: Mapping[str, str | None]) -> None:
@@ -212,9 +290,14 @@ class ImportGuard:
         # The server imported the dependencies first, so the variables that they set are not conflicts.
         conflicts &= preload.find_conflicts(merge_environ(os.environ, changes), self._per_rank)
         if conflicts:
-            self._abandon(preload.describe_conflict(conflicts))
-        if file := find_shadowing_file(preload.modules, sys.path, set(sys.path) - set(self._path)):
-            self._abandon(f"{file} hides a preloaded module")
+            self._abandon(preload.name, preload.describe_conflict(conflicts))
+        if file := find_shadowed_module(preload.modules, sys.path, set(sys.path) - set(self._path))[1]:
+            self._abandon(preload.name, f"{file} hides a preloaded module")
+        if patch := preload.find_patch():
+            self._abandon(preload.name, f"the program replaces {patch} before it imports {preload.name}")
+        _set_ranks(preload.modules)
+        # The program may have seeded the generator already.
+        sys.modules["random"].getrandbits(32 * (preload.draws or 0))
         self._is_replaying = True
         update_environ(preload.writes)
         self._is_replaying = False

@@ -1,12 +1,14 @@
 """The fork server: preloads modules, then forks a rank for each JSON request on the socket that is its stdin.
 
 A request without file descriptors is a dry run. An empty request checks whether the preloaded files have changed.
+A request with ``observed`` adds modules, and has no reply.
 """
 
 from __future__ import annotations
 
 import gc
 import importlib
+import importlib.util
 import json
 import os
 import signal
@@ -27,12 +29,15 @@ else:
 
 READY = "flodl-tw fork server: ready"
 REFUSED = "flodl-tw fork server: refused: "
-"""Status lines that the server prints for the agent. ``REFUSED`` is followed by the reason."""
+IMPORTING = "flodl-tw fork server: importing "
+"""Status lines that the server prints for the agent. The last two are followed by the reason or the module."""
 ABANDONED = ""
 """The module name under which a forked rank reports that it cannot use the preloaded modules."""
 MAX_MESSAGE_BYTES = 1 << 20
 JOB_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """A scheduler may send these to every process of the job."""
+HARMLESS_THREAD = "jemalloc_bg_thd"
+"""pyarrow's allocator starts this thread, and works without it after a fork."""
 
 
 def _refuse(reason: str) -> NoReturn:
@@ -69,11 +74,18 @@ def _list_open_files() -> set[str]:
     return files - {"/dev/null", "/dev/random", "/dev/urandom"}
 
 
+def _count_threads() -> int:
+    count = 0
+    for number in os.listdir("/proc/self/task"):
+        with suppress(OSError), open(f"/proc/self/task/{number}/comm", "rb") as file:
+            count += os.fsdecode(file.read()).strip() != HARMLESS_THREAD
+    return count
+
+
 def _get_random_states() -> dict[str, object]:
     readers: dict[str, Any] = {
-        "random": lambda module: module.getstate(),
-        "numpy.random": lambda module: module.get_state()[1].tobytes(),
-        "torch": lambda module: module.default_generator.initial_seed(),
+        "numpy.random": lambda module: (module.get_state()[1].tobytes(), module.get_state()[2]),
+        "torch": lambda module: tuple(module.default_generator.get_state().tolist()),
     }
     return {name: read(sys.modules[name]) for name, read in readers.items() if name in sys.modules}
 
@@ -93,34 +105,45 @@ def _check_fork_safety(name: str, files: set[str]) -> None:
     os.waitpid(pid, 0)
     # A joined thread stays in /proc for a moment.
     for _ in range(20):
-        if len(os.listdir("/proc/self/task")) == 1:
+        if _count_threads() == 1:
             return
         time.sleep(0.01)
     _refuse(f"importing {name} started a thread")
 
 
-def _preload(config: dict[str, Any]) -> list[imports.Preload]:
-    preloads: list[imports.Preload] = []
+def _preload(config: dict[str, Any], preloads: list[imports.Preload]) -> None:
+    """Import the requested and the observed modules, and append them to ``preloads``. Exit if one is unsafe."""
     environ, files = dict(os.environ), _list_open_files()
-    for name in config["modules"]:
+    for name in (*config["modules"], *config["observed"]):
+        print(f"\n{IMPORTING}{name}", flush=True)
         if name in config["changes"]:
             wanted = imports.merge_environ(environ, config["changes"][name])
             imports.update_environ(imports.diff_environ(os.environ, wanted))
-        states = _get_random_states()
+        states, is_observed = _get_random_states(), name in config["observed"]
         try:
-            preloads.append(imports.Preload(name, preloads))
+            # The rank may have tried a module that does not exist.
+            if is_observed and name not in sys.modules and not importlib.util.find_spec(name):
+                continue
+            preloads.append(preload := imports.Preload(name, preloads, is_observed=is_observed))
         except Exception as error:
             _refuse(f"cannot import {name} ({type(error).__name__}: {error}); only installed modules can be preloaded")
+        if excluded := preload.modules.intersection(config["excluded"]):
+            _refuse(f"{name} imports {min(excluded)}")
         _check_fork_safety(name, files)
-        if not name.startswith("torch.") and states.items() - _get_random_states().items():
+        is_changed = preload.draws is None or states.items() - _get_random_states().items()
+        if is_changed and name.partition(".")[0] != "torch":
             _refuse(f"importing {name} changed a global random number generator")
+        if len(preloads) == 1:
+            _check_trigger(preload)
     imports.update_environ(imports.diff_environ(os.environ, environ))
-    trigger = preloads[0].trigger
+
+
+def _check_trigger(preload: imports.Preload) -> None:
+    trigger = preload.trigger
     trigger.callback = lambda: None
-    importlib.import_module(preloads[0].name)
+    importlib.import_module(preload.name)
     if trigger.callback is not None:
         _refuse("cannot observe imports; this needs CPython 3.11 or later, and no .pth file that imports torch")
-    return preloads
 
 
 def _stat(path: str) -> tuple[int, ...] | None:
@@ -141,30 +164,45 @@ class Server:
     def __init__(self, config: dict[str, Any]) -> None:
         self._argv: list[str] = config["argv"]
         self._packages = {entry: _list_packages(entry) for entry in sys.path}
-        self._preloads = _preload(config)
+        self._preloads: list[imports.Preload] = []
+        self._files: dict[str, tuple[int, ...] | None] = {}
+        self._load(config)
+
+    def _load(self, config: dict[str, Any]) -> None:
+        _preload(config, self._preloads)
+        for preload in self._preloads:
+            preload.save_originals()
         # Looking up an attribute of a lazy module could import it.
         modules = [module for module in list(sys.modules.values()) if issubclass(type(module), type(sys))]
         files = [object.__getattribute__(module, "__dict__").get("__file__") for module in modules]
-        self._files = {file: _stat(file) for file in (sys.executable, *files) if isinstance(file, str)}
-        self._names = {name for name in sys.modules if "." not in name} - {"sitecustomize"}
+        for file in (sys.executable, *files):
+            if isinstance(file, str) and file not in self._files:
+                self._files[file] = _stat(file)
+        self._owners = {name: "" for name in sys.modules if "." not in name and name != "sitecustomize"}
+        """The preload that imported each top-level module, if any."""
+        for preload in self._preloads:
+            self._owners.update(dict.fromkeys(preload.modules.intersection(self._owners), preload.name))
         for finalizer in _find_directory_finalizers():
             finalizer.atexit = False
         # Otherwise garbage collection in each rank would trigger copy-on-write for all these objects.
         gc.freeze()
+        print(f"\n{READY}", flush=True)
 
     def run(self, channel: socket.socket) -> None:
         """Serve requests. Return only in a forked rank."""
-        print(f"\n{READY}", flush=True)
         while True:
             data, descriptors, _, _ = socket.recv_fds(channel, MAX_MESSAGE_BYTES, 4)
             if not data:
                 _exit_server()
             request = json.loads(data)
             reply: dict[str, object]
+            if "observed" in request:
+                self._load(request)
+                continue
             if not request:
                 reply = {"reason": self._find_changed_file()}
-            elif (reason := self._find_conflict(request)) or not descriptors:
-                reply = {"reason": reason}
+            elif (conflict := self._find_conflict(request)) or not descriptors:
+                reply = conflict
             elif pid := self._fork_orphan():
                 reply = {"pid": pid}
             else:
@@ -181,8 +219,8 @@ class Server:
                 return f"the packages in {directory} changed"
         return next((f"{file} changed" for file, status in self._files.items() if _stat(file) != status), None)
 
-    def _find_conflict(self, request: dict[str, Any]) -> str | None:
-        """Return why a forked rank would differ from a new interpreter, or None.
+    def _find_conflict(self, request: dict[str, Any]) -> dict[str, object]:
+        """Return the module because of which a forked rank would differ from a new interpreter, and the reason.
 
         It would if a preloaded module read an environment variable that has another value in the rank. ``changes``
         holds the variables that the script set before each import in the previous round.
@@ -191,13 +229,15 @@ class Server:
         for preload in self._preloads:
             if preload.name in request["changes"]:
                 environ = imports.merge_environ(start, request["changes"][preload.name])
+            elif preload.is_observed:
+                continue
             if names := preload.find_conflicts(environ, request["per_rank"]):
-                return preload.describe_conflict(names)
+                return {"module": preload.name, "reason": preload.describe_conflict(names)}
             environ = imports.merge_environ(environ, preload.writes)
         importlib.invalidate_caches()
         first = os.getcwd() if sys.argv[0] in ("-m", "-c") else os.path.dirname(os.path.realpath(sys.argv[0]))
-        file = imports.find_shadowing_file(self._names, [first, *sys.path], [first])
-        return file and f"{file} hides a preloaded module"
+        name, file = imports.find_shadowed_module(set(self._owners), [first, *sys.path], [first])
+        return {"module": self._owners[name], "reason": f"{file} hides a preloaded module"} if name else {}
 
     @staticmethod
     def _fork_orphan() -> int:
@@ -233,15 +273,15 @@ class Server:
             sys.modules["numpy.random"].seed()
         abandon = partial(self._abandon, request, os.getpid(), os.getcwd())
         guard = imports.ImportGuard(self._preloads, request["per_rank"], abandon)
-        if not request["changes"]:
+        if "torch" not in request["changes"]:
             guard.check_assignments()
         signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)
 
-    def _abandon(self, request: dict[str, Any], pid: int, directory: str, reason: str) -> NoReturn:
+    def _abandon(self, request: dict[str, Any], pid: int, directory: str, module: str, reason: str) -> NoReturn:
         """Re-execute this rank in a fresh interpreter, or fail it if its peers are already connected to it."""
         try:
             with suppress(OSError), open(request["report"], "a", encoding="ascii") as file:
-                file.write(f"{(ABANDONED, reason)!a}\n")
+                file.write(f"{(ABANDONED, (module, reason))!a}\n")
             can_restart = os.getpid() == pid and not imports.has_process_group()
             action = "starting this rank again, cold" if can_restart else "exiting so that the next round starts cold"
             os.write(2, os.fsencode(f"flodl-tw: {reason}; {action}\n"))

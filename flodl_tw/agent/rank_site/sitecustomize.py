@@ -37,15 +37,16 @@ def _run_fork_server() -> None:
 
 
 def main() -> None:
-    is_warm = SERVER_VARIABLE in os.environ
-    if is_warm:
+    if SERVER_VARIABLE in os.environ or OBSERVER_VARIABLE in os.environ:
+        __import__("flodl_warm_exit").install()
+    if SERVER_VARIABLE in os.environ:
         _run_fork_server()
     # Restore the environment, so that the rank's subprocesses load none of this.
     path = remove_from_path(os.environ.pop("PYTHONPATH", ""))
     if path:
         os.environ["PYTHONPATH"] = path
     observed, address = os.environ.pop(OBSERVER_VARIABLE, ""), os.environ.pop(SOCKET_VARIABLE, "")
-    if observed and not is_warm:
+    if observed:
         sys.meta_path.insert(0, __import__("flodl_import_observer").ImportObserver(*observed.split(",")))
     if address:
         try:  # noqa: SIM105  contextlib may not be loaded.

@@ -6,14 +6,15 @@ import json
 import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from twisted.internet.interfaces import IProcessProtocol
 from twisted.internet.process import Process
 
-from flodl_tw.agent.rank_site.flodl_warm_server import MAX_MESSAGE_BYTES, READY, REFUSED
+from flodl_tw.agent.rank_site.flodl_warm_server import IMPORTING, MAX_MESSAGE_BYTES, READY, REFUSED
 from flodl_tw.agent.rank_site.sitecustomize import SERVER_VARIABLE
+from flodl_tw.agent.warm.preloads import Preloads
 from flodl_tw.agent.warm.program import add_hook, is_set_after_fork
 from flodl_tw.agent.warm.reports import Changes, RankReport
 from flodl_tw.agent.workers.exec_wrapper import GO
@@ -29,7 +30,11 @@ PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 class ColdStartError(Exception):
-    """A rank cannot be forked. The message is the reason."""
+    """A rank cannot be forked. The message is the reason, and ``module`` is the preload at fault, if any."""
+
+    def __init__(self, reason: str | None, module: str = "") -> None:
+        super().__init__(reason)
+        self.module = module
 
 
 @contextmanager
@@ -66,7 +71,7 @@ class _AdoptedProcess(Process):
 
 
 class ForkServer:
-    """A Python process that preloads ``modules`` and forks ranks on request.
+    """A Python process that imports ``preloads`` and forks ranks on request.
 
     ``changes`` maps each module to the environment variables to set or unset before importing it.
     The constructor starts the process, and raises OSError if it cannot.
@@ -77,16 +82,20 @@ class ForkServer:
         reactor: IReactor,
         guardian: Guardian,
         argv: Sequence[str],
-        modules: Sequence[str],
+        preloads: Preloads,
         environ: Mapping[str, str],
         changes: Changes,
     ) -> None:
-        self.environ, self.changes = environ, changes
+        self.environ = environ
+        self.modules: list[str] = []
+        self._preloads = preloads
+        self._changes: Changes = {}
+        self._importing = ""
         self.has_loaded = False
         self.failure: str | None = None
         """Why the server is unusable."""
         self._reactor, self._guardian = reactor, guardian
-        config = {"argv": argv, "modules": modules, "changes": changes, "path": environ.get("PYTHONPATH")}
+        config = {"argv": argv, "path": environ.get("PYTHONPATH"), **self._add_modules(changes)}
         variables = add_hook(environ) | {SERVER_VARIABLE: json.dumps(config)}
         self._channel, remote = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.settimeout(REPLY_SECS)
@@ -94,6 +103,23 @@ class ForkServer:
             empty_program = (argv[0], "-c", "")
             self.process = GuardedProcess(reactor, guardian, empty_program, variables, self._on_line, remote.fileno())
         self.process.ended.wait().addCallback(self._on_ended)
+
+    def extend(self, changes: Changes) -> None:
+        """Start importing any new modules in a rank's report. The server is unavailable until it has finished."""
+        request = self._add_modules(changes)
+        if request["observed"]:
+            self.has_loaded = False
+            # If the server has died, its exit is reported next.
+            with suppress(OSError):
+                self._channel.send(json.dumps(request).encode())
+
+    def has_changes(self, changes: Changes) -> bool:
+        """Return whether the server imported its modules with the variables in a rank's report."""
+        return all(self._changes.get(name) == changes.get(name) for name in self.modules)
+
+    def lacks_torch_variables(self, changes: Changes) -> bool:
+        """Return whether a rank set variables before it imported torch, and the server started without any."""
+        return "torch" not in self._changes and not all(map(is_set_after_fork, changes.get("torch", ())))
 
     def check_files(self) -> None:
         """Raise ColdStartError if the preloaded code has changed on disk."""
@@ -122,20 +148,27 @@ class ForkServer:
         self._channel.close()
         self.process.terminate(EXIT_SECS if self.has_loaded else 0)
 
-    @staticmethod
-    def _describe_rank(environ: Mapping[str, str], report: RankReport) -> dict[str, object]:
+    def _add_modules(self, changes: Changes) -> dict[str, object]:
+        requested = [name for name in self._preloads.list_requested() if name not in self.modules]
+        observed = [name for name in self._preloads.list_observed(changes) if name not in self.modules]
+        added = {name: changes[name] for name in requested + observed if name in changes}
+        self.modules += requested + observed
+        self._changes |= added
+        return {"modules": requested, "observed": observed, "changes": added, "excluded": self._preloads.excluded}
+
+    def _describe_rank(self, environ: Mapping[str, str], report: RankReport) -> dict[str, object]:
         names = set(environ).union(*report.changes.values())
         return {
             "environ": environ,
             "differences": {name: value for name, value in environ.items() if is_set_after_fork(name)},
             "per_rank": list(filter(is_set_after_fork, names)),
-            "changes": report.changes,
+            "changes": {name: report.changes[name] for name in self.modules if name in report.changes},
             "report": report.path,
         }
 
     def _request(self, request: Mapping[str, object], descriptors: Sequence[int] = ()) -> dict[str, Any]:
         if self.failure or not self.has_loaded:
-            raise ColdStartError(self.failure or "the fork server is still importing")
+            raise ColdStartError(self.failure or "the fork server is still importing", self._importing)
         try:
             socket.send_fds(self._channel, [json.dumps(request).encode()], descriptors)
             reply: dict[str, Any] = json.loads(self._channel.recv(MAX_MESSAGE_BYTES))
@@ -144,12 +177,15 @@ class ForkServer:
             self.stop()
             raise ColdStartError(self.failure) from None
         if reply.get("reason"):
-            raise ColdStartError(reply["reason"])
+            raise ColdStartError(reply["reason"], reply.get("module", ""))
         return reply
 
     def _on_line(self, line: str) -> None:
-        self.has_loaded |= line == READY
-        if line.startswith(REFUSED):
+        if line == READY:
+            self.has_loaded, self._importing = True, ""
+        elif line.startswith(IMPORTING):
+            self._importing = line.removeprefix(IMPORTING)
+        elif line.startswith(REFUSED):
             self.failure = line.removeprefix(REFUSED)
 
     def _on_ended(self, _: None) -> None:

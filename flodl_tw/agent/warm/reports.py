@@ -28,6 +28,7 @@ class RankReport:
         self.changes: Changes = {}
         self.abandon_reason: str | None = None
         """Why the forked rank could not use the preloaded modules in this round."""
+        self.abandoned_module = ""
 
     def read(self) -> bool:
         """Update ``changes`` from the lines that the rank has appended, and return whether there were any."""
@@ -37,7 +38,8 @@ class RankReport:
             try:
                 module, detail = ast.literal_eval(line.decode("ascii"))
                 if module == ABANDONED:
-                    self.changes, self.abandon_reason = {}, str(detail)
+                    self.abandoned_module, self.abandon_reason = map(str, detail)
+                    self.changes = {}
                 else:
                     self.changes = {**self.changes, str(module): dict(detail)}
             except (SyntaxError, TypeError, ValueError):

@@ -10,15 +10,18 @@ from typing import Final
 from twisted.internet.interfaces import IProcessProtocol
 from twisted.internet.process import Process
 
+from flodl_tw.agent.console import Detail
 from flodl_tw.agent.rank_site.flodl_warm_imports import diff_environ
 from flodl_tw.agent.rank_site.sitecustomize import OBSERVER_VARIABLE
 from flodl_tw.agent.warm.fork_server import ColdStartError, ForkServer
+from flodl_tw.agent.warm.preloads import Preloads
 from flodl_tw.agent.warm.program import add_hook, get_server_environ
 from flodl_tw.agent.warm.reports import RankReport
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.util.timers import create_loop
 
+FIRST_ROUND: Final = "the first round records what the program imports"
 POLL_SECS: Final = 0.25
 PROGRESS_SECS: Final = 900.0
 """A round of this length counts as progress even if the probe saw no collective. It exceeds NCCL's timeout."""
@@ -30,7 +33,7 @@ MAX_ABANDONED_ROUNDS: Final = 2
 class WarmStarter:
     """Starts one host's ranks, by forking them (warm) or in fresh interpreters (cold).
 
-    Cold ranks report their environment at each import, so that the fork server can import with the same values.
+    Ranks report their imports and their environment at each one, so that the fork server can import in the same way.
     """
 
     reactor: IReactor
@@ -41,10 +44,11 @@ class WarmStarter:
 
     def __post_init__(self) -> None:
         self._server: ForkServer | None = None
+        self._preloads = Preloads(self.modules)
         self._retired: list[ForkServer] = []
         self._reports: defaultdict[int, RankReport] = defaultdict(RankReport)
-        self._environ: Mapping[str, str] = {}
-        """The latest environment of local rank 0, for which the server is set up."""
+        self._environs: dict[int, Mapping[str, str]] = {}
+        """The latest environment of each local rank. The server is set up for the first."""
         self._needs_check = False
         self._cold_reason: str | None = None
         """Why all ranks of the current or upcoming round start cold."""
@@ -55,22 +59,22 @@ class WarmStarter:
 
     def start(self, environ: Mapping[str, str]) -> None:
         """Start a fork server for ranks that are expected to have ``environ``."""
-        self._environ = environ
+        self._environs[0] = environ
         self._renew_server()
         self._poll.start(POLL_SECS, now=False)
 
     def start_round(self, number: int) -> None:
         self._logged.clear()
         if not number:
-            self._cold_reason = "the first round records which environment variables are set before each import"
+            self._cold_reason = FIRST_ROUND
 
     def spawn(
         self, index: int, protocol: IProcessProtocol, argv: Sequence[str], environ: Mapping[str, str], stdin: int | None
     ) -> Process:
         """Start local rank ``index`` as ``Guardian.spawn`` does."""
         report = self._reports[index]
+        self._environs[index], self._needs_check = environ, True
         if not index:
-            self._environ, self._needs_check = environ, True
             reason = self._renew_if_stale()
             self._cold_reason = self._cold_reason or reason
         environ = add_hook(environ) | {OBSERVER_VARIABLE: ",".join((report.path, *self.modules))}
@@ -81,10 +85,12 @@ class WarmStarter:
                 raise ColdStartError("the program's arguments depend on the rank; read LOCAL_RANK instead")
             process = self._server.fork(protocol, environ, report, stdin)
         except ColdStartError as error:
-            self._log_once(f"cold start: {error}")
+            line = f"cold start: {error}"
+            self._log_once(Detail(line) if self._cold_reason == FIRST_ROUND else line)
             return self.guardian.spawn(protocol, argv, environ, stdin)
         self._warm_since = self.reactor.seconds()
-        self._log_once("warm start: forking ranks from the fork server")
+        lacking = f", which cannot preload {', '.join(self._preloads.excluded)}" if self._preloads.excluded else ""
+        self._log_once(f"warm start: forking ranks from the fork server{lacking}")
         return process
 
     def end_round(self, *, reloads_code: bool, has_progress: bool) -> None:
@@ -100,6 +106,7 @@ class WarmStarter:
         self._cold_reason = next((each.abandon_reason for each in abandoned if not each.changes), self._cold_reason)
         if reloads_code:
             self._cold_reason, self._abandoned_rounds = "an operator's restart reloads all code", 0
+            self._preloads = Preloads(self.modules)
             self._renew_server()
         elif self._abandoned_rounds >= MAX_ABANDONED_ROUNDS:
             self._cold_reason = "the program's imports keep differing from the fork server's"
@@ -121,7 +128,7 @@ class WarmStarter:
         server, reason = self._server, None
         if server is None:
             reason = "there is no fork server"
-        elif names := diff_environ(server.environ, get_server_environ(self._environ)):
+        elif names := diff_environ(server.environ, get_server_environ(self._environs[0])):
             reason = f"the fork server started with a different {', '.join(sorted(names))}"
         elif server.has_loaded or server.process.exit_code:
             # A server that refused to load exits with 0, and would only refuse again.
@@ -134,30 +141,62 @@ class WarmStarter:
         return reason
 
     def _check_server(self) -> None:
-        """Replace the fork server if its import-time environment conflicts with the one that local rank 0 reported."""
+        """Make the fork server follow the imports of local rank 0, without the modules that some rank cannot use."""
         for report in self._reports.values():
             self._needs_check |= report.read()
-        server = self._server
+            if report.abandon_reason and report.abandoned_module not in self.modules:
+                self._exclude(report.abandoned_module, report.abandon_reason)
+        server, changes = self._server, self._reports[0].changes
+        if server is not None and not server.has_loaded and server.lacks_torch_variables(changes):
+            # Do not wait for an import that will be discarded. Lightning, for one, sets a variable before torch.
+            self._renew_server()
+            return
         if server is None or not self._needs_check or not (server.has_loaded or server.failure):
             return
         self._needs_check = False
         try:
-            server.check_rank(self._environ, self._reports[0])
+            server.check_rank(self._environs[0], self._reports[0])
         except ColdStartError as error:
-            if server.changes == self._reports[0].changes:
-                self._log_once(f"restarts will be cold: {error}")
-            else:
+            if not server.has_changes(changes):
                 self._renew_server()
-        else:
-            self._log_once(f"the fork server is ready (PID {server.process.pid}) with {', '.join(self.modules)}")
+            elif not self._exclude(error.module, str(error)):
+                self._log_once(f"restarts will be cold: {error}")
+            return
+        if self._exclude_for_other_ranks(server):
+            return
+        server.extend(changes)
+        self._needs_check = not server.has_loaded
+        if server.has_loaded:
+            packages = ", ".join(dict.fromkeys(name.partition(".")[0] for name in server.modules))
+            self._log_once(Detail(f"the fork server is ready (PID {server.process.pid}) with {packages}"))
+
+    def _exclude_for_other_ranks(self, server: ForkServer) -> bool:
+        for index in range(1, len(self._environs)):
+            try:
+                server.check_rank(self._environs[index], self._reports[index])
+            except ColdStartError as error:
+                # A rank that has not reached the import may still set the variables.
+                has_reached = all(error.module in self._reports[each].changes for each in (0, index))
+                if has_reached and self._exclude(error.module, str(error)):
+                    return True
+        return False
+
+    def _exclude(self, module: str, reason: str) -> bool:
+        """Replace the fork server with one that lacks ``module``, if possible."""
+        if not self._preloads.exclude(module):
+            return False
+        line = f"not preloading {module}: {reason}"
+        self.log(line if module in self.modules else Detail(line))
+        self._renew_server()
+        return True
 
     def _renew_server(self) -> None:
         self._retire_server()
         self._needs_check = True
-        environ = get_server_environ(self._environ)
+        environ = get_server_environ(self._environs[0])
         try:
             changes = self._reports[0].changes
-            self._server = ForkServer(self.reactor, self.guardian, self.argv, self.modules, environ, changes)
+            self._server = ForkServer(self.reactor, self.guardian, self.argv, self._preloads, environ, changes)
         except OSError as error:
             self.log(f"cannot start the fork server: {error.strerror}")
 
