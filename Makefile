@@ -15,8 +15,9 @@ PYTEST := $(BIN)/python -m pytest --dist loadscope
 # These directories cover all of the core, even without their state machines. Tracing makes a test twice as slow.
 TRACED := $(addprefix tests/,core channels controller coordinator logs simulation)
 STATE_MACHINES := $(shell find $(TRACED) -name 'test_*machine.py')
+BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
 
-.PHONY: unit test test-unit test-loopback test-torch test-fresh fuzz simulation chaos network nccl slurm diagnosis diagnosis-ci demo docs check peers torch-env torch environments environment-lowest environment-newest flodl-build flodl trial bench figures constraints audit dist clean
+.PHONY: unit test test-unit test-loopback test-torch test-fresh fuzz simulation chaos network nccl frameworks slurm diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 # Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
@@ -60,6 +61,10 @@ network: torch-env
 nccl: torch-env
 	NCCL_TESTS=1 $(PYTEST) -n 2 tests/nccl
 
+# Crashes and planned stops of the examples, with real FSDP2, Trainer and Lightning.
+frameworks: framework-env
+	FRAMEWORK_TESTS=1 $(PYTEST) -n 2 tests/frameworks
+
 # Score the final message of each job in the corpus beside torchrun's, or only the launcher's on a subset.
 diagnosis: $(VENV)/ready
 	$(BIN)/python -m tests.diagnosis --torchrun --jobs 2
@@ -67,8 +72,9 @@ diagnosis: $(VENV)/ready
 diagnosis-ci: $(VENV)/ready
 	$(BIN)/python -m tests.diagnosis --ci --jobs 2
 
-demo: $(VENV)/ready
-	$(BIN)/flodl-tw run -n 4 --hosts 2 -- $(BIN)/python examples/meet.py
+# Train through a crash and a hang. Unless the development tools are already there, install only what the job needs.
+demo: $(or $(wildcard $(VENV)/ready),$(VENV)/runtime)
+	@$(BIN)/python -m peers.demo
 
 # Regenerate the documentation tables that come from code.
 docs: $(VENV)/ready
@@ -87,6 +93,9 @@ peers: $(VENV)/ready
 # Once these environments exist, `make test` also runs the torch tests.
 torch-env: $(VENV)/ready
 	$(BIN)/python peers/torch_env.py
+
+framework-env: $(VENV)/ready
+	$(BIN)/python -m peers.framework_env
 
 torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/torch
@@ -119,9 +128,16 @@ trial: $(VENV)/ready
 bench: $(VENV)/ready
 	$(BIN)/python -m benchmarks.join --against "$(AGAINST)"
 
+# Run every benchmark at its smallest size, without judging times. bench-smoke-NAME runs one. Needs chromium and haproxy.
+bench-smoke: framework-env flodl-build
+	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory $(addprefix bench-smoke-,$(BENCHMARKS))
+
+bench-smoke-%: $(VENV)/ready
+	timeout 600 $(BIN)/python -m benchmarks.$* --smoke </dev/null
+
 # Measure the tables of docs/performance.md, or only SECTIONS="joins store". Use an idle machine.
 figures: $(VENV)/ready
-	$(BIN)/python -m benchmarks.report $(SECTIONS) --against "$(AGAINST)"
+	$(BIN)/python -m benchmarks.report $(SECTIONS)
 
 # Build an sdist, a wheel and an SBOM in dist/.
 dist: $(VENV)/ready
@@ -135,11 +151,13 @@ dist: $(VENV)/ready
 	rm -r dist/installed
 
 # Install hash-pinned dependencies, then the checkout. Upgrade pip first: old versions ignore hashes in constraints.
-$(VENV)/ready: pyproject.toml constraints.txt
+$(VENV)/ready: TOOLS := --group test --group check
+$(VENV)/runtime: TOOLS := hatchling editables
+$(VENV)/ready $(VENV)/runtime: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
 	$(PIP) --upgrade "$$(grep -o '^pip==[0-9.]*' constraints.txt)"
 	$(NEEDS) >$(VENV)/needs
-	$(PIP) $(PINNED) --requirement $(VENV)/needs --group test --group check
+	$(PIP) $(PINNED) --requirement $(VENV)/needs $(TOOLS)
 	$(PIP) --no-deps --no-build-isolation --editable .
 	touch $@
 

@@ -1,18 +1,12 @@
 """Benchmark agent startup time, rank launch latency and memory.
 
-Real processes run on loopback, and each rank prints its start time. Each round also measures a baseline and, if
-available, torchrun. Bytecode is first compiled into a temporary directory, to match an installed package.
-
-usage: agent.py [--rounds N] [--agents N,N,...] [--torch-python PATH]
+Real processes run on loopback, and each rank prints its start time. Each round also measures a baseline and torchrun.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
-import os
 import re
-import signal
 import socket
 import subprocess
 import sys
@@ -22,13 +16,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.shared import controller, cpu_secs, memory, print_header, print_row
+from benchmarks.shared import TIMEOUT_SECS, BenchmarkParser, controller, cpu_secs, memory, print_header, print_row
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY
 from flodl_tw.core.wire.messages import Accept, WorldFormed, encode_join
 from flodl_tw.testing import SimulatedClient, make_hello
+from tests.support.isolation import isolate_network
 
-TIMEOUT_SECS = 60.0
 SETTLE_SECS = 0.5
 """Time allowed for a joined agent to start its guardian before measuring."""
 LOCAL_RANKS = 8
@@ -73,14 +67,11 @@ class Program:
         """Return RSS and PSS in MiB."""
         return memory(self.process.pid)
 
-    def stop(self) -> None:
-        """Send SIGTERM, then SIGKILL after 10 seconds."""
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
-            try:
-                self.process.wait(10)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
+    def wait(self) -> None:
+        """Wait for the process to exit, and kill it after 10 seconds."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(10)
+        self.process.kill()
         self.process.wait()
 
 
@@ -88,15 +79,15 @@ class ProcessGroup:
     """The child processes of one measurement."""
 
     def __init__(self, directory: str) -> None:
-        self._directory = Path(directory)
+        self.directory = Path(directory)
         self.programs: list[Program] = []
 
     def start(self, *argv: str, env: dict[str, str] | None = None) -> Program:
         """Start a program whose output and errors go to a file."""
-        output = self._directory / f"{len(self.programs)}.txt"
+        output = self.directory / f"{len(self.programs)}.txt"
         with output.open("wb") as file:
             process = subprocess.Popen(
-                argv, stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.STDOUT, cwd=self._directory, env=env
+                argv, stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.STDOUT, cwd=self.directory, env=env
             )
         self.programs.append(Program(process, output))
         return self.programs[-1]
@@ -128,7 +119,9 @@ def process_group() -> Iterator[ProcessGroup]:
             yield group
         finally:
             for program in group.programs:
-                program.stop()
+                program.process.terminate()
+            for program in group.programs:
+                program.wait()
 
 
 @contextlib.contextmanager
@@ -147,14 +140,12 @@ def join_argv(port: str | int, *options: str, program: tuple[str, ...] = PRINT_T
 # Agent startup
 
 
-def first_bytes(
-    argv: Callable[[str], list[str]], expected: int, env: dict[str, str] | None = None
-) -> tuple[float, float, float]:
+def first_bytes(argv: Callable[[str], list[str]], expected: int) -> tuple[float, float, float]:
     """Return the seconds until a command connects and sends ``expected`` bytes, and its RSS and PSS."""
     with listen() as (listener, port), process_group() as group:
         command = argv(port)
         started = time.perf_counter()
-        program = group.start(*command, env=env)
+        program = group.start(*command)
         with listener.accept()[0] as sock:
             sock.settimeout(TIMEOUT_SECS)
             if expected and sock.recv(expected, socket.MSG_WAITALL) != JOIN_MAGIC[:expected]:
@@ -271,7 +262,8 @@ def formed_to_ranks() -> tuple[float, tuple[float, float], tuple[float, float]]:
             elapsed = group.last_time(LOCAL_RANKS) - started
             time.sleep(SETTLE_SECS)
             found = elapsed, agent.memory(), memory(find_guardian(agent.process.pid))
-            agent.stop()
+            agent.process.terminate()
+            agent.wait()
             return found
 
 
@@ -281,10 +273,8 @@ def formed_to_ranks() -> tuple[float, tuple[float, float], tuple[float, float]]:
 class Torchrun:
     """A launcher of single-rank torchrun agents."""
 
-    def __init__(self, command: list[str]) -> None:
-        self._command = command
-        # Use torch's existing bytecode cache.
-        self.environ = {name: value for name, value in os.environ.items() if name != "PYTHONPYCACHEPREFIX"}
+    def __init__(self, python: str) -> None:
+        self._command = [python, "-m", "torch.distributed.run", "--local-addr=127.0.0.1"]
 
     def argv(
         self, port: str, count: int, *more: str, hosts_store: bool, program: tuple[str, ...] = PRINT_TIME
@@ -297,7 +287,7 @@ class Torchrun:
 
     def to_connection(self) -> tuple[float, float, float]:
         """Return the seconds until torchrun connects, and its RSS and PSS."""
-        return first_bytes(lambda port: self.argv(port, 2, hosts_store=False), 0, self.environ)
+        return first_bytes(lambda port: self.argv(port, 2, hosts_store=False), 0)
 
     def start_to_ranks(self, count: int) -> float:
         """Start the last agent and return the seconds until all ranks are running."""
@@ -305,10 +295,10 @@ class Torchrun:
             pass
         with process_group() as group:
             for index in range(count - 1):
-                group.start(*self.argv(port, count, hosts_store=not index), env=self.environ)
+                group.start(*self.argv(port, count, hosts_store=not index))
             self._wait_until_idle(group)
             started = time.time()
-            group.start(*self.argv(port, count, hosts_store=False), env=self.environ)
+            group.start(*self.argv(port, count, hosts_store=False))
             return group.last_time(count) - started
 
     def _wait_until_idle(self, group: ProcessGroup) -> None:
@@ -323,13 +313,6 @@ class Torchrun:
         group.wait_for(idle, "torchrun to become idle")
 
 
-def find_torchrun(python: str | None) -> Torchrun | None:
-    """Return a launcher if ``python`` (default: this interpreter) has torch."""
-    interpreter = python or sys.executable
-    has_torch = subprocess.run([interpreter, "-c", "import torch.distributed.run"], capture_output=True).returncode == 0
-    return Torchrun([interpreter, "-m", "torch.distributed.run"]) if has_torch else None
-
-
 # Reports
 
 
@@ -337,7 +320,7 @@ def differences(ours: list[float], peer: list[float]) -> list[float]:
     return [a - b for a, b in zip(ours, peer, strict=True)]
 
 
-def hello_table(rounds: int, peer: Torchrun | None) -> None:
+def hello_table(rounds: int, peer: Torchrun) -> None:
     """Report agent startup time and memory."""
     time_hello(), time_baseline(BARE_TWISTED)  # bytecode
     ours, twisted, bare, torch = [], [], [], []
@@ -345,16 +328,14 @@ def hello_table(rounds: int, peer: Torchrun | None) -> None:
         ours.append(time_hello())
         twisted.append(time_baseline(BARE_TWISTED))
         bare.append(time_baseline(BARE_SOCKET))
-        if peer is not None:
-            torch.append(peer.to_connection())
+        torch.append(peer.to_connection())
     for position, (name, unit, target) in enumerate(
         (("start to first connection", "s", "0.3"), ("RSS at hello", "MiB", "40"), ("PSS at hello", "MiB", ""))
     ):
         values, baseline = [each[position] for each in ours], [each[position] for each in twisted]
         print_row(f"{name}; baseline: bare Twisted", values, baseline, unit, target)
         print_row(f"{name}; baseline: a bare socket", values, [each[position] for each in bare], unit, "")
-        if torch:
-            print_row(f"{name}; baseline: torchrun", values, [each[position] for each in torch], unit, "")
+        print_row(f"{name}; baseline: torchrun", values, [each[position] for each in torch], unit, "")
 
 
 def world_table(rounds: int, agents: list[int]) -> None:
@@ -384,9 +365,9 @@ def local_table(rounds: int) -> None:
         print_row(f"its guardian, {kind} memory", [each[2][position] for each in results], None, "MiB", "")
 
 
-def torchrun_table(rounds: int, peer: Torchrun) -> None:
+def torchrun_table(rounds: int, peer: Torchrun, counts: list[int]) -> None:
     """Compare launch latency with torchrun."""
-    for count in (2, 4):
+    for count in counts:
         ours, torch = [], []
         for _ in range(rounds):
             ours.append(start_to_ranks(count))
@@ -395,23 +376,19 @@ def torchrun_table(rounds: int, peer: Torchrun) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--agents", default="2,4,8,16")
-    parser.add_argument("--torch-python", metavar="PATH", help="an interpreter that has torch")
-    arguments = parser.parse_args()
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    peer = find_torchrun(arguments.torch_python)
-    with tempfile.TemporaryDirectory() as directory:
-        os.environ["PYTHONPYCACHEPREFIX"] = directory
-        print_header()
-        hello_table(arguments.rounds, peer)
-        world_table(arguments.rounds, [int(text) for text in arguments.agents.split(",")])
-        local_table(arguments.rounds)
-        if peer is None:
-            print("\nSkipped the torchrun comparison: torch was not found. Pass --torch-python.")
-        else:
-            torchrun_table(arguments.rounds, peer)
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --agents=2 --peers=2")
+    parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
+    parser.add_argument("--agents", type=int, nargs="+", default=[2, 4, 8, 16], help="world sizes")
+    parser.add_argument("--peers", type=int, nargs="+", default=[2, 4], help="world sizes to compare with torchrun")
+    parser.add_torch_option()
+    arguments = parser.parse_options()
+    isolate_network()
+    peer = Torchrun(arguments.torch_python)
+    print_header()
+    hello_table(arguments.rounds, peer)
+    world_table(arguments.rounds, arguments.agents)
+    local_table(arguments.rounds)
+    torchrun_table(arguments.rounds, peer, arguments.peers)
 
 
 if __name__ == "__main__":

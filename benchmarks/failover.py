@@ -1,7 +1,4 @@
-"""Failover: real DDP through controller kills and link resets, and the time for many hosts to resume.
-
-usage: python -m benchmarks.failover [--faults N] [--hosts N ...]
-"""
+"""Failover: real DDP through controller kills and link resets, and the time for many hosts to resume."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ from twisted.internet.task import deferLater, react
 from twisted.protocols.policies import WrappingFactory
 from twisted.protocols.portforward import ProxyFactory
 
-from benchmarks.shared import HERE, TIMEOUT_SECS, cpu_secs, memory, raise_descriptor_limit
+from benchmarks.shared import HERE, TIMEOUT_SECS, BenchmarkParser, cpu_secs, memory, raise_descriptor_limit
 from flodl_tw.agent.connector import Connector
 from flodl_tw.agent.resumable_link import ResumableLink
 from flodl_tw.agent.workers.spawn import Guardian
@@ -35,7 +32,7 @@ from flodl_tw.limits import Limits
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.resolver import ThreadResolver
 from flodl_tw.testing import make_hello
-from peers.torch_env import NEWEST, python_with
+from tests.support.isolation import isolate_network
 
 LOOPBACK = "127.0.0.1"
 TOKEN = os.urandom(16)
@@ -107,12 +104,12 @@ def create_job(ranks: int) -> Iterator[Job]:
         yield Job(stack, ranks)
 
 
-async def train(job: Job, faults: int, steps: int | None = None) -> dict[str, Any]:
+async def train(job: Job, python: str, faults: int, steps: int | None = None) -> dict[str, Any]:
     """Train through ``faults`` kills and as many resets, and return the result with the number of rank starts."""
     proxy = WrappingFactory(ProxyFactory(LOOPBACK, job.port))
     port = reactor.listenTCP(0, proxy, interface=LOOPBACK).getHost().port
     await job.start_controller()
-    program = (python_with(NEWEST), HERE / "programs" / "failover_train.py", "stop", *([steps] if steps else ()))
+    program = (python, HERE / "programs" / "failover_train.py", "stop", *([steps] if steps else ()))
     join = ("join", f"{LOOPBACK}:{port}", "--nproc=1", "--master-addr=rank0")
     agents = [job.spawn("agents.log", *join, f"--host={name}", "--", *program) for name in "ab"]
     await job.wait_for_log("agents.log", "] started", 2)
@@ -136,11 +133,11 @@ async def train(job: Job, faults: int, steps: int | None = None) -> dict[str, An
     return {**json.loads(report[report.index("{") :]), "starts": output.count("] started")}
 
 
-async def measure_training(faults: int) -> None:
+async def measure_training(python: str, faults: int) -> None:
     with create_job(2) as job:
-        result = await train(job, faults)
+        result = await train(job, python, faults)
     with create_job(2) as job:
-        reference = await train(job, 0, result["steps"])
+        reference = await train(job, python, 0, result["steps"])
     is_identical, restarts = result["weights"] == reference["weights"], result["starts"] - 2
     print(f"{faults} kills and {faults} resets in {result['steps']} steps: {restarts} rank restarts")
     print(f"weights identical to an undisturbed run: {is_identical}")
@@ -164,7 +161,7 @@ async def measure_resume(job: Job, hosts: int) -> None:
         hello = make_hello(f"gpu-node-{index:05d}", 8)
         create = partial(ResumableLink, connector, guardian, Limits(), hello, TOKEN, 30)
         links.append(await connector.connect(QuietFactory(create)))
-        links[-1].greet()
+        links[-1].send_hello()
     await wait_until(lambda: all(link.has_lease for link in links))
     await job.restart_controller()
     startup = cpu_secs(job.controller.pid)
@@ -176,21 +173,25 @@ async def measure_resume(job: Job, hosts: int) -> None:
     await gatherResults([Deferred.fromCoroutine(link.shut_down(is_urgent=True)) for link in links])
 
 
-async def main(_: object) -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--faults", type=int, default=15, help="number of kills, and of resets")
-    parser.add_argument("--hosts", type=int, nargs="*", default=[200, 2000])
-    arguments = parser.parse_args()
-    raise_descriptor_limit()
+async def measure(_: object, arguments: argparse.Namespace) -> None:
     if arguments.faults:
-        if python_with(NEWEST) is None:
-            raise SystemExit("torch is missing: run make torch-env, or pass --faults 0")
-        await measure_training(arguments.faults)
+        await measure_training(arguments.torch_python, arguments.faults)
     print("| hosts | listening to last resume | startup CPU | resume CPU | RSS | record |\n" + "| --- " * 6 + "|")
     for hosts in arguments.hosts:
         with create_job(8 * hosts) as job:
             await measure_resume(job, hosts)
 
 
+def main() -> None:
+    parser = BenchmarkParser(__doc__, smoke="--faults=1 --hosts=4")
+    parser.add_argument("--faults", type=int, default=15, help="number of kills, and of resets")
+    parser.add_argument("--hosts", type=int, nargs="*", default=[200, 2000], help="numbers of simulated hosts")
+    parser.add_torch_option()
+    arguments = parser.parse_options()
+    isolate_network()
+    raise_descriptor_limit()
+    react(measure, [arguments])
+
+
 if __name__ == "__main__":
-    react(main)
+    main()

@@ -18,6 +18,13 @@ class Row(NamedTuple):
     unit: str
     samples: dict[str, list[float]]
 
+    @property
+    def is_score(self) -> bool:
+        return self.unit.startswith("of ")
+
+    def format_median(self, contender: str) -> str:
+        return f"{format_number(median(self.samples[contender]))} {self.unit}".replace(" /", "/").strip()
+
     def compute_ratio(self, baseline: str) -> float | None:
         """Return flodl-tw's median divided by the baseline's, if both are positive."""
         ours, theirs = (median(self.samples.get(name, [0])) for name in (OURS, baseline))
@@ -31,9 +38,9 @@ def format_number(value: float) -> str:
 def format_cell(row: Row, contender: str) -> str:
     if contender not in row.samples:
         return ""
-    text = f"{format_number(median(row.samples[contender]))} {row.unit}".replace(" /", "/").strip()
+    text = row.format_median(contender)
     ratio = row.compute_ratio(contender)
-    return text if contender == OURS or ratio is None else f"{text} ({ratio:.2f})"
+    return text if contender == OURS or row.is_score or ratio is None else f"{text} ({ratio:.2f})"
 
 
 def format_table(rows: Sequence[Row]) -> str:
@@ -44,28 +51,30 @@ def format_table(rows: Sequence[Row]) -> str:
     return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
-def draw_chart(bars: Sequence[tuple[str, Row, str]]) -> str:
-    """Draw flodl-tw's advantage for each label, row and baseline, on a logarithmic axis."""
+def draw_chart(bars: Sequence[tuple[str, Row]], baseline: str) -> str:
+    """Draw flodl-tw's advantage for each label and row, on a logarithmic axis. Rows hold times or scores."""
     gains = [
-        (label, baseline, math.log(ratio if row.unit.endswith("/s") else 1 / ratio))
-        for label, row, baseline in bars
+        (label, row, math.log(ratio if row.is_score else 1 / ratio))
+        for label, row in bars
         if (ratio := row.compute_ratio(baseline))
     ]
     extremes = [-0.5, 0.5, *(gain for _, _, gain in gains)]
-    scale = 320 / (max(extremes) - min(extremes))
-    axis, height = round(440 - min(extremes) * scale), 46 + 26 * len(gains)
+    scale = 290 / (max(extremes) - min(extremes))
+    axis, height = round(470 - min(extremes) * scale), 46 + 26 * len(gains)
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="820" height="{height}" viewBox="0 0 820 {height}"',
         ' font-family="sans-serif" font-size="13" fill="#1f2328">',
         '<rect width="100%" height="100%" rx="6" fill="white"/>',
-        '<text x="12" y="22" font-weight="bold">flodl-tw against each baseline (log scale)</text>',
+        f'<text x="12" y="22" font-weight="bold">flodl-tw against {escape(baseline)} (log scale)</text>',
         f'<text x="{axis - 8}" y="22" text-anchor="end">worse</text><text x="{axis + 8}" y="22">better</text>',
     ]
-    for index, (label, baseline, gain) in enumerate(gains):
+    for index, (label, row, gain) in enumerate(gains):
         y, end = 50 + 26 * index, axis + round(gain * scale)
         color, anchor, gap = ("#0969da", "start", 6) if gain >= 0 else ("#bc4c00", "end", -6)
+        values = " vs. ".join(row.format_median(name) for name in (OURS, baseline))
         parts += [
-            f'<text x="12" y="{y}">{escape(label)} <tspan fill="#59636e">vs. {escape(baseline)}</tspan></text>',
+            f'<text x="12" y="{y}">{escape(label)}</text>',
+            f'<text x="270" y="{y}" fill="#59636e">{escape(values)}</text>',
             f'<rect x="{min(axis, end)}" y="{y - 13}" width="{abs(end - axis)}" height="17" fill="{color}"/>',
             f'<text x="{end + gap}" y="{y}" text-anchor="{anchor}">{math.exp(abs(gain)):.1f}&#215;</text>',
         ]

@@ -10,11 +10,10 @@ Run `make flodl-build` first.
 
 from __future__ import annotations
 
-import argparse
 import time
 from dataclasses import dataclass
 
-from benchmarks.shared import TIMEOUT_SECS, print_header, print_row
+from benchmarks.shared import TIMEOUT_SECS, BenchmarkParser, print_header, print_row
 from tests.flodl.cluster import Cluster
 from tests.flodl.network import Process
 
@@ -55,12 +54,12 @@ def train(args: list[str], *, is_baseline: bool) -> Result:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=2)
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --hidden=16")
+    parser.add_argument("--rounds", type=int, default=2, help="samples per figure")
     parser.add_argument("--epochs", type=int, default=1, help="epochs of 32 steps")
     parser.add_argument("--hidden", type=int, default=3160, help="layer width; the default has 10 million parameters")
-    parser.add_argument("--policy", choices=("sync", "cadence", "async"), default="sync")
-    options = parser.parse_args()
+    parser.add_argument("--policy", choices=("sync", "cadence", "async"), default="sync", help="averaging policy")
+    options = parser.parse_options()
     if min(options.rounds, options.epochs) < 1:
         parser.error("--rounds and --epochs must be at least 1")
     args = ["--epochs", str(options.epochs), "--hidden", str(options.hidden), "--policy", options.policy]

@@ -5,7 +5,6 @@ Requires a C compiler and HAProxy (Debian: apt-get install gcc haproxy).
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import shutil
@@ -20,7 +19,15 @@ from typing import Any
 
 from benchmarks.join import single_joins
 from benchmarks.revisions import add_against_option, export_trees, interleave
-from benchmarks.shared import HERE, TIMEOUT_SECS, Comparison, Server, controller, raise_descriptor_limit
+from benchmarks.shared import (
+    HERE,
+    TIMEOUT_SECS,
+    BenchmarkParser,
+    Comparison,
+    Server,
+    controller,
+    raise_descriptor_limit,
+)
 from flodl_tw.core.wire.framing import DATA_MAGIC
 
 CHUNK_BYTES = 256 * 1024
@@ -98,11 +105,11 @@ def compare_workloads(table: Comparison, load: Path, servers: dict[str, Server],
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --secs=0.02")
+    parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
     parser.add_argument("--secs", type=float, default=0.5, help="how long each load lasts")
     add_against_option(parser)
-    options = parser.parse_args()
+    options = parser.parse_options()
     raise_descriptor_limit()
     table = Comparison()
     with contextlib.ExitStack() as stack:

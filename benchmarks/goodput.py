@@ -1,151 +1,254 @@
-"""Benchmark goodput: checkpointed DDP steps per wall second under crashes, a killed agent and hangs.
+"""Measure the training time that examples/hf_trainer.py loses to faults under `flodl-tw launch` and torchrun.
 
-Each launcher runs the same two-host gloo program under the same seeded schedule, timed from its first checkpoint.
-A fault waits until the launcher has recovered from the previous one. A killed agent is replaced immediately.
+Two nodes in network namespaces run one gloo rank each. A seed sets the order, steps and nodes of the faults:
 
-To be fair to torchrun, the agent with its store is never killed, its rendezvous is tuned for quick recovery, and each
-round gets a fresh store. Hangs come last, because the default timeout of 30 minutes outlasts the measurement; that
-row therefore depends mostly on when the first hang occurs.
+  crash       A rank raises an exception.
+  hang        A rank sleeps forever.
+  preemption  The second node's launcher receives SIGTERM.
+  lost-node   The second node loses power: it goes silent, and closes no connection.
 
-usage: goodput.py [--secs N] [--seed N] [--faults N] [--hang-timeout N] [--torch-python PATH]
+A new node starts as soon as the old one's launcher has exited. There is no spare, and the first node is never lost,
+because neither launcher survives that. A fault's cost is the time from it to the next fault's step, minus the time that
+an undisturbed run under torchrun takes for those steps.
+
+torchrun uses c10d with heartbeats every second instead of every five, a new store for each round, and the hang timeout
+as torch's collective timeout. `launch` has no restart backoff, which applies only to faults less than a minute apart.
 """
 
 from __future__ import annotations
 
 import argparse
-import os
+import fcntl
 import random
 import re
 import signal
-import sys
+import tempfile
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import IO, NamedTuple
 
-from benchmarks.agent import ProcessGroup, Torchrun, find_torchrun, join_argv, listen, process_group
-from benchmarks.figures import OURS
-from benchmarks.shared import HERE, Comparison, controller
+from benchmarks.shared import HERE, LAUNCHERS, ROOT, BenchmarkParser, Comparison
+from tests.flodl.network import SUBNET, Network, Process
 
-HOSTS = 2
-RESTARTS = "--max-restarts=1000"
-SAVED = re.compile(rb"saved step ([0-9]+) in process ([0-9]+)\.")
+KINDS = ("crash", "hang", "preemption", "lost-node")
+STEP_SECS = 0.1
+JITTER_STEPS = 20
+"""The example's checkpoint interval, so that a fault is equally likely anywhere in it."""
+FINAL_STEPS = 10
 
 
-@dataclass(frozen=True)
-class Fault:
-    secs: float
+class Fault(NamedTuple):
     kind: str
-    host: int
+    step: int
+    node: int
 
 
-@dataclass(frozen=True)
-class Result:
-    steps: int
-    recovery_secs: list[float]
-    """For each fault that the job survived, the time until the next round's first checkpoint."""
+class Step(NamedTuple):
+    number: int
+    pid: int
+    started_at: float
 
 
-def create_schedule(seed: int, secs: float, count: int) -> list[Fault]:
-    """Spread ``count`` faults of each kind over the measurement."""
-    generator = random.Random(seed)
-    kinds = generator.sample(["crash", "kill"] * count, 2 * count) + ["hang"] * count
-    slot = secs / len(kinds)
-    return [
-        Fault((index + generator.uniform(0.05, 0.25)) * slot, kind, 1 if kind == "kill" else generator.randrange(HOSTS))
-        for index, kind in enumerate(kinds)
-    ]
+class Cost(NamedTuple):
+    """The seconds lost to a fault, and their main parts."""
+
+    total: float
+    detection: float
+    """Until the last old rank has exited."""
+    restart: float
+    """From then until the first step begins."""
+    recomputation: float
 
 
-def read_progress(group: ProcessGroup) -> tuple[int, int]:
-    """Return the last checkpointed step and the number of rounds that saved a checkpoint."""
-    saved = [match for program in group.programs for match in SAVED.findall(program.output.read_bytes())]
-    return max((int(step) for step, _ in saved), default=0), len({pid for _, pid in saved})
+class NoRecoveryError(Exception):
+    """A job exited or stopped making progress."""
 
 
-def measure(argv: Callable[[int], list[str]], schedule: list[Fault], secs: float, **variables: str) -> Result:
-    """Run one agent per host under the schedule, and restart any agent that exits."""
-    environ = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", **variables}
-    with process_group() as group:
-        agents = [group.start(*argv(host), env=environ) for host in range(HOSTS)]
-        directory = agents[0].output.parent
-        group.wait_for(lambda: read_progress(group)[0] > 0, "the first checkpoint")
-        first_step, rounds_before = read_progress(group)
-        started, pending = time.monotonic(), list(schedule)
-        recoveries: list[float] = []
-        failed_at: float | None = None
-        while (now := time.monotonic() - started) < secs:
-            _, rounds = read_progress(group)
-            if failed_at is not None and rounds > rounds_before:
-                recoveries.append(now - failed_at)
-                failed_at = None
-            if failed_at is None and pending and now >= pending[0].secs:
-                fault, failed_at, rounds_before = pending.pop(0), now, rounds
-                if fault.kind == "kill":
-                    # Stop the agent first, so that it cannot report its rank's death.
-                    agents[fault.host].process.send_signal(signal.SIGSTOP)
-                    os.kill(int((directory / f"pid-{fault.host}").read_text()), signal.SIGKILL)
-                    agents[fault.host].process.kill()
-                else:
-                    (directory / f"fault-{fault.host}.{fault.kind}").touch()
-            for host, agent in enumerate(agents):
-                if agent.process.poll() is not None:
-                    agents[host] = group.start(*argv(host), env=environ)
-            time.sleep(0.1)
-        return Result(read_progress(group)[0] - first_step, recoveries)
+def create_schedule(seed: int, kinds: list[str], gap: int) -> list[Fault]:
+    rng, step, faults = random.Random(seed), 0, []
+    for kind in rng.sample(kinds, len(kinds)):
+        step += gap + rng.randrange(JITTER_STEPS)
+        faults.append(Fault(kind, step, rng.randrange(2) if kind in ("crash", "hang") else 1))
+    return faults
 
 
-def build_program(python: str, host: int, timeout: float = 0) -> tuple[str, ...]:
-    return (os.path.abspath(python), str(HERE.absolute() / "programs" / "goodput_train.py"), str(host), str(timeout))
+def compute_cost(steps: list[Step], first: int, last: int, stopped_at: float, reference: list[Step]) -> Cost:
+    """Return the cost of a fault in step ``first``, given that the job then reached step ``last``."""
+    failed, end = (next(step for step in steps if step.number == number) for number in (first, last))
+    resumed = next(step for step in steps if step.pid == end.pid)
+    reached = max(step.number for step in steps if step.pid == failed.pid)
+
+    def undisturbed_secs(start: int, stop: int) -> float:
+        return max(0.0, reference[stop].started_at - reference[start].started_at)
+
+    return Cost(
+        end.started_at - failed.started_at - undisturbed_secs(first, last),
+        stopped_at - failed.started_at - undisturbed_secs(first, max(reached, resumed.number)),
+        resumed.started_at - stopped_at,
+        undisturbed_secs(resumed.number, reached),
+    )
 
 
-def measure_ours(python: str, schedule: list[Fault], secs: float, timeout: int) -> Result:
-    options = (f"--target-ranks={HOSTS}", f"--min-rank-start={HOSTS}", RESTARTS, f"--hang-timeout={timeout}")
-    with controller(*options) as server:
-
-        def argv(host: int) -> list[str]:
-            return join_argv(server.port, "--nproc=1", f"--host=host-{host}", program=build_program(python, host))
-
-        return measure(argv, schedule, secs)
+def try_lock(file: IO[str]) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
-def measure_torchrun(peer: Torchrun, python: str, schedule: list[Fault], secs: float, timeout: int) -> Result:
-    with listen() as (_, port):
-        pass
+class Job:
+    """Two nodes under one launcher."""
 
-    def argv(host: int) -> list[str]:
-        tuning = f"--rdzv-conf=is_host={int(not host)},keep_alive_interval=1,last_call_timeout=1"
-        program = build_program(python, host, timeout)
-        return peer.argv(port, HOSTS, RESTARTS, tuning, "--local-addr=127.0.0.1", hosts_store=not host, program=program)
+    def __init__(self, network: Network, launcher: str, options: argparse.Namespace) -> None:
+        self.network, self.launcher, self.options = network, launcher, options
+        self.steps: list[Step] = []
+        self._is_replacing = False
+        (network.directory / "steps").touch()
+        self._nodes = [self._start_node(0), self._start_node(1)]
 
-    return measure(argv, schedule, secs, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
+    def _start_node(self, node: int) -> Process:
+        index, python, timeout = len(self.network.processes), self.options.torch_python, self.options.hang_timeout
+        self._newest_host = host = f"node-{index}"
+        environ = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
+        conf = f"--rdzv-conf=is_host={int(not node)}"
+        if self.launcher == "torchrun":
+            argv = [python, "-m", "torch.distributed.run", f"--local-addr={SUBNET}.{index + 2}"]
+            argv += [f"{conf},keep_alive_interval=1"]
+            environ |= {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+        else:
+            argv = ["flodl-tw", "launch", f"--host={host}", conf, f"--hang-timeout={timeout}", "--restart-backoff=0"]
+            argv += ["--warm-restart"] if self.launcher == "warm" else []
+            environ |= {"PYTHON_EXEC": python, "XDG_STATE_HOME": str(self.network.directory / host), "LOGLEVEL": "INFO"}
+        argv += ["--nnodes=2", "--nproc-per-node=1", "--max-restarts=100", f"--shutdown-timeout={timeout}"]
+        argv += ["--rdzv-backend=c10d", f"--rdzv-endpoint={SUBNET}.2:29400", "--rdzv-id=goodput"]
+        argv += [HERE / "programs/goodput_train.py", node, STEP_SECS, timeout if self.launcher == "torchrun" else 0]
+        return self.network.spawn(*map(str, argv), host=host, environ=environ)
+
+    def _wait_until(self, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + self.options.timeout
+        while not condition():
+            time.sleep(0.02)
+            for line in (self.network.directory / "steps").read_text().split("\n")[len(self.steps) : -1]:
+                number, pid, started_at = line.split()
+                self.steps.append(Step(int(number), int(pid), float(started_at)))
+            for node, process in enumerate(self._nodes):
+                if (status := process.popen.poll()) is None:
+                    continue
+                if not (node and self._is_replacing):
+                    raise NoRecoveryError(f"the launcher of node {node} exited with {status}")
+                self._nodes[node], self._is_replacing = self._start_node(node), False
+            if time.monotonic() > deadline:
+                raise NoRecoveryError(f"timed out after {self.options.timeout:g} s")
+
+    def wait_for_step(self, number: int, old_pid: int = 0) -> None:
+        self._wait_until(lambda: self.steps and self.steps[-1].number >= number and self.steps[-1].pid != old_pid)
+
+    def measure_faults(self, schedule: list[Fault], reference: list[Step]) -> Iterator[Cost]:
+        for fault in schedule:
+            if fault.kind in ("crash", "hang"):
+                (self.network.directory / f"fault-{fault.node}-{fault.step}").write_text(fault.kind)
+        ends = [*(fault.step for fault in schedule[1:]), schedule[-1].step + FINAL_STEPS]
+        self.wait_for_step(schedule[0].step)
+        for fault, end in zip(schedule, ends, strict=True):
+            old_pid = self.steps[-1].pid
+            stopped_at = self._end_round(fault.kind)
+            self.wait_for_step(end, old_pid)
+            yield compute_cost(self.steps, fault.step, end, stopped_at, reference)
+
+    def _end_round(self, kind: str) -> float:
+        """Inject a fault unless a rank does so, and return the time at which the last rank exited."""
+        with (path := self.network.directory / "running").open() as lock:
+            path.unlink()
+            self._is_replacing = kind in ("preemption", "lost-node")
+            if kind == "preemption":
+                self.network.kill(self._nodes[1].pid, signal.SIGTERM)
+            elif kind == "lost-node":
+                self.network.pull_cable(self._newest_host)
+                self.network.run("sh", "-c", f"kill -KILL $(ip netns pids {self._newest_host})", check=False)
+            self._wait_until(lambda: try_lock(lock))
+        return time.monotonic()
 
 
-def add_result(table: Comparison, name: str, result: Result, schedule: list[Fault], secs: float) -> None:
-    table.add("checkpointed steps", "/s", name, result.steps / secs)
-    for fault, recovery_secs in zip(schedule, result.recovery_secs, strict=False):
-        table.add(f"{fault.kind} to next checkpoint", "s", name, recovery_secs)
+def run_undisturbed(steps: int, options: argparse.Namespace) -> list[Step]:
+    with Network() as network:
+        job = Job(network, "torchrun", options)
+        try:
+            job.wait_for_step(steps)
+            if job.steps[0].pid != job.steps[-1].pid:
+                raise NoRecoveryError("it restarted")
+        except NoRecoveryError as error:
+            raise SystemExit(f"{network.format_logs()}\nthe undisturbed run failed: {error}") from None
+        return job.steps
+
+
+def run_faults(
+    launcher: str, schedule: list[Fault], reference: list[Step], options: argparse.Namespace, log: Path
+) -> list[Cost]:
+    """Return the cost of each fault from which the job recovered."""
+    costs: list[Cost] = []
+    with Network() as network:
+        try:
+            for cost in Job(network, launcher, options).measure_faults(schedule, reference):
+                parts = ", ".join(f"{name} {secs:.1f} s" for name, secs in cost._asdict().items())
+                print(f"  {launcher}, {schedule[len(costs)].kind}: {parts}", flush=True)
+                costs.append(cost)
+        except NoRecoveryError as error:
+            print(f"  {launcher}, {schedule[len(costs)].kind}: did not recover: {error}", flush=True)
+        finally:
+            log.write_text(network.format_logs())
+    for line in re.findall(r"node-\d+: cold start.*", log.read_text()):
+        print(f"  {line}", flush=True)
+    return costs
+
+
+def tabulate(runs: list[tuple[str, list[Fault], list[Cost]]]) -> Comparison:
+    """Return the table. A run that did not recover is counted as such, and has no total."""
+    table = Comparison()
+    for kind in KINDS:
+        for launcher, schedule, costs in runs:
+            for fault, cost in zip(schedule, costs, strict=False):
+                if fault.kind == kind:
+                    table.add_launcher(kind.replace("-", " "), "s", launcher, cost.total)
+    for part in Cost._fields:
+        for launcher, schedule, costs in runs:
+            if len(costs) == len(schedule):
+                table.add_launcher(part, "s", launcher, sum(getattr(cost, part) for cost in costs))
+    failed = [launcher for launcher, schedule, costs in runs if len(costs) < len(schedule)]
+    for launcher in dict.fromkeys(launcher for launcher, _, _ in runs):
+        table.add_launcher("unrecovered runs", "", launcher, failed.count(launcher))
+    return table
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--secs", type=float, default=66, help="duration per launcher")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--faults", type=int, default=1, help="faults of each kind")
-    parser.add_argument("--hang-timeout", type=int, default=5)
-    parser.add_argument("--torch-python", metavar="PATH", default=sys.executable, help="an interpreter that has torch")
-    arguments = parser.parse_args()
-    python, secs, timeout = arguments.torch_python, arguments.secs, arguments.hang_timeout
-    peer = find_torchrun(python)
-    if peer is None:
-        raise SystemExit(f"{python} has no torch: pass --torch-python")
-    schedule = create_schedule(arguments.seed, secs, arguments.faults)
-    print("Faults:", ", ".join(f"{fault.kind} on host {fault.host} at {fault.secs:.0f} s" for fault in schedule))
-    table = Comparison()
-    add_result(table, OURS, measure_ours(python, schedule, secs, timeout), schedule, secs)
-    for label, collective_timeout in ((f"{timeout} s", timeout), ("default", 0)):
-        result = measure_torchrun(peer, python, schedule, secs, collective_timeout)
-        add_result(table, f"torchrun, {label} timeout", result, schedule, secs)
-    table.print()
+    parser = BenchmarkParser(__doc__, smoke="--seeds=1 --faults=preemption --launchers=warm --gap=1 --hang-timeout=60")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3], help="each gives one run per launcher")
+    parser.add_argument("--faults", nargs="+", choices=KINDS, default=KINDS, help="the faults of each run")
+    parser.add_argument("--launchers", nargs="+", choices=LAUNCHERS, default=LAUNCHERS, help="the launchers to run")
+    parser.add_argument("--gap", type=int, default=50, help=f"minimum steps of {STEP_SECS} s between faults")
+    parser.add_argument("--hang-timeout", type=int, default=5, help="in seconds; also sets --shutdown-timeout")
+    parser.add_argument("--timeout", type=float, default=180, help="maximum seconds to reach the next fault")
+    parser.add_torch_option(frameworks=True)
+    options = parser.parse_options()
+    schedules = {seed: create_schedule(seed, options.faults, options.gap) for seed in options.seeds}
+    logs = Path(tempfile.mkdtemp(prefix="flodl-tw-goodput-"))
+    print(f"Logs: {logs}\nUndisturbed run", flush=True)
+    reference = run_undisturbed(max(schedule[-1].step for schedule in schedules.values()) + FINAL_STEPS, options)
+    runs, order = [], list(options.launchers)
+    try:
+        for seed, schedule in schedules.items():
+            secs = (reference[schedule[-1].step].started_at - reference[0].started_at) / len(schedule)
+            faults = ", ".join(f"{kind} of node {node} in step {step}" for kind, step, node in schedule)
+            print(f"Seed {seed}, one fault per {secs:.1f} s of training: {faults}", flush=True)
+            for name in order:
+                costs = run_faults(name, schedule, reference, options, logs / f"{name}-{seed}.log")
+                runs.append((name, schedule, costs))
+                if options.smoke and len(costs) < len(schedule):
+                    raise SystemExit((logs / f"{name}-{seed}.log").read_text())
+            order.append(order.pop(0))
+    finally:
+        tabulate(runs).print()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,5 @@
 """Hang detection: accuracy, delay and cost.
 
-    python -m benchmarks.hangs --torch-python PATH [--runs 30 --exits 500] [PART ...]
-
 The controller, agents and probe are real. To save imports, ranks are forked from one interpreter.
 """
 
@@ -23,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import cycle, islice
 
-from benchmarks.shared import HERE, TIMEOUT_SECS, controller, raise_descriptor_limit
+from benchmarks.shared import HERE, TIMEOUT_SECS, BenchmarkParser, controller, raise_descriptor_limit
 from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE, add_to_path
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
@@ -33,8 +31,7 @@ HANG_TIMEOUT_SECS = 3
 FORK_SERVER = str(HERE.parent / "tests" / "support" / "fork_server.py")
 COMMAND = os.path.join(os.path.dirname(sys.executable), "flodl-tw")
 RANKS = 3
-PARTS = ("faults", "healthy", "exits", "steps", "controller")
-ENVIRON = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+PARTS = ("faults", "healthy", "exits", "controller")
 
 
 class Benchmark:
@@ -48,7 +45,7 @@ class Benchmark:
         launcher = ("timeout", str(TIMEOUT_SECS), COMMAND, "run", "--stdin=none", *flags)
         command = (*launcher, "--", *self.stand_in, *map(str, case))
         output, ended_at = "", 0.0
-        with subprocess.Popen(command, env=ENVIRON, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as run:
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as run:
             for line in run.stdout:
                 output += line
                 if " exited with " in line:
@@ -93,7 +90,7 @@ class Benchmark:
             listener.bind("")
             listener.listen()
             listener.settimeout(TIMEOUT_SECS)
-            environ = {**ENVIRON, SOCKET_VARIABLE: f"{listener.getsockname()[1:].decode()} 0"}
+            environ = {**os.environ, SOCKET_VARIABLE: f"{listener.getsockname()[1:].decode()} 0"}
             environ["PYTHONPATH"] = add_to_path(environ.get("PYTHONPATH", ""))
             rank = subprocess.Popen((*self.stand_in, "exit", str(index)), env=environ, stderr=subprocess.PIPE)
             with listener.accept()[0] as probe, suppress(ConnectionError):
@@ -108,20 +105,8 @@ class Benchmark:
         with ThreadPoolExecutor(self.options.parallel) as pool:
             return f"{sum(pool.map(self.exit_once, range(self.options.exits)))} of {self.options.exits} were clean"
 
-    def measure_steps(self) -> str:
-        def train(*flags: str) -> list[float]:
-            output = self.run_world(("steps", -1, -1), "--nproc=1", *flags)[1]
-            return list(map(float, re.search(r"trained for (\S+) s, oldest thread used (\S+)", output).groups()))
-
-        pairs = [(train(), train("--no-probe")) for _ in range(self.options.pairs)]
-        ratios = [probed[0] / plain[0] for probed, plain in pairs]
-        share = statistics.median(cpu_secs / secs for (secs, cpu_secs), _ in pairs)
-        return (
-            f"{statistics.median(ratios):.3f} times the step time of --no-probe ({min(ratios):.3f}-{max(ratios):.3f}); "
-            f"the probe's thread uses {share:.3%} of a core"
-        )
-
-    def measure_controller(self, hosts: int = 2000, secs: int = 16) -> str:
+    def measure_controller(self) -> str:
+        hosts, secs = self.options.hosts, self.options.secs
         raise_descriptor_limit()
         with controller("--interface=127.0.0.1", f"--target-ranks={8 * hosts}") as server:
             links = []
@@ -148,16 +133,22 @@ class Benchmark:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("parts", nargs="*", default=PARTS, help=f"{', '.join(PARTS)}; straggler only if named")
-    parser.add_argument("--torch-python", required=True)
-    for name, default in (("runs", 8), ("exits", 20), ("pairs", 3), ("parallel", 4)):
-        parser.add_argument(f"--{name}", type=int, default=default)
-    options = parser.parse_args()
+    parser = BenchmarkParser(__doc__, smoke="--runs=1 --exits=1 --hosts=4 --secs=3")
+    parser.add_argument("parts", nargs="*", default=PARTS, help="what to measure; straggler runs only if named")
+    parser.add_torch_option()
+    parser.add_argument("--runs", type=int, default=8, help="faulty jobs, and healthy jobs")
+    parser.add_argument("--exits", type=int, default=20, help="ranks that exit while their probe is polled")
+    parser.add_argument("--parallel", type=int, default=4, help="concurrent jobs")
+    parser.add_argument("--hosts", type=int, default=2000, help="simulated hosts that report to the controller")
+    parser.add_argument("--secs", type=int, default=16, help="how long those hosts report")
+    options = parser.parse_options()
+    for part in set(options.parts) - {*PARTS, "straggler"}:
+        parser.error(f"there is no part {part!r}: choose from {', '.join(PARTS)}, straggler")
     with tempfile.TemporaryDirectory() as directory:
+        os.environ.update(GLOO_SOCKET_IFNAME="lo", OMP_NUM_THREADS="1", XDG_STATE_HOME=directory)
         path = f"{directory}/socket"
         command = (options.torch_python, FORK_SERVER, "serve", path, "torch._dynamo")
-        with subprocess.Popen(command, env=ENVIRON, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
             server.stdout.readline()
             for part in options.parts:
                 print(f"{part}: {getattr(Benchmark(options, path), f'measure_{part}')()}", flush=True)

@@ -2,8 +2,6 @@
 
 Monitoring clients run in a separate process on loopback. Each scraper fetches three documents per second. Join latency
 is measured from the scheduled start time, to avoid coordinated omission.
-
-usage: observe.py [--rounds N] [--hosts N] [--join-rate N]
 """
 
 from __future__ import annotations
@@ -24,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.shared import (
+    BenchmarkParser,
     Server,
     close_all,
     connect_many,
@@ -202,13 +201,13 @@ def servers(kinds: list[str]) -> Iterator[tuple[float, float]]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--hosts", type=int, default=2000)
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --hosts=20")
+    parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
+    parser.add_argument("--hosts", type=int, default=2000, help="simulated hosts")
     parser.add_argument("--join-rate", "--a-second", type=int, default=200, help="joins per second")
     parser.add_argument("--watch", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--serve", help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
+    arguments = parser.parse_options()
     raise_descriptor_limit()
     if arguments.watch:
         watch(arguments.watch)

@@ -1,7 +1,7 @@
 """Run the benchmarks, then update the tables of docs/performance.md and the README's chart.
 
 Each section is saved to docs/performance.json when it finishes. A section that fails keeps its earlier results,
-and the others still run. Use an idle machine.
+and the others still run. Use an idle machine. The "diagnosis" section is copied there from `make diagnosis`.
 """
 
 from __future__ import annotations
@@ -23,9 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.figures import Row, draw_chart, format_table
-from benchmarks.revisions import add_against_option
 from benchmarks.shared import ROOT, ROWS_VARIABLE
-from benchmarks.store import find_torch
 
 RESULTS = "docs/performance.json"
 CHART = "docs/performance.svg"
@@ -38,32 +36,29 @@ class Section:
     """The column heading for rows that do not name their baseline."""
     omit: str = ""
     """A pattern for the rows that are saved but not shown."""
-    needs_torch: bool = False
-    can_compare: bool = False
 
 
 SECTIONS = {
-    "joins": Section("join", omit="^1,600 hosts: form", can_compare=True),
-    "restarts": Section("restart --turns 5", "torchrun", "first line", needs_torch=True),
-    "goodput": Section("goodput", needs_torch=True),
+    "goodput": Section("goodput", omit="^(detection|restart|recomputation), cold"),
+    "restarts": Section("restart", "torchrun", "first line|(memory|exception).*cold|(DDP|Lightning): memory"),
+    "startup": Section("startup"),
+    "probe": Section("probe"),
+    "rounds": Section("rounds", "no agent", "…|Ready"),
+    "joins": Section("join", omit="^(1,600|8,000) hosts|^2,000 hosts.*CPU|SIGTERM"),
+    "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory"),
     "flodl": Section("flodl", "flodl's launcher"),
-    "forwarding": Section("forward", can_compare=True),
-    "store": Section("store", "TCPStore (libuv)", "^WAIT.*queries", needs_torch=True),
+    "forwarding": Section("forward", omit="(download|uploads|clients): CPU"),
+    "store": Section("store", "TCPStore", "^WAIT.*(queries|1 client)|memory at startup|1 client: CPU"),
     "tls": Section("tls --rounds 3", "plaintext", "^the same"),
-    "agents": Section("agent --rounds 1 --agents 16", "no agent", "…|PSS|proportional", needs_torch=True),
-    "rounds": Section("rounds --rounds 2 --agents 8", "no agent", "…"),
-    "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU"),
+    "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU|CPU per request"),
 }
 BARS = (
-    # Label, section, row, baseline.
-    ("Restart to first step, warm", "restarts", "SIGKILL to first step, warm", "torchrun"),
-    ("Restart to first step, cold", "restarts", "SIGKILL to first step, cold", "torchrun"),
-    ("Goodput under faults", "goodput", "checkpointed steps", "torchrun, 5 s timeout"),
-    ("flodl training speed", "flodl", "training, sync policy", "flodl's launcher"),
-    ("Forwarded throughput", "forwarding", "one upload", "HAProxy"),
-    ("New forwarded connections", "forwarding", "new connections, 16 clients", "HAProxy"),
-    ("CPU per join, 8,000 hosts", "joins", "8,000 hosts: CPU per host", "bare Twisted"),
-    ("CPU per store query", "store", "SET, GET, ADD, 64 clients: CPU per query", "TCPStore (libuv)"),
+    # Label, section, row.
+    ("Diagnosis: right rank named", "diagnosis", "right rank"),
+    ("Time lost to four faults, warm", "goodput", "total, warm"),
+    ("Trainer restart after SIGKILL, warm", "restarts", "Trainer: SIGKILL to first step, warm"),
+    ("Startup: command to first step", "startup", "command to first step, cold"),
+    ("Scale: restart 32 nodes", "rounds", "rank failure to all ranks restarted"),
 )
 
 
@@ -77,7 +72,7 @@ def run_script(script: str, *args: str, timeout: float) -> list[Row]:
     """Run a benchmark and return its rows. Raise SubprocessError if it fails or times out."""
     with tempfile.NamedTemporaryFile("r") as file:
         command = [sys.executable, "-m", f"benchmarks.{script}", *args]
-        environ = {**os.environ, ROWS_VARIABLE: file.name, "PYTHONDONTWRITEBYTECODE": ""}
+        environ = {**os.environ, ROWS_VARIABLE: file.name}
         with subprocess.Popen(
             command, cwd=ROOT, env=environ, stdin=subprocess.DEVNULL, start_new_session=True
         ) as process:
@@ -95,19 +90,15 @@ def run_script(script: str, *args: str, timeout: float) -> list[Row]:
         return [Row(**json.loads(line)) for line in file]
 
 
-def measure_section(section: Section, options: argparse.Namespace) -> dict[str, Any]:
-    command = section.command.split()
-    if section.can_compare and options.against:
-        command += ["--against", ",".join(options.against)]
-    torch = [f"--torch-python={options.torch_python}"] if section.needs_torch else []
+def measure_section(section: Section, timeout: float) -> dict[str, Any]:
     load = round(os.getloadavg()[0], 1)
     rows: dict[str, Row] = {}
-    for name, unit, samples in run_script(*command, *torch, timeout=options.timeout):
+    for name, unit, samples in run_script(*section.command.split(), timeout=timeout):
         # A script reports a measurement once for each of its baselines.
         row = rows.setdefault(name, Row(name, unit, {}))
         row.samples.update({contender or section.baseline: values for contender, values in samples.items()})
     return {
-        "command": f"python -m benchmarks.{' '.join(command)}" + (" --torch-python PATH" if torch else ""),
+        "command": f"python -m benchmarks.{section.command}",
         "machine": describe_machine(),
         "date": time.strftime("%Y-%m-%d"),
         "load_average": load,
@@ -132,14 +123,14 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     rows = {name: [Row(*row) for row in result["rows"]] for name, result in results.items()}
     blocks, pages = {}, {}
     for name, result in results.items():
-        omit = SECTIONS[name].omit
+        omit = SECTIONS[name].omit if name in SECTIONS else ""
         table = format_table([row for row in rows[name] if not (omit and re.search(omit, row.name))])
         blocks[name] = f"    {result['command']}\n\n{table}"
     if machines := sorted({result["machine"] for result in results.values()}):
         blocks["machine"] = f"Measured on {'; '.join(machines)}.\n"
-    bars = [(label, row, peer) for label, key, name, peer in BARS for row in rows.get(key, ()) if row.name == name]
+    bars = [(label, row) for label, key, name in BARS for row in rows.get(key, ()) if row.name == name]
     if bars:
-        pages[ROOT / CHART] = draw_chart(bars)
+        pages[ROOT / CHART] = draw_chart(bars, "torchrun")
         blocks["chart"] = f"[![Benchmark results relative to each baseline]({CHART})](docs/performance.md)\n"
 
     def fill(match: re.Match[str]) -> str:
@@ -151,23 +142,25 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
 
 
 def write_pages() -> None:
-    for path, text in format_pages(load_results()).items():
+    results = load_results()
+    for path, text in format_pages(results).items():
         path.write_text(text)
+    for _, section, name in BARS:
+        if not any(row[0] == name for row in results.get(section, {}).get("rows", ())):
+            print(f"The chart lacks {name!r}: measure {section}.", flush=True)
 
 
 def parse_options(argv: list[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.report", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("sections", nargs="*", default=list(SECTIONS), help=f"default: {' '.join(SECTIONS)}")
     parser.add_argument("--render", action="store_true", help="only regenerate the pages from the saved results")
-    parser.add_argument("--timeout", type=float, default=330, help="maximum seconds per section")
-    parser.add_argument("--torch-python", metavar="PATH", type=find_torch, default=find_torch(None))
-    add_against_option(parser)
+    parser.add_argument("--timeout", type=float, default=1800, help="maximum seconds per section")
     options = parser.parse_args(argv)
     for name in () if options.render else options.sections:
         if name not in SECTIONS:
             parser.error(f"there is no section {name!r}: choose from {', '.join(SECTIONS)}")
-        if SECTIONS[name].needs_torch and options.torch_python is None:
-            parser.error(f"{name} needs torch: run `make torch-env` or pass --torch-python")
     return options
 
 
@@ -181,7 +174,7 @@ def main(argv: list[str]) -> None:
     for name in options.sections:
         print(f"\n## {name} ({time.strftime('%X')})\n", flush=True)
         try:
-            save_section(name, measure_section(SECTIONS[name], options))
+            save_section(name, measure_section(SECTIONS[name], options.timeout))
         except subprocess.SubprocessError as error:
             print(f"{name} failed: {error}", flush=True)
             failed.append(name)

@@ -1,20 +1,16 @@
 """Benchmark recovery from rank and agent failures.
 
 Real agents and a controller run on loopback; the Ready measurements use simulated hosts. Ranks print a timestamp at
-startup and on SIGTERM. The torchrun (c10d) comparison uses fewer agents because each needs 260 MiB.
-
-usage: rounds.py [--rounds N] [--agents N] [--peers N] [--torch-python PATH]
+startup and on SIGTERM. torchrun uses c10d, and needs 260 MiB per agent.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import re
 import signal
 import socket
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -28,15 +24,15 @@ from benchmarks.agent import (
     Torchrun,
     bare_ranks,
     differences,
-    find_torchrun,
     join_argv,
     listen,
     process_group,
 )
-from benchmarks.shared import controller, print_header, print_row
+from benchmarks.shared import BenchmarkParser, controller, print_header, print_row
 from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.testing import SimulatedClient, make_hello
+from tests.support.isolation import isolate_network
 
 RANK = """
 import os, signal, time
@@ -190,34 +186,16 @@ def ready_to_formed(count: int, rounds: int) -> list[float]:
 # torchrun
 
 
-def torchrun_agents(group: ProcessGroup, peer: Torchrun, count: int, agents: int) -> None:
-    """Start torchrun agents for a world of ``count`` ranks. The first agent hosts the store."""
+def torchrun_rank_failures(peer: Torchrun, count: int, rounds: int) -> list[Recovery]:
+    """Measure successive rank failures under torchrun. The first agent hosts the store."""
     with listen() as (_, port):
         pass
-    for index in range(agents):
-        argv = peer.argv(port, count, "--max-restarts=100", hosts_store=not index, program=PROGRAM)
-        group.start(*argv, env=peer.environ)
-    group.wait_for(lambda: len(lines(group, b"started")) == count, "output from every rank")
-    time.sleep(SETTLE_SECS)
-
-
-def torchrun_rank_failures(peer: Torchrun, count: int, rounds: int) -> list[Recovery]:
-    """Measure successive rank failures under torchrun."""
     with process_group() as group:
-        torchrun_agents(group, peer, count, count)
+        for index in range(count):
+            group.start(*peer.argv(port, count, "--max-restarts=100", hosts_store=not index, program=PROGRAM))
+        group.wait_for(lambda: len(lines(group, b"started")) >= count, "output from every rank")
+        time.sleep(SETTLE_SECS)
         return [kill_rank(group, count) for _ in range(rounds)]
-
-
-def torchrun_agent_failure(peer: Torchrun, count: int) -> Recovery | None:
-    """Measure an agent failure under torchrun. Return None if it does not recover."""
-    with process_group() as group:
-        torchrun_agents(group, peer, count, count + 1)
-        # Killing the first agent would also kill the store.
-        running = [each for each in group.programs[1:] if LINE.search(each.output.read_bytes())]
-        try:
-            return kill_agent(group, count, running[0])
-        except SystemExit:
-            return None
 
 
 # Reports
@@ -231,64 +209,33 @@ def restarted(recoveries: Sequence[Recovery]) -> list[float]:
     return [recovery.restarted * 1e3 for recovery in recoveries]
 
 
-def own_table(rounds: int, agents: int) -> None:
-    """Compare recovery time with starting the same programs without an agent."""
-    recoveries = rank_failures(agents, rounds)
-    killed = [agent_failure(agents) for _ in range(rounds)]
+def print_table(rounds: int, agents: int, peer: Torchrun) -> None:
+    """Compare recovery time with torchrun, and with starting the same programs without an agent."""
+    ours, theirs = rank_failures(agents, rounds), torchrun_rank_failures(peer, agents, rounds)
     baseline = [bare_ranks(agents) * 1e3 for _ in range(rounds)]
-    print_row(
-        f"rank failure to SIGTERM at the last other rank, {agents} agents", signaled(recoveries), None, "ms", "50"
-    )
-    print_row(
-        f"rank failure to all ranks restarted, {agents} agents; baseline: no agent",
-        restarted(recoveries),
-        baseline,
-        "ms",
-        "",
-    )
+    print_row("rank failure to the last SIGTERM; baseline: torchrun", signaled(ours), signaled(theirs), "ms", "")
+    for name, samples in (("torchrun", restarted(theirs)), ("no agent", baseline)):
+        print_row(f"rank failure to all ranks restarted; baseline: {name}", restarted(ours), samples, "ms", "")
+    killed = [agent_failure(agents) for _ in range(rounds)]
     for count, target in ((16, "20"), (128, "60")):
         name = f"last Ready to the last WorldFormed, {count} simulated hosts"
         print_row(name, ready_to_formed(count, rounds), None, "ms", target)
-    print_row(f"killed agent replaced by a spare, {agents} agents", restarted(killed), baseline, "ms", "")
+    print_row("killed agent replaced by a spare", restarted(killed), baseline, "ms", "")
     launch_times = differences(restarted(killed), signaled(killed))
     print_row(
         "… from the last SIGTERM, excluding program startup", differences(launch_times, baseline), None, "ms", "200"
     )
 
 
-def torchrun_table(rounds: int, peers: int, peer: Torchrun) -> None:
-    """Compare recovery time with torchrun."""
-    ours, torch = rank_failures(peers, rounds), torchrun_rank_failures(peer, peers, rounds)
-    print_row(
-        f"rank failure to SIGTERM at the last other rank, {peers} agents", signaled(ours), signaled(torch), "ms", ""
-    )
-    print_row("… to the last rank of the next round", restarted(ours), restarted(torch), "ms", "")
-    ours, theirs = agent_failure(peers), torchrun_agent_failure(peer, peers)
-    name = f"kill -9 of an agent to the last rank with a spare, {peers} agents"
-    print_row(name, restarted([ours]), None if theirs is None else restarted([theirs]), "ms", "")
-    if theirs is None:
-        print(f"\ntorchrun did not recover from kill -9 within {TIMEOUT_SECS:g} s, or its agents failed.")
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--agents", type=int, default=16)
-    parser.add_argument("--peers", type=int, default=4, help="number of torchrun agents")
-    parser.add_argument("--torch-python", metavar="PATH", help="an interpreter that has torch")
-    arguments = parser.parse_args()
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    peer = find_torchrun(arguments.torch_python)
-    with tempfile.TemporaryDirectory() as directory:
-        os.environ["PYTHONPYCACHEPREFIX"] = directory
-        print_header()
-        own_table(arguments.rounds, arguments.agents)
-        if peer is None:
-            print("\nSkipped the torchrun comparison: torch was not found. Pass --torch-python.")
-        else:
-            print()
-            print_header("torchrun", "ratio")
-            torchrun_table(arguments.rounds, arguments.peers, peer)
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --agents=2")
+    parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
+    parser.add_argument("--agents", type=int, default=32, help="nodes, with one rank each")
+    parser.add_torch_option()
+    arguments = parser.parse_options()
+    isolate_network()
+    print_header()
+    print_table(arguments.rounds, arguments.agents, Torchrun(arguments.torch_python))
 
 
 if __name__ == "__main__":

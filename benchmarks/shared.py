@@ -34,6 +34,7 @@ MAX_UNANSWERED = 4000
 PORTS_PER_ADDRESS = 8000
 """connect() slows down sharply once a source address has used half of the ephemeral ports."""
 IP_BIND_ADDRESS_NO_PORT = 24
+LAUNCHERS = ("warm", "cold", "torchrun")
 ROWS_VARIABLE = "BENCHMARK_ROWS"
 """Names a file that receives each result row as a line of JSON, for ``report.py``."""
 
@@ -222,6 +223,12 @@ class Comparison:
 
     def add(self, name: str, unit: str, contender: str, value: float) -> None:
         self._rows.setdefault(name, Row(name, unit, {})).samples.setdefault(contender, []).append(value)
+
+    def add_launcher(self, name: str, unit: str, launcher: str, value: float) -> None:
+        """Add a sample of "warm", "cold" or "torchrun". The first two have a row each, with torchrun as baseline."""
+        for mode in ("warm", "cold"):
+            if launcher in (mode, "torchrun"):
+                self.add(f"{name}, {mode}", unit, OURS if launcher == mode else launcher, value)
 
     def print(self) -> None:
         print(format_table(list(self._rows.values())), flush=True)

@@ -2,13 +2,10 @@
 
 Each run has four simulated hosts, one failed round and one successful round, mixed with forwarded connections, scrapes
 and invalid traffic. Resource usage is sampled between runs.
-
-usage: soak.py [--minutes M] [--runs N]
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import os
@@ -17,7 +14,7 @@ import threading
 import time
 from collections import deque
 
-from benchmarks.shared import TIMEOUT_SECS, Server, controller, cpu_secs, memory
+from benchmarks.shared import TIMEOUT_SECS, BenchmarkParser, Server, controller, cpu_secs, memory
 from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
 from flodl_tw.core.wire.framing import DATA_MAGIC
 from flodl_tw.core.wire.messages import Accept, WorldFormed
@@ -117,10 +114,10 @@ def print_usage(server: Server, runs: int, started: float) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--minutes", type=float, default=30)
-    parser.add_argument("--runs", type=int, default=2000)
-    arguments = parser.parse_args()
+    parser = BenchmarkParser(__doc__, smoke="--minutes=0 --runs=3")
+    parser.add_argument("--minutes", type=float, default=30, help="minimum duration")
+    parser.add_argument("--runs", type=int, default=2000, help="number of runs")
+    arguments = parser.parse_options()
     backend = socket.create_server(("127.0.0.1", 0))
     threading.Thread(target=echo, args=(backend,), daemon=True).start()
     with socket.create_server(("127.0.0.1", 0)) as free:

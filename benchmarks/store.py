@@ -2,16 +2,12 @@
 
 Each server runs in its own process on loopback and gets the same raw-socket load in every round. With 64 clients the
 load generator also limits throughput; CPU per query measures only the server.
-
-usage: store.py [--rounds N] [--seconds N] [--connections N] [--torch-python PATH]
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
-import re
 import select
 import socket
 import statistics
@@ -27,6 +23,7 @@ from typing import Final
 
 from benchmarks.shared import (
     TIMEOUT_SECS,
+    BenchmarkParser,
     Server,
     close_all,
     connect_many,
@@ -153,7 +150,7 @@ def our_store() -> Iterator[Server]:
 
 
 @contextlib.contextmanager
-def torch_store(python: Path) -> Iterator[tuple[Server, str]]:
+def torch_store(python: str) -> Iterator[tuple[Server, str]]:
     """Run torch's TCPStore on loopback. Yield the server and the torch version."""
     command = (python, "-I", "-W", "ignore", "-c", TORCH_SERVER)
     with (
@@ -171,15 +168,6 @@ def baseline() -> Iterator[Server]:
     command = (sys.executable, "-I", "-c", BASELINE_SERVER)
     with tempfile.TemporaryDirectory() as directory, run_server(*command, directory=directory) as server:
         yield server
-
-
-def find_torch(named: str | None) -> Path | None:
-    """Return the named interpreter, or the cached one with the newest torch."""
-    if named is not None:
-        return Path(named).absolute()
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "flodl-tw")
-    found = [path for path in cache.glob("torch-*/bin/python") if re.fullmatch(r"torch-[\d.]+", path.parts[-3])]
-    return max(found, key=lambda path: [int(part) for part in re.findall(r"\d+", path.parts[-3])], default=None)
 
 
 # The load
@@ -353,24 +341,19 @@ def table(ours: Results, torch: Results) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --seconds=0.02 --connections=16")
+    parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
     parser.add_argument("--seconds", type=float, default=0.5, help="how long each load lasts")
-    parser.add_argument("--connections", type=int, default=CONNECTIONS)
-    parser.add_argument("--torch-python", metavar="PATH", help="an interpreter that has torch")
-    arguments = parser.parse_args()
+    parser.add_argument("--connections", type=int, default=CONNECTIONS, help="concurrent handshakes")
+    parser.add_torch_option()
+    arguments = parser.parse_options()
     count = min(arguments.connections, raise_descriptor_limit() - 100)
-    python = find_torch(arguments.torch_python)
     started = time.perf_counter()
     with contextlib.ExitStack() as stack:
         servers = [(stack.enter_context(our_store()), ours := Results())]
-        torch = Results()
-        if python is None:
-            print("Skipped the torch comparison: torch was not found. Pass --torch-python.\n")
-        else:
-            server, version = stack.enter_context(torch_store(python))
-            servers.append((server, torch))
-            print(f"Baseline: torch {version}.\n")
+        server, version = stack.enter_context(torch_store(arguments.torch_python))
+        servers.append((server, torch := Results()))
+        print(f"Baseline: torch {version}.\n", flush=True)
         twisted, bare = stack.enter_context(baseline()), Results()
         for server, results in servers:
             memory(server, results, count)

@@ -1,58 +1,53 @@
-"""The DDP program of goodput.py. It exchanges faults and progress with the benchmark through its working directory.
+"""Runs examples/hf_trainer.py for goodput.py, with which it exchanges steps and faults through the working directory.
 
-usage: goodput_train.py HOST_INDEX COLLECTIVE_TIMEOUT_SECS (0 for torch's default)
+usage: goodput_train.py NODE STEP_SECS COLLECTIVE_TIMEOUT_SECS (0 for torch's default)
 """
 
+import fcntl
 import os
 import sys
 import time
 from datetime import timedelta
 from pathlib import Path
 
-import torch
 import torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
+from transformers import TrainerCallback
 
-STEP_SECS = 0.02
-"""Stands in for GPU time, so that the step rate does not depend on free CPU cores."""
-SAVE_EVERY = 25
+from examples.hf_trainer import create_trainer, find_checkpoint
 
 
-def apply_fault(host: str) -> None:
-    for path in Path().glob(f"fault-{host}.*"):
-        path.unlink()
-        if path.suffix == ".crash":
-            raise RuntimeError("injected crash")
-        time.sleep(3600)
+class Instrument(TrainerCallback):
+    def __init__(self, node: int, step_secs: float, timeout: float) -> None:
+        self.node, self.step_secs, self.timeout = node, step_secs, timeout
 
+    def on_train_begin(self, args, state, control, **kwargs) -> None:
+        # The benchmark sees from this lock when a round's last rank has exited.
+        fcntl.flock(os.open("running", os.O_CREAT | os.O_RDWR), fcntl.LOCK_SH)
+        # The short timeout starts after the barrier, so that a slow import cannot trigger it.
+        dist.barrier()
+        if self.timeout:
+            for group in dist.distributed_c10d._world.pg_map:
+                dist.set_timeout(timedelta(seconds=self.timeout), group)
 
-def main(host: str, timeout: float) -> None:
-    Path(f"pid-{host}").write_text(str(os.getpid()))
-    torch.set_num_threads(1)
-    layers = torch.nn.Sequential(torch.nn.Linear(32, 128), torch.nn.Tanh(), torch.nn.Linear(128, 1))
-    optimizer = torch.optim.SGD(layers.parameters(), 0.01)
-    dist.init_process_group("gloo")
-    # The short timeout starts after the barrier, so that a slow import cannot trigger it.
-    dist.barrier()
-    group = dist.new_group(timeout=timedelta(seconds=timeout) if timeout else None)
-    step, checkpoint = 0, Path("checkpoint.pt")
-    if checkpoint.exists():
-        step, weights = torch.load(checkpoint, weights_only=True)
-        layers.load_state_dict(weights)
-    model = DistributedDataParallel(layers, process_group=group)
-    while True:
-        apply_fault(host)
-        points = torch.randn(64, 32)
-        optimizer.zero_grad()
-        torch.nn.functional.mse_loss(model(points), points[:, :1].sin()).backward()
-        optimizer.step()
-        time.sleep(STEP_SECS)
-        step += 1
-        if step % SAVE_EVERY == 0 and dist.get_rank() == 0:
-            torch.save((step, layers.state_dict()), "checkpoint.part")
-            os.replace("checkpoint.part", checkpoint)
-            print(f"saved step {step} in process {os.getpid()}.", flush=True)
+    def on_step_begin(self, args, state, control, **kwargs) -> None:
+        self.started_at = time.monotonic()
+        if self.node == 0:
+            with open("steps", "a") as file:
+                print(state.global_step, os.getpid(), self.started_at, file=file)
+        if (path := Path(f"fault-{self.node}-{state.global_step}")).exists():
+            kind = path.read_text()
+            path.unlink()
+            if kind == "crash":
+                raise RuntimeError("injected crash")
+            time.sleep(3600)
+
+    def on_optimizer_step(self, args, state, control, **kwargs) -> None:
+        """Stand in for GPU time, so that the step rate hardly depends on free CPU cores."""
+        time.sleep(max(0.0, self.started_at + self.step_secs - time.monotonic()))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], float(sys.argv[2]))
+    directory = Path("checkpoints")
+    trainer = create_trainer(directory, steps=1_000_000)
+    trainer.add_callback(Instrument(int(sys.argv[1]), *map(float, sys.argv[2:])))
+    trainer.train(resume_from_checkpoint=find_checkpoint(directory))

@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import time
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -32,8 +31,7 @@ def train(scenario: str, culprit: int, fault_step: int) -> None:
     dist.init_process_group("gloo")
     rank, size = dist.get_rank(), dist.get_world_size()
     model, batch = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(256, 256)), torch.ones(64, 256)
-    started = time.perf_counter()
-    for step in range({"steps": 4000, "straggler": 350}.get(scenario, 50)):
+    for step in range(350 if scenario == "straggler" else 50):
         if rank == culprit and step == fault_step:
             inject(scenario)
         if scenario == "pipeline":
@@ -43,11 +41,7 @@ def train(scenario: str, culprit: int, fault_step: int) -> None:
                 dist.send(batch, rank + 1)
         else:
             model(batch).sum().backward()
-        if scenario != "steps":
-            time.sleep(0.2 if scenario == "straggler" and rank == culprit else 0.1)
-    others = (task for task in Path("/proc/self/task").iterdir() if int(task.name) != os.getpid())
-    probe_secs = int((min(others, key=lambda task: int(task.name)) / "schedstat").read_text().split()[0]) / 1e9
-    print(f"trained for {time.perf_counter() - started} s, oldest thread used {probe_secs} s", flush=True)
+        time.sleep(0.2 if scenario == "straggler" and rank == culprit else 0.1)
     dist.barrier()
     if scenario == "uneven" and rank == culprit:
         time.sleep(6)

@@ -6,9 +6,7 @@ The exit status is 1 if `flodl-tw launch` misses an expectation, or if a job nev
 from __future__ import annotations
 
 import argparse
-import os
 import resource
-import subprocess
 import sys
 import tempfile
 import time
@@ -23,6 +21,7 @@ from peers.torch_env import NEWEST, VERSIONS, BuildError
 from tests.diagnosis.corpus import CASES, Case
 from tests.diagnosis.runner import run_case
 from tests.diagnosis.scoring import LAUNCH, TORCHRUN, Score, score
+from tests.support.isolation import isolate_network
 
 LABELS = {
     "right_rank": "right rank",
@@ -74,17 +73,6 @@ def list_trials(options: argparse.Namespace) -> list[Trial]:
             for launcher in ([LAUNCH, TORCHRUN] if options.torchrun else [LAUNCH])
         ]
     return trials
-
-
-def isolate_network() -> None:
-    """Restart in a new network namespace if that is permitted, because launchers can listen on all interfaces."""
-    if "DIAGNOSIS_ISOLATED" in os.environ:
-        return
-    if subprocess.run("unshare -rn ip link set lo up", shell=True, capture_output=True).returncode:
-        print("cannot create a network namespace; using this machine's network", file=sys.stderr)
-        return
-    command = ["unshare", "-rn", "sh", "-c", 'ip link set lo up && exec "$@"', "sh", sys.executable, *sys.orig_argv[1:]]
-    os.execvpe(command[0], command, os.environ | {"DIAGNOSIS_ISOLATED": "1"})
 
 
 def run_trial(trial: Trial, python: Path, output: Path) -> Score:
