@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
+from flodl_tw.agent.console import LONG_WAIT_SECS, Detail, is_quiet
 from flodl_tw.agent.error_reporter import ErrorReporter
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.group_state import TRANSITIONS, GroupState
 from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
-from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, aborted, rank_failed, signal_name, transient
+from flodl_tw.agent.outcome import ALL_CLEAN, SIGNAL_BASE, Outcome, aborted, rank_failed, signal_name, transient
 from flodl_tw.agent.progress_reporter import ProgressReporter
 from flodl_tw.agent.rank_command import build_rank_command
 from flodl_tw.agent.responder import Responder
@@ -91,6 +92,7 @@ class WorkerGroup:
         self._timers: list[PendingCall] = []
         self._state = GroupState.RUNNING
         self._result: Outcome | RoundEnded = ALL_CLEAN
+        self._has_logged_early_exit = False
         self._stop_signal_count = 0
         self._stop_signal = SIGTERM
         group = self.assignment.group
@@ -316,7 +318,7 @@ class WorkerGroup:
 
     def _find_error(self, child: Child, rank: int, code: int) -> RankError | None:
         recorded = self._errors.read(rank) if code else None
-        if recorded is not None:
+        if recorded is not None and not (self._stop_signal_count and recorded.text.startswith("KeyboardInterrupt")):
             self.log(f"rank {rank} raised an exception: {recorded.text}")
         if self._state.is_stopping or not code:
             return recorded or self._stop_error
@@ -334,9 +336,12 @@ class WorkerGroup:
             # count it as a failure, so other hosts do not wait for it.
             self.link.report_exit(self.link.talk.ranks[index], code)
         others = sum(other.running for other in self._ranks)
-        self.log(f"rank {rank} exited with {format_exit_code(code)}")
+        line = f"rank {rank} exited with {format_exit_code(code)}"
+        is_requested = self._state.is_stopping and code in (-self._stop_signal, SIGNAL_BASE + self._stop_signal)
+        self.log(line if code and not is_requested else Detail(line))
         if others and not code:
-            self._timers.append(after(self.clock, EARLY_EXIT_SECS, self._warn_early_exit, rank))
+            secs = LONG_WAIT_SECS if is_quiet() else EARLY_EXIT_SECS
+            self._timers.append(after(self.clock, secs, self._warn_early_exit, rank))
         if code and self._state is GroupState.RUNNING:
             self._enter(GroupState.FAILING)
             self._result = rank_failed(rank, code)
@@ -351,7 +356,9 @@ class WorkerGroup:
     def _warn_early_exit(self, rank: int) -> None:
         others = sum(other.running for other in self._ranks)
         if others and not self._state.is_stopping:
-            self.log(f"rank {rank} exited early with code 0, with {format_count(others, 'local rank')} still running")
+            line = f"rank {rank} exited early with code 0, with {format_count(others, 'local rank')} still running"
+            self.log(Detail(line) if self._has_logged_early_exit else line)
+            self._has_logged_early_exit = True
 
     def _relay_exited(self, code: int) -> None:
         # A relay exits with 0 as soon as its ranks disconnect, while they may still be saving the model.
@@ -371,11 +378,12 @@ class WorkerGroup:
         elif self._state is GroupState.RUNNING and self._has_coordinator and self._can_restart:
             # flodl ranks also exit with 0 if a peer or the coordinator fails.
             self._enter(GroupState.AWAITING_RESULT)
-            self.log(AWAITING_RESULT)
+            self.log(Detail(AWAITING_RESULT))
             self.link.send_ready(self._round)
         elif self._state is GroupState.RUNNING and self._needs_confirmation:
             self._enter(GroupState.AWAITING_RESULT)
-            self._timers.append(after(self.clock, RESULT_NOTICE_SECS, self.log, AWAITING_RESULT))
+            secs = LONG_WAIT_SECS if is_quiet() else RESULT_NOTICE_SECS
+            self._timers.append(after(self.clock, secs, self.log, AWAITING_RESULT))
             self._responder.upload_output()
             self.link.release_lease()
         else:

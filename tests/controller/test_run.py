@@ -168,7 +168,7 @@ class FormationTests(InMemoryTestCase):
         harness = ClockedController(settings)
         self.assertEqual(harness.state()["cap_remaining_secs"], 300)
         harness.clock.advance(300)
-        self.line("the run has failed", "--max-join-timeout (600 s, scaled to 300 s)")
+        self.line("the run has failed", "join timeout (600 s, scaled to 300 s)")
 
     def test_membership_is_frozen_after_formation(self) -> None:
         for on_loss in OnLoss:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 
@@ -18,6 +19,26 @@ class ConsoleTestCase(AgentTestCase):
 
 
 class ConsoleTests(ConsoleTestCase):
+    def test_healthy_job_prints_at_most_three_lines_on_each_node(self) -> None:
+        options = ("--nnodes=3", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--nproc-per-node=4", "--tee=3")
+        home = str(self.create_temp_dir())
+        argv = (*options, "--hang-timeout=60", "--no-python", "true")
+        nodes = [self.start_node(*argv, HOME=home, TMPDIR=home, RANK="7") for _ in range(3)]
+        for node in nodes:
+            self.assertEqual((node.wait(), len(node.lines("dashboard: http://"))), (0, 1))
+            self.assertLessEqual(node.err.count("\n"), 3, node.err)
+        for text in ("job ID: ", "no token"):
+            self.assertEqual(sum(text in node.err for node in nodes), 1)
+
+    def test_ctrl_c_blames_no_rank(self) -> None:
+        program = "import sys, time; sys.tracebacklimit = 0; print('started', flush=True); time.sleep(600)"
+        node = self.start_node("--no-python", sys.executable, "-c", program)
+        node.wait_for_output(b"started")
+        node.send_signal(signal.SIGINT)
+        self.assertEqual(node.wait(), 130)
+        self.assertIn("interrupted by SIGINT", node.err)
+        self.assertNotRegex(node.err, "failed|rank 0")
+
     def test_only_own_lines_in_a_file_have_timestamps(self) -> None:
         argv = ("--no-python", *SH, "echo text >&2")
         node = self.start_node(*argv)

@@ -134,7 +134,7 @@ class DropTests(InMemoryTestCase):
             (b"\x16\x07\x01\2", "unknown-channel", "16070102"),
             (b"\0\0\0\0", "unknown-channel", "00000000"),
             (b"get / HTTP/1.1\r\n", "unknown-channel", "67657420"),
-            (b"\3\4\0\0\0\0\0\0\0/key", "unknown-channel", "--master-addr rank0"),
+            (b"\3\4\0\0\0\0\0\0\0/key", "unknown-channel", "MASTER_ADDR=rank0"),
             *((magic, "unserved-channel", f"the {name} channel") for magic, name in UNSERVED.items()),
         )
         for sent, code, reason in table:

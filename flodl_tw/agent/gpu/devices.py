@@ -203,7 +203,7 @@ def select_devices(
         named = view.masks[-1] if requested.text == "all" else requested
         notes = (
             f"no GPU tool (such as nvidia-smi) was found, so {named} is not verified "
-            "and the libtorch variant cannot be detected; set the variant with --libtorch",
+            "and the libtorch variant cannot be detected; set it with --libtorch (flodl-tw launch or join)",
         )
     if not view.masks and any(each.gpu and each.gpu.mig_instances is not None for each in chosen):
         chosen = _expand_mig(chosen, requested)
@@ -292,4 +292,4 @@ def _infer_libtorch(first: Gpu | None, inventory: Inventory) -> tuple[str, tuple
     if arch or not inventory.gpus:
         return arch or "cpu", ()
     note = f"unknown {inventory.vendor} GPU architecture: reporting libtorch as cpu, which skips the vendor check"
-    return "cpu", (f"{note}; set --libtorch",)
+    return "cpu", (f"{note}; set --libtorch (flodl-tw launch or join)",)

@@ -7,7 +7,9 @@ from typing import Final
 from flodl_tw.core.wire.rank_errors import RankError, parse_stderr_tail
 
 BUS_ERROR: Final = RankError(
-    "bus error", "SIGBUS usually means that /dev/shm is full; enlarge it (--shm-size) or use fewer loader workers", ""
+    "bus error",
+    "SIGBUS usually means that /dev/shm is full; enlarge it (docker run --shm-size) or use fewer loader workers",
+    "",
 )
 
 

@@ -201,7 +201,7 @@ class Guardian(ProcessProtocol):
     def childDataReceived(self, number: int, data: bytes) -> None:
         if guardian.FENCED in data:
             self._fenced.update(session for session, _ in self.sessions.known())
-            self._log("the guardian process stopped the ranks, because this agent froze or --resume-timeout expired")
+            self._log("the guardian process stopped the ranks, because this agent froze or lost the controller")
         self._job_signal_times |= dict.fromkeys(data, self._reactor.seconds())
 
     @property

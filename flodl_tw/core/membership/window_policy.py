@@ -173,8 +173,8 @@ def decide_window(settings: WindowSettings, now: WindowStatus) -> WindowDecision
     target = settings.target_ranks
     if settings.max_rejects and now.refused > settings.max_rejects:
         return Failed(
-            f"too many refused hosts: {now.refused}, the limit is {settings.max_rejects} (--max-rejects); "
-            f"{format_count(now.joined_ranks, 'rank')} had joined"
+            f"too many refused hosts: {now.refused}, the limit is {settings.max_rejects} "
+            f"(flodl-tw controller --max-rejects); {format_count(now.joined_ranks, 'rank')} had joined"
         )
     if now.armed and mode is not StartMode.AUTO and quorum:
         return Formed("operator start")
@@ -189,11 +189,12 @@ def decide_window(settings: WindowSettings, now: WindowStatus) -> WindowDecision
     if quorum:
         return Failed(
             f"the run was not started within --max-join-timeout ({format_cap(settings)}), with "
-            f"{format_count(now.joined_ranks, 'rank')} waiting; start it sooner, or raise --max-join-timeout"
+            f"{format_count(now.joined_ranks, 'rank')} waiting; start it sooner, "
+            "or raise flodl-tw controller --max-join-timeout"
         )
     return Failed(
         f"quorum not met: {format_fraction(now.joined_ranks, settings.min_rank_start, 'rank')} joined "
-        f"within --max-join-timeout ({format_cap(settings)})",
+        f"within the maximum join timeout ({format_cap(settings)})",
         is_empty=not now.joined_ranks,
     )
 

@@ -517,7 +517,7 @@ class StoreNearlyFull(RunEvent):
 
     @property
     def text(self) -> str:
-        hint = f"delete unused keys or raise --store-max-{self.unit}"
+        hint = f"delete unused keys or raise flodl-tw controller --store-max-{self.unit}"
         return f"the store is nearly full, with {self.used} of {self.limit} {self.unit}; {hint}"
 
 

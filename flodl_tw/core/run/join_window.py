@@ -426,11 +426,11 @@ class JoinWindow:
                 None if max_ranks is None else max(max_ranks + ledger.joined_ranks - world, world + spare)
             )
         if self._allows_spares or max_ranks != self._initial_settings.most_ranks:
-            ledger.max_ranks_source = "--target-ranks, --max-ranks and --spare-ranks"
+            ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
 
 
 def create_closed_refusal(phase: Phase) -> Refusal:
     hint = "wait for the next run"
     if phase not in (Phase.DONE, Phase.FAILED):
-        hint += "; to admit late hosts, start the controller with --max-ranks or --spare-ranks"
+        hint += "; to admit late hosts, use flodl-tw controller with --max-ranks or --spare-ranks"
     return Refusal(RefusalCode.WINDOW_CLOSED, f"the run is {phase.value}, and its join window is closed", hint)

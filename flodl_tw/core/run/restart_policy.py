@@ -280,7 +280,7 @@ class RestartPolicy:
     def restart_blocker(self, round_: Round, links: Collection[Member]) -> str | None:
         """Return the reason why the run cannot restart, or None if it can."""
         if self.continues_on_failure:
-            return "cannot restart with --on-loss continue"
+            return "cannot restart with flodl-tw controller --on-loss continue"
         finished = list(round_.finished)
         if round_.coordinator not in (CoordinatorState.IDLE, CoordinatorState.FINISHING):
             # flodl ranks also exit with 0 when a peer or the coordinator fails.

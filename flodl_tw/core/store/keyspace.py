@@ -210,7 +210,9 @@ class KeySpace:
         if keys and (total := len(self._values) + self.items + keys) > self._keys_threshold:
             limit = self.limits.total_keys
             if total > limit:
-                self.limit_error = f"the store reached its limit of {limit} keys; raise --store-max-keys"
+                self.limit_error = (
+                    f"the store reached its limit of {limit} keys; raise flodl-tw controller --store-max-keys"
+                )
                 raise StoreError(self.limit_error)
             self._keys_threshold = limit
             self.on_nearly_full("keys", total, limit)
@@ -219,7 +221,7 @@ class KeySpace:
             if total > limit:
                 self.limit_error = (
                     f"adding {size} bytes to {total - size} would exceed the store's limit of {limit}; "
-                    "raise --store-max-bytes"
+                    "raise flodl-tw controller --store-max-bytes"
                 )
                 raise StoreError(self.limit_error)
             self._bytes_threshold = limit

@@ -37,7 +37,7 @@ def window(**fields: Any) -> WindowSettings:
 
 
 def short(joined: int) -> Failed:
-    return Failed(f"quorum not met: {joined} of 4 ranks joined within --max-join-timeout (600 s)")
+    return Failed(f"quorum not met: {joined} of 4 ranks joined within the maximum join timeout (600 s)")
 
 
 # name, settings, joined ranks, elapsed, armed, decision
