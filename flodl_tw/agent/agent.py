@@ -72,6 +72,8 @@ LONG_RUN_SECS: Final = 120.0
 LATE_REPLY_SECS: Final = 2
 SLOW_CONNECT_SECS: Final = 10.0
 """A quiet console omits connection errors for this long, because the nodes of a job start in any order."""
+FORK_SERVER_SECS: Final = 5.0
+"""Time for a fork server to finish importing between rounds. It must fit in the controller's ``ready_secs``."""
 ORPHAN_POLL_SECS: Final = 0.5
 CONNECT_HINT: Final = (
     f"check that the controller is running on that port (default {DEFAULT_PORT}; flodl uses {FDL_PORT})"
@@ -440,9 +442,14 @@ class Agent:
             # The controller times out restarts, and the link reports a dead controller.
             wait = MAX_WAIT
 
+    async def _prepare_round(self) -> None:
+        await self._health.check_between_rounds(self.choice)
+        if self._warm is not None:
+            await self._warm.wait_for_server(scaled(FORK_SERVER_SECS, self.settings.scale))
+
     async def _check_between_rounds(self, link: JoinLink) -> bool:
-        """Run the health check. Return False if the run or the link ends first."""
-        check = Deferred.fromCoroutine(self._health.check_between_rounds(self.choice))
+        """Prepare for the next round. Return False if the run or the link ends first."""
+        check = Deferred.fromCoroutine(self._prepare_round())
         events: list[LinkEvent] = []
 
         def handle_event(event: LinkEvent) -> None:

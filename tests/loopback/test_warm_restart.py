@@ -246,6 +246,17 @@ except ImportError:
             self.assertEqual(report["preloaded"], ["timm", "transformers", "transformers.trainer"])
         self.assertEqual(self.agent.lines("not preloading"), [])
 
+    def test_early_failure_waits_for_the_server(self) -> None:
+        self.install(
+            "timm", "import time\nwhile 'RANK' not in list(os.environ) and not os.path.exists('go'): time.sleep(0.02)"
+        )
+        self.write_script(before_dynamo="import timm")
+        (cold,) = self.start_run()
+        os.kill(cold["pid"], signal.SIGKILL)
+        self.agent.wait_for_log("rank 0 exited")
+        (self.agent.directory / "go").touch()
+        self.assertEqual(self.wait_for_round(1)[0]["preloaded"], ["timm"], self.agent.err)
+
     def test_import_draws_the_same_random_numbers(self) -> None:
         self.install("lightning", "import random; random.getrandbits(24); random.random()")
         self.write_script(before_torch="import random; random.seed(1); import lightning; result = random.random()")

@@ -9,6 +9,7 @@ from typing import Final
 
 from twisted.internet.interfaces import IProcessProtocol
 from twisted.internet.process import Process
+from twisted.internet.task import deferLater
 
 from flodl_tw.agent.console import Detail
 from flodl_tw.agent.rank_site.flodl_warm_imports import diff_environ
@@ -113,6 +114,15 @@ class WarmStarter:
         self._warm_since = None
         for report in self._reports.values():
             report.reset()
+
+    async def wait_for_server(self, secs: float) -> None:
+        """Wait up to ``secs`` for a server that is still importing, because cold ranks would start from nothing."""
+        deadline = self.reactor.seconds() + secs
+        while (server := self._server) and not (server.has_loaded or server.failure or self._cold_reason):
+            if self.reactor.seconds() >= deadline:
+                return
+            await deferLater(self.reactor, POLL_SECS / 5)
+            self._check_server()
 
     async def close(self) -> None:
         if self._poll.running:
