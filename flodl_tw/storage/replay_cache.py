@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -100,17 +101,17 @@ class HelloReplayCache(Service):
     def _write(self, line: str) -> None:
         if self._path is None:
             return
-        self._disk.submit(self._path, lambda: self._append(line))
+        self._disk.append(self._path, self._append, [line])
         self._lines += 1
         if self._lines >= 2 * MAX_HELLOS:
             self._compact(self._path)
 
-    def _append(self, line: str) -> None:
+    def _append(self, lines: Sequence[str]) -> None:
         if self._failed_path is not None:
             with suppress(OSError):
                 self._open(self._failed_path)
         if self._file is not None:
-            self._file.write(line)
+            self._file.write(*lines)
 
     def _report_error(self, path: Path, error: OSError) -> None:
         risk = "a captured hello could be replayed after the controller restarts"

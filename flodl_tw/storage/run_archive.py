@@ -22,6 +22,7 @@ from flodl_tw.core.run.events import (
     CauseRevised,
     CoordinatorChanged,
     Event,
+    HostJoined,
     Level,
     RoundOver,
     RunEnded,
@@ -171,6 +172,10 @@ class RunArchive(Service):
         summary = self._runs.get(event.run_id)
         if summary is None:
             return
+        if type(payload) is HostJoined:
+            # The most frequent event goes first, because a failed match against an ABC is slow.
+            self._write(event.run_id, *map(format_event_line, events), max_bytes=MAX_EVENT_BYTES)
+            return
         self._write(event.run_id, *map(_format_line, events), max_bytes=_size_limit(payload))
         self._reports.record(payload)
         match payload:
@@ -219,7 +224,7 @@ class RunArchive(Service):
     def _write(self, run_id: str, *lines: str, max_bytes: float) -> None:
         if self._written * (JOB_SIZE_DIVISOR if self._is_job else 1) < max_bytes:
             path = self._path(run_id, "jsonl")
-            self._disk.submit(path, lambda: self._append(path, lines))
+            self._disk.append(path, lambda merged: self._append(path, merged), lines)
             self._written += sum(map(len, lines))
 
     def _append(self, path: Path, lines: Sequence[str]) -> None:
