@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from flodl_tw.cli.report_html import format_html
 from flodl_tw.cli.terminal import Printer, log
@@ -20,8 +19,6 @@ from flodl_tw.core.status.timeline import UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.report_reader import STALE_SECS, list_runs, read_report
 from flodl_tw.util.files import unwritable_error
-
-CLOCK_SKEW_SECS: Final = 1
 
 
 def _warn(line: str) -> None:
@@ -78,17 +75,19 @@ def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | 
 def _find_joined(directory: JobDirectory, jobs: list[JobRecord], joined: JobRecord) -> Report:
     """Return the report of the job that a launcher joined, if its controller shares this directory."""
     for job in jobs:
-        is_endpoint = joined.local_address in job.remote_hosts or job.hostname == joined.hostname
+        local = (job.local_address, "localhost", "::1") if job.hostname == joined.hostname else ()
+        is_endpoint = joined.local_address in (*local, *job.remote_hosts)
         if is_endpoint and job.port == joined.port and job.aliases[:1] == joined.aliases[:1]:
             found = _read_job(directory, job)
-            slack = CLOCK_SKEW_SECS if directory.has_ended(job.job_id) else STALE_SECS
+            slack = 0 if directory.has_ended(job.job_id) else STALE_SECS
             if found.began_at + found.secs + slack >= joined.started_at:
                 return found
             break
     endpoint = format_endpoint(joined.local_address, joined.port)
+    earlier = f", or pass --job {jobs[0].job_id} for the last job recorded here" if jobs else ""
     raise LookupError(
         f"the job launched on {joined.hostname} has its controller at {endpoint}, "
-        "which keeps the report; run this command there, or choose an earlier job with --job ID"
+        f"which keeps the report; run this command there{earlier}"
     )
 
 

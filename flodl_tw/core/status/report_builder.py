@@ -21,6 +21,7 @@ from flodl_tw.core.wire.progress import NO_SIGNAL
 MAX_ROUNDS: Final = 32
 MAX_HOSTS: Final = 256
 MAX_CAUSE_CHARS: Final = 4000
+MIN_SAMPLE_SECS: Final = 0.5
 MAX_IMPORT_SECS: Final = 120
 """How long Python ranks count as starting before there is any sign that they use torch.distributed."""
 _LOADING: Final = "loading"
@@ -101,6 +102,9 @@ class ReportBuilder:
                     self._remote_signal = f"host {event.get_str('host')!r} received SIGINT"
             case events.RoundOver.NAME:
                 result = FAILED if event.get_str("cause") == RestartCause.FAILURE.value else RESTARTED
+                if self._activity in (PROGRESSING, UNKNOWN) and at - self.timeline.end <= MAX_STEP_SECS:
+                    # A failed rank takes a few seconds to exit after its last collective.
+                    self._activity = RESTARTING
                 self._close_round(result, _clean(str(event.values.get("why"))), at)
             case events.CauseRevised.NAME if report.rounds and not (self._signal or self._failure):
                 report.rounds[-1].cause = _clean(event.get_str("reason"))
@@ -120,8 +124,9 @@ class ReportBuilder:
         if round_ is None or not report.rounds or report.rounds[-1].round != round_.world.round:
             return
         entry, failure = report.rounds[-1], round_.first_failure
-        if entry.end is None and round_.progress.elapsed_secs >= self._elapsed_secs + 0.5:
-            self._sample(round_.progress, now - self.timeline.started_at)
+        at, is_training = now - self.timeline.started_at, entry.end is None
+        if is_training and round_.progress.elapsed_secs >= self._elapsed_secs + MIN_SAMPLE_SECS:
+            self._sample(round_.progress, at)
         if run.round is round_ and run.state.failure and (failure is None or failure.kind is run.state.failure.kind):
             failure = run.state.failure
         if failure is not None and failure is not self._failure and not self._signal:
@@ -129,7 +134,7 @@ class ReportBuilder:
             entry.cause, entry.host, entry.rank = _clean(str(failure)), failure.host, failure.rank
             report.reason = _clean(str(run.failure)) if report.result == FAILED else report.reason
             # torch's own timeout can end a hang before it is reported as a stall.
-            self._is_stalled |= failure.kind is FailureKind.HANG and entry.end is None
+            self._is_stalled |= failure.kind is FailureKind.HANG and is_training
 
     def _sample(self, progress: WorldProgress, at: float) -> None:
         reports = [report for _, _, report in progress.reports.values()]

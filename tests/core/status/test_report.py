@@ -8,7 +8,7 @@ from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.report_builder import MAX_ROUNDS, ReportBuilder
 from flodl_tw.core.status.timeline import MAX_SEGMENTS
 from flodl_tw.core.wire.extensions import Departing
-from flodl_tw.core.wire.progress import IDLE, NO_SIGNAL, STARTING
+from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL, STARTING
 from tests.core.run.reporting import ReportingWorld, sample
 from tests.in_memory import InMemoryTestCase
 from tests.support.restarts import TIMEOUT, Cluster
@@ -55,6 +55,11 @@ class TimeTests(InMemoryTestCase):
         host.send(host.talk.encode_error_report(0, TIMEOUT) + host.talk.encode_exit(0, 1))
         world.harness.clock.advance(100)
         self.assert_times(world, progressing=20, stalled=30)
+
+    def test_restart_includes_the_exit_of_the_ranks(self):
+        world = wait(train(ReportingWorld(restarts=1), 1), FINISHED, 5, 20)
+        world.hosts[1].send(world.hosts[1].talk.encode_exit(1, 1))
+        self.assert_times(wait(world, FINISHED, 8, 20), progressing=20, restarting=13)
 
     def test_stall_that_ends(self):
         world = train(train(ReportingWorld(), 1).report(20, 20, 20, secs=80), 21)

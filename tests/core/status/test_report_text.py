@@ -1,0 +1,42 @@
+"""The text, summary and HTML forms of a report."""
+
+import re
+from dataclasses import replace
+from unittest import TestCase
+
+from flodl_tw.cli.report_html import format_html
+from flodl_tw.core.status.report import Report, RoundReport
+from flodl_tw.core.status.report_text import format_report, format_summary
+from flodl_tw.core.status.timeline import Segment
+
+MARKUP = '"><script>\x1b[2J\u202e'
+REPORT = Report(
+    job_id="j",
+    secs=100,
+    result="failed",
+    reason="second",
+    totals={"starting": 0, "progressing": 75, "stalled": 25},
+    rounds=[RoundReport(0, 0, 50, "failed", "first"), RoundReport(3, 50, 100, "failed", "second")],
+)
+
+
+class FormatTests(TestCase):
+    def test_summary_has_earlier_causes_and_times(self):
+        times = "  time: progressing 1 min 15 s (75%), stalled 25 s (25%)"
+        headline = "job j: failed after 1 min 40 s and 3 restarts"
+        self.assertEqual(format_summary(REPORT), [headline, "  round 0: first", times])
+
+    def test_healthy_job_has_no_summary(self):
+        self.assertEqual(format_summary(Report(result="done", rounds=[RoundReport(0, 0)])), [])
+
+    def test_dropped_rounds_are_counted(self):
+        self.assertIn("  omitted  2 earlier rounds", format_report(REPORT))
+
+    def test_every_field_is_inert(self):
+        lines = (MARKUP,)
+        entry = RoundReport(0, 0, None, MARKUP, MARKUP, stack=lines, output=lines)
+        report = Report(MARKUP, command=lines, result=MARKUP, hosts=lines, host_count=1, rounds=[entry])
+        page = format_html(replace(report, reason=MARKUP, segments=[Segment(MARKUP, 0, 1)]))
+        self.assertTrue("".join(format_report(report)).isprintable())
+        self.assertEqual(re.findall('<script|\x1b|\u202e|""|://', page), [])
+        self.assertIn("<pre>&quot;&gt;&lt;script&gt;", page)

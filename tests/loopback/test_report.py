@@ -1,0 +1,96 @@
+"""The reports and summaries of real jobs."""
+
+import json
+import signal
+import sys
+
+from tests.loopback.agents import SH
+from tests.loopback.process import free_port, until
+from tests.support.failover import ENVIRON, RANK, FailoverTestCase
+
+SLEEP = (*SH, "echo ready; exec sleep 600")
+HUNG_HOME = """
+import os, runpy, sys, time
+home = os.environ["XDG_STATE_HOME"]
+sys.addaudithook(lambda event, args: args and isinstance(args[0], (str, os.PathLike))
+                 and str(args[0]).startswith(home) and time.sleep(600))
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+class ReportTests(FailoverTestCase):
+    def setUp(self):
+        self.home = self.create_temp_dir()
+
+    def invoke(self, *argv, **kwargs):
+        return self.command(*argv, environ={"XDG_STATE_HOME": str(self.home)}, **kwargs)
+
+    def read(self, *argv):
+        command = self.invoke("report", "--json", *argv)
+        self.assertEqual(command.wait(), 0, command.err)
+        return json.loads(command.out)
+
+    def test_failed_job_with_a_state_dir(self):
+        options = ("--max-restarts=1", "--state-dir=state", "--log-dir=logs", "--no-python")
+        job = self.invoke("launch", *options, *SH, 'echo "got $2" >&2; exit 3', "sh", "--api-key", "hunter22")
+        self.assertEqual(job.wait(), 3)
+        report = self.read()
+        self.assertEqual([each["output"] for each in report["rounds"]], [["got (not shown)"]] * 2)
+        self.assertEqual((report["result"], report["script"], report["totals"]["progressing"]), ("failed", "sh", 0))
+        self.assertEqual(self.read(f"--state-dir={job.directory}/state"), report)
+        self.assertRegex(job.err, rf"(?s)failed after .* 1 restart.*flodl-tw report --job {report['job_id']}\n$")
+        text = self.invoke("report")
+        self.assertEqual((text.wait(), text.out), (0, (job.directory / "logs/report.txt").read_bytes()))
+        for path in job.directory.glob("state/jobs/*/runs/*"):
+            self.assertNotIn("hunter22", path.read_text())
+
+    def test_concurrent_jobs_are_killed_and_interrupted(self):
+        killed = self.invoke("launch", "--rdzv-id=killed", "--no-python", *SLEEP)
+        killed.wait_for_output(b"ready")
+        until(lambda: any('["ready"]' in path.read_text() for path in self.home.rglob("*.report")), "saved output")
+        for restarts in "01":
+            job = self.invoke("run", "-n", "1", "--max-restarts", restarts, "--", *SLEEP)
+            job.wait_for_output(b"ready")
+            job.send_signal(signal.SIGINT)
+            self.assertEqual((job.wait(), self.read()["result"]), (130, "interrupted"))
+            self.assertIn("interrupted after", job.err)
+            self.assertNotIn("run failed", job.err)
+        self.assertEqual(self.read("--job=killed")["result"], "running")
+        killed.send_signal(signal.SIGKILL)
+        killed.wait()
+        report = self.read("--job=killed")
+        self.assertEqual((report["result"], report["rounds"][0]["output"]), ("cut-off", ["ready"]))
+
+    def test_node_without_the_controller(self):
+        endpoint = f"127.0.0.1:{free_port()}"
+        argv = ("launch", "--nnodes=2", f"--rdzv-endpoint={endpoint}", "--no-python", "true")
+        for home in (self.home, self.create_temp_dir()):
+            owner = self.command(*argv, environ={"XDG_STATE_HOME": str(home)})
+            until(lambda home=home: any(home.rglob("job.json")), "the controller")
+            self.assertEqual((self.invoke(*argv).wait(), owner.wait()), (0, 0))
+            if home is self.home:
+                self.assertEqual(self.read()["result"], "done")
+        command = self.invoke("report")
+        self.assertEqual((command.wait(), command.out), (1, b""))
+        self.assertIn(f"controller at {endpoint}", command.err)
+
+    def test_hung_or_unwritable_home_does_not_affect_the_job(self):
+        (self.home / "flodl-tw").touch()
+        for wrapper in ((), (sys.executable, "-c", HUNG_HOME)):
+            job = self.invoke("launch", "--log-dir=logs", "--no-python", *SH, "echo last; exit 3", wrapper=wrapper)
+            self.assertEqual(job.wait(), 3, job.err)
+            self.assertIn("    last\n", (job.directory / "logs/report.txt").read_text())
+            self.assertNotIn("flodl-tw report", job.err)
+
+    def test_report_continues_after_failover(self):
+        port, options = free_port(), ("--target-ranks=1", "--resume-timeout=60", "--max-restarts=1")
+        controller = self.start_controller(self.home, port, *options)
+        program = (*SH, f"[ $TORCHELASTIC_RESTART_COUNT = 1 ] || exit 3; {RANK[-1]}")
+        self.wait_for_rank(self.join(port, "a", "--master-addr=rank0", program=program, environ=ENVIRON), 1)
+        until(lambda: len(self.read(f"--state-dir={self.home}")["rounds"]) == 2, "the second round")
+        self.kill(controller)
+        self.start_controller(self.home, port, *options)
+        until(lambda: self.read(f"--state-dir={self.home}")["result"] == "running", "the successor")
+        rounds = self.read(f"--state-dir={self.home}")["rounds"]
+        self.assertEqual([each["result"] for each in rounds], ["failed", "running"])
