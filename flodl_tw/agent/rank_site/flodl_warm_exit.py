@@ -10,8 +10,18 @@ if TYPE_CHECKING or __package__:
 else:
     import flodl_errors
 
-HARMLESS_FINALIZERS = ("_io", "_socket", "builtins", "filelock", "multiprocessing", "rich", "socket", "torch", "tqdm")
-"""The packages whose finalizers only release what ends with the process, once files are flushed."""
+HARMLESS_FINALIZERS = (
+    *("_io.", "_socket.", "builtins.", "multiprocessing.", "socket."),
+    *(
+        "filelock.",
+        "rich.",
+        "torch.",
+        "tqdm.",
+        "lightning.pytorch.profilers.base.",
+        "pytorch_lightning.profilers.base.",
+    ),
+)
+"""The modules whose finalizers only release what ends with the process, once files are flushed."""
 
 
 def install() -> None:
@@ -35,7 +45,7 @@ def _flush_files() -> bool:
     objects = gc.get_objects()
     try:
         kinds = [kind for kind in set(map(type, objects)) if any("__del__" in vars(base) for base in kind.__mro__)]
-        if any(kind.__module__.partition(".")[0] not in HARMLESS_FINALIZERS for kind in kinds):
+        if not all(f"{kind.__module__}.".startswith(HARMLESS_FINALIZERS) for kind in kinds):
             return False
         buffered = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
         for file in [each for each in objects if type(each) in buffered]:
