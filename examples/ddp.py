@@ -1,6 +1,6 @@
 """A small DDP training script that saves on SIGTERM, and resumes from its checkpoint after a stop or a failure.
 
-It is an ordinary PyTorch program and also runs unchanged under torchrun.
+It extends ddp_minimal.py with a resumable DataLoader, and exits early if a dead peer blocks it after SIGTERM.
 
 usage: flodl-tw run -n 4 --hosts 2 --max-restarts 2 -- python examples/ddp.py [--die-at STEP] [--checkpoint DIR]
        torchrun --standalone --nproc-per-node 4 examples/ddp.py
@@ -14,6 +14,7 @@ import signal
 import sys
 import tempfile
 import threading
+import time
 import uuid
 from collections.abc import Iterator
 from itertools import islice
@@ -51,7 +52,8 @@ class StopRequest:
 
     def __init__(self, max_step_secs: float) -> None:
         self._is_signaled = False
-        self._agreed = threading.Event()
+        self.saving = threading.Event()
+        """Suspends the time limit while it is set."""
         # Reading a flag from the GPU would synchronize its stream.
         self._group = None if dist.get_backend() == "gloo" else dist.new_group(backend="gloo")
         # Python handlers do not run during a collective, so a thread receives the signal through a pipe.
@@ -65,18 +67,17 @@ class StopRequest:
         while signal.SIGTERM not in os.read(reader, 64):
             pass
         self._is_signaled = True
-        if not self._agreed.wait(max_step_secs):
-            # The step is probably blocked on a dead peer. Waiting for SIGKILL would only delay the restart.
-            os.write(2, b"the step did not finish within --max-step-secs of SIGTERM; exiting without saving\n")
-            os._exit(STOPPED)
+        while self.saving.wait(max_step_secs):
+            time.sleep(0.1)
+        # The step is probably blocked on a dead peer. Waiting for SIGKILL would only delay the restart.
+        os.write(2, b"the step did not finish within --max-step-secs of SIGTERM; exiting without saving\n")
+        os._exit(STOPPED)
 
     def poll(self) -> bool:
         """Return whether to stop. Every rank must call this after the same steps."""
         count = torch.tensor(int(self._is_signaled))
         dist.all_reduce(count, group=self._group)
-        if count:
-            self._agreed.set()
-        return self._agreed.is_set()
+        return bool(count)
 
 
 def protect_worker(worker_id: int) -> None:
@@ -171,13 +172,17 @@ def train(device: torch.device, checkpoint: Path, die_at: int | None, workers: i
             step += 1
             sampler.used += len(points) * world_size
             should_stop = stop.poll()
-            if (should_stop or step % SAVE_EVERY == 0) and rank == 0:
-                state = {"model": layers.state_dict(), "optimizer": optimizer.state_dict()}
-                save({**state, "step": step, "epoch": epoch, "used": sampler.used}, checkpoint)
+            if should_stop or step % SAVE_EVERY == 0:
+                stop.saving.set()
+                if rank == 0:
+                    state = {"model": layers.state_dict(), "optimizer": optimizer.state_dict()}
+                    save({**state, "step": step, "epoch": epoch, "used": sampler.used}, checkpoint)
+                dist.barrier()
             if should_stop:
                 if rank == 0:
                     print(f"saved step {step} after SIGTERM", flush=True)
                 return STOPPED
+            stop.saving.clear()
         sampler.used = 0
         if rank == 0:
             with torch.no_grad():
@@ -205,7 +210,7 @@ def main() -> None:
         print(f"round {restart_count}: {dist.get_world_size()} ranks, {dist.get_backend()}, {device.type}", flush=True)
     die_at = None if restart_count else arguments.die_at
     status = train(device, directory / "checkpoint.pt", die_at, arguments.workers, arguments.max_step_secs)
-    dist.barrier()  # Wait for rank 0, which saves and evaluates last.
+    dist.barrier()  # Wait for rank 0, which evaluates last.
     dist.destroy_process_group()
     if status:
         sys.exit(status)

@@ -7,6 +7,18 @@ import re
 from tests.support.repository import EXAMPLE
 from tests.torch.cases import ENVIRON, LONG, Newest
 
+SLOW_SAVE = """
+import os, runpy, signal, sys, time
+
+def sync_slowly(descriptor):
+    os.fsync = sync
+    signal.raise_signal(signal.SIGTERM)
+    time.sleep(3)
+
+sync, os.fsync = os.fsync, sync_slowly
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
+
 
 class ResumeTests(Newest):
     """Two hosts of one rank each, so that an epoch has 32 steps."""
@@ -28,3 +40,10 @@ class ResumeTests(Newest):
         self.assertEqual(len(uninterrupted), 5)
         for actual, expected in zip(resumed, uninterrupted, strict=True):
             self.assertAlmostEqual(actual, expected, places=4)
+
+    def test_step_time_limit_does_not_cut_off_a_periodic_save(self) -> None:
+        script = self.create_temp_dir() / "slow_save.py"
+        script.write_text(SLOW_SAVE)
+        run = self.run_world("-n", "2", program=self.program(script, str(EXAMPLE), f"--checkpoint={script.parent}"))
+        self.assertEqual(run.wait(LONG), 143, run.err)
+        self.assertIn(b"saved step 21 after SIGTERM", run.out)
