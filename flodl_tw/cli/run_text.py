@@ -7,6 +7,7 @@ from typing import Final
 from flodl_tw.core.formatting import format_duration, format_fraction
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.report import read_secs
 
 MAX_REFUSALS: Final = 5
 
@@ -21,7 +22,10 @@ def to_state(run: Fields) -> Fields:
     window = run.get_object("window")
     members = [
         {
-            **{key: member.values.get(key) for key in ("host", "ranks", "gpus", "libtorch", "state")},
+            **{key: member.values.get(key) for key in ("host", "ranks", "gpus")},
+            "state": member.values.get("status", member.values.get("state")),
+            # launch declares "cpu" without looking for GPUs.
+            "libtorch": "" if run.values.get("job_id") else member.values.get("libtorch"),
             "local_devices": member.values.get("devices"),
             "joined_at_secs": int(member.get_number("joined_at_secs")),
         }
@@ -42,7 +46,7 @@ def to_state(run: Fields) -> Fields:
         "blocking_on": "blocking_on",
     }
     state = {
-        **{key: run.values.get(key) for key in ("phase", "joined_ranks", "joined_hosts", "more_members")},
+        **{key: run.values.get(key) for key in ("phase", "status", "joined_ranks", "joined_hosts", "more_members")},
         **{key: window.values.get(name) for key, name in keys.items()},
         "members": members,
     }
@@ -104,11 +108,13 @@ def format_progress(run: Fields) -> list[str]:
     if progress is None or run.get_str("phase") != "training":
         return []
     if not progress.get_bool("monitored"):
-        return ["progress: not monitored"]
+        return ["progress: no collectives yet" if run.values.get("status") == "starting" else "progress: not monitored"]
+    # Older controllers report only the current round.
+    pause = read_secs(run.get_optional("report", run.get_object) or progress, "longest_pause_secs")
     ranks = format_fraction(progress.get_int("monitored_ranks"), run.get_int("joined_ranks"), "rank")
     limit = progress.get_optional("hang_timeout_secs", progress.get_number)
     lines = [
-        f"progress: {ranks} monitored, longest pause {format_duration(progress.get_int('longest_pause_secs'))}, "
+        f"progress: {ranks} monitored, longest pause {format_duration(int(pause))}, "
         f"hang timeout {format_duration(int(limit)) if limit else 'off'}"
     ]
     for key in ("stall", "straggler"):

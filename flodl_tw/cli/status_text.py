@@ -30,13 +30,14 @@ CELL_CHARS: Final = {"HOST": 40, "RANKS": 30, "DEVICES": 30, "GPUS": 80, "LIBTOR
 LAST_COLUMNS: Final = ("JOINED AFTER", "STATE")
 OPEN_PHASES: Final = ("waiting", "staging")
 FINAL_PHASES: Final = ("done", "failed")
-FAILED_STATES: Final = ("failed", "lost", "aborted", "cut-off")
+FAILED_STATES: Final = ("failed", "lost", "aborted", "suspected", "cut-off")
 """The states of hosts and past runs whose table rows are red."""
 COUNTDOWNS: Final = ("window_remaining_secs", "cap_remaining_secs")
 TIME_DEPENDENT_KEYS: Final = (*COUNTDOWNS, "blocking_on")
 MAX_ERRORS: Final = 8
 """Maximum number of rank errors, and of awaited store keys, to show."""
 
+_VERBS: Final = {"failed": "has", "interrupted": "was"}
 _SPECIAL = re.compile(r"[^ -~\t\n]")
 
 
@@ -88,14 +89,17 @@ def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
 def format_headline(address: str, phase: str, failure: str | None = None) -> str:
     """Return the headline: the phase, followed by the failure or else a description of the phase."""
     meaning = make_printable(failure, 1000) if failure else PHASE_DESCRIPTIONS.get(phase)
-    subject = f"The run at {address} {'has' if phase == 'failed' else 'is'} "
+    subject = f"The run at {address} {_VERBS.get(phase, 'is')} "
     text = subject + make_printable(phase, 40)
     span = slice(len(subject), len(text))
     return StyledLine(f"{text}: {meaning}." if meaning else f"{text}.", PHASE_COLORS.get(phase, YELLOW), span)
 
 
 def format_result(address: str, run: Fields) -> list[str]:
-    """Return a finished run's headline and failure details. Older controllers provide only one combined message."""
+    """Return a run's headline and any failure details. Older controllers provide only one combined message."""
+    status = run.get_optional("status", run.get_str)
+    if status and status not in FINAL_PHASES:
+        return [format_headline(address, status, run.get_str("headline"))]
     cause = run.get_optional("failure_cause", run.get_object)
     if cause is None:
         return [format_headline(address, run.get_str("phase"), run.get_optional("failure", run.get_str))]
@@ -148,6 +152,8 @@ def escape_json(text: str, stream: TextIO) -> str:
 
 def format_rank_errors(body: Mapping[str, object]) -> list[str]:
     """Format each distinct rank error once, followed by the number of exited ranks."""
+    if body.get("status") == "interrupted":
+        return []
     fields = Fields(body, "run.json's ")
     ranks_by_error: dict[str, list[int]] = {}
     for entry in fields.get_objects("rank_errors")[:MAX_ERRORS]:

@@ -94,12 +94,12 @@ def _hosts(run: Mapping[str, Any]) -> str:
     rows = (
         (
             item["host"],
-            item["state"],
+            item["status"],
             item["link"],
             format_ranks(item["ranks"]),
             item["address"],
             "; ".join(collapse_repeats(item["gpus"])),
-            item["libtorch"],
+            "" if run["job_id"] else item["libtorch"],
             _exits(item),
         )
         for item in members[:MAX_HOST_ROWS]
@@ -146,25 +146,20 @@ def _connections(run: Mapping[str, Any]) -> str:
 
 
 def _join(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
-    if not run["window"]["open"]:
+    if run["job_id"] or not run["window"]["open"]:
         return ""
     commands = format_join_commands(endpoint, run["window"]["credentialed"], pin=pin)
     return "".join(f"<p>{_tag('code', command)}</p>" for command in commands)
 
 
-def _is_stalled(run: Mapping[str, Any]) -> bool:
-    progress = run["progress"] if run["phase"] == "training" else None
-    return run["stalled_secs"] is not None or bool(progress and progress["stall"])
-
-
 def _header(run: Mapping[str, Any]) -> str:
     headline = _tag("p", run["headline"], ' id="headline"')
-    cause = run["failure_cause"]
+    cause = run["failure_cause"] if run["status"] == "failed" else None
     headline += _tag("p", "; ".join(filter(None, (cause["error"], *cause["notes"]))) if cause else "", ' id="details"')
-    stalled = ", stalled" if _is_stalled(run) else ""
-    phase = _tag("h1", run["phase"].capitalize() + stalled)
+    phase = _tag("h1", run["status"].capitalize())
+    name = _tag("span", run["report"]["script"] or f"flodl run {run['run_id']}", ' id="run"')
     return (
-        f'<header><p id="bar"><span id="run">flodl run {escape(run["run_id"])}</span> <span id="live" role="status">'
+        f'<header><p id="bar">{name} <span id="live" role="status">'
         f'</span></p><div id="top">{phase}<div id="operator"></div></div>{headline}'
         f'<div id="figures"><dl class="body">{_stats(run)}</dl></div></header>'
     )
@@ -188,7 +183,7 @@ class Dashboard:
 
 
 def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
-    phase = "stalled" if _is_stalled(run) else run["phase"]
+    status = run["status"]
     wide = _section("troubles", "Needs attention", _diagnostics(run)) + _section("phases", "Time", _rounds(run))
     left = (
         _section("hosts", "Hosts", _hosts(run))
@@ -204,7 +199,7 @@ def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
         + _section("connections", "Connections", _connections(run))
     )
     return (
-        f'{HEAD}<title>{run["phase"]} · flodl</title></head><body data-phase="{phase}">{_header(run)}'
+        f'{HEAD}<title>{status} · flodl</title></head><body data-status="{status}">{_header(run)}'
         f'<main>{wide}<div class="columns"><div>{left}</div><div>{right}</div></div></main>'
         f"<footer><p>API: {', '.join(map(LINK.format, API_PATHS))}</p></footer></body></html>\n"
     )

@@ -106,7 +106,7 @@ class StatusResource:
         )
         self._job = job
         self._notifier = news
-        self._run_json = RunJson(controller, front)
+        self._run_json = RunJson(controller, front, job.job_id if job else None)
         self._page = Dashboard(self._run_json)
         self._mux = front
         self._streams = EventStreams(front, news, max_listeners, self._run_json.body)

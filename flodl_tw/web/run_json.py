@@ -16,6 +16,7 @@ from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status import run_json
+from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.status.diagnostics import summarize_diagnostics
 from flodl_tw.core.status.progress_json import progress_view
 from flodl_tw.core.version import VERSION
@@ -33,7 +34,8 @@ COOLDOWN_FACTOR: Final = 8
 class RunJson:
     """Renders ``run.json`` and caches it for up to a second, or until its ETag changes."""
 
-    def __init__(self, controller: Controller, mux: MuxFactory) -> None:
+    def __init__(self, controller: Controller, mux: MuxFactory, job_id: str | None = None) -> None:
+        self._job_id = job_id
         self._controller = controller
         self._mux = mux
         self._cache_key: tuple[str, int] = ("", 0)
@@ -66,9 +68,9 @@ class RunJson:
         seq, links = self._controller.journal.seq, len(run.links)
         sessions = self._controller.sessions
         failover = f"-{len(sessions.awaited)}-{bool(sessions.save_error)}" if sessions else ""
-        return (
-            f"{run.run_id}-{seq}-{links}-{reported}-{rejected}-{unreachable}-{wait_steps}-{idle}{failover}-{progress}"
-        )
+        activity = "" if current_round is None else self._controller.report_view()["activity"]
+        parts = (run.run_id, seq, links, reported, rejected, unreachable, wait_steps, idle, progress, activity)
+        return "-".join(map(str, parts)) + failover
 
     def body(self) -> bytes:
         started = self._controller.clock.seconds()
@@ -106,7 +108,10 @@ class RunJson:
         self._hosts = {member: cached.get(member) or encode_json(run_json.host_view(member)) for member, _ in roster}
         views = {member.host: _live_view(run, member, ranks) for member, ranks in roster}
         head = self._head()
-        head |= summarize_diagnostics({**head, "members": [{"host": host, **view} for host, view in views.items()]})
+        hosts = {"members": [{"host": host, **view} for host, view in views.items()]}
+        head |= summarize_diagnostics(head | hosts)
+        for view, status in zip(views.values(), list_host_statuses(head | hosts), strict=True):
+            view["status"] = status
         parts = zip(self._hosts.values(), views.values(), strict=True)
         members = (f"{static[:-1]},{encode_json(view)[1:]}" for static, view in parts)
         return f'{encode_json(head)[:-1]},"members":[{",".join(members)}]}}'
@@ -119,6 +124,8 @@ class RunJson:
             "seq": controller.journal.seq,
             "version": VERSION,
             **run_json.run_summary(run),
+            "job_id": self._job_id,
+            "report": controller.report_view(),
             "on_loss": run.failure_action,
             "no_round": run.restart_blocker(),
             "next_run": run.rearms,

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Final
 
 from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.formatting import PHASE_DESCRIPTIONS, format_count, format_ranks
 from flodl_tw.core.membership.constraints import CONSTRAINTS_BY_CODE, format_setter_hint
 from flodl_tw.core.run.failure import FailureKind
 from flodl_tw.core.sanitize import quote_name
+from flodl_tw.core.status.conditions import Document, find_own_failures, get_run_status, is_interrupted
 from flodl_tw.core.store.key_owners import find_key_owner
 from flodl_tw.core.store.keyspace import WARNING_SHARE
 from flodl_tw.core.wire.refusals import RefusalCode
 
-Document = Mapping[str, Any]
 MAX_LISTED_HOSTS: Final = 8
 MAX_DIAGNOSTICS: Final = 20
 LONG_WAIT_SECS: Final = 10
@@ -40,10 +40,13 @@ class Diagnostic:
 
 def summarize_diagnostics(run: Document) -> dict[str, object]:
     diagnostics = list(islice(find_diagnostics(run), MAX_DIAGNOSTICS))
+    secs = stalled_secs(run)
+    status = get_run_status(run, is_stalled=secs is not None)
     return {
-        "headline": format_headline(run, diagnostics),
+        "status": status,
+        "headline": format_headline(run, status, diagnostics),
         "troubles": [asdict(item) for item in diagnostics],
-        "stalled_secs": stalled_secs(run),
+        "stalled_secs": secs,
     }
 
 
@@ -58,7 +61,9 @@ def stalled_secs(run: Document) -> int | None:
     return max((item["seconds"] for item in _long_waits(run) if 2 * item["clients"] >= size > 0), default=None)
 
 
-def format_headline(run: Document, diagnostics: Sequence[Diagnostic]) -> str:
+def format_headline(run: Document, status: str, diagnostics: Sequence[Diagnostic]) -> str:
+    if status == "interrupted":
+        return "a signal, such as Ctrl-C, stopped the job"
     reason = run["failure_cause"]["headline"] if run["failure_cause"] else run["window"]["blocking_on"]
     if reason:
         return str(reason)
@@ -71,7 +76,19 @@ def format_headline(run: Document, diagnostics: Sequence[Diagnostic]) -> str:
         return "all ranks have exited; waiting for the coordinator to exit"
     if run.get("hold"):
         return str(run["hold"])
-    return PHASE_DESCRIPTIONS[run["phase"]] + ("; no problems detected" if run["phase"] == "training" else "")
+    return _describe_training(run, status) if run["phase"] == "training" else PHASE_DESCRIPTIONS[run["phase"]]
+
+
+def _describe_training(run: Document, status: str) -> str:
+    progress = run.get("progress")
+    if status == "starting":
+        return "the ranks are importing, connecting or compiling"
+    if not (progress and progress["monitored"]):
+        return f"{PHASE_DESCRIPTIONS['training']}; progress is not monitored"
+    if status == "paused":
+        return f"no collective for {progress['pause_secs']} s, which is not yet reported as a stall"
+    history = f" after {format_count(run['round'], 'restart')}" if run["round"] else "; no problems detected"
+    return f"the ranks are making progress{history}"
 
 
 def find_diagnostics(run: Document) -> Iterator[Diagnostic]:
@@ -101,8 +118,7 @@ def _create_diagnostic(hosts: Sequence[str], problem: str, hint: str) -> Diagnos
 def _check_failed_ranks(run: Document) -> Iterator[Diagnostic]:
     hosts: dict[str, list[str]] = {}
     for member in run["members"]:
-        failed = [item for item in member["exits"] if item["code"]] if member["state"] == "failed" else ()
-        if failed:
+        if failed := find_own_failures(run, member):
             hosts.setdefault(failed[0]["text"], []).append(member["host"])
     for text, names in hosts.items():
         yield _create_diagnostic(names, f"a rank exited with {text}", "check its agent's output")
@@ -111,7 +127,7 @@ def _check_failed_ranks(run: Document) -> Iterator[Diagnostic]:
 def _check_lost_hosts(run: Document) -> Iterator[Diagnostic]:
     hosts: dict[str, list[Document]] = {}
     for member in run["members"]:
-        if member["state"] == "lost":
+        if member["state"] == "lost" and not is_interrupted(run):
             hosts.setdefault(member["link"], []).append(member)
     for link, members in hosts.items():
         ranks = format_ranks(sorted(rank for member in members for rank in member["ranks"]))
@@ -153,6 +169,10 @@ def _check_failover(run: Document) -> Iterator[Diagnostic]:
 
 def _check_final_failure(run: Document) -> Iterator[Diagnostic]:
     if run["phase"] != "failed" or run["next_run"]:
+        return
+    if run["job_id"]:
+        hint = f"see what happened with flodl-tw report --job {run['job_id']}"
+        yield Diagnostic((), "the job has ended and will not restart", hint, harmless=is_interrupted(run))
         return
     hint = "restart the controller and the agents; --after-run rearm and the agents' --persist automate this"
     died = any(member["state"] in ("failed", "lost") for member in run["members"])
@@ -272,7 +292,7 @@ def _check_quarantine(run: Document) -> Iterator[Diagnostic]:
 
 def _check_early_exits(run: Document) -> Iterator[Diagnostic]:
     """Report ranks that exited with 0 while others train, which is normal near the end of a run."""
-    if not any(member["state"] == "training" for member in run["members"]):
+    if run["phase"] == "failed" or not any(member["state"] == "training" for member in run["members"]):
         return
     hosts = {
         member["host"]: [item["rank"] for item in member["exits"] if not item["code"]] for member in run["members"]

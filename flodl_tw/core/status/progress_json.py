@@ -9,6 +9,7 @@ from typing import Final
 
 from flodl_tw.core.run.progress import WorldProgress
 from flodl_tw.core.run.run import Run
+from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import ACTIVE, FINISHED, RANKS_PER_REPORT, STARTING, WAITING
 
 MAX_LISTED_RANKS: Final = 512
@@ -24,6 +25,7 @@ def progress_view(run: Run) -> dict[str, object] | None:
     rows = sorted(islice(_list_ranks(progress, suspects), MAX_LISTED_RANKS), key=lambda row: row[0] not in suspects)
     share = progress.progressing_secs / max(1, progress.elapsed_secs)
     return {
+        "supported": any(Feature.PROGRESS in member.offer.options.features for member in run.round.members),
         "monitored": progress.monitored_ranks > 0,
         "monitored_ranks": progress.monitored_ranks,
         "hang_timeout_secs": run.settings.hangs.timeout_secs,

@@ -80,7 +80,15 @@ export function formatRanges(numbers) {
   return ranges.map(([first, last]) => (first === last ? `${first}` : `${first}-${last}`)).join(", ");
 }
 
-/** Return the seconds since ranks stalled on a store key or stopped making progress, or null. */
-export function stalledSecs({ phase, stalled_secs: secs, progress }) {
-  return secs ?? (phase === "training" && progress?.stall ? progress.pause_secs : null);
+export function formatBytes(bytes) {
+  return bytes < 2 ** 30 ? `${Math.round(bytes / 2 ** 20)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`;
+}
+
+export function hasEnded(run) {
+  return ["done", "failed"].includes(run.phase);
+}
+
+/** Return whether the host declared a dataset or model signature, as only flodl programs do. */
+export function hasSignature(member) {
+  return /[^0]/.test(member.dataset_sig) || member.model_sig !== null;
 }

@@ -1,18 +1,22 @@
 // The host grid: one cell per host, styled by state, and details of the selected host.
 
-import { duration, create, sanitize, formatRanges, stalledSecs } from "./elements.js";
+import { duration, create, sanitize, formatRanges, hasSignature } from "./elements.js";
 
 const MAX_LABELLED_HOSTS = 48;
 const STATES = {
   failed: "failed",
   lost: "lost",
-  awaited: "blocking others",
+  suspected: "suspected",
+  away: "away",
   stalled: "stalled",
   "getting-ready": "preparing",
   in: "joined",
+  starting: "starting",
+  paused: "paused",
   training: "training",
   finished: "finished",
-  aborted: "stopped",
+  stopped: "stopped",
+  aborted: "aborted",
   spare: "spare",
 };
 const grid = create("div", { id: "grid", role: "listbox", ariaLabel: "Hosts" });
@@ -25,11 +29,7 @@ let selected = null; // A name, because indexes shift when hosts leave.
 let current = 0; // The cell that the Tab key reaches.
 
 export function showHosts(run) {
-  const awaited = new Set(run.troubles.filter(({ harmless }) => !harmless).flatMap(({ who }) => who));
-  awaited.add(run.progress?.stall?.host);
-  const trainingState = stalledSecs(run) === null ? "training" : "stalled";
-  const state = ({ host, state: own }) => (own !== "training" ? own : awaited.has(host) ? "awaited" : trainingState);
-  members = run.members.map((member) => ({ ...member, state: state(member) }));
+  members = run.members.map((member) => ({ ...member, state: member.status }));
   const section = document.getElementById("hosts");
   section.hidden = !members.length;
   if (!grid.isConnected) section.querySelector(".body").replaceChildren(legend, grid);
@@ -94,6 +94,13 @@ function showDetail() {
   else grid.after(detail);
   detail.hidden = !member;
   if (!member) return;
+  const flodlFields = {
+    libtorch: member.libtorch,
+    Dataset: member.dataset_sig,
+    Model: member.model_sig,
+    "Published run": member.run_id,
+    Protocol: member.protocol,
+  };
   const fields = {
     Host: member.host,
     State: `${STATES[member.state] ?? member.state} (connection: ${member.link === "silent" ? "timed out" : member.link})`,
@@ -101,12 +108,8 @@ function showDetail() {
     Address: member.address,
     Devices: formatRanges(member.devices),
     GPUs: repeats(member.gpus),
-    libtorch: member.libtorch,
     NCCL: member.nccl,
-    Dataset: member.dataset_sig,
-    Model: member.model_sig,
-    "Published run": member.run_id,
-    Protocol: member.protocol,
+    ...(hasSignature(member) ? flodlFields : {}),
     "Joined after": duration(member.joined_at_secs),
     "Round trip": member.rtt_ms === null ? null : `${member.rtt_ms} ms`,
     Exited: exits(member),

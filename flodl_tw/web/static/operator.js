@@ -1,6 +1,6 @@
 // Start, restart and abort buttons with a confirmation dialog. The token is never stored.
 
-import { counted, create } from "./elements.js";
+import { counted, create, hasEnded } from "./elements.js";
 import { TokenPrompt } from "./token.js";
 
 const bar = document.getElementById("operator");
@@ -35,7 +35,7 @@ const ACTIONS = {
   },
   abort: {
     name: "Abort",
-    isVisible: () => !["done", "failed"].includes(run.phase),
+    isVisible: () => !hasEnded(run),
     describe: () => `Stops every rank and marks the run as failed.${run.no_round === null ? " To start another round, use Restart." : ""}`,
     done: () => "Aborted.",
   },
@@ -44,6 +44,7 @@ const buttons = Object.entries(ACTIONS).map(([name, { name: label }]) => create(
 bar.append(...buttons, statusLine);
 
 export function updateButtons(latest) {
+  if (run && run.round !== latest.round) statusLine.textContent = "";
   run = latest;
   for (const button of buttons) {
     const { isVisible, blocker } = ACTIONS[button.id];

@@ -1,30 +1,30 @@
 // Dashboard entry point: renders each run.json and advances the timers between updates.
 
-import { create, setText, stalledSecs } from "./elements.js";
+import { create, hasEnded, sanitize, setText } from "./elements.js";
 import { showEvent } from "./events.js";
 import { showHosts } from "./hosts.js";
 import { follow } from "./live.js";
 import { updateButtons } from "./operator.js";
 import { showProgress, showRanks } from "./ranks.js";
-import { showConnections, showCurve, showConstraints, showStats, showHeadline, showPhases, showStore, showDiagnostics } from "./sections.js";
+import { showConnections, showCurve, showConstraints, showStats, showHeadline, showStore, showDiagnostics } from "./sections.js";
+import { showTimeline } from "./timeline.js";
 
 const live = document.getElementById("live");
 let run = null;
 let shownAt = 0;
 let lostAt = null;
+let age = 0; // Seconds since `run` arrived. It stops when the run ends or the connection is lost.
 
 function show(next) {
   // A new run may have a different join command or dashboard version.
   if (run && run.run_id !== next.run_id) location.reload();
   run = next;
   shownAt = performance.now();
-  const stalled = stalledSecs(run) !== null;
-  const phase = stalled ? "training, stalled" : run.phase;
-  document.body.dataset.phase = stalled ? "stalled" : run.phase;
-  document.title = `${run.window.open ? `${run.joined_ranks} of ${run.window.quorum}, ` : ""}${phase} · flodl`;
-  setText(document.querySelector("h1"), phase[0].toUpperCase() + phase.slice(1));
-  document.getElementById("run").textContent = `flodl run ${run.run_id}`;
-  document.getElementById("join").hidden = !run.window.open;
+  age = 0;
+  const started = new Date(1000 * run.began_at).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "long" });
+  const names = [run.report.script, run.job_id ? `job ${run.job_id}` : `run ${run.run_id}`, `started ${started}`];
+  setText(document.getElementById("run"), sanitize(names.filter(Boolean).join(" · ")));
+  document.getElementById("join").hidden = !run.window.open || !document.querySelector("#join code");
   showDiagnostics(run);
   showHosts(run);
   showRanks(run);
@@ -39,23 +39,30 @@ function show(next) {
 
 /** Update the time-dependent elements. */
 function tick() {
-  const age = (performance.now() - shownAt) / 1000;
+  const isOver = run && hasEnded(run);
+  if (lostAt === null && !isOver) age = (performance.now() - shownAt) / 1000;
   if (run) {
+    showStatus(lostAt === null || isOver ? run.status : "disconnected");
     showHeadline(run, age);
     showStats(run, age);
-    showPhases(run, age);
+    showTimeline(run, age);
   }
   if (lostAt !== null) {
-    const over = run && ["done", "failed"].includes(run.phase);
-    const since = new Date(lostAt).toLocaleTimeString();
-    const ended = `The controller has exited. This is its final state, as of ${since}. For another run, start it and the agents again.`;
-    setText(live, over ? ended : `No connection since ${since}. Showing the last known state; reconnecting.`);
+    const lost = `No connection since ${new Date(lostAt).toLocaleTimeString("en-GB")}. Showing the last known state; reconnecting.`;
+    setText(live, isOver ? "The controller has exited. This is its final state." : lost);
   }
+}
+
+function showStatus(status) {
+  const joined = ["waiting", "staging"].includes(status) ? `${run.joined_ranks} of ${run.window.quorum}, ` : "";
+  document.body.dataset.status = status;
+  document.title = sanitize(`${joined}${status} · ${run.report.script ?? "flodl"}`);
+  setText(document.querySelector("h1"), status[0].toUpperCase() + status.slice(1));
 }
 
 function onConnection(status) {
   lostAt = status ? null : (lostAt ?? Date.now());
-  live.className = status ? "" : "lost";
+  document.body.classList.toggle("offline", !status);
   if (status) setText(live, status);
   tick();
 }

@@ -1,6 +1,6 @@
 // The rank table and the progress chart.
 
-import { counted, create, createSvg, duration, table, updateSection } from "./elements.js";
+import { counted, create, createSvg, duration, formatBytes, table, updateSection } from "./elements.js";
 import { inspect } from "./inspector.js";
 
 const MAX_ROWS = 64;
@@ -21,11 +21,16 @@ function* listRanks() {
   }
 }
 
-function describe({ rank, state, monitored }, exits) {
+function describe({ rank, state, monitored }, exits, hostStatus) {
   const { stall, straggler, ranks_omitted: omitted } = run.progress;
+  const cause = run.failure_cause;
+  if (run.status === "interrupted") return "stopped";
+  if (cause?.rank === rank) return !cause.is_certain ? "suspected" : cause.kind === "hang" ? "hung" : "failed";
+  if (exits.has(rank)) return !exits.get(rank) ? "finished" : hostStatus === "stopped" ? "stopped" : "failed";
+  if (hostStatus === "lost" || hostStatus === "away") return hostStatus;
+  if (run.phase !== "training") return cause ? "stopped" : "–";
   if (stall?.rank === rank) return "suspected";
-  if (exits.has(rank)) return exits.get(rank) ? "failed" : "finished";
-  if (run.phase !== "training") return "ended";
+  if (run.status === "starting") return STATES[state] ?? "starting";
   if (straggler?.rank === rank) return "straggler";
   if (monitored === undefined && omitted && run.progress.monitored) return "–";
   return STATES[state] ?? (!monitored ? "not monitored" : stall ? "stalled" : "running");
@@ -37,10 +42,11 @@ export function showRanks(latest) {
   const query = filter.value.trim();
   const matches = [...listRanks()].filter(({ rank, host }) => (/^\d+$/.test(query) ? rank === Number(query) : host.includes(query)));
   const exits = new Map(run.members.flatMap((member) => member.exits.map(({ rank, code }) => [rank, code])));
+  const statuses = new Map(run.members.map(({ host, status }) => [host, status]));
   const rows = matches.slice(0, MAX_ROWS).map((item) => {
     const format = (value, toText) => (isLive && !exits.has(item.rank) && Number.isFinite(value) ? toText(value) : "–");
     const usage = [format(item.cpu_percent, (percent) => `${Math.round(percent)}%`), format(item.rss_bytes, formatBytes)];
-    return [item.rank, item.host, describe(item, exits), item.pid ?? "–", format(item.idle_secs, (secs) => `${duration(secs)} ago`), ...usage];
+    return [item.rank, item.host, describe(item, exits, statuses.get(item.host)), item.pid ?? "–", format(item.idle_secs, (secs) => `${duration(secs)} ago`), ...usage];
   });
   allStacks.hidden = !isLive;
   const focused = document.activeElement;
@@ -48,7 +54,7 @@ export function showRanks(latest) {
     if (!run.progress) return [];
     const buttons = (rank) => [button("logs", "Logs", rank), isLive ? button("stacks", "Stack", rank) : ""];
     const element = table(["Rank", "Host", "State", "PID", "Last progress", "CPU", "Memory", "Show"], rows.map((row) => [...row, buttons(row[0])]));
-    rows.forEach(([, , state], index) => element.tBodies[0].rows[index].classList.toggle("odd", ["suspected", "failed"].includes(state)));
+    rows.forEach(([, , state], index) => element.tBodies[0].rows[index].classList.toggle("odd", ["suspected", "hung", "failed", "lost"].includes(state)));
     const more = matches.length - rows.length;
     return [element, create("small", {}, more ? `Filter to see ${counted(more, "more rank")}.` : rows.length ? "" : "No rank matches.")];
   });
@@ -60,17 +66,13 @@ function button(kind, label, rank) {
   return create("button", { id: `${kind}-${rank}`, ariaLabel: `${label} of rank ${rank}`, onclick: () => inspect(kind, rank) }, label);
 }
 
-function formatBytes(bytes) {
-  return bytes < 2 ** 30 ? `${Math.round(bytes / 2 ** 20)} MiB` : `${(bytes / 2 ** 30).toFixed(1)} GiB`;
-}
-
 /** Plot the current round's collectives per second. */
-export function showProgress({ progress, phase }) {
-  updateSection("progress", progress && [phase, progress.monitored, progress.series, progress.hang_timeout_secs], () => {
+export function showProgress({ progress, phase, status, round }) {
+  updateSection("progress", progress && [status, progress.monitored, progress.series, progress.hang_timeout_secs], () => {
     if (!progress) return [];
     const { monitored, series, hang_timeout_secs: timeout } = progress;
     const limit = timeout ? `A stall of ${duration(timeout)} ends the round.` : "Stalls are only reported. Set --hang-timeout to end them.";
-    const note = create("p", { className: "keys", hidden: phase !== "training" }, monitored ? limit : "Progress is not monitored: no rank reports PyTorch collectives.");
+    const note = create("p", { className: "keys", hidden: phase !== "training" || status === "starting" }, monitored ? limit : "Progress is not monitored: no rank reports PyTorch collectives.");
     const peak = Math.max(0, ...series.map(([, rate]) => rate));
     if (!peak || series.length < 2) return note.hidden ? [] : [note];
     const [start, end] = [series[0][0], series.at(-1)[0]];
@@ -81,7 +83,7 @@ export function showProgress({ progress, phase }) {
       createSvg("path", { class: "area", d: `M0 ${HEIGHT}L${line}V${HEIGHT}Z` }),
       createSvg("path", { class: "line", d: `M${line}` }),
     );
-    const scale = create("div", { className: "goal" }, create("span", {}, `${Number(peak.toPrecision(3))} collectives/s`));
+    const scale = create("div", { className: "goal" }, create("span", {}, `${Number(peak.toPrecision(3))} collectives/s${round ? ` in round ${round}` : ""}`));
     const axis = create("p", { className: "axis" }, create("span", {}, duration(start)), create("span", {}, duration(end)));
     return [create("div", { className: "plot" }, drawing, scale), axis, note];
   });

@@ -1,15 +1,13 @@
 // Dashboard sections, each rebuilt only when its data changes.
 
 import { selectHost } from "./hosts.js";
-import { clock, counted, createSvg, duration, updateSection, create, sanitize, setText, stalledSecs, table } from "./elements.js";
-
-const FINAL_PHASES = ["done", "failed"];
+import { clock, counted, createSvg, duration, updateSection, create, sanitize, setText, hasEnded, hasSignature, table } from "./elements.js";
 
 /** Show the headline, advancing its countdown by the document's `age` in seconds. */
 export function showHeadline(run, age) {
   const countdown = run.failure ? null : run.window.countdown;
   const text = countdown ? countdown.before + Math.max(0, Math.floor(countdown.secs - age)) + countdown.after : run.headline;
-  const { error, notes = [] } = run.failure_cause ?? {};
+  const { error, notes = [] } = run.status === "failed" ? run.failure_cause : {};
   setText(document.getElementById("headline"), sanitize(text));
   setText(document.getElementById("details"), sanitize([error, ...notes].filter(Boolean).join("; ")));
 }
@@ -33,73 +31,28 @@ function hosts(who, more) {
 }
 
 export function showStats(run, age) {
-  const { window } = run;
+  const { window, report } = run;
   const left = (secs) => clock((secs ?? 0) - age);
   const figures = [["ranks joined", run.joined_ranks.toLocaleString("en")], ["hosts", run.joined_hosts.toLocaleString("en")]];
-  figures.push(["quorum", window.quorum.toLocaleString("en")]);
-  if (window.target !== null) figures.push(["target", window.target.toLocaleString("en")]);
+  if (window.open || !report.rounds.length) figures.push(["quorum", window.quorum.toLocaleString("en")]);
   if (window.open) {
+    if (window.target !== null) figures.push(["target", window.target.toLocaleString("en")]);
     if (window.window_secs_left === null) figures.push(["window closes", "with a quorum"]);
     else if (window.start !== "manual") figures.push(["window closes in", left(window.window_secs_left)]);
     figures.push(["max join timeout in", left(window.cap_secs_left)]);
   } else {
-    figures.push(["ranks exited", run.exited_ranks]);
+    figures.push(["elapsed", duration(report.secs + age)]);
+    if (run.exited_ranks && !hasEnded(run)) figures.push(["ranks exited", run.exited_ranks]);
+    if (run.round) figures.push(["restarts", run.round]);
     if (run.restarts_left !== 0 || run.restarts) figures.push(["restarts left", run.restarts_left ?? "no limit"]);
   }
-  if (Number.isFinite(run.progress?.progressing_share)) {
-    figures.push(["time progressing", `${Math.round(100 * run.progress.progressing_share)}%`]);
-    figures.push(["longest pause", duration(run.progress.longest_pause_secs)]);
+  if (report.totals.progressing || report.totals.stalled) {
+    figures.push(["time progressing", `${Math.round((100 * report.totals.progressing) / report.secs)}%`]);
+    figures.push(["longest pause", duration(report.longest_pause_secs)]);
   }
   if (typeof run.failover?.resumable === "boolean") figures.push(["resumable", run.failover.resumable ? "yes" : "no"]);
   if (run.coordinator) figures.push(["coordinator", run.coordinator.state]);
   updateSection("figures", figures, () => figures.map(([name, value]) => create("div", {}, create("dt", {}, name), create("dd", {}, String(value)))));
-}
-
-/** Show the timeline of phases and rounds, and the time left in an open join window. */
-export function showPhases(run, age) {
-  const { window, phases } = run;
-  const timed = phases.filter(({ phase }) => !FINAL_PHASES.includes(phase)).map((period) => ({ ...period }));
-  if (!FINAL_PHASES.includes(run.phase) && timed.length) timed.at(-1).secs += age;
-  if (stalledSecs(run) !== null) {
-    const secs = Math.min(timed.at(-1).secs, stalledSecs(run) + age);
-    timed.at(-1).secs -= secs;
-    timed.push({ phase: "stalled", secs });
-  }
-  const total = timed.reduce((sum, { secs }) => sum + secs, 0);
-  const sums = new Map();
-  for (const { phase, secs } of timed) sums.set(phase, (sums.get(phase) ?? 0) + secs);
-  const keys = [...sums].map(([phase, secs]) => [phase, `${phase} ${duration(secs)}`]);
-  if (window.open) {
-    const manual = window.start === "manual";
-    const closes = manual ? 0 : Math.max(0, (window.window_secs_left ?? 0) - age);
-    const quorum = run.joined_ranks >= window.quorum;
-    const more = quorum && !manual ? 0 : Math.max(0, (window.cap_secs_left ?? 0) - age - closes);
-    timed.push({ phase: "left", secs: closes }, { phase: "late", secs: more });
-    if (closes >= 1) keys.push(["left", `until the window closes, ${duration(closes)}`]);
-    if (more >= 1) keys.push(["late", `${quorum ? "for the start" : "more for a quorum"}, ${duration(more)}`]);
-  }
-  updateSection("phases", [keys, run.rounds, run.waiting], () => {
-    const strip = create("div", { className: "strip", ariaHidden: "true" });
-    for (const { phase, secs } of timed.filter((period) => period.secs > 0)) {
-      const part = create("span", { className: phase });
-      part.style.flexGrow = secs;
-      strip.append(part);
-    }
-    const legend = keys.map(([phase, text]) => create("span", { className: `key ${phase}` }, text));
-    return [strip, create("p", { className: "keys" }, ...legend), ...rounds(run, total, strip)];
-  });
-}
-
-function rounds(run, total, strip) {
-  const missing = Math.max(0, run.now - run.began_at - total);
-  const lines = run.rounds.map(({ round, why, ended_at_secs: at }) => {
-    const mark = create("i", {}, String(round));
-    mark.style.left = `${Math.min(100, (100 * Math.max(0, at - missing)) / total)}%`;
-    strip.append(mark);
-    return create("li", {}, create("b", {}, `Round ${round}`), ` ended ${duration(at)} into the run: ${why}`);
-  });
-  lines.push(...run.waiting.map(({ host, ranks }) => create("li", {}, create("b", {}, host), ` is a spare with ${counted(ranks, "rank")}`)));
-  return lines.length ? [create("ul", {}, ...lines.slice(-12))] : [];
 }
 
 const [WIDTH, HEIGHT] = [400, 120];
@@ -108,7 +61,7 @@ const [WIDTH, HEIGHT] = [400, 120];
 export function showCurve(run) {
   const { curve, window } = run;
   updateSection("window", [curve, window.quorum, window.target, window.open], () => {
-    if (curve.length < 2) return [];
+    if (curve.length < 2 || (run.job_id && !window.open)) return [];
     const now = Math.max(run.now - run.began_at, curve.at(-1)[0]);
     const closes = window.start === "manual" ? null : window.window_secs_left;
     const end = window.open ? now + (closes ?? window.cap_secs_left ?? 0) : Math.min(now, 1.1 * curve.at(-1)[0]);
@@ -147,7 +100,10 @@ const CONSTRAINTS = {
 
 /** Group hosts with equal values. Highlight differences from the largest group and put those columns first. */
 export function showConstraints(run) {
-  const columns = run.facts.filter(({ fact, stated }) => fact in CONSTRAINTS && stated).map(({ fact }) => [fact, ...CONSTRAINTS[fact]]);
+  const declared = run.facts.filter(({ fact, stated }) => fact in CONSTRAINTS && stated).map(({ fact }) => [fact, ...CONSTRAINTS[fact]]);
+  const isFlodl = run.members.some(hasSignature);
+  // A PyTorch job's other values are placeholders, which matter only if they caused a refusal.
+  const columns = declared.filter(([, , key, code]) => isFlodl || ["vendor", "nccl"].includes(key) || run.refusals.some((item) => item.code === code));
   const groups = new Map();
   for (const member of run.members) {
     const values = columns.map(([, , key]) => member[key]);
@@ -172,7 +128,7 @@ export function showConstraints(run) {
     order.map((column) => [values[column], differs(values[column], column)]),
   ]);
   updateSection("facts", [order, items, rows.length], () => {
-    if (!rows.length) return [];
+    if (!rows.length || !columns.length) return [];
     const cells = items.map(([who, refused, values]) => [[who, refused ? create("small", {}, " refused") : ""], ...values.map(entry)]);
     const more = rows.length - items.length;
     return [table(["", ...order.map((column) => columns[column][1])], cells), ...(more ? [create("p", {}, `And ${more} more.`)] : [])];
@@ -186,7 +142,7 @@ function entry([value, differs]) {
 }
 
 export function showStore(run) {
-  updateSection("store", run.store, (store) => {
+  updateSection("store", hasEnded(run) ? null : run.store, (store) => {
     if (!store?.connected && !store?.keys) return [];
     const summary = `${store.workers} of ${counted(store.world_size, "rank")} connected; ${counted(store.keys, "key")}, ${counted(store.bytes, "byte")}`;
     const waits = store.waiting.map(({ key, clients, seconds }) => [create("code", {}, key), clients, `${seconds} s`]);

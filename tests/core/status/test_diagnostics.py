@@ -30,6 +30,8 @@ def summarize(**run: Any) -> dict[str, Any]:
         "failure_cause": None,
         "window": {"open": run.get("phase") == "waiting", "blocking_on": run.pop("blocking_on", None)},
         "members": [],
+        "job_id": None,
+        "report": {"result": "running", "activity": "unknown"},
         "refusals": [],
         "facts": [],
         "previous": [],

@@ -1,0 +1,68 @@
+"""What a run and its hosts are doing, derived from ``run.json``.
+
+The ``training`` phase means only that the assignments were sent, so displays use these statuses instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from flodl_tw.core.error_patterns import PEER_ERROR
+from flodl_tw.core.run.progress import MAX_STEP_SECS
+
+Document = Mapping[str, Any]
+
+
+def is_interrupted(run: Document) -> bool:
+    return bool(run["report"]["result"] == "interrupted")
+
+
+def get_run_status(run: Document, *, is_stalled: bool) -> str:
+    phase, activity, progress = str(run["phase"]), run["report"]["activity"], run.get("progress")
+    if is_interrupted(run):
+        return "interrupted"
+    if is_stalled:
+        return "stalled"
+    if activity == "restarting":
+        return "restarting"
+    if phase != "training" or not (progress and progress["supported"]):
+        return phase
+    if activity == "starting":
+        return "starting"
+    return "paused" if progress["pause_secs"] > MAX_STEP_SECS else phase
+
+
+def find_own_failures(run: Document, member: Document) -> list[Document]:
+    """Return the host's failed exits, except those caused by an interruption or by the failure of another host."""
+    if member["state"] != "failed" or is_interrupted(run):
+        return []
+    is_bystander = (run["failure_cause"] or {}).get("host") not in (None, member["host"])
+    return [item for item in member["exits"] if item["code"] and not (is_bystander and PEER_ERROR.search(item["text"]))]
+
+
+def list_host_statuses(run: Document) -> Iterator[str]:
+    """Yield each member's status. ``run`` must include its own status and diagnostics."""
+    stall = (run["progress"] or {}).get("stall") or {}
+    awaited = {stall.get("host"), *(host for item in run["troubles"] if not item["harmless"] for host in item["who"])}
+    away = (run["failover"] or {}).get("away", ())
+    for member in run["members"]:
+        if run["phase"] == "failed":
+            yield _get_status_after_failure(run, member)
+        elif member["state"] != "training" or run["phase"] != "training":
+            yield member["state"]
+        elif member["host"] in away:
+            yield "away"
+        else:
+            yield "suspected" if member["host"] in awaited and run["status"] == "stalled" else run["status"]
+
+
+def _get_status_after_failure(run: Document, member: Document) -> str:
+    cause, state = run["failure_cause"], str(member["state"])
+    if is_interrupted(run):
+        return "stopped"
+    if state == "lost" or find_own_failures(run, member):
+        return state
+    if cause["host"] == member["host"] and cause["kind"] != "preempted":
+        return "failed" if cause["is_certain"] else "suspected"
+    return state if state in ("finished", "spare") else "stopped"
