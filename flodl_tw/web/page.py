@@ -40,6 +40,8 @@ STATIC: Final = {
 """Content type and data by file name, preloaded so that request paths never reach the file system."""
 API_PATHS: Final = ("state.json", "run.json", "store.json", "runs", "metrics")
 LINK: Final = '<a href="{0}">{0}</a>'
+UNSTYLED: Final = '<p id="unstyled">This page is not updating. Behind a proxy, end its URL with a slash.</p>'
+"""The style sheet hides this, so it appears only if the relative links fail."""
 HEAD: Final = (
     '<!DOCTYPE html>\n<html lang="en"><head><meta charset="utf-8">'
     '<meta name="viewport" content="width=device-width, initial-scale=1">'
@@ -188,6 +190,7 @@ def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
     left = (
         _section("hosts", "Hosts", _hosts(run))
         + _section("ranks", "Ranks", "")
+        + _section("gpus", "GPUs", "")
         + _section("facts", "Compatibility", "")
         + _section("join", "Join a host", _join(run, endpoint, pin))
     )
@@ -199,7 +202,7 @@ def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
         + _section("connections", "Connections", _connections(run))
     )
     return (
-        f'{HEAD}<title>{status} · flodl</title></head><body data-status="{status}">{_header(run)}'
+        f'{HEAD}<title>{status} · flodl</title></head><body data-status="{status}">{UNSTYLED}{_header(run)}'
         f'<main>{wide}<div class="columns"><div>{left}</div><div>{right}</div></div></main>'
         f"<footer><p>API: {', '.join(map(LINK.format, API_PATHS))}</p></footer></body></html>\n"
     )

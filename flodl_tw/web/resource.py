@@ -29,6 +29,7 @@ from flodl_tw.storage.run_archive import RunArchive
 from flodl_tw.web.actions import abort_run, check_hello, exclude_host, include_host, restart_run, start_run
 from flodl_tw.web.auth import JOB_HEADER, AuthRateLimiter, HttpError, JobIdentity, authorize
 from flodl_tw.web.event_stream import EventStream, EventStreams
+from flodl_tw.web.gpu_json import GpuJson
 from flodl_tw.web.inspection import collect_stacks, read_logs
 from flodl_tw.web.notifier import EventNotifier
 from flodl_tw.web.page import CONTENT_SECURITY_POLICY, STATIC, Dashboard
@@ -59,7 +60,7 @@ ENDPOINTS: Final = (
     *("GET /state.json", "POST /start", "POST /abort", "POST /restart", "POST /check"),
     *("POST /exclude", "POST /include"),
     *("GET /run.json", "GET /events", "GET /store.json", "GET /healthz", "GET /readyz", "GET /metrics"),
-    *("GET /runs", "GET /runs/<run_id>", "POST /stacks", "POST /logs"),
+    *("GET /runs", "GET /runs/<run_id>", "POST /stacks", "POST /logs", "GET /gpus.json"),
 )
 """Listed in 404 responses. The two that ``fdl`` uses come first."""
 
@@ -108,6 +109,7 @@ class StatusResource:
         self._notifier = news
         self._run_json = RunJson(controller, front, job.job_id if job else None)
         self._page = Dashboard(self._run_json)
+        self._gpu_json = GpuJson(controller)
         self._mux = front
         self._streams = EventStreams(front, news, max_listeners, self._run_json.body)
         self._auth_limiter = AuthRateLimiter(controller.clock.seconds)
@@ -193,6 +195,11 @@ class StatusResource:
     def store(self, request: IRequest) -> Response:
         store = self.controller.run.store
         return respond_json(request, 200, {"store": None if store is None else store.view()})
+
+    @app.route("/gpus.json", methods=["GET"])
+    async def gpus(self, request: IRequest) -> bytes | None:
+        host = next((name.decode("utf-8", "replace") for name in request.args.get(b"host", ())), None)
+        return await respond_json(request, 200, await self._gpu_json.read(host))
 
     @app.route("/runs", methods=["GET"])
     async def runs(self, request: IRequest) -> bytes | None:

@@ -17,6 +17,7 @@ from flodl_tw.core.wire.requests import (
     split_chunks,
 )
 from flodl_tw.testing import ClockedController, make_hello
+from flodl_tw.web import gpu_json
 from flodl_tw.web.resource import MAX_INSPECTIONS
 from tests.in_memory import InMemoryTestCase, window
 
@@ -66,6 +67,40 @@ class InspectionTests(InMemoryTestCase):
             reply(host, {"groups": [{"ranks": [0, 1, 2], "stack": make_stack(function).to_json()}]})
         groups = [(group["ranks"], group["frames"][0]["function"]) for group in self.read(client)["groups"]]
         self.assertEqual(groups, [([1], "load"), ([0, 2], "backward")])
+
+    def get_gpus(self, query=""):
+        client = self.harness.dial()
+        client.send(f"GET /gpus.json{query} HTTP/1.0\r\n\r\n".encode())
+        self.harness.turn()
+        return client
+
+    def test_clients_share_one_gpu_query_per_host(self):
+        hosts = self.form(5)
+        self.get_gpus().reset()
+        client = self.get_gpus()
+        gpu = {"index": 0, "name": "H100", "percent": None, "used_mib": 1, "total_mib": 2}
+        replies = {"gpus": [gpu]}, {"gpus": []}, {"error": "unknown request"}, {"gpus": [gpu | {"percent": "x"}]}
+        for host, value in zip(hosts, replies, strict=False):
+            reply(host, value)
+        result = self.read(client)
+        rows = [(host["gpus"], bool(host["error"])) for host in result["hosts"]]
+        self.assertEqual(rows, [([gpu], False), ([], False), ([], True), ([], True)])
+        self.assertEqual(self.read(self.get_gpus()), result)
+        self.harness.clock.advance(gpu_json.CACHE_SECS)
+        self.get_gpus("?host=h1")
+        self.assertEqual([len(host.messages()) for host in hosts], [0, 1, 0, 0, 0])
+        self.assertIn("nope", self.read(self.get_gpus("?host=nope"), 404)["error"])
+
+    def test_gpu_queries_are_limited(self):
+        self.patch(gpu_json, "MAX_CACHED_HOSTS", 1)
+        self.patch(gpu_json, "MAX_CLIENTS", 1)
+        self.form(2)
+        client = self.get_gpus("?host=h0")
+        self.read(self.get_gpus("?host=h0"), 503)
+        self.harness.clock.advance(TIMEOUT_SECS)
+        self.assertIn("did not reply", self.read(client)["hosts"][0]["error"])
+        self.read(self.get_gpus("?host=h1"), 503)
+        self.read(self.get_gpus("?host=h0"))
 
     def test_group_limit_keeps_the_suspect(self):
         groups = StackGroups(suspect=MAX_GROUPS + 5)

@@ -19,6 +19,7 @@ class InterruptibleProxy:
 
     def __init__(self, port: int) -> None:
         self._backend = (LOOPBACK, port)
+        self.traffic = bytearray()
         self._is_up = True
         self._sockets: list[socket.socket] = []
         self._listener = socket.create_server((LOOPBACK, 0))
@@ -40,6 +41,7 @@ class InterruptibleProxy:
     def _forward(self, source: socket.socket, target: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
+                self.traffic += data
                 target.sendall(data)
             target.shutdown(socket.SHUT_WR)
 
@@ -92,6 +94,20 @@ class BrowserTests(PageTestCase):
         self.browser.driver.find_element("css selector", "#inspector .secret").send_keys(TOKEN + "\n")
         self.wait_for_text("<img src=x>", "#inspector pre")
 
+    def test_failed_job_leaves_its_final_state(self) -> None:
+        port, flag = free_port(), self.create_temp_dir() / "fail"
+        program = ("sh", "-c", f"echo up; until [ -e {flag} ]; do sleep 0.1; done; exit 3")
+        job = self.command("launch", f"--master-port={port}", "--max-restarts=1", "--no-python", *program)
+        job.wait_for_output(b"up")
+        self.show(f"{LOOPBACK}:{port}")
+        self.click("#grid > div")
+        flag.touch()
+        self.wait_for_text("final state", "#live")
+        self.assertEqual((self.text("h1"), self.text("#legend")), ("Failed", "1 failed"))
+        self.assertRegex(self.text("#phases"), "Round 0 ended .* code 3")
+        self.assertRegex(self.text("#run"), "job .* started ")
+        self.assertNotRegex(self.text("body"), "Dataset|Protocol|libtorch|--after-run|not updating")
+
     def test_page_follows_a_run_from_first_join_to_host_failure(self) -> None:
         controller = self.start_and_show("--min-rank-start", "2", "--start", "manual")
         self.wait_for_text("Waiting", "h1")
@@ -125,6 +141,7 @@ class BrowserTests(PageTestCase):
         self.show(f"{LOOPBACK}:{proxy.port}")
         self.join_host(controller.port, "gpu-1")
         self.wait_for_text("'gpu-1'", "#events")
+        self.assertIn(b"accept: text/event-stream\r\n", proxy.traffic.lower())  # jupyter-server-proxy needs it.
         proxy.cut()
         self.wait_for_text("No connection since", "#live")
         for host in ("gpu-2", "gpu-3"):

@@ -92,3 +92,5 @@ class NginxTests(PageTestCase):
         self.show(f"{LOOPBACK}:{self.port}/flodl")
         self.job.process.kill()
         self.wait_for_text("No connection", "#live")
+        self.assertEqual(self.text("h1"), "Disconnected")
+        self.assertFalse(self.browser.run("return abort.checkVisibility()"))

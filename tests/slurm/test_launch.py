@@ -34,7 +34,7 @@ class LaunchTests(SlurmTestCase):
             self.submit(f"-N{nodes} --nodelist node1", "srun flodl-tw launch rank.py")
             self.wait_for_events(nodes, "start")
             self.wait_until(lambda count=nodes: self.read("out").count("job ID: ") == count)
-            for command, text in (("status", "training"), ("stacks", "rank.py"), ("logs --rank 0", "0 is training")):
+            for command, text in (("status", "joined"), ("stacks", "rank.py"), ("logs --rank 0", "0 is training")):
                 self.assertIn(text, self.shell(f"flodl-tw {command} --job {self.job}"))
             endpoint = "node1:" + re.findall(r"dashboard: http://.*:(\d+)", self.read("out"))[-1]
             self.assertIn("token", self.shell(f"! HOME=/run/tmp flodl-tw stacks {endpoint} 2>&1"))

@@ -54,6 +54,13 @@ class ListeningTests(StreamTestCase):
         self.assertEqual(rest, b":\n\n")
         self.assertFalse(conn.closed)
 
+    def test_final_state_goes_only_to_clients_that_request_it(self) -> None:
+        conns = self.listen(), self.listen("/events?final=1")
+        self.harness.controller.stop()
+        self.harness.front.routes[b"GET "].notifier.close()
+        plain, (*events, (_, name, run)) = (parse_events(conn.received()) for conn in conns)
+        self.assertEqual((events, name, run["phase"]), (plain, "final", "failed"))
+
     def test_events_are_batched_with_id_name_and_data(self) -> None:
         conns = [self.listen() for _ in range(3)]
         for conn in conns:

@@ -48,7 +48,7 @@ NOT_FOUND = (
     b'"POST /exclude","POST /include",'
     b'"GET /run.json","GET /events","GET /store.json","GET /healthz","GET /readyz","GET /metrics",'
     b'"GET /runs","GET /runs/<run_id>",'
-    b'"POST /stacks","POST /logs"]}'
+    b'"POST /stacks","POST /logs","GET /gpus.json"]}'
 )
 
 
@@ -389,7 +389,7 @@ class WorldTests(StatusTestCase):
             self.request(build_request("GET", "/run.json", f"If-None-Match: {tag}"), harness=harness).body
         )
         self.assertRegex(later["headline"], "h1.*1 rank.*rank 1.*40 s")
-        self.assertIn("<h1>Training, stalled</h1>", self.request(PAGE, harness=harness).body.decode())
+        self.assertIn("<h1>Stalled</h1>", self.request(PAGE, harness=harness).body.decode())
 
 
 class LongPollTests(StatusTestCase):

@@ -70,7 +70,8 @@ def format_headline(run: Document, status: str, diagnostics: Sequence[Diagnostic
     worst = next((item for item in diagnostics if not item.harmless), None)
     if worst is not None:
         prefix = f"{'host' if len(worst.who) == 1 else 'hosts'} {', '.join(worst.who)}: " if worst.who else ""
-        return prefix + worst.what
+        stall = _get_finding(run, "stall")
+        return prefix + worst.what.removesuffix(f"; {stall['locations']}" if stall else "")
     state = (run.get("coordinator") or {}).get("state")
     if state == "finishing":
         return "all ranks have exited; waiting for the coordinator to exit"
@@ -82,7 +83,7 @@ def format_headline(run: Document, status: str, diagnostics: Sequence[Diagnostic
 def _describe_training(run: Document, status: str) -> str:
     progress = run.get("progress")
     if status == "starting":
-        return "the ranks are importing, connecting or compiling"
+        return "no training step yet; the ranks may be importing, connecting or compiling"
     if not (progress and progress["monitored"]):
         return f"{PHASE_DESCRIPTIONS['training']}; progress is not monitored"
     if status == "paused":

@@ -25,7 +25,7 @@ const detail = create("dl", { id: "detail" });
 const isWide = matchMedia("(min-width: 64rem)");
 const cells = [];
 let members = [];
-let selected = null; // A name, because indexes shift when hosts leave.
+export let selected = null; // A name, because indexes shift when hosts leave.
 let current = 0; // The cell that the Tab key reaches.
 
 export function showHosts(run) {

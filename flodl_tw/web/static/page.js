@@ -2,6 +2,7 @@
 
 import { create, hasEnded, sanitize, setText } from "./elements.js";
 import { showEvent } from "./events.js";
+import { pollGpus } from "./gpus.js";
 import { showHosts } from "./hosts.js";
 import { follow } from "./live.js";
 import { updateButtons } from "./operator.js";
@@ -46,6 +47,7 @@ function tick() {
     showHeadline(run, age);
     showStats(run, age);
     showTimeline(run, age);
+    pollGpus(run, lostAt === null && run.phase === "training");
   }
   if (lostAt !== null) {
     const lost = `No connection since ${new Date(lostAt).toLocaleTimeString("en-GB")}. Showing the last known state; reconnecting.`;

@@ -93,7 +93,7 @@ class HangTests(InMemoryTestCase):
         self.assert_hang(world.report(4, 3, 4, secs=6), 1)
 
     def test_program_without_torch_is_not_monitored(self):
-        world = ReportingWorld(5, 5).report(*[sample(0, probe=IDLE)] * 3, secs=70)
+        world = ReportingWorld(5, 5).report(*[sample(0, probe=IDLE)] * 3, secs=130)
         self.assertEqual(format_progress(Fields(world.fetch())), ["progress: not monitored"])
 
     def test_ranks_may_finish_at_different_times(self):

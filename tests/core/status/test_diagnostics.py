@@ -64,7 +64,7 @@ class HeadlineTests(unittest.TestCase):
             ({"members": lost}, "^host a: lost.*rank 0"),
             ({"members": [*lost, host("c", (2,), "lost", link="silent")]}, "^hosts a, c: lost.*ranks 0, 2"),
             ({"store": waits("/k", 2, 10)}, "^2 ranks.*/k.*10 s"),
-            ({}, f"^{PHASE_DESCRIPTIONS['training']}; no problems"),
+            ({}, f"^{PHASE_DESCRIPTIONS['training']}; progress is not monitored"),
             ({"phase": "done"}, f"^{PHASE_DESCRIPTIONS['done']}$"),
         ):
             self.assertRegex(summarize(**run)["headline"], pattern)
