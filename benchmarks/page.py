@@ -6,10 +6,7 @@ Uses a real controller with an adjustable clock and simulated hosts. Requires ch
 from __future__ import annotations
 
 import json
-import os
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing
@@ -29,6 +26,7 @@ from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
 from tests.browser import Browser
 from tests.core.store.queries import HELLO, many, q
+from tests.loopback.agents import Command
 from tests.loopback.process import Client, until
 
 SCREENSHOTS = Path(__file__).parent.parent / "docs" / "screenshots"
@@ -51,7 +49,7 @@ class Scenario:
         settings = replace(ControllerSettings.from_options(named), token=token, advertised="head.example")
         self.server = self.call(lambda: ensureDeferred(self._serve(settings)))
         self.hosts: dict[str, Client] = {}
-        self.agents: list[subprocess.Popen[bytes]] = []
+        self.url = f"http://127.0.0.1:{self.server.port}/"
         self.raw_sockets: list[socket.socket] = []
 
     def _seconds(self) -> float:
@@ -108,9 +106,6 @@ class Scenario:
         return sock
 
     def close(self) -> None:
-        for agent in self.agents:
-            agent.terminate()
-            agent.wait()
         for connection in (*self.hosts.values(), *self.raw_sockets):
             connection.close()
         self.call(self.server.stopService)
@@ -202,31 +197,35 @@ def fleet(reactor: Any) -> Scenario:
     return scenario
 
 
-def hang(reactor: Any) -> Scenario:
-    """Run a real DDP job until its stall is reported, which takes two minutes."""
-    scenario = Scenario(reactor, min_rank_start=4, target_ranks=4)
-    address = f"127.0.0.1:{scenario.server.port}"
-    for host in ("node-a", "node-b"):
-        join = [Path(sys.executable).with_name("flodl-tw"), "join", address, "--host", host, "--nproc", "2"]
-        argv = [
-            *map(str, join),
-            "--",
-            find_torch(),
-            str(Path(__file__).parent / "programs" / "hung_job.py"),
-        ]
-        scenario.agents.append(subprocess.Popen(argv, env={**os.environ, "GLOO_SOCKET_IFNAME": "lo"}))
+class RealJob:
+    """A DDP job on two simulated hosts."""
 
-    def is_stalled() -> bool:
+    def __init__(self, script: str) -> None:
+        program = (find_torch(), str(Path(__file__).parent / "programs" / script))
+        self._command = Command("run", "--nproc=4", "--hosts=2", "--", *program, environ={"GLOO_SOCKET_IFNAME": "lo"})
+        self.url = self._command.wait_for_log("dashboard: ").partition("dashboard: ")[2].split()[0]
+
+    def is_stalled(self) -> bool:
         time.sleep(1)
-        with urlopen(f"http://{address}/run.json") as response:
-            progress = json.load(response)["progress"]
-        return bool(progress and progress["stall"])
+        with urlopen(f"{self.url}run.json") as response:
+            return bool(json.load(response)["status"] == "stalled")
 
-    until(is_stalled, "the stall", 400)
-    return scenario
+    def close(self) -> None:
+        self._command.close()
 
 
-SHOTS: tuple[tuple[str, Callable[[Any], Scenario], str, tuple[int, int], str], ...] = (
+def hang(reactor: Any) -> RealJob:
+    """Run a job until its stall is reported, which takes two minutes."""
+    job = RealJob("hung_job.py")
+    try:
+        until(job.is_stalled, "the stall", 400)
+    except BaseException:
+        job.close()
+        raise
+    return job
+
+
+SHOTS: tuple[tuple[str, Callable[[Any], Scenario | RealJob], str, tuple[int, int], str], ...] = (
     ("hang-light", hang, "light", WIDE, ""),
     ("refused-light", refused, "light", WIDE, ""),
     ("refused-phone", refused, "dark", PHONE, ""),
@@ -251,7 +250,7 @@ def pictures(reactor: Any, browser: Browser, only: str = "") -> None:
             browser.command("Emulation.setTimezoneOverride", timezoneId="UTC")
             features = [{"name": "prefers-color-scheme", "value": theme}]
             browser.command("Emulation.setEmulatedMedia", features=features)
-            browser.driver.get(f"http://127.0.0.1:{scenario.server.port}/")
+            browser.driver.get(scenario.url)
             time.sleep(1.5)
             browser.run(script)
             if not script:
@@ -272,7 +271,7 @@ def cost(reactor: Any, browser: Browser, hosts: int, secs: int) -> None:
         scenario.fill(hosts, interval=0)
         # Discard the trace of the browser's start page, which has longer tasks.
         leave(browser)
-        browser.driver.get(f"http://127.0.0.1:{scenario.server.port}/")
+        browser.driver.get(scenario.url)
         until(lambda: browser.run("return document.querySelectorAll('#grid > div').length") == hosts, "the grid")
         time.sleep(3)
         started_at, spent = time.monotonic(), browser.cpu_secs()

@@ -1,4 +1,4 @@
-"""Replies to the controller's requests for stacks and output, and uploads the last output of a round."""
+"""Replies to the controller's requests for stacks, output and GPU usage, and uploads the last output of a round."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from twisted.internet.defer import Deferred, gatherResults
 
+from flodl_tw.agent.gpu.meter import GpuMeter
 from flodl_tw.agent.link import JoinLink
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.processes import Child
@@ -25,6 +26,7 @@ class Responder:
     round: int
     world_size: int
     monitor: RankMonitor
+    gpus: GpuMeter
 
     def __post_init__(self) -> None:
         self.children: dict[int, Child] = {}  # By global rank.
@@ -58,6 +60,8 @@ class Responder:
                 return {"error": "the rank has not started"}
             start, data = self.children[request.rank].output.read(request.offset)
             return {"offset": start, "data": encode_base64(data)}
+        if request.name == "gpus":
+            return {"gpus": await self.gpus.read()}
         if request.name in REQUEST_NAMES and self.link.on_startup_request is not None:
             sessions = [child.session for child in self.children.values() if child.running]
             return dict(await self.link.on_startup_request(request, sessions))

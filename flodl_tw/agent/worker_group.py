@@ -14,6 +14,7 @@ from twisted.internet.interfaces import IReactorTime
 from flodl_tw.agent.console import LONG_WAIT_SECS, Detail, is_quiet
 from flodl_tw.agent.error_reporter import ErrorReporter
 from flodl_tw.agent.gpu.devices import Device
+from flodl_tw.agent.gpu.meter import GpuMeter
 from flodl_tw.agent.group_state import TRANSITIONS, GroupState
 from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
 from flodl_tw.agent.outcome import ALL_CLEAN, SIGNAL_BASE, Outcome, aborted, rank_failed, signal_name, transient
@@ -109,7 +110,8 @@ class WorkerGroup:
         self.children = self.create_children(exited=self._on_exit, all_gone=all_gone)
         self.monitor = RankMonitor(self.clock, self.children, self.environ)
         self._progress = ProgressReporter(self.clock, self.link, self.monitor, self.children, self._round, self.log)
-        self._responder = Responder(self.link, self._round, self.assignment.world_size, self.monitor)
+        gpus = GpuMeter(self.clock, self.environ)
+        self._responder = Responder(self.link, self._round, self.assignment.world_size, self.monitor, gpus)
 
     def start(self, warm: WarmStarter | None = None) -> None:
         """Start flodl's relay process, if needed, and the ranks. Then start handling the controller's messages."""

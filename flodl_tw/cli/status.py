@@ -231,7 +231,7 @@ async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) ->
     if includes_state(run):
         state, run_id = to_state(run), run.get_str("run_id")
         lines = format_state(client.address, state)
-        if "status" in run or run.get_optional("failure", run.get_str):
+        if run.get_optional("failure", run.get_str) or "status" in run:
             lines[:1] = format_result(client.address, run)
         for format_section in (format_coordinator, format_progress, format_policy, format_failover, format_refusals):
             lines += format_section(run)

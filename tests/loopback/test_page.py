@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 from threading import Thread
 from typing import Any
@@ -107,6 +108,19 @@ class BrowserTests(PageTestCase):
         self.assertRegex(self.text("#phases"), "Round 0 ended .* code 3")
         self.assertRegex(self.text("#run"), "job .* started ")
         self.assertNotRegex(self.text("body"), "Dataset|Protocol|libtorch|--after-run|not updating")
+
+    def test_visible_gpus_are_queried_only_for_an_open_page(self) -> None:
+        port, tool = free_port(), self.create_temp_dir() / "nvidia-smi"
+        rows = "0, GPU-a, 1, 1, 1, Hidden\n1, GPU-b, 97, 40960, 81920, H100\n2, GPU-c, [N/A], [N/A], [N/A], A, B"
+        tool.write_text(f"#!/bin/sh\ncase $2 in *utilization*) touch $0.ran; echo '{rows}';; esac\n")
+        tool.chmod(0o755)
+        environ = {"PATH": f"{tool.parent}:{os.defpath}", "CUDA_VISIBLE_DEVICES": "1,GPU-c"}
+        argv = (f"--master-port={port}", "--host=n", "--no-python", "sh", "-c", "echo up; exec sleep 600")
+        self.command("launch", *argv, environ=environ).wait_for_output(b"up")
+        self.assertFalse(tool.with_suffix(".ran").exists())
+        self.show(f"{LOOPBACK}:{port}")
+        self.wait_for_text("H100", "#gpus")
+        self.assertRegex(self.text("#gpus tbody"), r"^n\t1\t97%\t40.0 GiB of 80.0 GiB\tH100\nn\t2\t\D\t\D\tA, B$")
 
     def test_page_follows_a_run_from_first_join_to_host_failure(self) -> None:
         controller = self.start_and_show("--min-rank-start", "2", "--start", "manual")

@@ -15,6 +15,7 @@ from flodl_tw.core.error_patterns import OUT_OF_MEMORY
 from flodl_tw.core.formatting import format_count, join_truncated
 
 USAGE_TIMEOUT_SECS: Final = 2.0
+LOAD_TIMEOUT_SECS: Final = 5.0
 RECOVERY_TIMEOUT_SECS: Final = 10.0
 MAX_LISTED_PROCESSES: Final = 3
 
@@ -54,7 +55,7 @@ class GpuUsage:
 
     def explain(self, error: str, environ: Mapping[str, str], pid: int) -> str:
         """Return a hint, if any, for a rank that ran out of memory or chose an invalid device."""
-        visible = self._find_visible(environ)
+        visible = _find_visible(self.gpus, environ)
         found = OUT_OF_MEMORY.search(error)
         if found is None:
             ranks = int(environ["LOCAL_WORLD_SIZE"])
@@ -72,13 +73,24 @@ class GpuUsage:
         others = [f"PID {other} ({os.path.basename(name)[:20]}, {mib} MiB)" for other, _, mib, name in rows]
         return f"GPU {index} is in use by {join_truncated(others, MAX_LISTED_PROCESSES)}" if others else ""
 
-    def _find_visible(self, environ: Mapping[str, str]) -> Sequence[Sequence[str]]:
-        if CUDA_VARIABLE not in environ:
-            return self.gpus
-        entries = environ[CUDA_VARIABLE].replace(",", " ").split()
-        return [gpu for entry in entries for gpu in self.gpus if _is_selected(entry, *gpu)]
+
+def _find_visible(gpus: Sequence[Sequence[str]], environ: Mapping[str, str]) -> Sequence[Sequence[str]]:
+    if CUDA_VARIABLE not in environ:
+        return gpus
+    entries = environ[CUDA_VARIABLE].replace(",", " ").split()
+    return [gpu for entry in entries for gpu in gpus if _is_selected(entry, *gpu[:2])]
 
 
 def query_usage(environ: Mapping[str, str]) -> GpuUsage:
     queries = "--query-gpu=index,uuid", "--query-compute-apps=pid,gpu_uuid,used_memory,process_name"
     return GpuUsage(*_query(environ, USAGE_TIMEOUT_SECS, *queries))
+
+
+def query_load(environ: Mapping[str, str]) -> list[dict[str, object]]:
+    """Return the utilization and memory of each visible GPU. A value that the driver lacks is None."""
+    [rows] = _query(environ, LOAD_TIMEOUT_SECS, "--query-gpu=index,uuid,utilization.gpu,memory.used,memory.total,name")
+    gpus: list[dict[str, object]] = []
+    for index, _, *values, name in _find_visible(rows, environ):
+        percent, used, total = (int(value) if value.isdecimal() else None for value in values)
+        gpus.append({"index": int(index), "name": name, "percent": percent, "used_mib": used, "total_mib": total})
+    return gpus

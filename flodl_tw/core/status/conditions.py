@@ -24,11 +24,11 @@ def get_run_status(run: Document, *, is_stalled: bool) -> str:
         return "interrupted"
     if is_stalled:
         return "stalled"
-    if activity == "restarting":
+    if activity == "restarting" and phase != "training":
         return "restarting"
     if phase != "training" or not (progress and progress["supported"]):
         return phase
-    if activity == "starting":
+    if activity in ("starting", "restarting"):
         return "starting"
     return "paused" if progress["pause_secs"] > MAX_STEP_SECS else phase
 

@@ -71,6 +71,8 @@ class RecordTests(unittest.TestCase):
     def test_status_table_marks_hosts_that_are_away(self) -> None:
         run = self.fetch_resumed_run()
         run["failover"]["away"].remove("a")
+        # Older controllers send no status.
+        self.assertEqual([member.pop("status") for member in run["members"]], ["away", "away"])
         rows = to_state(Fields(run)).get_objects("members")
         self.assertEqual([row.get_str("state") for row in rows], ["training", "away"])
 
