@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from flodl_tw.core.error_patterns import PEER_ERROR
-from flodl_tw.core.run.progress import MAX_STEP_SECS
 
 Document = Mapping[str, Any]
 
@@ -30,7 +29,8 @@ def get_run_status(run: Document, *, is_stalled: bool) -> str:
         return phase
     if activity in ("starting", "restarting"):
         return "starting"
-    return "paused" if progress["pause_secs"] > MAX_STEP_SECS else phase
+    # pause_secs would miss a suspended job, whose clock stops.
+    return "paused" if progress["monitored"] and activity != "progressing" else phase
 
 
 def find_own_failures(run: Document, member: Document) -> list[Document]:

@@ -87,7 +87,7 @@ def _describe_training(run: Document, status: str) -> str:
     if not (progress and progress["monitored"]):
         return f"{PHASE_DESCRIPTIONS['training']}; progress is not monitored"
     if status == "paused":
-        return f"no collective for {progress['pause_secs']} s, which is not yet reported as a stall"
+        return "the ranks have issued no collective recently, but no stall is reported"
     history = f" after {format_count(run['round'], 'restart')}" if run["round"] else "; no problems detected"
     return f"the ranks are making progress{history}"
 

@@ -39,6 +39,9 @@ class StatusTests(InMemoryTestCase):
         self.assert_status(world.report(4, 3, 4, secs=15), "paused")
         self.assert_status(world.report(4, 3, 4, secs=50), "stalled", ["stalled", "suspected", "stalled"])
 
+    def test_suspended_job_is_paused(self):
+        self.assert_status(ReportingWorld().train().report(*[sample(3, state="T")] * 3, secs=15), "paused")
+
     def test_unmonitored_ranks_are_not_called_healthy(self):
         for world in (
             ReportingWorld(old=(0, 1, 2)),
