@@ -58,6 +58,7 @@ from flodl_tw.net.sockets import get_socket
 from flodl_tw.util.output_writer import STDERR, OutputWriter
 from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.stdio import stderr_line
 from flodl_tw.util.timers import PendingCall, after
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ class Agent:
             return
         text = format_log_line(make_printable(line), level, host=make_printable(self.settings.host))
         start, self._progress = overwrite_line("") if self._progress else "", ""
-        self.sink.write(STDERR, f"{start}{text}\n".encode("utf-8", "backslashreplace"))
+        self.sink.write(STDERR, stderr_line.encode(start + text))
 
     def _show_progress(self, line: str) -> None:
         """Overwrite the progress line. An empty string clears it."""

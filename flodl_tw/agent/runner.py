@@ -35,6 +35,7 @@ from flodl_tw.net import sockets
 from flodl_tw.util.output_writer import STDERR, OutputWriter
 from flodl_tw.util.process_limit import can_start_tasks, describe_process_limit
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.stdio import stderr_line
 from flodl_tw.util.timers import create_loop
 
 FLUSH_SECS: Final = 5.0
@@ -65,6 +66,7 @@ class AgentRunner:
         self._reactor = reactor
         self._environ = environ
         self._shows_progress = shows_progress
+        stderr_line.start_tracking()
         recovery = OutputRecovery(reactor, self._retry_output, self.log)
         self.sink = OutputWriter(
             pause=lambda: self._for_each_agent(Agent.pause),
@@ -97,7 +99,7 @@ class AgentRunner:
 
     def log(self, line: str, level: str = "info") -> None:
         if not is_hidden(line):
-            self.sink.write(STDERR, f"{format_log_line(line, level)}\n".encode("utf-8", "backslashreplace"))
+            self.sink.write(STDERR, stderr_line.encode(format_log_line(line, level)))
 
     def show_log(self, min_level: str) -> None:
         """Print Twisted log events at ``min_level`` and above."""

@@ -41,7 +41,7 @@ def format_overview() -> str:
     lines = []
     for title, names in COMMAND_GROUPS.items():
         lines += ["", f"{title}:"]
-        lines += [_format_row(name, ALL_COMMANDS[name].summary, indent=14) for name in names if name in ALL_COMMANDS]
+        lines += [_format_row(name, ALL_COMMANDS[name].summary, indent=14) for name in names]
     return _OVERVIEW.format(commands="\n".join(lines))
 
 

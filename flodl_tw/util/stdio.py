@@ -12,3 +12,26 @@ def open_standard_descriptors() -> None:
             os.fstat(number)
         except OSError:
             os.open(os.devnull, os.O_RDWR)
+
+
+class StderrLine:
+    """Tracks whether forwarded output has left the last line on stderr unfinished, as progress bars do."""
+
+    def __init__(self) -> None:
+        self._descriptors: tuple[int, ...] = ()
+        self._is_unfinished = False
+
+    def start_tracking(self) -> None:
+        self._descriptors = (1, 2) if os.path.sameopenfile(1, 2) else (2,)
+
+    def record(self, descriptor: int, data: bytes) -> None:
+        if data and descriptor in self._descriptors:
+            self._is_unfinished = not data.endswith(b"\n")
+
+    def encode(self, text: str) -> bytes:
+        """Return ``text`` as a line of its own."""
+        start, self._is_unfinished = "\n" if self._is_unfinished else "", False
+        return f"{start}{text}\n".encode("utf-8", "backslashreplace")
+
+
+stderr_line = StderrLine()

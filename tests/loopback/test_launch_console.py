@@ -48,6 +48,11 @@ class ConsoleTests(ConsoleTestCase):
         piped = subprocess.check_output(argv, env=BASE, stderr=subprocess.STDOUT, text=True, timeout=COMMAND_TIMEOUT)
         self.assertRegex(piped, "^flodl-tw: dashboard: ")
 
+    def test_own_line_does_not_continue_a_progress_bar(self) -> None:
+        node = self.start_node("--max-restarts=0", "--no-python", *SH, r"printf '\r5 it/s' >&2; exit 3")
+        self.assertEqual(node.wait(), 3)
+        self.assertIn("\r5 it/s\n", node.err)
+
     def test_json_log_keeps_the_routine_lines(self) -> None:
         node = self.start_node("--log-format=json", "--no-python", "true")
         self.assertEqual(node.wait(), 0)

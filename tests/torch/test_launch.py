@@ -100,6 +100,17 @@ class SideBySideTests(Newest):
                 self.assertEqual(reports, list_reports(err))
 
 
+class ConsoleTests(Newest):
+    def test_healthy_job_with_warm_restarts_prints_only_its_dashboard_and_id(self) -> None:
+        home = self.create_temp_dir()
+        (home / "train.py").write_text("import torch")
+        environ = {"LOGLEVEL": "", "HOME": str(home), "PYTHON_EXEC": self.python}
+        node = self.command("launch", "--warm-restart", "--max-restarts=1", str(home / "train.py"), environ=environ)
+        self.assertEqual(node.wait(LONG), 0)
+        # Python 3.10 cannot fork ranks, which is a warning.
+        self.assertEqual(len(node.lines("flodl-tw: ")) - len(node.lines("needs CPython")), 2, node.err)
+
+
 class OccupiedEndpointTests(Newest):
     def test_torchs_store_at_the_endpoint_is_named(self) -> None:
         script = self.create_temp_dir() / "store.py"

@@ -22,6 +22,7 @@ from flodl_tw.agent.workers.terminal import SHOW_CURSOR, OutputTerminal
 from flodl_tw.agent.workers.tracebacks import UNCAUGHT, unwrap_traceback
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
+from flodl_tw.util.stdio import stderr_line
 from flodl_tw.util.timers import create_loop
 
 PARTIAL_SECS: Final = 1.0
@@ -158,6 +159,7 @@ class Child(ProcessProtocol):
     def _emit(self, number: int, lines: bytes) -> None:
         self.output.append(lines)
         if number not in self._hidden:
+            stderr_line.record(number, lines)
             self._children.sink.write(number, lines)
 
 

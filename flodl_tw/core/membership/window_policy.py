@@ -160,9 +160,9 @@ def describe_formation(settings: WindowSettings) -> str:
         conditions.append(f"after {secs} with {quorum} or more")
     hint = ""
     if mode is StartMode.AUTO and target is None:
-        hint = "; pass --target-ranks N to start as soon as N ranks have joined"
+        hint = "; use flodl-tw controller --target-ranks N to start as soon as N ranks have joined"
     elif mode is StartMode.AUTO and target is not None and quorum < target:
-        hint = f"; pass --min-rank-start {target} to wait for all {target} ranks"
+        hint = f"; use flodl-tw controller --min-rank-start {target} to wait for all {target} ranks"
     return f"the world forms {', or '.join(conditions)}{hint}"
 
 

@@ -199,7 +199,7 @@ class TargetExceeded(RunEvent):
 
     @property
     def text(self) -> str:
-        hint = f"for an exact size, pass --min-rank-start {self.target} --target-ranks {self.target}"
+        hint = f"for an exact size, use flodl-tw controller --min-rank-start {self.target} --target-ranks {self.target}"
         return f"the last host took the world over its target of {format_count(self.target, 'rank')}; {hint}"
 
 

@@ -238,7 +238,7 @@ COUNTDOWNS = (
 
 # mode, quorum, target, the log's line
 FORMING = (
-    (AUTO, 1, None, "after 300 s with 1 or more; pass --target-ranks N"),
+    (AUTO, 1, None, "after 300 s with 1 or more; use flodl-tw controller --target-ranks N"),
     (AUTO, 4, 4, "4 ranks"),
     (AUTO, 1, 1, "1 rank"),
     (HYBRID, 4, 4, "4 ranks, or at the operator's start with 4 or more"),
@@ -246,7 +246,7 @@ FORMING = (
         AUTO,
         1,
         16,
-        "16 ranks, or after 300 s with 1 or more; pass --min-rank-start 16",
+        "16 ranks, or after 300 s with 1 or more; use flodl-tw controller --min-rank-start 16",
     ),
     (MANUAL, 2, None, "at the operator's start with 2 or more"),
     (HYBRID, 2, None, "at the operator's start with 2 or more, or after 300 s with 2 or more"),
