@@ -1,4 +1,4 @@
-"""Updates the tables and the example that come from code. Run it with ``make docs``."""
+"""Updates the tables that come from code. Run it with ``make docs``."""
 
 from __future__ import annotations
 
@@ -49,11 +49,7 @@ def format_pages() -> dict[Path, str]:
         tables[heading] = tables.get(heading, "") + f"| {row} |\n"
     table = re.compile(r"^(\| ([\w ]+) \|.*\n\| ---.*\n)(?:\|.*\n)*", re.MULTILINE)
     paths = [ROOT / "tap.md", *(ROOT / f"docs/reference/{name}.md" for name in ("events", "metrics", "refusals"))]
-    pages = {path: table.sub(lambda match: match[1] + tables[match[2]], path.read_text()) for path in paths}
-    embedding = ROOT / "docs/embedding.md"
-    before, _, after = embedding.read_text().split("```", 2)
-    pages[embedding] = f"{before}```python\n{(ROOT / 'examples/embedded.py').read_text()}```{after}"
-    return pages
+    return {path: table.sub(lambda match: match[1] + tables[match[2]], path.read_text()) for path in paths}
 
 
 if __name__ == "__main__":

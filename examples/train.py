@@ -43,6 +43,7 @@ def train(args: argparse.Namespace) -> None:
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
+        time.sleep(0.1)  # Stands in for a larger model.
 
         if rank == 0 and step % SAVE_EVERY == 0:
             # Write, then rename, so that a failure cannot leave half a checkpoint.

@@ -1,4 +1,4 @@
-"""The example program in ``docs/embedding.md``."""
+"""The embedding example."""
 
 from __future__ import annotations
 
@@ -26,7 +26,3 @@ class EmbeddingTests(unittest.TestCase):
         first, *rest = ended.stdout.splitlines()
         self.assertRegex(first, r"^controller on port [0-9]+, site on port [0-9]+$")
         self.assertEqual(rest, ["the world has formed: 4 ranks", "site: training: 4 ranks", "the run is done"])
-
-    def test_docs_include_example_verbatim(self) -> None:
-        page = (ROOT / "docs" / "embedding.md").read_text()
-        self.assertIn(f"```python\n{EXAMPLE.read_text()}```\n", page)
