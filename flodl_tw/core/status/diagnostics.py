@@ -175,7 +175,7 @@ def _check_final_failure(run: Document) -> Iterator[Diagnostic]:
         hint = f"see what happened with flodl-tw report --job {run['job_id']}"
         yield Diagnostic((), "the job has ended and will not restart", hint, harmless=is_interrupted(run))
         return
-    hint = "restart the controller and the agents; --after-run rearm and the agents' --persist automate this"
+    hint = "start the job again; flodl-tw controller --after-run rearm and join --persist automate this"
     died = any(member["state"] in ("failed", "lost") for member in run["members"])
     if died and run["on_loss"] == "abort" and not run["restarts"]:
         hint += "; with --max-restarts, flodl-tw agents recover from such failures"
@@ -246,7 +246,7 @@ def _check_store_usage(run: Document) -> Iterator[Diagnostic]:
         limit = store.get(f"max_{unit}")
         if limit and (used := store[unit] + store[extra]) > WARNING_SHARE * limit:
             problem = f"the store is nearly full, with {used} of {limit} {unit}"
-            yield Diagnostic((), problem, f"delete unused keys or raise --store-max-{unit}")
+            yield Diagnostic((), problem, f"delete unused keys or raise flodl-tw controller --store-max-{unit}")
 
 
 def _long_waits(run: Document) -> list[Document]:
