@@ -1,4 +1,4 @@
-"""Build an environment with transformers, accelerate, Lightning and torchvision for ``tests/diagnosis``.
+"""Build an environment with transformers, accelerate, Lightning and torchvision for tests and benchmarks.
 
 It shares the files of the newest torch of ``torch_env.py`` through hard links. The exit status is 1 if the build fails.
 
