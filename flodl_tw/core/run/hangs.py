@@ -175,8 +175,8 @@ class HangDetector:
 
         Return a failure that describes the hang, or else ``failure`` unchanged.
         """
-        is_rank = failure.kind in (FailureKind.RANK_EXIT, FailureKind.RANK_ERROR)
-        if not (is_rank and (self._is_hang_declared or is_consequence(failure) or is_unexplained_abort(failure))):
+        is_symptom = self._is_hang_declared or is_consequence(failure) or is_unexplained_abort(failure)
+        if not (failure.is_from_rank and is_symptom):
             return failure
         found = None if self.stall is None else _Diagnosis(self.stall, self._is_certain)
         if not self._is_hang_declared and TIMEOUT.search(strip_location(failure.error or "")):
