@@ -58,7 +58,7 @@ BARS = (
     ("Time lost to four faults, warm", "goodput", "total, warm"),
     ("Trainer restart after SIGKILL, warm", "restarts", "Trainer: SIGKILL to first step, warm"),
     ("Startup: command to first step", "startup", "command to first step, cold"),
-    ("Scale: restart 32 nodes", "rounds", "rank failure to all ranks restarted"),
+    ("Scale: restart 16 nodes", "rounds", "rank failure to all ranks restarted"),
 )
 
 

@@ -229,8 +229,8 @@ def print_table(rounds: int, agents: int, peer: Torchrun) -> None:
 
 def main() -> None:
     parser = BenchmarkParser(__doc__, smoke="--rounds=1 --agents=2")
-    parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
-    parser.add_argument("--agents", type=int, default=32, help="nodes, with one rank each")
+    parser.add_argument("--rounds", type=int, default=5, help="samples per figure")
+    parser.add_argument("--agents", type=int, default=16, help="nodes, with one rank each")
     parser.add_torch_option()
     arguments = parser.parse_options()
     isolate_network()

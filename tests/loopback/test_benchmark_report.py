@@ -43,7 +43,7 @@ for command in sys.argv[1:]:
 class CommandLineTests(unittest.TestCase):
     def test_benchmarks_have_help_and_accept_the_documented_commands(self) -> None:
         scripts = {path.stem for path in ROOT.glob("benchmarks/*.py") if '"__main__"' in path.read_text()}
-        names = sorted(scripts - {"peer", "report", "restart"})
+        names = sorted(scripts - {"peer", "report"})
         pages = "".join(path.read_text() for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
         self.assertIsNone(re.search(r"python3? benchmarks/", pages))
         commands = re.findall(r"-m (benchmarks\.[a-z][^`\n]*)", pages)
