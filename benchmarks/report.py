@@ -54,7 +54,7 @@ SECTIONS = {
 }
 BARS = (
     # Label, section, row.
-    ("Diagnosis: right rank named", "diagnosis", "right rank"),
+    ("Diagnosis: right rank, on our corpus", "diagnosis", "right rank"),
     ("Time lost to four faults, warm", "goodput", "total, warm"),
     ("Trainer restart after SIGKILL, warm", "restarts", "Trainer: SIGKILL to first step, warm"),
     ("Startup: command to first step", "startup", "command to first step, cold"),
