@@ -183,10 +183,8 @@ class Agent:
                 self.log("the controller no longer knows this host; joining again")
                 continue
             if not (awaits_token and outcome.awaits_token):
-                line, is_error = (
-                    f"{outcome.text} (status {outcome.status})",
-                    outcome.status and outcome != stopped(SIGINT),
-                )
+                line = f"{outcome.text} (status {outcome.status})"
+                is_error = outcome.status and outcome != stopped(SIGINT)
                 self.log(line if outcome.status else Detail(line), "error" if is_error else "info")
             awaits_token = outcome.awaits_token
             if not (self.settings.persist and outcome.retry) or self._stop is not None:

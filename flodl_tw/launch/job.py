@@ -68,17 +68,15 @@ async def run_job(
     agents: AgentRunner,
     controller: LocalController,
     report: Callable[[AgentRunner, RunFailure], None],
-    reporter: JobReporter | None = None,
+    reporter: JobReporter,
 ) -> int:
     """Run the agents, report any failure and stop the controller. Return the command's exit status."""
-    if reporter:
-        reporter.start(controller.server)
+    reporter.start(controller.server)
     outcome = combine_outcomes(await agents.run())
     await controller.wait_for_result()
     failure, server = controller.failure, controller.server
-    if failure and server and not (reporter and server.controller.reporter.report.result == INTERRUPTED):
+    if failure and server and server.controller.reporter.report.result != INTERRUPTED:
         report(agents, failure)
     await controller.stop()
-    if reporter:
-        await reporter.finish(server)
+    await reporter.finish(server)
     return outcome.status or controller.stop_status or (TRANSIENT if failure else 0)

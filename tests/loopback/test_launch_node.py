@@ -124,7 +124,7 @@ class NodeTests(SynchronousTestCase):
         controller.start_controller(LOCAL, 0)
         self.clock.pump([0, 86400, 1])
         agents, report = Mock(run=AsyncMock(return_value=[ALL_CLEAN])), Mock()
-        status = Deferred.fromCoroutine(run_job(agents, controller, report))
+        status = Deferred.fromCoroutine(run_job(agents, controller, report, Mock(finish=AsyncMock())))
         self.clock.pump([1] * 10)
         self.assertEqual(self.successResultOf(status), 1)
         report.assert_called_once_with(agents, controller.failure)

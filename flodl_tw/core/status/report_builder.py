@@ -102,7 +102,8 @@ class ReportBuilder:
                     self._remote_signal = f"host {event.get_str('host')!r} received SIGINT"
             case events.RoundOver.NAME:
                 result = FAILED if event.get_str("cause") == RestartCause.FAILURE.value else RESTARTED
-                if self._activity in (PROGRESSING, UNKNOWN) and at - self.timeline.end <= MAX_STEP_SECS:
+                was_training = self._activity in (PROGRESSING, UNKNOWN) and at - self.timeline.end <= MAX_STEP_SECS
+                if was_training and not self._signal:
                     # A failed rank takes a few seconds to exit after its last collective.
                     self._activity = RESTARTING
                 self._close_round(result, _clean(str(event.values.get("why"))), at)

@@ -61,6 +61,12 @@ class TimeTests(InMemoryTestCase):
         world.hosts[1].send(world.hosts[1].talk.encode_exit(1, 1))
         self.assert_times(wait(world, FINISHED, 8, 20), progressing=20, restarting=13)
 
+    def test_interruption_is_not_a_restart(self):
+        world = train(ReportingWorld(restarts=1), 1)
+        world.harness.controller.reporter.interrupt("SIGINT")
+        wait(world, FINISHED, 5, 20).hosts[1].send(world.hosts[1].talk.encode_exit(1, 1))
+        self.assert_times(wait(world, FINISHED, 8, 20), progressing=20, unknown=13)
+
     def test_stall_that_ends(self):
         world = train(train(ReportingWorld(), 1).report(20, 20, 20, secs=80), 21)
         self.assert_times(world, progressing=40, stalled=80)
