@@ -59,6 +59,12 @@ def redact_output(text: str) -> str:
     return text
 
 
+def _select_secret(name: str, value: str) -> list[str]:
+    """Return the value to hide in all output, unless it is a short word after a name such as ``--target-key``."""
+    is_word = name.lower().endswith("key") and re.fullmatch(r"[a-z_]{1,15}", value)
+    return [] if is_word and not re.search(rf"{_KEYWORD}$", name, re.IGNORECASE) else [value]
+
+
 def redact_command(argv: Sequence[str]) -> list[str]:
     """Redact the values of arguments such as ``--api-key``, and register them, because programs print their options."""
     redacted = []
@@ -66,9 +72,9 @@ def redact_command(argv: Sequence[str]) -> list[str]:
         name, _, value = argument.partition("=")
         is_value = previous.startswith("-") and "=" not in previous and not argument.startswith("--")
         if is_value and _SECRET_ARGUMENT.search(previous):
-            secrets, shown = [argument], REDACTED
+            secrets, shown = _select_secret(previous, argument), REDACTED
         elif value and " " not in name and _SECRET_ARGUMENT.search(name):
-            secrets, shown = [value], f"{name}={REDACTED}"
+            secrets, shown = _select_secret(name, value), f"{name}={REDACTED}"
         else:
             secrets, shown = _URL_PASSWORD.findall(argument), argument
         for secret in secrets:

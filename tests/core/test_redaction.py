@@ -32,6 +32,10 @@ class RedactionTests(unittest.TestCase):
             self.assertEqual(" ".join(redact_command(form.format(secret).split())), form.format(REDACTED))
             self.assertEqual(redact_output(f"using {secret}"), f"using {REDACTED}")
 
+    def test_dictionary_key_stays_in_errors(self):
+        redact_command(["--target-key", "labels", "data.key=input_ids", "--api-key", "swordfish"])
+        self.assertEqual(redact_output("labels input_ids swordfish"), f"labels input_ids {REDACTED}")
+
     def test_unregistered_secrets_are_hidden_by_their_form(self):
         for text in (
             *("HF_TOKEN=QQQQQQ x", "Namespace(api_key='Q Q')", '{"password": "Q"}', "sh -c 'a --api-key QQQQQQ'"),
