@@ -17,6 +17,7 @@ from flodl_tw.core.status.report_text import format_report, format_summary
 from flodl_tw.launch.registration import Registration, find_script_name
 from flodl_tw.limits import SHUTDOWN_SECS
 from flodl_tw.server import ControllerServer
+from flodl_tw.util.files import write_atomically
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.util.threads import defer_to_daemon_thread
 
@@ -47,7 +48,7 @@ class JobReporter:
         if self.settings.log_dir is not None and report.rounds:
             path, text = self.settings.log_dir / "report.txt", "\n".join([*format_report(report), ""])
             try:
-                await self._run_blocking(partial(path.write_text, text, encoding="utf-8"))
+                await self._run_blocking(partial(write_atomically, path, text))
             except (OSError, defer.TimeoutError) as error:
                 reason = error.strerror if isinstance(error, OSError) else "timed out"
                 self.log(make_printable(f"cannot write {path} ({reason}); check the disk"), "warn")

@@ -20,7 +20,7 @@ def _create_temp_file(path: Path, mode: int = 0o666) -> TextIO:
     temp = path.with_name(f".{path.name}.{os.getpid()}")
     # A killed process with the same PID may have left it behind.
     temp.unlink(missing_ok=True)
-    return open(temp, "x", encoding="ascii", opener=lambda name, flags: os.open(name, flags, mode))
+    return open(temp, "x", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode))
 
 
 def write_atomically(path: Path, text: str, mode: int = 0o666) -> None:

@@ -45,6 +45,14 @@ class ReportTests(FailoverTestCase):
         for path in job.directory.glob("state/jobs/*/runs/*"):
             self.assertNotIn("hunter22", path.read_text())
 
+    def test_report_replaces_a_symlink_instead_of_its_target(self):
+        logs = self.create_temp_dir()
+        (logs / "other").write_text("kept")
+        (logs / "report.txt").symlink_to("other")
+        self.assertEqual(self.invoke("launch", f"--log-dir={logs}", "--no-python", "echo", "café").wait(), 0)
+        self.assertEqual((logs / "other").read_text(), "kept")
+        self.assertIn("café", (logs / "report.txt").read_text(encoding="utf-8"))
+
     def test_concurrent_jobs_are_killed_and_interrupted(self):
         killed = self.invoke("launch", "--rdzv-id=killed", "--no-python", *SLEEP)
         killed.wait_for_output(b"ready")
