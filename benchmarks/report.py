@@ -40,17 +40,17 @@ class Section:
 
 SECTIONS = {
     "goodput": Section("goodput", omit="^(detection|restart|recomputation), cold"),
-    "restarts": Section("restart", "torchrun", "first line|(memory|exception).*cold|(DDP|Lightning): memory"),
+    "restarts": Section("restart", "torchrun", "first line|(DDP|Lightning): memory"),
     "startup": Section("startup"),
     "probe": Section("probe"),
     "rounds": Section("rounds", "no agent", "…|Ready"),
-    "joins": Section("join", omit="^(1,600|8,000) hosts|^2,000 hosts.*CPU|SIGTERM"),
+    "joins": Section("join", omit="^1,600 hosts: form|SIGTERM"),
     "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory"),
     "flodl": Section("flodl", "flodl's launcher"),
-    "forwarding": Section("forward", omit="(download|uploads|clients): CPU"),
-    "store": Section("store", "TCPStore", "^WAIT.*(queries|1 client)|memory at startup|1 client: CPU"),
+    "forwarding": Section("forward"),
+    "store": Section("store", "TCPStore", "^WAIT.*queries"),
     "tls": Section("tls --rounds 3", "plaintext", "^the same"),
-    "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU|CPU per request"),
+    "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU"),
 }
 BARS = (
     # Label, section, row.

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments, set_seed
 
-GLOBAL_BATCH = 96  # A multiple of every world size, so that Trainer resumes at the same sample after scaling.
+GLOBAL_BATCH = 96  # Every world size must divide this, or Trainer resumes at the wrong sample after scaling.
 SAVE_EVERY = 20
 
 

@@ -17,7 +17,7 @@ from flodl_tw.core.status.json_log import format_json_line
 from flodl_tw.core.tokens import redact_known_tokens
 
 LONG_WAIT_SECS: Final = 60.0
-"""How long ranks may outlast each other before a quiet console says so."""
+"""Delay before a quiet console reports that it is waiting for other ranks."""
 
 
 class Detail(str):

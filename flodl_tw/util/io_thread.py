@@ -26,7 +26,7 @@ MAX_QUEUED_JOBS: Final = 1 << 14
 MAX_MERGED_JOBS: Final = 256
 BURST_APPENDS: Final = 32
 BURST_DELAY_SECS: Final = 0.05
-"""How long an append may wait if ``BURST_APPENDS`` others preceded it within a second."""
+"""Maximum delay of an append if ``BURST_APPENDS`` others preceded it within a second."""
 T = TypeVar("T")
 _log = Logger()
 

@@ -1,4 +1,4 @@
-"""What a run and its hosts are doing, derived from ``run.json``.
+"""The status of a run and its hosts, derived from ``run.json``.
 
 The ``training`` phase means only that the assignments were sent, so displays use these statuses instead.
 """

@@ -23,7 +23,7 @@ MAX_HOSTS: Final = 256
 MAX_CAUSE_CHARS: Final = 4000
 MIN_SAMPLE_SECS: Final = 0.5
 MAX_IMPORT_SECS: Final = 120
-"""How long Python ranks count as starting before there is any sign that they use torch.distributed."""
+"""Maximum time for which Python ranks count as starting before there is any sign that they use torch.distributed."""
 _LOADING: Final = "loading"
 """Time that counts as starting if the ranks go on to use torch.distributed, and otherwise as unknown."""
 
