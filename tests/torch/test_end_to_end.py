@@ -48,6 +48,7 @@ class ControllerTests(AgentTestCase):
         for route in ("/", "/state.json", "/events", "/healthz", "/readyz", "/metrics", "/store.json", "/runs"):
             request(route)
         request("/static/<name>", path="/static/hosts.js")
+        self.assertEqual([host["host"] for host in json.loads(request("/gpus.json"))["hosts"]], ["a"])
         run_id = json.loads(request("/run.json"))["run_id"]
         until(lambda: run_id.encode() in request("/runs"), "the run's history")
         request("/runs/<run_id>", path=f"/runs/{run_id}")
