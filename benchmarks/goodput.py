@@ -11,8 +11,9 @@ A new node starts as soon as the old one's launcher has exited. There is no spar
 because neither launcher survives that. A fault's cost is the time from it to the next fault's step, minus the time that
 an undisturbed run under torchrun takes for those steps.
 
-torchrun uses c10d with heartbeats every second instead of every five, a new store for each round, and the hang timeout
-as torch's collective timeout. `launch` has no restart backoff, which applies only to faults less than a minute apart.
+Both launchers keep their default heartbeat interval of 5 s. torchrun uses c10d, a new store for each round, and the hang
+timeout as torch's collective timeout. `launch` has no restart backoff, which applies only to faults less than a minute
+apart.
 """
 
 from __future__ import annotations
@@ -112,17 +113,16 @@ class Job:
         index, python, timeout = len(self.network.processes), self.options.torch_python, self.options.hang_timeout
         self._newest_host = host = f"node-{index}"
         environ = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
-        conf = f"--rdzv-conf=is_host={int(not node)}"
         if self.launcher == "torchrun":
             argv = [python, "-m", "torch.distributed.run", f"--local-addr={SUBNET}.{index + 2}"]
-            argv += [f"{conf},keep_alive_interval=1"]
             environ |= {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         else:
-            argv = ["flodl-tw", "launch", f"--host={host}", conf, f"--hang-timeout={timeout}", "--restart-backoff=0"]
+            argv = ["flodl-tw", "launch", f"--host={host}", f"--hang-timeout={timeout}", "--restart-backoff=0"]
             argv += ["--warm-restart"] if self.launcher == "warm" else []
             environ |= {"PYTHON_EXEC": python, "XDG_STATE_HOME": str(self.network.directory / host), "LOGLEVEL": "INFO"}
         argv += ["--nnodes=2", "--nproc-per-node=1", "--max-restarts=100", f"--shutdown-timeout={timeout}"]
         argv += ["--rdzv-backend=c10d", f"--rdzv-endpoint={SUBNET}.2:29400", "--rdzv-id=goodput"]
+        argv += [f"--rdzv-conf=is_host={int(not node)}"]
         argv += [HERE / "programs/goodput_train.py", node, STEP_SECS, timeout if self.launcher == "torchrun" else 0]
         return self.network.spawn(*map(str, argv), host=host, environ=environ)
 
