@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments, set_seed
 
-GLOBAL_BATCH = 96  # Every world size must divide this, or Trainer resumes at the wrong sample after scaling.
+GLOBAL_BATCH = 96  # If this changed with the world size, Trainer would resume at the wrong sample after scaling.
 SAVE_EVERY = 20
 
 
@@ -47,13 +47,15 @@ def find_checkpoint(directory: Path) -> str | None:
 
 
 def create_trainer(directory: Path, steps: int) -> Trainer:
-    has_gpu = torch.cuda.is_available()
+    has_gpu, world_size = torch.cuda.is_available(), int(os.environ["WORLD_SIZE"])
+    if GLOBAL_BATCH % world_size:
+        raise ValueError(f"{world_size} ranks cannot share a batch of {GLOBAL_BATCH} evenly; change GLOBAL_BATCH")
     arguments = TrainingArguments(
         str(directory),
         use_cpu=not has_gpu,
         ddp_backend="nccl" if has_gpu else "gloo",
         ddp_find_unused_parameters=False,
-        per_device_train_batch_size=GLOBAL_BATCH // int(os.environ["WORLD_SIZE"]),
+        per_device_train_batch_size=GLOBAL_BATCH // world_size,
         learning_rate=0.01,
         max_steps=steps,
         logging_steps=SAVE_EVERY,

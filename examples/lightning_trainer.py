@@ -50,6 +50,9 @@ class AgreedStop(lightning.pytorch.callbacks.Checkpoint):
         # This replaces Lightning's handler, which issues a collective wherever the signal happens to arrive.
         signal.signal(signal.SIGTERM, lambda number, frame: self.signals.append(number))
         self.step = trainer.global_step
+        if trainer.is_global_zero:
+            for part in self.path.parent.glob(f"{self.path.stem}.*.part"):
+                part.unlink()  # A crash interrupted this save.
 
     def on_train_batch_end(self, trainer: lightning.Trainer, *args: object) -> None:
         if trainer.global_step == self.step:
