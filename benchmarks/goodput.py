@@ -11,9 +11,9 @@ A new node starts as soon as the old one's launcher has exited. There is no spar
 because neither launcher survives that. A fault's cost is the time from it to the next fault's step, minus the time that
 an undisturbed run under torchrun takes for those steps.
 
-Both launchers keep their default heartbeat interval of 5 s. torchrun uses c10d, a new store for each round, and the hang
-timeout as torch's collective timeout. `launch` has no restart backoff, which applies only to faults less than a minute
-apart.
+Both launchers keep their default heartbeat interval of 5 s. torchrun uses c10d, a new store for each round, and the
+hang timeout as torch's collective timeout. `launch` has no restart backoff, which applies only to faults less than a
+minute apart.
 """
 
 from __future__ import annotations
