@@ -24,6 +24,9 @@ _PATTERNS: Final = (
     # NAME=VALUE, NAME: VALUE and --NAME VALUE. Decimal fractions are metrics, as in ms_per_token=0.1234.
     rf"""(?i)((?:{_KEYWORD}|(?-i:_KEY))['"]?(?:=|: *| = (?=['"]))|--[\w-]{{0,40}}{_KEYWORD}(?:['"],)? +)"""
     r"""(?:'[^']+'|"[^"]+"|(?!--|\d+\.\d)[^\s'"]{6,})""",
+    # NAME = VALUE and NAME ..... VALUE, if the value cannot be a word or a number.
+    rf"(?i)({_KEYWORD} +(?:=|\.{{3,}}) +)(?=[\w+/-]*\d)(?=[\w+/-]*[a-z])[\w+/=-]{{12,}}(?!\S)",
+    r"(?i)([?&](?:sig|(?:x-amz-|x-goog-)?signature)=)[^\s&'\"]+",
     r"()\b(?:hf_[A-Za-z0-9]{30,}|gh[pousr]_\w{30,}|sk-[\w-]{20,}|AKIA[A-Z0-9]{16})",
 )
 """Each matches a secret after its first group. They are compiled on first use, which keeps startup fast."""
