@@ -55,7 +55,8 @@ def format_html(report: Report) -> str:
     parts += ["</dl></header>", *_format_timeline(report)]
     for entry in report.rounds:
         parts.append(f'<section id="round-{entry.round}" class="{_escape(entry.result)}">')
-        parts.append(f"<h2>{_escape(text.format_round(report, entry))}</h2><p>{_escape(entry.cause or '')}</p>")
+        parts.append(f"<h2>{_escape(text.format_round(report, entry))}</h2>")
+        parts += [f"<p>{_escape(cause)}</p>" for cause in text.list_causes(entry)]
         for title, lines in text.list_evidence(entry):
             block, state = "\n".join(map(_escape, lines)), "" if entry.result == DONE else " open"
             parts.append(f"<details{state}><summary>{title}</summary><pre>{block}</pre></details>")

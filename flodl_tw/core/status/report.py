@@ -31,6 +31,8 @@ class RoundReport:
     """Innermost call last."""
     output_rank: int | None = None
     output: tuple[str, ...] = ()
+    stall: str | None = None
+    """The diagnosis of a stall that lasted until the end of the round."""
 
 
 @dataclass(slots=True)
@@ -119,4 +121,5 @@ def _read_round(body: Fields) -> RoundReport:
         body.get_strs("stack"),
         body.get_optional("output_rank", body.get_int),
         body.get_strs("output"),
+        body.get_optional("stall", body.get_str),
     )

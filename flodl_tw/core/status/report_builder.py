@@ -94,7 +94,9 @@ class ReportBuilder:
                     # Without progress samples, only the event says when the stall began.
                     self._switch(STARTING if event.get_bool("startup") else UNKNOWN, at - event.get_int("secs"))
                 self._is_stalled = True
+                self._set_stall(_clean(event.get_str("text")))
             case events.ProgressResumed.NAME:
+                self._set_stall(None)
                 self._switch(self._activity, at)
             case events.HostDeparting.NAME if event.get_str("host") in report.hosts and not self._failure:
                 # Ctrl-C on another host interrupts the run only if no further round forms.
@@ -113,6 +115,7 @@ class ReportBuilder:
             case events.RunEnded.NAME:
                 if event.get_str("phase") == DONE:
                     report.result, self._signal = DONE, None
+                    self._set_stall(None)
                 elif self._signal or self._remote_signal:
                     report.result, report.reason = INTERRUPTED, self._signal or self._remote_signal
                 else:
@@ -169,6 +172,10 @@ class ReportBuilder:
             return STALLED
         is_quiet = self._activity == PROGRESSING and at - self.timeline.end > MAX_STEP_SECS
         return UNKNOWN if is_quiet or self._activity == _LOADING else self._activity
+
+    def _set_stall(self, text: str | None) -> None:
+        for entry in self.report.rounds[-1:]:
+            entry.stall = text
 
     def _switch(self, activity: str, at: float) -> None:
         self.timeline.extend(self._classify(at), at)

@@ -12,7 +12,7 @@ from flodl_tw.core.sanitize import make_printable, truncate
 from flodl_tw.core.status.report import DONE, FAILED, INTERRUPTED, Report, RoundReport
 
 MAX_LISTED_HOSTS: Final = 16
-MAX_SUMMARY_ROUNDS: Final = 3
+MAX_SUMMARY_CAUSES: Final = 3
 MAX_BRIEF_CHARS: Final = 240
 _RESULTS: Final = {DONE: "succeeded", "cut-off": "ended without a result", "unknown": "result unknown"}
 
@@ -61,6 +61,12 @@ def format_round(report: Report, entry: RoundReport) -> str:
     return f"{title} at {_format_time(report.began_at + entry.end)}, after {format_secs(entry.end - entry.start)}"
 
 
+def list_causes(entry: RoundReport) -> list[str]:
+    """Return the round's last stall, unless its cause describes that already, and the cause."""
+    is_hang = (entry.cause or "").startswith("hang:")
+    return list(filter(None, (None if is_hang else entry.stall, entry.cause)))
+
+
 def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:
     if entry.stack:
         yield f"stack of rank {entry.stack_rank}, innermost call last", entry.stack
@@ -72,7 +78,7 @@ def format_report(report: Report) -> list[str]:
     rows = (*list_properties(report), ("time", ", ".join(format_totals(report).values())))
     lines = [format_headline(report), *(f"  {label:<9}{text}" for label, text in rows if text)]
     for entry in report.rounds:
-        lines += ["", format_round(report, entry), *([f"  {entry.cause}"] if entry.cause else ())]
+        lines += ["", format_round(report, entry), *(f"  {cause}" for cause in list_causes(entry))]
         for title, block in list_evidence(entry):
             lines += [f"  {title}:", *(f"    {line}" for line in block)]
     return list(map(make_printable, lines))
@@ -84,8 +90,8 @@ def format_summary(report: Report) -> list[str]:
     if not (is_interrupted or report.restarts or (report.result == FAILED and report.rounds)):
         return []
     lines = [format_headline(report) + (f" ({report.reason})" if is_interrupted else "")]
-    earlier = [entry for entry in report.rounds if entry.cause not in (None, report.reason)]
-    for entry in earlier[-MAX_SUMMARY_ROUNDS:]:
-        lines.append(truncate(f"  round {entry.round}: {entry.cause}", MAX_BRIEF_CHARS))
+    causes = [(entry, cause) for entry in report.rounds for cause in list_causes(entry) if cause != report.reason]
+    for entry, cause in causes[-MAX_SUMMARY_CAUSES:]:
+        lines.append(truncate(f"  round {entry.round}: {cause}", MAX_BRIEF_CHARS))
     lines.append(f"  time: {', '.join(format_totals(report).values()) or format_secs(report.secs)}")
     return list(map(make_printable, lines))

@@ -112,6 +112,16 @@ class RoundTests(InMemoryTestCase):
                 (builder.report.result, entry.result, entry.host), (result, result, "a" if before else None)
             )
 
+    def test_stall_is_kept_only_if_it_lasts_until_the_round_ends(self):
+        world = train(ReportingWorld(), 1).report(21, 20, 21, secs=80)
+        self.assertIn("rank 1 of host", build(world).rounds[0].stall)
+        self.assertIsNone(build(train(world, 22)).rounds[0].stall)
+        world.report(42, 42, 41, secs=80).harness.controller.reporter.interrupt("SIGTERM")
+        world.harness.controller.stop()
+        (entry,) = build(world).rounds
+        self.assertEqual((entry.result, entry.cause), ("interrupted", None))
+        self.assertIn("rank 2 of host", entry.stall)
+
     def test_ctrl_c_on_another_host_interrupts(self):
         for name, result in (("SIGINT", "interrupted"), ("SIGTERM", "failed")):
             cluster = Cluster(restarts=0)
@@ -137,7 +147,7 @@ class RoundTests(InMemoryTestCase):
         apply(builder, 1, "world-forms", round=0, ranks=1, hosts=1)
         apply(builder, 1, "receipt", hosts=[{"host": "a"}])
         apply(builder, 1, "world-trains")
-        apply(builder, 90, "progress-stalled", secs=60)
+        apply(builder, 90, "progress-stalled", secs=60, text="no progress")
         apply(builder, 100, "run-ended", phase="failed", why="first")
         apply(builder, 101, "cause-revised", reason="second")
         report = builder.build(200)

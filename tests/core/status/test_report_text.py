@@ -26,6 +26,12 @@ class FormatTests(TestCase):
         headline = "job j: failed after 1 min 40 s and 3 restarts"
         self.assertEqual(format_summary(REPORT), [headline, "  round 0: first", times])
 
+    def test_stall_is_shown_unless_it_became_a_hang(self):
+        rounds = [RoundReport(0, 0, 5, "failed", "hang: a", stall="stall0"), RoundReport(1, 5, stall="stall1")]
+        report = Report(result="interrupted", rounds=rounds)
+        for text in ("".join(format_summary(report)), "".join(format_report(report)), format_html(report)):
+            self.assertEqual(re.findall(r"stall\d", text), ["stall1"])
+
     def test_healthy_job_has_no_summary(self):
         self.assertEqual(format_summary(Report(result="done", rounds=[RoundReport(0, 0)])), [])
 
@@ -34,7 +40,7 @@ class FormatTests(TestCase):
 
     def test_every_field_is_inert(self):
         lines = (MARKUP,)
-        entry = RoundReport(0, 0, None, MARKUP, MARKUP, stack=lines, output=lines)
+        entry = RoundReport(0, 0, None, MARKUP, MARKUP, stack=lines, output=lines, stall=MARKUP)
         report = Report(MARKUP, command=lines, result=MARKUP, hosts=lines, host_count=1, rounds=[entry])
         page = format_html(replace(report, reason=MARKUP, segments=[Segment(MARKUP, 0, 1)]))
         self.assertTrue("".join(format_report(report)).isprintable())
