@@ -87,7 +87,7 @@ def _find_joined(directory: JobDirectory, jobs: list[JobRecord], joined: JobReco
     earlier = f", or pass --job {jobs[0].job_id} for the last job recorded here" if jobs else ""
     raise LookupError(
         f"the job launched on {joined.hostname} has its controller at {endpoint}, "
-        f"which keeps the report; run this command there{earlier}"
+        f"which keeps the report; run this command there, with its --state-dir if it has one{earlier}"
     )
 
 

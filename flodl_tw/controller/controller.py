@@ -135,6 +135,8 @@ class Controller:
         self.run.window.open()
         self.reporter, self.started_at = ReportBuilder(self.clock.seconds()), self.journal.wall_clock()
         window = self.settings.window
+        # A launched job's nodes bring its size with them.
+        is_launched = self.settings.required_run_id is not None
         opened = WindowOpened(
             describe_window(window),
             window.cap_secs,
@@ -143,7 +145,7 @@ class Controller:
             window.min_rank_start,
             window.target_ranks,
             self.run.window.format_progress(),
-            describe_formation(window),
+            "the world forms once the job's nodes have joined" if is_launched else describe_formation(window),
         )
         self.journal.publish(self.run.run_id, opened)
         self._update_timer()

@@ -289,7 +289,7 @@ class JoinWindow:
         ``phase`` is the run's phase, or None while the join window is open.
         """
         if offer.options.unhealthy:
-            return Refusal(RefusalCode.UNHEALTHY, offer.options.unhealthy, "repair or replace the host")
+            return Refusal(RefusalCode.UNHEALTHY, offer.options.unhealthy, "correct this, or replace the host")
         decision = self._decide_for_admission() if phase is None else None
         if decision is not None:
             # The window will close at the end of this reactor iteration.
