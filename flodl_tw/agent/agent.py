@@ -79,6 +79,7 @@ ORPHAN_POLL_SECS: Final = 0.5
 CONNECT_HINT: Final = (
     f"check that the controller is running on that port (default {DEFAULT_PORT}; flodl uses {FDL_PORT})"
 )
+ENDPOINT_HINT: Final = "check that the launcher or controller at that endpoint has started"
 NO_REPLY_HINT: Final = (
     "in a row without a reply, and ignores status requests. If flodl-tw controller uses --tls-required, pass "
     "--tls-pin or --tls-ca. If you use flodl-tw launch over public addresses, pass --token-file on every node. "
@@ -185,7 +186,9 @@ class Agent:
             if not (awaits_token and outcome.awaits_token):
                 line = f"{outcome.text} (status {outcome.status})"
                 is_error = outcome.status and outcome != stopped(SIGINT)
-                self.log(line if outcome.status else Detail(line), "error" if is_error else "info")
+                # The command that has the controller ends with the rank's failure itself.
+                is_repeated = outcome.is_rank_status and self.hooks.has_local_controller
+                self.log(line if outcome.status and not is_repeated else Detail(line), "error" if is_error else "info")
             awaits_token = outcome.awaits_token
             if not (self.settings.persist and outcome.retry) or self._stop is not None:
                 return outcome
@@ -283,7 +286,7 @@ class Agent:
             outcome = await self._run_rounds(link, reply)
             return replace(outcome, can_rejoin=link.can_rejoin)
         except ConnectFailedError as error:
-            return transient(f"{error}: {CONNECT_HINT}")
+            return transient(f"{error}: {ENDPOINT_HINT if self.settings.nnodes else CONNECT_HINT}")
         except UnusableEndpointError as error:
             return transient(f"{self.settings.endpoint} {error}")
         except defer.TimeoutError:
@@ -582,5 +585,6 @@ class Agent:
         finally:
             self.guardian.stop_watchdog()
             link.release_ranks()
+            self.hooks.handle_output(group.round if group else 0, self._workers.outputs)
             self._workers = None
             self._ran_secs = self.reactor.seconds() - started

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.core.output_tail import OutputTail
 
 
 class UnusableEndpointError(Exception):
@@ -33,6 +34,9 @@ class AgentHooks:
 
     def handle_accept(self) -> None:
         """React to the controller's admission of this host."""
+
+    def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
+        """Receive the last output of each of this host's ranks, once they have all exited."""
 
     async def handle_refusal(self, reason: str, settings: AgentSettings) -> AgentSettings | None:
         """Return the settings with which to join again, or None to accept the refusal."""

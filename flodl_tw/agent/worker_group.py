@@ -32,6 +32,7 @@ from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.formatting import format_count, format_exit_code
+from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.core.wire.extensions import (
     UNNEEDED,
@@ -112,6 +113,11 @@ class WorkerGroup:
         self._progress = ProgressReporter(self.clock, self.link, self.monitor, self.children, self._round, self.log)
         gpus = GpuMeter(self.clock, self.environ)
         self._responder = Responder(self.link, self._round, self.assignment.world_size, self.monitor, gpus)
+
+    @property
+    def outputs(self) -> dict[int, OutputTail]:
+        """The recent output of each rank."""
+        return {rank: child.output for rank, child in self._responder.children.items()}
 
     def start(self, warm: WarmStarter | None = None) -> None:
         """Start flodl's relay process, if needed, and the ranks. Then start handling the controller's messages."""

@@ -22,6 +22,7 @@ from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.errors import SettingError
+from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.run.events import Event, HostJoined, HostRefused
 from flodl_tw.core.run.failure import RunFailure
 from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
@@ -83,6 +84,8 @@ class LocalController(AgentHooks):
         self.server: ControllerServer | None = None
         self.stop_status = 0
         """The exit status for the signal that interrupted the command, or 0."""
+        self._outputs: dict[int, tuple[int, OutputTail]] = {}
+        """Each local rank's last round, and its output in that round."""
 
     @property
     def failure(self) -> RunFailure | None:
@@ -94,6 +97,9 @@ class LocalController(AgentHooks):
 
     def describe_abort(self, reason: str) -> str:
         return self.failure.headline if self.failure else reason
+
+    def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
+        self._outputs.update({rank: (round_number, tail) for rank, tail in tails.items()})
 
     def start_controller(self, interface: str, port: int) -> ControllerServer:
         """Start the controller. Raise SettingError if the port is unavailable."""
@@ -113,9 +119,13 @@ class LocalController(AgentHooks):
             await self.server.when_over().addTimeout(SHUTDOWN_SECS, self._clock)
 
     async def stop(self) -> None:
-        if self.server is not None:
-            self.registration.close(self.server)
-            await self.server.stopService()
+        if self.server is None:
+            return
+        # After a signal, the controller stops before it has read the agent's upload.
+        if latest := self.server.controller.output.latest:
+            latest.tails.update({rank: tail for rank, (at, tail) in self._outputs.items() if at == latest.number})
+        self.registration.close(self.server)
+        await self.server.stopService()
 
 
 class Node(LocalController):

@@ -31,22 +31,27 @@ class JobReporter:
 
     def __post_init__(self) -> None:
         self.registration.script = find_script_name(self.settings.program)
-        self._endpoint_recorded: Deferred[None] = defer.succeed(None)
+        self._path = None if self.settings.log_dir is None else self.settings.log_dir / "report.txt"
+        self._pending: list[Deferred[None]] = []
 
     def start(self, server: ControllerServer | None) -> None:
+        if self._path is not None:
+            # If this job is killed, an earlier job's report must not pass for its result.
+            self._pending.append(self._run_blocking(self._path.unlink))
         if server is None:
             write = self.registration.record_endpoint(self.settings.controller, self.settings.run_id)
-            self._endpoint_recorded = self._run_blocking(write)
+            self._pending.append(self._run_blocking(write))
 
     async def finish(self, server: ControllerServer | None) -> None:
         """Report the result, if this node had the controller. It must have stopped."""
-        with suppress(OSError, defer.TimeoutError):
-            await self._endpoint_recorded
+        for pending in self._pending:
+            with suppress(OSError, defer.TimeoutError):
+                await pending
         if server is None:
             return
         report = server.controller.reporter.build(self.reactor.seconds())
-        if self.settings.log_dir is not None and report.rounds:
-            path, text = self.settings.log_dir / "report.txt", "\n".join([*format_report(report), ""])
+        if (path := self._path) is not None and report.rounds:
+            text = "\n".join([*format_report(report), ""])
             try:
                 await self._run_blocking(partial(write_atomically, path, text))
             except (OSError, defer.TimeoutError) as error:

@@ -44,7 +44,10 @@ def _clean(lines: Sequence[object]) -> tuple[str, ...]:
 def _add_output(entry: RoundReport, rank: int, host: str, tail: OutputTail) -> None:
     start, data = tail.read(0)
     # A line that lost its beginning may start in the middle of a secret.
-    lines = format_lines(data, f"[{host}:r{rank}] ")[bool(start) :]
+    data = re.sub(rb"^[^\r\n]*(\r?\n)?", b"", data) if start else data
+    # Keep only the final state of a progress bar, whose redraws would displace all other lines.
+    data = b"\n".join(line.rstrip(b"\r").rpartition(b"\r")[2] for line in data.split(b"\n"))
+    lines = format_lines(data, f"[{host}:r{rank}] ")
     entry.output_rank, entry.output = rank, _clean(lines[-MAX_OUTPUT_LINES:])
     if entry.rank != rank:
         return

@@ -53,6 +53,26 @@ class ReportTests(FailoverTestCase):
         self.assertEqual((logs / "other").read_text(), "kept")
         self.assertIn("café", (logs / "report.txt").read_text(encoding="utf-8"))
 
+    def test_killed_job_leaves_no_earlier_report_in_the_log_directory(self):
+        logs = self.create_temp_dir()
+        self.assertEqual(self.invoke("launch", f"--log-dir={logs}", "--no-python", "true").wait(), 0)
+        self.assertIn("succeeded", (logs / "report.txt").read_text())
+        job = self.invoke("launch", f"--log-dir={logs}", "--no-python", *SLEEP)
+        job.wait_for_output(b"ready")
+        until(lambda: not (logs / "report.txt").exists(), "the removal")
+        job.send_signal(signal.SIGKILL)
+        job.wait()
+
+    def test_output_ends_with_the_save_after_sigterm_and_omits_redraws(self):
+        program = (
+            r"trap 'echo saved; exit' TERM; echo loss; printf '\r%s' $(seq 99); echo; echo ready; sleep 600 & wait"
+        )
+        job = self.invoke("launch", "--no-python", *SH, program)
+        job.wait_for_output(b"ready")
+        job.send_signal(signal.SIGTERM)
+        self.assertEqual(job.wait(), 143)
+        self.assertEqual(self.read()["rounds"][0]["output"], ["loss", "99", "ready", "saved"])
+
     def test_concurrent_jobs_are_killed_and_interrupted(self):
         killed = self.invoke("launch", "--rdzv-id=killed", "--no-python", *SLEEP)
         killed.wait_for_output(b"ready")
