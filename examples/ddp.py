@@ -172,7 +172,8 @@ def train(device: torch.device, checkpoint: Path, die_at: int | None, workers: i
             step += 1
             sampler.used += len(points) * world_size
             should_stop = stop.poll()
-            if should_stop or step % SAVE_EVERY == 0:
+            is_last = epoch == EPOCHS - 1 and sampler.used >= len(data)
+            if should_stop or is_last or step % SAVE_EVERY == 0:
                 stop.saving.set()
                 if rank == 0:
                     state = {"model": layers.state_dict(), "optimizer": optimizer.state_dict()}

@@ -40,10 +40,14 @@ class AgreedStop(TrainerCallback):
             sys.exit(128 + signal.SIGTERM)  # Status 0 would mean that training has finished.
 
 
+def get_step(checkpoint: str) -> int:
+    return int(checkpoint.rpartition("-")[2])
+
+
 def find_checkpoint(directory: Path) -> str | None:
     """Return the newest marked checkpoint. ``resume_from_checkpoint=True`` would also choose a half-written one."""
     paths = [str(marker.parent) for marker in directory.glob("checkpoint-*/complete")]
-    return max(paths, key=lambda path: int(path.rpartition("-")[2]), default=None)
+    return max(paths, key=get_step, default=None)
 
 
 def create_trainer(directory: Path, steps: int) -> Trainer:
@@ -75,7 +79,10 @@ def main() -> None:
     parser.add_argument("--checkpoint", type=Path, default="checkpoints/hf_trainer", help="a shared directory")
     parser.add_argument("--steps", type=int, default=200)
     options = parser.parse_args()
-    create_trainer(options.checkpoint, options.steps).train(resume_from_checkpoint=find_checkpoint(options.checkpoint))
+    trainer, checkpoint = create_trainer(options.checkpoint, options.steps), find_checkpoint(options.checkpoint)
+    # From its final checkpoint, Trainer would take one more step.
+    if checkpoint is None or get_step(checkpoint) < options.steps:
+        trainer.train(resume_from_checkpoint=checkpoint)
     dist.destroy_process_group()
 
 

@@ -74,6 +74,7 @@ class ExampleTests(FrameworkTestCase):
     def assert_matches_undisturbed_training(self, name):
         reports = self.train_through_stops(name, f"--steps={STEPS}")
         self.assertEqual(self.train_to_the_end(), [], "a finished job trained again")
+        self.assertEqual(list(self.directory.glob(f"*{STEPS + 1}")), [])
         self.directory = self.create_temp_dir()
         # A step's gradient depends on both its batch and the weights.
         for actual, expected in zip(reports, self.train_to_the_end(), strict=True):
@@ -83,6 +84,7 @@ class ExampleTests(FrameworkTestCase):
         reports = self.train_through_stops("ddp.py", "--max-step-secs=100")
         # Its global batch grows with the world, so count the samples of its five epochs instead.
         self.assertEqual(sum(32 * report["size"] for report in reports), 5 * 2048)
+        self.assertEqual(self.train_to_the_end(), [], "the last step was not saved")
 
     def test_minimal_ddp(self):
         self.assert_matches_undisturbed_training("ddp_minimal.py")
