@@ -103,12 +103,14 @@ class ReportBuilder:
                 if event.get_str("reason").endswith("SIGINT"):
                     self._remote_signal = f"host {event.get_str('host')!r} received SIGINT"
             case events.RoundOver.NAME:
-                result = FAILED if event.get_str("cause") == RestartCause.FAILURE.value else RESTARTED
+                # Without --max-preemptions, a preemption uses a restart as a failure does.
+                is_preempted = self._failure is not None and self._failure.kind is FailureKind.PREEMPTED
+                has_failed = event.get_str("cause") == RestartCause.FAILURE.value and not is_preempted
                 was_training = self._activity in (PROGRESSING, UNKNOWN) and at - self.timeline.end <= MAX_STEP_SECS
                 if was_training and not self._signal:
                     # A failed rank takes a few seconds to exit after its last collective.
                     self._activity = RESTARTING
-                self._close_round(result, _clean(str(event.values.get("why"))), at)
+                self._close_round(FAILED if has_failed else RESTARTED, _clean(str(event.values.get("why"))), at)
             case events.CauseRevised.NAME if report.rounds and not (self._signal or self._failure):
                 report.rounds[-1].cause = _clean(event.get_str("reason"))
                 report.reason = report.reason and report.rounds[-1].cause

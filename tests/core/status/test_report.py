@@ -130,6 +130,12 @@ class RoundTests(InMemoryTestCase):
             cluster.play("drop:b")
             self.assertEqual(builder.report.result, result)
 
+    def test_preemption_is_not_a_failed_round(self):
+        cluster = Cluster()
+        peer = cluster.peers["b"]
+        peer.send(peer.talk.encode_extension(Departing("its agent received SIGTERM")))
+        self.assertEqual(build(cluster.play("drop:b")).rounds[0].result, "restarted")
+
     def test_long_run_keeps_its_totals_and_last_failure(self):
         builder = ReportBuilder(0)
         for number in range(300):
