@@ -19,6 +19,10 @@ RANK_READERS: dict[str, Callable[[Any], int]] = {
     "torchmetrics.utilities.prints": lambda module: int(os.environ.get("LOCAL_RANK", "0")),
 }
 """These modules set ``rank_zero_only.rank`` from the environment when imported. A forked rank sets it again."""
+ROOT_LOGGER_READERS = ("lightning.fabric", "lightning.pytorch", "lightning_fabric", "pytorch_lightning")
+"""These modules log through their own handler, unless the root logger has one when they are imported."""
+UNREAD_BY_NATIVE_IMPORTS = ("TRITON_CACHE_DIR", "WANDB_")
+"""Prefixes of variables that scripts often set for each rank or round."""
 MAX_DRAWS = 1000
 """The most numbers that an import may draw from ``random``."""
 
@@ -173,6 +177,14 @@ def _set_ranks(modules: set[str]) -> None:
         sys.modules[name].rank_zero_only.rank = RANK_READERS[name](sys.modules[name])
 
 
+def _use_root_logger(modules: set[str]) -> None:
+    for name in modules.intersection(ROOT_LOGGER_READERS):
+        logger = sys.modules["logging"].getLogger(name)
+        if logger.root.handlers and logger.handlers and not logger.propagate:
+            logger.removeHandler(logger.handlers[0])
+            logger.propagate = True
+
+
 @contextmanager
 def _capture(descriptor: int, output: dict[int, bytes]) -> Iterator[None]:
     original = os.dup(descriptor)
@@ -241,7 +253,8 @@ class Preload:
             # Native libraries were already loaded, or saw the same environment as in the observed rank.
             return changed & self.reads
         # Native code's getenv() calls are not recorded, so assume that it read everything else.
-        return changed & self.reads | changed.difference(per_rank, self._earlier_writes)
+        unread = {name for name in changed if name.startswith(UNREAD_BY_NATIVE_IMPORTS)}
+        return changed & self.reads | changed.difference(per_rank, unread, self._earlier_writes)
 
     def describe_conflict(self, names: Iterable[str]) -> str:
         return f"{self.name} was preloaded with a different {', '.join(sorted(names))}"
@@ -296,6 +309,7 @@ class ImportGuard:
         if patch := preload.find_patch():
             self._abandon(preload.name, f"the program replaces {patch} before it imports {preload.name}")
         _set_ranks(preload.modules)
+        _use_root_logger(preload.modules)
         # The program may have seeded the generator already.
         sys.modules["random"].getrandbits(32 * (preload.draws or 0))
         self._is_replaying = True

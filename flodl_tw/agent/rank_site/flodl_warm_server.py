@@ -283,7 +283,7 @@ class Server:
             with suppress(OSError), open(request["report"], "a", encoding="ascii") as file:
                 file.write(f"{(ABANDONED, (module, reason))!a}\n")
             can_restart = os.getpid() == pid and not imports.has_process_group()
-            action = "starting this rank again, cold" if can_restart else "exiting so that the next round starts cold"
+            action = "starting this rank again, cold" if can_restart else "exiting, so that any restart is cold"
             os.write(2, os.fsencode(f"flodl-tw: {reason}; {action}\n"))
             if can_restart:
                 os.chdir(directory)

@@ -5,6 +5,7 @@ usage: warm.py trainer|lightning
 
 import hashlib
 import json
+import logging
 import os
 import random
 import sys
@@ -40,6 +41,7 @@ def train_trainer(steps, *, resumes):
 
 
 def train_lightning(steps, *, resumes):
+    logging.basicConfig()
     import lightning
     import torch
     import torchmetrics
@@ -57,6 +59,8 @@ def train_lightning(steps, *, resumes):
 
     ranks = [module.rank_zero_only.rank for module in (lightning.pytorch.utilities, torchmetrics.utilities.prints)]
     report.setdefault("after_import", [random.random(), *ranks])
+    loggers = map(logging.getLogger, ("lightning.fabric", "lightning.pytorch"))
+    report["loggers"] = [(logger.propagate, len(logger.handlers)) for logger in loggers]
     lightning.seed_everything(0)
     model, loader = Model(), torch.utils.data.DataLoader(torch.randn(4, 8), shuffle=True)
     trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_steps=steps, barebones=True)
@@ -67,6 +71,7 @@ def train_lightning(steps, *, resumes):
 
 train = {"trainer": train_trainer, "lightning": train_lightning}[sys.argv[1]]
 is_first_round = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+os.environ.update(TRITON_CACHE_DIR=f"triton-{report['rank']}", WANDB_RUN_ID=str(os.getpid()))
 random.seed(0)
 if is_first_round:
     train(2, resumes=False)
