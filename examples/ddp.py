@@ -52,6 +52,8 @@ class StopRequest:
 
     def __init__(self, max_step_secs: float) -> None:
         self._is_signaled = False
+        # torch 2.1 can deadlock in destroy_process_group() if a gloo thread has the last reference to a tensor.
+        self._count = torch.tensor(0)
         self.saving = threading.Event()
         """Suspends the time limit while it is set."""
         # Reading a flag from the GPU would synchronize its stream.
@@ -75,9 +77,8 @@ class StopRequest:
 
     def poll(self) -> bool:
         """Return whether to stop. Every rank must call this after the same steps."""
-        count = torch.tensor(int(self._is_signaled))
-        dist.all_reduce(count, group=self._group)
-        return bool(count)
+        dist.all_reduce(self._count.fill_(int(self._is_signaled)), group=self._group)
+        return bool(self._count)
 
 
 def protect_worker(worker_id: int) -> None:
