@@ -3,13 +3,14 @@
 Each workload uses a new controller on loopback. Clients use Python's ``ssl`` module.
 
 The system's OpenSSL configuration selects the key exchange, which can dominate a join: in OpenSSL 3.0, a handshake
-with P-384 costs ten times as much as one with X25519. One row therefore measures the handshake alone.
+with P-384 costs eight to ten times as much as one with X25519. One row therefore measures the handshake alone.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import os
 import re
 import select
 import socket
@@ -37,6 +38,7 @@ from benchmarks.shared import (
 from benchmarks.store import GREETING, VALUE, get, put, recv_exactly
 from flodl_tw.core.wire.framing import FRAME_MAGIC
 from flodl_tw.core.wire.messages import WorldFormed
+from flodl_tw.limits import SCALE_VARIABLE
 from flodl_tw.testing import SimulatedClient
 
 QUERIES = 3000
@@ -218,6 +220,8 @@ def main() -> None:
         run_handshakes(arguments.client_of, arguments.burst)
         return
     raise_descriptor_limit()
+    # One client process can need more than the controller's 5 s to complete a burst of P-384 handshakes.
+    os.environ[SCALE_VARIABLE] = "10"
     figures: dict[str, list[float]] = {}
 
     def record(name: str, figure: float) -> None:
