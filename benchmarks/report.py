@@ -42,7 +42,7 @@ SECTIONS = {
     "goodput": Section("goodput", omit="^(detection|restart|recomputation), cold"),
     "restarts": Section("restart", "torchrun", "first line|(DDP|Lightning): memory"),
     "startup": Section("startup"),
-    "probe": Section("probe"),
+    "probe": Section("probe --secs 400"),
     "rounds": Section("rounds", "no agent", "…|Ready"),
     "joins": Section("join", omit="^1,600 hosts: form|SIGTERM"),
     "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory"),
@@ -57,7 +57,7 @@ BARS = (
     ("Diagnosis: right rank, on our corpus", "diagnosis", "right rank"),
     ("Time lost to four faults, warm", "goodput", "total, warm"),
     ("Trainer restart after SIGKILL, warm", "restarts", "Trainer: SIGKILL to first step, warm"),
-    ("Startup: command to first step", "startup", "command to first step, cold"),
+    ("Startup to first step, cold", "startup", "command to first step, cold"),
     ("Scale: restart 16 nodes", "rounds", "rank failure to all ranks restarted"),
 )
 
