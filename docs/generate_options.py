@@ -27,11 +27,6 @@ that mean something else to other commands: use `FLODL_TW_CONTROLLER_PORT`, `FLO
 letter case, and flags may be spelled with underscores. `python -m flodl_tw` is the same as `flodl-tw`.
 Unless a range is given, a numeric `N` is {Integer().limits} and `SECONDS` is {Duration().limits}.
 A command in bold often needs the option.
-
-For completion, add `eval "$(flodl-tw --completion bash)"` to `~/.bashrc`, or the same with `zsh` to `~/.zshrc`, after
-`compinit`.
-
-See also [restarts](../restarts.md), [security](../security.md), [logs](../monitoring.md) and [PyTorch](../pytorch.md).
 """
 
 
