@@ -58,17 +58,19 @@ class StopRequest:
         """Suspends the time limit while it is set."""
         # Reading a flag from the GPU would synchronize its stream.
         self._group = None if dist.get_backend() == "gloo" else dist.new_group(backend="gloo")
-        # Python handlers do not run during a collective, so a thread receives the signal through a pipe.
+        # Python handlers do not run during a collective, so a thread enforces the time limit.
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        signal.signal(signal.SIGTERM, lambda number, frame: None)
+        signal.signal(signal.SIGTERM, self._handle_signal)
         threading.Thread(target=self._watch, args=(reader, max_step_secs), daemon=True).start()
+
+    def _handle_signal(self, number: int, frame: object) -> None:
+        self._is_signaled = True
 
     def _watch(self, reader: int, max_step_secs: float) -> None:
         while signal.SIGTERM not in os.read(reader, 64):
             pass
-        self._is_signaled = True
         while self.saving.wait(max_step_secs):
             time.sleep(0.1)
         # The step is probably blocked on a dead peer. Waiting for SIGKILL would only delay the restart.

@@ -69,6 +69,9 @@ class ExampleTests(FrameworkTestCase):
         kept = [report for report in reports if report["round"] != CRASH_ROUND] + self.train_to_the_end()
         self.assertEqual([report["step"] for report in kept], list(range(1, len(kept) + 1)))
         self.assertGreaterEqual(len(kept), STEPS)
+        last_steps = {report["round"]: report["step"] for report in reports}
+        paused = {number: step for number, (action, step) in enumerate(PLAN) if action == "pause"}
+        self.assertEqual({number: last_steps[number] for number in paused}, paused, "a round stopped late")
         return kept
 
     def assert_matches_undisturbed_training(self, name):
