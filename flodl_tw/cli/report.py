@@ -62,7 +62,7 @@ def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | 
         # Skip the join window that opens after each run.
         if found.rounds or found.result != UNKNOWN or len(runs) + len(jobs) == 1:
             return found
-    joined = directory.read_joined()
+    joined = directory.read_joined(_warn)
     if joined and name in (None, *joined.aliases) and not (jobs and jobs[0].started_at >= joined.started_at):
         return _find_joined(directory, jobs, joined)
     if jobs:

@@ -107,10 +107,16 @@ class JobDirectory:
             self._create()
             _write_record(self.path / "joined.json", record)
 
-    def read_joined(self) -> JobRecord | None:
-        with suppress(OSError, ValueError):
+    def read_joined(self, warn: Callable[[str], None]) -> JobRecord | None:
+        """Return the latest launch with an endpoint, if any. Report an unreadable record through ``warn``."""
+        path = self.path / "joined.json"
+        # read_records() reports problems with the directory.
+        with suppress(OSError):
             self._check_private()
-            return read_record(self.path / "joined.json")
+            try:
+                return read_record(path) if path.exists() else None
+            except (OSError, ValueError) as error:
+                warn(f"ignoring {path}: {error}; a later job may have its report on another node")
         return None
 
     def mark_ended(self, job_id: str) -> None:

@@ -102,6 +102,10 @@ class ReportTests(FailoverTestCase):
         command = self.invoke("report")
         self.assertEqual((command.wait(), command.out), (1, b""))
         self.assertIn(f"controller at {endpoint}", command.err)
+        (self.home / "flodl-tw/jobs/joined.json").write_text("{")
+        command = self.invoke("report")
+        self.assertEqual(command.wait(), 0)
+        self.assertRegex(command.err, r"joined\.json.* a later job")
 
     def test_hung_or_unwritable_home_does_not_affect_the_job(self):
         (self.home / "flodl-tw").touch()
