@@ -18,7 +18,9 @@ _LOCATION_NAME: Final = re.compile(r"_(FILE|PATH|DIR|SOCK)$", re.IGNORECASE)
 _URL_PASSWORD: Final = re.compile(r"://[^/:@\s]*:([^/@\s]+)@")
 _KEYWORD: Final = r"(?:token|secret|password|passwd|passphrase|credentials?|(?:api|access|secret|private)[-_]?key)"
 _SECRET_ARGUMENT: Final = re.compile(rf"(?:{_KEYWORD}|[-_.](?:key|pass|pwd|auth))$", re.IGNORECASE)
+_PRIVATE_KEY: Final = r"(?s)(PRIVATE KEY(?: BLOCK)?-----)(?:(?!-----).)+(?=-----END)"
 _PATTERNS: Final = (
+    _PRIVATE_KEY,
     r"(://[^/:@\s]*:)[^/\s]+(?=@)",
     r"(?i)(\bbearer +|authorization\W{1,4}(?:basic|token) +)[\w.~+/=-]{8,}",
     # NAME=VALUE, NAME: VALUE and --NAME VALUE. Decimal fractions are metrics, as in ms_per_token=0.1234.
@@ -60,6 +62,11 @@ def redact_output(text: str) -> str:
     for pattern in _PATTERNS:
         text = re.sub(pattern, rf"\1{REDACTED}", text)
     return text
+
+
+def redact_private_keys(text: str) -> str:
+    """Redact PEM private keys. They span lines, so call this before passing single lines to ``redact_output``."""
+    return re.sub(_PRIVATE_KEY, rf"\1{REDACTED}", text)
 
 
 def _select_secret(name: str, value: str) -> list[str]:

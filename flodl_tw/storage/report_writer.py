@@ -18,7 +18,7 @@ from flodl_tw.controller.controller import Controller
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import ShapeError
 from flodl_tw.core.output_tail import OutputTail, format_lines
-from flodl_tw.core.redaction import redact_output
+from flodl_tw.core.redaction import redact_output, redact_private_keys
 from flodl_tw.core.run import events
 from flodl_tw.core.sanitize import truncate
 from flodl_tw.core.status.report import RUNNING, Report, RoundReport
@@ -47,7 +47,7 @@ def _add_output(entry: RoundReport, rank: int, host: str, tail: OutputTail) -> N
     data = re.sub(rb"^[^\r\n]*(\r?\n)?", b"", data) if start else data
     # Keep only the final state of a progress bar, whose redraws would displace all other lines.
     data = b"\n".join(line.rstrip(b"\r").rpartition(b"\r")[2] for line in data.split(b"\n"))
-    lines = format_lines(data, f"[{host}:r{rank}] ")
+    lines = format_lines(redact_private_keys(data.decode(errors="replace")).encode(), f"[{host}:r{rank}] ")
     entry.output_rank, entry.output = rank, _clean(lines[-MAX_OUTPUT_LINES:])
     if entry.rank != rank:
         return

@@ -41,6 +41,7 @@ class RedactionTests(unittest.TestCase):
             *("HF_TOKEN=QQQQQQ x", "Namespace(api_key='Q Q')", '{"password": "Q"}', "sh -c 'a --api-key QQQQQQ'"),
             *("['--hf-token', 'Q']", "https://me:Q@Q@host/", "Authorization: Bearer QQQQQQQQ", "hf_" + "Q" * 34),
             *("password = Q1QQQQQQQQQQ", "  api_key ...... Q1QQQQQQQQQQ", "https://h/x?X-Amz-Signature=Q&a=b&sig=Q"),
+            r"b'-----BEGIN RSA PRIVATE KEY-----\nQQ\nQ=\n-----END RSA PRIVATE KEY-----'",
         ):
             self.assertNotIn("Q", redact_output(text))
 
@@ -49,6 +50,7 @@ class RedactionTests(unittest.TestCase):
             "train.py --max-tokens 100000 --tokenizer llama-3 --token-file run.token --use-token --pad_token_id=128001",
             "ms_per_token=0.123456 KeyError: 'weight' token = tokenizer(text) http://host:80/a@b",
             "token = gpt2_tokenizer(text) token = batch_token_ids eos_token ..... 1280012800128001",
+            "ValueError: expected -----BEGIN PRIVATE KEY----- in line 1",
         ):
             self.assertEqual((redact_output(text), redact_command(text.split()[1:])), (text, text.split()[1:]))
 

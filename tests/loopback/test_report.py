@@ -73,6 +73,13 @@ class ReportTests(FailoverTestCase):
         self.assertEqual(job.wait(), 143)
         self.assertEqual(self.read()["rounds"][0]["output"], ["loss", "99", "ready", "saved"])
 
+    def test_private_key_in_the_output_is_redacted(self):
+        key = self.home / "key"
+        key.write_text("-----BEGIN PRIVATE KEY-----\n" + "QQQQ\n" * 50 + "-----END PRIVATE KEY-----\nlast\n")
+        self.assertEqual(self.invoke("launch", "--no-python", *SH, f"cat {key}; exit 3").wait(), 3)
+        redacted = "-----BEGIN PRIVATE KEY-----(not shown)-----END PRIVATE KEY-----"
+        self.assertEqual(self.read()["rounds"][0]["output"], [redacted, "last"])
+
     def test_concurrent_jobs_are_killed_and_interrupted(self):
         killed = self.invoke("launch", "--rdzv-id=killed", "--no-python", *SLEEP)
         killed.wait_for_output(b"ready")
