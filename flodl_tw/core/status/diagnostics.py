@@ -85,6 +85,8 @@ def _describe_training(run: Document, status: str) -> str:
     if status == "starting":
         return "no training step yet; the ranks may be importing, connecting or compiling"
     if not (progress and progress["monitored"]):
+        if progress and any(row["finished"] for row in progress["ranks"]):
+            return "the ranks have closed their process groups; waiting for them to exit"
         return f"{PHASE_DESCRIPTIONS['training']}; progress is not monitored"
     if status == "paused":
         return "the ranks have issued no collective recently, but no stall is reported"

@@ -51,6 +51,7 @@ def _list_ranks(progress: WorldProgress, suspects: list[int]) -> Iterator[tuple[
                 "pid": sample.pid,
                 "state": sample.state,
                 "monitored": sample.probe in (STARTING, ACTIVE, WAITING),
+                "finished": sample.probe == FINISHED,
                 "idle_secs": sample.idle_secs if sample.probe in (ACTIVE, WAITING, FINISHED) else None,
                 "cpu_percent": sample.cpu_percent,
                 "rss_bytes": sample.rss_bytes,

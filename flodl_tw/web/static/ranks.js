@@ -21,7 +21,7 @@ function* listRanks() {
   }
 }
 
-function describe({ rank, state, monitored }, exits, hostStatus) {
+function describe({ rank, state, monitored, finished }, exits, hostStatus) {
   const { stall, straggler, ranks_omitted: omitted } = run.progress;
   const cause = run.failure_cause;
   if (run.status === "interrupted") return "stopped";
@@ -33,7 +33,7 @@ function describe({ rank, state, monitored }, exits, hostStatus) {
   if (run.status === "starting") return STATES[state] ?? "starting";
   if (straggler?.rank === rank) return "straggler";
   if (monitored === undefined && omitted && run.progress.monitored) return "–";
-  return STATES[state] ?? (!monitored ? "not monitored" : stall ? "stalled" : "running");
+  return STATES[state] ?? (finished ? "finishing" : !monitored ? "not monitored" : stall ? "stalled" : "running");
 }
 
 export function showRanks(latest) {
@@ -68,11 +68,12 @@ function button(kind, label, rank) {
 
 /** Plot the current round's collectives per second. */
 export function showProgress({ progress, phase, status, round }) {
-  updateSection("progress", progress && [status, progress.monitored, progress.series, progress.hang_timeout_secs], () => {
+  const isFinishing = !progress?.monitored && progress?.ranks.some((rank) => rank.finished);
+  updateSection("progress", progress && [status, isFinishing, progress.monitored, progress.series, progress.hang_timeout_secs], () => {
     if (!progress) return [];
     const { monitored, series, hang_timeout_secs: timeout } = progress;
     const limit = timeout ? `A stall of ${duration(timeout)} ends the round.` : "Stalls are only reported. Set --hang-timeout to end them.";
-    const note = create("p", { className: "keys", hidden: phase !== "training" || status === "starting" }, monitored ? limit : "Progress is not monitored: no rank reports PyTorch collectives.");
+    const note = create("p", { className: "keys", hidden: phase !== "training" || status === "starting" || isFinishing }, monitored ? limit : "Progress is not monitored: no rank reports PyTorch collectives.");
     const peak = Math.max(0, ...series.map(([, rate]) => rate));
     if (!peak || series.length < 2) return note.hidden ? [] : [note];
     const [start, end] = [series[0][0], series.at(-1)[0]];

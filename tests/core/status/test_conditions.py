@@ -7,7 +7,7 @@ from flodl_tw.cli.status_text import format_result
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.wire.extensions import Ready
-from flodl_tw.core.wire.progress import IDLE, NO_SIGNAL
+from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.web.run_json import RunJson
 from tests.core.run.reporting import ReportingWorld, sample
@@ -48,6 +48,12 @@ class StatusTests(InMemoryTestCase):
             ReportingWorld().report(*[sample(0, probe=NO_SIGNAL)] * 3, secs=5),
         ):
             self.assertIn("not monitored", self.assert_status(world, "training")["headline"])
+
+    def test_exiting_ranks_are_not_called_unmonitored(self):
+        world = ReportingWorld().train().report(*[sample(3, probe=FINISHED)] * 3, secs=5)
+        run = self.assert_status(world, "training")
+        self.assertIn("waiting for them to exit", run["headline"])
+        self.assertEqual(format_progress(Fields(run)), ["progress: no process group remains"])
 
     def test_hang_stays_visible_after_a_restart(self):
         world = ReportingWorld(110, restarts=1).train()
