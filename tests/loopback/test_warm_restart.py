@@ -333,10 +333,22 @@ class ColdStartTests(WarmTestCase):
         self.agent.wait_for_log("restarts will be cold")
         self.assert_restart_is_cold("importing torch initialized CUDA")
 
+    def start_idle_server(self) -> int:
+        """Start a run, and return its server once the agent has no reason to query it before the next round.
+
+        If the server were ready before the rank's last import, the agent could notice a fault in time to replace it.
+        """
+        gate = self.root / "gate"
+        # Only the server imports torch before the script has started.
+        waits = f"while not hasattr(__main__, '__file__') and not os.path.exists('{gate}'): time.sleep(0.02)"
+        self.write("site/torch/__init__.py", f"{PACKAGES['torch/__init__.py']}import __main__, time\n{waits}")
+        self.start_run()
+        gate.touch()
+        return self.wait_for_server()
+
     def test_stale_or_dead_server_is_replaced(self) -> None:
         self.write_script(has_group=False)
-        self.start_run()
-        self.wait_for_server()
+        self.start_idle_server()
         self.write("site/torch/cuda.py", "def is_initialized(): return 0")
         self.assert_restart_is_cold("cuda.py changed")
         self.wait_for_server()
@@ -354,8 +366,7 @@ class ColdStartTests(WarmTestCase):
         self.assert_restart_is_cold("showed no progress")
 
     def test_frozen_server_is_killed(self) -> None:
-        self.start_run()
-        os.kill(server := self.wait_for_server(), signal.SIGSTOP)
+        os.kill(server := self.start_idle_server(), signal.SIGSTOP)
         self.assert_restart_is_cold("did not reply")
         self.wait_for_exits([server])
 
