@@ -52,7 +52,7 @@ class StopRequest:
 
     def __init__(self, max_step_secs: float) -> None:
         self._is_signaled = False
-        # torch 2.1 can deadlock in destroy_process_group() if a gloo thread has the last reference to a tensor.
+        # torch 2.1 and 2.6 can deadlock in destroy_process_group() if a gloo thread has the last reference to a tensor.
         self._count = torch.tensor(0)
         self.saving = threading.Event()
         """Suspends the time limit while it is set."""

@@ -15,6 +15,8 @@ import torch.distributed as dist
 
 GLOBAL_BATCH = 96
 SAVE_EVERY = 20
+# This is global because torch 2.1 and 2.6 can deadlock at exit if a gloo thread has the last reference to a tensor.
+should_stop = torch.tensor(0)
 
 
 def save(state: dict[str, object], path: Path) -> None:
@@ -42,7 +44,7 @@ def train(device: str, path: Path, steps: int) -> bool:
         optimizer.load_state_dict(saved["optimizer"])
         step = saved["step"]
     stop_group = dist.new_group(backend="gloo")  # Reading a flag from the GPU would synchronize its stream.
-    signals, should_stop = [], False
+    signals = []
     signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
     while step < steps and not should_stop:
         # Deriving the batch from the step makes the data resumable at any world size.
@@ -53,7 +55,7 @@ def train(device: str, path: Path, steps: int) -> bool:
         loss.backward()
         optimizer.step()
         step += 1
-        should_stop = torch.tensor(len(signals))
+        should_stop.fill_(len(signals))
         dist.all_reduce(should_stop, group=stop_group)  # If any rank has received SIGTERM, all stop after this step.
         if rank == 0 and (should_stop or step % SAVE_EVERY == 0 or step == steps):
             save({"model": layers.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, path)

@@ -22,7 +22,7 @@ if "SLOW" in os.environ:
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     time.sleep(12 * int(os.environ["RANK"]))
 dist.init_process_group("gloo")
-dist.all_reduce(torch.ones(1))
+dist.all_reduce(kept := torch.ones(1))  # torch 2.6 can deadlock at exit on a temporary tensor.
 dist.destroy_process_group()
 """
 # NCCL cannot start without a GPU, so this program only raises its error.

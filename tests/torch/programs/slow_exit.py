@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 dist.init_process_group("gloo")
-dist.all_reduce(torch.ones(1))
+dist.all_reduce(kept := torch.ones(1))  # torch 2.6 can deadlock at exit on a temporary tensor.
 if dist.get_rank() == 1:
     atexit.register(time.sleep, 3600)
     atexit.register(dist.destroy_process_group)
