@@ -4,7 +4,7 @@ import unittest
 from unittest import mock
 
 from flodl_tw.agent.health import UnhealthyError
-from flodl_tw.core.redaction import redact_command, redact_output, redact_secrets, register_secrets
+from flodl_tw.core.redaction import redact_command, redact_output, redact_private_keys, redact_secrets, register_secrets
 from flodl_tw.core.tokens import REDACTED, parse_token
 from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_report, parse_stderr_tail
 
@@ -44,6 +44,12 @@ class RedactionTests(unittest.TestCase):
             r"b'-----BEGIN RSA PRIVATE KEY-----\nQQ\nQ=\n-----END RSA PRIVATE KEY-----'",
         ):
             self.assertNotIn("Q", redact_output(text))
+
+    def test_private_keys_are_hidden_and_certificates_stay(self):
+        certificate = "\n-----BEGIN CERTIFICATE-----\nCC\n-----END CERTIFICATE-----\n"
+        key = "-----BEGIN EC PRIVATE KEY-----{}-----END EC PRIVATE KEY-----"
+        text = (key.format("\nQQ\nQ=\n") + certificate) * 2
+        self.assertEqual(redact_private_keys(text), (key.format(REDACTED) + certificate) * 2)
 
     def test_ordinary_arguments_and_output_stay(self):
         for text in (
