@@ -108,8 +108,8 @@ def format_progress(run: Fields) -> list[str]:
     if progress is None or run.get_str("phase") != "training":
         return []
     if not progress.get_bool("monitored"):
-        if any(rank.values.get("finished") for rank in progress.get_objects("ranks")):
-            return ["progress: no process group remains"]
+        if progress.values.get("finished"):
+            return ["progress: the ranks are exiting"]
         return ["progress: no collectives yet" if run.values.get("status") == "starting" else "progress: not monitored"]
     # Older controllers report only the current round.
     pause = read_secs(run.get_optional("report", run.get_object) or progress, "longest_pause_secs")

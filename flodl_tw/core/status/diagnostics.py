@@ -85,7 +85,7 @@ def _describe_training(run: Document, status: str) -> str:
     if status == "starting":
         return "no training step yet; the ranks may be importing, connecting or compiling"
     if not (progress and progress["monitored"]):
-        if progress and any(row["finished"] for row in progress["ranks"]):
+        if progress and progress["finished"]:
             return "the ranks have closed their process groups; waiting for them to exit"
         return f"{PHASE_DESCRIPTIONS['training']}; progress is not monitored"
     if status == "paused":

@@ -27,6 +27,7 @@ def progress_view(run: Run) -> dict[str, object] | None:
     return {
         "supported": any(Feature.PROGRESS in member.offer.options.features for member in run.round.members),
         "monitored": progress.monitored_ranks > 0,
+        "finished": bool(rows) and all(row["finished"] for _, row in rows),
         "monitored_ranks": progress.monitored_ranks,
         "hang_timeout_secs": run.settings.hangs.timeout_secs,
         "pause_secs": round(progress.pause_secs),

@@ -68,12 +68,11 @@ function button(kind, label, rank) {
 
 /** Plot the current round's collectives per second. */
 export function showProgress({ progress, phase, status, round }) {
-  const isFinishing = !progress?.monitored && progress?.ranks.some((rank) => rank.finished);
-  updateSection("progress", progress && [status, isFinishing, progress.monitored, progress.series, progress.hang_timeout_secs], () => {
+  updateSection("progress", progress && [status, progress.finished, progress.monitored, progress.series, progress.hang_timeout_secs], () => {
     if (!progress) return [];
     const { monitored, series, hang_timeout_secs: timeout } = progress;
     const limit = timeout ? `A stall of ${duration(timeout)} ends the round.` : "Stalls are only reported. Set --hang-timeout to end them.";
-    const note = create("p", { className: "keys", hidden: phase !== "training" || status === "starting" || isFinishing }, monitored ? limit : "Progress is not monitored: no rank reports PyTorch collectives.");
+    const note = create("p", { className: "keys", hidden: phase !== "training" || status === "starting" || progress.finished }, monitored ? limit : "Progress is not monitored: no rank reports PyTorch collectives.");
     const peak = Math.max(0, ...series.map(([, rate]) => rate));
     if (!peak || series.length < 2) return note.hidden ? [] : [note];
     const [start, end] = [series[0][0], series.at(-1)[0]];

@@ -46,6 +46,7 @@ class StatusTests(InMemoryTestCase):
         for world in (
             ReportingWorld(old=(0, 1, 2)),
             ReportingWorld().report(*[sample(0, probe=NO_SIGNAL)] * 3, secs=5),
+            ReportingWorld().train().report(sample(3, probe=FINISHED), *[sample(0, probe=NO_SIGNAL)] * 2, secs=5),
         ):
             self.assertIn("not monitored", self.assert_status(world, "training")["headline"])
 
@@ -53,7 +54,7 @@ class StatusTests(InMemoryTestCase):
         world = ReportingWorld().train().report(*[sample(3, probe=FINISHED)] * 3, secs=5)
         run = self.assert_status(world, "training")
         self.assertIn("waiting for them to exit", run["headline"])
-        self.assertEqual(format_progress(Fields(run)), ["progress: no process group remains"])
+        self.assertEqual(format_progress(Fields(run)), ["progress: the ranks are exiting"])
 
     def test_hang_stays_visible_after_a_restart(self):
         world = ReportingWorld(110, restarts=1).train()
