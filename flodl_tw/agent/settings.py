@@ -71,7 +71,7 @@ class AgentSettings:
     own_store: bool = False
     """Whether rank 0 hosts the torch store instead of the controller."""
     trust: ClientTls | None = None
-    """How to verify the controller's certificate. None disables TLS."""
+    """TLS settings for verifying the controller's certificate. None disables TLS."""
     advertised: tuple[str, ...] = ()
     """Additional addresses from which this host's ranks may connect to the store."""
     terminal: bool = False

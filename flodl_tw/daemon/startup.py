@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 EXIT_START_REFUSED: Final = 2
 BIND_SECS: Final = 5
-"""How long a failover controller waits for its port, on which a ``launch`` node may be checking for an outage."""
+"""Timeout for a failover controller to bind its port, on which a ``launch`` node may be checking for an outage."""
 _log = Logger()
 
 

@@ -1,4 +1,4 @@
-"""What a launcher derives from its Slurm job step: option defaults, the set of nodes and its share of the GPUs."""
+"""Derives a launcher's option defaults, set of nodes and share of the GPUs from its Slurm job step."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ from flodl_tw.util.reactor import IReactor
 
 MAX_QUEUED_BYTES: Final = 1 << 20
 FLUSH_SECS: Final = 1.0
-"""How long shutdown waits for a stalled reader."""
+"""Timeout for a stalled reader during shutdown."""
 DISK_FULL_RETRY_SECS: Final = 10.0
 MAX_FILE_BYTES: Final = 1_000_000
 _log = Logger()

@@ -20,7 +20,7 @@ from flodl_tw.util.timers import call_guarded, create_loop
 STALL_SECS: Final = 10.0
 """A job that runs this long is reported as stalled. It is also the interval between checks."""
 FINISH_SECS: Final = 1.0
-"""How long shutdown waits for a single job."""
+"""Timeout for each job during shutdown."""
 MAX_FINISH_WAITS: Final = 3
 MAX_QUEUED_JOBS: Final = 1 << 14
 MAX_MERGED_JOBS: Final = 256

@@ -62,7 +62,7 @@ class Guardian(ProcessProtocol):
     ) -> None:
         self.sessions = Sessions()
         self.stop_delay = SLURM_SIGNAL_SECS if is_slurm_job(environ) else 0.0
-        """How long to wait before stopping ranks, in case the scheduler is about to signal them."""
+        """The delay before stopping ranks, in case the scheduler is about to signal them."""
         self._log = log
         self._started = 0.0
         self._early_exits = 0

@@ -12,7 +12,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 SETTLE_SECS: Final = 0.02
 """Time for the rest of the traceback to arrive."""
 RECENT_SECS: Final = 10.0
-"""How long a logged exception can explain a failure."""
+"""Maximum age of a logged exception that can explain a failure."""
 QUIET_SECS: Final = 600.0
 """A rank that survived another exception within this time logs them routinely."""
 # torch.distributed's sys.excepthook adds the prefix, so an exception that is only logged does not match.

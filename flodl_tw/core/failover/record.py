@@ -41,7 +41,7 @@ class SessionState:
     key: bytes = field(repr=False)
     grace_secs: float
     lease_secs: int = 0
-    """How long the host's ranks may run without the controller, or 0 if its round is not resumable."""
+    """Maximum time that the host's ranks may run without the controller, or 0 if its round is not resumable."""
     received: int = 0
     """The sequence number of the last frame that was applied."""
     may_have_ranks: bool = False

@@ -22,7 +22,7 @@ from flodl_tw.core.wire.framing import Frame
 from flodl_tw.core.wire.resume import OUT_OF_CONTACT, Ack, Lease, derive_session_id
 
 ABORT_SAVE_SECS: Final = 1
-"""How long an Abort waits for the run record, so that a run whose disk has failed can still end."""
+"""Timeout for saving the run record before an Abort, so that a run whose disk has failed can still end."""
 
 
 class SessionConnection(ControlLink, Protocol):

@@ -81,7 +81,7 @@ class RestartPolicy:
 
     @property
     def preemptions_left(self) -> int | None:
-        """How many more restarts ``--max-preemptions`` allows, or None if preemptions count as ordinary restarts."""
+        """The restarts left under ``--max-preemptions``, or None if preemptions count as ordinary restarts."""
         limit = self.settings.max_preemptions
         return None if limit is None else max(0, limit - self._state.causes[RestartCause.PREEMPTION])
 

@@ -18,7 +18,7 @@ from flodl_tw.core.wire.extensions import STOP_GRACE, Torchrun
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
 GRACE_SECS: Final = 1.0
-"""How long a window that is ready to close waits for the newest host's torchrun settings."""
+"""Timeout for the newest host's torchrun settings, once the window is ready to close."""
 MAX_LISTED: Final = 4
 
 

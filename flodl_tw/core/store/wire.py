@@ -60,7 +60,7 @@ class Opcode(IntEnum):
 
 _SHAPES: Final = {int(opcode): opcode.shape for opcode in Opcode}
 _OPCODE_SHIFTS: Final = {0x00: 0, 0x03: 1}
-"""What to add to a client's opcodes, by its first byte. torch 2.1 has no VALIDATE, so its opcodes are one lower."""
+"""Opcode offsets by a client's first byte. torch 2.1 has no VALIDATE, so its opcodes are one lower."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,9 +77,9 @@ class JoinOptions:
     """The silence after which the controller declares a host lost."""
     resume_secs: _Seconds = 0
     reconnect_secs: _Seconds = 0
-    """How long after its lease a host should keep trying to resume."""
+    """Time limit for a host's attempts to resume after its lease expires."""
     retry_secs: _Seconds = 0
-    """How long a refused host should keep trying to join."""
+    """Time limit for a refused host's attempts to join."""
     ready_secs: Annotated[float | None, read_grace] = None
     """The time that a host needs between rounds. Unlike CanRestart, it is known before the world forms."""
     answers_roll_call: Annotated[bool, Fields.get_bool] = False
