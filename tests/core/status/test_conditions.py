@@ -46,7 +46,7 @@ class StatusTests(InMemoryTestCase):
         for world in (
             ReportingWorld(old=(0, 1, 2)),
             ReportingWorld().report(*[sample(0, probe=NO_SIGNAL)] * 3, secs=5),
-            ReportingWorld().train().report(sample(3, probe=FINISHED), *[sample(0, probe=NO_SIGNAL)] * 2, secs=5),
+            ReportingWorld().train().report(sample(3, probe=FINISHED), *[sample(3, probe=NO_SIGNAL)] * 2, secs=5),
         ):
             self.assertIn("not monitored", self.assert_status(world, "training")["headline"])
 
