@@ -54,7 +54,7 @@ def format_pages() -> dict[Path, str]:
     table = re.compile(r"^(\| ([\w ]+) \|.*\n\| ---.*\n)(?:\|.*\n)*", re.MULTILINE)
     paths = [
         ROOT / "tap.md",
-        ROOT / "docs/launch.md",
+        ROOT / "docs/reference/torchrun.md",
         *(ROOT / f"docs/reference/{name}.md" for name in ("events", "metrics", "refusals")),
     ]
 

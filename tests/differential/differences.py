@@ -1,4 +1,4 @@
-"""Every difference between ``launch`` and torchrun. ``make docs`` turns this list into tables in docs/launch.md."""
+"""Every difference between ``launch`` and torchrun. ``make docs`` writes them to docs/reference/torchrun.md."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ RESULTS = (
     Difference(
         "Ranks that do not exit",
         "A rank that stays alive after an uncaught exception is "
-        "[killed once it stops writing files](restarts.md#ranks-that-do-not-exit).",
+        "[killed once it stops writing files](diagnosis.md#ranks-that-do-not-exit).",
         "torchrun would wait forever for a thread or an exit handler.",
     ),
     Difference(
@@ -192,7 +192,7 @@ SIGNALS = (
 ENVIRONMENT = (
     Difference(
         "`MASTER_ADDR`, `MASTER_PORT`",
-        "They name [the controller's store](pytorch.md#the-store), which has fresh keys in each round. With c10d, "
+        "They name [the controller's store](store.md#the-store), which has fresh keys in each round. With c10d, "
         "torchrun uses a host name and another port.",
         "The job needs only one port.",
         Rule(r"\$MASTER_ADDR", r"[\w.-]+", r"127\.0\.0\.1", where(rendezvous=("default", "standalone", "c10d"))),
@@ -222,7 +222,7 @@ ENVIRONMENT = (
     Difference(
         "No rendezvous options",
         "A single node uses a free port and a random `TORCHELASTIC_RUN_ID`. torchrun 2.6 uses "
-        "[port 29500](pytorch.md#programs-that-choose-the-stores-address) and `none`.",
+        "[port 29500](store.md#programs-that-choose-the-stores-address) and `none`.",
         "This follows torchrun 2.15, and lets jobs share a machine.",
     ),
     Difference(
@@ -264,7 +264,7 @@ ENVIRONMENT = (
     ),
     Difference(
         "The probe",
-        "A Python rank starts with [the probe's](hangs.md#the-probe) thread, socket and modules, a handler for "
+        "A Python rank starts with [the probe's](diagnosis.md#the-probe) thread, socket and modules, a handler for "
         "SIGRTMIN+5, a wrapper around `sys.exit`, and `faulthandler` enabled. `--no-probe` turns this off.",
         "The probe detects hangs and records errors.",
         Rule("Threads", "1", "2", has_probe),

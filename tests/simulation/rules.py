@@ -1,4 +1,4 @@
-"""The four guarantees of ``docs/guarantees.md``, checked against what the simulated ranks and faults really did."""
+"""Checks the rules of ``docs/reference/guarantees.md`` against what the simulated ranks and faults really did."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,4 @@
-# Keeps training alive while the controller's pod is replaced. See docs/failover.md for the costs.
+# Keeps training alive while the controller's pod is replaced. See docs/controller.md for the costs.
 spec:
   template:
     spec:

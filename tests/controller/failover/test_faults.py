@@ -1,4 +1,4 @@
-"""The fault table of ``docs/failover.md``."""
+"""The fault table of ``docs/reference/failover.md``."""
 
 from __future__ import annotations
 
