@@ -33,6 +33,7 @@ from flodl_tw.core.wire.extensions import (
     CanRestart,
     Departing,
     ExtensionFrame,
+    GpuWarning,
     NewRound,
     Present,
     RankLocation,
@@ -400,6 +401,8 @@ class Run:
                         self.round.store.allow_address(address, member.host)
             case Departing() if member not in self.window.departing:
                 self._handle_departure(member, message.reason)
+            case GpuWarning():
+                pass
             case NewRound() if member in self._torchrun.members:
                 self._handle_new_round(member, message)
             case _:

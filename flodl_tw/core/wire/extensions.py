@@ -124,6 +124,15 @@ class Departing(ExtensionFrame):
 
 
 @dataclass(frozen=True, slots=True)
+class GpuWarning(ExtensionFrame):
+    """The host has a bad GPU that the job may not use. The controller prefers a spare to this host."""
+
+    KIND: ClassVar = FrameKind.GPU_WARNING
+    NEEDS: ClassVar = Feature.HOST_FAULTS
+    reason: _Reason
+
+
+@dataclass(frozen=True, slots=True)
 class RollCall(ControllerFrame):
     """The host replies with Present, unless something is stopping its ranks."""
 

@@ -23,5 +23,7 @@ class Feature(str, Enum):
     """The controller accepts a rank's source line and further evidence in RankLocation."""
     NOTICES = "notices"
     """The host prints the controller's Notice frames."""
+    HOST_FAULTS = "host-faults"
+    """The controller applies ``reports_changes``, and accepts GpuWarning."""
 
     __str__ = str.__str__

@@ -67,6 +67,8 @@ class JoinOptions:
     """Whether the host replies to RollCall, and waits for confirmation after its ranks exit with 0."""
     stop_grace: Annotated[float | None, read_grace] = None
     """The grace period of a host that closes its connection only after its ranks have exited, even if it is killed."""
+    reports_changes: Annotated[bool, Fields.get_bool] = False
+    """Whether the host replies to a ``changes`` request."""
 
 
 NO_OPTIONS: Final = JoinOptions()

@@ -1,0 +1,86 @@
+"""The reply to a ``changes`` request: the changes in a host's hardware and kernel since its round began.
+
+An agent reports only facts. ``core/diagnosis/host_faults.py`` decides what they mean.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from enum import Enum
+from typing import Final
+
+from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.sanitize import make_printable
+
+COLLECT_SECS: Final = 4.0
+"""An agent replies within this time, without the sources that have not answered."""
+MAX_CHANGES: Final = 32
+MAX_SUBJECT_CHARS: Final = 120
+MAX_VALUE: Final = 1 << 63
+
+
+class ChangeKind(str, Enum):
+    """The type of a change. A GPU's ``subject`` is its index in nvidia-smi, or else its PCI address."""
+
+    GPU_RESET = "gpu-reset"
+    GPU_REBOOT = "gpu-reboot"
+    """The driver asks for this recovery action, also through Xid 154."""
+    GPU_LOST = "gpu-lost"
+    GPU_REMAP_FAILED = "gpu-remap-failed"
+    GPU_ECC = "gpu-ecc"
+    """``value`` is the number of new uncorrected errors."""
+    GPU_SLOWDOWN = "gpu-slowdown"
+    GPU_QUERY_TIMEOUT = "gpu-query-timeout"
+    XID = "xid"
+    """``value`` is the code."""
+    LINK_DOWN = "link-down"
+    LINK_FLAPPED = "link-flapped"
+    """``subject`` is an interface, such as ``eth1``. ``value`` counts the times that it went down."""
+    PORT_DOWN = "infiniband-down"
+    PORT_FLAPPED = "infiniband-flapped"
+    """``subject`` is an InfiniBand port, such as ``mlx5_0:1``."""
+    OOM_KILL = "oom-kill"
+    """``value`` counts the processes that were killed."""
+    DISK_FULL = "disk-full"
+    INODES_FULL = "inodes-full"
+    """``subject`` is the mount point."""
+    NFS_TIMEOUT = "nfs-timeout"
+    """``subject`` is the server."""
+    IO_ERROR = "io-error"
+    """``subject`` is the block device."""
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    kind: ChangeKind
+    subject: str = ""
+    value: int = 0
+    peak_bytes: int = 0
+    limit_bytes: int = 0
+    """The cgroup's peak memory use and its limit, or 0 if unknown."""
+    may_be_unrelated: bool = False
+    """Whether the job may not use this GPU or link, the disk was full before, or the OOM counter covers other jobs."""
+
+    @classmethod
+    def from_json(cls, body: Fields) -> Change:
+        value, peak, limit = (body.get_int(key, 0, MAX_VALUE) for key in ("value", "peak_bytes", "limit_bytes"))
+        subject = make_printable(body.get_str("subject"), MAX_SUBJECT_CHARS)
+        return cls(ChangeKind(body.get_str("kind")), subject, value, peak, limit, body.get_bool("may_be_unrelated"))
+
+
+@dataclass(frozen=True, slots=True)
+class HostChanges:
+    changes: tuple[Change, ...] = ()
+    unread: tuple[str, ...] = ()
+    """The sources that exist but could not be read in time, such as ``kernel log``."""
+
+    def to_json(self) -> dict[str, object]:
+        return {"changes": list(map(asdict, self.changes[:MAX_CHANGES])), "unread": self.unread}
+
+    @classmethod
+    def from_json(cls, body: Fields) -> HostChanges:
+        """Read a reply, and skip the kinds of change that a later release has added."""
+        kinds = {kind.value for kind in ChangeKind}
+        known = [item for item in body.get_objects("changes")[:MAX_CHANGES] if item.get_str("kind") in kinds]
+        unread = (make_printable(name, MAX_SUBJECT_CHARS) for name in body.get_strs("unread")[:MAX_CHANGES])
+        return cls(tuple(map(Change.from_json, known)), tuple(unread))
