@@ -13,13 +13,13 @@ unexport PYTHONDONTWRITEBYTECODE
 # Keep each test class on one worker, because its tests may share a process.
 PYTEST := $(BIN)/python -m pytest --dist loadscope
 # These directories need more time or other software than `make test` has. Each is run by a target below.
-NOT_QUICK := $(addprefix tests/,chaos differential flodl frameworks nccl slurm system torch)
+NOT_QUICK := $(addprefix tests/,chaos differential flodl frameworks nccl slurm ssh system torch)
 # These files cover all of the core. The state machines are left out, because tracing makes a test twice as slow.
 TRACED := $(shell find $(addprefix tests/,core channels controller coordinator logs simulation) \
 	-name 'test_*.py' ! -name 'test_*machine.py' | sort)
 BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
 
-.PHONY: unit test test-full test-system test-coverage test-torch test-fresh fuzz simulation chaos network nccl differential frameworks slurm diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: unit test test-full test-system test-coverage test-torch test-fresh fuzz simulation chaos network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 # Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
@@ -132,6 +132,11 @@ flodl: flodl-build
 slurm: torch-env
 	SLURM_TESTS=1 SLURM_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/slurm
 
+# Start jobs through the real sshd in namespaces. Needs root, OpenSSH, tcsh and fish. FULL=1 adds the slow cases.
+# Each test has its own hosts, and many wait for a timeout.
+ssh: torch-env flodl-build
+	SSH_TESTS=1 SSH_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 6 tests/ssh
+
 # The tests of `make test` and `make test-full` under Twisted's runner, one at a time.
 trial: $(VENV)/ready
 	$(BIN)/python -m twisted.trial tests
@@ -140,7 +145,8 @@ trial: $(VENV)/ready
 bench: $(VENV)/ready
 	$(BIN)/python -m benchmarks.join --against "$(AGAINST)"
 
-# Run every benchmark at its smallest size, without judging times. bench-smoke-NAME runs one. Needs chromium and haproxy.
+# Run every benchmark at its smallest size, without judging times. bench-smoke-NAME runs one.
+# Needs root, chromium, haproxy and OpenSSH.
 bench-smoke: framework-env flodl-build
 	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory $(addprefix bench-smoke-,$(BENCHMARKS))
 

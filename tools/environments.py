@@ -20,7 +20,7 @@ from tools.torch_env import CACHE
 
 PYTHONS = {"lowest": "3.10", "newest": "3.14"}
 NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_trial_temp*", "dist", "target", "flodl_tw")
-INTEGRATION = ("chaos", "differential", "flodl", "frameworks", "loopback", "nccl", "slurm", "system", "torch")
+INTEGRATION = ("chaos", "differential", "flodl", "frameworks", "loopback", "nccl", "slurm", "ssh", "system", "torch")
 """Directories of integration tests, as in ``tests/conftest.py``."""
 TIMEOUT_SECS = 3600
 
