@@ -20,7 +20,7 @@ from flodl_tw.config.token_file import read_token_file
 from flodl_tw.core.addresses import MAX_PORT
 from flodl_tw.core.encoding import detect_encoding
 from flodl_tw.core.json_fields import Fields, decode_object
-from flodl_tw.util.files import write_atomically
+from flodl_tw.util.files import find_user_state_dir, write_atomically
 
 FORMAT: Final = 1
 ID_BYTES: Final = 6
@@ -76,9 +76,7 @@ class JobDirectory:
     def __init__(self, environ: Mapping[str, str], state_dir: Path | None = None) -> None:
         # STATE_DIRECTORY does not apply, because the user's shell would not find a service's jobs there.
         self._home = Path(environ.get("HOME") or os.path.expanduser("~"))
-        state = Path(environ.get("XDG_STATE_HOME", ""))
-        default = (state if state.is_absolute() else self._home / ".local/state") / "flodl-tw"
-        self.path = (state_dir or default) / "jobs"
+        self.path = (state_dir or find_user_state_dir(environ, lambda: self._home)) / "jobs"
 
     def get_fallback(self) -> JobDirectory:
         """Return a directory on this machine for the record of a command that cannot write to this one."""

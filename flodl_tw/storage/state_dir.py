@@ -18,7 +18,7 @@ from typing import Final
 from flodl_tw.config.reader import get_env
 from flodl_tw.config.token_file import IGNORE_WARNING, WarningCallback, create_token_file, read_token_file
 from flodl_tw.core.errors import SettingError
-from flodl_tw.util.files import unwritable_error
+from flodl_tw.util.files import find_user_state_dir, unwritable_error
 
 _NO_LOCKS: Final = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP)
 """Errors from file systems that lack locking or cannot reach their lock server."""
@@ -37,11 +37,8 @@ def default_state_dir(environ: Mapping[str, str]) -> Path:
     service = service_state_dir(environ)
     if service is not None:
         return service
-    home = get_env(environ, "XDG_STATE_HOME")
-    if home and os.path.isabs(home):
-        return Path(home, "flodl-tw")
     try:
-        return Path.home() / ".local" / "state" / "flodl-tw"
+        return find_user_state_dir(environ, Path.home)
     except RuntimeError:
         hint = "choose a directory that you own, or use --token-file"
         raise SettingError("--state-dir", "", "the default needs a home directory", hint) from None

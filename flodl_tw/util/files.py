@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, TextIO
 
@@ -70,3 +71,9 @@ def file_stamp(path: str) -> tuple[int, ...] | None:
     except OSError:
         return None
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_mode
+
+
+def find_user_state_dir(environ: Mapping[str, str], get_home: Callable[[], Path]) -> Path:
+    """Return flodl-tw's directory in ``$XDG_STATE_HOME``, or in the home directory if that is not an absolute path."""
+    base = Path(environ.get("XDG_STATE_HOME", ""))
+    return (base if base.is_absolute() else get_home() / ".local/state") / "flodl-tw"
