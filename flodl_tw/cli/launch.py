@@ -14,12 +14,11 @@ from flodl_tw.agent.console import Console
 from flodl_tw.agent.gpu.devices import MIG, DeviceSelection
 from flodl_tw.agent.gpu.nccl import find_program_nccl
 from flodl_tw.agent.gpu.visibility import GpuView
-from flodl_tw.agent.outcome import permanent, stopped, transient
+from flodl_tw.agent.outcome import permanent, transient
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
-from flodl_tw.agent.workers.spawn import SIGNALS
-from flodl_tw.cli.standalone import can_share_terminal
-from flodl_tw.cli.terminal import STOP_SIGNALS, prepare_reactor, run_reactor
+from flodl_tw.cli.standalone import can_share_terminal, run_job
+from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import DEVICES, HOST, MASTER_ADDR
 from flodl_tw.config.reader import OptionReader, environment_name
@@ -28,7 +27,7 @@ from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.launch.arguments import describe_unused, read_variables
-from flodl_tw.launch.job import build_launch_settings, run_job
+from flodl_tw.launch.job import Job, build_launch_settings
 from flodl_tw.launch.node import Node, find_controller_flags
 from flodl_tw.launch.ranks import build_program, choose_devices, read_rank_setups
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
@@ -132,7 +131,6 @@ def _run_node(
     controller_settings = build_launch_settings(options, job, settings.token)
     reactor, environ = prepare_reactor(), options.environ
     agents = AgentRunner(reactor, environ, settings.stop_grace, console, shows_progress=console.can_show_progress)
-    agents.show_log("critical")
     can_rename = HOST not in options
     node = Node(
         reactor,
@@ -160,16 +158,4 @@ def _run_node(
     if settings.startup_failure is None:
         saved = f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err; " if settings.log_dir else ""
         console.show(f"{saved}dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")
-
-    def handle_signal(number: int) -> None:
-        node.record_signal(number, settings.host)
-        agents.handle_signal(number)
-        if number in STOP_SIGNALS:
-            node.interrupt(stopped(number).status)
-            # Free the host name now: a replacement launcher may start while these ranks save a checkpoint.
-            node.reservation.release()
-
-    main = partial(run_job, agents, node, JobReporter(reactor, node.registration, settings, console))
-    status = run_reactor(reactor, main, on_signal=handle_signal, signals=SIGNALS, log_error=console.show)
-    agents.close()
-    return status
+    return run_job(Job(agents, node, JobReporter(reactor, node.registration, settings, console)))

@@ -20,7 +20,7 @@ from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import TOKEN_VARIABLE
-from flodl_tw.launch.job import build_run_settings, run_job
+from flodl_tw.launch.job import Job, build_run_settings
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
@@ -84,24 +84,20 @@ def run_world(
         )
 
     controller = LocalController(reactor, controller_settings, console, environ)
-    reporter = JobReporter(reactor, controller.registration, settings, console)
+    job = Job(agents, controller, JobReporter(reactor, controller.registration, settings, console))
+    server = controller.start_controller(LOOPBACK, 0)
+    console.show(f"dashboard: http://{LOOPBACK}:{server.port}/")
+    for index, share in enumerate(split(choice.devices, hosts)):
+        host = settings.host if hosts == 1 else f"{settings.host}-{index}"
+        # The token never leaves this process.
+        local = replace(settings, controller=(LOOPBACK, server.port), host=host, token=server.controller.token)
+        agents.add(local, replace(choice, devices=share), controller)
+    return run_job(job)
 
-    def handle_signal(number: int) -> None:
-        controller.record_signal(number, settings.host)
-        agents.handle_signal(number)
 
-    async def main() -> int:
-        server = controller.start_controller(LOOPBACK, 0)
-        console.show(f"dashboard: http://{LOOPBACK}:{server.port}/")
-        for index, share in enumerate(split(choice.devices, hosts)):
-            host = settings.host if hosts == 1 else f"{settings.host}-{index}"
-            # The token never leaves this process.
-            local = replace(settings, controller=(LOOPBACK, server.port), host=host, token=server.controller.token)
-            agents.add(local, replace(choice, devices=share), controller)
-        return await run_job(agents, controller, reporter)
-
-    # The controller's log would duplicate the agents' messages.
-    agents.show_log("critical")
-    status = run_reactor(reactor, main, on_signal=handle_signal, signals=SIGNALS, log_error=console.show)
-    agents.close()
+def run_job(job: Job) -> int:
+    """Run the reactor until the job ends, flush its output and return its exit status."""
+    reactor, console = job.reporter.reactor, job.reporter.console
+    status = run_reactor(reactor, job.run, on_signal=job.handle_signal, signals=SIGNALS, log_error=console.show)
+    job.agents.close()
     return status

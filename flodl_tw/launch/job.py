@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from typing import Protocol
 
 from flodl_tw.agent.outcome import ALL_CLEAN, Outcome
-from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.config import command_options, controller_options, shared_options
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.membership.window_policy import WindowSettings
-from flodl_tw.launch.node import LocalController, Node
+from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.limits import SCALE_VARIABLE
@@ -62,21 +62,47 @@ def combine_outcomes(outcomes: list[Outcome]) -> Outcome:
     return next((outcome for outcome in failed if outcome.is_rank_status), failed[0] if failed else ALL_CLEAN)
 
 
-async def run_job(
-    agents: AgentRunner,
-    controller: LocalController,
-    reporter: JobReporter,
-) -> int:
-    """Run the agents, stop the controller and report the result. Return the command's exit status."""
-    reporter.start(controller.server)
-    outcome = combine_outcomes(await agents.run())
-    controller.registration.record_outcome(outcome)
-    await controller.wait_for_result()
-    failure, server = controller.failure, controller.server
-    await controller.stop()
-    await reporter.finish(server)
-    status = outcome.status or controller.stop_status or (TRANSIENT if failure else 0)
-    if status and isinstance(controller, Node):
-        cause = str(failure) if failure else outcome.text if outcome.status else "the launcher received a signal"
-        await reporter.write_error_file(outcome.error_record, cause, status)
-    return status
+class Agents(Protocol):
+    """The agents that one command starts, such as those of an ``AgentRunner``."""
+
+    async def run(self) -> list[Outcome]: ...
+
+    def handle_signal(self, number: int) -> None: ...
+
+    def show_log(self, min_level: str) -> None: ...
+
+    def close(self) -> None: ...
+
+
+@dataclass(eq=False)
+class Job:
+    """One command's part of a job: its agents, the controller that it may have started, and the report."""
+
+    agents: Agents
+    controller: LocalController
+    reporter: JobReporter
+
+    def __post_init__(self) -> None:
+        # The controller's log would duplicate the agents' messages.
+        self.agents.show_log("critical")
+
+    def handle_signal(self, number: int) -> None:
+        self.controller.record_signal(number, self.reporter.settings.host)
+        self.agents.handle_signal(number)
+        self.controller.handle_signal(number)
+
+    async def run(self) -> int:
+        """Run the agents, stop the controller and report the result. Return the command's exit status."""
+        controller, reporter = self.controller, self.reporter
+        reporter.start(controller.server)
+        outcome = combine_outcomes(await self.agents.run())
+        controller.registration.record_outcome(outcome)
+        await controller.wait_for_result()
+        failure, server = controller.failure, controller.server
+        await controller.stop()
+        await reporter.finish(server)
+        status = outcome.status or controller.stop_status or (TRANSIENT if failure else 0)
+        if status and controller.writes_error_file:
+            cause = str(failure) if failure else outcome.text if outcome.status else "the launcher received a signal"
+            await reporter.write_error_file(outcome.error_record, cause, status)
+        return status

@@ -17,7 +17,7 @@ from twisted.internet.task import deferLater
 
 from flodl_tw.agent.console import LONG_WAIT_SECS, ROUTINE, Console
 from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
-from flodl_tw.agent.outcome import signal_name
+from flodl_tw.agent.outcome import signal_name, stopped
 from flodl_tw.agent.runner import STOP_SIGNALS
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.config import command_options, controller_options
@@ -77,6 +77,9 @@ def find_controller_flags(options: OptionReader) -> list[str]:
 class LocalController(AgentHooks):
     """Agent hooks for a controller in the same process."""
 
+    writes_error_file = False
+    """Whether a failure is also described in torchrun's error file."""
+
     def __init__(
         self,
         clock: IReactorTime,
@@ -106,6 +109,9 @@ class LocalController(AgentHooks):
         if self.server is not None and number in STOP_SIGNALS:
             announcer = self.server.controller.announcer
             announcer.interruption = announcer.interruption or f"the launcher on {host} received {signal_name(number)}"
+
+    def handle_signal(self, number: int) -> None:
+        """React to a signal, after the agents have."""
 
     def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
         self._outputs.update({rank: (round_number, tail) for rank, tail in tails.items()})
@@ -147,6 +153,8 @@ class LocalController(AgentHooks):
 
 class Node(LocalController):
     """Starts the controller if it belongs on this machine, and waits while another job occupies the endpoint."""
+
+    writes_error_file = True
 
     def __init__(
         self,
@@ -311,7 +319,7 @@ class Node(LocalController):
         return settings
 
     async def wait_for_result(self) -> None:
-        """Keep the controller running until the job ends or ``interrupt`` is called."""
+        """Keep the controller running until the job ends or a signal stops this node."""
         self.reservation.release()
         if self.server is None or self.stop_status:
             return
@@ -333,7 +341,11 @@ class Node(LocalController):
         await self._unused_stopped
         await super().stop()
 
-    def interrupt(self, status: int) -> None:
-        self.stop_status = status
+    def handle_signal(self, number: int) -> None:
+        if number not in STOP_SIGNALS:
+            return
+        self.stop_status = stopped(number).status
         if self._waiting is not None:
             self._waiting.cancel()
+        # Free the host name now: a replacement launcher may start while these ranks save a checkpoint.
+        self.reservation.release()

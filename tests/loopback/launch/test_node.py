@@ -22,7 +22,7 @@ from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.core.wire.resume import ResumeClient
 from flodl_tw.daemon.startup import BIND_SECS
 from flodl_tw.launch import node as node_module
-from flodl_tw.launch.job import run_job
+from flodl_tw.launch.job import Job
 from flodl_tw.launch.node import LocalController, Node
 from flodl_tw.launch.outage import POLL_SECS, POLLS
 from flodl_tw.launch.rendezvous import Rendezvous
@@ -163,7 +163,7 @@ class NodeTests(SynchronousTestCase):
         controller.start_controller(LOCAL, 0)
         self.clock.pump([0, 86400, 1])
         agents = Mock(run=AsyncMock(return_value=[ALL_CLEAN]))
-        status = Deferred.fromCoroutine(run_job(agents, controller, Mock(finish=AsyncMock())))
+        status = Deferred.fromCoroutine(Job(agents, controller, Mock(finish=AsyncMock())).run())
         self.clock.pump([1] * 10)
         self.assertEqual(self.successResultOf(status), 1)
         self.assertIn("job failed", controller.server.controller.announcer.finish().lines[0])
