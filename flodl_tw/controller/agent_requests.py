@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from itertools import count
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from twisted.internet import defer
-from twisted.internet.defer import Deferred, DeferredSemaphore
+from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore
 from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.core.errors import WireError
@@ -21,6 +23,8 @@ from flodl_tw.core.wire.requests import MAX_RESPONSE_BYTES, ReplyChunk, Request,
 TIMEOUT_SECS: Final = 8  # Includes the time in the queue.
 MAX_IN_FLIGHT: Final = 256
 MAX_ERROR_CHARS: Final = 200
+Key = TypeVar("Key")
+Reply = TypeVar("Reply")
 
 
 class AgentRequestError(Exception):
@@ -49,16 +53,18 @@ class AgentRequests:
         backend: str = "",
         address: str = "",
         port: int = 0,
+        timeout: float | None = None,
     ) -> Fields:
         """Return the reply to a request about the current round. Raise AgentRequestError or ShapeError."""
         if Feature.REQUESTS not in member.offer.options.features:
             raise AgentRequestError("the host's agent does not support this; use flodl-tw join 0.2.0 or later")
         request = Request(next(self._ids), name, run.rounds.number, rank, offset, backend, address, port)
+        timeout = timeout or TIMEOUT_SECS
         exchange = Deferred.fromCoroutine(self._exchange(run, member, request))
         try:
-            reply = Fields(decode_object(await exchange.addTimeout(TIMEOUT_SECS, self._clock), "the reply"))
+            reply = Fields(decode_object(await exchange.addTimeout(timeout, self._clock), "the reply"))
         except defer.TimeoutError:
-            raise AgentRequestError(f"the host did not reply within {TIMEOUT_SECS} s") from None
+            raise AgentRequestError(f"the host did not reply within {timeout:g} s") from None
         if "error" in reply:
             raise AgentRequestError(make_printable(redact_secrets(reply.get_str("error")), MAX_ERROR_CHARS))
         return reply
@@ -93,3 +99,20 @@ class AgentRequests:
         for (target, _), (_, complete) in list(self._pending.items()):
             if target is member:
                 complete.errback(AgentRequestError("the host disconnected"))
+
+
+async def collect_replies(
+    requests: Mapping[Key, Coroutine[Any, Any, Fields]], read: Callable[[Fields], Reply]
+) -> dict[Key, Reply]:
+    """Send requests concurrently, and return the valid replies."""
+    pending = {key: Deferred.fromCoroutine(request) for key, request in requests.items()}
+    replies = {}
+    try:
+        for key, reply in pending.items():
+            with suppress(*REPLY_ERRORS):
+                replies[key] = read(await reply)
+    except CancelledError:
+        for reply in pending.values():
+            reply.addErrback(lambda failure: None).cancel()
+        raise
+    return replies

@@ -9,6 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.core.diagnosis import failure_text
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.xid import Severity
 from flodl_tw.core.formatting import format_duration, format_fraction
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run import events
@@ -68,6 +69,8 @@ class Announcer:
                 self._schedule_wait_notice()
             case events.CauseRevised() if not self._run.state.has_ended:
                 self._announce_revision()
+            case events.HostFaultFound() as fault if not self._is_part_of_cause(fault):
+                self._announce(STALL, [fault.text], "warn")
             case events.RunEnded():
                 self._announce_end()
 
@@ -139,6 +142,14 @@ class Announcer:
         ranks = round_.world.world_size if is_intact else None
         lines.append(failure_text.format_restart(ranks, run.state.causes[ended.cause], limit))
         self._announce(ROUND_END, lines, "warn")
+
+    def _is_part_of_cause(self, fault: events.HostFaultFound) -> bool:
+        """Return whether the fault will be printed with its round's cause, rather than during a stall or afterward."""
+        round_ = self._run.latest_round
+        if round_ is None or round_.world.round != fault.round or not round_.is_examined:
+            return False
+        # Once a round has ended, only a new cause is announced.
+        return round_ is self._run.round or fault.severity == Severity.HOST_FAULT.value
 
     def _announce_revision(self) -> None:
         ended = self._run.state.ended_rounds[-1]

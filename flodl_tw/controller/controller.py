@@ -34,6 +34,7 @@ from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import PendingCall, after, call_guarded
 
 if TYPE_CHECKING:
+    from flodl_tw.controller.host_examiner import HostExaminer
     from flodl_tw.controller.startup_checks import StartupChecks
     from flodl_tw.core.failover.registry import SessionRegistry
 
@@ -162,6 +163,8 @@ class Controller:
         self._stopped = True
         if self._checks is not None:
             self._checks.stop()
+        if self._examiner is not None:
+            self._examiner.stop()
         self._cancel_timer()
         if self._evaluation_call is not None:
             self._evaluation_call.cancel()
@@ -200,6 +203,7 @@ class Controller:
             self.sessions.watch(self.run)
         self.announcer = Announcer(self.clock, self.run, lambda: self.reporter.build(self.clock.seconds()))
         self._checks: StartupChecks | None = None
+        self._examiner: HostExaminer | None = None
         self._state_json = StateJson(self.run)
         self._formed: OneShot[World] = OneShot()
         self._ended: OneShot[RunEnd] = OneShot()
@@ -229,11 +233,12 @@ class Controller:
         self._update_timer()
 
     def _start_checks(self) -> None:
-        """Start the current round's startup checks, once."""
+        """Start the current round's startup checks and its examiner, once."""
         run, last = self.run, self._checks
         if run.round is None or (last is not None and last.round is run.round):
             return
-        # Imported here to keep it out of the startup time.
+        # Imported here to keep them out of the startup time.
+        from flodl_tw.controller.host_examiner import HostExaminer
         from flodl_tw.controller.startup_checks import StartupChecks
 
         publish, reported = partial(self.journal.publish, run.run_id), last.reported if last else set()
@@ -241,6 +246,7 @@ class Controller:
             self.clock, self.requests, run, run.round, publish, self.schedule_evaluation, reported
         )
         self._checks.start()
+        self._examiner = HostExaminer(self.requests, run, run.round)
 
     def _start_next_run(self, last: Run) -> None:
         self.results.append(last.result)

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from flodl_tw.controller.agent_requests import AgentRequestError, AgentRequests
+from flodl_tw.controller.agent_requests import AgentRequests, collect_replies
 from flodl_tw.core.addresses import classify, is_address
 from flodl_tw.core.diagnosis.connectivity import (
     Finding,
@@ -22,7 +21,6 @@ from flodl_tw.core.diagnosis.connectivity import (
 )
 from flodl_tw.core.diagnosis.failure import RunFailure
 from flodl_tw.core.diagnosis.software import describe_differences
-from flodl_tw.core.json_fields import Fields, ShapeError
 from flodl_tw.core.run.events import ConnectionTestFailed, HostsDiffer, RunEvent
 from flodl_tw.core.run.round import Hold, Round
 from flodl_tw.core.run.run import Run
@@ -37,8 +35,6 @@ RETEST_SECS: Final = 30
 """The additional pause after a test in which every connection succeeded."""
 STARTUP_COLLECTIVES: Final = 10
 """Startup lasts until each rank has issued this many, because NCCL connects only when a group is first used."""
-Key = TypeVar("Key")
-Reply = TypeVar("Reply")
 
 
 @dataclass(eq=False)
@@ -81,7 +77,7 @@ class StartupChecks:
 
     async def _compare_software(self) -> None:
         await deferLater(self.clock, COMPARE_AFTER_SECS)
-        hosts = await _collect(
+        hosts = await collect_replies(
             {host: self.requests.send(self.run, member, "software") for host, member in self._members.items()},
             lambda reply: {key: read_text(reply, key) for key in SOFTWARE if key in reply},
         )
@@ -135,7 +131,7 @@ class StartupChecks:
         for host, member in self._members.items():
             address = member.offer.address if _is_remote(member.offer.address) else own and classify(own).text
             requests[host] = self.requests.send(self.run, member, "listen", backend=backend, address=address)
-        return await _collect(requests, Listeners.from_json)
+        return await collect_replies(requests, Listeners.from_json)
 
     async def _connect(self, hosts: Mapping[str, Listeners], error: str) -> Finding | None:
         send, members = self.requests.send, self._members
@@ -143,7 +139,7 @@ class StartupChecks:
             attempt: send(self.run, members[attempt.source], "connect", address=attempt.address, port=attempt.port)
             for attempt in plan_attempts(hosts)
         }
-        results = await _collect(requests, lambda reply: read_text(reply, "result"))
+        results = await collect_replies(requests, lambda reply: read_text(reply, "result"))
         # A host that has left has closed its listeners.
         results = {attempt: result for attempt, result in results.items() if members[attempt.target] in self.run.links}
         return find_unreachable(hosts, results, error)
@@ -156,20 +152,3 @@ class StartupChecks:
 
 def _is_remote(address: str) -> bool:
     return is_address(address) and not classify(address).loopback
-
-
-async def _collect(
-    requests: Mapping[Key, Coroutine[Any, Any, Fields]], read: Callable[[Fields], Reply]
-) -> dict[Key, Reply]:
-    """Send requests concurrently, and return the valid replies."""
-    pending = {key: Deferred.fromCoroutine(request) for key, request in requests.items()}
-    replies = {}
-    try:
-        for key, reply in pending.items():
-            with suppress(AgentRequestError, ShapeError):
-                replies[key] = read(await reply)
-    except CancelledError:
-        for reply in pending.values():
-            reply.addErrback(lambda failure: None).cancel()
-        raise
-    return replies

@@ -5,7 +5,7 @@ To add a rule, write a function that returns the failure, changed or not, and gi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Protocol
 
@@ -14,6 +14,7 @@ from flodl_tw.core.diagnosis.blame import SECOND_INIT, SECOND_INIT_HINT
 from flodl_tw.core.diagnosis.connectivity import Finding, apply_finding
 from flodl_tw.core.diagnosis.exits import ExitTracker
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.host_faults import HostFault, apply_faults
 from flodl_tw.core.diagnosis.root_cause import choose_cause, is_consequence, is_provisional, is_unexplained_abort
 from flodl_tw.core.diagnosis.signatures import Symptom
 from flodl_tw.core.formatting import format_ranks
@@ -39,6 +40,8 @@ class Evidence:
     stalls: Stalls | None = None
     finding: Finding | None = None
     """The result of the connection test between the hosts."""
+    faults: Sequence[HostFault] = ()
+    """The changes that the hosts reported after the failure."""
     cause: RunFailure | None = None
     """The round's cause so far."""
 
@@ -121,6 +124,11 @@ def blame_second_init(failure: RunFailure, evidence: Evidence) -> RunFailure:
     return replace(failure, detail=SECOND_INIT, is_certain=False).with_notes(SECOND_INIT_HINT)
 
 
+def blame_host_fault(failure: RunFailure, evidence: Evidence) -> RunFailure:
+    """Replace the failure with a proven fault of a host's hardware, and add weaker evidence as notes."""
+    return apply_faults(failure, evidence.faults)
+
+
 class Rule(NamedTuple):
     apply: Callable[[RunFailure, Evidence], RunFailure]
     revises: bool = False
@@ -137,6 +145,7 @@ RULES: Final = (
     Rule(blame_network, revises=True),
     Rule(blame_second_init, revises=True),
     Rule(blame_early_exit, revises=True),
+    Rule(blame_host_fault, revises=True),
 )
 """Each failure passes through these rules in order, and the result is the round's cause."""
 

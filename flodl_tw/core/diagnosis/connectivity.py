@@ -53,7 +53,7 @@ class Finding(NamedTuple):
 def apply_finding(failure: RunFailure, finding: Finding) -> RunFailure:
     """Add the finding to a failure that a network fault can cause, and clear the host that reported it."""
     note = f"{finding.problem}; {finding.hint}"
-    if note in failure.notes or not _is_symptom(failure):
+    if note in failure.notes or failure.kind is FailureKind.HOST_FAULT or not _is_symptom(failure):
         return failure
     if failure.kind is FailureKind.HANG:
         failure = replace(failure, detail="hang: the ranks could not connect at startup", host=None, rank=None)

@@ -20,6 +20,7 @@ class FailureKind(Enum):
     PREEMPTED = "preempted"
     HOST_LOST = "host-lost"
     HANG = "hang"
+    HOST_FAULT = "host-fault"
     LEASE_EXPIRED = "lease-expired"
     TORCHRUN = "torchrun"
     RENDEZVOUS = "rendezvous"
@@ -100,6 +101,10 @@ class RunFailure:
     pause: Pause | None = None
     history: tuple[str, ...] = ()
     """The ``notes`` that describe earlier rounds. A summary lists those rounds instead."""
+    effect: str = ""
+    """The failure that a host fault led to, and to which ``exit_code``, ``raised`` and ``locations`` belong."""
+    needs_repair: bool = False
+    """Whether the host has a proven hardware fault, so that one failure suffices for its quarantine."""
 
     @property
     def remarks(self) -> tuple[str, ...]:
@@ -129,7 +134,8 @@ class RunFailure:
         return replace(self.with_notes(note), history=(*self.history, note))
 
     def __str__(self) -> str:
-        return "; ".join((self._format_cause() + (f" ({self.error})" if self.error else ""), *self.remarks))
+        cause = "; ".join(filter(None, (self._format_cause(), self.effect)))
+        return "; ".join((cause + (f" ({self.error})" if self.error else ""), *self.remarks))
 
     def _format_cause(self) -> str:
         if self.is_from_rank and self.detail:

@@ -84,6 +84,8 @@ def _format_pause(failure: RunFailure, verb: str) -> str:
 
 
 def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[str]:
+    if failure.effect:
+        yield failure.effect
     if failure.pause is not None and failure.pause.evidence and not is_brief:
         yield ("" if failure.rank is None else f"rank {failure.rank} ") + failure.pause.evidence
     yield from _format_places(failure.locations)

@@ -64,6 +64,8 @@ def choose_cause(first: RunFailure, other: RunFailure) -> RunFailure:
 
 def find_culprit(failure: RunFailure) -> str | None:
     """Return the host that caused the failure, for quarantine, or None if that is unclear."""
+    if failure.kind is FailureKind.HOST_FAULT:
+        return failure.host
     # torchrun requests a restart on healthy hosts too.
     if failure.kind in (FailureKind.TORCHRUN, FailureKind.PREEMPTED, FailureKind.LEASE_EXPIRED):
         return None

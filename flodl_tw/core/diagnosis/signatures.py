@@ -30,6 +30,10 @@ class Symptom(Enum):
     """The rank's own GPU failed, even if NCCL's watchdog reports it."""
     OUT_OF_MEMORY = auto()
     INVALID_DEVICE = auto()
+    WRITE_FAILED = auto()
+    """The disk may be full."""
+    DEAD_WORKER = auto()
+    """A DataLoader worker died without an exception."""
     CHECKPOINT = auto()
     """torch.distributed.checkpoint raises on every rank if one of them fails."""
     SUBPROCESS = auto()
@@ -74,6 +78,10 @@ SIGNATURES: Final = (
     Signature(Symptom.NCCL_CONNECT, r"NCCL unique ID|initialize NCCL communicator"),
     Signature(Symptom.COMMUNICATOR_ABORTED, r"NCCL communicator was aborted"),
     Signature(Symptom.DEVICE, r"(CUDA|HIP) error: "),
+    Signature(Symptom.DEVICE, r"CUDA (driver|unknown) error|\bCUDA_ERROR_|CUDNN_STATUS_|ncclUnhandledCudaError"),
+    Signature(Symptom.WRITE_FAILED, r"No space left|unexpected pos [0-9]|PytorchStreamWriter failed|^bus error: "),
+    Signature(Symptom.WRITE_FAILED, r"unable to write to file|iostream error|signal: Bus error|and 0 written"),
+    Signature(Symptom.DEAD_WORKER, r"DataLoader worker .*(is killed by signal|exited unexpectedly)"),
     Signature(Symptom.OUT_OF_MEMORY, r"CUDA (error: )?out of memory"),
     Signature(Symptom.INVALID_DEVICE, r"invalid device ordinal|Duplicate GPU detected|ranks .*the same GPU"),
     Signature(Symptom.SUBPROCESS, r"^[\w.]*(CalledProcessError|BrokenProcessPool|ProcessExitedException): "),

@@ -581,6 +581,26 @@ class ConnectionTestFailed(RunEvent):
 
 
 @dataclass(slots=True)
+class HostFaultFound(RunEvent):
+    """After a stall or failure, hosts reported a change in their hardware or kernel."""
+
+    NAME = "host-fault-found"
+    LEVEL = Level.WARN
+    round: int
+    hosts: tuple[str, ...]
+    source: str
+    kind: str
+    subject: str
+    severity: str
+    may_be_unrelated: bool
+    description: str
+
+    @property
+    def text(self) -> str:
+        return self.description
+
+
+@dataclass(slots=True)
 class CoordinatorChanged(RunEvent):
     """The flodl coordinator of a round changed its state."""
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.diagnosis.connectivity import find_failed_backend
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.host_faults import judge_changes
 from flodl_tw.core.diagnosis.root_cause import find_culprit, is_provisional
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run import events
@@ -15,6 +18,9 @@ from flodl_tw.core.run.coordinator import MISSING_HINT, needs_coordinator
 from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.state import RunState
+from flodl_tw.core.wire.host_changes import HostChanges
+
+MAX_UNREAD_SOURCES: Final = 8
 
 
 @dataclass(eq=False)
@@ -72,10 +78,22 @@ class FailureRecorder:
         elif round_.world.round != state.round_number:
             self._revise_last_round(round_, before, cause)
 
+    def record_changes(self, round_: Round, replies: Mapping[str, HostChanges], failure: RunFailure | None) -> None:
+        """Publish the new faults in the hosts' replies about a failure or, if that is None, about a stall."""
+        known = round_.faults
+        round_.faults = judge_changes({host: reply.changes for host, reply in replies.items()}, failure)
+        unread = Counter(name for reply in replies.values() for name in set(reply.unread))
+        round_.unread_sources = dict(unread.most_common(MAX_UNREAD_SOURCES))
+        for fault in round_.faults:
+            if fault not in known:
+                change, (source, severity, *_) = fault.change, fault.verdict
+                fields = source, change.kind.value, change.subject, severity.value, change.may_be_unrelated
+                self.publish(events.HostFaultFound(round_.world.round, fault.hosts, *fields, fault.text))
+
     def _revise_last_round(self, round_: Round, before: RunFailure | None, cause: RunFailure) -> None:
         self.state.revise_last_round(cause)
         self.publish(events.CauseRevised(round_.world.round, str(cause)))
         blamed = find_culprit(before) if before else None
-        if blamed != find_culprit(cause):
+        if blamed != find_culprit(cause) or (cause.needs_repair and not round_.has_quarantined):
             for event in (*self.policy.retract_blame(round_, blamed), *self.policy.apply_quarantine(round_)):
                 self.publish(event)

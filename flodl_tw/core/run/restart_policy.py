@@ -61,6 +61,8 @@ class RestartPolicy:
         self._window = window
         self._invited: set[str] = set()
         """Refused hosts that keep trying to join."""
+        self.gpu_warnings: dict[Member, str] = {}
+        """Connected hosts with a bad GPU that the job may not use."""
 
     @property
     def number(self) -> int:
@@ -133,22 +135,24 @@ class RestartPolicy:
             yield events.RestartDelayed(secs)
 
     def apply_quarantine(self, round_: Round) -> Iterator[events.RunEvent]:
-        """Quarantine a host that caused two failures in a row, if spares can replace it."""
+        """Quarantine a host that has a proven fault or caused two failures in a row, if spares can replace it."""
         history, quarantine, failure = self._state.history, self._window.quarantine, round_.first_failure
         if failure is None or (host := find_culprit(failure)) is None:
             return
         round_.earlier_suspect, history.suspect = history.suspect, host
-        if host != round_.earlier_suspect or host in quarantine:
+        if host in quarantine or not (failure.needs_repair or host == round_.earlier_suspect):
             return
-        if predecessors := [name for name, rank in history.replaced.items() if rank == failure.rank and name != host]:
+        predecessors = [name for name, rank in history.replaced.items() if rank == failure.rank and name != host]
+        if predecessors and not failure.needs_repair:
             for name in predecessors:
                 if name in quarantine and not quarantine[name].by_operator:
                     del quarantine[name]
                     yield events.HostReleased(name, f"rank {failure.rank} also fails on {host!r}")
-        elif self._can_replace(round_, host) and len(quarantine) < MAX_QUARANTINED:
-            quarantine[host] = QuarantineEntry(f"it caused two failures in a row (last: {failure.headline})")
+        elif self._can_quarantine(host, round_.world.world_size):
+            repeated = f"it caused two failures in a row (last: {failure.headline})"
+            quarantine[host] = QuarantineEntry(failure.headline if failure.needs_repair else repeated)
             round_.has_quarantined = True
-            if failure.rank is not None:
+            if failure.rank is not None and not failure.needs_repair:
                 history.replaced[host] = failure.rank
             yield events.HostQuarantined(host, quarantine[host].reason)
 
@@ -163,9 +167,20 @@ class RestartPolicy:
             history.replaced.pop(host, None)
             yield events.HostReleased(host, f"it did not cause the failure of round {round_.world.round}")
 
-    def _can_replace(self, round_: Round, host: str) -> bool:
-        others = [member for member in self._window.ledger.world() if member.host != host]
-        return self._window.count_with_spares(others, self._window.settings.most_ranks) >= round_.world.world_size
+    def replace_warned_host(self) -> events.HostQuarantined | None:
+        """Before a world forms, quarantine one host that warned of a bad GPU, if a spare can replace it."""
+        window = self._window
+        for member, reason in self.gpu_warnings.items():
+            if member not in window.ledger.spares and self._can_quarantine(member.host, window.usable_ranks):
+                window.quarantine[member.host] = QuarantineEntry(self.gpu_warnings.pop(member))
+                return events.HostQuarantined(member.host, reason)
+        return None
+
+    def _can_quarantine(self, host: str, world_size: int) -> bool:
+        window = self._window
+        others = [member for member in window.ledger.world() if member.host != host]
+        has_room = len(window.quarantine) < MAX_QUARANTINED
+        return has_room and window.count_with_spares(others, window.settings.most_ranks) >= world_size
 
     def invite_replacement(self, offer: Offer, refusal: Refusal, round_: Round | None) -> Refusal:
         """Add a retry period to the refusal of a host whose name, node rank or place may soon be free.
@@ -202,6 +217,7 @@ class RestartPolicy:
     def host_left(self, member: Member) -> None:
         """Keep the join window open for the replacements that are about to retry."""
         self._window.departing.discard(member)
+        self.gpu_warnings.pop(member, None)
         for host in self._invited:
             if self._window.ledger.member(host) in (None, member):
                 self._window.hold(2 * REPLACEMENT_RETRY_SECS, host)

@@ -11,6 +11,7 @@ from flodl_tw.core.diagnosis.attribution import ErrorAttribution
 from flodl_tw.core.diagnosis.cause import Evidence, RoundCause
 from flodl_tw.core.diagnosis.exits import ExitTracker
 from flodl_tw.core.diagnosis.failure import RunFailure
+from flodl_tw.core.diagnosis.host_faults import HostFault, can_be_host_fault
 from flodl_tw.core.diagnosis.progress import WorldProgress
 from flodl_tw.core.diagnosis.root_cause import is_provisional
 from flodl_tw.core.formatting import format_ranks
@@ -29,6 +30,7 @@ class Hold(Enum):
     COORDINATOR = "the coordinator to start"
     RECORD = "the run record to be saved"
     CONNECTION_TEST = "the connection test between the hosts"
+    HOST_CHANGES = "the hosts to check their hardware"
 
 
 class Round:
@@ -70,6 +72,16 @@ class Round:
         """Connected hosts whose ranks exited with 0 and that wait for the coordinator's result."""
         self.request_connection_test: Callable[[RunFailure], None] = lambda failure: None
         """Asks for a test of the network after a backend failed to connect. A test that starts adds a hold."""
+        self.request_changes: Callable[[RunFailure | None], bool] = lambda failure: False
+        """Asks the hosts for their changes after a failure or, with None, a stall. Returns whether any can reply."""
+        self.is_examined = False
+        """Whether the hosts have been asked for their changes since the failure."""
+        self.faults: list[HostFault] = []
+        """The faults in the latest replies, also during a stall."""
+        self.unread_sources: dict[str, int] = {}
+        """The number of hosts that could not read each source of changes."""
+        self.final_failure: RunFailure | None = None
+        """The failure with which the run ends once the hosts have replied."""
         self.has_roll_call = any(member.offer.options.answers_roll_call for member in self.members)
         self.roll_call = RollCaller()
         self.unconfirmed: set[Member] = set()
@@ -85,6 +97,15 @@ class Round:
 
     def release(self, reason: Hold) -> None:
         self.holds.discard(reason)
+
+    def examine_hosts(self, failure: RunFailure) -> bool:
+        """Ask the hosts once for the changes that could explain a failure. Return whether replies are outstanding."""
+        if can_be_host_fault(failure) and not self.is_examined:
+            self.is_examined = True
+            self.hold(Hold.HOST_CHANGES)
+            if not self.request_changes(failure):
+                self.release(Hold.HOST_CHANGES)
+        return Hold.HOST_CHANGES in self.holds
 
     def make_resumable(self) -> None:
         """Mark the round as one that survives a controller restart. Its hosts can all restart."""

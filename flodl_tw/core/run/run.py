@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.diagnosis.attribution import describe_error
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.host_faults import is_script_error
+from flodl_tw.core.diagnosis.root_cause import is_provisional
 from flodl_tw.core.errors import ViolationError
 from flodl_tw.core.membership.constraints import Offer
 from flodl_tw.core.membership.ledger import Member, describe_patch_mismatch
@@ -41,6 +43,7 @@ from flodl_tw.core.wire.extensions import (
     RoundEnded,
     Torchrun,
 )
+from flodl_tw.core.wire.host_changes import HostChanges
 from flodl_tw.core.wire.progress import ProgressReport
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.refusals import Refusal
@@ -274,7 +277,8 @@ class Run:
             if can_restart and self.rounds.restarts_left != 0 and not self.rounds.continues_on_failure:
                 self._record_failure(round_, failure)
             else:
-                self.fail(round_.cause.explain(failure) if failure.kind is FailureKind.HANG else failure)
+                is_hang = failure.kind is FailureKind.HANG
+                self._fail_when_examined(round_, round_.cause.explain(failure) if is_hang else failure)
             self._schedule_evaluation()
 
     def publish_refusal(self, host: str, address: str, refusal: Refusal) -> None:
@@ -337,6 +341,17 @@ class Run:
             self._record_failure(round_, describe_error(member.host, rank, error))
         else:
             self._failures.revise(round_)
+        self._schedule_evaluation()
+
+    def record_changes(self, round_: Round, replies: Mapping[str, HostChanges], failure: RunFailure | None) -> None:
+        """Record the hosts' replies to ``round_.request_changes(failure)``."""
+        self._failures.record_changes(round_, replies, failure)
+        # A stall can end, so its evidence must not explain a later failure.
+        if failure is not None:
+            round_.release(Hold.HOST_CHANGES)
+            if round_ is self.latest_round and not self.state.has_ended:
+                round_.evidence.faults = round_.faults
+                self._failures.revise(round_)
         self._schedule_evaluation()
 
     def record_progress(self, member: Member, message: ProgressReport | RankLocation) -> None:
@@ -402,7 +417,7 @@ class Run:
             case Departing() if member not in self.window.departing:
                 self._handle_departure(member, message.reason)
             case GpuWarning():
-                pass
+                self.rounds.gpu_warnings[member] = message.reason
             case NewRound() if member in self._torchrun.members:
                 self._handle_new_round(member, message)
             case _:
@@ -544,7 +559,10 @@ class Run:
             return
         # The clock has advanced slightly, but these inputs yield the same decision.
         inputs = DecisionInputs(window.settings, window.snapshot())
-        if isinstance(decision, Formed):
+        if isinstance(decision, Formed) and (replaced := self.rounds.replace_warned_host()):
+            self._publish(replaced)
+            self._schedule_evaluation()
+        elif isinstance(decision, Formed):
             self._form(decision.why, inputs)
         else:
             failure = window.create_failure(decision)
@@ -616,18 +634,38 @@ class Run:
 
     def _record_failure(self, round_: Round, failure: RunFailure) -> None:
         if final := self._failures.record(round_, failure):
-            self.fail(final)
+            self._fail_when_examined(round_, final)
+
+    def _fail_when_examined(self, round_: Round, failure: RunFailure) -> None:
+        """Fail the run, but first let the hosts report the changes that may explain the failure."""
+        if round_ is self.round and self.state.closed_phase is Phase.TRAINING:
+            if round_.final_failure is None and round_.examine_hosts(failure):
+                round_.final_failure = failure
+            if round_.final_failure is not None:
+                return
+        self.fail(failure)
 
     def _evaluate_round(self, round_: Round) -> None:
         now = self._seconds()
+        if (final := round_.final_failure) is not None:
+            if Hold.HOST_CHANGES not in round_.holds:
+                # The cause of a provisional failure may have arrived in the meantime.
+                self.fail(round_.cause.reconsider((round_.first_failure or final) if is_provisional(final) else final))
+            return
         self._confirm_exits(round_)
+        if round_.first_failure is not None and self.rounds.continues_on_failure:
+            round_.examine_hosts(round_.first_failure)
         if unrestartable := self.rounds.report_unrestartable(round_, self.links, now):
             self._publish(events.CannotRestart(format_hosts(unrestartable)))
         match self.rounds.evaluate(round_, self.links, now):
             case RestartDecision() as decision:
-                self._start_next_round(round_, decision)
+                cause = decision.reason
+                # The restart after a script error does not wait for the hosts' replies.
+                if not (isinstance(cause, RunFailure) and round_.examine_hosts(cause)) or is_script_error(cause):
+                    self._start_next_round(round_, decision)
             case RunFailure() as failure:
-                self.fail(failure)
+                if not round_.examine_hosts(failure):
+                    self.fail(failure)
             case None if any(now >= end for end in self._linger_deadlines(round_)):
                 self._close_lingering_links(round_)
         if self.state.closed_phase is Phase.TRAINING:
@@ -693,7 +731,7 @@ class Run:
         assert round_ is not None
         if len(self.links) != len(self.ledger.spares) + len(round_.awaiting_result) + len(round_.idle):
             return
-        if round_.first_failure is not None and not self.rounds.continues_on_failure:
+        if round_.final_failure or (round_.first_failure is not None and not self.rounds.continues_on_failure):
             return  # The restart policy decides.
         if not self.coordinators.finish(round_):
             return

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from flodl_tw.core.diagnosis.xid import Severity
 from flodl_tw.core.run.events import (
     EVENT_TYPES,
     Event,
+    HostFaultFound,
     HostJoined,
     HostRefused,
     RankExitReported,
@@ -54,6 +56,8 @@ def get_event_label(event: RunEvent) -> str:
             return "clean" if not event.code else "signal" if event.code < 0 else "failed"
         case RoundOver():
             return event.cause
+        case HostFaultFound() if not event.may_be_unrelated and event.severity != Severity.PROGRAM.value:
+            return event.source
         case RunEnded():
             return event.phase if event.lost or event.why is None else "nobody-came"
     return ""

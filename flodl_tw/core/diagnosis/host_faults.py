@@ -1,0 +1,221 @@
+"""Decides what the changes in the hosts' hardware and kernels mean for a round.
+
+To add a verdict, give its ``ChangeKind`` a row in ``VERDICTS``.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from signal import SIGKILL
+from typing import Final, NamedTuple
+
+from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.failure_text import format_headline
+from flodl_tw.core.diagnosis.root_cause import is_consequence
+from flodl_tw.core.diagnosis.signatures import Symptom
+from flodl_tw.core.diagnosis.xid import CLEANUP, Severity, look_up_xid
+from flodl_tw.core.formatting import format_count, join_truncated
+from flodl_tw.core.wire.host_changes import Change, ChangeKind
+
+GPU, LINK, INFINIBAND, MEMORY, DISK = SOURCES = ("gpu", "link", "infiniband", "memory", "disk")
+MAX_FAULTS: Final = 16
+MAX_NOTES: Final = 4
+MAX_LISTED_HOSTS: Final = 3
+SHARED_HINT: Final = "most hosts have this fault, so none is blamed; check what they share, such as a switch"
+_SCRIPT_SYMPTOMS: Final = {Symptom.EXITED, Symptom.LOGGED, Symptom.OUT_OF_MEMORY, Symptom.MISMATCH}
+
+
+class Verdict(NamedTuple):
+    """The meaning of one kind of change. The texts can use the fields of the ``Change``."""
+
+    source: str
+    severity: Severity
+    problem: str
+    hint: str = ""
+
+
+_RESET: Final = "run nvidia-smi --gpu-reset -i {subject}"
+_CABLE: Final = "check its cable and switch port"
+_SPACE: Final = "free some space, or write elsewhere"
+VERDICTS: Final = {
+    ChangeKind.XID: Verdict(GPU, Severity.NOTE, "GPU {subject} on {hosts} logged Xid {value} ({meaning})"),
+    ChangeKind.GPU_LOST: Verdict(GPU, Severity.HOST_FAULT, "GPU {subject} on {hosts} is lost", "reboot the host"),
+    ChangeKind.GPU_REBOOT: Verdict(GPU, Severity.HOST_FAULT, "GPU {subject} on {hosts} needs a reboot of the host"),
+    ChangeKind.GPU_RESET: Verdict(GPU, Severity.HOST_FAULT, "GPU {subject} on {hosts} needs a reset", _RESET),
+    ChangeKind.GPU_REMAP_FAILED: Verdict(
+        GPU, Severity.HOST_FAULT, "GPU {subject} on {hosts} could not remap a bad memory row", "replace the GPU"
+    ),
+    ChangeKind.GPU_ECC: Verdict(GPU, Severity.NOTE, "GPU {subject} on {hosts} has new uncorrected memory errors"),
+    ChangeKind.GPU_SLOWDOWN: Verdict(
+        GPU, Severity.NOTE, "GPU {subject} on {hosts} has lowered its clocks", "check its cooling and power"
+    ),
+    ChangeKind.GPU_QUERY_TIMEOUT: Verdict(GPU, Severity.NOTE, "nvidia-smi on {hosts} did not answer in time"),
+    ChangeKind.LINK_DOWN: Verdict(LINK, Severity.HOST_FAULT, "interface {subject} on {hosts} went down", _CABLE),
+    ChangeKind.LINK_FLAPPED: Verdict(LINK, Severity.NOTE, "interface {subject} on {hosts} went down and came back"),
+    ChangeKind.PORT_DOWN: Verdict(
+        INFINIBAND, Severity.HOST_FAULT, "InfiniBand port {subject} on {hosts} went down", _CABLE
+    ),
+    ChangeKind.PORT_FLAPPED: Verdict(
+        INFINIBAND, Severity.NOTE, "InfiniBand port {subject} on {hosts} went down and came back"
+    ),
+    ChangeKind.OOM_KILL: Verdict(
+        MEMORY, Severity.NOTE, "host memory ran out on {hosts}: the OOM killer ended {processes}{memory}"
+    ),
+    ChangeKind.DISK_FULL: Verdict(DISK, Severity.NOTE, "the file system {subject} on {hosts} is full", _SPACE),
+    ChangeKind.INODES_FULL: Verdict(
+        DISK, Severity.NOTE, "the file system {subject} on {hosts} is full: it has no free inodes", "delete some files"
+    ),
+    ChangeKind.NFS_TIMEOUT: Verdict(DISK, Severity.NOTE, "the NFS server {subject} stopped responding to {hosts}"),
+    ChangeKind.IO_ERROR: Verdict(DISK, Severity.NOTE, "the device {subject} on {hosts} logged an I/O error"),
+}
+"""If a host has several faults, the first row names the cause."""
+_XID_HINTS: Final = {
+    Severity.HOST_FAULT: "the host is at fault; reset the GPU, or reboot the host",
+    Severity.CAUSE: "the GPU is at fault, but needs no reset",
+    Severity.NOTE: "this does not show whether the host or the program is at fault",
+    Severity.PROGRAM: "the program is usually at fault, not the host",
+}
+_DOUBTS: Final = {MEMORY: "this counts other jobs too", DISK: "it was full before the job began"}
+
+
+@dataclass(frozen=True, slots=True)
+class HostFault:
+    """A change that one or more hosts reported, and its meaning."""
+
+    hosts: tuple[str, ...]
+    change: Change
+    verdict: Verdict
+    is_shared: bool = False
+    """Whether most hosts have a fault of this source."""
+
+    @property
+    def is_cause(self) -> bool:
+        return self.verdict.severity in (Severity.HOST_FAULT, Severity.CAUSE)
+
+    @property
+    def problem(self) -> str:
+        return self._format(self.verdict.problem)
+
+    @property
+    def hint(self) -> str:
+        return SHARED_HINT if self.is_shared else self._format(self.verdict.hint)
+
+    @property
+    def text(self) -> str:
+        return f"{self.problem}; {self.hint}" if self.hint else self.problem
+
+    def _format(self, template: str) -> str:
+        change = self.change
+        sizes = {"peak": change.peak_bytes, "limit": change.limit_bytes}
+        memory = ", ".join(f"{name} {_format_bytes(size)}" for name, size in sizes.items() if size)
+        return template.format(
+            hosts=join_truncated(self.hosts, MAX_LISTED_HOSTS),
+            subject=change.subject,
+            value=change.value,
+            meaning=look_up_xid(change.value).meaning,
+            processes="a process" if change.value == 1 else f"{change.value} processes",
+            memory=memory and f" ({memory})",
+        )
+
+
+def _format_bytes(size: int) -> str:
+    return f"{size / (1 << 30):.1f} GiB" if size >= 1 << 30 else f"{size >> 20} MiB"
+
+
+def is_script_error(failure: RunFailure) -> bool:
+    """Return whether a rank raised an exception that does not suggest a fault of its machine."""
+    has_line = failure.is_from_rank and failure.raised is not None and bool(failure.raised.line)
+    return has_line and failure.symptoms <= _SCRIPT_SYMPTOMS
+
+
+def can_be_host_fault(failure: RunFailure) -> bool:
+    return failure.is_from_rank or failure.kind in (FailureKind.HANG, FailureKind.COORDINATOR)
+
+
+def judge_changes(changes: Mapping[str, Sequence[Change]], failure: RunFailure | None) -> list[HostFault]:
+    """Return the faults, causes first. ``changes`` has each host that replied, and ``failure`` is None in a stall."""
+    reporters: defaultdict[Change, list[str]] = defaultdict(list)
+    for host, listed in changes.items():
+        for change in dict.fromkeys(listed):
+            if _is_relevant(change, failure):
+                reporters[change].append(host)
+    faults = [HostFault(tuple(hosts), change, _judge(change)) for change, hosts in reporters.items()]
+    faulty: defaultdict[str, set[str]] = defaultdict(set)
+    for fault in faults:
+        faulty[fault.verdict.source].update(fault.hosts if fault.is_cause else ())
+    # A direct cable goes down at both ends, and a switch takes all its hosts with it.
+    shared = {source for source, hosts in faulty.items() if len(hosts) > max(1, len(changes) / 2)}
+    faults = [replace(fault, is_shared=fault.is_cause and fault.verdict.source in shared) for fault in faults]
+    severities, kinds = list(Severity), list(VERDICTS)
+    faults.sort(
+        key=lambda fault: (
+            severities.index(fault.verdict.severity),
+            fault.is_shared,
+            fault.change.may_be_unrelated,
+            kinds.index(fault.change.kind),
+        )
+    )
+    return faults[:MAX_FAULTS]
+
+
+def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
+    """Return whether to show a change. One that may be unrelated to the job needs a failure that it could explain."""
+    if change.kind is ChangeKind.XID and change.value == CLEANUP:
+        return False
+    if not change.may_be_unrelated:
+        return True
+    if failure is None or is_script_error(failure):
+        return False
+    source = VERDICTS[change.kind].source
+    if source == DISK:
+        return Symptom.WRITE_FAILED in failure.symptoms
+    return source != MEMORY or failure.exit_code in (-SIGKILL, 128 + SIGKILL) or Symptom.DEAD_WORKER in failure.symptoms
+
+
+def _judge(change: Change) -> Verdict:
+    verdict = VERDICTS[change.kind]
+    if change.may_be_unrelated:
+        return verdict._replace(severity=Severity.NOTE, hint=_DOUBTS.get(verdict.source, "the job may not use it"))
+    if change.kind is ChangeKind.XID:
+        severity = look_up_xid(change.value).severity
+        return verdict._replace(severity=severity, hint=_XID_HINTS[severity])
+    return verdict
+
+
+def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure:
+    """Make the first fault the cause if it can explain the failure, and add the other faults as notes."""
+    if not faults or not can_be_host_fault(failure):
+        return failure
+    first, *others = faults
+    # A script error is a cause of its own, unless it occurred only on the faulty host.
+    is_own = failure.host in first.hosts and not first.is_shared
+    if first.is_cause and (not is_script_error(failure) or (is_own and failure.is_certain)):
+        failure, faults = _blame(failure, first, is_own=is_own), others
+    notes = [note for note in _list_notes(faults) if note not in failure.notes]
+    return failure.with_notes(*notes) if notes else failure
+
+
+def _blame(failure: RunFailure, fault: HostFault, *, is_own: bool) -> RunFailure:
+    # A hang's hints assume that the program is at fault.
+    notes = () if failure.kind is FailureKind.HANG else failure.notes
+    effect = format_headline(replace(failure, rank=None) if failure.pause else failure)
+    return replace(
+        failure,
+        kind=FailureKind.HOST_FAULT,
+        detail=fault.problem,
+        host=None if fault.is_shared else failure.host if is_own else fault.hosts[0],
+        rank=failure.rank if is_own and not is_consequence(failure) else None,
+        effect=f"as a result, {effect}",
+        notes=(*notes, fault.hint) if fault.hint else notes,
+        is_certain=not fault.is_shared,
+        needs_repair=fault.verdict.severity is Severity.HOST_FAULT and not fault.is_shared,
+        pause=None,
+    )
+
+
+def _list_notes(faults: Sequence[HostFault]) -> Iterator[str]:
+    yield from (fault.text for fault in faults[:MAX_NOTES])
+    if len(faults) > MAX_NOTES:
+        yield f"the run's events list {format_count(len(faults) - MAX_NOTES, 'more change')}"

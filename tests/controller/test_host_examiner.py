@@ -1,0 +1,223 @@
+"""When hosts are asked for their changes, and how the replies affect a run, with in-memory hosts."""
+
+from dataclasses import replace
+
+from flodl_tw.core.diagnosis.failure import FailureKind
+from flodl_tw.core.diagnosis.host_faults import SOURCES
+from flodl_tw.core.json_fields import encode_json
+from flodl_tw.core.run.events import HostFaultFound
+from flodl_tw.core.run.settings import HangSettings, OnLoss
+from flodl_tw.core.wire.extensions import GpuWarning, Ready, RoundEnded
+from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
+from flodl_tw.core.wire.negotiation import Feature, JoinOptions
+from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
+from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.wire.requests import ReplyChunk, Request, encode_base64
+from flodl_tw.testing import ClockedController, make_hello
+from tests.in_memory import InMemoryTestCase
+from tests.support.restarts import BUG, TIMEOUT, rounds
+
+CUDA = RankError("RuntimeError", "CUDA error: unspecified launch failure", "train.py:9 in step")
+RESET = Change(ChangeKind.GPU_RESET, "0")
+DOWN = Change(ChangeKind.LINK_DOWN, "data0")
+FULL = Change(ChangeKind.DISK_FULL, "/ckpt")
+
+
+class ExaminerTestCase(InMemoryTestCase):
+    def form(self, settings, hosts="abs", *, reports_changes=True, hold_secs=0):
+        self.harness = ClockedController(settings)
+        self.job, self.peers, self.lines = self.harness.controller.run, {}, []
+        self.harness.controller.announcer.on_notice = lambda notice: self.lines.extend(notice.lines)
+        self.changes, self.asked, self.unanswered, self.silent, self.count = {}, [], [], "", 0
+        features = frozenset((Feature.REQUESTS, Feature.PROGRESS))
+        self.job.window.hold(hold_secs)
+        for host in hosts:
+            peer = self.peers[host] = self.harness.dial()
+            options = JoinOptions(features, ready_secs=1, reports_changes=reports_changes)
+            peer.send(peer.talk.hello(make_hello(host, 1), options))
+            self.harness.turn()
+        self.exchange()
+
+    @property
+    def world(self):
+        return "".join(member.host for member in self.job.round.members)
+
+    def send(self, host, message):
+        self.peers[host].send(self.peers[host].talk.encode_extension(message))
+
+    def exchange(self, *, is_ready=True):
+        for _ in range(3):
+            for host, peer in self.peers.items():
+                for message in peer.messages():
+                    if isinstance(message, Request):
+                        self.asked.append(host)
+                        self.unanswered.append((host, message))
+                    elif isinstance(message, RoundEnded) and is_ready:
+                        self.send(host, Ready(message.round))
+            for host, request in [item for item in self.unanswered if item[0] not in self.silent]:
+                self.unanswered.remove((host, request))
+                reply = HostChanges(self.changes.get(host, ()), ("kernel log",)).to_json()
+                self.send(host, ReplyChunk(request.id, encode_base64(encode_json(reply).encode()), last=True))
+            self.harness.turn()
+
+    def crash(self, error, host="a", **options):
+        peer = self.peers[host]
+        peer.send(
+            peer.talk.encode_error_report(peer.talk.ranks[0], error) + peer.talk.encode_exit(peer.talk.ranks[0], 1)
+        )
+        self.harness.turn()
+        self.exchange(**options)
+
+    def wait(self, secs, *, has_progress=False):
+        for _ in range(secs):
+            self.harness.clock.advance(1)
+            self.count += has_progress
+            for peer in (self.peers["a"], self.peers["b"]):
+                tick, sample = int(self.harness.clock.seconds()), RankSample(ACTIVE, "S", {0: self.count})
+                peer.send(peer.talk.encode_progress(encode_progress(0, tick, 0, int(has_progress), [sample])))
+            self.harness.turn()
+            self.exchange()
+
+    def count_faults(self):
+        counts = self.harness.controller.event_counts.count_by_label(HostFaultFound, SOURCES)
+        return {source: count for source, count in counts.items() if count}
+
+
+class FailureTests(ExaminerTestCase):
+    def test_spare_replaces_a_faulty_host_after_one_failure(self):
+        self.form(rounds(2, spare_ranks=1))
+        self.changes["b"] = (RESET,)
+        self.crash(CUDA)
+        self.assertEqual((self.world, self.asked), ("as", ["a", "b"]))
+        self.assertEqual(self.job.window.quarantine["b"].reason, "GPU 0 on b needs a reset")
+        self.assertEqual((self.lines[0], "".join(self.lines).count("needs a reset")), ("GPU 0 on b needs a reset:", 1))
+        self.assertEqual(self.count_faults(), {"gpu": 1})
+
+    def test_host_stays_without_a_spare(self):
+        self.form(rounds(2), "ab")
+        self.changes["b"] = (DOWN,)
+        self.crash(TIMEOUT)
+        self.assertEqual((self.world, self.job.window.quarantine), ("ab", {}))
+        self.assertEqual(self.job.state.ended_rounds[0].reason.host, "b")
+
+    def test_final_failure_waits_for_the_replies(self):
+        for policy in ({"restarts": 0}, {"fatal_exit_codes": frozenset([1])}):
+            self.form(rounds(2, **policy), "ab")
+            self.changes["a"] = (FULL,)
+            self.crash(BUG)
+            self.assertIn("/ckpt on a is full", self.job.state.failure.notes[-1])
+            self.assertEqual(self.job.round.unread_sources, {"kernel log": 2})
+
+    def test_failure_after_a_blocked_restart_has_the_fault(self):
+        self.form(rounds(2), "ab")
+        self.job.round.finished[self.job.ledger.member("b")] = None
+        self.changes["a"] = (RESET,)
+        self.crash(CUDA)
+        self.assertRegex(self.job.failure, "^GPU 0 on a needs a reset.*already finished")
+
+    def test_silent_host_delays_the_result_by_five_seconds_and_is_not_blamed(self):
+        self.form(rounds(2, restarts=0), "ab")
+        self.silent, self.changes["a"] = "b", (FULL,)
+        self.crash(BUG)
+        self.wait(4)
+        self.assertFalse(self.job.state.has_ended)
+        self.wait(1)
+        self.assertEqual((self.job.state.failure.host, len(self.job.state.failure.notes)), ("a", 1))
+
+    def test_cause_that_arrives_during_the_wait_replaces_a_consequence(self):
+        self.form(rounds(2, restarts=0), "ab")
+        self.silent = "b"
+        self.crash(TIMEOUT)
+        self.crash(BUG, "b")
+        self.wait(5)
+        self.assertEqual(self.job.state.failure.raised, BUG)
+
+    def test_script_error_restarts_without_the_replies(self):
+        self.form(rounds(2, spare_ranks=1))
+        self.silent, self.changes["a"] = "ab", (FULL, DOWN)
+        self.crash(BUG)
+        self.assertEqual((self.job.round.world.round, self.world), (1, "ab"))
+        self.silent = ""
+        self.exchange()
+        self.assertEqual(self.job.state.ended_rounds[0].reason.notes, ())
+        self.assertEqual([line.split()[1] for line in self.lines[-2:]], ["data0", "file"])
+
+    def test_reply_before_the_next_round_revises_the_cause(self):
+        self.form(rounds(2, spare_ranks=1))
+        self.silent, self.changes["a"] = "a", (RESET,)
+        self.crash(BUG, is_ready=False)
+        self.silent = ""
+        self.exchange()
+        self.assertIs(self.job.state.ended_rounds[0].reason.kind, FailureKind.HOST_FAULT)
+        self.assertEqual((list(self.job.window.quarantine), "".join(self.lines).count("needs a reset")), (["a"], 1))
+
+    def test_run_that_continues_keeps_the_fault_for_its_result(self):
+        self.form(replace(rounds(2), on_loss=OnLoss.CONTINUE), "ab")
+        self.changes["a"] = (RESET,)
+        self.crash(CUDA)
+        self.assertEqual((self.job.state.has_ended, self.job.round.first_failure.kind), (False, FailureKind.HOST_FAULT))
+
+    def test_older_agents_are_not_asked(self):
+        self.form(rounds(2, restarts=0), "ab", reports_changes=False)
+        self.crash(CUDA)
+        self.assertEqual((self.asked, self.job.state.has_ended), ([], True))
+
+    def test_stopping_the_controller_cancels_the_requests(self):
+        self.form(rounds(2), "ab")
+        self.silent = "ab"
+        self.crash(CUDA)
+        self.harness.controller.stop()
+        self.assertEqual(self.harness.controller.requests._pending, {})
+
+
+class StallTests(ExaminerTestCase):
+    def form_with(self, restarts=0, **limits):
+        self.form(replace(rounds(2, restarts=restarts, spare_ranks=1), hangs=HangSettings(**limits)))
+        self.wait(3, has_progress=True)
+
+    def test_healthy_round_asks_nothing(self):
+        self.form_with(stall_secs=5)
+        self.wait(30, has_progress=True)
+        self.assertEqual(self.asked, [])
+
+    def test_fault_during_a_stall_is_printed_but_ends_nothing(self):
+        self.form_with(stall_secs=5)
+        self.changes["b"] = (DOWN,)
+        self.wait(30)
+        self.assertIn("interface data0 on b went down", self.lines[-1])
+        self.assertEqual((self.world, self.asked, self.job.round.first_failure), ("ab", ["a", "b"], None))
+        self.changes.clear()
+        self.wait(2, has_progress=True)
+        self.crash(TIMEOUT)
+        self.assertNotIn("data0", self.job.failure)
+
+    def test_hang_is_replaced_and_the_fault_counted_once(self):
+        for restarts in (0, 1):
+            self.form_with(restarts, stall_secs=5, timeout_secs=15)
+            self.changes["b"] = (DOWN,)
+            self.wait(22)
+            cause = self.job.state.failure or self.job.state.ended_rounds[0].reason
+            self.assertEqual((cause.headline, self.count_faults()), ("interface data0 on b went down", {"link": 1}))
+
+
+class GpuWarningTests(ExaminerTestCase):
+    def start(self, hosts, warned):
+        self.form(rounds(2, quorum=2, spare_ranks=2), hosts, hold_secs=1)
+        for host in warned:
+            self.send(host, GpuWarning("GPU 0 needs a reset"))
+        self.harness.clock.advance(1)
+        self.exchange()
+
+    def test_healthy_spare_is_preferred(self):
+        self.start("abst", "sa")
+        self.assertEqual((sorted(self.world), list(self.job.window.quarantine)), (["b", "t"], ["a", "s"]))
+
+    def test_host_trains_if_there_is_no_spare(self):
+        self.start("ab", "a")
+        self.assertEqual((self.world, self.job.window.quarantine), ("ab", {}))
+
+    def test_warning_does_not_end_a_round(self):
+        self.form(rounds(2, spare_ranks=1))
+        self.send("a", GpuWarning("GPU 0 needs a reset"))
+        self.wait(5, has_progress=True)
+        self.assertEqual((self.world, self.job.round.world.round, self.job.window.quarantine), ("ab", 0, {}))

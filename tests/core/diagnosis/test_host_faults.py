@@ -1,0 +1,168 @@
+"""The verdicts on the changes that hosts report."""
+
+from dataclasses import replace
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from flodl_tw.core.diagnosis.failure import FailureKind, Pause, RankPlace, RunFailure
+from flodl_tw.core.diagnosis.failure_text import format_cause
+from flodl_tw.core.diagnosis.host_faults import MAX_FAULTS, VERDICTS, apply_faults, judge_changes
+from flodl_tw.core.diagnosis.root_cause import find_culprit
+from flodl_tw.core.diagnosis.xid import is_host_fault
+from flodl_tw.core.json_fields import Fields, ShapeError, decode_object, encode_json
+from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
+from flodl_tw.core.wire.rank_errors import RankError
+from tests.support.restarts import BUG, TIMEOUT
+
+RESET = Change(ChangeKind.GPU_RESET, "3")
+DOWN = Change(ChangeKind.LINK_DOWN, "data0")
+FULL = Change(ChangeKind.DISK_FULL, "/ckpt")
+CUDA = RankError("RuntimeError", "CUDA error: unspecified launch failure", "train.py:9 in step")
+HANG = RunFailure(
+    FailureKind.HANG,
+    "hang: no progress",
+    notes=("a hint about the program",),
+    locations=(RankPlace((0, 1), "train.py:5 in step", is_waiting=True),),
+    pause=Pause(40, option="--hang-timeout"),
+)
+
+
+def crash(error, host="a", code=1):
+    return RunFailure(FailureKind.RANK_EXIT, "", host, "abcd".index(host), code).with_error(error)
+
+
+def diagnose(failure, hosts="ab", **changes):
+    faults = judge_changes({host: changes.get(host, ()) for host in hosts}, failure)
+    cause = apply_faults(failure, faults)
+    assert apply_faults(cause, faults) is cause
+    return cause
+
+
+def xid(code):
+    return Change(ChangeKind.XID, "3", code)
+
+
+def unrelated(change):
+    return replace(change, may_be_unrelated=True)
+
+
+class CauseTests(SynchronousTestCase):
+    def test_fault_replaces_a_hang(self):
+        cause = diagnose(HANG, b=[RESET])
+        self.assertEqual((cause.kind, find_culprit(cause), cause.needs_repair), (FailureKind.HOST_FAULT, "b", True))
+        self.assertEqual(
+            format_cause(cause),
+            [
+                "GPU 3 on b needs a reset:",
+                "  as a result, the job hung: no collective for 40 s (--hang-timeout)",
+                "  ranks 0-1 wait at   train.py:5 in step",
+                "  run nvidia-smi --gpu-reset -i 3",
+            ],
+        )
+
+    def test_fault_keeps_the_error_of_its_own_rank(self):
+        cause = diagnose(crash(CUDA, "b"), b=[RESET])
+        self.assertEqual((cause.host, cause.rank, cause.raised), ("b", 1, CUDA))
+        self.assertIn("needs a reset; as a result, rank 1 on b raised an exception (exit code 1) (Runtime", str(cause))
+
+    def test_fault_clears_the_host_that_noticed_it(self):
+        for error in (CUDA, TIMEOUT, None):
+            cause = diagnose(crash(error, "a"), b=[DOWN])
+            self.assertEqual((cause.headline, cause.host, cause.rank), ("interface data0 on b went down", "b", None))
+
+    def test_script_error_stays_the_cause_unless_only_the_faulty_host_has_it(self):
+        for failure in (crash(BUG, "a"), replace(crash(BUG, "b"), is_certain=False)):
+            cause = diagnose(failure, b=[DOWN])
+            self.assertEqual(replace(cause, notes=()), failure)
+            self.assertEqual(cause.notes, ("interface data0 on b went down; check its cable and switch port",))
+        self.assertIs(diagnose(crash(BUG, "b"), b=[DOWN]).kind, FailureKind.HOST_FAULT)
+
+    def test_fault_of_most_hosts_blames_none(self):
+        suspected = replace(HANG, host="a", rank=0)
+        other = Change(ChangeKind.LINK_DOWN, "eth7")
+        for cause in (diagnose(suspected, a=[DOWN], b=[DOWN]), diagnose(suspected, "abc", a=[DOWN], c=[other])):
+            self.assertEqual((find_culprit(cause), cause.rank, cause.needs_repair), (None, None, False))
+            self.assertIn("none is blamed", str(cause))
+
+    def test_half_of_the_hosts_or_the_only_host_can_be_blamed(self):
+        self.assertEqual(diagnose(crash(CUDA, "d"), "abcd", b=[RESET], d=[RESET]).host, "d")
+        self.assertTrue(diagnose(HANG, "a", a=[RESET]).needs_repair)
+
+    def test_broken_nvlink_blames_only_the_gpu_that_needs_a_reset(self):
+        noise = [xid(145), xid(45)]
+        cause = diagnose(replace(crash(CUDA), is_certain=False), a=noise, b=[*noise, xid(149), RESET])
+        self.assertEqual((cause.headline, find_culprit(cause)), ("GPU 3 on b needs a reset", "b"))
+        self.assertNotIn("Xid 45", str(cause))
+
+    def test_xid_says_who_is_at_fault(self):
+        cause = diagnose(crash(CUDA), a=[Change(ChangeKind.GPU_LOST, "3"), xid(79)])
+        self.assertEqual((cause.headline, cause.needs_repair), ("GPU 3 on a logged Xid 79 (fell off the bus)", True))
+        self.assertIn("the host is at fault", str(cause))
+        contained = diagnose(crash(CUDA), a=[xid(94)])
+        self.assertEqual((contained.kind, contained.needs_repair), (FailureKind.HOST_FAULT, False))
+        for code, text in ((31, "the program is usually at fault"), (109, "does not show"), (9999, "catalog")):
+            cause = diagnose(crash(CUDA), a=[xid(code)])
+            self.assertEqual((cause.kind, is_host_fault(code)), (FailureKind.RANK_EXIT, False))
+            self.assertIn(text, cause.notes[0])
+
+    def test_lost_host_is_not_explained(self):
+        lost = RunFailure(FailureKind.HOST_LOST, "was lost", "a")
+        self.assertIs(diagnose(lost, b=[DOWN]), lost)
+
+
+class NoteTests(SynchronousTestCase):
+    def test_memory_has_the_peak_and_limit_if_known(self):
+        killed = Change(ChangeKind.OOM_KILL, value=1, peak_bytes=900 << 20, limit_bytes=3 << 29)
+        cause = diagnose(crash(None, code=-9), a=[killed], b=[Change(ChangeKind.OOM_KILL, value=2)])
+        self.assertEqual(
+            cause.notes,
+            (
+                "host memory ran out on a: the OOM killer ended a process (peak 900 MiB, limit 1.5 GiB)",
+                "host memory ran out on b: the OOM killer ended 2 processes",
+            ),
+        )
+
+    def test_shared_disk_is_named_once(self):
+        [note] = diagnose(crash(BUG), a=[FULL, FULL], b=[FULL]).notes
+        self.assertIn("the file system /ckpt on a, b is full", note)
+
+    def test_change_that_may_be_unrelated_needs_a_failure_that_it_explains(self):
+        write = RankError("RuntimeError", "unexpected pos 704 vs 598", "train.py:3 in save")
+        worker = RankError("RuntimeError", "DataLoader worker (pid 7) is killed by signal: Killed.", "train.py:4 in f")
+        memory = Change(ChangeKind.OOM_KILL, value=1)
+        for change, shown, hidden in (
+            (FULL, crash(write), HANG),
+            (memory, crash(worker), HANG),
+            (memory, crash(None, code=-9), crash(CUDA)),
+            (RESET, HANG, crash(BUG)),
+        ):
+            cause = diagnose(shown, a=[unrelated(change)])
+            self.assertEqual((cause.kind, len(cause.notes)), (shown.kind, len(shown.notes) + 1))
+            self.assertIs(diagnose(hidden, a=[unrelated(change)]), hidden)
+            self.assertEqual(judge_changes({"a": [unrelated(change)]}, None), [])
+
+    def test_notes_are_bounded(self):
+        cause = diagnose(crash(BUG), a=[replace(FULL, subject=f"/{n}") for n in range(30)])
+        self.assertEqual(cause.notes[4:], (f"the run's events list {MAX_FAULTS - 4} more changes",))
+
+    def test_every_kind_has_a_text_that_keeps_its_subject_literal(self):
+        for kind in ChangeKind:
+            [fault] = judge_changes({"{a}": [Change(kind, "{x}", 1)]}, None)
+            self.assertIn("{a}", fault.text)
+        self.assertEqual(set(VERDICTS), set(ChangeKind))
+
+
+class ReplyTests(SynchronousTestCase):
+    def read(self, reply):
+        return HostChanges.from_json(Fields(decode_object(encode_json(reply), "the reply")))
+
+    def test_round_trip_skips_unknown_kinds(self):
+        changes = HostChanges((RESET, unrelated(FULL)), ("kernel log",))
+        reply = changes.to_json()
+        reply["changes"].append({"kind": "from-a-later-release"})
+        self.assertEqual(self.read(reply), changes)
+
+    def test_input_is_checked(self):
+        [change] = self.read(HostChanges((replace(FULL, subject="\x1b[2J" * 99),)).to_json()).changes
+        self.assertTrue(change.subject.isprintable() and len(change.subject) < 130)
+        self.assertRaises(ShapeError, self.read, HostChanges((replace(FULL, value=-1),)).to_json())
