@@ -26,6 +26,7 @@ from flodl_tw.agent.connector import (
 )
 from flodl_tw.agent.console import REPEATED, ROUTINE, Console
 from flodl_tw.agent.gpu.devices import DeviceSelection
+from flodl_tw.agent.gpu.visibility import find_rank_gpus
 from flodl_tw.agent.health import HealthChecker, UnhealthyError
 from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
 from flodl_tw.agent.join_status import JoinProgress, fetch_window_state
@@ -48,7 +49,7 @@ from flodl_tw.core.redaction import register_secrets
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import ReloadableToken
 from flodl_tw.core.wire.assignment import Assignment, parse_assignment
-from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, UNNEEDED, RoundEnded
+from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, UNNEEDED, GpuWarning, RoundEnded
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_SECS, REPLY_SECS
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, Reject, WorldFormed
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
@@ -441,6 +442,7 @@ class Agent:
         line = f"joined {self.settings.endpoint} {detail}"
         self.log(line, "info" if wait >= SPARE_WAIT_SECS else ROUTINE)
         self.hooks.handle_accept()
+        self._health.gpu_warning.wait().addCallback(lambda reason: link.send_extension(GpuWarning(reason)))
         try:
             # Start the guardian early so that it is ready before the ranks.
             self.guardian.start()
@@ -549,15 +551,27 @@ class Agent:
         tunnel.preamble = partial(link.talk.encode_preamble, assignment.host, group.round)
         return replace(assignment, store_at=tunnel.open())
 
-    def _serve_startup_checks(self, assignment: Assignment, workers: WorkerGroup) -> None:
-        # Imported here to keep it out of the agent's startup time.
-        from flodl_tw.agent.startup_checks import StartupResponder
+    def _serve_checks(self, assignment: Assignment, workers: WorkerGroup) -> None:
+        """Add the handlers of the requests about the host. They are imported now that the ranks have started."""
+        from flodl_tw.agent.evidence.job import LocalJob
 
         shared = assignment.group.environ if assignment.group else {}
         interface = {"NCCL_SOCKET_IFNAME": assignment.interface} if assignment.interface else {}
         environ = {**interface, **shared, **inheritable_environ(self.environ)}
-        checks = StartupResponder(self.reactor, workers.monitor, self.settings.program, environ)
-        workers.responder.handlers |= checks.handlers
+        gpus = find_rank_gpus(self.choice.devices, self.settings.gpu_view, self.environ)
+        job = LocalJob(gpus, environ, has_peers=assignment.num_workers > 1)
+        if assignment.relay_hex is not None:
+            with suppress(OSError, AttributeError):
+                job = replace(job, relay_address=workers.link.transport.getHost().host)
+        collector = self._health.collector
+        collector.start_round(lambda: replace(job, pids=workers.monitor.pids, errors=dict(workers.rank_errors)))
+        workers.count_oom_kills = collector.count_oom_kills
+        workers.responder.handlers["changes"] = collector.handle_request
+        if job.has_peers:
+            from flodl_tw.agent.startup_checks import StartupResponder
+
+            checks = StartupResponder(self.reactor, workers.monitor, self.settings.program, environ)
+            workers.responder.handlers |= checks.handlers
 
     async def _run_workers(
         self, link: JoinLink, notices: NoticeReceiver, assignment: Assignment
@@ -606,8 +620,7 @@ class Agent:
         )
         try:
             self._workers.start(self._warm)
-            if assignment.num_workers > 1:
-                self._serve_startup_checks(assignment, self._workers)
+            self._serve_checks(assignment, self._workers)
             return await self._workers.done
         finally:
             self.guardian.stop_watchdog()

@@ -38,7 +38,7 @@ def predict_gloo(interfaces: Sequence[Interface], environ: Mapping[str, str]) ->
 
 def predict_nccl(interfaces: Sequence[Interface], environ: Mapping[str, str]) -> Endpoint:
     """Return the first interface that the variable selects. By default, prefer InfiniBand and avoid virtual ones."""
-    environ = {**_read_nccl_files(environ), **environ}
+    environ = {**read_nccl_files(environ), **environ}
     setting = environ.get(VARIABLES[NCCL], "")
     needs_ipv6 = {"AF_INET": False, "AF_INET6": True}.get(environ.get("NCCL_SOCKET_FAMILY", ""))
     for pattern in (setting,) if setting else NCCL_PREFERENCES:
@@ -72,7 +72,7 @@ def _is_selected(name: str, pattern: str) -> bool:
     return (name in items if listed.startswith("=") else name.startswith(items)) != pattern.startswith("^")
 
 
-def _read_nccl_files(environ: Mapping[str, str]) -> dict[str, str]:
+def read_nccl_files(environ: Mapping[str, str]) -> dict[str, str]:
     values: dict[str, str] = {}
     for path in (environ.get("NCCL_CONF_FILE") or f"{environ.get('HOME', '')}/.nccl.conf", NCCL_CONF):
         with suppress(OSError):

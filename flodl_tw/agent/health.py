@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
+from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred, succeed
 
+from flodl_tw.agent.gpu.detection import NVIDIA, find_tool
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.gpu.status import find_recovery_action
+from flodl_tw.agent.gpu.visibility import find_rank_gpus
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.spawn import Guardian
@@ -20,9 +23,13 @@ from flodl_tw.core.formatting import format_count, format_exit_code
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.wire.negotiation import MAX_HEALTH_CHARS
+from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.util.threads import defer_to_daemon_thread
+
+if TYPE_CHECKING:
+    from flodl_tw.agent.evidence.collector import Collector
 
 
 class UnhealthyError(Exception):
@@ -44,6 +51,16 @@ class HealthChecker:
 
     def __post_init__(self) -> None:
         self._is_first_join = True
+        self._logged_warning: str | None = None
+        self.gpu_warning = OneShot[str]()
+        """Fires if the check before the latest join finds a bad GPU that the job may not use."""
+
+    @cached_property
+    def collector(self) -> Collector:
+        # Imported here to keep it out of the agent's startup time.
+        from flodl_tw.agent.evidence.collector import Collector
+
+        return Collector(self.reactor, self.environ)
 
     async def check_before_join(self, previous: DeviceSelection) -> DeviceSelection:
         """Return the devices to offer. The first join reuses the detection from startup, unless that failed."""
@@ -56,18 +73,37 @@ class HealthChecker:
                 self.log(note, "info")
         if problem := await self._query_recovery(current):
             raise UnhealthyError(problem)
+        self.gpu_warning = OneShot()
+        Deferred.fromCoroutine(self._warn_of_bad_gpu(current, self.gpu_warning))
         await self._run_command()
         return current
 
     async def check_between_rounds(self, offered: DeviceSelection) -> None:
         """Check the host, which must still have the devices that it joined with."""
         recovery = self._query_recovery(offered)
-        current = await self._detect_devices(offered)
-        if current.devices != offered.devices:
-            raise UnhealthyError(_describe_change(offered, current))
-        if problem := await recovery:
+        fault = Deferred.fromCoroutine(self.collector.find_gpu_fault())
+        try:
+            current = await self._detect_devices(offered)
+            change = None if current.devices == offered.devices else _describe_change(offered, current)
+        except UnhealthyError as error:
+            change = str(error)
+        # A fault names the GPU, which a failed detection does not.
+        if problem := await fault or change or await recovery:
             raise UnhealthyError(problem)
         await self._run_command()
+
+    async def _warn_of_bad_gpu(self, selection: DeviceSelection, warning: OneShot[str]) -> None:
+        """Check the GPUs that the ranks will see although none was requested."""
+        gpus = find_rank_gpus(selection.devices, self.settings.gpu_view, self.environ)
+        if gpus.is_assigned or gpus.visible == () or find_tool(NVIDIA[0], self.environ) is None:
+            return
+        from flodl_tw.agent.evidence.job import LocalJob
+
+        if problem := await self.collector.find_bad_gpu(LocalJob(gpus)):
+            if problem != self._logged_warning:
+                self._logged_warning = problem
+                self.log(f"the job may fail if it uses a bad GPU on this host: {problem}", "warn")
+            warning.fire(problem)
 
     def _query_recovery(self, selection: DeviceSelection) -> Deferred[str | None]:
         if self.settings.detect_devices is None or not any(device.label for device in selection.devices):

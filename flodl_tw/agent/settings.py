@@ -108,6 +108,7 @@ class AgentSettings:
             ready_secs=self.max_ready_secs,
             answers_roll_call=True,
             stop_grace=self.stop_grace,
+            reports_changes=True,
         )
 
     @property

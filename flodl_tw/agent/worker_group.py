@@ -26,11 +26,10 @@ from flodl_tw.agent.rank_command import build_rank_command
 from flodl_tw.agent.responder import Responder
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.environment import relay_environ
-from flodl_tw.agent.workers.exit_cause import explain_exit
+from flodl_tw.agent.workers.exit_cause import describe_sigkill, explain_exit, explain_killed_worker
 from flodl_tw.agent.workers.exit_watcher import ExitWatcher
 from flodl_tw.agent.workers.log_files import ErrorFiles, LogFiles, Uncaught
 from flodl_tw.agent.workers.monitor import RankMonitor
-from flodl_tw.agent.workers.oom import OomKills
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
@@ -118,7 +117,9 @@ class WorkerGroup:
         self._has_coordinator = group is not None and group.coordinator
         self._needs_confirmation = self.link.has_feature(Feature.ROLL_CALL) and not self._has_coordinator
         self._round = 0 if group is None else group.round
-        self._oom_kills = OomKills()
+        self.rank_errors: dict[int, RankError] = {}
+        """The error of each local rank that has reported one."""
+        self.count_oom_kills: Callable[[], int | None] = lambda: None
         self._input_modes = InputModes()
         self._stop_error: RankError | None = None
         """The error to report for ranks that were stopped because the agent received a signal."""
@@ -347,8 +348,16 @@ class WorkerGroup:
         self._begin_stop(GroupState.RESTARTING, "")
 
     def _send_error(self, child: Child, error: RankError) -> None:
+        index = self._ranks[child]
+        if not self._state.is_stopping:
+            self.rank_errors[index] = error
+            error = explain_killed_worker(error, child.stderr_tail, self._describe_sigkill)
         if self._can_report_errors:
-            self.link.report_error(self.link.talk.ranks[self._ranks[child]], error)
+            self.link.report_error(self.link.talk.ranks[index], error)
+
+    def _describe_sigkill(self) -> str:
+        # A controller that asks for the host's changes shows the count itself.
+        return describe_sigkill(self.count_oom_kills(), shows_count=not self.link.has_feature(Feature.HOST_FAULTS))
 
     def _await_exit(self, child: Child, pid: int) -> None:
         secs, kill = max(self.settings.stop_grace, MIN_EXIT_SECS), partial(self._kill_stuck, child, pid)
@@ -395,7 +404,7 @@ class WorkerGroup:
         if error := recorded if uncaught is None else uncaught.error:
             return error
         record = self._errors.read_exit(rank, child.session)
-        error, phrase = explain_exit(code, child.stderr_tail, self._oom_kills.describe, record)
+        error, phrase = explain_exit(code, child.stderr_tail, self._describe_sigkill, record)
         if phrase:
             self.log(f"rank {rank} {phrase}", self._failure_level)
         return error

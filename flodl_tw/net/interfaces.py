@@ -76,12 +76,18 @@ def has_thread(sessions: Collection[int], name: str) -> bool:
     return False
 
 
-def find_listening_addresses(sessions: Collection[int]) -> set[str]:
-    """Return the addresses on which the processes of these sessions accept TCP connections."""
-    files, addresses = set(), set()
+def list_open_files(sessions: Collection[int]) -> set[str]:
+    """Return the paths and sockets that the processes of these sessions have open."""
+    files = set()
     for path in _list_entries(sessions, "fd"):
         with suppress(OSError):
             files.add(os.readlink(path))
+    return files
+
+
+def find_listening_addresses(sessions: Collection[int]) -> set[str]:
+    """Return the addresses on which the processes of these sessions accept TCP connections."""
+    files, addresses = list_open_files(sessions), set()
     for table, family in (("tcp", socket.AF_INET), ("tcp6", socket.AF_INET6)):
         with suppress(OSError):
             for row in map(str.split, Path("/proc/net", table).read_text().splitlines()):

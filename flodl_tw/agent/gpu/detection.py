@@ -49,6 +49,10 @@ NO_TOOL: Final = "nvidia-smi, rocm-smi and amd-smi were not found on PATH or in 
 _NCCL = re.compile(r"nvidia_nccl_cu[0-9]+-([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})(?![0-9])")
 
 
+def find_tool(name: str, environ: Mapping[str, str]) -> str | None:
+    return shutil.which(name, path=os.pathsep.join((environ.get("PATH", os.defpath), *TOOL_DIRS)))
+
+
 class Tool:
     """A running GPU tool, such as nvidia-smi. Its output is read after it exits, and so must fit in the pipe."""
 
@@ -58,7 +62,7 @@ class Tool:
         """Why the tool failed, or None if it succeeded or is not installed."""
         self.timed_out = False
         self._process: subprocess.Popen[bytes] | None = None
-        found = shutil.which(self.name, path=os.pathsep.join((environ.get("PATH", os.defpath), *TOOL_DIRS)))
+        found = find_tool(self.name, environ)
         if found is not None:
             try:
                 self._process = subprocess.Popen(  # noqa: S603  found on the user's own PATH or the system's
@@ -108,16 +112,50 @@ class Tool:
             self.error = f"{self.name} printed nothing"
         return text
 
+    def wait(self) -> int | None:
+        """Return the exit status, or None if the tool did not start. This never returns if it is stuck in a driver."""
+        return None if self._process is None else self._process.wait()
+
+    def kill(self) -> None:
+        if self._process is not None and self._process.returncode is None:
+            with contextlib.suppress(OSError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+
     def close(self) -> None:
         if self._process is None:
             return
         if self._process.returncode is None:
-            with contextlib.suppress(OSError):
-                os.killpg(self._process.pid, signal.SIGKILL)
+            self.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(KILL_WAIT_SECS)
         if self._process.stdout is not None:
             self._process.stdout.close()
+
+
+def run_tools(
+    commands: Sequence[Sequence[str]], environ: Mapping[str, str], secs: float
+) -> list[tuple[int | None, str]]:
+    """Run tools in parallel, and return the exit status and output of each. Raise TimeoutError if the first hangs.
+
+    Call this in a daemon thread. It outlasts a tool that survives SIGKILL, so that the caller starts no second one.
+    """
+    deadline = time.monotonic() + secs
+    tools: list[Tool] = []
+
+    def kill() -> None:
+        for tool in tools:
+            tool.kill()
+
+    atexit.register(kill)
+    try:
+        tools.extend(Tool(command, environ) for command in commands)
+        outputs = [tool.read_output(deadline) for tool in tools]
+        results = [(tool.wait(), output) for tool, output in zip(tools, outputs, strict=True)]
+    finally:
+        atexit.unregister(kill)
+    if tools[0].timed_out:
+        raise TimeoutError(tools[0].error)
+    return results
 
 
 class GpuProbe:

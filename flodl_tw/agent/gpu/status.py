@@ -32,7 +32,7 @@ def _query(environ: Mapping[str, str], timeout: float, *queries: str) -> list[li
     return tables
 
 
-def _is_selected(entry: str, index: str, uuid: str) -> bool:
+def is_selected(entry: str, index: str, uuid: str) -> bool:
     return entry == index or (entry.startswith("GPU-") and uuid.startswith(entry))
 
 
@@ -42,10 +42,14 @@ def find_recovery_action(devices: Sequence[Device], environ: Mapping[str, str]) 
     [rows] = _query(environ, RECOVERY_TIMEOUT_SECS, "--query-gpu=index,uuid,gpu_recovery_action")
     for index, uuid, action in rows:
         found = re.search("reset|reboot", action.lower())
-        if found and any(_is_selected(entry, index, uuid) for entry in entries):
-            fix = f"run nvidia-smi --gpu-reset -i {index}" if found[0] == "reset" else "reboot the host"
-            return f"the driver reports that GPU {index} needs a {found[0]}; {fix}"
+        if found and any(is_selected(entry, index, uuid) for entry in entries):
+            return describe_recovery(index, found[0])
     return None
+
+
+def describe_recovery(gpu: str, action: str) -> str:
+    fix = f"run nvidia-smi --gpu-reset -i {gpu}" if action == "reset" else "reboot the host"
+    return f"the driver reports that GPU {gpu} needs a {action}; {fix}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +86,7 @@ def _find_visible(gpus: Sequence[Sequence[str]], environ: Mapping[str, str]) -> 
     if CUDA_VARIABLE not in environ:
         return gpus
     entries = environ[CUDA_VARIABLE].replace(",", " ").split()
-    return [gpu for entry in entries for gpu in gpus if _is_selected(entry, *gpu[:2])]
+    return [gpu for entry in entries for gpu in gpus if is_selected(entry, *gpu[:2])]
 
 
 def query_usage(environ: Mapping[str, str]) -> GpuUsage:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
 from itertools import pairwise, takewhile
+from typing import NamedTuple
 
 from flodl_tw.agent.gpu.devices import CUDA_VARIABLE, HIDES_ALL, HIP_VARIABLE, MIG, ROCR_VARIABLE, Device
 from flodl_tw.core.errors import SettingError
@@ -37,6 +38,30 @@ def rank_view(devices: Sequence[Device], index: int, view: GpuView) -> tuple[str
             return ",".join(masks) or HIDES_ALL, index
         view = GpuView.VIRTUAL
     return own, 0 if view is GpuView.VIRTUAL else index
+
+
+class RankGpus(NamedTuple):
+    """The NVIDIA GPUs of a host's ranks, as the entries of a mask. ``visible`` is None if there is no mask."""
+
+    visible: tuple[str, ...] | None
+    by_rank: tuple[tuple[str, ...], ...]
+    """The GPUs that each local rank uses by convention."""
+    is_assigned: bool
+    """Whether the GPUs were requested. With only a number of ranks, the job may use none."""
+
+
+def find_rank_gpus(devices: Sequence[Device], view: GpuView, environ: Mapping[str, str]) -> RankGpus:
+    def parse(mask: str) -> tuple[str, ...]:
+        entries = mask.replace(",", " ").split()
+        return tuple(takewhile(lambda entry: entry.isdecimal() or entry.startswith(("GPU-", MIG)), entries))
+
+    is_assigned = any(device.label for device in devices)
+    if is_assigned or view is not GpuView.INHERITED:
+        by_rank = tuple(parse(device.mask) for device in devices)
+        return RankGpus(tuple(entry for entries in by_rank for entry in entries), by_rank, is_assigned)
+    visible = parse(environ[CUDA_VARIABLE]) if CUDA_VARIABLE in environ else None
+    order = tuple(map(str, range(len(devices)))) if visible is None else visible
+    return RankGpus(visible, tuple(order[index : index + 1] for index in range(len(devices))), is_assigned)
 
 
 def list_visible_gpus(environ: Mapping[str, str]) -> list[str] | None:

@@ -1,5 +1,6 @@
 """Explains the exit of a rank that failed without recording an exception."""
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from signal import SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGKILL, SIGSEGV
@@ -15,6 +16,23 @@ BUS_ERROR: Final = RankError(
     "or a memory-mapped file was truncated or became unreadable",
     "",
 )
+OOM_HINT: Final = "SIGKILL usually comes from the kernel's OOM killer, when host memory runs out"
+NO_OOM_HINT: Final = "SIGKILL often means a lack of host memory, but the kernel counted no OOM kill"
+_KILLED_WORKER: Final = re.compile(rb"DataLoader worker \(pid [0-9]+\) is killed by signal: Killed")
+
+
+def describe_sigkill(oom_kills: int | None, *, shows_count: bool) -> str:
+    """Describe the likely cause of a SIGKILL, given the number of OOM kills since the ranks started."""
+    if oom_kills == 0:
+        return NO_OOM_HINT
+    return f"{OOM_HINT}; it has killed {oom_kills}" if oom_kills and shows_count else OOM_HINT
+
+
+def explain_killed_worker(error: RankError, stderr: bytes, describe_kill: Callable[[], str]) -> RankError:
+    """Add the likely cause if the error is about a DataLoader worker that died of SIGKILL."""
+    # The loader may wrap the exception that names the signal in one that only says "exited unexpectedly".
+    is_killed = "DataLoader worker (pid" in error.message and _KILLED_WORKER.search(error.text.encode() + stderr)
+    return error.with_remark(describe_kill()) if is_killed else error
 
 
 def explain_exit(

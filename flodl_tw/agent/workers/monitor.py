@@ -132,6 +132,12 @@ class RankMonitor:
         return [rank.child.session for rank in self._ranks.values() if rank.child.running]
 
     @property
+    def pids(self) -> set[int]:
+        """The ranks' session leaders and interpreters, including those that have exited."""
+        ranks = self._ranks.values()
+        return {rank.child.session for rank in ranks} | {probe.pid for rank in ranks for probe in rank.probes}
+
+    @property
     def has_progress(self) -> bool:
         """Whether any rank has reported a torch.distributed collective."""
         return any(any(probe.counters.values()) for rank in self._ranks.values() for probe in rank.probes)

@@ -19,8 +19,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from flodl_tw import server
-from flodl_tw.agent import agent, startup_checks, worker_group
+from flodl_tw.agent import agent, startup_checks
 from flodl_tw.agent.gpu.devices import select_cpu_devices
+from flodl_tw.agent.health import HealthChecker
 from flodl_tw.agent.outcome import Outcome
 from flodl_tw.agent.progress_reporter import ProgressReporter
 from flodl_tw.agent.settings import AgentSettings
@@ -41,6 +42,7 @@ from flodl_tw.web.run_json import RunJson
 from tests.agent.links import ManualReactor
 from tests.in_memory import TOKEN
 from tests.support.agent_doubles import Lines, NoProcess
+from tests.support.evidence import IdleCollector
 
 LEASE = 12
 GRACE = 6
@@ -249,7 +251,7 @@ class ClusterTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.patch(agent, "Children", FakeChildren)
         self.patch(agent, "JoinProgress", lambda *args: SimpleNamespace(stop=lambda: None))
-        self.patch(worker_group, "OomKills", lambda: SimpleNamespace(describe=str))
+        self.patch(HealthChecker, "collector", IdleCollector())
         self.patch(ProgressReporter, "start", lambda *args, **kwargs: None)
         self.patch(ErrorFiles, "open", lambda *args: None)
         self.patch(startup_checks, "defer_to_daemon_thread", lambda *args: succeed({}))

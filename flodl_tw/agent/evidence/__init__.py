@@ -1,0 +1,1 @@
+"""Finds the changes in a host's hardware and kernel since a round began."""

@@ -1,0 +1,171 @@
+"""Reads every source when a round begins, and again when the controller asks what has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final, Protocol
+
+from twisted.internet.defer import Deferred, DeferredLock, gatherResults, succeed
+
+from flodl_tw.agent.evidence.disks import MAX_REPORTED, Disks
+from flodl_tw.agent.evidence.gpu_changes import GPU_EVENTS, GpuComparison, describe_lasting_fault, list_cuda_failures
+from flodl_tw.agent.evidence.gpus import Gpus, GpuStates
+from flodl_tw.agent.evidence.infiniband import InfiniBand
+from flodl_tw.agent.evidence.job import LocalJob
+from flodl_tw.agent.evidence.kernel_log import KernelLog
+from flodl_tw.agent.evidence.links import Links
+from flodl_tw.agent.evidence.memory import Memory, count_kills
+from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
+from flodl_tw.core.wire.host_changes import COLLECT_SECS, Change, ChangeKind, HostChanges
+from flodl_tw.core.wire.requests import Request
+from flodl_tw.util.one_shot import OneShot
+from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.threads import defer_to_daemon_thread
+
+GPUS: Final = "nvidia-smi"
+KERNEL_LOG: Final = "kernel log"
+MEMORY: Final = "memory"
+
+
+class Source(Protocol):
+    """Both methods block, and may raise any exception."""
+
+    def read(self, job: LocalJob) -> Any:
+        """Return the baseline."""
+
+    def find_changes(self, before: Any, job: LocalJob) -> Iterable[Any]:
+        """Compare the host with the baseline, which is None if it could not be read."""
+
+
+class _Reader:
+    """Runs the calls of one source in order, so that a source that hangs holds only one thread."""
+
+    def __init__(self, reactor: IReactor) -> None:
+        self._reactor = reactor
+        self._lock = DeferredLock()
+        self._started_at = 0.0
+
+    def call(self, work: Callable[[], Any], secs: float) -> Deferred[Any]:
+        """Return the result or the exception. It is a TimeoutError if this call or an earlier one exceeds ``secs``."""
+        return self.submit(work, secs).addTimeout(secs, self._reactor, _time_out)
+
+    def submit(self, work: Callable[[], Any], secs: float) -> Deferred[Any]:
+        if self._lock.locked and self._reactor.seconds() - self._started_at >= secs:
+            return succeed(TimeoutError())
+        # Cancelling the caller's Deferred must not release the lock while the thread runs.
+        done = OneShot[Any]()
+        self._lock.run(self._start, work).addCallbacks(done.fire, lambda failure: done.fire(failure.value))
+        return done.wait()
+
+    def _start(self, work: Callable[[], Any]) -> Deferred[Any]:
+        self._started_at = self._reactor.seconds()
+        return defer_to_daemon_thread(self._reactor, "evidence", work)
+
+
+def _time_out(result: object, secs: float) -> TimeoutError:
+    return TimeoutError()
+
+
+@dataclass(slots=True)
+class _Round:
+    describe_job: Callable[[], LocalJob]
+    baselines: dict[str, Any] = field(default_factory=dict)
+    gpu_fault: str | None = None
+    """A lasting fault that has been found in a GPU that the job uses."""
+
+
+class Collector:
+    """The evidence of one agent, across its rounds."""
+
+    def __init__(self, reactor: IReactor, environ: Mapping[str, str]) -> None:
+        self._gpus, self._disks, self._memory, self._log = Gpus(environ), Disks(), Memory(), KernelLog()
+        self._sources: dict[str, Source] = {
+            MEMORY: self._memory,
+            "disks": self._disks,
+            "network links": Links(),
+            "InfiniBand": InfiniBand(),
+        }
+        self._readers = {name: _Reader(reactor) for name in (*self._sources, KERNEL_LOG, GPUS)}
+        self._round: _Round
+
+    def start_round(self, describe_job: Callable[[], LocalJob]) -> None:
+        """Start reading the baselines. The methods that compare with them must not be called earlier."""
+        self._round, job = _Round(describe_job), describe_job()
+        baselines = self._round.baselines
+
+        def read(name: str, source: Source | Gpus) -> None:
+            baselines[name] = source.read(job)
+
+        sources: dict[str, Source | Gpus] = {**self._sources, KERNEL_LOG: self._log, GPUS: self._gpus}
+        for name, source in sources.items():
+            self._readers[name].submit(partial(read, name, source), RECOVERY_TIMEOUT_SECS)
+
+    async def handle_request(self, request: Request) -> Mapping[str, object]:
+        return (await self.collect()).to_json()
+
+    async def collect(self) -> HostChanges:
+        """Return the changes since the round began, within ``COLLECT_SECS``."""
+        others = [self._compare(name, source, COLLECT_SECS) for name, source in self._sources.items()]
+        found = await self._collect_gpus_and_log(COLLECT_SECS)
+        changes, unread = list(found.changes), list(found.unread)
+        for name, result in zip(self._sources, await gatherResults(others), strict=True):
+            if isinstance(result, Exception):
+                unread.append(name)
+            else:
+                changes += result
+        unread += [f"mount {path}" for path in self._disks.unread[:MAX_REPORTED]]
+        return HostChanges(_merge(changes), tuple(unread))
+
+    async def find_gpu_fault(self) -> str | None:
+        """Describe a lasting fault of a GPU that the last round used. Ask the driver only if it is known to use one."""
+        job = self._round.describe_job()
+        if self._round.gpu_fault is None and (job.gpus.is_assigned or list_cuda_failures(job)):
+            await self._collect_gpus_and_log(RECOVERY_TIMEOUT_SECS)
+        return self._round.gpu_fault
+
+    async def find_bad_gpu(self, job: LocalJob) -> str | None:
+        """Describe a lasting fault of a GPU that the ranks will see."""
+        now = await self._readers[GPUS].call(partial(self._gpus.read, job, lists_processes=True), RECOVERY_TIMEOUT_SECS)
+        changes = () if isinstance(now, Exception) else GpuComparison(self._gpus, job, None, now, ()).list_changes()
+        return next(filter(None, map(describe_lasting_fault, changes)), None)
+
+    def count_oom_kills(self) -> int | None:
+        """Return the number of OOM kills in this round, or None if it is unknown. These files never block."""
+        try:
+            return count_kills(self._round.baselines.get(MEMORY), self._memory.read(self._round.describe_job()))
+        except (OSError, ValueError):
+            return None
+
+    def _compare(self, name: str, source: Source, secs: float) -> Deferred[Any]:
+        baselines, job = self._round.baselines, self._round.describe_job()
+        return self._readers[name].call(lambda: list(source.find_changes(baselines.get(name), job)), secs)
+
+    async def _collect_gpus_and_log(self, secs: float) -> HostChanges:
+        current, job = self._round, self._round.describe_job()
+        reading = self._compare(KERNEL_LOG, self._log, secs)
+        now = await self._readers[GPUS].call(
+            partial(self._gpus.read, job, lists_processes=not job.gpus.is_assigned), secs
+        )
+        results = {GPUS: now, KERNEL_LOG: await reading}
+        unread = tuple(name for name, result in results.items() if isinstance(result, Exception))
+        events = [] if KERNEL_LOG in unread else results[KERNEL_LOG]
+        # A rank may have reported its error in the meantime.
+        job, states = current.describe_job(), GpuStates() if GPUS in unread else now
+        changes = list(GpuComparison(self._gpus, job, current.baselines.get(GPUS), states, events).list_changes())
+        used = (change for change in changes if not change.may_be_unrelated)
+        current.gpu_fault = next(filter(None, map(describe_lasting_fault, used)), current.gpu_fault)
+        if isinstance(now, TimeoutError):
+            is_used = job.gpus.is_assigned or bool(list_cuda_failures(job))
+            changes.append(Change(ChangeKind.GPU_QUERY_TIMEOUT, may_be_unrelated=not is_used))
+        changes += [Change(event.kind, event.subject) for event in events if event.kind not in GPU_EVENTS]
+        return HostChanges(tuple(changes), unread)
+
+
+def _merge(changes: Iterable[Change]) -> tuple[Change, ...]:
+    """Drop repeated changes, and put first those that concern the job, because a reply's length is limited."""
+    merged: dict[Change, Change] = {}
+    for change in sorted(changes, key=lambda change: change.may_be_unrelated):
+        merged.setdefault(replace(change, may_be_unrelated=False), change)
+    return tuple(merged.values())

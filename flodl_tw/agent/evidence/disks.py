@@ -1,0 +1,120 @@
+"""Finds full file systems. Only the script may know where it writes, so every writable mount is checked."""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from flodl_tw.agent.evidence.files import read_text
+from flodl_tw.agent.evidence.job import LocalJob
+from flodl_tw.agent.gpu.detection import run_tools
+from flodl_tw.core.wire.host_changes import COLLECT_SECS, Change, ChangeKind
+
+MOUNT_SECS: Final = COLLECT_SECS - 1
+STAGGER_SECS: Final = 0.01
+"""Time for a mount to answer before the next thread starts, so that fast mounts need one thread at a time."""
+MAX_THREADS: Final = 64
+MAX_REPORTED: Final = 4
+FULL_BYTES: Final = 64 << 20
+FULL_SHARE: Final = 0.05
+"""A file system is full below both bounds, because a write can fail before the last block is used."""
+_PSEUDO_TYPE: Final = re.compile(
+    r"autofs|proc|sysfs|cgroup2?|dev(pts|tmpfs)|mqueue|hugetlbfs|nsfs|nfsd|rpc_pipefs|binfmt_misc|bpf|pstore|fusectl"
+    r"|(debug|trace|config|security|efivar|selinux)fs|fuse\.(lxcfs|portal|gvfsd-fuse)"
+)
+_SYSTEM_PATH: Final = re.compile(r"/(proc|sys|etc|dev(?!/shm))/")
+"""Container runtimes mount single files here."""
+
+
+class Space(NamedTuple):
+    block_bytes: int
+    blocks: int
+    free_blocks: int
+    available_blocks: int
+    """The free blocks that are not reserved for root."""
+    inodes: int
+    free_inodes: int
+
+
+def read_space(path: str, fs_type: str) -> Space:
+    if fs_type.startswith("fuse"):
+        # A thread that waits for a FUSE server cannot be killed, and would keep the agent from exiting.
+        [(_, text)] = run_tools([("stat", "-f", "-c", "%S %b %f %a %c %d", path)], {}, MOUNT_SECS)
+        return Space(*map(int, text.split()))
+    found = os.statvfs(path)
+    return Space(found.f_frsize, found.f_blocks, found.f_bfree, found.f_bavail, found.f_files, found.f_favail)
+
+
+class Disks:
+    def __init__(self, root: Path = Path("/")) -> None:
+        self._root = root
+        self._threads: dict[str, threading.Thread] = {}
+        self._most_free: dict[tuple[ChangeKind, str], int] = {}
+        """The most room that each file system has had since the agent's first round began."""
+
+    @property
+    def unread(self) -> list[str]:
+        """The mounts that have not answered."""
+        return [path for path, thread in list(self._threads.items()) if thread.is_alive()]
+
+    def read(self, job: LocalJob) -> list[Change]:
+        """Return the file systems that are full."""
+        mounts, changes = self._list_mounts(), []
+        is_root = os.geteuid() == 0 and read_text(self._root / "proc/self/uid_map").split()[:2] == ["0", "0"]
+        for path, space in self._read_spaces(mounts).items():
+            has_reserve = is_root and mounts[path].startswith(("ext", "overlay"))
+            free_blocks = space.free_blocks if has_reserve else space.available_blocks
+            min_blocks = min(FULL_BYTES / max(1, space.block_bytes), FULL_SHARE * space.blocks)
+            for kind, free, minimum in (
+                (ChangeKind.DISK_FULL, free_blocks, min_blocks),
+                (ChangeKind.INODES_FULL, space.free_inodes, min(1, space.inodes)),
+            ):
+                most = self._most_free[kind, path] = max(free, self._most_free.get((kind, path), 0))
+                if free < minimum:
+                    changes.append(Change(kind, path, may_be_unrelated=most <= 2 * free))
+        return changes
+
+    def find_changes(self, before: object, job: LocalJob) -> Iterator[Change]:
+        # Every container's overlay is full if the disk under it is.
+        changes = sorted(self.read(job), key=lambda change: (change.may_be_unrelated, len(change.subject)))
+        yield from changes[:MAX_REPORTED]
+
+    def _list_mounts(self) -> dict[str, str]:
+        """Return the shortest mount point of each writable file system, with its type."""
+        topmost = {}
+        for line in read_text(self._root / "proc/self/mountinfo").split("\n"):
+            if found := re.fullmatch(r"\S+ \S+ (\S+) [^ ]+ ([^ ]+) (r[ow]).*? - (\S+) [^ ]* (r[ow]).*", line):
+                device, path, mode, fs_type, device_mode = found.groups()
+                path = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), path)
+                topmost[path] = device, fs_type, mode == device_mode == "rw"
+        devices: dict[str, tuple[str, str]] = {}
+        for path in sorted(topmost, key=len):
+            device, fs_type, is_writable = topmost[path]
+            if is_writable and not _PSEUDO_TYPE.fullmatch(fs_type) and not _SYSTEM_PATH.match(path):
+                devices.setdefault(device, (path, fs_type))
+        return dict(devices.values())
+
+    def _read_spaces(self, mounts: dict[str, str]) -> dict[str, Space]:
+        """Query each mount in a thread of its own, unless an earlier query is still waiting for it."""
+        spaces, started, deadline = {}, [], time.monotonic() + MOUNT_SECS
+
+        def query(path: str) -> None:
+            with suppress(OSError, ValueError, TypeError):
+                spaces[path] = read_space(path, mounts[path])
+
+        for path in mounts:
+            self._threads = {name: self._threads[name] for name in self.unread}
+            if path not in self._threads and len(self._threads) < MAX_THREADS:
+                thread = self._threads[path] = threading.Thread(target=query, args=(path,), name="mount", daemon=True)
+                thread.start()
+                thread.join(STAGGER_SECS)
+                started.append(thread)
+        for thread in started:
+            thread.join(max(0, deadline - time.monotonic()))
+        return dict(spaces)

@@ -1,0 +1,96 @@
+"""Combines the answers of nvidia-smi and the kernel log into the changes of the job's GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from flodl_tw.agent.evidence.gpus import GpuId, Gpus, GpuStates
+from flodl_tw.agent.evidence.job import LocalJob
+from flodl_tw.agent.evidence.kernel_log import KernelEvent
+from flodl_tw.agent.gpu.status import describe_recovery, is_selected
+from flodl_tw.core.diagnosis.signatures import Symptom, classify
+from flodl_tw.core.diagnosis.xid import is_host_fault
+from flodl_tw.core.wire.host_changes import Change, ChangeKind
+
+GPU_EVENTS: Final = (ChangeKind.XID, ChangeKind.GPU_RESET, ChangeKind.GPU_REBOOT)
+
+
+def list_cuda_failures(job: LocalJob) -> list[int]:
+    """Return the local ranks that have failed with a CUDA error on a GPU that exists."""
+    symptoms = {index: classify(error) for index, error in job.errors.items()}
+    return [
+        index for index, found in symptoms.items() if Symptom.DEVICE in found and Symptom.INVALID_DEVICE not in found
+    ]
+
+
+def describe_lasting_fault(change: Change) -> str | None:
+    """Describe a GPU fault that outlasts a restart of the ranks. Return None for any other change."""
+    match change.kind:
+        case ChangeKind.GPU_RESET | ChangeKind.GPU_REBOOT:
+            return describe_recovery(change.subject, change.kind.value.removeprefix("gpu-"))
+        case ChangeKind.GPU_LOST:
+            return f"the driver has lost GPU {change.subject}; reboot the host"
+        case ChangeKind.GPU_REMAP_FAILED:
+            return f"GPU {change.subject} has failed to remap faulty memory; have it serviced"
+        case ChangeKind.XID if is_host_fault(change.value):
+            return f"the driver logged Xid {change.value} for GPU {change.subject}; reset it or reboot the host"
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class GpuComparison:
+    """``before`` is None if nvidia-smi did not answer when the round began. ``events`` are those since then."""
+
+    source: Gpus
+    job: LocalJob
+    before: GpuStates | None
+    now: GpuStates
+    events: Sequence[KernelEvent]
+
+    def list_changes(self) -> Iterator[Change]:
+        for gpu, kind in sorted(self.now.faults):
+            if self.before is not None and (gpu, kind) not in self.before.faults:
+                yield from self._report(gpu, kind, 0, is_used=self._is_used(gpu))
+            elif kind is not ChangeKind.GPU_SLOWDOWN:
+                yield from self._report(gpu, kind, 0, is_used=self._has_failed_on(gpu))
+        for gpu, count in self.now.ecc_errors.items():
+            if self.before is not None and (added := count - self.before.ecc_errors.get(gpu, count)) > 0:
+                yield from self._report(gpu, ChangeKind.GPU_ECC, added, is_used=self._is_used(gpu))
+        for kind, address, code, pid in self.events:
+            gpu = self.source.find(address)
+            # The log also covers the GPUs that a container or cgroup hides, and other programs on a shared GPU.
+            is_hidden = bool(self.source.known) and not gpu.number and not self._is_used(gpu)
+            is_foreign = kind is ChangeKind.XID and not is_host_fault(code) and self.job.owns(pid) is False
+            if kind in GPU_EVENTS and not (is_hidden or is_foreign):
+                yield from self._report(gpu, kind, code, is_used=self._is_used(gpu))
+
+    def _report(self, gpu: GpuId, kind: ChangeKind, value: int, *, is_used: bool) -> Iterator[Change]:
+        visible = self.job.gpus.visible
+        is_visible = visible is None or (_is_among(gpu, visible) if gpu.number else bool(visible))
+        is_foreign = False in self._list_owners(gpu) and not self._is_used(gpu)
+        if is_used or (is_visible and not is_foreign):
+            yield Change(kind, gpu.number or gpu.address, value, may_be_unrelated=not is_used)
+
+    def _is_used(self, gpu: GpuId) -> bool:
+        gpus = self.job.gpus
+        is_assigned = gpus.is_assigned and _is_among(gpu, gpus.visible or ())
+        return is_assigned or True in self._list_owners(gpu) or self._has_failed_on(gpu)
+
+    def _list_owners(self, gpu: GpuId) -> list[bool | None]:
+        logged = [event.pid for event in self.events if event.subject == gpu.address]
+        return [self.job.owns(pid) for pid in (*self.now.pids.get(gpu.uuid, ()), *logged)]
+
+    def _has_failed_on(self, gpu: GpuId) -> bool:
+        """Return whether a rank whose GPU this would be has failed with a CUDA error."""
+        entries = [entry for index in list_cuda_failures(self.job) for entry in self.job.gpus.by_rank[index]]
+        if gpu.number or (gpu, ChangeKind.GPU_LOST) not in self.now.faults:
+            return _is_among(gpu, entries)
+        # A GPU that was lost before the first query has no index. It stands for any that is not listed.
+        known = list(self.source.known.values())
+        return any(not any(_is_among(other, [entry]) for other in known) for entry in entries)
+
+
+def _is_among(gpu: GpuId, entries: Sequence[str]) -> bool:
+    return any(is_selected(entry, gpu.number, gpu.uuid) for entry in entries)

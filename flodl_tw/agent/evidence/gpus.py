@@ -1,0 +1,106 @@
+"""Reads the health of the NVIDIA GPUs from nvidia-smi."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from flodl_tw.agent.evidence.job import LocalJob
+from flodl_tw.agent.evidence.kernel_log import find_pci_address
+from flodl_tw.agent.gpu.detection import NVIDIA, run_tools
+from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
+from flodl_tw.core.wire.host_changes import ChangeKind
+
+IDENTITY: Final = ("index", "uuid", "pci.bus_id")
+ECC: Final = "ecc.errors.uncorrected.volatile.total"
+SLOWDOWN: Final = "clocks_throttle_reasons.hw_slowdown"
+REMAP_FAILURE: Final = "remapped_rows.failure"
+RECOVERY: Final = "gpu_recovery_action"
+PROCESS_QUERY: Final = (*NVIDIA[:2], "--query-compute-apps=pid,gpu_uuid")
+UNKNOWN_FIELD_STATUS: Final = 2
+LOST_STATUS: Final = 15
+_NO_HANDLE: Final = re.compile(r"Unable to determine the device handle.*(Unknown Error|is lost)", re.IGNORECASE)
+
+
+class GpuId(NamedTuple):
+    """Only the address is known of a GPU that nvidia-smi has never listed."""
+
+    number: str
+    uuid: str
+    address: str
+
+
+@dataclass(slots=True)
+class GpuStates:
+    faults: set[tuple[GpuId, ChangeKind]] = field(default_factory=set)
+    ecc_errors: dict[GpuId, int] = field(default_factory=dict)
+    pids: dict[str, list[int]] = field(default_factory=dict)
+    """The processes that hold each GPU, by UUID."""
+
+
+class Gpus:
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self._environ = environ
+        self._fields = [ECC, SLOWDOWN, REMAP_FAILURE, RECOVERY]
+        """The fields that the driver has not rejected, oldest first."""
+        self.known: dict[str, GpuId] = {}
+        """Every GPU that has been listed, by UUID. A lost GPU disappears, and may shift the others' indexes."""
+
+    def read(self, job: LocalJob, *, lists_processes: bool = False) -> GpuStates:
+        """Raise TimeoutError if nvidia-smi hangs, and OSError if it fails without an answer."""
+        states = GpuStates()
+        if job.gpus.visible == ():
+            return states
+        status, text, processes = self._query(lists_processes=lists_processes)
+        for pid, uuid in re.findall(r"^ *([0-9]{1,9}), *([^,\s]+)", processes, re.MULTILINE):
+            states.pids.setdefault(uuid, []).append(int(pid))
+        names, listed = (*IDENTITY, *self._fields), set()
+        for line in text.splitlines():
+            cells = [cell.strip() for cell in line.split(",")]
+            if len(cells) == len(names) and cells[0].isdecimal():
+                listed.add(self._read_row(dict(zip(names, cells, strict=True)), states))
+            elif _NO_HANDLE.match(line) and (address := find_pci_address(line)):
+                states.faults.add((self.find(address), ChangeKind.GPU_LOST))
+        missing = set(self.known.values()) - listed
+        if status == LOST_STATUS and len(missing) == 1:
+            states.faults.add((missing.pop(), ChangeKind.GPU_LOST))
+        # Images for CPU jobs often have the tool without a driver.
+        if status and self.known and not listed and not states.faults:
+            raise OSError(f"nvidia-smi failed with status {status}")
+        return states
+
+    def find(self, address: str) -> GpuId:
+        return next((gpu for gpu in list(self.known.values()) if gpu.address == address), GpuId("", "", address))
+
+    def _query(self, *, lists_processes: bool) -> tuple[int | None, str, str]:
+        while True:
+            query = (*NVIDIA[:2], f"--query-gpu={','.join((*IDENTITY, *self._fields))}")
+            commands = [query, PROCESS_QUERY] if lists_processes else [query]
+            (status, text), *others = run_tools(commands, self._environ, RECOVERY_TIMEOUT_SECS)
+            if status != UNKNOWN_FIELD_STATUS or not self._fields:
+                return status, text, others[0][1] if others else ""
+            # One unknown field fails the whole query.
+            self._fields.remove(next((name for name in self._fields if name in text), self._fields[-1]))
+
+    def _read_row(self, row: Mapping[str, str], states: GpuStates) -> GpuId:
+        index, uuid, address = row["index"], row["uuid"], find_pci_address(row["pci.bus_id"])
+        if uuid.startswith("["):
+            gpu = next((gpu for gpu in self.known.values() if gpu.number == index), GpuId(index, "", address))
+        else:
+            gpu = self.known.setdefault(uuid, GpuId(index, uuid, address))
+        # A failed GPU shows [GPU is lost] or [GPU requires reset] in place of some values.
+        text, action = " ".join(row.values()).lower(), row.get(RECOVERY, "").lower()
+        for kind, is_present in (
+            (ChangeKind.GPU_LOST, "gpu is lost" in text),
+            (ChangeKind.GPU_REBOOT, "reboot" in action),
+            (ChangeKind.GPU_RESET, "reset" in text and "reboot" not in action),
+            (ChangeKind.GPU_REMAP_FAILED, row.get(REMAP_FAILURE, "").lower() in ("1", "yes", "true")),
+            (ChangeKind.GPU_SLOWDOWN, row.get(SLOWDOWN, "").lower() == "active"),
+        ):
+            if is_present:
+                states.faults.add((gpu, kind))
+        if row.get(ECC, "").isdecimal():
+            states.ecc_errors[gpu] = int(row[ECC])
+        return gpu

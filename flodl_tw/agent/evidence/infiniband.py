@@ -1,0 +1,69 @@
+"""Finds the InfiniBand and RoCE ports that have gone down, among those that NCCL may use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from flodl_tw.agent.backend_addresses import read_nccl_files
+from flodl_tw.agent.evidence.files import read_number, read_text
+from flodl_tw.agent.evidence.job import LocalJob
+from flodl_tw.agent.evidence.links import LinkState
+from flodl_tw.core.wire.host_changes import Change, ChangeKind
+from flodl_tw.core.wire.startup import NCCL
+from flodl_tw.net.interfaces import list_open_files
+
+VERBS_DEVICE: Final = "/dev/infiniband/uverbs"
+
+
+@dataclass(slots=True)
+class PortBaseline:
+    states: Mapping[tuple[str, str], LinkState] = field(default_factory=dict)
+    """By device and port number."""
+    is_used: bool = False
+    """Whether the ranks have been seen to use InfiniBand in this round."""
+
+
+@dataclass(frozen=True, slots=True)
+class InfiniBand:
+    directory: Path = Path("/sys/class/infiniband")
+
+    def read(self, job: LocalJob) -> PortBaseline | None:
+        if not job.has_peers or not (paths := sorted(self.directory.glob("*/ports/*"))):
+            return None
+        environ = {**read_nccl_files(job.environ), **job.environ}
+        if environ.get("NCCL_IB_DISABLE", "").strip() not in ("", "0"):
+            return None
+        ports = [(path.parts[-3], path.name) for path in paths]
+        pattern = environ.get("NCCL_IB_HCA", "").strip()
+        return PortBaseline({port: self._read_state(*port) for port in ports if _is_selected(*port, pattern)})
+
+    def find_changes(self, before: PortBaseline | None, job: LocalJob) -> Iterator[Change]:
+        if before is None:
+            return
+        has_device = any(path.startswith(VERBS_DEVICE) for path in list_open_files(job.pids))
+        before.is_used |= has_device or job.has_failed_in(NCCL)
+        for port, old in before.states.items():
+            now = self._read_state(*port)
+            downs = now.count_downs(old)
+            if old.is_up and (downs or not now.is_up):
+                kind = ChangeKind.PORT_FLAPPED if now.is_up else ChangeKind.PORT_DOWN
+                yield Change(kind, ":".join(port), downs, may_be_unrelated=not before.is_used)
+
+    def _read_state(self, device: str, port: str) -> LinkState:
+        path = self.directory / device / "ports" / port
+        # The file reads "4: ACTIVE", or "5: ACTIVE_DEFER" while the port recovers from an error.
+        return LinkState("ACTIVE" in read_text(path / "state"), read_number(path / "counters/link_downed"))
+
+
+def _is_selected(device: str, port: str, pattern: str) -> bool:
+    """Match a list of ``PREFIX[:PORT]``. A leading ``^`` inverts the list, and ``=`` requires exact names."""
+    listed = pattern.removeprefix("^")
+    items = [(*item.strip().split(":"), "")[:2] for item in listed.removeprefix("=").split(",") if item.strip()]
+    is_listed = any(
+        (device == name if listed.startswith("=") else device.startswith(name)) and number in ("", port)
+        for name, number in items
+    )
+    return not items or is_listed != pattern.startswith("^")

@@ -1,0 +1,36 @@
+"""The facts about a round's ranks that show which of the host's devices they use."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from flodl_tw.agent.gpu.visibility import RankGpus
+from flodl_tw.core.wire.rank_errors import RankError
+
+
+@dataclass(frozen=True, slots=True)
+class LocalJob:
+    """A snapshot, which threads may read. ``environ`` is the ranks' environment, and ``errors`` is by local rank."""
+
+    gpus: RankGpus
+    environ: Mapping[str, str] = field(default_factory=dict)
+    pids: Collection[int] = ()
+    """The ranks' session leaders and interpreters, including those that have exited."""
+    errors: Mapping[int, RankError] = field(default_factory=dict)
+    has_peers: bool = False
+    """Whether the world has other hosts."""
+    relay_address: str = ""
+    """The local address from which flodl's relay process reaches the controller."""
+
+    def owns(self, pid: int) -> bool | None:
+        """Return whether a process belongs to a rank, or None if it has exited or is in another PID namespace."""
+        try:
+            return pid in self.pids or os.getsid(pid) in self.pids if pid else None
+        except (OSError, OverflowError):
+            return None
+
+    def has_failed_in(self, backend: str) -> bool:
+        """Return whether a rank's error names ``gloo`` or ``nccl``."""
+        return any(backend in f"{error.type} {error.message}".lower() for error in self.errors.values())

@@ -1,0 +1,89 @@
+"""Reads Xids, NFS timeouts and I/O errors from the kernel log.
+
+Only parsed fields leave this module, because the log names other users' processes.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from flodl_tw.agent.evidence.job import LocalJob
+from flodl_tw.core.wire.host_changes import ChangeKind
+
+RECORD_BYTES: Final = 8192
+MAX_READS: Final = 100_000
+MAX_EVENTS: Final = 1024
+XID_FELL_OFF_BUS: Final = 79
+XID_RECOVERY_ACTION: Final = 154
+_RECORD: Final = re.compile(r"[0-7],[0-9]+,[0-9]+,[^;]*;(.*)")
+"""A higher priority has another facility than the kernel's, so a process has written the record."""
+_ADDRESS: Final = re.compile(r"([0-9a-f]{4,8}):([0-9a-f]{2}):([0-9a-f]{2})\b", re.IGNORECASE)
+_XID: Final = re.compile(r"NVRM: Xid \(([^)]*)\): ([0-9]{1,5})\b(?:, pid='?([0-9]{1,9}))?")
+_ACTION: Final = re.compile(r" to 0x[0-9a-f]+ \([^)]*\b(reset|reboot)", re.IGNORECASE)
+_OTHERS: Final = (
+    (ChangeKind.NFS_TIMEOUT, re.compile(r"nfs: server ([\w.:-]+) not responding")),
+    (ChangeKind.IO_ERROR, re.compile(r"(?:\w+: |Buffer )?(?:I/O|critical \w+) error(?:,| on) dev(?:ice)? ([\w-]+)")),
+)
+
+
+class KernelEvent(NamedTuple):
+    kind: ChangeKind
+    subject: str
+    """A GPU's PCI address, an NFS server or a block device."""
+    code: int = 0
+    pid: int = 0
+
+
+def find_pci_address(text: str) -> str:
+    """Return the first PCI address, as ``0000:9b:00``. nvidia-smi and the kernel spell it differently."""
+    found = _ADDRESS.search(text)
+    return f"{int(found[1], 16):04x}:{found[2]}:{found[3]}".lower() if found else ""
+
+
+def parse_record(line: str) -> KernelEvent | None:
+    text = record[1] if (record := _RECORD.match(line)) else ""
+    if (xid := _XID.match(text)) and (address := find_pci_address(xid[1])):
+        code, pid = int(xid[2]), int(xid[3] or 0)
+        if code != XID_RECOVERY_ACTION:
+            return KernelEvent(ChangeKind.XID, address, code, pid)
+        action = _ACTION.search(text)
+        return KernelEvent(ChangeKind(f"gpu-{action[1].lower()}"), address, 0, pid) if action else None
+    if text.startswith("NVRM") and "fallen off the bus" in text and (address := find_pci_address(text)):
+        return KernelEvent(ChangeKind.XID, address, XID_FELL_OFF_BUS)
+    return next((KernelEvent(kind, found[1]) for kind, pattern in _OTHERS if (found := pattern.match(text))), None)
+
+
+class KernelLog:
+    def __init__(self, path: str = "/dev/kmsg") -> None:
+        self._path = path
+        self._descriptor: int | None = None
+        self._events: Counter[KernelEvent] = Counter()
+
+    def read(self, job: LocalJob) -> Counter[KernelEvent]:
+        """Count the events since the first call. Raise OSError if the log exists but may not be read."""
+        if self._descriptor is None:
+            try:
+                self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+            except FileNotFoundError:
+                return Counter()
+            with suppress(OSError):
+                os.lseek(self._descriptor, 0, os.SEEK_END)
+        rest = b""
+        with suppress(BlockingIOError):
+            for _ in range(MAX_READS):
+                # EPIPE means that the kernel has overwritten unread records.
+                with suppress(BrokenPipeError):
+                    if not (data := os.read(self._descriptor, RECORD_BYTES)):
+                        break
+                    *lines, rest = (rest[:RECORD_BYTES] + data).split(b"\n")
+                    self._events.update(filter(None, (parse_record(line.decode("ascii", "replace")) for line in lines)))
+        self._events = Counter(dict(list(self._events.items())[-MAX_EVENTS:]))
+        return self._events.copy()
+
+    def find_changes(self, before: Counter[KernelEvent] | None, job: LocalJob) -> list[KernelEvent]:
+        now = self.read(job)
+        return [] if before is None else list(now - before)

@@ -1,0 +1,64 @@
+"""Counts the processes that the kernel's OOM killer has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from flodl_tw.agent.evidence.files import read_number, read_text
+from flodl_tw.agent.evidence.job import LocalJob
+from flodl_tw.core.wire.host_changes import Change, ChangeKind
+
+V1_FILES: Final = ("memory.oom_control", "memory.max_usage_in_bytes", "memory.limit_in_bytes")
+V2_FILES: Final = ("memory.events", "memory.peak", "memory.max")
+UNLIMITED: Final = 1 << 62
+"""cgroup v1 shows a larger number if there is no limit."""
+
+
+class MemoryState(NamedTuple):
+    kills: int | None
+    peak_bytes: int = 0
+    limit_bytes: int = 0
+    is_shared: bool = True
+    """Whether the counter covers more than the agent's cgroup, which includes its ranks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Memory:
+    root: Path = Path("/")
+
+    def read(self, job: LocalJob) -> MemoryState:
+        groups, (events, peak, limit) = self._list_cgroups()
+        for group in groups:
+            if (kills := read_number(group / events, "oom_kill ")) is not None:
+                # A scheduler may set the limit on an ancestor.
+                limits = {each: read_number(each / limit) or UNLIMITED for each in groups}
+                tightest = min(limits, key=limits.__getitem__)
+                if limits[tightest] >= UNLIMITED:
+                    return MemoryState(kills, read_number(group / peak) or 0, 0, group != groups[0])
+                return MemoryState(kills, read_number(tightest / peak) or 0, limits[tightest], group != groups[0])
+        return MemoryState(read_number(self.root / "proc/vmstat", "oom_kill "))
+
+    def find_changes(self, before: MemoryState | None, job: LocalJob) -> Iterator[Change]:
+        now = self.read(job)
+        if kills := count_kills(before, now):
+            yield Change(ChangeKind.OOM_KILL, "", kills, now.peak_bytes, now.limit_bytes, now.is_shared)
+
+    def _list_cgroups(self) -> tuple[list[Path], tuple[str, str, str]]:
+        """Return the agent's cgroup followed by its ancestors, and the names of their files."""
+        rows = [line.split(":", 2) for line in read_text(self.root / "proc/self/cgroup").splitlines()]
+        paths = {name: row[2] for row in rows if len(row) == 3 for name in row[1].split(",")}
+        controller = "memory" if "memory" in paths else ""
+        own = Path(paths.get(controller, "").lstrip("/"))
+        groups = [self.root / "sys/fs/cgroup" / controller / path for path in (own, *own.parents)]
+        # A container without a cgroup namespace has its own cgroup at the mount point.
+        return [group for group in groups if group.is_dir()], V1_FILES if controller else V2_FILES
+
+
+def count_kills(before: MemoryState | None, now: MemoryState) -> int | None:
+    """Return the number of OOM kills between two readings, or None if it is unknown."""
+    if before is None or before.kills is None or now.kills is None:
+        return None
+    return max(0, now.kills - before.kills)

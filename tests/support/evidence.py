@@ -1,0 +1,19 @@
+"""A stand-in for the agent's collector of evidence, for tests on a fake clock."""
+
+from flodl_tw.core.wire.host_changes import HostChanges
+
+
+class IdleCollector:
+    """Finds no change, and reads nothing."""
+
+    def start_round(self, describe_job):
+        pass
+
+    async def handle_request(self, request):
+        return HostChanges().to_json()
+
+    async def find_gpu_fault(self):
+        return None
+
+    def count_oom_kills(self):
+        return None
