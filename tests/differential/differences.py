@@ -85,7 +85,7 @@ PROBE_MODULES = (
 RESULTS = (
     Difference(
         "Exit status",
-        "A node exits with its failed rank's code, or with 128 + N for signal N. torchrun exits with 1.",
+        "A host exits with its failed rank's code, or with 128 + N for signal N. torchrun exits with 1.",
         "The caller can tell failures apart.",
         Rule("status", "1", "3", where(ending="exit 3")),
         Rule("status", "1", "137", where(ending="killed")),
@@ -94,8 +94,8 @@ RESULTS = (
         Rule("status", "1", "129|131", is_forwarded),
     ),
     Difference(
-        "Other nodes",
-        "Every node [waits for the job's result](guarantees.md), and exits with 1 if another node's rank fails.",
+        "Other hosts",
+        "Every host [waits for the job's result](guarantees.md), and exits with 1 if another host's rank fails.",
         "Status 0 means that the whole job succeeded.",
         Rule("status", "0", "1", lambda case: case.nodes == 2 and case.ending in FAILURES),
     ),
@@ -132,8 +132,8 @@ RESULTS = (
     ),
     Difference(
         "Rank order",
-        "The controller's node comes first unless `--node-rank`, which works with any backend, or a cluster file sets "
-        "the order. Other nodes follow in order of arrival.",
+        "The controller's host comes first unless `--node-rank`, which works with any backend, or a cluster file sets "
+        "the order. Other hosts follow in order of arrival.",
         "Programs expect rank 0 at `MASTER_ADDR`.",
     ),
 )
@@ -183,7 +183,7 @@ SIGNALS = (
     ),
     Difference(
         "Background processes",
-        "Those still running after a node's last rank has exited are stopped. To keep one, such as an upload, start it "
+        "Those still running after a host's last rank has exited are stopped. To keep one, such as an upload, start it "
         "with `setsid` and redirect its output.",
         "They could hold GPUs or ports.",
         Rule("signals to the child", "", "SIGTERM", where(ending="children")),
@@ -192,7 +192,7 @@ SIGNALS = (
 ENVIRONMENT = (
     Difference(
         "`MASTER_ADDR`, `MASTER_PORT`",
-        "They name [the controller's store](store.md#the-store), which has fresh keys in each round. With c10d, "
+        "They name [the controller's store](store.md), which has fresh keys in each round. With c10d, "
         "torchrun uses a host name and another port.",
         "The job needs only one port.",
         Rule(r"\$MASTER_ADDR", r"[\w.-]+", r"127\.0\.0\.1", where(rendezvous=("default", "standalone", "c10d"))),
@@ -221,7 +221,7 @@ ENVIRONMENT = (
     ),
     Difference(
         "No rendezvous options",
-        "A single node uses a free port and a random `TORCHELASTIC_RUN_ID`. torchrun 2.6 uses "
+        "A single host uses a free port and a random `TORCHELASTIC_RUN_ID`. torchrun 2.6 uses "
         "[port 29500](store.md#programs-that-choose-the-stores-address) and `none`.",
         "This follows torchrun 2.15, and lets jobs share a machine.",
     ),
@@ -248,7 +248,7 @@ ENVIRONMENT = (
     Difference(
         "`--no-python`",
         "The program's `argv[0]` is its absolute path.",
-        "The program is located once, before the node joins.",
+        "The program is located once, before the host joins.",
         Rule(r"argv\[0\]", r"\./recorder\.py", r"<dir>/recorder\.py", where(program="executable")),
     ),
     Difference(
@@ -331,7 +331,7 @@ STREAMS = (
         "Log files",
         "The log directory always receives both streams, as `rank.NNN.out` and `.err`, and `report.txt`. There are no "
         "`attempt_N` directories or `error.json` files.",
-        "Names by global rank let nodes share one directory.",
+        "Names by global rank let hosts share one directory.",
         Rule(r"file (logs/\*|tmp/torchelastic_\*)/attempt_\d/\d/(std(out|err)\.log|error\.json)", "exists", ABSENT),
         Rule(
             r"file (logs|tmp/flodl-tw-logs-\*)/(rank\.\d+(\.round-\d)?\.(out|err)|report\.txt)",

@@ -1,14 +1,14 @@
-"""Runs the console blocks of the tutorial and the README in a shell, and compares the output that they show."""
+"""Runs the console blocks of the pages that train with torch, and compares the output that they show."""
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 from tests.frameworks.cases import FrameworkTestCase
+from tests.support.console_blocks import read_blocks
 from tests.support.repository import ROOT
 
 
@@ -22,14 +22,11 @@ class ConsoleBlockTests(FrameworkTestCase):
             "PYTHON_EXEC": self.python,
             "GLOO_SOCKET_IFNAME": "lo",
         }
-        blocks = re.findall(r"```console\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
-        self.assertTrue(blocks)
-        for block in blocks:
-            commands = re.findall(r"^\$ (.*)", block, re.MULTILINE)
+        for block in read_blocks(page):
             # The namespaces free the documented port, and end all processes on a timeout.
             argv = ["unshare", "-rnpu", "--mount-proc", "--kill-child", "bash", "-ec"]
             result = subprocess.run(
-                [*argv, "\n".join(["exec 2>&1", "hostname node-a", "ip link set lo up", *commands, "true"])],
+                [*argv, "\n".join(["exec 2>&1", "hostname node-a", "ip link set lo up", *block.commands, "true"])],
                 cwd=directory,
                 env=environ,
                 stdin=subprocess.DEVNULL,
@@ -37,12 +34,9 @@ class ConsoleBlockTests(FrameworkTestCase):
                 text=True,
                 timeout=240,
             )
-            self.assertEqual(result.returncode, int("job failed" in block), result.stdout + result.stderr)
-            # Wrapping depends on the length of the directory's path.
-            output = result.stdout.replace("\nflodl-tw:     ", " ")
-            for line in re.findall(r"^[^$\n].*", block, re.MULTILINE):
-                parts = re.split(r"\.\.\.|(?<=for )[0-9]+|(?<=after )[0-9.]+|(?<=--job )[0-9a-f]+", line)
-                self.assertRegex(output, f"(?m)^{'.*'.join(map(re.escape, parts))}$")
+            should_fail = any("job failed" in line or "unhealthy" in line for line in block.shown)
+            self.assertEqual(result.returncode, int(should_fail), result.stdout + result.stderr)
+            self.assertEqual(block.find_missing_lines(result.stdout), [], result.stdout)
         return directory
 
     def test_tutorial(self) -> None:
@@ -50,3 +44,6 @@ class ConsoleBlockTests(FrameworkTestCase):
 
     def test_readme(self) -> None:
         self.run_page("README.md")
+
+    def test_restarts(self) -> None:
+        self.run_page("docs/restarts.md")
