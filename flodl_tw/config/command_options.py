@@ -104,7 +104,11 @@ FLODL = Group("flodl programs")
 FDL_YML = FLODL.add("fdl-yml", Text("FILE"), None, "Read defaults from the join: block of this fdl.yml.")
 DATA_PATH = FLODL.add("data-path", Utf8("PATH"), None, "Location of the dataset on this host.")
 GPU_RAM_SHARE = FLODL.add(
-    "gpu-ram-share", Number(1024), None, "Fraction of host memory for an integrated GPU: above 0, such as 0.5."
+    "gpu-ram-share",
+    Number(1024),
+    None,
+    "Share of host memory for an integrated GPU, such as 0.5. 0 is refused; "
+    "more than 1 suits platforms that underreport their memory.",
 )
 
 TLS = Group("Security")

@@ -84,7 +84,7 @@ STATE_DIR = LIFECYCLE.add(
     Text("DIR"),
     None,
     "Directory for run history and the generated token.",
-    default_help="$STATE_DIRECTORY",
+    default_help="$STATE_DIRECTORY, or else no history and a token under $XDG_STATE_HOME/flodl-tw",
 )
 DRAIN = LIFECYCLE.add(
     "drain", Flag(), False, "Take over the port from a controller started with --drain, and let it finish its run."
