@@ -51,13 +51,9 @@ def format_table(rows: Sequence[Row]) -> str:
     return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
-def draw_chart(bars: Sequence[tuple[str, Row]], baseline: str) -> str:
-    """Draw flodl-tw's advantage for each label and row, on a logarithmic axis. Rows hold times or scores."""
-    gains = [
-        (label, row, math.log(ratio if row.is_score else 1 / ratio))
-        for label, row in bars
-        if (ratio := row.compute_ratio(baseline))
-    ]
+def draw_chart(title: str, bars: Sequence[tuple[str, Row]], baseline: str) -> str:
+    """Draw flodl-tw's advantage for each label and row, on a logarithmic axis. Lower values are better."""
+    gains = [(label, row, -math.log(ratio)) for label, row in bars if (ratio := row.compute_ratio(baseline))]
     extremes = [-0.5, 0.5, *(gain for _, _, gain in gains)]
     scale = 290 / (max(extremes) - min(extremes))
     axis, height = round(470 - min(extremes) * scale), 46 + 26 * len(gains)
@@ -65,7 +61,7 @@ def draw_chart(bars: Sequence[tuple[str, Row]], baseline: str) -> str:
         f'<svg xmlns="http://www.w3.org/2000/svg" width="820" height="{height}" viewBox="0 0 820 {height}"',
         ' font-family="sans-serif" font-size="13" fill="#1f2328">',
         '<rect width="100%" height="100%" rx="6" fill="white"/>',
-        f'<text x="12" y="22" font-weight="bold">flodl-tw against {escape(baseline)} (log scale)</text>',
+        f'<text x="12" y="22" font-weight="bold">{escape(title)} (log scale)</text>',
         f'<text x="{axis - 8}" y="22" text-anchor="end">worse</text><text x="{axis + 8}" y="22">better</text>',
     ]
     for index, (label, row, gain) in enumerate(gains):

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.figures import Row, draw_chart, format_table
+from benchmarks.figures import OURS, Row, draw_chart, format_table
 from benchmarks.shared import ROOT, ROWS_VARIABLE
 
 RESULTS = "docs/performance.json"
@@ -52,13 +52,14 @@ SECTIONS = {
     "tls": Section("tls --rounds 3", "plaintext", "^the same"),
     "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU"),
 }
+CHART_TITLE = "launch --warm-restart against torchrun"
 BARS = (
-    # Label, section, row.
-    ("Diagnosis: right rank, on our corpus", "diagnosis", "right rank"),
-    ("Time lost to four faults, warm", "goodput", "total, warm"),
-    ("Trainer restart after SIGKILL, warm", "restarts", "Trainer: SIGKILL to first step, warm"),
-    ("Startup to first step, cold", "startup", "command to first step, cold"),
-    ("Scale: restart 16 nodes", "rounds", "rank failure to all ranks restarted"),
+    # Label, section, row. Every row uses the mode in the title, including the rows in which that mode costs more.
+    ("Time lost to four faults", "goodput", "total, warm"),
+    ("Of that, time lost to a power failure", "goodput", "lost node, warm"),
+    ("Trainer restart after SIGKILL", "restarts", "Trainer: SIGKILL to first step, warm"),
+    ("Startup to first step", "startup", "command to first step, warm"),
+    ("Trainer memory in the first round", "restarts", "Trainer: memory in the first round, warm"),
 )
 
 
@@ -125,12 +126,14 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     for name, result in results.items():
         omit = SECTIONS[name].omit if name in SECTIONS else ""
         table = format_table([row for row in rows[name] if not (omit and re.search(omit, row.name))])
-        blocks[name] = f"    {result['command']}\n\n{table}"
-    if machines := sorted({result["machine"] for result in results.values()}):
-        blocks["machine"] = f"Measured on {'; '.join(machines)}.\n"
+        blocks[name] = f"    {result['command']}\n\n{table}\nMeasured on {result['machine']}.\n"
+    for row in rows.get("diagnosis", ()):
+        if row.name == "right rank":
+            ours, theirs = (row.format_median(name) for name in (OURS, "torchrun"))
+            blocks["score"] = f"On our own faults, flodl-tw names the right rank in {ours}, and torchrun in {theirs}.\n"
     bars = [(label, row) for label, key, name in BARS for row in rows.get(key, ()) if row.name == name]
     if bars:
-        pages[ROOT / CHART] = draw_chart(bars, "torchrun")
+        pages[ROOT / CHART] = draw_chart(CHART_TITLE, bars, "torchrun")
         blocks["chart"] = f"[![Benchmark results relative to each baseline]({CHART})](docs/performance.md)\n"
 
     def fill(match: re.Match[str]) -> str:

@@ -116,9 +116,10 @@ class ReportTests(unittest.TestCase):
         self.assertEqual(json.loads(saved.read_text())["tls"], earlier)
         page = (self.root / "docs/performance.md").read_text()
         self.assertIn("| Trainer: SIGKILL to first step, warm | 0.5 s | 5 s (0.10) |", page)
-        self.assertIn("| Right rank | 8 of 9 | 4 of 9 |", page)
-        self.assertIn("The chart lacks 'command to first step, cold'", result.stdout)
+        self.assertIn("| Right rank | 8 of 9 | 4 of 9 |\n\nMeasured on a test machine.\n", page)
+        self.assertIn("right rank in 8 of 9, and torchrun in 4 of 9", (self.root / "README.md").read_text())
+        self.assertIn("The chart lacks 'command to first step, warm'", result.stdout)
         self.assertIn("docs/performance.svg", (self.root / "README.md").read_text())
         labels = ElementTree.parse(self.root / "docs/performance.svg").findall("{*}text")
         bars = [(label.text, label.get("text-anchor")) for label in labels if label.text.endswith("×")]
-        self.assertEqual(bars, [("2.0×", "start"), ("3.0×", "end"), ("10.0×", "start")])
+        self.assertEqual(bars, [("3.0×", "end"), ("10.0×", "start")])
