@@ -78,8 +78,8 @@ class StatusResource:
     """The Klein application.
 
     ``join_endpoint`` returns the address that hosts connect to. ``allowed_hosts`` are extra accepted Host names. With
-    ``one_user`` or ``loopback_needs_token``, local requests need the token too. With ``job``, its owner needs none,
-    and other local users count as remote.
+    ``one_user`` or ``loopback_needs_token``, local requests need the token too. With ``job``, other local users
+    count as remote, and the owner needs a token only under ``loopback_needs_token``.
     """
 
     app = Klein()
@@ -106,6 +106,8 @@ class StatusResource:
             " in a single-user run" if one_user else ", even from loopback," if loopback_needs_token else ""
         )
         self._job = job
+        # The connections of an ssh tunnel come from a process of the job's owner, whoever opened them.
+        self._trusts_owner = job is not None and not loopback_needs_token
         self._notifier = news
         self._run_json = RunJson(controller, front, job.job_id if job else None)
         self._page = Dashboard(self._run_json)
@@ -299,7 +301,7 @@ class StatusResource:
         # ``needs_token`` demands the join token itself, even from the owner.
         if job and not needs_token and attempt.has_token(job.operator_token.hex()):
             token = job.operator_token
-        elif job and not needs_token and attempt.proxy_header is None and is_from_same_user(request):
+        elif self._trusts_owner and not needs_token and attempt.proxy_header is None and is_from_same_user(request):
             needs_token = False
         elif self._mux.private_only and (attempt.remote_reason or (job and not needs_token)):
             # Any host can join such a job and learn the session salt, so the salt cannot authenticate an operator.
