@@ -25,7 +25,7 @@ PRINTED_BY = {
     # Commands, and prefixes of MODULE:NAME. The longest match applies.
     "launch run cluster": "",
     "launch run join": "agent/",
-    "launch": "launch/ core/run/torchrun_policy:",
+    "launch": "launch/ ssh/ cli/ssh_ config/hostfile: core/run/torchrun_policy:",
     "run": "cli/standalone:",
     "join": "agent/settings:_read_controller cli/operator:check",
     "status": "cli/client: cli/discovery: cli/status_text:",

@@ -3,65 +3,54 @@
 from __future__ import annotations
 
 import sys
-import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import NoReturn
 
 from flodl_tw.agent.console import Console
-from flodl_tw.agent.gpu.devices import MIG, DeviceSelection
+from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.gpu.nccl import find_program_nccl
-from flodl_tw.agent.gpu.visibility import GpuView
 from flodl_tw.agent.outcome import permanent, transient
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
 from flodl_tw.cli.standalone import can_share_terminal, run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import launch_options as opt
-from flodl_tw.config.command_options import DEVICES, HOST, MASTER_ADDR
+from flodl_tw.config.command_options import HOST
 from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.config.shared_options import RANK_MULTIPLE
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError, TemporaryError
-from flodl_tw.launch.arguments import describe_unused, read_variables
+from flodl_tw.launch.agent_settings import configure_ranks, read_options
+from flodl_tw.launch.arguments import describe_unused
 from flodl_tw.launch.job import Job, build_launch_settings
 from flodl_tw.launch.node import Node, find_controller_flags
-from flodl_tw.launch.ranks import build_program, choose_devices, read_rank_setups
+from flodl_tw.launch.ranks import build_program, choose_devices
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
-from flodl_tw.launch.slurm import divide_gpus, read_slurm_defaults, read_step
+from flodl_tw.launch.slurm import read_step
 
 
 def _raise(error: Exception) -> NoReturn:
     raise error
 
 
-def read_options(
-    args: Mapping[str, object], environ: Mapping[str, str], console: Console
-) -> tuple[OptionReader, OptionReader]:
-    """Return the launcher's options and the agent's.
-
-    For the launcher, ``--master-addr`` is torchrun's address. For the agent, it selects which store the ranks use.
-    """
-    excluded = {environment_name(name) for name in opt.NOT_INHERITED}
-    accepted = {name: text for name, text in environ.items() if name not in excluded}
-    defaults = read_variables(args, accepted)
-    defaults = read_slurm_defaults(OptionReader(args, accepted, defaults)) | defaults
-    accepted |= divide_gpus(OptionReader(args, accepted, defaults))
-    options = OptionReader(args, accepted, defaults)
-    console.read_format(options)
-    store_variable = environment_name(MASTER_ADDR.name)
-    for name in sorted(excluded & environ.keys() - {store_variable}):
-        console.show(f"{name} has no effect. flodl-tw launch --help lists the options.", "warn")
-    overrides = {"controller": LOOPBACK, MASTER_ADDR.name: environ.get(store_variable) or "controller"}
-    return options, OptionReader({**args, **overrides}, accepted, defaults)
-
-
 def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
+    if args.get(opt.CLUSTER.name) is None:
+        # These variables may be set for flodl-tw controller, which has the same options.
+        ignored = {environment_name(option.name) for option in (opt.CLUSTER, opt.BACKEND)}
+        environ = {name: text for name, text in environ.items() if name not in ignored}
+    if any(option in OptionReader(args, environ) for option in (opt.HOSTFILE, opt.CLUSTER)):
+        # Imported here to keep it out of the startup time of other jobs.
+        from flodl_tw.cli.ssh_launch import launch_hosts
+
+        return launch_hosts(args, program, environ, console)
+    for option in (opt.REMOTE_PYTHON, opt.BACKEND):
+        if args.get(option.name) is not None:
+            raise SettingError(f"--{option.name}", "", "it needs --hostfile or --cluster", "add one, or remove it")
     options, agent_options = read_options(args, environ, console)
     warn = partial(console.show, level="warn")
     job = read_rendezvous(options, warn)
@@ -108,20 +97,7 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         raise options.error(RANK_MULTIPLE, "it does not divide --nproc-per-node", "change one of them")
     for line in (*describe_unused(options), *warnings, *choice.notes):
         warn(line)
-    if any(device.label for device in choice.devices):
-        detect = partial(choose_devices, options, lambda line: None, allows_cpu=False)
-        settings = replace(settings, detect_devices=detect)
-    # Only detected devices have labels. With a number of ranks, the program selects its instance, as under torchrun.
-    has_mig = any(device.label and MIG in device.mask for device in choice.devices)
-    inherits_gpus = settings.gpu_view is GpuView.ALL and DEVICES not in options and not has_mig
-    settings = replace(
-        settings,
-        gpu_view=GpuView.INHERITED if inherits_gpus else settings.gpu_view,
-        rank_setups=read_rank_setups(options, choice.devices, warn),
-        terminal=can_share_terminal(options),
-    )
-    if settings.log_dir is None and (options[opt.REDIRECTS], options[opt.TEE]) != ("0", "0"):
-        settings = replace(settings, log_dir=Path(tempfile.mkdtemp(prefix="flodl-tw-logs-")))
+    settings = replace(configure_ranks(options, settings, choice, warn), terminal=can_share_terminal(options))
     return _run_node(console, options, job, settings, choice)
 
 

@@ -110,7 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return run_controller(argv[1:])
     is_portable = not argv or argv[0] in ("token", "replay", *FLAGS)
     console = Console(os.environ, LOG_LEVELS[argv[0]]) if argv and argv[0] in LOG_LEVELS else None
-    return _run_command(lambda environ: _record_and_dispatch(argv, environ, console), console, is_portable=is_portable)
+    return run_command(lambda environ: _record_and_dispatch(argv, environ, console), console, is_portable=is_portable)
 
 
 def agent_main() -> int:
@@ -118,7 +118,7 @@ def agent_main() -> int:
     from flodl_tw.cli import worker
 
     console = Console(os.environ)
-    return _run_command(lambda environ: worker.join_from_launcher({}, sys.argv[1:], environ, console), console)
+    return run_command(lambda environ: worker.join_from_launcher({}, sys.argv[1:], environ, console), console)
 
 
 def _record_and_dispatch(argv: list[str], environ: Mapping[str, str], console: Console | None) -> int:
@@ -166,7 +166,7 @@ def _dispatch(argv: list[str], environ: Mapping[str, str], console: Console | No
     return command(options, program, environ)
 
 
-def _run_command(
+def run_command(
     command: Callable[[Mapping[str, str]], int], console: Console | None, *, is_portable: bool = False
 ) -> int:
     open_standard_descriptors()

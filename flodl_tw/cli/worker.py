@@ -155,7 +155,7 @@ def _exec_program(argv: tuple[str, ...], environ: Mapping[str, str]) -> None:
 
 
 @contextmanager
-def _without_openssl_or_gc() -> Iterator[None]:
+def without_openssl_or_gc() -> Iterator[None]:
     """Hide OpenSSL and pause GC while Twisted is imported, saving a quarter of an agent's memory and startup time."""
     absent = "OpenSSL" not in sys.modules
     if absent:
@@ -170,7 +170,7 @@ def _without_openssl_or_gc() -> Iterator[None]:
 
 
 def _run_agent(settings: AgentSettings, choice: DeviceSelection, environ: Mapping[str, str], console: Console) -> int:
-    with _without_openssl_or_gc():
+    with without_openssl_or_gc():
         from flodl_tw.agent.runner import AgentRunner
         from flodl_tw.agent.workers.spawn import SIGNALS
         from flodl_tw.util.systemd import SystemdNotifier

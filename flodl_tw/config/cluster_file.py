@@ -11,6 +11,7 @@ from typing import Final
 import yaml
 
 from flodl_tw.config.controller_options import NAMES
+from flodl_tw.config.hostfile import SshHost, parse_target
 from flodl_tw.config.reader import SourcedValue
 from flodl_tw.config.value_types import DeviceList, enum_type
 from flodl_tw.config.yaml_document import read_document
@@ -27,7 +28,7 @@ FDL_KEYS: Final = ("description", "commands", "join", "publish", "inherit-from")
 """Other top-level keys of an fdl.yml."""
 IGNORED_CONTROLLER_KEYS: Final = ("path", "docker", "arch", "data_path")
 IGNORED_WORKER_KEYS: Final = ("ssh", "docker")
-"""Keys that only flodl's launcher uses, to start programs over SSH and in containers."""
+"""Keys that only a launcher uses, to start programs over SSH and in containers."""
 MAX_IGNORED_SHOWN: Final = 8
 KNOWN_KEYS: Final = {
     level: keys.split()
@@ -60,10 +61,11 @@ class ClusterFile:
     host: str
     notes: tuple[str, ...] = ()
     layout: RosterLayout = field(default_factory=RosterLayout)
+    hosts: tuple[SshHost, ...] = ()
 
 
-def read_cluster_file(path: str, start: str | None = None) -> ClusterFile:
-    """Read the file or raise SettingError. ``start`` is the value of ``--start``.
+def read_cluster_file(path: str, start: str | None = None, *, starts_hosts: bool = False) -> ClusterFile:
+    """Read the file or raise SettingError. ``start`` is the value of ``--start``. ``starts_hosts`` fills ``hosts``.
 
     Options that the file omits stay unset, except for the port, ``min-rank-start`` and ``target-ranks``.
     """
@@ -98,15 +100,41 @@ def read_cluster_file(path: str, start: str | None = None) -> ClusterFile:
     if join.get("tunnel_only", YamlValue.as_bool) or (tunnels and all(tunnels)):
         options["interface"] = SourcedValue("127.0.0.1", str(join.location))
     open_admission = bool(join.get("open_admission", YamlValue.as_bool))
-    ignored = [(controller, IGNORED_CONTROLLER_KEYS), *((worker, IGNORED_WORKER_KEYS) for worker in workers)]
+    hosts: tuple[SshHost, ...] = ()
+    if starts_hosts:
+        if discovery:
+            problem = "launch starts only the listed workers"
+            raise join.values["discovery"].error(problem, "remove it, or use flodl-tw controller and flodl-tw join")
+        hosts = tuple(
+            _read_ssh_host(worker, roster[name], listed[name], has_tunnel=has_tunnel or "interface" in options)
+            for worker, name, has_tunnel in zip(workers, roster, tunnels, strict=True)
+        )
+    worker_keys = () if starts_hosts else IGNORED_WORKER_KEYS
+    ignored = [(controller, IGNORED_CONTROLLER_KEYS), *((worker, worker_keys) for worker in workers)]
     notes = tuple(_list_ignored(root, cluster, ignored))
     notes += (
         *_list_misplaced(root),
         *islice(_list_unexpanded_values([cluster, controller, *workers]), MAX_IGNORED_SHOWN),
     )
     layout = RosterLayout(listed, frozenset(name for name, value in options.items() if value is ranks))
-    return ClusterFile(
-        options, roster, join.get("token", YamlValue.as_token), open_admission, walk_in, advertised, notes, layout
+    token = join.get("token", YamlValue.as_token)
+    return ClusterFile(options, roster, token, open_admission, walk_in, advertised, notes, layout, hosts)
+
+
+def _read_ssh_host(worker: Block, fields: WorkerFields, listed: ListedHost, *, has_tunnel: bool) -> SshHost:
+    if "docker" in worker.values:
+        hint = "remove it, or run flodl-tw join in the container"
+        raise worker.values["docker"].error("launch does not start containers", hint)
+    ssh = worker.get("ssh", lambda value: value.block(KNOWN_KEYS["ssh"])) or Block(worker.location, {})
+    target = ssh.values.get("target", worker.values["host"])
+    parse_target(target.as_str(), str(target.location))
+    flags = {"-p": ssh.get("port", YamlValue.as_int), "-l": ssh.get("user", YamlValue.as_str)}
+    flags["-i"] = ssh.get("identity_file", YamlValue.as_str)
+    ssh_options = [word for flag, value in flags.items() if value not in (None, "") for word in (flag, str(value))]
+    ssh_options += [f"-o{item.as_nonblank_str()}" for item in ssh.get("options", YamlValue.items) or ()]
+    name, slots = worker.values["host"].as_str(), len(listed.devices or listed.ranks) or None
+    return SshHost(
+        name, target.as_str(), slots, tuple(ssh_options), fields.path, listed.devices, fields.environ, has_tunnel
     )
 
 

@@ -20,6 +20,21 @@ STANDALONE = NODES.add(
 MASTER_ADDR = NODES.add("master-addr", Text("HOST"), "127.0.0.1", "Controller address, without --rdzv-endpoint.")
 MASTER_PORT = NODES.add("master-port", Integer(0, 65535), 29500, "Controller port, without --rdzv-endpoint.")
 
+SSH = Group("Starting hosts over ssh")
+HOSTFILE = SSH.add("hostfile", Text("FILE"), None, "Start the job on every host in FILE, one HOST [slots=N] per line.")
+CLUSTER = SSH.add(
+    "cluster", Text("FILE"), None, "Start a flodl program on every worker in this cluster.yml. Has no variable."
+)
+BACKEND = SSH.add(
+    "backend",
+    OneOf({"nccl": True, "cpu": False, "gloo": False}),
+    True,
+    "Communication backend of the program that --cluster starts.",
+)
+REMOTE_PYTHON = SSH.add(
+    "remote-python", Text("PATH"), None, "Python with flodl-tw on the hosts.", default_help="the path of this Python"
+)
+
 SCRIPT = Group("Ranks")
 MODULE = SCRIPT.add("module", Flag(), False, "Run SCRIPT as a module, like python -m.", short="m")
 NO_PYTHON = SCRIPT.add("no-python", Flag(), False, "Execute SCRIPT directly.")
@@ -83,7 +98,7 @@ def build_launch_command(*parents: Command) -> Command:
     return Command(
         "Run a torchrun command line, the same on every node.",
         "--nnodes 2 --nproc-per-node 8 --rdzv-endpoint node-a --rdzv-id 7 train.py",
-        (NODES, SCRIPT, CONSOLE, *inherited, UNUSED),
+        (NODES, SSH, SCRIPT, CONSOLE, *inherited, UNUSED),
         Argument("script", "SCRIPT", "Training script. Everything after it is passed to the script.", is_required=True),
         common=(NNODES, NPROC_PER_NODE, RDZV_ENDPOINT, RDZV_ID),
         has_program=True,

@@ -42,21 +42,24 @@ class Rendezvous:
     """Whether a node joins without its ``--node-rank`` if another node has the same one."""
 
 
-def read_rendezvous(options: OptionReader, warn: Callable[[str], None]) -> Rendezvous:
-    """Return the rendezvous options. Raise SettingError if they are invalid."""
-    nnodes, rank, backend = _read_nnodes(options), options[NODE_RANK], options[opt.RDZV_BACKEND]
+def read_rendezvous(
+    options: OptionReader, warn: Callable[[str], None], endpoint: tuple[str, int] | None = None, default_nodes: int = 1
+) -> Rendezvous:
+    """Return the rendezvous options, or raise SettingError. Pass ``endpoint`` if this command starts every node."""
+    nnodes, rank, backend = _read_nnodes(options, default_nodes), options[NODE_RANK], options[opt.RDZV_BACKEND]
     if rank is not None and rank >= nnodes[1]:
         raise options.error(NODE_RANK, f"it must be below --nnodes, {nnodes[1]}", "number the nodes from 0")
     if backend not in ("static", "c10d", "flodl"):
         warn(f"--rdzv-backend {format_value(backend)} has no effect. Point --rdzv-endpoint at a free port on a node.")
-    endpoint, conf = _read_endpoint(options, nnodes[1], warn), _read_conf(options, warn)
+    starts_nodes = endpoint is not None
+    endpoint, conf = endpoint or _read_endpoint(options, nnodes[1], warn), _read_conf(options, warn)
     source = options.source(opt.RDZV_CONF)
     secs = {key: parse_value(Duration(0), f"{source} {key}", text) for key, text in conf.items() if key != "is_host"}
     is_host = True if backend == "static" and rank == 0 else None
     if text := conf.get("is_host"):
         is_host = parse_value(Flag(), f"{source} is_host", _SHORT_BOOLEANS.get(text.lower(), text))
-    launchers = count_launchers(options, nnodes)
-    for line in describe_misuse(options, nnodes):
+    launchers = 0 if starts_nodes else count_launchers(options, nnodes)
+    for line in () if starts_nodes else describe_misuse(options, nnodes):
         warn(line)
     return Rendezvous(
         endpoint,
@@ -71,8 +74,8 @@ def read_rendezvous(options: OptionReader, warn: Callable[[str], None]) -> Rende
     )
 
 
-def _read_nnodes(options: OptionReader) -> tuple[int, int]:
-    parts = options[opt.NNODES].split(":")
+def _read_nnodes(options: OptionReader, default: int) -> tuple[int, int]:
+    parts = options.get(opt.NNODES, str(default)).split(":")
     counts = [parse_value(Integer(1, MAX_NODES), options.source(opt.NNODES), part.strip()) for part in parts]
     if len(counts) > 2 or counts[0] > counts[-1]:
         raise options.error(opt.NNODES, "expected N, or MIN:MAX in ascending order", "for example 2:4")

@@ -5,9 +5,9 @@ from unittest.mock import patch
 
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.gpu.devices import Inventory
-from flodl_tw.cli.launch import read_options
 from flodl_tw.cli.main import build_parser
 from flodl_tw.core.errors import SettingError, TemporaryError
+from flodl_tw.launch.agent_settings import read_options
 from flodl_tw.launch.arguments import split_arguments
 from flodl_tw.launch.ranks import choose_devices
 

@@ -11,11 +11,11 @@ from unittest.mock import patch
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.gpu.devices import Gpu, Inventory
 from flodl_tw.agent.gpu.numa import find_local_cpus
-from flodl_tw.cli.launch import read_options
 from flodl_tw.cli.main import build_parser
 from flodl_tw.config.command_options import NODE_RANK, STOP_GRACE
 from flodl_tw.config.launch_options import NPROC_PER_NODE
 from flodl_tw.core.errors import SettingError
+from flodl_tw.launch.agent_settings import read_options
 from flodl_tw.launch.arguments import describe_unused, split_arguments
 from flodl_tw.launch.job import build_launch_settings
 from flodl_tw.launch.ranks import choose_devices

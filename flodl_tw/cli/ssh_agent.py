@@ -1,0 +1,154 @@
+"""The agent that ``launch --hostfile`` or ``--cluster`` starts on a host. ``ssh/records.py`` describes the dialogue."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from flodl_tw.agent.console import Console
+from flodl_tw.agent.gpu.detection import GpuProbe
+from flodl_tw.agent.gpu.devices import DeviceSelection, select_by_index, select_devices
+from flodl_tw.agent.gpu.nccl import find_program_nccl
+from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
+from flodl_tw.cli.main import run_command
+from flodl_tw.cli.terminal import STOP_SIGNALS, prepare_reactor, run_reactor
+from flodl_tw.cli.worker import without_openssl_or_gc
+from flodl_tw.config import launch_options as opt
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.addresses import format_endpoint
+from flodl_tw.core.errors import TemporaryError
+from flodl_tw.core.tokens import parse_token
+from flodl_tw.launch.agent_settings import configure_ranks, read_options
+from flodl_tw.launch.ranks import build_program, choose_devices
+from flodl_tw.launch.script import check_script
+from flodl_tw.ssh.bootstrap import greet
+from flodl_tw.ssh.records import LOG, OUTCOME, READY, decode_text, format_record
+from flodl_tw.util.output_writer import STDERR, STDOUT
+
+MAX_RECORD_BYTES: Final = 128 << 10
+
+
+class ForwardingConsole(Console):
+    """Sends the agent's messages to the launcher, which prints the controller's notices itself."""
+
+    def format(self, text: str, level: str = "info", *, host: str = "") -> str:
+        return format_record(LOG, text=text, level=level)
+
+    def show_block(self, lines: Sequence[str], level: str = "info") -> None:
+        pass
+
+
+def main() -> int:
+    job, console = greet(READY), ForwardingConsole(os.environ, "WARNING")
+    # Children must not read the launcher's signals.
+    channel, is_stopping = os.dup(0), threading.Event()
+    with open(os.devnull, "rb") as empty:
+        os.dup2(empty.fileno(), 0)
+    threading.Thread(target=_follow_launcher, args=(channel, is_stopping), name="launcher", daemon=True).start()
+    return run_command(partial(_run, job, console, is_stopping), console)
+
+
+def _follow_launcher(channel: int, is_stopping: threading.Event) -> None:
+    """Raise the launcher's signals in this process, and SIGTERM at end of file: sshd sends none without a terminal."""
+    has_forwarded_stop = False
+    with open(channel, "rb", buffering=0) as lines:
+        for number in map(int, lines):
+            # A scheduler signals the launcher and its local agent together, and a repeat would skip the grace period.
+            if number not in STOP_SIGNALS or has_forwarded_stop or not is_stopping.is_set():
+                os.kill(os.getpid(), number)
+            has_forwarded_stop |= number in STOP_SIGNALS
+    if not (has_forwarded_stop or is_stopping.is_set()):
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _run(job: dict[str, Any], console: Console, is_stopping: threading.Event, environ: Mapping[str, str]) -> int:
+    args: dict[str, object] = {name: decode_text(text) for name, text in job["args"].items()}
+    if job["slots"] and job["nnodes"]:
+        args[opt.NPROC_PER_NODE.name] = job["slots"]
+    options, agent_options = read_options(args, environ, console)
+    warn = partial(console.show, level="warn")
+    program = list(map(decode_text, job["program"]))
+    if job["nnodes"]:
+        program = build_program(options, program, console.show)
+        check_script(find_program(program))
+    settings, warnings = read_agent_settings(
+        agent_options,
+        program,
+        nccl=find_program_nccl(program, environ),
+        token=parse_token(job["token"], "token"),
+        flodl=not job["nnodes"],
+    )
+    controller = job["address"] or environ.get("SSH_CONNECTION", "").partition(" ")[0], job["port"]
+    _check_route(controller, job["connect_secs"], "--rdzv-endpoint" if job["nnodes"] else "controller.host")
+    settings = replace(settings, controller=controller, host=job["host"], run_id=job["run_id"], node_rank=job["index"])
+    if job["nnodes"]:
+        choice = choose_devices(options, warn)
+        settings = _name_host_in_output(configure_ranks(options, settings, choice, warn), options)
+        settings = replace(settings, nnodes=tuple(job["nnodes"]))
+    else:
+        inventory, devices = GpuProbe(environ).inventory(warn), job["devices"]
+        choice = select_by_index(devices, inventory) if devices else select_devices(None, inventory, environ)
+    for line in (*warnings, *choice.notes):
+        warn(line)
+    if settings.log_dir is not None:
+        console.show(f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err")
+    return _run_agent(settings, choice, environ, console, is_stopping)
+
+
+def _check_route(controller: tuple[str, int], secs: int, setting: str) -> None:
+    """Raise TemporaryError unless the controller accepts a connection. It is listening, so retries would not help."""
+    try:
+        socket.create_connection(controller, secs).close()
+    except OSError as error:
+        raise TemporaryError(
+            f"cannot connect to the controller at {format_endpoint(*controller)} ({error.strerror or error}); "
+            f"set {setting} to an address and port at which the hosts can reach the launcher's machine"
+        ) from None
+
+
+def _name_host_in_output(settings: AgentSettings, options: OptionReader) -> AgentSettings:
+    template = options.get(opt.PREFIX_TEMPLATE, "") or f"[{settings.host}:r${{rank}}] "
+    setups = (replace(setup, prefix_template=template, prefixed=STDOUT | STDERR) for setup in settings.rank_setups)
+    return replace(settings, rank_setups=tuple(setups))
+
+
+def _run_agent(
+    settings: AgentSettings,
+    choice: DeviceSelection,
+    environ: Mapping[str, str],
+    console: Console,
+    is_stopping: threading.Event,
+) -> int:
+    with without_openssl_or_gc():
+        from flodl_tw.agent.runner import AgentRunner
+        from flodl_tw.agent.workers.spawn import SIGNALS
+
+        reactor = prepare_reactor()
+    agents = AgentRunner(reactor, environ, settings.stop_grace, console)
+    agents.add(settings, choice)
+    agents.show_log("critical")
+
+    def handle_signal(number: int) -> None:
+        if number in STOP_SIGNALS:
+            is_stopping.set()
+        agents.handle_signal(number)
+
+    async def run() -> int:
+        (outcome,) = await agents.run()
+        record = outcome.error_record[:MAX_RECORD_BYTES].decode(errors="replace")
+        line = format_record(OUTCOME, status=outcome.status, is_rank_status=outcome.is_rank_status, record=record)
+        agents.sink.write(STDERR, f"{line}\n".encode())
+        if outcome.status and not (outcome.is_rank_status or outcome.is_abort):
+            # The launcher may be unreachable. As after a signal, do not wait forever for it to read the output.
+            agents.handle_signal(signal.SIGTERM)
+        return outcome.status
+
+    status = run_reactor(reactor, run, on_signal=handle_signal, signals=SIGNALS, log_error=console.show)
+    agents.close()
+    return status

@@ -1,0 +1,68 @@
+"""``launch --hostfile`` and ``launch --cluster``: a controller in this process, and an agent on every listed host."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from flodl_tw.agent.console import Console
+from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.cli.standalone import run_job
+from flodl_tw.cli.terminal import prepare_reactor
+from flodl_tw.config import launch_options as opt
+from flodl_tw.config.command_options import LOG_DIR, STDIN
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.addresses import format_endpoint
+from flodl_tw.core.errors import SettingError
+from flodl_tw.launch.arguments import describe_unused, read_variables
+from flodl_tw.launch.job import Job
+from flodl_tw.launch.node import LocalController
+from flodl_tw.launch.reporting import JobReporter
+from flodl_tw.launch.slurm import read_step
+from flodl_tw.net.sockets import raise_descriptor_limit
+from flodl_tw.ssh.fleet import Fleet
+from flodl_tw.ssh.plan import build_fleet_settings, build_logins, read_plan
+
+
+class FleetController(LocalController):
+    writes_error_file = True
+
+    async def wait_for_result(self) -> None:
+        # After a signal, the run may be waiting for the hosts that have just left.
+        if self.server is not None and self.server.controller.run.state.has_ended:
+            await super().wait_for_result()
+
+
+def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
+    defaults = read_variables(args, environ)
+    del defaults[STDIN.name]
+    options, warn = OptionReader(args, environ, defaults), partial(console.show, level="warn")
+    console.read_format(options)
+    if (step := read_step(options)) is not None and step.tasks > 1:
+        flag = options.source(opt.CLUSTER if opt.CLUSTER in options else opt.HOSTFILE)
+        problem = f"each of the {step.tasks} tasks of srun would start every host"
+        raise SettingError(flag, "", problem, "remove it, or run the command without srun")
+    program = [str(args["script"]), *program]
+    plan = read_plan(options, program, warn)
+    for line in describe_unused(options):
+        warn(line)
+    fleet_settings = build_fleet_settings(plan, options)
+    log_dir = None if not options[LOG_DIR] else Path(options[LOG_DIR] or "").absolute()
+    if log_dir is not None:
+        # It holds the report. The directory may be meant for the hosts alone.
+        with suppress(OSError):
+            log_dir.mkdir(parents=True, exist_ok=True)
+    raise_descriptor_limit()
+    reactor, name = prepare_reactor(), socket.gethostname()
+    controller = FleetController(reactor, plan.controller, console, environ)
+    server = controller.start_controller(plan.controller.interface, plan.controller.port)
+    endpoint = plan.controller.interface or plan.address or name, server.port
+    logins = build_logins(plan, options, args, program, server.port)
+    python = [] if plan.nnodes is None or options[opt.NO_PYTHON] else ["python", *["-m"] * options[opt.MODULE]]
+    settings = AgentSettings(endpoint, name, (*python, *program), log_dir=log_dir)
+    console.show(f"dashboard: http://{format_endpoint(*endpoint)}/")
+    fleet = Fleet(reactor, server.controller, logins, fleet_settings, console)
+    return run_job(Job(fleet, controller, JobReporter(reactor, controller.registration, settings, console)))

@@ -1,0 +1,62 @@
+"""Applies the options of ``launch`` to the agent of one node."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from flodl_tw.agent.console import Console
+from flodl_tw.agent.gpu.devices import MIG, DeviceSelection
+from flodl_tw.agent.gpu.visibility import GpuView
+from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.config import launch_options as opt
+from flodl_tw.config.command_options import DEVICES, MASTER_ADDR
+from flodl_tw.config.reader import OptionReader, environment_name
+from flodl_tw.core.addresses import LOOPBACK
+from flodl_tw.launch.arguments import read_variables
+from flodl_tw.launch.ranks import choose_devices, read_rank_setups
+from flodl_tw.launch.slurm import divide_gpus, read_slurm_defaults
+
+
+def read_options(
+    args: Mapping[str, object], environ: Mapping[str, str], console: Console
+) -> tuple[OptionReader, OptionReader]:
+    """Return the launcher's options and the agent's.
+
+    For the launcher, ``--master-addr`` is torchrun's address. For the agent, it selects which store the ranks use.
+    """
+    excluded = {environment_name(name) for name in opt.NOT_INHERITED}
+    accepted = {name: text for name, text in environ.items() if name not in excluded}
+    defaults = read_variables(args, accepted)
+    defaults = read_slurm_defaults(OptionReader(args, accepted, defaults)) | defaults
+    accepted |= divide_gpus(OptionReader(args, accepted, defaults))
+    options = OptionReader(args, accepted, defaults)
+    console.read_format(options)
+    store_variable = environment_name(MASTER_ADDR.name)
+    for name in sorted(excluded & environ.keys() - {store_variable}):
+        console.show(f"{name} has no effect. flodl-tw launch --help lists the options.", "warn")
+    overrides = {"controller": LOOPBACK, MASTER_ADDR.name: environ.get(store_variable) or "controller"}
+    return options, OptionReader({**args, **overrides}, accepted, defaults)
+
+
+def configure_ranks(
+    options: OptionReader, settings: AgentSettings, choice: DeviceSelection, warn: Callable[[str], None]
+) -> AgentSettings:
+    """Return ``settings`` with torchrun's GPU visibility and output options for the ranks on ``choice``."""
+    if any(device.label for device in choice.devices):
+        detect = partial(choose_devices, options, lambda line: None, allows_cpu=False)
+        settings = replace(settings, detect_devices=detect)
+    # Only detected devices have labels. With a number of ranks, the program selects its instance, as under torchrun.
+    has_mig = any(device.label and MIG in device.mask for device in choice.devices)
+    inherits_gpus = settings.gpu_view is GpuView.ALL and DEVICES not in options and not has_mig
+    settings = replace(
+        settings,
+        gpu_view=GpuView.INHERITED if inherits_gpus else settings.gpu_view,
+        rank_setups=read_rank_setups(options, choice.devices, warn),
+    )
+    if settings.log_dir is None and (options[opt.REDIRECTS], options[opt.TEE]) != ("0", "0"):
+        settings = replace(settings, log_dir=Path(tempfile.mkdtemp(prefix="flodl-tw-logs-")))
+    return settings

@@ -1,0 +1,1 @@
+"""Starts a job's agents on other hosts with OpenSSH (``launch --hostfile`` and ``--cluster``)."""

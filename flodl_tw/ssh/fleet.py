@@ -1,0 +1,259 @@
+"""Starts an agent on every host, fails the job if too few start, and starts lost hosts again for a restart."""
+
+from __future__ import annotations
+
+import random
+import signal
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+from twisted.internet import defer
+from twisted.internet.defer import Deferred, DeferredSemaphore, gatherResults
+
+from flodl_tw.agent.console import Console
+from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, signal_name, stopped, transient
+from flodl_tw.agent.runner import STOP_SIGNALS
+from flodl_tw.config.hostfile import SshHost
+from flodl_tw.controller.controller import Controller
+from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.formatting import format_fraction
+from flodl_tw.core.run import events
+from flodl_tw.ssh.output import MergedOutput, format_hosts
+from flodl_tw.ssh.session import Login, Session
+from flodl_tw.util.one_shot import OneShot
+from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.timers import after, create_loop
+
+MAX_LOGINS: Final = 8
+"""By default, one sshd, such as a jump host's, drops connections if more than ten have yet to log in."""
+LOGIN_TURN_SECS: Final = 2.0
+"""A login that takes longer no longer counts toward ``MAX_LOGINS``, because its host may be down."""
+MAX_DROPS: Final = 6
+COLLECT_SECS: Final = 2.0
+"""Time for other hosts to fail too, once the job cannot start."""
+POLL_SECS: Final = 0.5
+RETRY_SECS: Final = 3.0
+MAX_RETRY_SECS: Final = 60.0
+"""The limit of the backoff for a host that is up, but whose agent keeps failing."""
+MAX_LISTED_PROBLEMS: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class FleetSettings:
+    """Hosts after the first ``max_hosts`` are spares. ``can_form`` tells whether some hosts suffice for a world."""
+
+    max_hosts: int
+    can_form: Callable[[Sequence[SshHost]], bool]
+    login_secs: float
+    """Time for a host to answer."""
+    exit_secs: float
+    """Time for a silent host to exit once the job is over."""
+
+
+@dataclass(eq=False)
+class Fleet:
+    """The agents of a job whose controller is in this process."""
+
+    reactor: IReactor
+    controller: Controller
+    logins: Sequence[Login]
+    settings: FleetSettings
+    console: Console
+    create_session: Callable[..., Session] = Session
+
+    def __post_init__(self) -> None:
+        self.output = MergedOutput(self.reactor, self.console, self._set_paused)
+        self._run = self.controller.run
+        self._sessions: dict[str, Session] = {}
+        """Each host's latest session."""
+        self._failures: dict[str, Outcome] = {}
+        """The latest failure of each host that has not joined since."""
+        self._turns = DeferredSemaphore(MAX_LOGINS)
+        self._ending: OneShot[None] = OneShot()
+        self._ending_at: float | None = None
+        self._stop: Outcome | None = None
+        self._is_hopeless = False
+
+    def show_log(self, min_level: str) -> None:
+        self.output.show_log(min_level)
+
+    def close(self) -> None:
+        self.output.close()
+
+    async def run(self) -> list[Outcome]:
+        """Run until the job is over and every session has ended. Return the outcome of the whole job."""
+        self.controller.journal.listen(self._handle_event)
+        watchdog = create_loop(self.reactor, self._kill_stuck_sessions)
+        watchdog.start(1)
+        hosts = [Deferred.fromCoroutine(self._supervise(login)) for login in self.logins]
+        await gatherResults(hosts, consumeErrors=True)
+        # flodl's coordinator may outlast the ranks, and a host may exit just before the controller decides.
+        await self._ending.wait()
+        watchdog.stop()
+        self.output.flush_messages()
+        return [self._stop or self._find_outcome()]
+
+    def _find_outcome(self) -> Outcome:
+        """Return the result that the controller has decided, with the status of the rank or host that caused it."""
+        if (failure := self._run.state.failure) is None:
+            return ALL_CLEAN
+        if self._run.latest_round is None:
+            return Outcome(max((each.status for each in self._failures.values()), default=1), str(failure))
+        session = self._sessions.get(failure.host or "")
+        if session is not None and session.outcome is not None and session.outcome.is_rank_status:
+            return replace(session.outcome, text=str(failure))
+        return transient(str(failure))
+
+    def handle_signal(self, number: int) -> None:
+        """Forward a signal to the agents. As for one agent, SIGHUP and SIGQUIT stop the job only if it has no ranks."""
+        round_ = self._run.latest_round
+        if number not in STOP_SIGNALS and (round_ is not None or number in (signal.SIGUSR1, signal.SIGUSR2)):
+            for member in round_.members if round_ else ():
+                if (session := self._sessions.get(member.host)) and session.has_joined:
+                    session.send_signal(number)
+            return
+        self._stop = self._stop or stopped(number)
+        self.controller.reporter.interrupt(signal_name(number))
+        for session in self._sessions.values():
+            if session.has_job:
+                session.send_signal(number)
+        self.output.stop_pausing()
+        self._end()
+
+    async def _supervise(self, login: Login) -> None:
+        name, drops, delay = login.host.name, 0, RETRY_SECS
+        while session := await self._run_session(login):
+            if session.is_dropped and drops < MAX_DROPS:
+                drops += 1
+                await self._sleep(drops * random.uniform(0.1, 0.5))  # noqa: S311
+                continue
+            if session.outcome is not None and not session.outcome.status:
+                return
+            self._record_failure(name, session)
+            if session.has_joined:
+                delay = 0
+            elif session.has_answered:
+                delay = min(max(2 * delay, RETRY_SECS), MAX_RETRY_SECS)
+            else:
+                delay = RETRY_SECS
+            await self._sleep(delay)
+            while self._ending_at is None and not (self._run.is_open and self._run.latest_round is not None):
+                await self._sleep(POLL_SECS)
+
+    async def _run_session(self, login: Login) -> Session | None:
+        """Log in to a host, and return the session once it has ended. Return None if the job is over."""
+        name, secs = login.host.name, self.settings.login_secs
+        async with self._turns:
+            if self._ending_at is not None:
+                return None
+            log = partial(self.output.log, name)
+            session = self.create_session(self.reactor, login, self.output.write, log, self._send_jobs)
+            self._sessions[name] = session
+            session.start()
+            problem = (
+                f"no answer within {secs:g} s; check that ssh {login.host.target} true finishes without a prompt, "
+                "also from the shell's startup files, or raise --connect-timeout"
+            )
+            deadline = after(self.reactor, secs, session.kill, problem)
+            session.logged_in.wait().addCallback(lambda _: deadline.cancel())
+            with suppress(defer.TimeoutError):
+                await session.logged_in.wait().addTimeout(LOGIN_TURN_SECS, self.reactor)
+        await session.ended.wait()
+        return session
+
+    async def _sleep(self, secs: float) -> None:
+        with suppress(defer.TimeoutError):
+            await self._ending.wait().addTimeout(secs, self.reactor)
+
+    def _list_candidates(self) -> list[Login]:
+        return [login for login in self.logins if login.host.name not in self._failures]
+
+    def _send_jobs(self) -> None:
+        """Let the ready hosts join. Spares wait for the first world, because the controller fills it by arrival."""
+        is_first = self._run.latest_round is None
+        for login in self._list_candidates()[: self.settings.max_hosts] if is_first else self.logins:
+            session = self._sessions.get(login.host.name)
+            if session is not None and session.is_ready and not session.has_job and self._ending_at is None:
+                session.send_job()
+                session.set_paused(self.output.is_paused)
+
+    def _record_failure(self, name: str, session: Session) -> None:
+        failure, previous = session.failure, self._failures.get(name)
+        if self._stop is not None or (self._ending_at is not None and not session.has_joined):
+            return
+        if self._run.latest_round is None and self._ending_at is None:
+            self._failures[name] = failure or transient("its agent exited before the world formed")
+            self._send_jobs()
+            if not self._is_hopeless and not self.settings.can_form([login.host for login in self._list_candidates()]):
+                self._is_hopeless = True
+                after(self.reactor, COLLECT_SECS, self._fail_start)
+            self._fail_start_if_settled()
+        elif failure is not None and failure != previous:
+            self._failures[name] = failure
+            self.output.log(name, failure.text, "warn")
+
+    def _fail_start_if_settled(self) -> None:
+        sessions = [self._sessions.get(login.host.name) for login in self._list_candidates()]
+        if self._is_hopeless and all(session is not None and session.has_joined for session in sessions):
+            self._fail_start()
+
+    def _fail_start(self) -> None:
+        if self._ending_at is not None or self._run.latest_round is not None:
+            return
+        hosts: dict[str, list[str]] = {}
+        for name in (login.host.name for login in self.logins if login.host.name in self._failures):
+            hosts.setdefault(self._failures[name].text, []).append(name)
+        notes = [f"{format_hosts(names)}: {text}" for text, names in hosts.items()]
+        if others := [name for names in list(hosts.values())[MAX_LISTED_PROBLEMS:] for name in names]:
+            notes[MAX_LISTED_PROBLEMS:] = [f"also {format_hosts(others)}"]
+        headline = f"{format_fraction(len(self._failures), len(self.logins), 'host')} could not start"
+        self._run.fail(RunFailure(FailureKind.JOIN_WINDOW, headline, notes=tuple(notes)), expects_world=True)
+        self.controller.schedule_evaluation()
+
+    def _handle_event(self, event: events.Event) -> None:
+        # The handlers publish events themselves, so they must not run inside the journal's dispatch.
+        match event.payload:
+            case events.HostJoined(host=name) if name in self._sessions:
+                self._sessions[name].has_joined = True
+                self._failures.pop(name, None)
+                if self._is_hopeless:
+                    after(self.reactor, 0, self._fail_start_if_settled)
+            case events.WorldForming(round=0):
+                self._report_absent_hosts("; continuing without it")
+                self._send_jobs()
+            case events.RunEnded():
+                if self._run.latest_round is None and not self._is_hopeless:
+                    self._report_absent_hosts("")
+                after(self.reactor, 0, self._end)
+
+    def _report_absent_hosts(self, consequence: str) -> None:
+        for name, failure in self._failures.items():
+            self.output.log(name, failure.text + consequence, "warn")
+
+    def _end(self) -> None:
+        """Start no more sessions, and close those whose agents the controller cannot tell that the job is over."""
+        if self._ending_at is None:
+            self._ending_at = self.reactor.seconds()
+        for session in self._sessions.values():
+            if not session.has_joined:
+                session.close()
+        self._ending.fire(None)
+
+    def _kill_stuck_sessions(self) -> None:
+        if self._ending_at is None:
+            return
+        now = self.reactor.seconds()
+        for session in self._sessions.values():
+            if self.output.is_paused:
+                session.last_output_at = now
+            secs = self.settings.exit_secs if session.has_joined else COLLECT_SECS
+            if now >= max(self._ending_at, session.last_output_at) + secs:
+                session.kill(f"its agent did not exit within {secs:g} s of the job's end; disconnecting")
+
+    def _set_paused(self, is_paused: bool) -> None:
+        for session in self._sessions.values():
+            if session.has_job:
+                session.set_paused(is_paused)

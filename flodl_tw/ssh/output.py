@@ -1,0 +1,105 @@
+"""Merges the output and the messages of all hosts into this process's stdout and stderr."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from functools import partial
+from typing import Final, cast
+
+from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, globalLogBeginner
+
+from flodl_tw.agent.console import Console
+from flodl_tw.agent.output_recovery import OutputRecovery
+from flodl_tw.agent.runner import FLUSH_SECS
+from flodl_tw.core.formatting import join_truncated
+from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
+from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.timers import after
+
+MERGE_SECS: Final = 0.3
+"""Hosts that send the same message within this time share one line."""
+MAX_LISTED_HOSTS: Final = 4
+MAX_BACKLOG_BYTES: Final = 32 << 20
+"""Output to queue for a stalled reader while the job stops. The rest is dropped, so that the ranks can save."""
+
+
+def format_hosts(names: list[str]) -> str:
+    return join_truncated(names, MAX_LISTED_HOSTS)
+
+
+class MergedOutput:
+    """Calls ``set_paused`` to slow the hosts down to the speed of the output's reader."""
+
+    def __init__(self, reactor: IReactor, console: Console, set_paused: Callable[[bool], None]) -> None:
+        self._reactor, self._console, self._set_paused = reactor, console, set_paused
+        recovery = OutputRecovery(reactor, self._retry, console.show)
+        self._sink: OutputWriter = OutputWriter(
+            self._update_pause,
+            self._update_pause,
+            reactor.callFromThread,
+            on_error=recovery.handle_error,
+            on_recovery=recovery.handle_recovery,
+        )
+        console.write = partial(self._sink.write, STDERR)
+        self._messages: dict[tuple[str, str], list[str]] = {}
+        self._is_stopping = False
+        self._backlog = self._dropped = 0
+
+    @property
+    def is_paused(self) -> bool:
+        return self._sink.paused and not self._is_stopping
+
+    def _retry(self, descriptor: int) -> None:
+        self._sink.retry(descriptor)
+
+    def _update_pause(self) -> None:
+        self._set_paused(self.is_paused)
+
+    def stop_pausing(self) -> None:
+        self._is_stopping = True
+        self._update_pause()
+
+    def write(self, descriptor: int, data: bytes) -> None:
+        self._backlog = self._backlog + len(data) if self._sink.paused and self._is_stopping else 0
+        if self._backlog > MAX_BACKLOG_BYTES:
+            self._dropped += len(data)
+        else:
+            self._sink.write(descriptor, data)
+
+    def log(self, host: str, text: str, level: str = "info") -> None:
+        if not self._messages:
+            after(self._reactor, MERGE_SECS, self.flush_messages)
+        self._messages.setdefault((text, level), []).append(host)
+
+    def flush_messages(self) -> None:
+        messages, self._messages = self._messages, {}
+        if self._dropped:
+            self._console.show("dropping output that is not being read", "warn", topic="dropped")
+        for (text, level), hosts in messages.items():
+            self._console.show(text, level, host=format_hosts(sorted(set(hosts))))
+
+    def show_log(self, min_level: str) -> None:
+        """Print Twisted log events at ``min_level`` and above, and those of flodl's coordinator."""
+        observer = partial(self._show_event, LogLevel.levelWithName(min_level))
+        globalLogBeginner.beginLoggingTo([cast(ILogObserver, observer)], redirectStandardIO=False)
+
+    def _show_event(self, min_level: LogLevel, event: LogEvent) -> None:
+        level = event.get("log_level") or LogLevel.info
+        is_coordinator = str(event.get("log_namespace")).startswith("flodl_tw.coordinator.")
+        if is_coordinator or level >= min_level:
+            text = eventAsText(event, includeTimestamp=False, includeSystem=False)
+            if is_coordinator and level is LogLevel.info:
+                self.write(STDOUT, f"{text}\n".encode(errors="backslashreplace"))
+            else:
+                self._console.show(text, level.name)
+
+    def close(self) -> None:
+        """Flush the output. Unless a signal has stopped the job, this blocks while its reader pauses."""
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, signal.SIG_DFL)
+        for descriptor in () if self._is_stopping else (STDOUT, STDERR):
+            self._sink.flush(descriptor)
+        self._sink.close(FLUSH_SECS, FLUSH_SECS)
+        self._console.write = None

@@ -1,0 +1,219 @@
+"""Turns the options of ``launch --hostfile`` or ``--cluster`` into a controller's settings and a login per host."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shlex
+import shutil
+import socket
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from flodl_tw.agent.settings import find_program
+from flodl_tw.config import command_options as cmd
+from flodl_tw.config import launch_options as opt
+from flodl_tw.config.hostfile import SshHost, read_hostfile
+from flodl_tw.config.option import AnyOption
+from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader
+from flodl_tw.config.shared_options import TOKEN_FILE
+from flodl_tw.core.addresses import LOOPBACK, parse_endpoint
+from flodl_tw.core.errors import SettingError
+from flodl_tw.core.formatting import format_count
+from flodl_tw.core.membership.ledger import MAX_DEVICES
+from flodl_tw.core.sanitize import format_value
+from flodl_tw.core.tokens import SALT_BYTES, TOKEN_VARIABLE, parse_token
+from flodl_tw.launch.job import build_controller_settings, build_launch_settings
+from flodl_tw.launch.rendezvous import read_rendezvous
+from flodl_tw.limits import SCALE_VARIABLE, parse_scale, scaled
+from flodl_tw.settings import ControllerSettings
+from flodl_tw.ssh import command
+from flodl_tw.ssh.fleet import FleetSettings
+from flodl_tw.ssh.records import encode_text
+from flodl_tw.ssh.session import Login
+
+CONNECT_SECS: Final = 10
+LOGIN_MARGIN_SECS: Final = 5
+EXIT_MARGIN_SECS: Final = 15
+_CONFLICTS: Final[dict[AnyOption, str]] = {
+    opt.STANDALONE: "the job runs on the listed hosts",
+    cmd.NODE_RANK: "the file's order is the rank order",
+    cmd.HOST: "the file names the hosts",
+    cmd.ADVERTISE: "it would give every host the same addresses",
+    **dict.fromkeys((*cmd.TLS.options, *cmd.CLIENT_TLS.options), "TLS needs a separate controller"),
+}
+_CLUSTER_CONFLICTS: Final[dict[AnyOption, str]] = {
+    opt.HOSTFILE: "both list the hosts",
+    **dict.fromkeys((*opt.NODES.options, cmd.DEVICES), "the file sets the hosts, devices and controller's address"),
+    **{
+        option: "it applies only to PyTorch scripts"
+        for option in (*opt.SCRIPT.options, *opt.CONSOLE.options)
+        if option not in (opt.NO_PYTHON, opt.SHUTDOWN_TIMEOUT)
+    },
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """``address`` is the controller's, as hosts reach it. If it is empty, each host uses the source of its login."""
+
+    hosts: Sequence[SshHost]
+    controller: ControllerSettings
+    address: str
+    max_hosts: int
+    can_form: Callable[[Sequence[SshHost]], bool]
+    nnodes: tuple[int, int] | None = None
+    """None for a flodl program."""
+
+
+def is_local(host: SshHost) -> bool:
+    name = socket.gethostname().lower()
+    return not host.ssh_options and host.target.lower() in ("localhost", LOOPBACK, name, name.partition(".")[0])
+
+
+def read_plan(options: OptionReader, program: Sequence[str], warn: Callable[[str], None]) -> Plan:
+    """Return the plan, or raise SettingError."""
+    mode = opt.CLUSTER if opt.CLUSTER in options else opt.HOSTFILE
+    conflicts = {**(_CLUSTER_CONFLICTS if mode is opt.CLUSTER else {}), **_CONFLICTS}
+    if options.source(TOKEN_FILE) == "--token-file":
+        conflicts[TOKEN_FILE] = "each job gets a new token"
+    if options.source(cmd.STDIN) == "--stdin" and options[cmd.STDIN] not in (None, "none"):
+        conflicts[cmd.STDIN] = "ranks on other hosts have no stdin"
+    for option, reason in conflicts.items():
+        if option in options:
+            raise SettingError(options.source(option), "", f"conflicts with --{mode.name}: {reason}", "remove it")
+    plan = _read_cluster_plan(options, program, warn) if mode is opt.CLUSTER else _read_hostfile_plan(options, warn)
+    token = parse_token(secrets.token_hex(SALT_BYTES), "token")
+    interface = LOOPBACK if all(is_local(host) or host.has_tunnel for host in plan.hosts) else ""
+    settings = replace(plan.controller, token=token, private_only=False, interface=interface)
+    if not all(map(is_local, plan.hosts)):
+        if shutil.which("ssh", path=options.get_env("PATH")) is None:
+            raise options.error(mode, "there is no ssh on PATH", "install OpenSSH's client")
+        for name in options.environ:
+            if command.matches_any(name, command.GPU_MASKS) and name != "NVIDIA_VISIBLE_DEVICES":
+                remedy = "local_devices" if mode is opt.CLUSTER else "--devices"
+                warn(f"{name} does not apply to other hosts. Select their GPUs with {remedy}.")
+    return replace(plan, controller=settings)
+
+
+def _read_hostfile_plan(options: OptionReader, warn: Callable[[str], None]) -> Plan:
+    hosts = read_hostfile(options[opt.HOSTFILE] or "", options.source(opt.HOSTFILE))
+    address, port = _read_endpoint(options)
+    job = read_rendezvous(options, warn, (address or socket.gethostname(), port), len(hosts))
+    min_hosts, max_hosts = job.nnodes
+    if min_hosts > len(hosts):
+        raise options.error(opt.NNODES, f"the hostfile has {format_count(len(hosts), 'host')}", "lower it")
+    # No other host can join, so the world must not wait for more.
+    max_hosts = min(max_hosts, len(hosts))
+    settings = build_launch_settings(options, job, None)
+    spare_ranks = sum(host.slots or MAX_DEVICES for host in hosts[max_hosts:])
+    run = replace(settings.run, rounds=replace(settings.run.rounds, spare_ranks=spare_ranks))
+    settings = replace(settings, run=run, port=port)
+    return Plan(hosts, settings, address, max_hosts, lambda left: len(left) >= min_hosts, (min_hosts, max_hosts))
+
+
+def _read_endpoint(options: OptionReader) -> tuple[str, int]:
+    """Return the controller's address and port. They are empty and 0 unless an option sets them."""
+    source = opt.RDZV_ENDPOINT if options[opt.RDZV_ENDPOINT] else opt.MASTER_ADDR
+    text, port = (options.get_text(source) or "").strip(), options.get(opt.MASTER_PORT, 0)
+    try:
+        return parse_endpoint(text.removesuffix(":0"), port) if text else ("", port)
+    except ValueError as error:
+        raise SettingError(options.source(source), "", str(error), "use the address of this machine") from None
+
+
+def _read_cluster_plan(options: OptionReader, program: Sequence[str], warn: Callable[[str], None]) -> Plan:
+    # Imported late, because PyYAML slows down startup.
+    from flodl_tw.config.cluster_file import read_cluster_file
+
+    if program[0].endswith(".py"):
+        raise SettingError("script", format_value(program[0]), "--cluster runs a flodl program", "use --hostfile")
+    cluster = read_cluster_file(options[opt.CLUSTER] or "", starts_hosts=True)
+    defaults = {"coordinator": shlex.join(find_program(list(program))), "max-rejects": 0}
+    settings = build_controller_settings(options, "launch", defaults)
+    for note in cluster.notes:
+        warn(note)
+    hosts = [replace(host, has_tunnel=False) if is_local(host) else host for host in cluster.hosts]
+    if tunneled := [host.name for host in hosts if host.has_tunnel]:
+        if settings.run.nccl:
+            problem = f"{format_value(tunneled[0])} has a tunnel, which NCCL cannot use"
+            raise options.error(opt.CLUSTER, problem, "pass --backend cpu, or remove the tunnel")
+        # Every process on such a host would otherwise count as a local process of the job's owner.
+        settings = replace(settings, loopback_needs_token=True, run=replace(settings.run, store_by_agent=True))
+    quorum = settings.run.window.min_rank_start
+
+    def can_form(left: Sequence[SshHost]) -> bool:
+        if "min-rank-start" in cluster.layout.derived:
+            return len(left) == len(hosts)
+        return sum(host.slots or MAX_DEVICES for host in left) >= quorum
+
+    return Plan(hosts, settings, cluster.host, len(hosts), can_form)
+
+
+def read_connect_secs(options: OptionReader) -> int:
+    return options[cmd.CONNECT_TIMEOUT] or scaled(CONNECT_SECS, parse_scale(options.get_env(SCALE_VARIABLE))[0])
+
+
+def build_fleet_settings(plan: Plan, options: OptionReader) -> FleetSettings:
+    return FleetSettings(
+        plan.max_hosts,
+        plan.can_form,
+        login_secs=read_connect_secs(options) + LOGIN_MARGIN_SECS,
+        exit_secs=options[cmd.STOP_GRACE] + EXIT_MARGIN_SECS,
+    )
+
+
+def build_logins(
+    plan: Plan, options: OptionReader, args: Mapping[str, object], program: Sequence[str], port: int
+) -> list[Login]:
+    """Return each host's login. ``args`` are the command line's options, and ``port`` is the controller's."""
+    # Under srun, the entry for this machine must not take itself for a task of the step.
+    environ = {name: text for name, text in options.environ.items() if not name.startswith("SLURM_STEP")}
+    environ.pop(TOKEN_VARIABLE, None)
+    shared = command.select_shared_variables(environ)
+    if plan.nnodes is None:
+        sent = (f"{ENVIRONMENT_PREFIX}*", SCALE_VARIABLE, "LOGLEVEL")
+        shared = {name: text for name, text in shared.items() if command.matches_any(name, sent)}
+    assert plan.controller.token is not None
+    job = {
+        "args": {name: encode_text(str(value)) for name, value in args.items() if value is not None},
+        "program": list(map(encode_text, program)),
+        "token": plan.controller.token.hex(),
+        "port": port,
+        "nnodes": plan.nnodes,
+        "run_id": plan.controller.run.required_run_id,
+        "connect_secs": read_connect_secs(options),
+    }
+    ssh = os.path.abspath(shutil.which("ssh", path=options.get_env("PATH")) or "ssh")
+    python = options[opt.REMOTE_PYTHON] or sys.executable
+    # BatchMode does not reach the ssh that ProxyJump starts.
+    ssh_environ = environ | {"SSH_ASKPASS_REQUIRE": "never"}
+    logins = []
+    for index, host in enumerate(plan.hosts):
+        if is_local(host):
+            argv, own_environ = [sys.executable, *command.BOOTSTRAP], environ
+            address = plan.controller.interface or plan.address or LOOPBACK
+        else:
+            if plan.nnodes is None:
+                # As in flodl.
+                host = replace(host, ssh_options=(*host.ssh_options, "-oStrictHostKeyChecking=accept-new"))  # noqa: PLW2901
+            argv = [ssh, *command.build_ssh_arguments(host, python, port, read_connect_secs(options))]
+            own_environ, address = ssh_environ, LOOPBACK if host.has_tunnel else plan.address
+        setup = {
+            "directory": encode_text(host.directory or _find_directory(environ)),
+            "environ": [list(map(encode_text, item)) for item in {**shared, **host.environ}.items()],
+        }
+        place = {"host": host.name, "index": index, "address": address, "slots": host.slots, "devices": host.devices}
+        logins.append(Login(host, argv, own_environ, setup, job | place))
+    return logins
+
+
+def _find_directory(environ: Mapping[str, str]) -> str:
+    """Return the working directory as the shell spells it. A symbolic link may lead elsewhere on another host."""
+    path = environ.get("PWD", "")
+    try:
+        return path if os.path.isabs(path) and os.path.isdir(path) and os.path.samefile(path, ".") else os.getcwd()
+    except OSError as error:
+        raise SettingError("the working directory", "", str(error.strerror), "change to another one") from None

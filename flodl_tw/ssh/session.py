@@ -1,0 +1,209 @@
+"""One login to a host: the ssh process, the dialogue with the agent, and the agent's output."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final, cast
+
+from twisted.internet.process import Process
+from twisted.internet.protocol import ProcessProtocol
+from twisted.python.failure import Failure
+
+from flodl_tw.agent.outcome import Outcome
+from flodl_tw.agent.workers import exec_wrapper
+from flodl_tw.agent.workers.spawn import SIGNALS
+from flodl_tw.config.hostfile import SshHost
+from flodl_tw.core.errors import PERMANENT, TRANSIENT
+from flodl_tw.core.formatting import format_exit_code
+from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.version import VERSION
+from flodl_tw.ssh import records
+from flodl_tw.ssh.command import SSH_FAILED, explain_failure, is_dropped
+from flodl_tw.util.one_shot import OneShot
+from flodl_tw.util.output_writer import STDERR, STDOUT
+from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.timers import after
+
+MAX_LINE_BYTES: Final = 1 << 20
+MAX_LOGIN_LINES: Final = 40
+MAX_TEXT_CHARS: Final = 4000
+DRAIN_SECS: Final = 0.5
+"""Time to read the pipes after ssh has exited. With ``ControlPersist``, another process keeps them open."""
+_MARKER: Final = records.MARKER.encode()
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """The command that starts a host's agent, and the replies to the host's ``HELLO`` and ``READY``."""
+
+    host: SshHost
+    argv: Sequence[str]
+    environ: Mapping[str, str] = field(repr=False)
+    setup: Mapping[str, object] = field(repr=False)
+    job: Mapping[str, object] = field(repr=False)
+
+
+@dataclass(eq=False)
+class Session(ProcessProtocol):
+    """``write`` receives whole lines of output, and ``log`` the agent's messages other than its final error."""
+
+    reactor: IReactor
+    login: Login
+    write: Callable[[int, bytes], None]
+    log: Callable[[str, str], None]
+    on_ready: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self.logged_in: OneShot[None] = OneShot()
+        """Fires when the host has answered or the session has ended."""
+        self.ended: OneShot[None] = OneShot()
+        self.has_answered = self.is_ready = self.has_job = self.has_joined = self.has_exited = False
+        self.outcome: Outcome | None = None
+        self.last_output_at = self.reactor.seconds()
+        self._error = ""
+        self._status = 0
+        self._partial = {STDOUT: b"", STDERR: b""}
+        self._login_lines: deque[str] = deque(maxlen=MAX_LOGIN_LINES)
+        """The output before ``READY``, which comes from ssh, the login shell or Python."""
+        self._process: Process | None = None
+
+    def start(self) -> None:
+        """Start ssh in its own Unix session, so that Ctrl-C does not kill it before the ranks have saved."""
+        argv = [os.fsencode(word) for word in (sys.executable, "-I", "-S", exec_wrapper.__file__, *self.login.argv)]
+        environ = {os.fsencode(name): os.fsencode(text) for name, text in self.login.environ.items()}
+        fds: dict[int, int | str] = {0: "w", STDOUT: "r", STDERR: "r", exec_wrapper.GO: "w"}
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+        try:
+            self._process = cast(Process, self.reactor.spawnProcess(self, sys.executable, argv, environ, childFDs=fds))
+        except OSError as error:
+            self._error, self.has_exited = f"cannot start ssh ({error.strerror}); check ulimit -u and ulimit -n", True
+            self._finish()
+            return
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        self._process.writeToChild(exec_wrapper.GO, b"g")
+        self._process.closeChildFD(exec_wrapper.GO)
+
+    @property
+    def is_dropped(self) -> bool:
+        return not self.has_answered and is_dropped(self._status, self._login_lines)
+
+    @property
+    def failure(self) -> Outcome | None:
+        """The reason why the ended session failed, unless the controller reports that reason."""
+        if self._error:
+            return Outcome(PERMANENT if self._status == PERMANENT else TRANSIENT, self._error)
+        if self.outcome is not None:
+            return None
+        if not self.is_ready:
+            return Outcome(TRANSIENT, explain_failure(self.login.host, self._status, self._login_lines))
+        if self._status == SSH_FAILED:
+            return Outcome(TRANSIENT, "the ssh connection was lost, or the agent was killed")
+        return Outcome(TRANSIENT, f"the session ended with {format_exit_code(self._status)}")
+
+    def send_job(self) -> None:
+        self.has_job = True
+        self._reply(self.login.job)
+
+    def send_signal(self, number: int) -> None:
+        self._send(b"%d\n" % number)
+
+    def close(self) -> None:
+        """End the session without a further signal to an agent that is already stopping."""
+        if not self.has_answered:
+            self.kill()
+        elif self._process is not None:
+            self._process.closeStdin()
+
+    def kill(self, reason: str = "") -> None:
+        """Kill ssh and its ProxyCommand. The host sees end of file on its stdin."""
+        if self._process is not None and self._process.pid and not self.has_exited:
+            self._error = self._error or reason
+            # The process group does not exist until the wrapper has called setsid().
+            for send in (os.kill, os.killpg):
+                with suppress(OSError):
+                    send(self._process.pid, signal.SIGKILL)
+
+    def set_paused(self, is_paused: bool) -> None:
+        if self._process is not None and not self.has_exited:
+            for number, pipe in self._process.pipes.items():
+                if number in self._partial:
+                    (pipe.pauseProducing if is_paused else pipe.resumeProducing)()
+
+    def _reply(self, message: Mapping[str, object]) -> None:
+        data = json.dumps(message).encode()
+        self._send(b"%d\n%s" % (len(data), data))
+
+    def _send(self, data: bytes) -> None:
+        if self._process is not None and 0 in self._process.pipes:
+            self._process.writeToChild(0, data)
+
+    def childDataReceived(self, number: int, data: bytes) -> None:
+        self.last_output_at = self.reactor.seconds()
+        data = self._partial[number] + data
+        end = data.rfind(b"\n") + 1
+        if len(data) - end > MAX_LINE_BYTES:
+            end = len(data)
+        lines, self._partial[number] = data[:end], data[end:]
+        while _MARKER in lines:
+            output, _, rest = lines.partition(_MARKER)
+            record, _, lines = rest.partition(b"\n")
+            self._handle_output(number, output)
+            self._handle_record(records.parse_record(record))
+        self._handle_output(number, lines)
+
+    def _handle_output(self, number: int, data: bytes) -> None:
+        if not self.is_ready:
+            lines = filter(None, map(str.strip, data.decode(errors="backslashreplace").splitlines()))
+            self._login_lines.extend(make_printable(line, MAX_TEXT_CHARS) for line in lines)
+        elif data:
+            self.write(number, data if data.endswith(b"\n") else data + b"\n")
+
+    def _flush_partial(self, *numbers: int) -> None:
+        for number in numbers:
+            data, self._partial[number] = self._partial[number], b""
+            self._handle_output(number, data)
+
+    def _handle_record(self, record: dict[str, Any]) -> None:
+        match record:
+            case {"kind": records.HELLO | records.READY, "version": str(version)} if version != VERSION:
+                shown = make_printable(version, 32)
+                self.kill(f"it has flodl-tw {shown}, but this machine has {VERSION}; install the same version on both")
+            case {"kind": records.HELLO} if not self.has_answered:
+                self.has_answered = True
+                self._reply(self.login.setup)
+                self.logged_in.fire(None)
+            case {"kind": records.READY} if not self.is_ready:
+                self._flush_partial(STDOUT)
+                self.is_ready = True
+                self.write(STDERR, "".join(f"[{self.login.host.name}] {line}\n" for line in self._login_lines).encode())
+                self.on_ready()
+            case {"kind": records.LOG, "text": str(text), "level": "error"}:
+                self._error = make_printable(text, MAX_TEXT_CHARS)
+            case {"kind": records.LOG, "text": str(text), "level": str(level)}:
+                self.log(make_printable(text, MAX_TEXT_CHARS), "info" if level == "info" else "warn")
+            case {"kind": records.OUTCOME, "status": int(status), "is_rank_status": bool(is_rank), "record": str(text)}:
+                self.outcome = Outcome(status, "", is_rank_status=is_rank, error_record=text.encode(errors="replace"))
+
+    def processExited(self, reason: Failure) -> None:
+        self.set_paused(False)
+        self.has_exited = True
+        error: Any = reason.value
+        self._status = -error.signal if error.signal else error.exitCode or 0
+        self._drain = after(self.reactor, DRAIN_SECS, self._finish)
+
+    def processEnded(self, reason: Failure) -> None:
+        self._drain.cancel()
+        self._finish()
+
+    def _finish(self) -> None:
+        self._flush_partial(STDOUT, STDERR)
+        self.logged_in.fire(None)
+        self.ended.fire(None)
