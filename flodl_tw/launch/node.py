@@ -15,7 +15,9 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
+from flodl_tw.agent.connector import create_endpoint
 from flodl_tw.agent.console import LONG_WAIT_SECS, ROUTINE, Console
+from flodl_tw.agent.exchange import exchange
 from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
 from flodl_tw.agent.outcome import signal_name, stopped
 from flodl_tw.agent.runner import STOP_SIGNALS
@@ -44,6 +46,7 @@ from flodl_tw.util.timers import after
 
 RETRY_SECS: Final = 2.0
 POLL_SECS: Final = 0.2
+HEALTH_SECS: Final = 5.0
 NO_TOKEN_WARNING: Final = "no token: any machine on a private network can join; pass --token-file on every node"  # noqa: S105
 OUTAGE_WARNING: Final = (
     "hosts of a running job are reconnecting to this port; waiting for their controller instead of starting one "
@@ -276,11 +279,28 @@ class Node(LocalController):
         self._has_joined = self.registration.has_joined = True
         # The job has a controller. If that one exits, a new one would run the job again.
         self._can_host = False
-        if self.server is None and self._controller_flags:
-            flags = ", ".join(self._controller_flags)
-            self._console.show(f"{flags}: the controller's settings apply, not this node's", topic="controller-flags")
 
     def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
+        if self.server is None and self._controller_flags:
+            flags, self._controller_flags = self._controller_flags, ()
+            Deferred.fromCoroutine(self._report_ignored_flags(flags, assignment, settings))
+        self._check_master_addr(assignment, settings)
+
+    async def _report_ignored_flags(self, flags: Sequence[str], assignment: Assignment, agent: AgentSettings) -> None:
+        """Say that the controller's settings apply, unless another node started it and nothing is known to differ."""
+        limit = self._settings.run.rounds.max_restarts
+        differs = "--max-restarts" in flags and assignment.group is not None and assignment.group.max_restarts != limit
+        is_ignored = differs or agent.trust is not None or await self._is_controller_separate(assignment.controller)
+        if is_ignored:
+            self._console.show(f"{', '.join(flags)}: the controller's settings apply, not this node's")
+
+    async def _is_controller_separate(self, address: tuple[str, int]) -> bool:
+        endpoint = create_endpoint(self._clock, *address, HEALTH_SECS)
+        request = b"GET /healthz HTTP/1.0\r\n\r\n"
+        reply = await exchange(self._clock, endpoint, request, lambda data: b"}" in data, HEALTH_SECS)
+        return b'"alive"' in reply and b'"job_id"' not in reply
+
+    def _check_master_addr(self, assignment: Assignment, settings: AgentSettings) -> None:
         """Give the remedy if MASTER_ADDR does not lead to this node's rank 0, as it would under torchrun."""
         uses_controller = assignment.group is not None and assignment.group.store and not settings.own_store
         if not uses_controller or self.server is not None or 0 not in assignment.ranks:

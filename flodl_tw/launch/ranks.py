@@ -26,6 +26,7 @@ from flodl_tw.config.reader import OptionReader, parse_value
 from flodl_tw.config.value_types import Integer
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.core.membership.ledger import MAX_DEVICES
+from flodl_tw.core.python_command import is_python
 from flodl_tw.core.sanitize import format_value
 from flodl_tw.launch.slurm import read_step
 from flodl_tw.util.output_writer import STDERR, STDOUT
@@ -36,6 +37,9 @@ TOOL_MARKERS: Final = ("pipx_metadata.json", "uv-receipt.toml")
 
 def build_program(options: OptionReader, script: list[str], log: Log) -> list[str]:
     """Return the command that runs ``script``, which includes its arguments."""
+    if not (options[opt.NO_PYTHON] or options[opt.MODULE]) and _is_interpreter(script[0]):
+        hint = "remove it, as in flodl-tw launch train.py; to choose the interpreter, set PYTHON_EXEC"
+        raise SettingError("script", format_value(script[0]), "launch runs the script with Python itself", hint)
     if options[opt.RUN_PATH]:
         return [_choose_python(options, log), "-u", *script]
     if not options[opt.NO_PYTHON]:
@@ -43,6 +47,17 @@ def build_program(options: OptionReader, script: list[str], log: Log) -> list[st
     if options[opt.MODULE]:
         raise SettingError("--no-python", "", "conflicts with --module", "remove one of them")
     return script
+
+
+def _is_interpreter(name: str) -> bool:
+    """Return whether ``name`` means Python, and not a script or directory with such a name."""
+    if not is_python(name):
+        return False
+    try:
+        with open(name, "rb") as file:
+            return file.read(4) == b"\x7fELF"
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
 
 
 def _choose_python(options: OptionReader, log: Log) -> str:
@@ -94,13 +109,17 @@ def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows
         try:
             choice = select_devices(listed, inventory, environ, source=source)
             return choice if text in ANY_TYPE else replace(choice, devices=distribute_devices(choice.devices, count))
-        except (SettingError, TemporaryError):
+        except (SettingError, TemporaryError) as error:
+            # Without a list, the selection's error quotes the list "all", which the user did not write.
+            failure = error
+            if not listed and isinstance(error, SettingError) and error.name == source:
+                failure = options.error(opt.NPROC_PER_NODE, error.limit, error.way_out)
             if listed or inventory.timed_out or not allows_cpu:
-                raise
+                raise failure from None
             if others := _count_unlisted(options, text, inventory):
                 return _assume_devices(options, others)
             if text == "gpu":
-                raise
+                raise failure from None
             warn(f"{source} auto found no usable GPU; starting one rank per CPU")
     return _assume_devices(options, count)
 

@@ -59,6 +59,10 @@ class DeviceChoiceTests(unittest.TestCase):
             with self.assertRaisesRegex(SettingError, "exceeds the number of visible GPUs"):
                 self.choose("--nproc-per-node 2 --virtual-local-rank", environ)
 
+    def test_error_quotes_the_keyword_that_was_given(self):
+        with self.assertRaisesRegex(SettingError, "^--nproc-per-node 'gpu': no GPU is available"):
+            self.choose("--nproc-per-node gpu", {})
+
     def test_nvidia_host_ignores_rocr_mask(self):
         self.is_nvidia.return_value = True
         self.assertEqual(self.choose("--virtual-local-rank", {ROCR: "1,2,3", CUDA: "2"}), ["2"])

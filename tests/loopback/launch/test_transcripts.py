@@ -31,6 +31,7 @@ CRASH = [
     "  RuntimeError: bad batch",
 ]
 STOPPING = "stopping the job: rank 1 on a raised an exception (exit code 1)"
+IGNORED = "the controller's settings apply, not this node's"
 VARIABLES = {r"http://\S+": "URL", r"\b[0-9a-f]{12}\b": "ID", r"(?<=after )[\d.]+ s|(?<=for )\d+ s": "T", r"/\S+/": ""}
 
 
@@ -80,7 +81,7 @@ class TranscriptTests(AgentTestCase):
         self.assertEqual(self.read(node, 130), [*START, "a: interrupted by SIGINT: stopping 1 process", *ending])
 
     def test_two_nodes_end_alike(self):
-        options = f"--nnodes 2 --rdzv-endpoint 127.0.0.1:{free_port()}"
+        options = f"--nnodes 2 --rdzv-endpoint 127.0.0.1:{free_port()} --max-restarts 0 --hang-timeout 600"
         first = self.start_node(f"{options} --host head", "crash")
         first.wait_for_log("waiting for")
         second = self.start_node(f"{options} --host a", "crash")
@@ -90,6 +91,26 @@ class TranscriptTests(AgentTestCase):
         self.assertEqual(self.read(first, 1), [START[0], warning, START[1], waiting, *ending])
         self.assertEqual(self.read(second, 1), [START[0], *ending])
         self.assertEqual(list_own_lines(first.err)[-4:], list_own_lines(second.err)[-4:])
+
+    def test_node_with_another_restart_limit_is_told(self):
+        options = f"--nnodes 2 --rdzv-endpoint 127.0.0.1:{free_port()}"
+        self.start_node(f"{options} --host head --max-restarts 1", "none").wait_for_log("job ID")
+        second = self.start_node(f"{options} --host a --max-restarts 2", "none")
+        self.assertEqual(self.read(second, 0), [START[0], f"--max-restarts: {IGNORED}"])
+
+    def test_node_of_a_separate_controller_is_told_that_its_settings_are_ignored(self):
+        node = self.start_node(f"--rdzv-endpoint 127.0.0.1:{self.start().port} --hang-timeout 600", "sleep")
+        node.wait_for_log(f"--hang-timeout: {IGNORED}")
+
+    def test_python_before_the_script(self):
+        for python in ("python", sys.executable):
+            node = self.start_node(python)
+            self.assertEqual(node.wait(), 2)
+            self.assertIn(f"script {python!r}: launch runs the script with Python itself; remove it", node.err)
+
+    def test_script_may_be_named_python(self):
+        self.script = self.script.rename(self.home / "python")
+        self.assertEqual(self.read(self.start_node("", "none"), 0), START)
 
     def check_separate_controller(self, *options):
         token = self.home / "token"
