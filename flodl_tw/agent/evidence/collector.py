@@ -49,29 +49,31 @@ class _Reader:
 
     def call(self, work: Callable[[], Any], secs: float) -> Deferred[Any]:
         """Return the result or the exception. It is a TimeoutError if this call or an earlier one exceeds ``secs``."""
-        return self.submit(work, secs).addTimeout(secs, self._reactor, _time_out)
+        return self.submit(work, secs).addTimeout(secs, self._reactor, lambda result, secs: TimeoutError())
 
     def submit(self, work: Callable[[], Any], secs: float) -> Deferred[Any]:
+        """Queue a call without a timer. It is dropped if it cannot start within ``secs``."""
         if self._lock.locked and self._reactor.seconds() - self._started_at >= secs:
             return succeed(TimeoutError())
         # Cancelling the caller's Deferred must not release the lock while the thread runs.
         done = OneShot[Any]()
-        self._lock.run(self._start, work).addCallbacks(done.fire, lambda failure: done.fire(failure.value))
+        running = self._lock.run(self._start, work, self._reactor.seconds() + secs)
+        running.addCallbacks(done.fire, lambda failure: done.fire(failure.value))
         return done.wait()
 
-    def _start(self, work: Callable[[], Any]) -> Deferred[Any]:
+    def _start(self, work: Callable[[], Any], deadline: float) -> Deferred[Any]:
         self._started_at = self._reactor.seconds()
+        if self._started_at >= deadline:
+            return succeed(TimeoutError())
         return defer_to_daemon_thread(self._reactor, "evidence", work)
-
-
-def _time_out(result: object, secs: float) -> TimeoutError:
-    return TimeoutError()
 
 
 @dataclass(slots=True)
 class _Round:
     describe_job: Callable[[], LocalJob]
     baselines: dict[str, Any] = field(default_factory=dict)
+    holders: dict[str, list[int]] = field(default_factory=dict)
+    """The last processes that were seen on each GPU. The ranks may have exited since an earlier request."""
     gpu_fault: str | None = None
     """A lasting fault that has been found in a GPU that the job uses."""
 
@@ -96,7 +98,8 @@ class Collector:
         baselines = self._round.baselines
 
         def read(name: str, source: Source | Gpus) -> None:
-            baselines[name] = source.read(job)
+            if baselines is self._round.baselines:
+                baselines[name] = source.read(job)
 
         sources: dict[str, Source | Gpus] = {**self._sources, KERNEL_LOG: self._log, GPUS: self._gpus}
         for name, source in sources.items():
@@ -153,6 +156,7 @@ class Collector:
         events = [] if KERNEL_LOG in unread else results[KERNEL_LOG]
         # A rank may have reported its error in the meantime.
         job, states = current.describe_job(), GpuStates() if GPUS in unread else now
+        states.pids = current.holders = current.holders | states.pids
         changes = list(GpuComparison(self._gpus, job, current.baselines.get(GPUS), states, events).list_changes())
         used = (change for change in changes if not change.may_be_unrelated)
         current.gpu_fault = next(filter(None, map(describe_lasting_fault, used)), current.gpu_fault)

@@ -32,5 +32,5 @@ class LocalJob:
             return None
 
     def has_failed_in(self, backend: str) -> bool:
-        """Return whether a rank's error names ``gloo`` or ``nccl``."""
-        return any(backend in f"{error.type} {error.message}".lower() for error in self.errors.values())
+        """Return whether a rank's error names the backend."""
+        return any(backend.lower() in f"{error.type} {error.message}".lower() for error in self.errors.values())

@@ -25,7 +25,9 @@ def describe_sigkill(oom_kills: int | None, *, shows_count: bool) -> str:
     """Describe the likely cause of a SIGKILL, given the number of OOM kills since the ranks started."""
     if oom_kills == 0:
         return NO_OOM_HINT
-    return f"{OOM_HINT}; it has killed {oom_kills}" if oom_kills and shows_count else OOM_HINT
+    if oom_kills is None or not shows_count:
+        return OOM_HINT
+    return f"{OOM_HINT}; it has killed {oom_kills} process{'' if oom_kills == 1 else 'es'} since the ranks started"
 
 
 def explain_killed_worker(error: RankError, stderr: bytes, describe_kill: Callable[[], str]) -> RankError:
