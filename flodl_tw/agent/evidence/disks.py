@@ -70,13 +70,15 @@ class Disks:
         for path, space in self._read_spaces(mounts).items():
             has_reserve = is_root and mounts[path].startswith(("ext", "overlay"))
             free_blocks = space.free_blocks if has_reserve else space.available_blocks
-            min_blocks = min(FULL_BYTES / max(1, space.block_bytes), FULL_SHARE * space.blocks)
-            for kind, free, minimum in (
-                (ChangeKind.DISK_FULL, free_blocks, min_blocks),
-                (ChangeKind.INODES_FULL, space.free_inodes, min(1, space.inodes)),
+            lacks_blocks = (
+                free_blocks * space.block_bytes < FULL_BYTES and space.available_blocks < FULL_SHARE * space.blocks
+            )
+            for kind, free, is_full in (
+                (ChangeKind.DISK_FULL, free_blocks, lacks_blocks),
+                (ChangeKind.INODES_FULL, space.free_inodes, space.inodes > 0 and not space.free_inodes),
             ):
                 most = self._most_free[kind, path] = max(free, self._most_free.get((kind, path), 0))
-                if free < minimum:
+                if is_full:
                     changes.append(Change(kind, path, may_be_unrelated=most <= 2 * free))
         return changes
 
