@@ -24,11 +24,11 @@ from twisted.protocols.policies import WrappingFactory
 from twisted.protocols.portforward import ProxyFactory
 
 from benchmarks.shared import HERE, TIMEOUT_SECS, BenchmarkParser, cpu_secs, memory, raise_descriptor_limit
-from flodl_tw.agent.connector import Connector
-from flodl_tw.agent.resumable_link import ResumableLink
+from flodl_tw.agent.control.resumable_link import ResumableLink
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.tokens import TOKEN_VARIABLE
 from flodl_tw.limits import Limits
+from flodl_tw.net.connector import Connector
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.resolver import ThreadResolver
 from flodl_tw.testing import make_hello

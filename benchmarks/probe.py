@@ -26,7 +26,7 @@ from benchmarks.agent import process_group
 from benchmarks.figures import OURS
 from benchmarks.shared import BenchmarkParser, Comparison
 from benchmarks.startup import RANKS, start_training
-from flodl_tw.agent.progress_reporter import REPLY_SECS
+from flodl_tw.agent.round.progress_reporter import REPLY_SECS
 
 ARMS = ("monitored", "baseline", "control")
 INTERVAL_SECS = REPLY_SECS + 0.04

@@ -13,7 +13,14 @@ from types import ModuleType
 from typing import Any, Final
 
 _DIAGNOSIS_MODULES: Final = ("attribution", "blame", "connectivity", "exits", "failure", "progress", "software")
+_AGENT_MODULES: Final = {
+    "agent.control": ("exchange", "foreign_server", "join_status", "lease", "link", "notices", "resumable_link"),
+    "agent.round": ("error_reporter", "group_state", "progress_reporter", "rank_command", "responder", "worker_group"),
+    "agent.checks": ("backend_addresses", "health", "software", "startup_checks"),
+    "net": ("connector", "tunnel"),
+}
 MOVED_MODULES: Final = {
+    **{f"agent.{name}": f"{package}.{name}" for package, names in _AGENT_MODULES.items() for name in names},
     "agent.assignment": "core.wire.assignment",
     "controller": "controller.controller",
     "core.ledger": "core.membership.ledger",

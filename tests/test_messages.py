@@ -34,7 +34,7 @@ PRINTED_BY = {
     "token": "cli/pki:",
     # run has no token file, TLS, health check or remote hosts.
     "launch cluster": """
-        agent/agent:NO_ agent/health: agent/outcome:closed_silently agent/settings:read_trust agent/tunnel:
+        agent/agent:NO_ agent/checks/health: agent/outcome:closed_silently agent/settings:read_trust net/tunnel:
         channels/join: config/token_file: core/addresses: core/membership/ledger:
         core/status/diagnostics:_AUTH core/status/wait_reason: core/tokens: mux/ net/tls_context:
     """,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from twisted.internet.error import ConnectionDone
 
-from flodl_tw.agent.link import JoinLink
+from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.testing import ClockedController, FakeDial
 from tests.agent.links import LinkTransport
 

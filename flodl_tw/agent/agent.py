@@ -16,26 +16,17 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 
-from flodl_tw.agent.connector import (
-    ATTEMPTS,
-    PAUSE_SECS,
-    ConnectFailedError,
-    Connector,
-    create_endpoint,
-    create_tls_wrapper,
-)
+from flodl_tw.agent.checks.health import HealthChecker, UnhealthyError
 from flodl_tw.agent.console import REPEATED, ROUTINE, Console
+from flodl_tw.agent.control.join_status import JoinProgress, fetch_window_state
+from flodl_tw.agent.control.link import JoinLink, LinkEnded, LinkEvent
+from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.gpu.visibility import find_rank_gpus
-from flodl_tw.agent.health import HealthChecker, UnhealthyError
 from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
-from flodl_tw.agent.join_status import JoinProgress, fetch_window_state
-from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
-from flodl_tw.agent.notices import NoticeReceiver
 from flodl_tw.agent.outcome import CLEAN, Outcome, aborted, closed_silently, rejected, stopped, transient
+from flodl_tw.agent.round.worker_group import WorkerGroup
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.agent.tunnel import Tunnel
-from flodl_tw.agent.worker_group import WorkerGroup
 from flodl_tw.agent.workers.environment import find_overridden_variables, predict_rank_environ
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.log_files import LogFiles
@@ -55,9 +46,18 @@ from flodl_tw.core.wire.messages import Abort, Accept, Hello, Reject, WorldForme
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.notices import Notice
 from flodl_tw.limits import Limits, scaled
+from flodl_tw.net.connector import (
+    ATTEMPTS,
+    PAUSE_SECS,
+    ConnectFailedError,
+    Connector,
+    create_endpoint,
+    create_tls_wrapper,
+)
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.resolver import ThreadResolver
 from flodl_tw.net.sockets import get_socket
+from flodl_tw.net.tunnel import Tunnel
 from flodl_tw.util.output_writer import OutputWriter
 from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.reactor import IReactor
@@ -383,7 +383,7 @@ class Agent:
 
     async def _identify_server(self, link: JoinLink) -> str | None:
         # Imported here to keep it out of the agent's startup time.
-        from flodl_tw.agent.foreign_server import identify_server
+        from flodl_tw.agent.control.foreign_server import identify_server
 
         return None if self.settings.trust else await identify_server(self.reactor, *link.peer)
 
@@ -392,7 +392,7 @@ class Agent:
         if not self.settings.own_store or token is None:
             return JoinLink(self.reactor, self._limits, hello, token)
         # Imported here to keep it out of the agent's startup time.
-        from flodl_tw.agent.resumable_link import ResumableLink
+        from flodl_tw.agent.control.resumable_link import ResumableLink
 
         return ResumableLink(self._connector, self.guardian, self._limits, hello, token, self.settings.stop_grace)
 
@@ -568,7 +568,7 @@ class Agent:
         workers.count_oom_kills = collector.count_oom_kills
         workers.responder.handlers["changes"] = collector.handle_request
         if job.has_peers:
-            from flodl_tw.agent.startup_checks import StartupResponder
+            from flodl_tw.agent.checks.startup_checks import StartupResponder
 
             checks = StartupResponder(self.reactor, workers.monitor, self.settings.program, environ)
             workers.responder.handlers |= checks.handlers

@@ -20,11 +20,11 @@ from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
-from flodl_tw.agent.connector import EndpointWrapper, create_endpoint, describe_connect_error, plaintext
 from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT, format_endpoint
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tls import describe_tls_error
+from flodl_tw.net.connector import EndpointWrapper, create_endpoint, describe_connect_error, plaintext
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.web.auth import JOB_HEADER
 

@@ -10,7 +10,6 @@ from typing import Final
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionRefusedError as RefusedError
 
-from flodl_tw.agent.connector import create_tls_wrapper
 from flodl_tw.agent.settings import read_trust
 from flodl_tw.cli.client import REPORT_HINT, ControllerClient, RequestError, create_client
 from flodl_tw.cli.terminal import read_controller_address
@@ -20,6 +19,7 @@ from flodl_tw.core.addresses import classify, format_endpoint
 from flodl_tw.core.errors import PERMANENT, SettingError
 from flodl_tw.core.sanitize import format_value, make_printable
 from flodl_tw.launch.rendezvous import C10D_PORT
+from flodl_tw.net.connector import create_tls_wrapper
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.latest_attempt import read_attempt
 from flodl_tw.util.reactor import IReactor

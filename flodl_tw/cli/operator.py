@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import succeed
 
-from flodl_tw.agent.connector import create_tls_wrapper
 from flodl_tw.cli import terminal
 from flodl_tw.cli.client import MAX_CHARS, REFUSED, ControllerClient, RequestError, create_client
 from flodl_tw.cli.discovery import ControllerFinder
@@ -21,6 +20,7 @@ from flodl_tw.core.errors import PERMANENT
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.net.connector import create_tls_wrapper
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.web.hello_json import hello_to_json
 

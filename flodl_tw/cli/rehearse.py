@@ -14,7 +14,6 @@ from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 
 from flodl_tw.agent.agent import CONNECT_HINT
-from flodl_tw.agent.connector import ATTEMPTS, ConnectFailedError, Connector
 from flodl_tw.agent.outcome import MAX_REASON_CHARS, signal_name
 from flodl_tw.cli.terminal import Printer, log, prepare_reactor, read_controller_address, run_reactor
 from flodl_tw.config import command_options as opt
@@ -28,6 +27,7 @@ from flodl_tw.core.wire.messages import SIGNATURE_BYTES, Hello, Reject
 from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.limits import SCALE_VARIABLE, Limits, parse_scale, scaled
 from flodl_tw.net import sockets
+from flodl_tw.net.connector import ATTEMPTS, ConnectFailedError, Connector
 from flodl_tw.net.resolver import ThreadResolver
 from flodl_tw.testing import HostEndedError, SimulatedHost, make_hello
 

@@ -8,9 +8,7 @@ from functools import partial
 from twisted.internet.defer import Deferred
 from twisted.internet.error import CannotListenError
 
-from flodl_tw.agent.connector import create_endpoint, create_tls_wrapper
 from flodl_tw.agent.settings import read_trust
-from flodl_tw.agent.tunnel import Tunnel
 from flodl_tw.cli import terminal
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
@@ -18,6 +16,8 @@ from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.wire.preamble import VERSION, encode_tunnel_preamble
 from flodl_tw.limits import SCALE_VARIABLE, Limits, parse_scale
+from flodl_tw.net.connector import create_endpoint, create_tls_wrapper
+from flodl_tw.net.tunnel import Tunnel
 
 
 def tunnel(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:

@@ -15,9 +15,8 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
-from flodl_tw.agent.connector import create_endpoint
 from flodl_tw.agent.console import LONG_WAIT_SECS, ROUTINE, Console
-from flodl_tw.agent.exchange import exchange
+from flodl_tw.agent.control.exchange import exchange
 from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
 from flodl_tw.agent.outcome import signal_name, stopped
 from flodl_tw.agent.runner import STOP_SIGNALS
@@ -39,6 +38,7 @@ from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.limits import SHUTDOWN_SECS
 from flodl_tw.logs.notices import log_notice
 from flodl_tw.net import sockets
+from flodl_tw.net.connector import create_endpoint
 from flodl_tw.net.peer_uid import is_local_address
 from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings

@@ -13,7 +13,7 @@ from twisted.internet.endpoints import connectProtocol
 from twisted.internet.interfaces import IDelayedCall, IReactorTime, IStreamClientEndpoint
 from twisted.python.failure import Failure
 
-from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
+from flodl_tw.agent.control.link import JoinLink, LinkEnded, LinkEvent
 from flodl_tw.agent.outcome import MAX_REASON_CHARS, aborted
 from flodl_tw.core.sanitize import truncate
 from flodl_tw.core.wire.assignment import Assignment, parse_assignment

@@ -12,9 +12,9 @@ from twisted.internet.error import ConnectionDone, ConnectionRefusedError  # noq
 
 from flodl_tw.agent.agent import CONNECT_HINT, LATE_REPLY_SECS, ORPHAN_POLL_SECS, Agent
 from flodl_tw.agent.console import overwrite_line
+from flodl_tw.agent.control.join_status import FIRST_POLL_SECS, LOG_INTERVAL_SECS, REDRAW_INTERVAL_SECS
+from flodl_tw.agent.control.link import HEARTBEAT_SECS
 from flodl_tw.agent.gpu.devices import select_cpu_devices
-from flodl_tw.agent.join_status import FIRST_POLL_SECS, LOG_INTERVAL_SECS, REDRAW_INTERVAL_SECS
-from flodl_tw.agent.link import HEARTBEAT_SECS
 from flodl_tw.agent.outcome import Outcome, permanent, rank_failed, transient
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS

@@ -11,12 +11,12 @@ from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionLost
 from twisted.internet.protocol import Factory
 
-from flodl_tw.agent.connector import ConnectFailedError
 from flodl_tw.cli.rehearse import BAD_KINDS, MAX_CONCURRENT_JOINS, Rehearsal, RehearsalPlan, read_plan
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.wire.messages import Abort, Accept, JoinMessage, WorldFormed, encode_join
 from flodl_tw.limits import CLOSE_GRACE
+from flodl_tw.net.connector import ConnectFailedError
 from flodl_tw.testing import ClockedController, SimulatedHost, make_hello
 from tests.in_memory import TOKEN, window
 from tests.support.operator_commands import OutputTestCase

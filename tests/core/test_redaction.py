@@ -4,7 +4,7 @@ import json
 import unittest
 from unittest import mock
 
-from flodl_tw.agent.health import UnhealthyError
+from flodl_tw.agent.checks.health import UnhealthyError
 from flodl_tw.core import redaction
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
 from flodl_tw.core.frames import StackFrame

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from hypothesis import HealthCheck, given, settings
 
+from flodl_tw.agent.control.join_status import read_state
 from flodl_tw.agent.gpu.smi_parsers import parse_amd, parse_amd_smi, parse_nvidia
-from flodl_tw.agent.join_status import read_state
 from flodl_tw.cli.client import RequestError
 from flodl_tw.cli.events import EventReader
 from flodl_tw.cli.replay import replay_decisions

@@ -7,9 +7,10 @@ from types import SimpleNamespace
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock, deferLater
 
-from flodl_tw.agent import agent, foreign_server
-from flodl_tw.agent.health import HealthChecker, UnhealthyError
-from flodl_tw.agent.resumable_link import RECONNECT_SECS
+from flodl_tw.agent import agent
+from flodl_tw.agent.checks.health import HealthChecker, UnhealthyError
+from flodl_tw.agent.control import foreign_server
+from flodl_tw.agent.control.resumable_link import RECONNECT_SECS
 from flodl_tw.core.run import events, roll_call
 from flodl_tw.net import sockets
 from flodl_tw.util.timers import CaughtErrors, after

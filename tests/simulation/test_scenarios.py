@@ -4,7 +4,7 @@ import math
 import random
 from signal import SIGTERM
 
-from flodl_tw.agent.progress_reporter import ProgressReporter
+from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.wire.progress import encode_progress

@@ -19,11 +19,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from flodl_tw import server
-from flodl_tw.agent import agent, startup_checks
+from flodl_tw.agent import agent
+from flodl_tw.agent.checks import startup_checks
+from flodl_tw.agent.checks.health import HealthChecker
 from flodl_tw.agent.gpu.devices import select_cpu_devices
-from flodl_tw.agent.health import HealthChecker
 from flodl_tw.agent.outcome import Outcome
-from flodl_tw.agent.progress_reporter import ProgressReporter
+from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.guardian import Deadlines
 from flodl_tw.agent.workers.log_files import ErrorFiles

@@ -2,7 +2,7 @@
 
 from signal import SIGTERM
 
-from flodl_tw.agent.resumable_link import Reconnection
+from flodl_tw.agent.control.resumable_link import Reconnection
 from tests.controller.failover.cluster import FENCE, LEASE, ClusterTestCase
 
 

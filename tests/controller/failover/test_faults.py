@@ -7,7 +7,7 @@ from signal import SIGTERM
 from types import SimpleNamespace
 from typing import Any
 
-from flodl_tw.agent.progress_reporter import ProgressReporter
+from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.failover.session import HostSession
 from flodl_tw.core.wire.extensions import Ready, encode_extension

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from twisted.internet.task import deferLater
 
-from flodl_tw.agent.health import HealthChecker
-from flodl_tw.agent.link import JoinLink
+from flodl_tw.agent.checks.health import HealthChecker
+from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.failover.session import HostSession
 from flodl_tw.core.wire.negotiation import Feature

@@ -20,13 +20,13 @@ from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
 
 from flodl_tw import ControllerServer, ControllerSettings
-from flodl_tw.agent.tunnel import Tunnel
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.status.run_json import host_view
 from flodl_tw.core.tls import ClientTls, ServerTls, describe_tls_error
 from flodl_tw.limits import Limits
 from flodl_tw.net.certificates import hash_public_key
 from flodl_tw.net.tls_context import ClientTlsContext, ServerIdentity
+from flodl_tw.net.tunnel import Tunnel
 from flodl_tw.testing import HostEndedError, SimulatedHost, make_hello
 from tests.certificates import Pair, issue_certificate, write_pair
 from tests.loopback.process import NO_TIMEOUT_SCALE, free_port

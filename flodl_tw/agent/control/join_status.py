@@ -16,13 +16,13 @@ from typing import Final
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 
-from flodl_tw.agent.connector import EndpointWrapper, create_endpoint, plaintext
-from flodl_tw.agent.exchange import exchange
-from flodl_tw.agent.link import JoinLink
+from flodl_tw.agent.control.exchange import exchange
+from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.wire.framing import HEARTBEAT_HEADER
+from flodl_tw.net.connector import EndpointWrapper, create_endpoint, plaintext
 from flodl_tw.util.reactor import IReactor
 
 FIRST_POLL_SECS: Final = 4.0

@@ -21,11 +21,11 @@ from twisted.internet.interfaces import (
 from twisted.internet.protocol import ServerFactory, connectionDone
 from twisted.python.failure import Failure
 
-from flodl_tw.agent.connector import describe_connect_error
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.tls import describe_tls_error
 from flodl_tw.limits import Limits
 from flodl_tw.net import sockets
+from flodl_tw.net.connector import describe_connect_error
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.proxy import ProxySide
 from flodl_tw.net.transports import MonitoredServer, send

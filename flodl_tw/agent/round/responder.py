@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from twisted.internet.defer import Deferred, gatherResults
 
+from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.agent.gpu.meter import GpuMeter
-from flodl_tw.agent.link import JoinLink
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.processes import Child
 from flodl_tw.core.json_fields import encode_json

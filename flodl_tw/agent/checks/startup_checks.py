@@ -13,16 +13,16 @@ from twisted.internet import error
 from twisted.internet.defer import gatherResults
 from twisted.internet.protocol import Protocol
 
-from flodl_tw.agent.backend_addresses import is_address_in_use, is_gloo_running, predict_gloo, predict_nccl
-from flodl_tw.agent.connector import create_endpoint
-from flodl_tw.agent.responder import Handler
-from flodl_tw.agent.software import describe_software
+from flodl_tw.agent.checks.backend_addresses import is_address_in_use, is_gloo_running, predict_gloo, predict_nccl
+from flodl_tw.agent.checks.software import describe_software
+from flodl_tw.agent.round.responder import Handler
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.core.addresses import classify, is_address
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire import startup
 from flodl_tw.core.wire.requests import Request
 from flodl_tw.core.wire.startup import Endpoint, Listeners
+from flodl_tw.net.connector import create_endpoint
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.interfaces import find_listening_addresses, list_interfaces, read_network_id
 from flodl_tw.util.reactor import IReactor

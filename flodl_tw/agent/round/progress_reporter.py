@@ -15,7 +15,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.agent.console import ROUTINE, Log
-from flodl_tw.agent.link import JoinLink
+from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.probe_link import MAX_LABEL_CHARS, Collective, StoreAddress
 from flodl_tw.agent.workers.processes import Children

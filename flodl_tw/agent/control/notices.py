@@ -9,7 +9,7 @@ from typing import Final
 
 from twisted.internet import defer
 
-from flodl_tw.agent.link import JoinLink, LinkEnded
+from flodl_tw.agent.control.link import JoinLink, LinkEnded
 from flodl_tw.core.wire.notices import DRAFT, SUMMARY, SUMMARY_REQUEST, Notice
 
 SUMMARY_SECS: Final = 2.0

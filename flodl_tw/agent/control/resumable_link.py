@@ -14,9 +14,8 @@ from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from flodl_tw.agent.connector import ConnectFailedError, Connector
-from flodl_tw.agent.lease import RankLease
-from flodl_tw.agent.link import JoinLink
+from flodl_tw.agent.control.lease import RankLease
+from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.failover.client import ClientSession, Connection, RoundKind
@@ -47,6 +46,7 @@ from flodl_tw.core.wire.resume import (
     derive_resume_key,
 )
 from flodl_tw.limits import HEARTBEAT_SECS, Limits
+from flodl_tw.net.connector import ConnectFailedError, Connector
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.util.timers import PendingCall, after
 

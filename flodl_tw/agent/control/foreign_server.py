@@ -5,9 +5,9 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from flodl_tw.agent.connector import create_endpoint
-from flodl_tw.agent.exchange import exchange
+from flodl_tw.agent.control.exchange import exchange
 from flodl_tw.core.store.wire import VALIDATE_MAGIC, Opcode
+from flodl_tw.net.connector import create_endpoint
 from flodl_tw.util.reactor import IReactor
 
 TIMEOUT_SECS: Final = 1.0

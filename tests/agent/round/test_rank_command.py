@@ -4,7 +4,7 @@ import unittest
 
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.visibility import GpuView
-from flodl_tw.agent.rank_command import build_rank_command
+from flodl_tw.agent.round.rank_command import build_rank_command
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.rank_setup import RankSetup
 from flodl_tw.core.wire.assignment import Assignment, Group

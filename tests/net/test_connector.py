@@ -13,7 +13,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.protocol import Factory, Protocol
 from twisted.python.failure import Failure
 
-from flodl_tw.agent.connector import (
+from flodl_tw.net.connector import (
     ATTEMPTS,
     HEAD_START_SECS,
     LOOK_UP_SECS,

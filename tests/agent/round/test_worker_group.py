@@ -11,14 +11,14 @@ from unittest import mock
 
 from twisted.internet.defer import Deferred
 
-from flodl_tw.agent import error_reporter
+from flodl_tw.agent.control.link import LinkEnded
+from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.gpu.status import GpuUsage
-from flodl_tw.agent.link import LinkEnded
-from flodl_tw.agent.notices import NoticeReceiver
 from flodl_tw.agent.outcome import Outcome, aborted, rank_failed, stopped
+from flodl_tw.agent.round import error_reporter
+from flodl_tw.agent.round.worker_group import DECISION_TIMEOUT_SECS, WorkerGroup
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.agent.worker_group import DECISION_TIMEOUT_SECS, WorkerGroup
 from flodl_tw.agent.workers import exit_watcher
 from flodl_tw.agent.workers.log_files import LogFiles
 from flodl_tw.agent.workers.monitor import RankMonitor

@@ -14,16 +14,16 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.agent.console import LONG_WAIT_SECS, REPEATED, ROUTINE, Log
-from flodl_tw.agent.error_reporter import ErrorReporter
+from flodl_tw.agent.control.link import JoinLink, LinkEnded, LinkEvent
+from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.meter import GpuMeter
-from flodl_tw.agent.group_state import TRANSITIONS, GroupState
-from flodl_tw.agent.link import JoinLink, LinkEnded, LinkEvent
-from flodl_tw.agent.notices import NoticeReceiver
 from flodl_tw.agent.outcome import ALL_CLEAN, SIGNAL_BASE, Outcome, aborted, rank_failed, signal_name, transient
-from flodl_tw.agent.progress_reporter import ProgressReporter
-from flodl_tw.agent.rank_command import build_rank_command
-from flodl_tw.agent.responder import Responder
+from flodl_tw.agent.round.error_reporter import ErrorReporter
+from flodl_tw.agent.round.group_state import TRANSITIONS, GroupState
+from flodl_tw.agent.round.progress_reporter import ProgressReporter
+from flodl_tw.agent.round.rank_command import build_rank_command
+from flodl_tw.agent.round.responder import Responder
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.environment import relay_environ
 from flodl_tw.agent.workers.exit_cause import describe_sigkill, explain_exit, explain_killed_worker

@@ -8,7 +8,7 @@ from unittest import mock
 from twisted.internet.defer import CancelledError, TimeoutError  # noqa: A004  Twisted's own
 from twisted.internet.error import ConnectionDone, ConnectionLost
 
-from flodl_tw.agent.link import HEARTBEAT_SECS, JoinLink, LinkEnded, LinkEvent
+from flodl_tw.agent.control.link import HEARTBEAT_SECS, JoinLink, LinkEnded, LinkEvent
 from flodl_tw.core.status.run_json import run_summary
 from flodl_tw.core.wire.framing import FrameKind, encode_frame
 from flodl_tw.core.wire.messages import Abort, Accept, JoinMessage, RankExited, Reject, WorldFormed, encode_join

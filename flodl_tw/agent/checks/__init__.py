@@ -1,0 +1,1 @@
+"""Checks of a host's health, software and network before it trains."""

@@ -1,0 +1,1 @@
+"""The agent's control connection: joining a run, and staying in it."""
