@@ -34,6 +34,9 @@ def greet(kind: str) -> dict[str, Any]:
 
 
 def main() -> NoReturn:
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+        # The agent must act on the launcher's signals, even if the login shell has ignored them.
+        signal.signal(number, signal.SIG_DFL)
     reply = greet(HELLO)
     directory = decode_text(reply["directory"])
     environ = read_environ() | {name.encode("latin-1"): text.encode("latin-1") for name, text in reply["environ"]}

@@ -34,6 +34,10 @@ LOGIN_TURN_SECS: Final = 2.0
 MAX_DROPS: Final = 6
 COLLECT_SECS: Final = 2.0
 """Time for other hosts to fail too, once the job cannot start."""
+IDLE_EXIT_SECS: Final = 3.0
+"""Time for a host without running ranks to exit once the job is over."""
+KILL_SIGNALS: Final = 3
+"""After this many stop signals, an agent has killed its ranks."""
 POLL_SECS: Final = 0.5
 RETRY_SECS: Final = 3.0
 MAX_RETRY_SECS: Final = 60.0
@@ -71,10 +75,13 @@ class Fleet:
         """Each host's latest session."""
         self._failures: dict[str, Outcome] = {}
         """The latest failure of each host that has not joined since."""
+        self._world: set[str] = set()
+        """The hosts of the latest round."""
         self._turns = DeferredSemaphore(MAX_LOGINS)
         self._ending: OneShot[None] = OneShot()
         self._ending_at: float | None = None
         self._stop: Outcome | None = None
+        self._stop_count = 0
         self._is_hopeless = False
 
     def show_log(self, min_level: str) -> None:
@@ -109,17 +116,17 @@ class Fleet:
 
     def handle_signal(self, number: int) -> None:
         """Forward a signal to the agents. As for one agent, SIGHUP and SIGQUIT stop the job only if it has no ranks."""
-        round_ = self._run.latest_round
-        if number not in STOP_SIGNALS and (round_ is not None or number in (signal.SIGUSR1, signal.SIGUSR2)):
-            for member in round_.members if round_ else ():
-                if (session := self._sessions.get(member.host)) and session.has_joined:
-                    session.send_signal(number)
+        has_started = self._run.latest_round is not None
+        if number not in STOP_SIGNALS and (has_started or number in (signal.SIGUSR1, signal.SIGUSR2)):
+            for name in filter(self._has_ranks, self._sessions):
+                self._sessions[name].send_signal(number)
             return
         self._stop = self._stop or stopped(number)
+        self._stop_count += 1
         self.controller.reporter.interrupt(signal_name(number))
         for session in self._sessions.values():
             if session.has_job:
-                session.send_signal(number)
+                session.send_signal(number if number in STOP_SIGNALS else signal.SIGTERM)
         self.output.stop_pausing()
         self._end()
 
@@ -168,6 +175,9 @@ class Fleet:
         with suppress(defer.TimeoutError):
             await self._ending.wait().addTimeout(secs, self.reactor)
 
+    def _has_ranks(self, name: str) -> bool:
+        return name in self._world and self._sessions[name].has_joined
+
     def _list_candidates(self) -> list[Login]:
         return [login for login in self.logins if login.host.name not in self._failures]
 
@@ -182,7 +192,7 @@ class Fleet:
 
     def _record_failure(self, name: str, session: Session) -> None:
         failure, previous = session.failure, self._failures.get(name)
-        if self._stop is not None or (self._ending_at is not None and not session.has_joined):
+        if self._stop is not None or (self._ending_at is not None and not self._has_ranks(name)):
             return
         if self._run.latest_round is None and self._ending_at is None:
             self._failures[name] = failure or transient("its agent exited before the world formed")
@@ -221,9 +231,11 @@ class Fleet:
                 self._failures.pop(name, None)
                 if self._is_hopeless:
                     after(self.reactor, 0, self._fail_start_if_settled)
-            case events.WorldForming(round=0):
-                self._report_absent_hosts("; continuing without it")
-                self._send_jobs()
+            case events.WorldForming(round=number) if self._run.round is not None:
+                self._world = {member.host for member in self._run.round.members}
+                if not number:
+                    self._report_absent_hosts("; continuing without it")
+                    self._send_jobs()
             case events.RunEnded():
                 if self._run.latest_round is None and not self._is_hopeless:
                     self._report_absent_hosts("")
@@ -246,12 +258,15 @@ class Fleet:
         if self._ending_at is None:
             return
         now = self.reactor.seconds()
-        for session in self._sessions.values():
+        for name, session in self._sessions.items():
             if self.output.is_paused:
                 session.last_output_at = now
-            secs = self.settings.exit_secs if session.has_joined else COLLECT_SECS
-            if now >= max(self._ending_at, session.last_output_at) + secs:
-                session.kill(f"its agent did not exit within {secs:g} s of the job's end; disconnecting")
+            silence = now - max(self._ending_at, session.last_output_at)
+            if self._has_ranks(name) and self._stop_count < KILL_SIGNALS:
+                if silence >= self.settings.exit_secs:
+                    session.kill(f"no reply for {self.settings.exit_secs:g} s after the job ended; disconnecting")
+            elif silence >= IDLE_EXIT_SECS:
+                session.kill()
 
     def _set_paused(self, is_paused: bool) -> None:
         for session in self._sessions.values():
