@@ -12,13 +12,21 @@ RDZV_ENDPOINT = NODES.add(
     "rdzv-endpoint", Text("HOST[:PORT]"), None, "Node that runs the controller (default port: 29400)."
 )
 RDZV_ID = NODES.add("rdzv-id", Utf8("ID"), "none", "Job ID, which all nodes must share.")
-RDZV_BACKEND = NODES.add("rdzv-backend", Text("NAME"), "static", "With static, node 0 tries to start the controller.")
+RDZV_BACKEND = NODES.add(
+    "rdzv-backend", Text("NAME"), "static", "With static, --node-rank 0 also tries to start the controller."
+)
 RDZV_CONF = NODES.add("rdzv-conf", Text("KEY=VALUE,..."), None, "join_timeout, timeout, last_call_timeout, is_host.")
 STANDALONE = NODES.add(
     "standalone", Flag(), False, "Run a single node on a free port: on loopback, except under Slurm."
 )
 MASTER_ADDR = NODES.add("master-addr", Text("HOST"), "127.0.0.1", "Controller address, without --rdzv-endpoint.")
-MASTER_PORT = NODES.add("master-port", Integer(0, 65535), 29500, "Controller port, without --rdzv-endpoint.")
+MASTER_PORT = NODES.add(
+    "master-port",
+    Integer(0, 65535),
+    29500,
+    "Controller port, without --rdzv-endpoint.",
+    default_help="29500; a free one for a single node or --hostfile",
+)
 
 SSH = Group("Starting hosts over ssh")
 HOSTFILE = SSH.add("hostfile", Text("FILE"), None, "Start the job on every host in FILE, one HOST [slots=N] per line.")
