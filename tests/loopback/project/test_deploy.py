@@ -10,10 +10,9 @@ from tests.support.repository import DEPLOY
 
 
 class DeployTests(unittest.TestCase):
-    def test_scripts_parse(self) -> None:
-        for name in ("slurm/train.sbatch", "ssh/train.sh"):
-            done = subprocess.run(["bash", "-n", DEPLOY / name], capture_output=True, text=True)
-            self.assertEqual((done.returncode, done.stderr), (0, ""))
+    def test_slurm_script_parses(self) -> None:
+        done = subprocess.run(["bash", "-n", DEPLOY / "slurm/train.sbatch"], capture_output=True, text=True)
+        self.assertEqual((done.returncode, done.stderr), (0, ""))
 
     def test_controller_unit_has_low_systemd_exposure_score(self) -> None:
         if shutil.which("systemd-analyze") is None:

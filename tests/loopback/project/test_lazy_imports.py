@@ -107,3 +107,14 @@ class TestWebServer(unittest.TestCase):
 
     def test_http_connection_does_not_import_klein(self) -> None:
         self.assertEqual(self.loaded("import flodl_tw.web.connection"), ["twisted.web"])
+
+
+class SshImportTests(unittest.TestCase):
+    def list_modules(self, module: str) -> list[str]:
+        return run_python(f"import sys, {module}; print(*sys.modules)").split()
+
+    def test_ordinary_launch_does_not_load_ssh_support(self) -> None:
+        self.assertNotIn("flodl_tw.ssh", self.list_modules("flodl_tw.cli.launch"))
+
+    def test_agent_on_a_host_does_not_load_the_controller(self) -> None:
+        self.assertEqual({"flodl_tw.server", "OpenSSL"} & set(self.list_modules("flodl_tw.cli.ssh_agent")), set())

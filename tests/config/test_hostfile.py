@@ -1,0 +1,74 @@
+"""Hostfiles as people save them, and their mistakes."""
+
+import tempfile
+import unittest
+
+from flodl_tw.config.hostfile import MAX_BYTES, parse_hostfile, read_hostfile
+from flodl_tw.core.errors import SettingError
+
+TEXT = "# cluster\nnode-a slots=8\n\nubuntu@node-b\tslots=4  # spare\n  10.0.0.3\n"
+HOSTS = [("node-a", "node-a", 8), ("node-b", "ubuntu@node-b", 4), ("10.0.0.3", "10.0.0.3", None)]
+
+
+def parse(data):
+    return [(host.name, host.target, host.slots) for host in parse_hostfile(data, "--hostfile hosts")]
+
+
+class HostfileTests(unittest.TestCase):
+    def test_encodings_and_line_endings(self):
+        for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+            for ending in ("\n", "\r\n", "\r"):
+                self.assertEqual(parse(TEXT.replace("\n", ending).rstrip().encode(encoding)), HOSTS, (encoding, ending))
+
+    def test_comment_in_another_encoding(self):
+        self.assertEqual(parse(f"# généré\n{TEXT}".encode("cp1252")), HOSTS)
+
+    def test_concatenated_files_with_byte_order_marks(self):
+        self.assertEqual(
+            [name for name, _, _ in parse("a\n".encode("utf-8-sig") + "b".encode("utf-8-sig"))], ["a", "b"]
+        )
+
+    def test_spellings_of_slots(self):
+        for words in (
+            "slots = 4",
+            "Slots=4",
+            "\xa0slots=4",
+            "slots=4 max_slots=8",
+            "max-slots=8 slots=4",
+            "max_slots=4",
+        ):
+            self.assertEqual(parse(f"a {words}".encode()), [("a", "a", 4)], words)
+
+    def test_targets(self):
+        for target, name in (("me@fd00::7", "fd00::7"), ("::1", "::1"), ("me@corp.example@gpu_1", "gpu_1")):
+            self.assertEqual(parse(target.encode()), [(name, target, None)])
+
+    def test_error_names_the_line(self):
+        for line, problem in (
+            ("b slots=two", "slots 'two'"),
+            ("b slots=0", "slots '0'"),
+            ("b slots=257", "maximum of 256"),
+            ("b slots=9 max_slots=8", "maximum of 8"),
+            ("b slots=1 slots=2", "single slots=N"),
+            ("b 8", "single slots=N"),
+            ("b c", "one host per line"),
+            ("b:8", "HOST slots=N"),
+            ("me@A", "also on line 1"),
+            ("-V", "expected HOST or USER@HOST"),
+            ("me@-V", "expected HOST or USER@HOST"),
+            ("gpu[1-4]", "name one host in full"),
+            ("b;c", "name one host in full"),
+        ):
+            with self.subTest(line), self.assertRaisesRegex(SettingError, f"^--hostfile hosts, line 3: .*{problem}"):
+                parse(f"a\r\n\r\n{line}\r\n".encode())
+
+    def test_file_without_hosts(self):
+        with self.assertRaisesRegex(SettingError, "lists no host"):
+            parse(b"# a\n")
+
+    def test_missing_or_huge_file(self):
+        with tempfile.NamedTemporaryFile() as file:
+            file.truncate(MAX_BYTES + 1)
+            for path, problem in ((file.name, "exceeds"), (f"{file.name}.missing", "cannot be read")):
+                with self.assertRaisesRegex(SettingError, problem):
+                    read_hostfile(path, "--hostfile")

@@ -1,0 +1,111 @@
+"""``launch --hostfile`` and ``--cluster`` with a stand-in for ssh. tests/ssh uses the real one."""
+
+import json
+import os
+import signal
+import socket
+import sys
+
+from tests.loopback.agents import BASE, AgentTestCase
+from tests.loopback.process import LOOPBACK, free_port, read_all
+from tests.support.transcripts import list_own_lines
+
+SSH = """#!/bin/sh
+while [ "$1" != -- ]; do shift; done
+[ "$2" != down ] || { echo "ssh: connect to host down port 22: No route to host" >&2; exit 255; }
+cd /
+# As under sshd, the command is not a child that ends with this process.
+exec 3<&0
+env -i PATH="$PATH" SSH_CONNECTION="127.0.0.1 1 127.0.0.1 22" sh -c "$3" <&3 3<&- &
+wait $!
+"""
+RANK = """\
+import os, signal, sys, time
+from pathlib import Path
+rank = os.environ["RANK"]
+def save(number, frame):
+    Path(f"saved.{rank}").write_text(str(number))
+    sys.exit()
+for number in (signal.SIGINT, signal.SIGTERM):
+    signal.signal(number, save)
+print(ascii([*map(os.fsencode, sys.argv[2:]), os.environb.get(b"ODD")]))
+Path(f"pids.{rank}").write_text(f"{os.getpid()} {os.getppid()}")
+if sys.argv[1] == f"fail-{rank}":
+    os._exit(42)
+if sys.argv[1] != "finish":
+    time.sleep(600)
+"""
+
+
+class SshLaunchTests(AgentTestCase):
+    def setUp(self):
+        self.home = self.create_temp_dir()
+        (self.home / "ssh").write_text(SSH)
+        (self.home / "ssh").chmod(0o755)
+        self.script = self.home / "rank.py"
+        self.script.write_text(RANK)
+        self.environ = {"HOME": str(self.home), "PATH": f"{self.home}:{BASE['PATH']}", "LOGLEVEL": ""}
+
+    def start_job(self, hosts, *argv, options=(), **environ):
+        (self.home / "hosts").write_text(hosts)
+        argv = (f"--hostfile={self.home}/hosts", *options, str(self.script), *argv)
+        return self.command("launch", *argv, environ=self.environ | environ)
+
+    def test_arguments_and_environment_arrive_intact_in_file_order(self):
+        odd = [b"a b", b"", b"'\"$HOME;`x`*", b"two\nlines", b"\xff", b"--hostfile"]
+        job = self.start_job("b slots=2\nlocalhost\n", "finish", *map(os.fsdecode, odd), ODD=os.fsdecode(b"\xfe=\n"))
+        self.assertEqual(job.wait(), 0, job.err)
+        expected = ascii([*odd, b"\xfe=\n"])
+        lines = [f"[{name}] {expected}" for name in ("b:r0", "b:r1", "localhost:r2")]
+        self.assertEqual(sorted(job.out.decode().splitlines()), lines)
+        self.assertEqual([line.split(":")[0] for line in list_own_lines(job.err)], ["dashboard", "job ID"])
+
+    def test_failed_rank_sets_the_status_and_is_summarized_once(self):
+        job = self.start_job("a\nb\n", "fail-1")
+        self.assertEqual(job.wait(), 42, job.err)
+        self.assertEqual(len(job.lines("job failed")), 1, job.err)
+        self.assertRegex(job.cause, "^rank 1 on b exited with code 42")
+        report = self.command("report", environ=self.environ)
+        report.wait()
+        self.assertIn(b"rank.py", report.out)
+
+    def test_failed_start_names_the_hosts_and_the_fixes(self):
+        self.script.unlink()
+        job = self.start_job("a\ndown\n", options=["--nnodes=1"])
+        self.assertEqual(job.wait(), 2, job.err)
+        self.assertRegex(
+            job.cause, "^2 of 2 hosts could not start:\n  a: script .*no such file.*\n  down: .*host is up"
+        )
+
+    def stop_job(self, number):
+        job = self.start_job("a\nb\n", "sleep", options=["--max-restarts=1"] * (number == signal.SIGKILL))
+        pids = [int(pid) for rank in (0, 1) for pid in self.wait_for_file(job.directory / f"pids.{rank}").split()]
+        self.kill_on_cleanup(*pids)
+        job.send_signal(number)
+        status = job.wait()
+        self.wait_for_exits(pids)
+        return status, [int((job.directory / f"saved.{rank}").read_text()) for rank in (0, 1)]
+
+    def test_ctrl_c_lets_the_ranks_save(self):
+        status, signals = self.stop_job(signal.SIGINT)
+        self.assertEqual(status, 130)
+        # A host that is slow to act on the signal may first learn that its peer has stopped.
+        self.assertIn(signal.SIGINT, signals)
+
+    def test_killed_launcher_lets_the_ranks_save_and_leaves_no_agent(self):
+        self.assertEqual(self.stop_job(signal.SIGKILL)[1], [signal.SIGTERM] * 2)
+
+    def test_tunneled_job_needs_a_token_even_from_its_owners_processes(self):
+        port = free_port()
+        workers = [{"host": "a", "local_devices": [0, 1], "tunnel": True}]
+        cluster = {"controller": {"host": "head", "port": port, "join": {"start": "manual"}}, "workers": workers}
+        (self.home / "cluster.yml").write_text(json.dumps({"cluster": cluster}))
+        argv = (f"--cluster={self.home}/cluster.yml", "--backend=cpu", sys.executable, "-c", "")
+        job = self.command("launch", *argv, environ=self.environ | {"LOGLEVEL": "INFO"})
+        job.wait_for_log(f"a: joined 127.0.0.1:{port}")
+        with socket.create_connection((LOOPBACK, port)) as client:
+            client.sendall(b"POST /abort HTTP/1.0\r\n\r\n")
+            self.assertIn(b" 403 ", read_all(client))
+        self.assertEqual(self.command("abort", environ=self.environ).wait(), 0)
+        self.assertEqual(job.wait(), 1, job.err)
+        self.assertIn("aborted by the operator", job.err)

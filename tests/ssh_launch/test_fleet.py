@@ -1,0 +1,235 @@
+"""A fleet with a real controller and real sessions, on a fake clock and without processes."""
+
+import json
+import signal
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from flodl_tw.agent.console import Console
+from flodl_tw.config.hostfile import SshHost
+from flodl_tw.core.membership.window_policy import WindowSettings
+from flodl_tw.core.run.settings import RoundSettings, RunSettings
+from flodl_tw.core.version import VERSION
+from flodl_tw.core.wire.extensions import CanRestart
+from flodl_tw.ssh import fleet, output
+from flodl_tw.ssh.fleet import Fleet, FleetSettings
+from flodl_tw.ssh.records import HELLO, LOG, OUTCOME, READY, format_record
+from flodl_tw.ssh.session import Login, Session
+from flodl_tw.testing import ClockedController
+
+UNREACHABLE = "ssh: connect to host b port 22: No route to host"
+DROPPED = "kex_exchange_identification: read: Connection reset by peer"
+
+
+class FakeSession(Session):
+    def start(self):
+        self.sent = []
+
+    def _send(self, data):
+        self.sent.append(data)
+
+    def kill(self, reason=""):
+        if not self.has_exited:
+            self._error = self._error or reason
+            self.exit(-signal.SIGKILL)
+
+    def say(self, kind, **fields):
+        self.childDataReceived(2, f"{format_record(kind, **fields)}\n".encode())
+
+    def get_ready(self):
+        self.say(HELLO, version=VERSION)
+        self.say(READY, version=VERSION)
+
+    def exit(self, status, text=""):
+        self.childDataReceived(2, text.encode())
+        reason = SimpleNamespace(value=SimpleNamespace(signal=max(0, -status), exitCode=status))
+        self.processExited(reason)
+        self.processEnded(reason)
+
+    def finish(self, status):
+        self.say(OUTCOME, status=status, is_rank_status=bool(status), record="")
+        self.exit(status)
+
+
+class FleetTests(SynchronousTestCase):
+    def start(self, names, restarts=0):
+        """Start a job that needs two hosts."""
+        rounds = RoundSettings(max_restarts=restarts, spare_ranks=8)
+        self.harness = ClockedController(RunSettings(WindowSettings(min_rank_start=2, target_ranks=2), rounds=rounds))
+        self.clock, self.state = self.harness.clock, self.harness.controller.run.state
+        self.clock.callFromThread, self.sessions, self.written = None, [], []
+        self.sink = Mock(paused=False, write=lambda descriptor, data: self.written.append(data))
+        self.patch(output, "OutputWriter", lambda *args, **kwargs: self.sink)
+        logins = [Login(SshHost(name, name), (), {}, {}, {"host": name}) for name in names]
+        settings = FleetSettings(2, lambda hosts: len(hosts) >= 2, login_secs=15, exit_secs=45)
+        self.fleet = Fleet(self.clock, self.harness.controller, logins, settings, Console({}), self.create_session)
+        self.done = Deferred.fromCoroutine(self.fleet.run())
+        return list(self.sessions)
+
+    def create_session(self, *args):
+        self.sessions.append(FakeSession(*args))
+        return self.sessions[-1]
+
+    def advance(self, secs=0):
+        self.harness.turn()
+        self.clock.pump([0.25] * int(4 * secs))
+
+    def join(self, session):
+        session.get_ready()
+        dial = self.harness.dial()
+        dial.join(host=session.login.host.name)
+        self.advance()
+        return dial
+
+    def start_training(self, names="ab", restarts=0):
+        sessions = self.start(names, restarts)
+        self.dials = [self.join(session) for session in sessions]
+        for dial in self.dials[:2]:
+            dial.messages()
+            dial.send(dial.talk.encode_extension(CanRestart(1)))
+        self.advance()
+        return sessions
+
+    @property
+    def text(self):
+        return b"".join(self.written).decode()
+
+    def get_status(self):
+        (outcome,) = self.successResultOf(self.done)
+        return outcome.status
+
+    def test_failed_start_names_each_host_and_merges_equal_problems(self):
+        a, b, c, d = self.start("abcd")
+        b.exit(255, UNREACHABLE)
+        for session in (c, d):
+            session.say(HELLO, version="0.0.1")
+        self.assertIsNone(self.state.failure)
+        self.advance(fleet.COLLECT_SECS + 1)
+        self.assertEqual(self.state.failure.headline, "3 of 4 hosts could not start")
+        self.assertRegex(
+            "\n".join(self.state.failure.notes), f"^b: {UNREACHABLE}; .*\nc, d: it has flodl-tw 0.0.1, .*$"
+        )
+        self.assertEqual((a.has_exited, self.get_status(), self.text), (True, 1, ""))
+
+    def test_silent_host_fails_at_the_deadline_but_a_slow_agent_does_not(self):
+        a, b = self.start("ab")
+        a.say(HELLO, version=VERSION)
+        self.advance(14)
+        self.assertFalse(b.has_exited)
+        self.advance(1 + fleet.COLLECT_SECS)
+        self.assertRegex("\n".join(self.state.failure.notes), "^b: no answer within 15 s; .*$")
+
+    def test_spare_joins_only_when_it_is_needed_or_the_world_has_formed(self):
+        a, b, c, d = self.start("abcd")
+        for session in (d, c, a):
+            session.get_ready()
+        self.assertEqual([session.has_job for session in (a, c, d)], [True, False, False])
+        self.assertEqual(json.loads(a.sent[-1].partition(b"\n")[2]), {"host": "a"})
+        b.exit(255, UNREACHABLE)
+        self.assertEqual([c.has_job, d.has_job], [True, False])
+        for session in (a, c):
+            self.join(session)
+        self.advance(60)
+        self.assertTrue(d.has_job)
+        self.assertRegex(self.text, f"^[^\n]*b: {UNREACHABLE}.*continuing without it\n$")
+        self.assertEqual(len(self.sessions), 4)
+
+    def test_logins_are_limited_but_dead_hosts_do_not_hold_up_the_rest(self):
+        first = self.start("abcdefghijkl")
+        self.assertEqual(len(first), fleet.MAX_LOGINS)
+        first[0].get_ready()
+        self.assertEqual(len(self.sessions), fleet.MAX_LOGINS + 1)
+        self.advance(fleet.LOGIN_TURN_SECS)
+        self.assertEqual(len(self.sessions), 12)
+
+    def test_dropped_connection_is_retried_a_few_times(self):
+        self.join(self.start("ab")[0])
+        for _ in range(fleet.MAX_DROPS + 1):
+            self.assertIsNone(self.state.failure)
+            self.sessions[-1].exit(255, DROPPED)
+            self.advance(3)
+        self.assertIn(DROPPED, str(self.state.failure))
+
+    def test_lost_host_is_started_again_while_a_restart_awaits_it(self):
+        _, b = self.start_training(restarts=1)
+        b.exit(255)
+        self.advance(5)
+        self.assertEqual(len(self.sessions), 2)
+        self.dials[1].vanish()
+        for count in (3, 4, 5):
+            self.advance(fleet.RETRY_SECS + 1)
+            self.assertEqual(len(self.sessions), count)
+            self.sessions[-1].exit(255, UNREACHABLE)
+        self.assertEqual(self.text.count(UNREACHABLE), 1)
+
+    def test_status_is_that_of_the_failed_rank(self):
+        a, b = self.start_training()
+        self.dials[1].send(self.dials[1].talk.encode_exit(1, 42))
+        self.advance(1)
+        a.finish(1)
+        b.finish(42)
+        self.assertEqual((self.get_status(), self.text), (42, ""))
+
+    def test_lost_spare_neither_fails_nor_delays_the_job(self):
+        a, b, spare = self.start_training("abc")
+        for rank, (dial, session) in enumerate(zip(self.dials, (a, b), strict=False)):
+            dial.send(dial.talk.encode_exit(rank, 0))
+            dial.hang_up()
+            session.finish(0)
+        self.advance(fleet.IDLE_EXIT_SECS + 2)
+        self.assertEqual((spare.has_exited, self.get_status(), self.text), (True, 0, ""))
+
+    def test_stop_waits_for_saving_ranks_but_not_forever(self):
+        a, b = self.start_training(restarts=1)
+        self.fleet.handle_signal(signal.SIGINT)
+        self.assertEqual([a.sent[-1], b.sent[-1]], [b"2\n"] * 2)
+        self.advance(40)
+        a.childDataReceived(1, b"still saving\n")
+        self.advance(10)
+        self.assertEqual([a.has_exited, b.has_exited], [False, True])
+        a.finish(130)
+        self.assertEqual((self.get_status(), len(self.sessions)), (130, 2))
+
+    def test_third_ctrl_c_does_not_wait_for_an_unreachable_host(self):
+        self.start_training()
+        for _ in range(3):
+            self.fleet.handle_signal(signal.SIGINT)
+        self.advance(fleet.IDLE_EXIT_SECS + 1)
+        self.assertEqual(self.get_status(), 130)
+
+    def test_sighup_reaches_only_hosts_with_ranks(self):
+        sessions = self.start_training("abc")
+        self.fleet.handle_signal(signal.SIGHUP)
+        self.assertEqual([session.sent[-1] == b"1\n" for session in sessions], [True, True, False])
+
+    def test_sighup_stops_a_job_that_has_no_ranks(self):
+        self.start("ab")
+        self.fleet.handle_signal(signal.SIGHUP)
+        self.assertEqual(self.get_status(), 129)
+
+    def test_equal_messages_share_a_line(self):
+        for session in self.start_training():
+            session.say(LOG, text="stopping \x1b", level="info")
+        self.advance(1)
+        self.assertRegex(self.text, r"^[^\n]*flodl-tw: a, b: stopping \\x1b\n$")
+
+    def test_records_are_found_among_other_output_in_any_chunks(self):
+        a, _ = self.start("ab")
+        greetings = "".join(f"{format_record(kind, version=VERSION)}\n" for kind in (HELLO, READY))
+        for byte in f"no newline{greetings}{format_record('new')[:-3]}\n".encode() + b"\xff\r\n":
+            a.childDataReceived(2, bytes([byte]))
+        self.assertEqual(b"".join(self.written), b"[a] no newline\n\xff\r\n")
+
+    def test_stalled_reader_pauses_the_hosts_until_the_job_is_stopped(self):
+        self.start_training()
+        self.sink.paused = True
+        self.assertTrue(self.fleet.output.is_paused)
+        self.fleet.handle_signal(signal.SIGTERM)
+        self.assertFalse(self.fleet.output.is_paused)
+        self.patch(output, "MAX_BACKLOG_BYTES", 10)
+        for _ in range(5):
+            self.sessions[0].childDataReceived(1, b"four\n")
+        self.assertEqual(self.text, "four\n" * 2)

@@ -1,0 +1,208 @@
+"""The controller's settings and the logins that follow from a command line."""
+
+import json
+import socket
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+from unittest.mock import patch
+
+from flodl_tw.agent.console import Console
+from flodl_tw.cli.launch import launch
+from flodl_tw.cli.main import build_parser
+from flodl_tw.config.hostfile import SshHost
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.errors import SettingError
+from flodl_tw.launch.arguments import split_arguments
+from flodl_tw.ssh.command import explain_failure, is_dropped
+from flodl_tw.ssh.plan import build_logins, read_plan
+
+STEP = {"SLURM_STEP_ID": "0", "SLURM_STEP_NODELIST": "a,b", "SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_NUM_NODES": "2"}
+
+
+def parse(line):
+    own, program = split_arguments(line.split())
+    args = vars(build_parser("launch").parse_args(["launch", *own]))
+    return {name.replace("_", "-"): value for name, value in args.items()}, program
+
+
+class PlanTestCase(unittest.TestCase):
+    def setUp(self):
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        self.file, ssh = Path(directory.name, "hosts"), Path(directory.name, "ssh")
+        ssh.touch(0o755)
+        self.environ = {"PATH": directory.name}
+
+    def read(self, text, line, **environ):
+        self.file.write_text(text)
+        args, program = parse(line.replace("FILE", str(self.file)))
+        options, program, self.warnings = OptionReader(args, self.environ | environ), [args["script"], *program], []
+        plan = read_plan(options, program, self.warnings.append)
+        self.logins = build_logins(plan, options, args, program, 4321)
+        return plan
+
+
+class HostfilePlanTests(PlanTestCase):
+    def plan(self, options="", hosts="a slots=2\nb\nc slots=4", **environ):
+        return self.read(hosts, f"--hostfile FILE {options} train.py", **environ)
+
+    def test_every_host_is_needed_by_default(self):
+        plan = self.plan()
+        self.assertEqual((plan.nnodes, plan.controller.run.rounds.spare_ranks), ((3, 3), 0))
+        self.assertEqual([plan.can_form(plan.hosts[:count]) for count in (2, 3)], [False, True])
+
+    def test_extra_hosts_are_spares(self):
+        plan = self.plan("--nnodes 2")
+        self.assertEqual((plan.max_hosts, plan.controller.run.rounds.spare_ranks), (2, 4))
+
+    def test_world_does_not_wait_for_more_hosts_than_the_file_has(self):
+        self.assertEqual(self.plan("--nnodes 2:8").nnodes, (2, 3))
+        with self.assertRaisesRegex(SettingError, "--nnodes '4': the hostfile has 3 hosts"):
+            self.plan("--nnodes 4")
+
+    def test_endpoint(self):
+        for options, expected in (
+            ("", ("", 0)),
+            ("--rdzv-endpoint head", ("head", 0)),
+            ("--rdzv-endpoint head:0", ("head", 0)),
+            ("--rdzv-endpoint head:7", ("head", 7)),
+            ("--master_port 7", ("", 7)),
+            ("--master_addr head --master_port 7", ("head", 7)),
+        ):
+            plan = self.plan(options)
+            self.assertEqual((plan.address, plan.controller.port), expected, options)
+
+    def test_each_job_has_its_own_token_which_is_in_no_command_or_variable(self):
+        tokens = {self.plan(FLODL_JOIN_TOKEN="ab" * 16, KEY="credential").controller.token.hex() for _ in range(2)}
+        self.assertEqual(len(tokens - {"ab" * 16}), 2)
+        login = self.logins[0]
+        self.assertIn(login.job["token"], tokens)
+        self.assertNotRegex(repr((login, login.environ, login.setup)), "[0-9a-f]{32}")
+        self.assertNotIn("credential", " ".join(login.argv))
+
+    def test_only_variables_that_describe_this_machine_stay_here(self):
+        sent = {"NCCL_DEBUG": "INFO", "HF_TOKEN": "x", "FLODL_TW_STOP_GRACE": "5", "OMPI_MCA_btl": "tcp"}
+        kept = dict.fromkeys(("HOME", "SSH_AUTH_SOCK", "SLURM_JOB_ID", "RANK", "PMI_RANK", "CUDA_VISIBLE_DEVICES"), "1")
+        self.plan(**sent, **kept)
+        self.assertEqual(dict(self.logins[0].setup["environ"]), self.environ | sent)
+        self.assertRegex("".join(self.warnings), "^CUDA_VISIBLE_DEVICES does not apply to other hosts.*--devices")
+
+    def test_slurm_allocation_causes_no_warning(self):
+        self.plan(SLURM_JOB_ID="7", SLURM_JOB_NUM_NODES="3")
+        self.assertEqual(self.warnings, [])
+
+    def test_this_machine_needs_no_ssh_and_no_open_port(self):
+        plan = self.plan(hosts=socket.gethostname(), PATH="")
+        self.assertEqual((self.logins[0].argv[0], plan.controller.interface), (sys.executable, "127.0.0.1"))
+        with self.assertRaisesRegex(SettingError, "no ssh on PATH"):
+            self.plan(hosts=f"other@{socket.gethostname()}", PATH="/nonexistent")
+
+    def test_remote_python_is_quoted_except_for_a_leading_tilde(self):
+        for path, expected in (("~/v$1/python", "~/'v$1/python'"), ("/v$1/python", "'/v$1/python'")):
+            self.plan(f"--remote-python {path}")
+            self.assertTrue(self.logins[0].argv[-1].startswith(f"exec {expected} -c "))
+
+    def test_conflicting_options(self):
+        for option in ("--standalone", "--node-rank 0", "--host a", "--token-file t", "--tls-ca c", "--stdin any"):
+            with self.assertRaisesRegex(SettingError, f"^{option.split()[0]}: conflicts with --hostfile"):
+                self.plan(option)
+
+
+class ClusterPlanTests(PlanTestCase):
+    def plan(self, options="--backend cpu", join=None, program=sys.executable, **second):
+        workers = [{"host": "a", "local_devices": [0, 2], "path": "/a"}, {"host": "b", "local_devices": [1], **second}]
+        cluster = {"controller": {"host": "head", "join": join}, "workers": workers, "env": {"A": "1"}}
+        return self.read(json.dumps({"cluster": cluster}), f"--cluster FILE {options} {program} --lr 1", SECRET="x")
+
+    def test_program_is_the_coordinator_and_hosts_get_only_the_files_variables(self):
+        plan = self.plan(env={"B": "2"})
+        self.assertEqual(plan.controller.run.coordinator.argv, (sys.executable, "--lr", "1"))
+        self.assertEqual([dict(login.setup["environ"]) for login in self.logins], [{"A": "1"}, {"A": "1", "B": "2"}])
+        first = self.logins[0]
+        self.assertEqual((first.setup["directory"], first.job["devices"], first.job["address"]), ("/a", (0, 2), "head"))
+        self.assertFalse(plan.controller.loopback_needs_token)
+
+    def test_ssh_keys_come_before_the_defaults(self):
+        self.plan(ssh={"target": "jump", "port": 2222, "user": "me", "identity_file": "k", "options": ["BatchMode=no"]})
+        self.assertRegex(" ".join(self.logins[1].argv), "-p 2222 -l me -i k -oBatchMode=no .*=accept-new .* -- jump ")
+        self.assertEqual(self.warnings, [])
+
+    def test_tunnel_gets_no_loopback_rights(self):
+        settings = self.plan(tunnel=True).controller
+        self.assertTrue(settings.loopback_needs_token and settings.run.store_by_agent)
+        self.assertEqual([login.job["address"] for login in self.logins], ["head", "127.0.0.1"])
+        self.assertIn("-R127.0.0.1:4321:127.0.0.1:4321", self.logins[1].argv)
+
+    def test_tunnel_only_tunnels_every_host(self):
+        plan = self.plan(join={"tunnel_only": True})
+        self.assertEqual(
+            ([host.has_tunnel for host in plan.hosts], plan.controller.interface), ([True] * 2, "127.0.0.1")
+        )
+
+    def test_quorum(self):
+        for join, expected in ((None, [False, False]), ({"min_rank_start": 2}, [True, False])):
+            plan = self.plan(join=join)
+            self.assertEqual([plan.can_form([host]) for host in plan.hosts], expected)
+
+    def test_refusals(self):
+        for arguments, problem in (
+            ({"options": "", "tunnel": True}, "'b' has a tunnel, which NCCL cannot use"),
+            ({"docker": "gpu"}, "does not start containers"),
+            ({"ssh": {"target": "-V"}}, "expected HOST or USER@HOST"),
+            ({"join": {"discovery": True, "min_rank_start": 2}}, "starts only the listed workers"),
+            ({"program": "train.py"}, "use --hostfile"),
+            ({"options": "--nproc-per-node 2"}, "--nproc-per-node: conflicts with --cluster"),
+            ({"options": "--hostfile h"}, "--hostfile: conflicts with --cluster"),
+        ):
+            with self.subTest(problem), self.assertRaisesRegex(SettingError, problem):
+                self.plan(**arguments)
+
+
+class CommandTests(unittest.TestCase):
+    def launch(self, line, **environ):
+        launch(*parse(line), environ, Console({}))
+
+    def test_new_options_change_no_abbreviation(self):
+        self.assertEqual(parse("--re 3 --host a train.py")[0]["redirects"], "3")
+        for flag in ("--hostf", "--c", "--b"):
+            with self.assertRaisesRegex(SettingError, "unknown option"):
+                parse(f"{flag} x train.py")
+
+    def test_options_that_need_a_file(self):
+        for option in ("--backend cpu", "--remote-python python"):
+            with self.assertRaisesRegex(SettingError, "needs --hostfile or --cluster"):
+                self.launch(f"{option} train.py")
+
+    def test_variables_of_a_controller_do_not_affect_launch(self):
+        with patch("flodl_tw.cli.launch._run_node") as run_node:
+            self.launch("--no-python true", FLODL_TW_CLUSTER="cluster.yml", FLODL_TW_BACKEND="cpu")
+        self.assertEqual(run_node.call_args.args[1].environ, {})
+
+    def test_several_tasks_of_srun_are_refused(self):
+        with patch("flodl_tw.launch.slurm.is_step_stale", return_value=False):
+            self.assertRaisesRegex(SettingError, "2 tasks of srun", self.launch, "--hostfile h train.py", **STEP)
+
+
+class SshErrorTests(unittest.TestCase):
+    def test_each_error_has_its_fix(self):
+        for status, text, fix in (
+            (255, "Host key verification failed.", "run ssh me@a once"),
+            (255, "Host key for a has changed and you have requested strict checking.", "update known_hosts"),
+            (255, "me@a: Permission denied (publickey,password).", "ssh-copy-id me@a"),
+            (255, "ssh: Could not resolve hostname a: Name or service not known", "HostName"),
+            (255, "ssh: connect to host a port 22: No route to host", "host is up"),
+            (255, "Error: remote port forwarding failed for listen port 1337", "AllowTcpForwarding"),
+            (126, "bash: line 1: /venv/bin/python: Permission denied", "--remote-python"),
+            (1, "ModuleNotFoundError: No module named 'flodl_tw'", "install"),
+            (0, "This account is currently not available.", "can run a command"),
+        ):
+            message = explain_failure(SshHost("a", "me@a"), status, ["Welcome", text])
+            self.assertTrue(message.count(text.rstrip(".")) == 1 and fix in message, message)
+
+    def test_only_a_connection_dropped_before_the_login_is_retried(self):
+        dropped = "kex_exchange_identification: Connection closed by remote host"
+        self.assertTrue(is_dropped(255, [dropped]))
+        self.assertFalse(is_dropped(255, ["me@jump: Permission denied (password).", dropped]))
+        self.assertFalse(is_dropped(1, [dropped]))
