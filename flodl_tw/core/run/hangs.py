@@ -189,7 +189,8 @@ class HangDetector:
             self._publish(explain_missing_group(samples, query.locations))
         elif query.purpose is _Purpose.EXIT:
             self._check_exit(samples, query.locations)
-        elif query.purpose is _Purpose.STALL:
+        # Once the hosts are examined, the round has already failed.
+        elif query.purpose is _Purpose.STALL and not self._round.is_examined:
             self._check_stall(_Snapshot(self._progress.pause_secs, samples, query.locations), now)
         # Ranks that are exiting after torch's timeout no longer show what they waited for.
         elif self._snapshot is None or all(sample.probe != FINISHED for sample in samples.values()):
