@@ -19,7 +19,6 @@ from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
 from flodl_tw.core.diagnosis.host_faults import SOURCES
 from flodl_tw.core.membership.window_policy import Phase
 from flodl_tw.core.run.events import (
-    HostFaultFound,
     HostJoined,
     HostLost,
     HostRefused,
@@ -107,8 +106,8 @@ class ControllerCollector(Collector):
             "refusals", text, "code", counts.count_by_label(HostRefused, (code.value for code in RefusalCode))
         )
         yield _counter("hosts_lost", "Host failures, whether or not the run restarted.", events[HostLost.NAME])
-        text = "Faults of hardware, memory or disks that hosts reported after a stall or failure, by kind."
-        yield _counters("host_faults", text, "kind", counts.count_by_label(HostFaultFound, SOURCES))
+        text = "Faults that hosts reported after a stall or failure. Each kind counts once per host and round."
+        yield _counters("host_faults", text, "kind", {source: counts.host_faults[source] for source in SOURCES})
         text = "Rank exits: with status 0, another status, or a signal. The dashboard shows the errors."
         yield _counters("rank_exits", text, "how", counts.count_by_label(RankExitReported, EXIT_LABELS))
         text = "Rounds that ended in a restart. A failure that ends the run counts only in hosts_lost or rank_exits."

@@ -3,9 +3,7 @@
 from dataclasses import replace
 
 from flodl_tw.core.diagnosis.failure import FailureKind
-from flodl_tw.core.diagnosis.host_faults import SOURCES
 from flodl_tw.core.json_fields import encode_json
-from flodl_tw.core.run.events import HostFaultFound
 from flodl_tw.core.run.settings import HangSettings, OnLoss
 from flodl_tw.core.wire.extensions import GpuWarning, Ready, RoundEnded
 from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
@@ -79,14 +77,14 @@ class ExaminerTestCase(InMemoryTestCase):
             self.exchange()
 
     def count_faults(self):
-        counts = self.harness.controller.event_counts.count_by_label(HostFaultFound, SOURCES)
-        return {source: count for source, count in counts.items() if count}
+        return dict(self.harness.controller.event_counts.host_faults)
 
 
 class FailureTests(ExaminerTestCase):
     def test_spare_replaces_a_faulty_host_after_one_failure(self):
         self.form(rounds(2, spare_ranks=1))
-        self.changes["b"] = (RESET,)
+        self.changes["a"] = (Change(ChangeKind.XID, "0", 31),)
+        self.changes["b"] = (RESET, Change(ChangeKind.GPU_ECC, "0", 1))
         self.crash(CUDA)
         self.assertEqual((self.world, self.asked), ("as", ["a", "b"]))
         self.assertEqual(self.job.window.quarantine["b"].reason, "GPU 0 on b needs a reset")
@@ -99,6 +97,25 @@ class FailureTests(ExaminerTestCase):
         self.crash(TIMEOUT)
         self.assertEqual((self.world, self.job.window.quarantine), ("ab", {}))
         self.assertEqual(self.job.state.ended_rounds[0].reason.host, "b")
+
+    def test_fault_is_the_result_if_no_host_replaces_the_one_that_left(self):
+        for wait_secs in (100, 0):
+            self.form(rounds(2, quorum=2), "ab")
+            self.changes["b"] = (RESET,)
+            self.crash(CUDA, is_ready=False)
+            self.send("a", Ready(0))
+            self.peers["b"].hang_up()
+            self.harness.turn()
+            self.harness.clock.pump([wait_secs] * 20)
+            self.harness.controller.stop()
+            self.assertRegex(self.job.failure, "^GPU 0 on b needs a reset.*no other host replaced b")
+
+    def test_stop_is_the_result_if_the_faulty_host_stayed(self):
+        self.form(rounds(2), "ab")
+        self.changes["b"] = (DOWN,)
+        self.crash(TIMEOUT, is_ready=False)
+        self.harness.controller.stop()
+        self.assertIs(self.job.state.failure.kind, FailureKind.STOPPED)
 
     def test_final_failure_waits_for_the_replies(self):
         for policy in ({"restarts": 0}, {"fatal_exit_codes": frozenset([1])}):
@@ -190,6 +207,16 @@ class StallTests(ExaminerTestCase):
         self.wait(2, has_progress=True)
         self.crash(TIMEOUT)
         self.assertNotIn("data0", self.job.failure)
+
+    def test_stall_that_is_found_after_a_failure_does_not_replace_its_request(self):
+        self.form_with(stall_secs=5)
+        self.silent = "ab"
+        self.wait(6)
+        self.crash(CUDA)
+        self.wait(3)
+        self.silent = ""
+        self.exchange()
+        self.assertEqual((self.asked, self.job.state.has_ended), (["a", "b"], True))
 
     def test_hang_is_replaced_and_the_fault_counted_once(self):
         for restarts in (0, 1):

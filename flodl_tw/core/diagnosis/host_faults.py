@@ -192,12 +192,12 @@ def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure
     # A script error is a cause of its own, unless it occurred only on the faulty host.
     is_own = failure.host in first.hosts and not first.is_shared
     if first.is_cause and (not is_script_error(failure) or (is_own and failure.is_certain)):
-        failure, faults = _blame(failure, first, is_own=is_own), others
+        return _blame(failure, first, others, is_own=is_own)
     notes = [note for note in _list_notes(faults) if note not in failure.notes]
     return failure.with_notes(*notes) if notes else failure
 
 
-def _blame(failure: RunFailure, fault: HostFault, *, is_own: bool) -> RunFailure:
+def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault], *, is_own: bool) -> RunFailure:
     # A hang's hints assume that the program is at fault.
     notes = () if failure.kind is FailureKind.HANG else failure.notes
     effect = format_headline(replace(failure, rank=None) if failure.pause else failure)
@@ -208,7 +208,7 @@ def _blame(failure: RunFailure, fault: HostFault, *, is_own: bool) -> RunFailure
         host=None if fault.is_shared else failure.host if is_own else fault.hosts[0],
         rank=failure.rank if is_own and not is_consequence(failure) else None,
         effect=f"as a result, {effect}",
-        notes=(*notes, fault.hint) if fault.hint else notes,
+        notes=(*notes, *_list_notes(others), *filter(None, [fault.hint])),
         is_certain=not fault.is_shared,
         needs_repair=fault.verdict.severity is Severity.HOST_FAULT and not fault.is_shared,
         pause=None,

@@ -326,6 +326,16 @@ class RestartPolicy:
         round_.has_reported_unrestartable = True
         return round_.find_unrestartable(links)
 
+    def blame_missing_host(self, failure: RunFailure) -> RunFailure:
+        """Return the last round's host fault if no world has formed because that host left, otherwise ``failure``."""
+        cause = self._state.ended_rounds[-1].reason if self._state.ended_rounds else None
+        if self._state.closed_phase is not None or not (isinstance(cause, RunFailure) and cause.needs_repair):
+            return failure
+        if self._window.ledger.member(str(cause.host)) is not None:
+            return failure
+        waited = "" if failure.kind is FailureKind.STOPPED else f" ({failure.detail})"
+        return cause.with_notes(f"cannot restart: no other host replaced {cause.host}{waited}")
+
     def add_restart_history(self, failure: RunFailure) -> RunFailure:
         """Return the failure with a note on the restarts that preceded it, if any."""
         if is_consequence(failure) and not failure.detail:

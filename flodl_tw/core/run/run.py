@@ -539,7 +539,9 @@ class Run:
             return
         lost = expects_world or not self.is_open or bool(self.ledger.joined_hosts)
         is_abort = failure.kind is FailureKind.ABORTED
-        self.state.finish(failure if is_abort else self.rounds.add_restart_history(failure))
+        self.state.finish(
+            failure if is_abort else self.rounds.add_restart_history(self.rounds.blame_missing_host(failure))
+        )
         self._abort_due = True
         self._publish(events.RunEnded(Phase.FAILED.value, self.failure, lost, inputs))
         if self.round is not None:

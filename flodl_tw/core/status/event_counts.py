@@ -24,9 +24,23 @@ class EventCounts:
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str]] = Counter()
+        self.host_faults: Counter[str] = Counter()
+        """The faults of each source, counted once per host and round."""
+        self._round: tuple[str, int] | None = None
+        self._faulty: set[tuple[str, str]] = set()
 
     def record(self, event: Event) -> None:
         self._counts[event.payload.NAME, get_event_label(event.payload)] += 1
+        if type(event.payload) is HostFaultFound:
+            self._record_fault(event.run_id, event.payload)
+
+    def _record_fault(self, run_id: str, fault: HostFaultFound) -> None:
+        if self._round != (run_id, fault.round):
+            self._round, self._faulty = (run_id, fault.round), set()
+        if not fault.may_be_unrelated and fault.severity != Severity.PROGRAM.value:
+            new = {(host, fault.source) for host in fault.hosts} - self._faulty
+            self._faulty |= new
+            self.host_faults[fault.source] += len(new)
 
     def count_by_name(self) -> dict[str, int]:
         """Return the count for every event name, including zeros."""
@@ -56,8 +70,6 @@ def get_event_label(event: RunEvent) -> str:
             return "clean" if not event.code else "signal" if event.code < 0 else "failed"
         case RoundOver():
             return event.cause
-        case HostFaultFound() if not event.may_be_unrelated and event.severity != Severity.PROGRAM.value:
-            return event.source
         case RunEnded():
             return event.phase if event.lost or event.why is None else "nobody-came"
     return ""
