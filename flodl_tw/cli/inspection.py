@@ -64,9 +64,9 @@ async def print_logs(client: ControllerClient, write: LineWriter, *, warn: LineW
         for key, part in parts.items():
             if key not in offsets:
                 round_ = f"{'failed ' * part.get_bool('failed')}round {part.get_int('round')}"
-                warn(
-                    make_printable(f"rank {rank} on {part.get_str('host')}, {round_} of run {part.get_str('run_id')}:")
-                )
+                is_earlier = part.get_str("run_id") != [*parts.values()][-1].get_str("run_id")
+                heading = f"rank {rank} on {part.get_str('host')}, {round_}{' of an earlier run' * is_earlier}:"
+                warn(make_printable(heading))
             if (error := errors[key]) and error != previous.get(key):
                 warn(make_printable(error))
             if skipped := part.get_int("skipped_bytes"):

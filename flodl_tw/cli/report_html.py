@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 from collections.abc import Iterator
+from importlib.resources import files
 from typing import Final
 
 from flodl_tw.core.sanitize import make_printable
@@ -13,15 +14,14 @@ from flodl_tw.core.status.report_evidence import list_evidence
 
 MIN_LABEL_GAP: Final = 0.03
 """The share of the timeline that a round's number needs."""
+_PALETTE: Final = (files("flodl_tw.web") / "static" / "palette.css").read_text(encoding="utf-8")
 _HEAD: Final = """<!DOCTYPE html>
 <html lang="en">
 <meta charset="utf-8">
 <meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'">
 <meta name="viewport" content="width=device-width, initial-scale=1">
-<style>
-:root { --ground: #fcfcfb; --ink: #1c2024; --soft: #5f666d; --quiet: #eff1f2; --color: #a4abb2; }
-@media (prefers-color-scheme: dark) { :root { --ground: #14171a; --ink: #e4e7ea; --soft: #959ea7; --quiet: #1e2327; } }
-body { max-width: 62rem; margin: 2.5rem auto; padding: 0 1rem; font: 15px/1.5 system-ui, sans-serif;
+"""
+_STYLE: Final = """body { max-width: 62rem; margin: 2.5rem auto; padding: 0 1rem; font: 15px/1.5 system-ui, sans-serif;
   color: var(--ink); background: var(--ground); overflow-wrap: anywhere; print-color-adjust: exact; }
 h1 { font-size: 26px; margin: 0; }
 h2 { font-size: 17px; margin: 0; }
@@ -38,11 +38,7 @@ pre { margin: .3rem 0 .8rem; padding: .7rem; font-size: 13px; white-space: pre-w
 .axis { display: flex; justify-content: space-between; font-size: 13px; }
 .keys { display: flex; flex-wrap: wrap; gap: .3rem 1.4rem; }
 .keys i { display: inline-block; width: .7rem; height: .7rem; margin-right: .4rem; border-radius: 2px; }
-.progressing, .done { --color: #3a9970; }
-.starting, .running { --color: #5b8fc7; }
-.stalled, .failed, .cut-off { --color: #cf4438; }
-.restarting, .restarted, .interrupted { --color: #dfa63e; }
-</style>"""
+"""
 
 
 def _escape(value: str) -> str:
@@ -51,13 +47,16 @@ def _escape(value: str) -> str:
 
 def format_html(report: Report) -> str:
     headline = _escape(text.format_headline(report))
-    parts = [_HEAD, f'<title>{headline}</title><header class="{_escape(report.result)}"><h1>{headline}</h1><dl>']
+    parts = [f"{_HEAD}<style>\n{_PALETTE}{_STYLE}</style>"]
+    parts += [f'<title>{headline}</title><header class="{_escape(report.result)}"><h1>{headline}</h1><dl>']
     parts += [f"<dt>{label}</dt><dd>{_escape(value)}</dd>" for label, value in text.list_properties(report)]
     parts += ["</dl></header>", *_format_timeline(report)]
     for entry in report.rounds:
         parts.append(f'<section id="round-{entry.round}" class="{_escape(entry.result)}">')
         parts.append(f"<h2>{_escape(text.format_round(report, entry))}</h2>")
-        parts += [f"<p>{_escape(cause)}</p>" for cause in text.list_causes(entry)]
+        for cause, *details in text.list_causes(entry):
+            parts.append(f"<p>{_escape(cause)}</p>")
+            parts += ["<pre>" + "\n".join(map(_escape, details)) + "</pre>"] if details else []
         for title, lines in list_evidence(entry):
             block, state = "\n".join(map(_escape, lines)), "" if entry.result == DONE else " open"
             parts.append(f"<details{state}><summary>{title}</summary><pre>{block}</pre></details>")

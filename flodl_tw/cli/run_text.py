@@ -121,5 +121,8 @@ def format_progress(run: Fields) -> list[str]:
     ]
     for key in ("stall", "straggler"):
         if finding := progress.get_optional(key, progress.get_object):
-            lines.append(f"  {make_printable(finding.get_str('text'), 1000)}")
+            # Older controllers send only the text.
+            found = finding.get_optional("lines", finding.get_strs) or (finding.get_str("text"),)
+            if found[0] != run.values.get("headline"):
+                lines += [f"  {make_printable(line, 1000)}" for line in found]
     return lines

@@ -123,7 +123,8 @@ async def wait_for_end(client: ControllerClient, write: LineWriter) -> int:
     if not run.run_id:
         raise RequestError(f"{client.address} does not report run IDs; use status --watch")
     result = await run.wait_for_result()
-    for line in format_result(client.address, result):
+    history = status_text.format_round_history(result.values) if _exit_status(result) else []
+    for line in (*format_result(client.address, result), *history):
         write(line)
     return _exit_status(result)
 

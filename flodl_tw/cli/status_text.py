@@ -98,8 +98,13 @@ def format_headline(address: str, phase: str, failure: str | None = None) -> str
 def format_result(address: str, run: Fields) -> list[str]:
     """Return a run's headline and any failure details. Older controllers provide only one combined message."""
     status = run.get_optional("status", run.get_str)
-    if status and status not in FINAL_PHASES:
-        return [format_headline(address, status, run.get_str("headline"))]
+    details = run.get_optional("details", run.get_strs)
+    if status and (details is not None or status not in FINAL_PHASES):
+        headline = format_headline(address, status, run.get_str("headline"))
+        return [headline, *format_failure_details(None, details or ())]
+    if lines := run.get_optional("lines", run.get_strs):
+        # An item of ``previous``.
+        return [format_headline(address, run.get_str("phase"), lines[0]), *format_failure_details(None, lines[1:])]
     cause = run.get_optional("failure_cause", run.get_object)
     if cause is None:
         return [format_headline(address, run.get_str("phase"), run.get_optional("failure", run.get_str))]
@@ -176,14 +181,19 @@ def format_round_history(body: Mapping[str, object]) -> list[str]:
     fields = Fields(body, "run.json's ")
     if "round" not in fields:
         return []
+    shown = fields.get_optional("details", fields.get_strs) or ()
     ended = [
-        (end.get_int("round"), end.get_str("brief" if "brief" in end else "why"), end.get_int("ended_at_secs"))
-        for end in fields.get_objects("rounds")
+        (end.get_int("round"), _read_cause(end), end.get_int("ended_at_secs")) for end in fields.get_objects("rounds")
     ]
-    waiting = [(repr(entry.get_str("host")), entry.get_int("ranks")) for entry in fields.get_objects("waiting")]
+    waiting = [(entry.get_str("host"), entry.get_int("ranks")) for entry in fields.get_objects("waiting")]
     left = fields.get_optional("restarts_left", fields.get_int)
-    lines = describe_rounds(fields.get_int("round"), fields.get_int("restarts"), left, ended, waiting)
+    lines = describe_rounds(fields.get_int("round"), fields.get_int("restarts"), left, ended, waiting, shown)
     return [make_printable(line, 1000) for line in lines]
+
+
+def _read_cause(end: Fields) -> Sequence[str]:
+    """Return the lines of a round's cause. Older controllers provide only one message."""
+    return end.get_optional("lines", end.get_strs) or [end.get_str("brief" if "brief" in end else "why")]
 
 
 def format_store(body: Mapping[str, object]) -> list[str]:

@@ -21,9 +21,13 @@ PHASE_DESCRIPTIONS: Final = {
 }
 
 
+def pluralize(noun: str, count: int) -> str:
+    return noun if count == 1 else f"{noun}s"
+
+
 def format_count(count: int, noun: str) -> str:
     """Return ``1 host`` or ``2 hosts``."""
-    return f"{count} {noun}{'' if count == 1 else 's'}"
+    return f"{count} {pluralize(noun, count)}"
 
 
 def format_fraction(count: int, total: int, noun: str) -> str:
@@ -125,21 +129,24 @@ def describe_rounds(
     number: int,
     restarts: int,
     left: int | None,
-    ended: Sequence[tuple[int, str, int]],
+    ended: Sequence[tuple[int, Sequence[str], int]],
     waiting: Sequence[tuple[str, int]],
+    shown: Iterable[str] = (),
 ) -> list[str]:
     """Describe a run's past rounds and spare hosts, if any.
 
-    ``ended`` holds (round, reason, seconds since the run started), and ``waiting`` holds (host, rank count).
+    ``ended`` holds (round, lines of its cause, seconds into the run), and ``waiting`` holds (host, rank count).
+    A cause's details are omitted if an earlier round or ``shown`` has them all.
     """
-    lines = []
+    lines, known = [], set(shown)
     if ended:
         budget = "no limit" if left is None else f"{left} left"
         lines.append(f"round {number}; {format_count(restarts, 'restart')} after a failure, {budget}")
-        lines += [
-            f"round {n} ended {format_duration(secs)} into the run: {reason}"
-            for n, reason, secs in ended[-MAX_LISTED_ROUNDS:]
-        ]
+        for n, (reason, *details), secs in ended[-MAX_LISTED_ROUNDS:]:
+            headline = f"round {n} ended {format_duration(secs)} into the run: {reason}"
+            is_repeated = bool(details) and known.issuperset(details)
+            lines += [f"{headline}, as above"] if is_repeated else [headline, *(f"  {line}" for line in details)]
+            known.update(details)
     for host, ranks in waiting[:MAX_LISTED_SPARES]:
         lines.append(f"{host} is a spare with {format_count(ranks, 'rank')}, available for replacement or scale-up")
     return lines

@@ -21,8 +21,10 @@ from flodl_tw.core.formatting import (
     format_fraction,
     format_join_commands,
     format_ranks,
+    pluralize,
 )
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.report_text import RESULT_NAMES
 from flodl_tw.web.run_json import RunJson
 
 MAX_HOST_ROWS: Final = 500
@@ -47,7 +49,8 @@ HEAD: Final = (
     '<meta name="viewport" content="width=device-width, initial-scale=1">'
     '<meta name="color-scheme" content="light dark">'
     '<noscript><meta http-equiv="refresh" content="5"></noscript><link rel="icon" href="static/icon.svg">'
-    '<link rel="stylesheet" href="static/page.css"><script type="module" src="static/page.js"></script>'
+    '<link rel="stylesheet" href="static/palette.css"><link rel="stylesheet" href="static/page.css">'
+    '<script type="module" src="static/page.js"></script>'
 )
 
 
@@ -74,13 +77,15 @@ def _diagnostics(run: Mapping[str, Any]) -> str:
     rows = [
         (", ".join(item["who"]) + (f" and {item['more']} more" if item["more"] else ""), item["what"], item["todo"])
         for item in run["troubles"]
+        if not item["is_headline"]
     ]
     return _table(("Host", "Problem", "What to do"), rows) if rows else ""
 
 
 def _stats(run: Mapping[str, Any]) -> str:
     window = run["window"]
-    stats = [("ranks joined", run["joined_ranks"]), ("hosts", run["joined_hosts"]), ("quorum", window["quorum"])]
+    stats = [(pluralize(noun, run[f"joined_{noun}s"]), run[f"joined_{noun}s"]) for noun in ("rank", "host")]
+    stats.append(("quorum", window["quorum"]))
     if window["target"] is not None:
         stats.append(("target", window["target"]))
     if window["open"]:
@@ -133,9 +138,9 @@ def _store(run: Mapping[str, Any]) -> str:
 
 
 def _rounds(run: Mapping[str, Any]) -> str:
-    ended = [(item["round"], item["why"], int(item["ended_at_secs"])) for item in run["rounds"]]
-    waiting = [(repr(item["host"]), item["ranks"]) for item in run["waiting"]]
-    lines = describe_rounds(run["round"], run["restarts"], run["restarts_left"], ended, waiting)
+    ended = [(item["round"], item["lines"], int(item["ended_at_secs"])) for item in run["rounds"]]
+    waiting = [(item["host"], item["ranks"]) for item in run["waiting"]]
+    lines = describe_rounds(run["round"], run["restarts"], run["restarts_left"], ended, waiting, run["details"])
     return "".join(_tag("p", line) for line in lines)
 
 
@@ -156,13 +161,15 @@ def _join(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
 
 def _header(run: Mapping[str, Any]) -> str:
     headline = _tag("p", run["headline"], ' id="headline"')
-    cause = run["failure_cause"] if run["status"] == "failed" else None
-    headline += _tag("p", "; ".join(filter(None, (cause["error"], *cause["notes"]))) if cause else "", ' id="details"')
-    phase = _tag("h1", run["status"].capitalize())
-    name = _tag("span", run["report"]["script"] or f"flodl run {run['run_id']}", ' id="run"')
+    headline += f'<div id="details">{"".join(_tag("div", line) for line in run["details"])}</div>'
+    headline += _tag("p", "".join(item["todo"] for item in run["troubles"] if item["is_headline"]), ' id="hint"')
+    phase = _tag("h1", RESULT_NAMES.get(run["status"], run["status"]).capitalize())
+    label = f"job {run['job_id']}" if run["job_id"] else f"run {run['run_id']}"
+    name = _tag("span", " · ".join(filter(None, (run["report"]["script"], label))), ' id="run"')
     return (
         f'<header><p id="bar">{name} <span id="live" role="status">'
-        f'</span></p><div id="top">{phase}<div id="operator"></div></div>{headline}'
+        f'</span></p><div id="summary" class="{run["status"]}">'
+        f'<div id="top">{phase}<div id="operator"></div></div>{headline}</div>'
         f'<div id="figures"><dl class="body">{_stats(run)}</dl></div></header>'
     )
 
@@ -186,7 +193,8 @@ class Dashboard:
 
 def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
     status = run["status"]
-    wide = _section("troubles", "Needs attention", _diagnostics(run)) + _section("phases", "Time", _rounds(run))
+    wide = _section("troubles", "Needs attention", _diagnostics(run))
+    wide += _section("phases", "Timeline by round", "") + _section("rounds", "Earlier rounds and spares", _rounds(run))
     left = (
         _section("hosts", "Hosts", _hosts(run))
         + _section("ranks", "Ranks", "")
@@ -202,7 +210,8 @@ def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
         + _section("connections", "Connections", _connections(run))
     )
     return (
-        f'{HEAD}<title>{status} · flodl</title></head><body data-status="{status}">{UNSTYLED}{_header(run)}'
+        f"{HEAD}<title>{RESULT_NAMES.get(status, status)} · flodl</title></head>"
+        f'<body data-status="{status}" data-result-names="{escape(json.dumps(RESULT_NAMES))}">{UNSTYLED}{_header(run)}'
         f'<main>{wide}<div class="columns"><div>{left}</div><div>{right}</div></div></main>'
         f"<footer><p>API: {', '.join(map(LINK.format, API_PATHS))}</p></footer></body></html>\n"
     )

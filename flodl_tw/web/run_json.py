@@ -16,6 +16,7 @@ from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status import run_json
+from flodl_tw.core.status.cause_lines import list_cause_lines
 from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.status.diagnostics import summarize_diagnostics
 from flodl_tw.core.status.progress_json import progress_view
@@ -108,7 +109,12 @@ class RunJson:
         self._hosts = {member: cached.get(member) or encode_json(run_json.host_view(member)) for member, _ in roster}
         views = {member.host: _live_view(run, member, ranks) for member, ranks in roster}
         head = self._head()
-        hosts = {"members": [{"host": host, **view} for host, view in views.items()]}
+        hosts = {
+            "members": [
+                {"host": member.host, "joined_at_secs": round(member.joined_at, 3), **views[member.host]}
+                for member, _ in roster
+            ]
+        }
         head |= summarize_diagnostics(head | hosts)
         for view, status in zip(views.values(), list_host_statuses(head | hosts), strict=True):
             view["status"] = status
@@ -146,7 +152,10 @@ class RunJson:
             "progress": progress_view(run),
             "failover": controller.sessions and controller.sessions.view(run),
             "limits": asdict(self._mux.limits),
-            "previous": controller.previous_runs(),
+            "previous": [
+                {**view, "lines": list_cause_lines(end.cause) if end.cause else []}
+                for view, end in zip(controller.previous_runs(), controller.results, strict=True)
+            ],
         }
 
     def _connections(self) -> dict[str, object]:

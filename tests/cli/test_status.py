@@ -27,7 +27,7 @@ from tests.in_memory import join_hosts, window
 from tests.support.operator_commands import LOOPBACK, NOT_A_CONTROLLER, REFUSED, FailingAgent, OperatorTestCase, Pages
 
 DONE = r"127.0.0.1:29500 \w+ done"
-FAILED = r"127.0.0.1:29500 \w+ failed.*rank 0.*'gpu-a'.*code 3"
+FAILED = r"127.0.0.1:29500 \w+ failed.*rank 0 on gpu-a .*code 3"
 
 
 class StatusTests(OperatorTestCase):
@@ -91,8 +91,8 @@ class StatusTests(OperatorTestCase):
 
     def test_failed_run_shows_error_and_store_waiters(self) -> None:
         self.assertEqual(self.status(self.http(self.create_failed_run())), 0)
-        expected = f"ValueError: boom {'x' * 500}, at a.py:1 in f{'y' * 200}"
-        self.assert_lines(self.output[:2], "failed.*rank 0.*'gpu-a'.*code 1", expected)
+        details = f"^  a.py:1 in f{'y' * 200}$", f"^  ValueError: boom {'x' * 500}$"
+        self.assert_lines(self.output[:3], "failed: rank 0 on gpu-a .*code 1", *details)
         self.assert_lines(self.output[-2:], "store.*0 of 1 rank.*0 keys", "1 client.*/ready.*7 s")
 
     def test_quorum_failure_is_headline(self) -> None:
@@ -126,14 +126,14 @@ class StatusTests(OperatorTestCase):
         connection.send(connection.talk.encode_extension(CanRestart()))
         server.clock.advance(70)
         self.assertEqual(self.status(self.http(server)), 0)
-        self.assertRegex(self.output[-1], "'spare'.*1 rank")
+        self.assertRegex(self.output[-1], "^spare is a spare with 1 rank")
         self.assertRegex(self.output[1], "1 rank.*1 host.*quorum 1.*target 1")
         connection.send(connection.talk.encode_exit(0, 1))
         server.turn()
         self.output.clear()
         self.assertEqual(self.status(self.http(server)), 0)
         self.assertRegex("\n".join(self.output), "round 1.*1 restart.*1 left")
-        self.assertRegex("\n".join(self.output), "round 0.*1 min 10 s.*rank 0.*'gpu-a'.*code 1")
+        self.assertRegex("\n".join(self.output), "round 0.*1 min 10 s.*rank 0 on gpu-a .*code 1")
 
     def test_older_controller_shows_only_state(self) -> None:
         site = Pages({b"/state.json": self.create_failed_run().controller.state_json()})

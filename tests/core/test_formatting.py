@@ -82,8 +82,8 @@ class SentenceTests(unittest.TestCase):
 
     def test_rounds_and_spares_are_described_only_if_present(self) -> None:
         self.assertEqual(formatting.describe_rounds(0, 0, 2, [], []), [])
-        budget, ended, spare = formatting.describe_rounds(2, 1, None, [(0, "rank 1 died", 70)], [("'c'", 8)])
+        budget, ended, spare = formatting.describe_rounds(2, 1, None, [(0, ["rank 1 died"], 70)], [("'c'", 8)])
         self.assertRegex(budget, "round 2.*1 restart.*no limit")
         self.assertRegex(ended, "round 0.*1 min 10 s.*rank 1 died")
         self.assertRegex(spare, "'c'.*spare.*8 ranks")
-        self.assertIn("3 left", formatting.describe_rounds(1, 1, 3, [(0, "", 0)], [])[0])
+        self.assertIn("3 left", formatting.describe_rounds(1, 1, 3, [(0, [""], 0)], [])[0])

@@ -374,7 +374,7 @@ class WorldTests(StatusTestCase):
             self.body("/run.json", harness).items(),
         )
         text = self.request(PAGE, harness=harness).body.decode()
-        self.assertIn('exited with code 1</p><p id="details">E: &lt;script&gt;&amp;, at a.py:1 in f</p>', text)
+        self.assertIn('<div id="details"><div>a.py:1 in f</div><div>E: &lt;script&gt;&amp;</div></div>', text)
         self.assertIn("<td>1 of 1, rank 1 with code 1 (E: &lt;script&gt;&amp;, at a.py:1 in f)</td>", text)
         self.assertNotIn("<script>", text)
 
@@ -419,10 +419,8 @@ class LongPollTests(StatusTestCase):
             result = self.read_json(conn)
             self.assertNotEqual(result["run_id"], run_id)
             failure = "rank 0 of host 'gpu-a' exited with code 1"
-            self.assertEqual(
-                result["previous"],
-                [{"run_id": run_id, "phase": "failed", "failure": failure, "failure_kind": "rank-exit"}],
-            )
+            expected = {"run_id": run_id, "phase": "failed", "failure": failure, "failure_kind": "rank-exit"}
+            self.assertEqual(result["previous"], [{**expected, "lines": ["rank 0 on gpu-a exited with code 1"]}])
 
     def test_returns_on_timeout_or_shutdown(self) -> None:
         first = self.long_poll(self.harness)
@@ -685,7 +683,7 @@ class PageTests(StatusTestCase):
         for number, conn in enumerate(conns):
             conn.join(host=f"h{number}")
             harness.turn()
-        self.assertIn("&#x27;h1&#x27; is a spare with 1 rank", self.page(harness))
+        self.assertIn("h1 is a spare with 1 rank", self.page(harness))
         conns[0].messages()
         conns[0].send(conns[0].talk.encode_extension(CanRestart()))
         harness.controller.run.restart("new code", "10.0.0.1")
@@ -722,7 +720,7 @@ class PageTests(StatusTestCase):
         self.assertIn("<td>b</td><td>lost with rank 2 (connection timed out)</td>", page)
         first.hang_up()
         harness.turn()
-        self.assertIn("rank 1 of host &#x27;a&#x27; exited with code 3", self.page(harness))
+        self.assertIn("rank 1 on a exited with code 3", self.page(harness))
 
     def test_early_exit_is_shown_while_others_train(self) -> None:
         harness = ClockedController(window(target_ranks=3, on_loss=OnLoss.CONTINUE))

@@ -283,7 +283,10 @@ class RecordTests(RunJsonTestCase):
         document = self.fetch(harness)
         fields = [document["failure_cause"][key] for key in ("kind", "host", "rank", "exit_code", "error")]
         self.assertEqual(fields, ["rank-exit", "h1", 1, 3, "ValueError: boom"])
-        self.assertEqual(document["failure"], f"{document['headline']} (ValueError: boom)")
+        self.assertEqual(document["failure"], f"{document['failure_cause']['headline']} (ValueError: boom)")
+        self.assertEqual(
+            [document["headline"], *document["details"]], ["rank 1 on h1 exited with code 3", "ValueError: boom"]
+        )
 
     def test_only_an_empty_window_fails_as_no_hosts(self) -> None:
         for count, kind in enumerate(("no-hosts", "join-window")):

@@ -334,7 +334,7 @@ def check_duplicate(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
     if holder is None:
         return None
     age = max(0, int(now - holder.joined_at))
-    problem = f"already joined from {holder.offer.address} {age} s ago"
+    problem = f"already joined from {holder.offer.address} {age} s earlier"
     hint = "stop that agent if it is stale, or rename this host (--host NAME, or torchrun's --rdzv-conf host=NAME)"
     return Refusal(RefusalCode.DUPLICATE_HOST, problem, hint, quote_name(holder.host))
 

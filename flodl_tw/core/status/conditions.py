@@ -8,11 +8,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from flodl_tw.core.wire.refusals import RefusalCode
+
 Document = Mapping[str, Any]
 
 
 def is_interrupted(run: Document) -> bool:
     return bool(run["report"]["result"] == "interrupted")
+
+
+def is_refusal_current(code: str, refused_at: float, joined_at: float | None) -> bool:
+    """Return whether a refusal still keeps a host out. ``joined_at`` is when a host of that name joined."""
+    if joined_at is None:
+        return bool(code != RefusalCode.WINDOW_CLOSED.value)
+    return code == RefusalCode.DUPLICATE_HOST.value and refused_at >= joined_at
 
 
 def get_run_status(run: Document, *, is_stalled: bool) -> str:

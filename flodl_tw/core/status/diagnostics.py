@@ -12,10 +12,15 @@ from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.formatting import PHASE_DESCRIPTIONS, format_count, format_ranks
 from flodl_tw.core.membership.constraints import CONSTRAINTS_BY_CODE, format_setter_hint
 from flodl_tw.core.sanitize import quote_name
-from flodl_tw.core.status.conditions import Document, find_own_failures, get_run_status, is_interrupted
+from flodl_tw.core.status.conditions import (
+    Document,
+    find_own_failures,
+    get_run_status,
+    is_interrupted,
+    is_refusal_current,
+)
 from flodl_tw.core.store.key_owners import find_key_owner
 from flodl_tw.core.store.keyspace import WARNING_SHARE
-from flodl_tw.core.wire.refusals import RefusalCode
 
 MAX_LISTED_HOSTS: Final = 8
 MAX_DIAGNOSTICS: Final = 20
@@ -36,15 +41,24 @@ class Diagnostic:
     todo: str
     more: int = 0
     harmless: bool = False
+    details: Sequence[str] = ()
+    is_headline: bool = False
+    """Whether the run's headline states this problem, so that a display need not repeat it."""
 
 
 def summarize_diagnostics(run: Document) -> dict[str, object]:
     diagnostics = list(islice(find_diagnostics(run), MAX_DIAGNOSTICS))
     secs = stalled_secs(run)
     status = get_run_status(run, is_stalled=secs is not None)
+    lines = _explain_end_or_wait(run, status)
+    if not lines and (worst := _find_obstacle(run)):
+        diagnostics = [replace(item, is_headline=item == worst) for item in diagnostics]
+        lines = [_format_problem(worst), *worst.details]
+    headline, *details = lines or [_describe_activity(run, status, diagnostics)]
     return {
         "status": status,
-        "headline": format_headline(run, status, diagnostics),
+        "headline": headline,
+        "details": details,
         "troubles": [asdict(item) for item in diagnostics],
         "stalled_secs": secs,
     }
@@ -61,26 +75,47 @@ def stalled_secs(run: Document) -> int | None:
     return max((item["seconds"] for item in _long_waits(run) if 2 * item["clients"] >= size > 0), default=None)
 
 
-def format_headline(run: Document, status: str, diagnostics: Sequence[Diagnostic]) -> str:
+def _explain_end_or_wait(run: Document, status: str) -> Sequence[str]:
     if status == "interrupted":
-        return "a signal, such as Ctrl-C, stopped the job"
-    reason = run["failure_cause"]["headline"] if run["failure_cause"] else run["window"]["blocking_on"]
-    if reason:
-        return str(reason)
-    worst = next((item for item in diagnostics if not item.harmless), None)
-    if worst is not None:
-        prefix = f"{'host' if len(worst.who) == 1 else 'hosts'} {', '.join(worst.who)}: " if worst.who else ""
-        stall = _get_finding(run, "stall")
-        return prefix + worst.what.removesuffix(f"; {stall['locations']}" if stall else "")
+        return ["a signal, such as Ctrl-C, stopped the job"]
+    if run["failure_cause"]:
+        return list(run["failure_cause"]["lines"])
+    return [run["window"]["blocking_on"]] if run["window"]["blocking_on"] else []
+
+
+def _find_obstacle(run: Document) -> Diagnostic | None:
+    """Return the worst problem that the ranks have now. Refused and quarantined hosts are not part of the world."""
+    checks = [] if _is_continuing(run) else [_check_failed_ranks, _check_lost_hosts]
+    if run["phase"] != "done":
+        checks += [_check_progress, _check_failover, _check_store_waits, _check_store_usage, _check_backends]
+    return next((item for check in checks for item in check(run) if not item.harmless), None)
+
+
+def _is_continuing(run: Document) -> bool:
+    """Return whether the ranks are training although others have failed or were lost."""
+    has_losses = any(member["state"] in ("failed", "lost") for member in run["members"])
+    return has_losses and run["on_loss"] == "continue" and run["phase"] == "training"
+
+
+def _format_problem(item: Diagnostic) -> str:
+    hosts = ", ".join(item.who) + (f" and {item.more} more" if item.more else "")
+    return f"{'host' if len(item.who) == 1 else 'hosts'} {hosts}: {item.what}" if item.who else item.what
+
+
+def _describe_activity(run: Document, status: str, diagnostics: Sequence[Diagnostic]) -> str:
     state = (run.get("coordinator") or {}).get("state")
     if state == "finishing":
         return "all ranks have exited; waiting for the coordinator to exit"
     if run.get("hold"):
         return str(run["hold"])
-    return _describe_training(run, status) if run["phase"] == "training" else PHASE_DESCRIPTIONS[run["phase"]]
+    if run["phase"] != "training":
+        return PHASE_DESCRIPTIONS[run["phase"]]
+    if _is_continuing(run):
+        return "the run continues without the ranks that failed or were lost"
+    return _describe_training(run, status, has_diagnostics=bool(diagnostics))
 
 
-def _describe_training(run: Document, status: str) -> str:
+def _describe_training(run: Document, status: str, *, has_diagnostics: bool) -> str:
     progress = run.get("progress")
     if status == "starting":
         return "no training step yet; the ranks may be importing, connecting or compiling"
@@ -90,8 +125,9 @@ def _describe_training(run: Document, status: str) -> str:
         return f"{PHASE_DESCRIPTIONS['training']}; progress is not monitored"
     if status == "paused":
         return "the ranks have issued no collective recently, but no stall is reported"
-    history = f" after {format_count(run['round'], 'restart')}" if run["round"] else "; no problems detected"
-    return f"the ranks are making progress{history}"
+    if run["round"]:
+        return f"the ranks are making progress after {format_count(run['round'], 'restart')}"
+    return "the ranks are making progress" + ("" if has_diagnostics else "; no problems detected")
 
 
 def find_diagnostics(run: Document) -> Iterator[Diagnostic]:
@@ -148,9 +184,11 @@ def _get_finding(run: Document, key: str) -> Document | None:
 def _check_progress(run: Document) -> Iterator[Diagnostic]:
     if stall := _get_finding(run, "stall"):
         hint = "" if run["progress"]["hang_timeout_secs"] else "; --hang-timeout ends hangs automatically"
-        yield Diagnostic((), stall["text"], f"unless this pause is expected, inspect it with flodl-tw stacks{hint}")
+        problem, *details = stall["lines"]
+        hint = f"unless this pause is expected, inspect it with flodl-tw stacks{hint}"
+        yield Diagnostic((), problem, hint, details=details)
     if straggler := _get_finding(run, "straggler"):
-        yield Diagnostic((), straggler["text"], "check that rank's GPU, data loading and CPU load")
+        yield Diagnostic((), straggler["lines"][0], "check that rank's GPU, data loading and CPU load")
 
 
 def _check_failover(run: Document) -> Iterator[Diagnostic]:
@@ -185,24 +223,33 @@ def _check_final_failure(run: Document) -> Iterator[Diagnostic]:
 
 
 def _check_previous_run(run: Document) -> Iterator[Diagnostic]:
-    if run["window"]["open"] and run["previous"] and run["previous"][-1]["failure"]:
-        reason = run["previous"][-1]["failure"]
+    if run["window"]["open"] and run["previous"] and run["previous"][-1]["lines"]:
+        reason, *details = run["previous"][-1]["lines"]
         # Empty join windows are normal for an idle controller.
         idle = run["previous"][-1]["failure_kind"] == FailureKind.NO_HOSTS.value
-        yield Diagnostic((), f"the previous run failed: {reason}", "fix this before the world forms", harmless=idle)
+        problem = f"the previous run failed: {reason}"
+        yield Diagnostic((), problem, "fix this before the world forms", harmless=idle, details=details)
+
+
+def _needs_hosts(run: Document) -> bool:
+    """Return whether the run is waiting for hosts, or failed for lack of them."""
+    kind = (run["failure_cause"] or {}).get("kind")
+    return bool(run["window"]["open"]) or kind in (FailureKind.JOIN_WINDOW.value, FailureKind.NO_HOSTS.value)
 
 
 def _check_refusals(run: Document) -> Iterator[Diagnostic]:
-    """Report refused hosts by code, except those that were late or have since joined."""
-    joined = {quote_name(member["host"])[1:-1] for member in run["members"]}
+    """Report by code the hosts that are kept out. Once the world has formed, this is harmless and omits members."""
+    joined_at = {quote_name(member["host"])[1:-1]: member["joined_at_secs"] for member in run["members"]}
+    needs_hosts = _needs_hosts(run)
     hosts: dict[str, list[Document]] = {}
     for item in run["refusals"]:
-        duplicate = item["code"] == RefusalCode.DUPLICATE_HOST.value
-        if item["code"] != RefusalCode.WINDOW_CLOSED.value and (duplicate or item["host"] not in joined):
+        since = joined_at.get(item["host"])
+        if is_refusal_current(item["code"], item["at_secs"], since) and (needs_hosts or since is None):
             hosts.setdefault(item["code"], []).append(item)
     for code, refused in hosts.items():
         problem = f"refused ({code}): {refused[0]['problem']}"
-        yield _create_diagnostic([item["host"] for item in refused], problem, _format_hint(run, refused))
+        diagnostic = _create_diagnostic([item["host"] for item in refused], problem, _format_hint(run, refused))
+        yield replace(diagnostic, harmless=not needs_hosts)
 
 
 def _format_hint(run: Document, refused: Sequence[Document]) -> str:
@@ -230,7 +277,7 @@ def _format_hint(run: Document, refused: Sequence[Document]) -> str:
 def _check_auth_failures(run: Document) -> Iterator[Diagnostic]:
     for end, (problem, hint) in _AUTH_FAILURES.items():
         count = run["connections"]["ended"].get(end, 0)
-        if count and run["phase"] != "training":
+        if count and _needs_hosts(run):
             yield Diagnostic(
                 (), f"{format_count(count, 'connection')} {problem}", f"{hint}; the log has their addresses"
             )

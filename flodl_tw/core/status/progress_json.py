@@ -8,7 +8,9 @@ from itertools import islice
 from typing import Final
 
 from flodl_tw.core.diagnosis.progress import WorldProgress
+from flodl_tw.core.run.events import StragglerFound
 from flodl_tw.core.run.run import Run
+from flodl_tw.core.status.cause_lines import list_stall_lines
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import ACTIVE, FINISHED, RANKS_PER_REPORT, STARTING, WAITING
 
@@ -34,11 +36,17 @@ def progress_view(run: Run) -> dict[str, object] | None:
         "longest_pause_secs": round(progress.longest_pause_secs),
         "progressing_share": round(share, 3) if progress.series else None,
         "series": list(progress.series),
-        "stall": stall and {**stall.as_json(), "text": stall.text},
-        "straggler": straggler and {**straggler.as_json(), "text": straggler.text},
+        "stall": stall
+        and {**stall.as_json(), "text": stall.text, "lines": list_stall_lines(run.hangs.describe_stall())},
+        "straggler": straggler
+        and {**straggler.as_json(), "text": straggler.text, "lines": [_describe_straggler(straggler)]},
         "ranks": [{"rank": rank, **row} for rank, row in rows],
         "ranks_omitted": progress.world_size - len(rows),
     }
+
+
+def _describe_straggler(found: StragglerFound) -> str:
+    return f"rank {found.rank} on {found.host} is a straggler: its peers wait {found.share:.0%} of the time"
 
 
 def _list_ranks(progress: WorldProgress, suspects: list[int]) -> Iterator[tuple[int, dict[str, object]]]:

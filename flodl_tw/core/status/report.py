@@ -52,6 +52,9 @@ class RoundReport:
     signal: str | None = None
     """The last signal that the controller's launcher received and passed on to its ranks."""
     signal_at: float | None = None
+    cause_lines: tuple[str, ...] = ()
+    """The cause in the console's words: a headline and its details. It is empty if only ``cause`` is known."""
+    stall_lines: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -74,6 +77,8 @@ class Report:
     totals: dict[str, float] = field(default_factory=lambda: dict.fromkeys(ACTIVITIES, 0.0))
     segments: list[Segment] = field(default_factory=list)
     rounds: list[RoundReport] = field(default_factory=list)
+    reason_lines: tuple[str, ...] = ()
+    """The reason for a failure in the console's words, if they are known."""
 
     @property
     def restarts(self) -> int:
@@ -116,6 +121,7 @@ class Report:
                 for segment in body.get_objects("segments")
             ],
             list(map(_read_round, body.get_objects("rounds"))),
+            body.get_optional("reason_lines", body.get_strs) or (),
         )
 
 
@@ -149,6 +155,8 @@ def _read_round(body: Fields) -> RoundReport:
         body.get_optional("omitted_stacks", body.get_int) or 0,
         body.get_optional("signal", body.get_str),
         body.get_optional("signal_at", lambda key: read_secs(body, key)),
+        body.get_optional("cause_lines", body.get_strs) or (),
+        body.get_optional("stall_lines", body.get_strs) or (),
     )
 
 

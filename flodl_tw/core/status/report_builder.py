@@ -14,6 +14,7 @@ from flodl_tw.core.run import events
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.state import RestartCause
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.cause_lines import list_cause_lines, list_stall_lines
 from flodl_tw.core.status.report import (
     DONE,
     FAILED,
@@ -40,6 +41,10 @@ _LOADING: Final = "loading"
 
 def _clean(text: str) -> str:
     return make_printable(redact_secrets(text), MAX_CAUSE_CHARS)
+
+
+def _describe(failure: RunFailure | None) -> tuple[str, ...]:
+    return () if failure is None else tuple(map(_clean, list_cause_lines(failure)))
 
 
 class ReportBuilder:
@@ -92,7 +97,11 @@ class ReportBuilder:
         self.apply(Fields(event.as_json()), now)
         is_stopped = run.state.failure is not None and run.state.failure.kind is FailureKind.STOPPED
         if is_stopped and self._launcher_failure and self.report.result == FAILED:
-            self.report.reason = self._launcher_failure
+            self.report.reason, self.report.reason_lines = self._launcher_failure, ()
+        elif self.report.result == FAILED:
+            self.report.reason_lines = _describe(run.state.failure)
+        if type(event.payload) is events.ProgressStalled and run.hangs is not None:
+            self.report.rounds[-1].stall_lines = tuple(map(_clean, list_stall_lines(run.hangs.describe_stall())))
         if type(event.payload) in (events.WorldForming, events.RunResumed) and run.round is not None:
             report, members = self.report, run.round.members
             report.world_size, report.host_count = run.round.world.world_size, len(members)
@@ -138,7 +147,7 @@ class ReportBuilder:
                     self._activity = RESTARTING
                 self._close_round(FAILED if has_failed else RESTARTED, _clean(str(event.values.get("why"))), at)
             case events.CauseRevised.NAME if report.rounds and not (self._signal or self._failure):
-                report.rounds[-1].cause = _clean(event.get_str("reason"))
+                report.rounds[-1].cause, report.rounds[-1].cause_lines = _clean(event.get_str("reason")), ()
                 report.reason = report.reason and report.rounds[-1].cause
             case events.RunEnded.NAME:
                 if event.get_str("phase") == DONE:
@@ -165,7 +174,9 @@ class ReportBuilder:
             self._failure = failure
             entry.cause, entry.host, entry.rank = _clean(str(failure)), failure.host, failure.rank
             entry.kind, self.errors[entry.round] = failure.kind.value, failure.raised
-            report.reason = _clean(str(run.failure)) if report.result == FAILED else report.reason
+            entry.cause_lines = _describe(failure)
+            if report.result == FAILED:
+                report.reason, report.reason_lines = _clean(str(run.failure)), _describe(run.state.failure)
             # torch's own timeout can end a hang before it is reported as a stall.
             self._is_stalled |= failure.kind is FailureKind.HANG and is_training
 
@@ -212,7 +223,7 @@ class ReportBuilder:
 
     def _set_stall(self, text: str | None) -> None:
         for entry in self.report.rounds[-1:]:
-            entry.stall = text
+            entry.stall, entry.stall_lines = text, ()
 
     def _switch(self, activity: str, at: float) -> None:
         self.timeline.extend(self._classify(at), at)

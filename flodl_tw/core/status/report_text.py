@@ -10,12 +10,12 @@ from typing import Final
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.formatting import format_count, format_duration
 from flodl_tw.core.sanitize import make_printable, truncate
-from flodl_tw.core.status.report import DONE, Report, RoundReport
+from flodl_tw.core.status.report import DONE, FAILED, Report, RoundReport
 from flodl_tw.core.status.report_evidence import describe_signal, list_evidence
 
 MAX_LISTED_HOSTS: Final = 16
 MAX_BRIEF_CHARS: Final = 240
-_RESULTS: Final = {DONE: "succeeded", "cut-off": "ended without a result", "unknown": "result unknown"}
+RESULT_NAMES: Final = {DONE: "succeeded", "cut-off": "ended without a result", "unknown": "result unknown"}
 
 
 def format_secs(secs: float) -> str:
@@ -28,7 +28,7 @@ def _format_time(at: float) -> str:
 
 def format_result(report: Report) -> str:
     restarts = f" and {format_count(report.restarts, 'restart')}" if report.restarts else ""
-    return f"{_RESULTS.get(report.result, report.result)} after {format_secs(report.secs)}{restarts}"
+    return f"{RESULT_NAMES.get(report.result, report.result)} after {format_secs(report.secs)}{restarts}"
 
 
 def format_headline(report: Report) -> str:
@@ -44,10 +44,17 @@ def format_totals(report: Report) -> dict[str, str]:
     }
 
 
+def _format_reason(report: Report, reason: str) -> str:
+    """Return the reason, shortened if a round gives it in full."""
+    is_repeated = any(entry.cause == reason for entry in report.rounds)
+    if report.result == FAILED and report.reason_lines:
+        return report.reason_lines[0] if is_repeated else "; ".join(report.reason_lines)
+    return truncate(reason, MAX_BRIEF_CHARS) if is_repeated else reason
+
+
 def list_properties(report: Report) -> Iterator[tuple[str, str]]:
     if report.reason:
-        is_repeated = any(entry.cause == report.reason for entry in report.rounds)
-        yield "reason", truncate(report.reason, MAX_BRIEF_CHARS) if is_repeated else report.reason
+        yield "reason", _format_reason(report, report.reason)
     if signal := describe_signal(report):
         yield "signal", signal
     if report.command:
@@ -62,23 +69,27 @@ def list_properties(report: Report) -> Iterator[tuple[str, str]]:
 
 
 def format_round(report: Report, entry: RoundReport) -> str:
-    title = f"round {entry.round}: {_RESULTS.get(entry.result, entry.result)}"
+    title = f"round {entry.round}: {RESULT_NAMES.get(entry.result, entry.result)}"
     if entry.end is None:
         return f"{title}, started at {_format_time(report.began_at + entry.start)}"
     return f"{title} at {_format_time(report.began_at + entry.end)}, after {format_secs(entry.end - entry.start)}"
 
 
-def list_causes(entry: RoundReport) -> list[str]:
-    """Return the round's last stall, unless its cause describes that already, and the cause."""
-    is_hang = entry.kind == FailureKind.HANG.value
-    return list(filter(None, (None if is_hang else entry.stall, entry.cause)))
+def list_causes(entry: RoundReport) -> Iterator[tuple[str, ...]]:
+    """Yield the lines of the round's last stall, unless its cause describes that already, and of the cause."""
+    if entry.stall and entry.kind != FailureKind.HANG.value:
+        yield entry.stall_lines or (entry.stall,)
+    if entry.cause:
+        yield entry.cause_lines or (entry.cause,)
 
 
 def format_report(report: Report) -> list[str]:
     rows = (*list_properties(report), ("time", ", ".join(format_totals(report).values())))
     lines = [format_headline(report), *(f"  {label:<9}{text}" for label, text in rows if text)]
     for entry in report.rounds:
-        lines += ["", format_round(report, entry), *(f"  {cause}" for cause in list_causes(entry))]
+        lines += ["", format_round(report, entry)]
+        for headline, *details in list_causes(entry):
+            lines += [f"  {headline}", *(f"    {line}" for line in details)]
         for title, block in list_evidence(entry):
             lines += [f"  {title}:", *(f"    {line}" for line in block)]
     return list(map(make_printable, lines))

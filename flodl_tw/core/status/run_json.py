@@ -16,8 +16,9 @@ from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.state import RestartCause
 from flodl_tw.core.sanitize import quote_name
+from flodl_tw.core.status.cause_lines import list_cause_lines
+from flodl_tw.core.status.conditions import is_refusal_current
 from flodl_tw.core.status.wait_reason import Obstacles, explain_holds, explain_wait
-from flodl_tw.core.wire.refusals import RefusalCode
 
 MAX_RANK_ERRORS: Final = 64
 """A sample is enough, because ranks usually fail for the same reason."""
@@ -50,6 +51,7 @@ def run_summary(run: Run) -> dict[str, object]:
                 "cause": end.cause.value,
                 "why": str(end.reason),
                 "brief": format_earlier_cause(end.reason, cause),
+                "lines": list_cause_lines(end.reason),
                 "ended_at_secs": int(end.at),
             }
             for end in run.state.ended_rounds
@@ -97,7 +99,8 @@ def get_host_state(member: Member, window: JoinWindow, round_: Round | None) -> 
 
 def cause_view(cause: RunFailure) -> dict[str, object]:
     names = ("detail", "host", "rank", "exit_code", "error", "is_certain", "headline")
-    return {"kind": cause.kind.value, "notes": cause.remarks, **{name: getattr(cause, name) for name in names}}
+    fields = {name: getattr(cause, name) for name in names}
+    return {"kind": cause.kind.value, "notes": cause.remarks, "lines": list_cause_lines(cause), **fields}
 
 
 def exits_view(member: Member, round_: Round | None) -> list[dict[str, object]]:
@@ -173,12 +176,11 @@ def window_view(window: JoinWindow, *, is_open: bool, credentialed: bool) -> dic
 
 def find_obstacles(window: JoinWindow) -> Obstacles:
     refused: dict[str, list[str]] = {}
-    joined = {quote_name(member.host) for member, _ in window.ledger.roster()} if any(window.refused_hosts) else set()
+    members = window.ledger.roster() if any(window.refused_hosts) else ()
+    joined_at = {quote_name(member.host): member.joined_at for member, _ in members}
     for entry in window.refused_hosts:
-        code = entry.refusal.code
-        # Skip hosts that were only late or have since joined.
-        if code is not RefusalCode.WINDOW_CLOSED and (entry.host not in joined or code is RefusalCode.DUPLICATE_HOST):
-            refused.setdefault(code.value, []).append(entry.host)
+        if is_refusal_current(entry.refusal.code.value, entry.at, joined_at.get(entry.host)):
+            refused.setdefault(entry.refusal.code.value, []).append(entry.host)
     awaited = list(map(quote_name, dict.fromkeys((*(member.host for member in window.stopping), *window.awaited))))
     return Obstacles(
         awaited, refused, dict(window.auth_failures.most_common()), window.idle_mins, ceil(window.hold_secs)

@@ -36,6 +36,16 @@ export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+/** Split a sentence so that no line can break inside an option such as `--hang-timeout`. */
+export function protectOptions(text) {
+  const parts = sanitize(text).split(/(?<![\w-])(--[a-z-]{1,24})/);
+  return parts.map((part, index) => (index % 2 ? create("span", { className: "option" }, part) : new Text(part)));
+}
+
+export function setSentence(element, text) {
+  if (element.textContent !== sanitize(text)) element.replaceChildren(...protectOptions(text));
+}
+
 const rendered = new Map();
 
 /** Rebuild a section if `value` changed. Hide it if `build` returns no elements. */
@@ -49,9 +59,13 @@ export function updateSection(id, value, build) {
   section.querySelector(".body").replaceChildren(...children);
 }
 
+export function pluralize(noun, count) {
+  return count === 1 ? noun : `${noun}s`;
+}
+
 /** `1 host`, `2,000 hosts`. */
 export function counted(count, noun) {
-  return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+  return `${count.toLocaleString("en")} ${pluralize(noun, count)}`;
 }
 
 /** `52 s`, `4 min 52 s`, `2 h 3 min`. */
@@ -59,13 +73,29 @@ export function duration(secs) {
   const value = Math.floor(secs);
   const [hours, minutes] = [Math.floor(value / 3600), Math.floor(value / 60) % 60];
   if (hours) return `${hours} h ${minutes} min`;
-  if (minutes) return `${minutes} min ${value % 60} s`;
-  return secs < 1 && secs > 0 ? `${secs.toFixed(1)} s` : `${value} s`;
+  return minutes ? `${minutes} min ${value % 60} s` : `${value} s`;
+}
+
+/** Format a measured time as the report does: `9.7 s`, `52 s`. */
+export function formatSecs(secs) {
+  return secs < 10 ? `${secs.toFixed(1)} s` : duration(Math.round(secs));
+}
+
+const RESULT_NAMES = JSON.parse(document.body.dataset.resultNames);
+
+/** Return the report's word for a status or result. */
+export function nameResult(result) {
+  return RESULT_NAMES[result] ?? result;
+}
+
+/** Create one element per line of a cause's details. */
+export function createLines(lines) {
+  return lines.map((line) => create("div", {}, line));
 }
 
 /** Format a countdown: `3:07`. */
 export function clock(secs) {
-  const value = Math.max(0, Math.ceil(secs));
+  const value = Math.max(0, Math.floor(secs));
   return `${Math.floor(value / 60)}:${String(value % 60).padStart(2, "0")}`;
 }
 

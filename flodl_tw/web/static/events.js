@@ -1,8 +1,16 @@
 // The event list, newest first.
 
-import { create } from "./elements.js";
+import { create, duration } from "./elements.js";
 
 const MAX_EVENTS = 100;
+// The page shows causes elsewhere, so these events are collapsed to a summary.
+const SUMMARIES = {
+  "progress-stalled": ({ secs }) => `no progress for ${duration(secs)}`,
+  "straggler-found": ({ rank, host }) => `rank ${rank} on ${host} is a straggler`,
+  "round-over": ({ round }) => `round ${round} ended`,
+  "cause-revised": ({ round }) => `the cause of round ${round} was revised`,
+  "run-ended": ({ why, lost }) => why && lost && "the run has failed",
+};
 const body = document.querySelector("#events .body");
 const list = create("ol", { tabIndex: 0, ariaLabel: "Events, newest first" });
 let waiting = [];
@@ -14,10 +22,12 @@ export function showEvent({ name, data }) {
 }
 
 function write() {
-  const lines = waiting.slice(-MAX_EVENTS).reverse().map(({ time, text, level }) => {
+  const lines = waiting.slice(-MAX_EVENTS).reverse().map((event) => {
+    const { time, text, level } = event;
+    const summary = SUMMARIES[event.event]?.(event);
     const at = time ? new Date(time * 1000) : new Date();
     const when = create("time", { dateTime: at.toISOString() }, at.toLocaleTimeString("en-GB"));
-    return create("li", { className: level ?? "warn" }, when, create("span", {}, text));
+    return create("li", { className: level ?? "warn" }, when, summary ? create("details", {}, create("summary", {}, summary), text) : create("span", {}, text));
   });
   waiting = [];
   list.prepend(...lines);

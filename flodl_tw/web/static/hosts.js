@@ -1,8 +1,9 @@
 // The host grid: one cell per host, styled by state, and details of the selected host.
 
-import { duration, create, sanitize, formatRanges, hasSignature } from "./elements.js";
+import { duration, create, sanitize, formatRanges, hasSignature, pluralize } from "./elements.js";
 
 const MAX_LABELLED_HOSTS = 48;
+const MAX_NAME_CHARS = 48;
 const STATES = {
   failed: "failed",
   lost: "lost",
@@ -34,6 +35,7 @@ export function showHosts(run) {
   section.hidden = !members.length;
   if (!grid.isConnected) section.querySelector(".body").replaceChildren(legend, grid);
   grid.className = members.length <= MAX_LABELLED_HOSTS ? "roomy" : "";
+  grid.style.setProperty("--name-chars", Math.min(MAX_NAME_CHARS, Math.max(0, ...members.map(({ host }) => host.length))));
   showLegend(run.more_members);
   const fresh = members.slice(cells.length).map(newCell);
   grid.append(...fresh);
@@ -62,14 +64,14 @@ function newCell() {
 /** Update a host's cell only if it changed. */
 function paint({ host, state, ranks }, index) {
   const cell = cells[index];
-  const last = ranks.length ? `${ranks[0]}-${ranks.at(-1)}` : "";
-  const signature = `${state} ${last} ${host === selected} ${grid.className} ${host}`;
+  const label = ranks.length ? `${pluralize("rank", ranks.length)} ${formatRanges(ranks)}` : "";
+  const signature = `${state} ${label} ${host === selected} ${grid.className} ${host}`;
   if (cell.signature === signature) return;
   cell.signature = signature;
   cell.className = state;
   cell.ariaSelected = host === selected;
-  cell.title = cell.ariaLabel = sanitize(`${host}, ranks ${last}, ${STATES[state] ?? state}`);
-  cell.replaceChildren(...(grid.className ? [create("b", {}, host), create("small", {}, formatRanges(ranks))] : []));
+  cell.title = cell.ariaLabel = sanitize([host, label, STATES[state] ?? state].filter(Boolean).join(", "));
+  cell.replaceChildren(...(grid.className ? [create("b", {}, host), create("small", {}, label)] : []));
 }
 
 export function selectHost(host, focus = true) {

@@ -45,7 +45,7 @@ function render(result) {
   if (text === rendered || isSelecting) return;
   rendered = text;
   const isAtEnd = content.scrollTop + content.clientHeight >= content.scrollHeight - 4;
-  content.replaceChildren(...(result.groups?.flatMap(renderGroup) ?? result.rounds.flatMap(renderRound)));
+  content.replaceChildren(...(result.groups?.flatMap(renderGroup) ?? result.rounds.flatMap((part) => renderRound(part, result.rounds.at(-1).run_id))));
   if (result.rounds && isAtEnd) content.scrollTop = content.scrollHeight;
 }
 
@@ -59,8 +59,8 @@ function renderGroup({ ranks, hosts, suspected, frames, error }) {
   return block(heading, suspected, error ? [`No stack: ${error}`] : frames.map(formatFrame).reverse());
 }
 
-function renderRound({ run_id: id, round, host, failed, skipped_bytes: skipped, lines, error }) {
-  const heading = `${failed ? "Failed round" : "Round"} ${round} of run ${id} on ${host}${skipped ? `, after ${counted(skipped, "byte")}` : ""}`;
+function renderRound({ run_id: id, round, host, failed, skipped_bytes: skipped, lines, error }, latestId) {
+  const heading = `${failed ? "Failed round" : "Round"} ${round}${id === latestId ? "" : " of an earlier run"} on ${host}${skipped ? `, after ${counted(skipped, "byte")}` : ""}`;
   return block(heading, failed, lines.length ? lines : [error ?? "No output yet."]);
 }
 

@@ -1,6 +1,6 @@
 // Dashboard entry point: renders each run.json and advances the timers between updates.
 
-import { create, hasEnded, sanitize, setText } from "./elements.js";
+import { counted, create, hasEnded, nameResult, sanitize, setText } from "./elements.js";
 import { showEvent } from "./events.js";
 import { pollGpus } from "./gpus.js";
 import { showHosts } from "./hosts.js";
@@ -56,10 +56,12 @@ function tick() {
 }
 
 function showStatus(status) {
-  const joined = ["waiting", "staging"].includes(status) ? `${run.joined_ranks} of ${run.window.quorum}, ` : "";
-  document.body.dataset.status = status;
-  document.title = sanitize(`${joined}${status} · ${run.report.script ?? "flodl"}`);
-  setText(document.querySelector("h1"), status[0].toUpperCase() + status.slice(1));
+  const { joined_ranks: ranks, window: { quorum } } = run;
+  const joined = ranks < quorum ? `${ranks.toLocaleString("en")} of ${counted(quorum, "rank")}` : counted(ranks, "rank");
+  const name = nameResult(status);
+  document.body.dataset.status = document.getElementById("summary").className = status;
+  document.title = sanitize(`${["waiting", "staging"].includes(status) ? `${joined}, ` : ""}${name} · ${run.report.script ?? "flodl"}`);
+  setText(document.querySelector("h1"), name[0].toUpperCase() + name.slice(1));
 }
 
 function onConnection(status) {

@@ -1,6 +1,6 @@
 // The rank table and the progress chart.
 
-import { counted, create, createSvg, duration, formatBytes, table, updateSection } from "./elements.js";
+import { counted, create, createSvg, duration, formatBytes, sanitize, table, updateSection } from "./elements.js";
 import { inspect } from "./inspector.js";
 
 const MAX_ROWS = 64;
@@ -54,6 +54,7 @@ export function showRanks(latest) {
     if (!run.progress) return [];
     const buttons = (rank) => [button("logs", "Logs", rank), isLive ? button("stacks", "Stack", rank) : ""];
     const element = table(["Rank", "Host", "State", "PID", "Last progress", "CPU", "Memory", "Show"], rows.map((row) => [...row, buttons(row[0])]));
+    rows.forEach(([, host], index) => (element.tBodies[0].rows[index].cells[1].title = sanitize(host)));
     rows.forEach(([, , state], index) => element.tBodies[0].rows[index].classList.toggle("odd", ["suspected", "hung", "failed", "lost"].includes(state)));
     const more = matches.length - rows.length;
     return [element, create("small", {}, more ? `Filter to see ${counted(more, "more rank")}.` : rows.length ? "" : "No rank matches.")];
@@ -71,7 +72,7 @@ export function showProgress({ progress, phase, status, round }) {
   updateSection("progress", progress && [status, progress.finished, progress.monitored, progress.series, progress.hang_timeout_secs], () => {
     if (!progress) return [];
     const { monitored, series, hang_timeout_secs: timeout } = progress;
-    const limit = timeout ? `A stall of ${duration(timeout)} ends the round.` : "Stalls are only reported. Set --hang-timeout to end them.";
+    const limit = timeout ? `A stall of ${duration(timeout)} ends the round.` : status === "stalled" ? "" : "Stalls are only reported. Set --hang-timeout to end them.";
     const note = create("p", { className: "keys", hidden: phase !== "training" || status === "starting" || progress.finished }, monitored ? limit : "Progress is not monitored: no rank reports PyTorch collectives.");
     const peak = Math.max(0, ...series.map(([, rate]) => rate));
     if (!peak || series.length < 2) return note.hidden ? [] : [note];

@@ -1,25 +1,26 @@
 // Dashboard sections, each rebuilt only when its data changes.
 
 import { selectHost } from "./hosts.js";
-import { clock, counted, createSvg, duration, updateSection, create, sanitize, setText, hasEnded, hasSignature, table } from "./elements.js";
+import { clock, counted, createLines, createSvg, duration, formatSecs, pluralize, updateSection, create, protectOptions, sanitize, setSentence, hasEnded, hasSignature, table } from "./elements.js";
 
 /** Show the headline, advancing its countdown by the document's `age` in seconds. */
 export function showHeadline(run, age) {
   const countdown = run.failure ? null : run.window.countdown;
   const text = countdown ? countdown.before + Math.max(0, Math.floor(countdown.secs - age)) + countdown.after : run.headline;
-  const { error, notes = [] } = run.status === "failed" ? run.failure_cause : {};
-  setText(document.getElementById("headline"), sanitize(text));
-  setText(document.getElementById("details"), sanitize([error, ...notes].filter(Boolean).join("; ")));
+  const details = document.getElementById("details");
+  setSentence(document.getElementById("headline"), text);
+  // Replacing unchanged lines would clear the user's selection.
+  if (details.textContent !== run.details.map(sanitize).join("")) details.replaceChildren(...createLines(run.details));
+  setSentence(document.getElementById("hint"), run.troubles.find((item) => item.is_headline)?.todo ?? "");
 }
 
 export function showDiagnostics(run) {
   const known = (host) => run.members.some((member) => member.host === host);
-  const stall = run.progress?.stall;
-  const getHosts = ({ who, what }) => (stall?.host && what === stall.text ? [stall.host] : who);
-  const items = run.troubles.map((diagnostic) => ({ ...diagnostic, who: getHosts(diagnostic).map((host) => [host, known(host)]) }));
+  const items = run.troubles.filter((item) => !item.is_headline).map((item) => ({ ...item, who: item.who.map((host) => [host, known(host)]) }));
   updateSection("troubles", items, () => {
     if (!items.length) return [];
-    const element = table(["Host", "Problem", "What to do"], items.map(({ who, more, what, todo }) => [hosts(who, more), what, todo]));
+    const element = table(["Host", "Problem", "What to do"], items.map(({ who, more, what, details, todo }) => [hosts(who, more), [what, ...createLines(details)], protectOptions(todo)]));
+    element.classList.toggle("hostless", items.every(({ who }) => !who.length));
     items.forEach(({ harmless }, index) => (element.tBodies[0].rows[index].className = harmless ? "harmless" : ""));
     return [element];
   });
@@ -33,7 +34,8 @@ function hosts(who, more) {
 export function showStats(run, age) {
   const { window, report } = run;
   const left = (secs) => clock((secs ?? 0) - age);
-  const figures = [["ranks joined", run.joined_ranks.toLocaleString("en")], ["hosts", run.joined_hosts.toLocaleString("en")]];
+  const count = (value, noun, suffix = "") => [pluralize(noun, value) + suffix, value.toLocaleString("en")];
+  const figures = [count(run.joined_ranks, "rank", window.open ? " joined" : ""), count(run.joined_hosts, "host")];
   if (window.open || !report.rounds.length) figures.push(["quorum", window.quorum.toLocaleString("en")]);
   if (window.open) {
     if (window.target !== null) figures.push(["target", window.target.toLocaleString("en")]);
@@ -41,50 +43,46 @@ export function showStats(run, age) {
     else if (window.start !== "manual") figures.push(["window closes in", left(window.window_secs_left)]);
     figures.push(["max join timeout in", left(window.cap_secs_left)]);
   } else {
-    figures.push(["elapsed", duration(report.secs + age)]);
-    if (run.exited_ranks && !hasEnded(run)) figures.push(["ranks exited", run.exited_ranks]);
-    if (run.round) figures.push(["restarts", run.round]);
-    if (run.restarts_left !== 0 || run.restarts) figures.push(["restarts left", run.restarts_left ?? "no limit"]);
+    figures.push(["elapsed", formatSecs(report.secs + age)]);
+    if (run.exited_ranks && !hasEnded(run)) figures.push(count(run.exited_ranks, "rank", " exited"));
+    if (run.round) figures.push(count(run.round, "restart"));
+    if (run.restarts_left !== 0 || run.restarts) figures.push(run.restarts_left === null ? ["restarts left", "no limit"] : count(run.restarts_left, "restart", " left"));
   }
-  if (report.totals.progressing || report.totals.stalled) {
-    figures.push(["time progressing", `${Math.round((100 * report.totals.progressing) / report.secs)}%`]);
-    figures.push(["longest pause", duration(report.longest_pause_secs)]);
-  }
+  if (report.totals.progressing || report.totals.stalled) figures.push(["longest pause", formatSecs(report.longest_pause_secs)]);
   if (typeof run.failover?.resumable === "boolean") figures.push(["resumable", run.failover.resumable ? "yes" : "no"]);
   if (run.coordinator) figures.push(["coordinator", run.coordinator.state]);
   updateSection("figures", figures, () => figures.map(([name, value]) => create("div", {}, create("dt", {}, name), create("dd", {}, String(value)))));
 }
 
-const [WIDTH, HEIGHT] = [400, 120];
+const [WIDTH, HEIGHT, MARGIN] = [400, 120, 0.05];
 
-/** Plot joined ranks over time against the quorum and target. */
+/** Plot joined ranks against the quorum and target, from the first join to the last change. */
 export function showCurve(run) {
   const { curve, window } = run;
   updateSection("window", [curve, window.quorum, window.target, window.open], () => {
-    if (curve.length < 2 || (run.job_id && !window.open)) return [];
-    const now = Math.max(run.now - run.began_at, curve.at(-1)[0]);
-    const closes = window.start === "manual" ? null : window.window_secs_left;
-    const end = window.open ? now + (closes ?? window.cap_secs_left ?? 0) : Math.min(now, 1.1 * curve.at(-1)[0]);
+    const [first, last] = [curve[1]?.[0], curve.at(-1)[0]];
+    if (!(last > first) || (run.job_id && !window.open)) return [];
     const maxRanks = 1.2 * Math.max(window.quorum, window.target ?? 0, ...curve.map(([, ranks]) => ranks));
-    const x = (secs) => ((WIDTH * secs) / end).toFixed(1);
+    const x = (secs) => (WIDTH * (MARGIN + ((1 - 2 * MARGIN) * (secs - first)) / (last - first))).toFixed(1);
     const y = (ranks) => (HEIGHT - (HEIGHT * ranks) / maxRanks).toFixed(1);
-    const line = curve.map(([at, ranks]) => `H${x(at)}V${y(ranks)}`).join("");
-    const here = x(Math.min(now, end));
+    const line = curve.slice(1).map(([at, ranks]) => `H${x(at)}V${y(ranks)}`).join("");
     const drawing = createSvg(
       "svg",
       { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
-      createSvg("path", { class: "area", d: `M0 ${HEIGHT}${line}H${here}V${HEIGHT}Z` }),
-      createSvg("path", { class: "line", d: `M0 ${HEIGHT}${line}H${here}` }),
+      createSvg("path", { class: "area", d: `M0 ${HEIGHT}${line}H${WIDTH}V${HEIGHT}Z` }),
+      createSvg("path", { class: "line", d: `M0 ${HEIGHT}${line}H${WIDTH}` }),
     );
     const plot = create("div", { className: "plot" }, drawing);
     const goals = window.target === window.quorum ? [["quorum and target", window.quorum]] : [["quorum", window.quorum], ["target", window.target]];
     for (const [name, ranks] of goals.filter(([, wanted]) => wanted !== null)) {
       const goal = create("div", { className: "goal" }, create("span", {}, `${name} ${ranks.toLocaleString("en")}`));
+      // The curve rises from the left, where it would cross the label of a low goal.
+      goal.classList.toggle("low", 2 * ranks < curve.at(-1)[1]);
       goal.style.top = `${(100 * y(ranks)) / HEIGHT}%`;
       plot.append(goal);
     }
-    const ends = window.open ? (closes === null ? "the run fails" : "the window closes") : duration(end);
-    return [plot, create("p", { className: "axis" }, create("span", {}, "0 s"), create("span", {}, ends))];
+    const labels = ["first join", last - first < 0.1 ? "moments later" : `${formatSecs(last - first)} later`];
+    return [plot, create("p", { className: "axis" }, ...labels.map((label) => create("span", {}, label)))];
   });
 }
 

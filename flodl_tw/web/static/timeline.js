@@ -1,6 +1,6 @@
 // The timeline of the whole run, from the same data as flodl-tw report.
 
-import { counted, create, duration, updateSection } from "./elements.js";
+import { counted, create, createLines, duration, formatSecs, nameResult, updateSection } from "./elements.js";
 
 const MAX_LINES = 12;
 
@@ -10,26 +10,38 @@ export function showTimeline(run, age) {
   const parts = segments.map(({ kind, start, end }) => [kind, end - start]);
   if (activity) parts.at(-1)[1] += age;
   const sums = Object.entries(totals).map(([kind, total]) => [kind, total + (kind === activity ? age : 0)]);
-  const keys = sums.filter(([, total]) => total >= 0.05).map(([kind, total]) => [kind, `${kind} ${duration(total)}`]);
+  const whole = sums.reduce((sum, [, total]) => sum + total, 0);
+  const keys = sums.filter(([, total]) => total >= 0.05).map(([kind, total]) => [kind, `${kind} ${formatSecs(total)} (${Math.round((100 * total) / whole)}%)`]);
   if (parts[0]?.[0] === "mixed") keys.push(["mixed", "earlier time, merged"]);
   for (const [kind, left, label] of run.window.open && !rounds.length ? listCountdowns(run, age) : []) {
     parts.push([kind, left]);
-    keys.push([kind, `${label}, ${duration(left)}`]);
+    keys.push([kind, `${duration(left)} ${label}`]);
   }
-  updateSection("phases", [keys, rounds, run.waiting, run.round], () => {
-    const strip = create("div", { className: "strip", ariaHidden: "true" });
-    for (const [kind, length] of parts) {
-      // Factors that add up to less than 1 would not fill the strip.
-      strip.appendChild(create("span", { className: kind, title: `${kind} ${duration(length)}` })).style.flexGrow = 1000 * length;
-    }
-    const lines = rounds.filter(({ round }) => round < run.round).map(({ round, end, cause, result }) => {
-      strip.appendChild(create("i")).style.left = `${(100 * end) / (secs + age)}%`;
-      return create("li", {}, create("b", {}, `Round ${round}`), ` ended ${duration(end)} into the run: ${cause ?? result}`);
-    });
-    lines.push(...run.waiting.map(({ host, ranks }) => create("li", {}, create("b", {}, host), ` is a spare with ${counted(ranks, "rank")}`)));
-    const legend = keys.map(([kind, text]) => create("span", { className: `key ${kind}` }, text));
-    return [strip, create("p", { className: "keys" }, ...legend), create("ul", {}, ...lines.slice(-MAX_LINES))];
+  const ended = rounds.filter(({ round }) => round < run.round);
+  const strip = create("div", { className: "strip", ariaHidden: "true" });
+  for (const [kind, length] of parts) {
+    // Factors that add up to less than 1 would not fill the strip.
+    strip.appendChild(create("span", { className: kind, title: `${kind} for ${formatSecs(length)}` })).style.flexGrow = 1000 * length;
+  }
+  for (const { end } of ended) strip.appendChild(create("i")).style.left = `${(100 * end) / (secs + age)}%`;
+  const legend = keys.map(([kind, text]) => create("span", { className: `key ${kind}` }, text));
+  updateSection("phases", keys, () => [strip, create("p", { className: "keys" }, ...legend)]);
+  // The list is separate because rebuilding it every second would close its details and clear the selection.
+  updateSection("rounds", [ended, run.rounds, run.details, run.waiting], () => {
+    const spares = run.waiting.map(({ host, ranks }) => create("li", {}, create("b", {}, host), ` is a spare with ${counted(ranks, "rank")}`));
+    const lines = [...ended.slice(-MAX_LINES).map((entry) => describeRound(run, entry)), ...spares.slice(0, MAX_LINES)];
+    return lines.length ? [create("ul", {}, ...lines)] : [];
   });
+}
+
+/** Describe an earlier round. Only the last one shows its details at first, unless the headline has the same. */
+function describeRound(run, { round, start, end, result, cause }) {
+  const [headline, ...details] = run.rounds.find((entry) => entry.round === round)?.lines ?? [cause];
+  const title = [create("b", {}, `Round ${round}`), ` ${nameResult(result)} after ${formatSecs(end - start)}${headline ? `: ${headline}` : ""}`];
+  if (!details.length) return create("li", {}, ...title);
+  const open = round === run.round - 1 && !details.some((line) => run.details.includes(line));
+  const body = create("div", { className: "lines" }, ...createLines(details));
+  return create("li", {}, create("details", { open }, create("summary", {}, ...title), body));
 }
 
 function listCountdowns({ window, joined_ranks: joined }, age) {
@@ -37,6 +49,6 @@ function listCountdowns({ window, joined_ranks: joined }, age) {
   const hasQuorum = joined >= window.quorum;
   const closes = isManual ? 0 : Math.max(0, (window.window_secs_left ?? 0) - age);
   const more = hasQuorum && !isManual ? 0 : (window.cap_secs_left ?? 0) - age - closes;
-  const countdowns = [["left", closes, "until the window closes"], ["late", more, hasQuorum ? "for the start" : "more for a quorum"]];
+  const countdowns = [["left", closes, "until the window closes"], ["late", more, hasQuorum ? "left to start" : closes ? "more to reach a quorum" : "left to reach a quorum"]];
   return countdowns.filter(([, secs]) => secs >= 1);
 }

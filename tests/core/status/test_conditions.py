@@ -39,6 +39,12 @@ class StatusTests(InMemoryTestCase):
         self.assert_status(world.report(4, 3, 4, secs=15), "paused")
         self.assert_status(world.report(4, 3, 4, secs=50), "stalled", ["stalled", "suspected", "stalled"])
 
+    def test_refused_duplicate_does_not_make_a_member_suspect(self):
+        world = ReportingWorld().train()
+        world.harness.dial("10.0.0.9").join(host="h0")
+        self.assertIn("no problems detected", self.assert_status(world, "training")["headline"])
+        self.assert_status(world.report(4, 3, 4, secs=65), "stalled", ["stalled", "suspected", "stalled"])
+
     def test_suspended_job_is_paused(self):
         self.assert_status(ReportingWorld().train().report(*[sample(3, state="T")] * 3, secs=15), "paused")
 

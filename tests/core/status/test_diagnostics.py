@@ -11,7 +11,7 @@ from flodl_tw.core.status.diagnostics import MAX_DIAGNOSTICS, MAX_LISTED_HOSTS, 
 
 
 def host(name: str, ranks: tuple[int, ...] = (0,), state: str = "training", **more: Any) -> dict[str, Any]:
-    return {"host": name, "ranks": ranks, "state": state, "link": "open", "exits": [], **more}
+    return {"host": name, "ranks": ranks, "state": state, "link": "open", "exits": [], "joined_at_secs": 5, **more}
 
 
 def exited(rank: int, code: int, text: str = "") -> dict[str, Any]:
@@ -20,7 +20,7 @@ def exited(rank: int, code: int, text: str = "") -> dict[str, Any]:
 
 def refusal(name: str, code: str, reason: str) -> dict[str, Any]:
     problem, _, hint = reason.partition(": ")
-    return {"host": name, "code": code, "problem": problem, "hint": hint, "expected": "2.23"}
+    return {"host": name, "code": code, "problem": problem, "hint": hint, "expected": "2.23", "at_secs": 9}
 
 
 def summarize(**run: Any) -> dict[str, Any]:
@@ -59,7 +59,7 @@ class HeadlineTests(unittest.TestCase):
     def test_headline_shows_the_most_severe_problem(self) -> None:
         lost = [host("a", state="lost", link="silent")]
         for run, pattern in (
-            ({"failure_cause": {"headline": "rank 1 failed"}, "members": lost}, "^rank 1 failed$"),
+            ({"failure_cause": {"lines": ["rank 1 failed"]}, "members": lost}, "^rank 1 failed$"),
             ({"phase": "waiting", "blocking_on": "2 ranks short"}, "^2 ranks short$"),
             ({"members": lost}, "^host a: lost.*rank 0"),
             ({"members": [*lost, host("c", (2,), "lost", link="silent")]}, "^hosts a, c: lost.*ranks 0, 2"),
@@ -68,6 +68,35 @@ class HeadlineTests(unittest.TestCase):
             ({"phase": "done"}, f"^{PHASE_DESCRIPTIONS['done']}$"),
         ):
             self.assertRegex(summarize(**run)["headline"], pattern)
+
+    def test_hosts_outside_the_world_never_make_the_headline(self) -> None:
+        outsiders = {
+            "refusals": [refusal("a", "duplicate-host", "joined: stop it"), refusal("b", "bad-label", "long: cut it")],
+            "quarantine": [{"host": "c", "reason": "it failed twice", "by_operator": False}],
+            "ended": {"no-token": 1},
+        }
+        for phase in ("forming", "training", "done"):
+            summary = summarize(phase=phase, members=[host("a")], **outsiders)
+            self.assertEqual(summary["headline"], summarize(phase=phase)["headline"])
+            self.assertEqual(
+                [(*row["who"], row["harmless"]) for row in summary["troubles"]], [("b", True), ("c", False)]
+            )
+
+    def test_finished_run_is_not_described_by_its_backends(self) -> None:
+        channels = {"data": {"backends": 1, "unreachable": ["tcp:a:1: refused"]}}
+        self.assertIn("no backend", summarize(channels=channels)["headline"])
+        self.assertEqual(summarize(phase="done", channels=channels)["headline"], PHASE_DESCRIPTIONS["done"])
+
+    def test_run_that_continues_after_a_loss_says_so(self) -> None:
+        run = {"members": [host("a", state="lost"), host("b", (1,))], "on_loss": "continue"}
+        self.assertRegex(summarize(**run)["headline"], "^the run continues")
+        summary = summarize(store=waits("/k", 2), **run)
+        self.assertRegex(summary["headline"], "^2 ranks wait")
+        self.assertEqual([row["is_headline"] for row in summary["troubles"]], [False, True])
+
+    def test_headline_counts_the_unlisted_hosts(self) -> None:
+        lost = [host(f"h{number}", (number,), "lost") for number in range(MAX_LISTED_HOSTS + 3)]
+        self.assertIn("h7 and 3 more: lost", summarize(members=lost)["headline"])
 
 
 class DiagnosticTests(unittest.TestCase):
@@ -114,6 +143,21 @@ class DiagnosticTests(unittest.TestCase):
                 ("a", "refused (duplicate-host): already joined", "stop it"),
             ],
         )
+
+    def test_duplicate_is_forgotten_once_it_has_replaced_the_member(self) -> None:
+        refusals = [refusal("a", "duplicate-host", "already joined: stop it")]
+        self.assertEqual(
+            rows(phase="waiting", members=[host("a", state="in", joined_at_secs=10)], refusals=refusals), []
+        )
+
+    def test_refusals_explain_only_a_failure_to_form(self) -> None:
+        for kind, harmless in (("join-window", False), ("rank-exit", True)):
+            run = {
+                "failure_cause": {"kind": kind, "lines": ["failed"]},
+                "refusals": [refusal("b", "bad-label", "x: y")],
+            }
+            (row,) = summarize(phase="failed", next_run=True, **run)["troubles"]
+            self.assertIs(row["harmless"], harmless)
 
     def test_mismatch_hint_depends_on_the_majority(self) -> None:
         def get_hint(*hosts: str, holders: int = 3, by_host: bool = True, expected: str = "2.23") -> str:
@@ -202,7 +246,9 @@ class DiagnosticTests(unittest.TestCase):
 
     def test_previous_run_failure_is_shown(self) -> None:
         def before(failure: str | None, kind: str = "rank-exit") -> list[tuple[str, bool]]:
-            diagnostics = summarize(phase="waiting", previous=[{"failure": failure, "failure_kind": kind}])["troubles"]
+            diagnostics = summarize(
+                phase="waiting", previous=[{"lines": [failure] if failure else [], "failure_kind": kind}]
+            )["troubles"]
             return [(each["what"], each["harmless"]) for each in diagnostics]
 
         self.assertEqual(before(None), [])

@@ -105,7 +105,7 @@ class BrowserTests(PageTestCase):
         flag.touch()
         self.wait_for_text("final state", "#live")
         self.assertEqual((self.text("h1"), self.text("#legend")), ("Failed", "1 failed"))
-        self.assertRegex(self.text("#phases"), "Round 0 ended .* code 3")
+        self.assertRegex(self.text("#rounds"), "Round 0 failed after .* code 3")
         self.assertRegex(self.text("#run"), "job .* started ")
         self.assertNotRegex(self.text("body"), "Dataset|Protocol|libtorch|--after-run|not updating")
 
@@ -175,7 +175,7 @@ class BrowserTests(PageTestCase):
         host.exit_all(3)
         host.close()
         self.wait_for_text("Waiting", "h1")
-        self.wait_for_text("rank 0 of host 'gpu-a' exited with code 3", "#troubles")
+        self.wait_for_text("rank 0 on gpu-a exited with code 3", "#troubles")
         self.wait_for_text("flodl-tw join", "#join")
 
     def test_token_is_requested_but_never_stored(self) -> None:
