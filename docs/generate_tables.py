@@ -9,6 +9,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
+from flodl_tw.core.diagnosis.xid import XIDS
 from flodl_tw.core.run.events import EVENT_TYPES
 from flodl_tw.core.wire.refusals import RefusalCode
 from tests.differential.differences import SECTIONS
@@ -32,6 +33,8 @@ def list_rows() -> Iterator[tuple[str, ...]]:
         yield "Drop reason", code(drop.value), drop.meaning
     for close in ForwardCloseReason:
         yield "Close reason", code(close.value), close.meaning
+    for number, xid in sorted(XIDS.items()):
+        yield "Xid", str(number), xid.meaning, code(xid.severity.value)
     for metric in everything().values():
         labels = code(*(label for sample in metric.samples for label in sample.labels))
         # A gauge whose value is unknown has no samples.
@@ -55,7 +58,7 @@ def format_pages() -> dict[Path, str]:
     paths = [
         ROOT / "tap.md",
         ROOT / "docs/reference/torchrun.md",
-        *(ROOT / f"docs/reference/{name}.md" for name in ("events", "metrics", "refusals")),
+        *(ROOT / f"docs/reference/{name}.md" for name in ("events", "machine-faults", "metrics", "refusals")),
     ]
 
     def fill(match: re.Match[str]) -> str:
