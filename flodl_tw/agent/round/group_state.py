@@ -25,6 +25,11 @@ class GroupState(Enum):
         return self in (GroupState.RESTARTING, GroupState.STOPPING, GroupState.DONE)
 
     @property
+    def is_decided(self) -> bool:
+        """Whether the outcome is final, so that the controller's messages cannot change it."""
+        return self in (GroupState.STOPPING, GroupState.CONFIRMED)
+
+    @property
     def is_waiting(self) -> bool:
         return self in (GroupState.AWAITING_DECISION, GroupState.AWAITING_RESULT)
 

@@ -262,47 +262,74 @@ class WorkerGroup:
         self.logs.restore(self.children.sink)
 
     def _on_event(self, event: LinkEvent) -> None:
-        if isinstance(event, Notice):
-            self._is_explained |= event.topic in (ROUND_END, DRAFT, SUMMARY)
-            self.notices.handle(event)
+        match event:
+            case Notice():
+                self._on_notice(event)
+            case Abort():
+                self._on_abort(event)
+            case LinkEnded():
+                self._on_link_ended(event)
+            case RoundEnded():
+                self._on_round_ended(event)
+            case _ if self._state.is_decided:
+                pass
+            case RollCall():
+                self._on_roll_call(event)
+            case StallReported() if self._has_notices:
+                self.log(event.reason, REPEATED)
+            case HangDeclared():
+                self._on_hang(event)
+            case ControllerFrame():
+                self._progress.handle(event)
+            case _:
+                self._on_unexpected(event)
+
+    def _on_notice(self, notice: Notice) -> None:
+        self._is_explained |= notice.topic in (ROUND_END, DRAFT, SUMMARY)
+        self.notices.handle(notice)
+
+    def _on_abort(self, abort: Abort) -> None:
+        self._reporter.flush()
+        self._close_after_abort()
+        if self._state.is_decided:
             return
-        if isinstance(event, Abort | RoundEnded):
-            self._reporter.flush()
-        if isinstance(event, Abort):
-            self._close_after_abort()
-        elif isinstance(event, LinkEnded):
-            self.notices.is_waiting = False
-        if self._state in (GroupState.STOPPING, GroupState.CONFIRMED):
-            return
-        can_end = self._can_restart and not self._state.is_stopping
-        if isinstance(event, RoundEnded) and can_end and event.round == self._round:
-            self._end_round(event)
-        elif isinstance(event, RollCall):
-            if event.has_failed:
-                self.monitor.poll()
-            self._schedule_reply(event, self.clock.seconds() + (MIN_EXIT_SECS if event.has_failed else 0))
-        elif isinstance(event, StallReported) and self._has_notices:
-            self.log(event.reason, REPEATED)
-        elif isinstance(event, ControllerFrame) and not isinstance(event, RoundEnded):
-            if isinstance(event, HangDeclared):
-                self._reporter.report_suspected()
-            self._progress.handle(event)
-        elif event == Abort(UNNEEDED) and not any(child.running for child in self._ranks):
-            if self._state is GroupState.RUNNING:
-                self._enter(GroupState.CONFIRMED)
-            else:
-                self.stop(ALL_CLEAN)
-        elif isinstance(event, Abort):
+        if abort != Abort(UNNEEDED) or any(child.running for child in self._ranks):
             if self._state is GroupState.AWAITING_DECISION and not self._is_explained:
                 # The outcome names only the local rank, which may have failed because of another host.
-                self.log(aborted(event.reason).text)
-            self.stop(aborted(event.reason))
-        elif isinstance(event, LinkEnded):
-            when = " before the result was confirmed" if self._state is GroupState.AWAITING_RESULT else ""
-            self.stop(transient(f"the control connection ended ({event.how}){when}"))
+                self.log(aborted(abort.reason).text)
+            self.stop(aborted(abort.reason))
+        elif self._state is GroupState.RUNNING:
+            self._enter(GroupState.CONFIRMED)
         else:
-            self.stop(transient(f"the controller sent an unexpected {type(event).__name__} during the run"))
-            self.link.close()
+            self.stop(ALL_CLEAN)
+
+    def _on_link_ended(self, ended: LinkEnded) -> None:
+        self.notices.is_waiting = False
+        if not self._state.is_decided:
+            when = " before the result was confirmed" if self._state is GroupState.AWAITING_RESULT else ""
+            self.stop(transient(f"the control connection ended ({ended.how}){when}"))
+
+    def _on_round_ended(self, ended: RoundEnded) -> None:
+        self._reporter.flush()
+        if self._state.is_decided:
+            return
+        if self._can_restart and not self._state.is_stopping and ended.round == self._round:
+            self._end_round(ended)
+        else:
+            self._on_unexpected(ended)
+
+    def _on_roll_call(self, call: RollCall) -> None:
+        if call.has_failed:
+            self.monitor.poll()
+        self._schedule_reply(call, self.clock.seconds() + (MIN_EXIT_SECS if call.has_failed else 0))
+
+    def _on_hang(self, hang: HangDeclared) -> None:
+        self._reporter.report_suspected()
+        self._progress.handle(hang)
+
+    def _on_unexpected(self, event: LinkEvent) -> None:
+        self.stop(transient(f"the controller sent an unexpected {type(event).__name__} during the run"))
+        self.link.close()
 
     def _close_after_abort(self) -> None:
         """Upload the ranks' output, and close the connection as soon as no summary is pending."""
