@@ -34,7 +34,8 @@ PRINTED_BY = {
     "token": "cli/pki:",
     # run has no token file, TLS, health check or remote hosts.
     "launch cluster": """
-        agent/agent:NO_ agent/checks/health: agent/outcome:closed_silently agent/settings:read_trust net/tunnel:
+        agent/control/joiner:NO_ agent/checks/health: agent/outcome:closed_silently
+        agent/settings:read_trust net/tunnel:
         channels/join: config/token_file: core/addresses: core/membership/ledger:
         core/status/diagnostics:_AUTH core/status/wait_reason: core/tokens: mux/ net/tls_context:
     """,

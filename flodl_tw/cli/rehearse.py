@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 
-from flodl_tw.agent.agent import CONNECT_HINT
+from flodl_tw.agent.control.joiner import CONNECT_HINT
 from flodl_tw.agent.outcome import MAX_REASON_CHARS, signal_name
 from flodl_tw.cli.terminal import Printer, log, prepare_reactor, read_controller_address, run_reactor
 from flodl_tw.config import command_options as opt

@@ -10,9 +10,11 @@ from unittest import mock
 from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone, ConnectionRefusedError  # noqa: A004  Twisted's own
 
-from flodl_tw.agent.agent import CONNECT_HINT, LATE_REPLY_SECS, ORPHAN_POLL_SECS, Agent
+from flodl_tw.agent.agent import ORPHAN_POLL_SECS, Agent
+from flodl_tw.agent.checks.health import HealthChecker
 from flodl_tw.agent.console import overwrite_line
 from flodl_tw.agent.control.join_status import FIRST_POLL_SECS, LOG_INTERVAL_SECS, REDRAW_INTERVAL_SECS
+from flodl_tw.agent.control.joiner import CONNECT_HINT, LATE_REPLY_SECS
 from flodl_tw.agent.control.link import HEARTBEAT_SECS
 from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.outcome import Outcome, permanent, rank_failed, transient
@@ -28,6 +30,7 @@ from tests.agent.links import AgentTestCase, LinkTransport, decode_hello, entrie
 from tests.in_memory import TOKEN
 from tests.support.agent_doubles import Lines, NoProcess
 from tests.support.envelopes import GROUP, envelope, hexed
+from tests.support.evidence import IdleCollector
 
 HELLO = Hello("gpu-a", b"\0\1", (), "cpu", bytes(32))
 ACCEPT = Accept((4, 5), None, 600)
@@ -47,6 +50,7 @@ class InMemoryAgentTestCase(AgentTestCase):
 
     def setUp(self) -> None:
         super().setUp()
+        self.patch(HealthChecker, "collector", IdleCollector())
         self.start_agent()
 
     def start_agent(self, **fields: Any) -> None:
@@ -259,7 +263,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
         self.assert_outcome(1, ENDPOINT, "60 attempts", "127.0.0.1: connection refused", CONNECT_HINT)
 
     def test_progress_line_is_redrawn_and_cleared(self) -> None:
-        self.agent.shows_progress = True
+        self.agent._rounds.shows_progress = True
         transport = self.accept_hello()
         self.send(transport, ACCEPT)
         self.reactor.advance(FIRST_POLL_SECS)
@@ -390,7 +394,7 @@ class TestWorld(InMemoryAgentTestCase):
         self.send(transport, ACCEPT)
         transport.clear()
         recorded = envelope(flodl_tw={**GROUP, "store": True, "heartbeats": True})
-        with mock.patch("flodl_tw.agent.agent.WorkerGroup") as host:
+        with mock.patch("flodl_tw.agent.round.round_runner.WorkerGroup") as host:
             host.return_value.done = Deferred()
             self.send(transport, WorldFormed(hexed(recorded)))
         self.assertEqual(transport.value(), HEARTBEAT)
@@ -513,7 +517,7 @@ class ScriptedAgent(Agent):
     script: list[tuple[float, Outcome]]
 
     async def _attempt(self, hellos: int) -> Outcome:
-        self._ran_secs, outcome = self.script.pop(0)
+        self._rounds.ran_secs, outcome = self.script.pop(0)
         return outcome
 
 

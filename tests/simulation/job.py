@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock, deferLater
 
-from flodl_tw.agent import agent
 from flodl_tw.agent.checks.health import HealthChecker, UnhealthyError
-from flodl_tw.agent.control import foreign_server
+from flodl_tw.agent.control import foreign_server, joiner
 from flodl_tw.agent.control.resumable_link import RECONNECT_SECS
+from flodl_tw.agent.round import round_runner
 from flodl_tw.core.run import events, roll_call
 from flodl_tw.net import sockets
 from flodl_tw.util.timers import CaughtErrors, after
@@ -41,8 +41,9 @@ class SimulationTestCase(ClusterTestCase):
     def setUp(self):
         super().setUp()
         self.patch(HealthChecker, "_run_command", check_health)
-        self.patch(agent, "JoinProgress", poll_status)
-        self.patch(agent, "fetch_window_state", lambda *args: succeed(self.is_listening or None))
+        self.patch(round_runner, "JoinProgress", poll_status)
+        for module in (joiner, round_runner):
+            self.patch(module, "fetch_window_state", lambda *args: succeed(self.is_listening or None))
         self.patch(foreign_server, "identify_server", lambda *args: succeed(None))
         self.patch(roll_call, "secrets", SimpleNamespace(randbits=lambda bits: self.rng.randrange(1 << bits)))
         self.patch(sockets, "is_unreachable", lambda transport: transport.host.is_partitioned)

@@ -24,6 +24,7 @@ from flodl_tw.agent.checks import startup_checks
 from flodl_tw.agent.checks.health import HealthChecker
 from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.outcome import Outcome
+from flodl_tw.agent.round import round_runner
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.guardian import Deadlines
@@ -250,8 +251,8 @@ class ClusterTestCase(SynchronousTestCase):
     """Checks the invariants of failover at every rank start and every frame that the controller sends."""
 
     def setUp(self) -> None:
-        self.patch(agent, "Children", FakeChildren)
-        self.patch(agent, "JoinProgress", lambda *args: SimpleNamespace(stop=lambda: None))
+        self.patch(round_runner, "Children", FakeChildren)
+        self.patch(round_runner, "JoinProgress", lambda *args: SimpleNamespace(stop=lambda: None))
         self.patch(HealthChecker, "collector", IdleCollector())
         self.patch(ProgressReporter, "start", lambda *args, **kwargs: None)
         self.patch(ErrorFiles, "open", lambda *args: None)

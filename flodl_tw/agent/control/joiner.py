@@ -1,0 +1,247 @@
+"""Connects to the controller and asks it to admit this host."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final, NamedTuple
+
+from twisted.internet import defer
+from twisted.internet.protocol import Factory
+from twisted.internet.task import deferLater
+
+from flodl_tw.agent.console import ROUTINE, Console, Log
+from flodl_tw.agent.control.join_status import fetch_window_state
+from flodl_tw.agent.control.link import JoinLink, LinkEnded, LinkEvent
+from flodl_tw.agent.gpu.devices import DeviceSelection
+from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
+from flodl_tw.agent.outcome import Outcome, closed_silently, rejected, transient
+from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.agent.workers.guarded_process import GuardedProcess
+from flodl_tw.agent.workers.model_signature import PROBE_SECS, query_signature
+from flodl_tw.agent.workers.spawn import Guardian
+from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT
+from flodl_tw.core.environ import inheritable_environ
+from flodl_tw.core.tokens import ReloadableToken
+from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_SECS, REPLY_SECS
+from flodl_tw.core.wire.messages import Accept, Hello, Reject
+from flodl_tw.core.wire.negotiation import JoinOptions
+from flodl_tw.limits import Limits, scaled
+from flodl_tw.net.connector import (
+    ATTEMPTS,
+    PAUSE_SECS,
+    ConnectFailedError,
+    Connector,
+    create_tls_wrapper,
+)
+from flodl_tw.net.factory import QuietFactory
+from flodl_tw.net.resolver import ThreadResolver
+from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.timers import PendingCall, after
+
+MIN_DELAY: Final = 5.0
+"""The shortest delay before a retry under ``--persist``, in seconds."""
+LATE_REPLY_SECS: Final = 2
+SLOW_CONNECT_SECS: Final = 10.0
+"""A quiet console omits connection errors for this long, because the nodes of a job start in any order."""
+CONNECT_HINT: Final = (
+    f"check that the controller is running on that port (default {DEFAULT_PORT}; flodl uses {FDL_PORT})"
+)
+ENDPOINT_HINT: Final = "check that the launcher or controller at that endpoint has started"
+NO_REPLY_HINT: Final = (
+    "in a row without a reply, and ignores status requests. If flodl-tw controller uses --tls-required, pass "
+    "--tls-pin or --tls-ca. If you use flodl-tw launch over public addresses, pass --token-file on every node. "
+    "Otherwise check the address, and that any proxy forwards raw TCP"
+)
+NO_TLS_HINT: Final = "in a row during the TLS handshake: check that the controller has --tls-cert"
+
+
+class Admission(NamedTuple):
+    link: JoinLink
+    accept: Accept
+
+
+def no_reply(endpoint: str) -> Outcome:
+    return transient(f"{endpoint} is connected but did not reply in time")
+
+
+@dataclass(eq=False)
+class Joiner:
+    """Joins the runs of one agent. ``on_settings`` receives the settings with which a hook answers a refusal."""
+
+    reactor: IReactor
+    settings: AgentSettings
+    environ: Mapping[str, str]
+    guardian: Guardian
+    console: Console
+    log: Log
+    hooks: AgentHooks
+    jitter: Callable[[], float]
+    resolver: ThreadResolver
+    on_settings: Callable[[AgentSettings], None]
+
+    def __post_init__(self) -> None:
+        self._limits = Limits.at(self.settings.scale)
+        self.wrap = create_tls_wrapper(self.settings.trust, self.settings.controller[0])
+        self._token = ReloadableToken(self.settings.token, self.settings.read_token)
+        self._connector = Connector(
+            self.reactor,
+            *self.settings.controller,
+            attempts=scaled(ATTEMPTS, self.settings.scale),
+            connect_secs=self._limits.connect,
+            log=self.log,
+            jitter=self.jitter,
+            resolver=self.resolver,
+            wrap=self.wrap,
+            timeout=self.settings.connect_timeout,
+            on_resolved=self.hooks.prepare_connection,
+        )
+        self._has_logged_occupied = False
+
+    async def join(self, choice: DeviceSelection, max_hellos: int) -> Admission | Outcome:
+        """Offer these devices. Return the accepted link, which the caller must shut down, or why there is none."""
+        self._has_logged_occupied = False
+        link: JoinLink | None = None
+        try:
+            link, reply = await self._join_when_there_is_room(choice, max_hellos)
+            while isinstance(reply, Reject) and (retry := await self.hooks.handle_refusal(reply.reason, self.settings)):
+                link.close()
+                self.settings = retry
+                self.on_settings(retry)
+                link, reply = await self._join_when_there_is_room(choice, max_hellos)
+            if not isinstance(reply, Accept):
+                return await self._diagnose_join_failure(link, reply)
+            admission, link = Admission(link, reply), None
+            return admission
+        except ConnectFailedError as error:
+            return transient(f"{error}: {ENDPOINT_HINT if self.settings.nnodes else CONNECT_HINT}")
+        except UnusableEndpointError as error:
+            return transient(f"{self.settings.endpoint} {error}")
+        except defer.TimeoutError:
+            return no_reply(self.settings.endpoint)
+        finally:
+            if link is not None:
+                await link.shut_down(is_urgent=True)
+
+    async def report_unhealthy(self, libtorch: str, reason: str) -> None:
+        """Report why this host is unhealthy, in a join request that the controller will refuse."""
+        hello = self.settings.hello((), libtorch)
+        factory = QuietFactory(lambda: JoinLink(self.reactor, self._limits, hello, self._token.get(self.log)))
+        connector = replace(self._connector, timeout=0, log=lambda line: None)
+        with suppress(ConnectFailedError, UnusableEndpointError, defer.TimeoutError):
+            link: JoinLink = await (self._connector if self.hooks.is_awaited else connector).connect(factory)
+            try:
+                link.send_hello(JoinOptions(unhealthy=reason))
+                await link.next(self._limits.connect)
+            finally:
+                link.close()
+
+    async def _join_when_there_is_room(self, choice: DeviceSelection, max_hellos: int) -> tuple[JoinLink, LinkEvent]:
+        """Join the run. If another host may be leaving, retry for the time that the controller's refusal specifies."""
+        deadline = None
+        while True:
+            link, reply = await self._send_hello(choice, max_hellos)
+            secs = link.talk.controller_options.retry_secs if isinstance(reply, Reject) else 0
+            if not secs or (deadline is not None and self.reactor.seconds() >= deadline):
+                return link, reply
+            link.close()
+            if deadline is None:
+                deadline = self.reactor.seconds() + secs
+            if not self._has_logged_occupied:
+                self._has_logged_occupied = True
+                self.log(f"another host has this name or place; waiting up to {secs} s in case it is leaving")
+            await deferLater(self.reactor, REPLACEMENT_RETRY_SECS)
+
+    async def _send_hello(self, choice: DeviceSelection, max_hellos: int) -> tuple[JoinLink, LinkEvent]:
+        """Send a hello and return the link and the reply. Retry if the peer closes without replying."""
+        hello = self.settings.hello(choice.devices, choice.libtorch)
+        if self.settings.is_trainer and hello.model_sig is None:
+            hello = replace(hello, model_sig=await self._probe_model())
+        factory = QuietFactory(partial(self._create_link, hello))
+        for attempt in range(max_hellos):
+            if attempt:
+                self.log(f"{self.settings.endpoint} closed the connection during the handshake; retrying", ROUTINE)
+                # A persistent agent waits longer, because the controller may be restarting behind a proxy.
+                pause = MIN_DELAY if self.settings.persist else PAUSE_SECS
+                await deferLater(self.reactor, pause * (0.5 + self.jitter()))
+            link = await self._connect(factory)
+            link.send_hello(self.settings.join_options)
+            try:
+                reply = await self._wait_for_reply(link)
+            except BaseException:
+                link.close()
+                raise
+            if not isinstance(reply, LinkEnded) or reply.fault or reply.unknown:
+                break
+        return link, reply
+
+    async def _connect(self, factory: Factory[JoinLink]) -> JoinLink:
+        if not self.console.is_quiet:
+            return await self._connector.connect(factory)
+        notices: list[PendingCall] = []
+
+        def log_later(line: str) -> None:
+            notices.append(after(self.reactor, SLOW_CONNECT_SECS, self.log, line))
+
+        try:
+            return await replace(self._connector, log=log_later).connect(factory)
+        finally:
+            for notice in notices:
+                notice.cancel()
+
+    async def _wait_for_reply(self, link: JoinLink) -> LinkEvent:
+        """Return the reply to a hello. If it is late, check whether the peer is a server that will never reply."""
+        deadline = self.reactor.seconds() + scaled(REPLY_SECS, self.settings.scale)
+        with suppress(defer.TimeoutError):
+            return await link.next(scaled(LATE_REPLY_SECS, self.settings.scale))
+        server = await self._identify_server(link)
+        try:
+            # A busy controller also serves a store, but it has replied by now.
+            return await link.next(0 if server else max(0, deadline - self.reactor.seconds()))
+        except defer.TimeoutError:
+            if server is None:
+                raise
+            raise UnusableEndpointError(server) from None
+
+    async def _identify_server(self, link: JoinLink) -> str | None:
+        # Imported here to keep it out of the agent's startup time.
+        from flodl_tw.agent.control.foreign_server import identify_server
+
+        return None if self.settings.trust else await identify_server(self.reactor, *link.peer)
+
+    def _create_link(self, hello: Hello) -> JoinLink:
+        token = self._token.get(self.log)
+        if not self.settings.own_store or token is None:
+            return JoinLink(self.reactor, self._limits, hello, token)
+        # Imported here to keep it out of the agent's startup time.
+        from flodl_tw.agent.control.resumable_link import ResumableLink
+
+        return ResumableLink(self._connector, self.guardian, self._limits, hello, token, self.settings.stop_grace)
+
+    async def _probe_model(self) -> bytes | None:
+        """Return a flodl program's model signature, for the controller to compare with the coordinator's."""
+        environ = inheritable_environ(self.environ)
+        start = partial(GuardedProcess, self.reactor, self.guardian, self.settings.program)
+        signature, status = await query_signature(lambda extra, read: start({**environ, **extra}, read), PROBE_SECS)
+        if signature is None:
+            self.log(f"the program printed no model signature and {status}; joining without a model check", "warn")
+        return signature
+
+    async def _diagnose_join_failure(self, link: JoinLink, reply: LinkEvent) -> Outcome:
+        if isinstance(reply, Reject):
+            return rejected(reply.reason)
+        if not isinstance(reply, LinkEnded):
+            return transient(f"{self.settings.endpoint} sent an unexpected {type(reply).__name__} while joining")
+        if reply.fault:
+            return transient(f"{self.settings.endpoint} sent an invalid reply: {reply.how}")
+        if reply.unknown:
+            return transient(f"TLS handshake with {self.settings.endpoint} failed: {reply.how}")
+        if await fetch_window_state(self.reactor, *link.peer, self.wrap) is None:
+            if server := await self._identify_server(link):
+                raise UnusableEndpointError(server)
+            foreign = NO_REPLY_HINT if self.settings.trust is None else NO_TLS_HINT
+            return transient(f"{self.settings.endpoint} closed {MAX_SILENT_CLOSES} connections {foreign}")
+        waits = self.settings.persist and self._token.read is not None
+        return closed_silently(self.settings.endpoint, has_token=self._token.token is not None, awaits_token=waits)
