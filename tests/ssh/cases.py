@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import time
 import unittest
 from contextlib import ExitStack
@@ -25,6 +26,7 @@ class SshTestCase(unittest.TestCase):
         self.work = self.lab.work
         # pytest shows this output only if the test fails.
         self.addCleanup(lambda: print(self.lab.format_logs(), *self.lab.list_processes().items(), sep="\n"))
+        self.addCleanup(lambda: print(*(dict(event, environ="", argv="") for event in self._read_events()), sep="\n"))
 
     def boot(self, *names):
         for name in names:
@@ -48,10 +50,12 @@ class SshTestCase(unittest.TestCase):
         process = self.lab.spawn(*self.lab.on(host), *argv, environ=environ)
         return process.wait(), process.output
 
-    def find_events(self, name, **fields):
+    def _read_events(self):
         path = self.work / "events"
-        events = map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])
-        matching = [event for event in events if {"name": name, **fields}.items() <= event.items()]
+        return map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])
+
+    def find_events(self, name, **fields):
+        matching = [event for event in self._read_events() if {"name": name, **fields}.items() <= event.items()]
         return sorted(matching, key=lambda event: event["rank"])
 
     def list_hosts(self, name, **fields):
@@ -89,6 +93,11 @@ class SshTestCase(unittest.TestCase):
         self.assert_ends(launcher, 0)
         finished = [(event["rank"], event["world_size"], event["host"]) for event in self.find_events("done")]
         self.assertEqual(finished, [(rank, len(hosts), host) for rank, host in enumerate(hosts)])
+
+    def assert_says_once(self, launcher, pattern):
+        """Check that the launcher reports a fact once, not once per host. The final summary may repeat it."""
+        messages, _ = launcher.stderr.split("flodl-tw report --job")
+        self.assertEqual(len(re.findall(f"flodl-tw: .*{pattern}", messages)), 1)
 
     def assert_start_fails(self, launcher, host, *words):
         """Check that the job ends by itself before any rank runs, and that the message has the host and ``words``."""

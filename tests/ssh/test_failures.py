@@ -18,9 +18,18 @@ class LostHostTests(SshTestCase):
         self.assertEqual(set(re.findall("alder|birch", launcher.stderr.rpartition("flodl-tw: ")[2])), {host})
 
     def test_pulled_cable_stops_both_sides(self):
-        launcher = self.start_training()
+        # The output fills the pipes to sshd, which must not block the checkpoint.
+        launcher = self.start_training(environ={"VERBOSE": "1"})
         self.lab.pull_cable("birch")
         self.assert_blames(launcher, "birch")
+        self.assertEqual(self.list_hosts("saved"), ["alder", "birch"])
+
+    @slow
+    def test_ctrl_c_ends_a_job_whose_host_is_cut_off(self):
+        launcher = self.start_training()
+        self.lab.pull_cable("birch")
+        launcher.press_ctrl("C")
+        self.assert_ends(launcher, 130)
         self.assertEqual(self.list_hosts("saved"), ["alder", "birch"])
 
     def test_host_that_reboots_is_started_again(self):
@@ -64,6 +73,13 @@ class LostHostTests(SshTestCase):
         order = re.findall(r'"name": "(start|saved)"', (self.work / "events").read_text())
         self.assertEqual(order, ["start", "start", "saved", "saved", "start", "start"])
 
+    def test_killed_agent_leaves_no_ranks(self):
+        launcher = self.start_training()
+        rank = next(pid for pid, argv in self.lab.list_processes().items() if argv[1:] == ["-u", "rank.py"])
+        self.lab.kill(int(self.lab.read_status(rank, "PPid")))
+        self.assert_ends(launcher, 1)
+        self.assertEqual(self.list_hosts("signal", signal="SIGTERM"), ["alder", "birch"])
+
     def test_spare_replaces_a_lost_host(self):
         self.boot("alder", "birch", "cedar")
         launcher = self.launch("--nnodes=2", "--max-restarts=1", "rank.py", hosts="alder\nbirch\ncedar\n")
@@ -90,8 +106,7 @@ class FailedRankTests(SshTestCase):
         launcher = self.start_training()
         self.crash(1, 42)
         self.assert_ends(launcher, 42)
-        self.assertEqual(len(re.findall(r"rank 1\b.*\b42\b", launcher.stderr)), 1)
-        self.assertRegex(launcher.stderr, r"rank 1\b.*birch")
+        self.assert_says_once(launcher, r"rank 1\b.*birch.*\b42\b")
         self.assertEqual(self.list_hosts("saved"), ["alder"])
 
     def test_status_255_of_a_rank_is_not_taken_for_a_lost_connection(self):
@@ -107,10 +122,3 @@ class FailedRankTests(SshTestCase):
         self.wait_for_start(launcher, 2, round=1)
         self.assert_completes(launcher, "alder", "birch")
         self.assertEqual(self.lab.format_logs().count("Accepted publickey"), 2)
-
-    def test_hang_is_detected(self):
-        self.boot("alder")
-        (self.work / "hang.py").write_text("import time\ntime.sleep(3600)\n")
-        launcher = self.launch("--hang-timeout=3", "--hang-startup-timeout=3", "hang.py", hosts="alder\n")
-        self.assert_ends(launcher, 1)
-        self.assertIn("hang.py:2", launcher.stderr)

@@ -106,7 +106,8 @@ class ClusterFileTests(SshTestCase):
         for route in ("abort", "restart", "stacks", "logs"):
             request = ("curl", "-so/dev/null", "-w%{http_code}", "--json", '{"rank": 0}', f"http://{address}/{route}")
             self.assertEqual(self.run_command(*request, **stranger), (0, "403"), route)
-        join = ("flodl-tw", "join", address, "--host=stranger", "--nproc=1", "--", "true")
+        # The command can see birch's processes, and would wait for those of an agent that uses the same address.
+        join = ("flodl-tw", "join", f"localhost:{PORT}", "--host=stranger", "--nproc=1", "--", "true")
         self.assertNotEqual(self.run_command(*join, **stranger)[0], 0)
         status, output = self.run_command(sys.executable, "-c", PING_STORE, **stranger)
         self.assertEqual((status, output.strip()), (0, ""))

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import select
 import signal
 
@@ -21,16 +20,18 @@ def read_environ(event):
 
 
 class HostfileTests(SshTestCase):
-    def test_gloo_job_restarts_after_a_crash(self):
+    def test_gloo_job_restarts_after_a_crash_and_a_hang(self):
         python = python_with(NEWEST)
         self.assertIsNotNone(python, f"torch {NEWEST} is not installed; run `make torch-env`")
         self.boot("alder", "birch")
-        launcher = self.launch("--max-restarts=1", "all_reduce.py", environ={"PYTHON_EXEC": str(python)})
+        launcher = self.launch(
+            "--max-restarts=2", "--hang-timeout=5", "all_reduce.py", environ={"PYTHON_EXEC": str(python)}
+        )
         launcher.wait(2 * TIMEOUT_SECS)
         self.assert_ends(launcher, 0)
-        self.assertEqual([(self.work / f"sum.{rank}").read_text() for rank in (0, 1)], ["3 in round 1"] * 2)
-        causes = [line for line in launcher.stderr.splitlines() if re.search("flodl-tw: .*rank 1.*birch", line)]
-        self.assertEqual(len(causes), 1)
+        self.assertEqual([(self.work / f"sum.{rank}").read_text() for rank in (0, 1)], ["3 in round 2"] * 2)
+        self.assert_says_once(launcher, "RuntimeError: simulated bad batch")
+        self.assert_says_once(launcher, "rank 0 on alder")
 
     def test_file_order_and_slots_set_the_ranks(self):
         self.boot("alder", "birch", "cedar")
@@ -103,6 +104,14 @@ class TransferTests(SshTestCase):
     def test_output_of_shell_startup_files_is_harmless(self):
         (self.lab.directory / ".bashrc").write_text("echo welcome; echo warning >&2; printf 'no newline \\377'\n")
         self.assert_completes(self.start_training(), "alder", "birch")
+
+    def test_job_does_not_wait_for_a_background_process_of_a_startup_file(self):
+        # sshd keeps the session open while this process has its stdout.
+        (self.lab.directory / ".bashrc").write_text("sleep 600 &\n")
+        launcher = self.start_training("--stop-grace=600")
+        (self.work / "finish").touch()
+        self.assertEqual(launcher.wait(), 0)
+        self.assertEqual(self.list_hosts("done"), ["alder", "birch"])
 
 
 class OperatorTests(SshTestCase):

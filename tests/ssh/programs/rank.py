@@ -1,7 +1,7 @@
 """A rank without torch. It appends its events to ./events, and runs until ./finish exists.
 
 On SIGINT or SIGTERM, it prints while it saves for $SAVE_SECS. If ./crash.RANK exists, it removes the file and exits
-with the status in it. With $OUTPUT_MIB, it first prints that much.
+with the status in it. With $OUTPUT_MIB, it first prints that much. With $VERBOSE, it prints 1 MiB per second.
 """
 
 import json
@@ -56,6 +56,8 @@ for _ in range(int(os.environ.get("OUTPUT_MIB", "0"))):
 crash = Path(f"crash.{RANK}")
 while not Path("finish").exists():
     time.sleep(0.1)
+    if "VERBOSE" in os.environ:
+        print(("x" * 1023 + "\n") * 100)
     if {signal.SIGINT, signal.SIGTERM} & set(received):
         save()
         sys.exit(0)
