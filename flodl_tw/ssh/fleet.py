@@ -31,9 +31,11 @@ MAX_LOGINS: Final = 8
 """By default, one sshd, such as a jump host's, drops connections if more than ten have yet to log in."""
 LOGIN_TURN_SECS: Final = 2.0
 """A login that takes longer no longer counts toward ``MAX_LOGINS``, because its host may be down."""
+LOGIN_SECS: Final = 5
+"""Time for a host to answer, in addition to the time for connecting."""
 MAX_DROPS: Final = 6
-COLLECT_SECS: Final = 2.0
-"""Time for other hosts to fail too, once the job cannot start."""
+COLLECT_SECS: Final = 1.0
+"""Minimum time for other hosts to fail too, once the job cannot start."""
 IDLE_EXIT_SECS: Final = 3.0
 """Time for a host without running ranks to exit once the job is over."""
 KILL_SIGNALS: Final = 3
@@ -51,8 +53,8 @@ class FleetSettings:
 
     max_hosts: int
     can_form: Callable[[Sequence[SshHost]], bool]
-    login_secs: float
-    """Time for a host to answer."""
+    connect_secs: float
+    """ssh's time limit for a connection."""
     exit_secs: float
     """Time for a silent host to exit once the job is over."""
 
@@ -70,13 +72,11 @@ class Fleet:
 
     def __post_init__(self) -> None:
         self.output = MergedOutput(self.reactor, self.console, self._set_paused)
-        self._run = self.controller.run
+        self._run, self._started_at = self.controller.run, self.reactor.seconds()
         self._sessions: dict[str, Session] = {}
         """Each host's latest session."""
         self._failures: dict[str, Outcome] = {}
         """The latest failure of each host that has not joined since."""
-        self._world: set[str] = set()
-        """The hosts of the latest round."""
         self._turns = DeferredSemaphore(MAX_LOGINS)
         self._ending: OneShot[None] = OneShot()
         self._ending_at: float | None = None
@@ -118,8 +118,9 @@ class Fleet:
         """Forward a signal to the agents. As for one agent, SIGHUP and SIGQUIT stop the job only if it has no ranks."""
         has_started = self._run.latest_round is not None
         if number not in STOP_SIGNALS and (has_started or number in (signal.SIGUSR1, signal.SIGUSR2)):
-            for name in filter(self._has_ranks, self._sessions):
-                self._sessions[name].send_signal(number)
+            for session in self._sessions.values():
+                if session.has_ranks:
+                    session.send_signal(number)
             return
         self._stop = self._stop or stopped(number)
         self._stop_count += 1
@@ -140,7 +141,7 @@ class Fleet:
             if session.outcome is not None and not session.outcome.status:
                 return
             self._record_failure(name, session)
-            if session.has_joined:
+            if session.has_ranks:
                 delay = 0
             elif session.has_answered:
                 delay = min(max(2 * delay, RETRY_SECS), MAX_RETRY_SECS)
@@ -152,7 +153,7 @@ class Fleet:
 
     async def _run_session(self, login: Login) -> Session | None:
         """Log in to a host, and return the session once it has ended. Return None if the job is over."""
-        name, secs = login.host.name, self.settings.login_secs
+        name, secs = login.host.name, self.settings.connect_secs + LOGIN_SECS
         async with self._turns:
             if self._ending_at is not None:
                 return None
@@ -175,9 +176,6 @@ class Fleet:
         with suppress(defer.TimeoutError):
             await self._ending.wait().addTimeout(secs, self.reactor)
 
-    def _has_ranks(self, name: str) -> bool:
-        return name in self._world and self._sessions[name].has_joined
-
     def _list_candidates(self) -> list[Login]:
         return [login for login in self.logins if login.host.name not in self._failures]
 
@@ -192,14 +190,16 @@ class Fleet:
 
     def _record_failure(self, name: str, session: Session) -> None:
         failure, previous = session.failure, self._failures.get(name)
-        if self._stop is not None or (self._ending_at is not None and not self._has_ranks(name)):
+        if self._stop is not None or (self._ending_at is not None and not session.has_ranks):
             return
         if self._run.latest_round is None and self._ending_at is None:
             self._failures[name] = failure or transient("its agent exited before the world formed")
             self._send_jobs()
             if not self._is_hopeless and not self.settings.can_form([login.host for login in self._list_candidates()]):
                 self._is_hopeless = True
-                after(self.reactor, COLLECT_SECS, self._fail_start)
+                # Name every bad host at once. One that is down fails only when ssh's timeout expires.
+                timeout_in = self._started_at + self.settings.connect_secs - self.reactor.seconds()
+                after(self.reactor, max(0, timeout_in) + COLLECT_SECS, self._fail_start)
             self._fail_start_if_settled()
         elif failure is not None and failure != previous:
             self._failures[name] = failure
@@ -207,7 +207,8 @@ class Fleet:
 
     def _fail_start_if_settled(self) -> None:
         sessions = [self._sessions.get(login.host.name) for login in self._list_candidates()]
-        if self._is_hopeless and all(session is not None and session.has_joined for session in sessions):
+        is_settled = all(each and (each.has_joined or (each.is_ready and not each.has_job)) for each in sessions)
+        if self._is_hopeless and is_settled:
             self._fail_start()
 
     def _fail_start(self) -> None:
@@ -232,7 +233,9 @@ class Fleet:
                 if self._is_hopeless:
                     after(self.reactor, 0, self._fail_start_if_settled)
             case events.WorldForming(round=number) if self._run.round is not None:
-                self._world = {member.host for member in self._run.round.members}
+                members = {member.host for member in self._run.round.members}
+                for name, session in self._sessions.items():
+                    session.has_ranks = name in members
                 if not number:
                     self._report_absent_hosts("; continuing without it")
                     self._send_jobs()
@@ -258,11 +261,11 @@ class Fleet:
         if self._ending_at is None:
             return
         now = self.reactor.seconds()
-        for name, session in self._sessions.items():
+        for session in self._sessions.values():
             if self.output.is_paused:
                 session.last_output_at = now
             silence = now - max(self._ending_at, session.last_output_at)
-            if self._has_ranks(name) and self._stop_count < KILL_SIGNALS:
+            if session.has_ranks and self._stop_count < KILL_SIGNALS:
                 if silence >= self.settings.exit_secs:
                     session.kill(f"no reply for {self.settings.exit_secs:g} s after the job ended; disconnecting")
             elif silence >= IDLE_EXIT_SECS:

@@ -35,7 +35,6 @@ from flodl_tw.ssh.records import encode_text
 from flodl_tw.ssh.session import Login
 
 CONNECT_SECS: Final = 10
-LOGIN_MARGIN_SECS: Final = 5
 EXIT_MARGIN_SECS: Final = 15
 _CONFLICTS: Final[dict[AnyOption, str]] = {
     opt.STANDALONE: "the job runs on the listed hosts",
@@ -160,7 +159,7 @@ def build_fleet_settings(plan: Plan, options: OptionReader) -> FleetSettings:
     return FleetSettings(
         plan.max_hosts,
         plan.can_form,
-        login_secs=read_connect_secs(options) + LOGIN_MARGIN_SECS,
+        connect_secs=read_connect_secs(options),
         exit_secs=options[cmd.STOP_GRACE] + EXIT_MARGIN_SECS,
     )
 

@@ -65,6 +65,8 @@ class Session(ProcessProtocol):
         """Fires when the host has answered or the session has ended."""
         self.ended: OneShot[None] = OneShot()
         self.has_answered = self.is_ready = self.has_job = self.has_joined = self.has_exited = False
+        self.has_ranks = False
+        """Whether the agent is in the latest world."""
         self.outcome: Outcome | None = None
         self.last_output_at = self.reactor.seconds()
         self._error = ""

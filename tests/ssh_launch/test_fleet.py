@@ -64,7 +64,7 @@ class FleetTests(SynchronousTestCase):
         self.sink = Mock(paused=False, write=lambda descriptor, data: self.written.append(data))
         self.patch(output, "OutputWriter", lambda *args, **kwargs: self.sink)
         logins = [Login(SshHost(name, name), (), {}, {}, {"host": name}) for name in names]
-        settings = FleetSettings(2, lambda hosts: len(hosts) >= 2, login_secs=15, exit_secs=45)
+        settings = FleetSettings(2, lambda hosts: len(hosts) >= 2, connect_secs=10, exit_secs=45)
         self.fleet = Fleet(self.clock, self.harness.controller, logins, settings, Console({}), self.create_session)
         self.done = Deferred.fromCoroutine(self.fleet.run())
         return list(self.sessions)
@@ -101,18 +101,24 @@ class FleetTests(SynchronousTestCase):
         (outcome,) = self.successResultOf(self.done)
         return outcome.status
 
-    def test_failed_start_names_each_host_and_merges_equal_problems(self):
-        a, b, c, d = self.start("abcd")
-        b.exit(255, UNREACHABLE)
-        for session in (c, d):
+    def test_failed_start_waits_to_name_a_host_that_is_down_and_merges_equal_problems(self):
+        a, b, c = self.start("abc")
+        for session in (b, c):
             session.say(HELLO, version="0.0.1")
-        self.assertIsNone(self.state.failure)
-        self.advance(fleet.COLLECT_SECS + 1)
-        self.assertEqual(self.state.failure.headline, "3 of 4 hosts could not start")
+        self.advance(10)
+        a.exit(255, UNREACHABLE)
+        self.advance()
+        self.assertEqual(self.state.failure.headline, "3 of 3 hosts could not start")
         self.assertRegex(
-            "\n".join(self.state.failure.notes), f"^b: {UNREACHABLE}; .*\nc, d: it has flodl-tw 0.0.1, .*$"
+            "\n".join(self.state.failure.notes), f"^a: {UNREACHABLE}; .*\nb, c: it has flodl-tw 0.0.1, .*$"
         )
-        self.assertEqual((a.has_exited, self.get_status(), self.text), (True, 1, ""))
+        self.assertEqual((self.get_status(), self.text), (1, ""))
+
+    def test_failed_start_does_not_wait_for_a_slow_login(self):
+        a, b = self.start("ab")
+        b.exit(255, UNREACHABLE)
+        self.advance(10 + fleet.COLLECT_SECS + 0.5)
+        self.assertEqual((self.state.failure.headline, a.has_exited), ("1 of 2 hosts could not start", True))
 
     def test_silent_host_fails_at_the_deadline_but_a_slow_agent_does_not(self):
         a, b = self.start("ab")

@@ -83,6 +83,7 @@ class SshLaunchTests(AgentTestCase):
         self.kill_on_cleanup(*pids)
         job.send_signal(number)
         status = job.wait()
+        self.assertNotIn("(status", job.err)
         self.wait_for_exits(pids)
         return status, [int((job.directory / f"saved.{rank}").read_text()) for rank in (0, 1)]
 
