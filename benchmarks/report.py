@@ -130,7 +130,9 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     for row in rows.get("diagnosis", ()):
         if row.name == "right rank":
             ours, theirs = (row.format_median(name) for name in (OURS, "torchrun"))
-            blocks["score"] = f"On our own faults, flodl-tw names the right rank in {ours}, and torchrun in {theirs}.\n"
+            blocks["score"] = (
+                f"On our corpus of faults, flodl-tw names the right rank in {ours} cases, and torchrun in {theirs}.\n"
+            )
     bars = [(label, row) for label, key, name in BARS for row in rows.get(key, ()) if row.name == name]
     if bars:
         pages[ROOT / CHART] = draw_chart(CHART_TITLE, bars, "torchrun")
