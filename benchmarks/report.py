@@ -42,6 +42,7 @@ SECTIONS = {
     "goodput": Section("goodput", omit="^(detection|restart|recomputation), cold"),
     "restarts": Section("restart", "torchrun", "first line|(DDP|Lightning): memory"),
     "startup": Section("startup"),
+    "ssh": Section("ssh"),
     "probe": Section("probe --secs 400"),
     "rounds": Section("rounds", "no agent", "…|Ready"),
     "joins": Section("join", omit="^1,600 hosts: form|SIGTERM"),
