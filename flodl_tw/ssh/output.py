@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 from functools import partial
+from itertools import takewhile
 from typing import Final, cast
 
 from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, globalLogBeginner
@@ -42,7 +43,7 @@ class MergedOutput:
             on_recovery=recovery.handle_recovery,
         )
         console.write = partial(self._sink.write, STDERR)
-        self._messages: dict[tuple[str, str], list[str]] = {}
+        self._messages: list[tuple[str, str, set[str]]] = []
         self._is_stopping = False
         self._backlog = self._dropped = 0
 
@@ -70,14 +71,19 @@ class MergedOutput:
     def log(self, host: str, text: str, level: str = "info") -> None:
         if not self._messages:
             after(self._reactor, MERGE_SECS, self.flush_messages)
-        self._messages.setdefault((text, level), []).append(host)
+        # Keep each host's lines in order, such as those of a stack.
+        for other_text, other_level, hosts in takewhile(lambda entry: host not in entry[2], reversed(self._messages)):
+            if (other_text, other_level) == (text, level):
+                hosts.add(host)
+                return
+        self._messages.append((text, level, {host}))
 
     def flush_messages(self) -> None:
-        messages, self._messages = self._messages, {}
+        messages, self._messages = self._messages, []
         if self._dropped:
             self._console.show("dropping output that is not being read", "warn", topic="dropped")
-        for (text, level), hosts in messages.items():
-            self._console.show(text, level, host=format_hosts(sorted(set(hosts))))
+        for text, level, hosts in messages:
+            self._console.show(text, level, host=format_hosts(sorted(hosts)))
 
     def show_log(self, min_level: str) -> None:
         """Print Twisted log events at ``min_level`` and above, and those of flodl's coordinator."""

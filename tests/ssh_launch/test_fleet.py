@@ -1,6 +1,7 @@
 """A fleet with a real controller and real sessions, on a fake clock and without processes."""
 
 import json
+import re
 import signal
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -221,6 +222,13 @@ class FleetTests(SynchronousTestCase):
             session.say(LOG, text="stopping \x1b", level="info")
         self.advance(1)
         self.assertRegex(self.text, r"^[^\n]*flodl-tw: a, b: stopping \\x1b\n$")
+
+    def test_merging_keeps_every_line_of_a_host_in_order(self):
+        for session, lines in zip(self.start_training(), ("xy", "yxx"), strict=True):
+            for line in lines:
+                session.say(LOG, text=line, level="info")
+        self.advance(1)
+        self.assertEqual(re.findall("flodl-tw: (.*)", self.text), ["a: x", "a, b: y", "b: x", "b: x"])
 
     def test_records_are_found_among_other_output_in_any_chunks(self):
         a, _ = self.start("ab")
