@@ -76,7 +76,16 @@ class GpuComparison:
     def _is_used(self, gpu: GpuId) -> bool:
         gpus = self.job.gpus
         is_assigned = gpus.is_assigned and _is_among(gpu, gpus.visible or ())
-        return is_assigned or True in self._list_owners(gpu) or self._has_failed_on(gpu)
+        return is_assigned or True in self._list_owners(gpu) or self._has_failed_on(gpu) or self._runs_nccl(gpu)
+
+    def _runs_nccl(self, gpu: GpuId) -> bool:
+        """Return whether a rank whose GPU this would be uses NCCL. A lost GPU or a container has no process list."""
+        by_rank = self.job.gpus.by_rank
+        held = [uuid for uuid, pids in self.now.pids.items() if any(map(self.job.owns, pids))]
+        # The program may have chosen other GPUs.
+        if len(held) >= len(by_rank) or False in map(self.job.owns, self.now.pids.get(gpu.uuid, ())):
+            return False
+        return _is_among(gpu, [entry for index in self.job.nccl_ranks for entry in by_rank[index]])
 
     def _list_owners(self, gpu: GpuId) -> list[bool | None]:
         logged = [event.pid for event in self.events if event.subject == gpu.address]

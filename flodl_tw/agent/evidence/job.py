@@ -19,6 +19,8 @@ class LocalJob:
     pids: Collection[int] = ()
     """The ranks' session leaders and interpreters, including those that have exited."""
     errors: Mapping[int, RankError] = field(default_factory=dict)
+    nccl_ranks: Collection[int] = ()
+    """The local ranks that have an NCCL process group."""
     has_peers: bool = False
     """Whether the world has other hosts."""
     relay_address: str = ""

@@ -212,8 +212,13 @@ class RoundRunner:
         if assignment.relay_hex is not None:
             with suppress(OSError, AttributeError):
                 job = replace(job, relay_address=workers.link.transport.getHost().host)
+
+        def describe_job() -> LocalJob:
+            nccl = [index for index, rank in enumerate(assignment.ranks) if workers.monitor.has_device_group(rank)]
+            return replace(job, pids=workers.monitor.pids, errors=dict(workers.rank_errors), nccl_ranks=nccl)
+
         collector = self.health.collector
-        collector.start_round(lambda: replace(job, pids=workers.monitor.pids, errors=dict(workers.rank_errors)))
+        collector.start_round(describe_job)
         workers.count_oom_kills = collector.count_oom_kills
         workers.responder.handlers["changes"] = collector.handle_request
         if job.has_peers:

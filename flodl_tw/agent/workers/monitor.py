@@ -153,6 +153,10 @@ class RankMonitor:
                 if polls >= STORE_POLLS:
                     yield number, address
 
+    def has_device_group(self, rank: int) -> bool:
+        """Return whether a rank, which may have exited, ran its collectives on a GPU at its last poll."""
+        return rank in self._ranks and any(probe.has_device for probe in self._ranks[rank].probes)
+
     def has_left_groups(self, rank: int) -> bool:
         """Return whether a running rank had destroyed its process groups at the last poll."""
         probe = self._ranks[rank].probe

@@ -93,6 +93,11 @@ class ProbeLink(LineOnlyReceiver):
         self._stack: OneShot[Frames] | None = None
 
     @property
+    def has_device(self) -> bool:
+        """Whether the rank has a process group that runs its collectives on a GPU."""
+        return "device" in self._flags
+
+    @property
     def has_recorder(self) -> bool:
         return "recorded" in self._flags
 
