@@ -7,6 +7,7 @@ from signal import SIGTERM
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.run.restart_policy import RestartPolicy
+from flodl_tw.core.run.round import Round
 from flodl_tw.core.wire.progress import encode_progress
 from tests.controller.failover.cluster import GRACE, LEASE
 from tests.core.run.reporting import sample
@@ -190,6 +191,7 @@ class Scenarios:
     def test_late_root_cause_replaces_a_peers_error(self):
         # As with older agents, the run fails without a roll call.
         self.patch(RestartPolicy, "awaits_cause", lambda *args: False)
+        self.patch(Round, "examine_hosts", lambda *args: False)
         a, _ = self.start(options={"max-restarts": 0}, on_peer_loss="raises")
         a.is_partitioned = True
         faults.crash_rank(self, a)
