@@ -18,7 +18,8 @@ BUS_ERROR: Final = RankError(
 )
 OOM_HINT: Final = "SIGKILL usually comes from the kernel's OOM killer, when host memory runs out"
 NO_OOM_HINT: Final = "SIGKILL often means a lack of host memory, but the kernel counted no OOM kill"
-_KILLED_WORKER: Final = re.compile(rb"DataLoader worker \(pid [0-9]+\) is killed by signal: Killed")
+_DEAD_WORKER: Final = re.compile(rb"DataLoader worker \(pid [0-9]+\) (is killed by signal: Killed|is killed|exited)")
+DEAD_WORKER_HINT: Final = "a worker that dies without an exception has often run out of host memory"
 
 
 def describe_sigkill(oom_kills: int | None, *, shows_count: bool) -> str:
@@ -31,10 +32,15 @@ def describe_sigkill(oom_kills: int | None, *, shows_count: bool) -> str:
 
 
 def explain_killed_worker(error: RankError, stderr: bytes, describe_kill: Callable[[], str]) -> RankError:
-    """Add the likely cause if the error is about a DataLoader worker that died of SIGKILL."""
+    """Add the likely cause if the error is about a DataLoader worker that died, or may have died, of SIGKILL."""
+    if "DataLoader worker (pid" not in error.message:
+        return error
     # The loader may wrap the exception that names the signal in one that only says "exited unexpectedly".
-    is_killed = "DataLoader worker (pid" in error.message and _KILLED_WORKER.search(error.text.encode() + stderr)
-    return error.with_remark(describe_kill()) if is_killed else error
+    found = _DEAD_WORKER.search(error.text.encode() + stderr)
+    if found is None:
+        # If the loader reaps the worker before its SIGCHLD handler runs, nothing names the signal.
+        return error.with_remark(DEAD_WORKER_HINT)
+    return error.with_remark(describe_kill()) if found[1].endswith(b"Killed") else error
 
 
 def explain_exit(
