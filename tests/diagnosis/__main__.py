@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.diagnosis.case import Case
+from tests.diagnosis.cluster import find_obstacle
 from tests.diagnosis.corpus import CASES
 from tests.diagnosis.runner import run_case
 from tests.diagnosis.scoring import LAUNCH, TORCHRUN, Score, score
@@ -45,7 +46,7 @@ class Trial(NamedTuple):
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.diagnosis", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="NAME", help="case names or patterns, such as 'nccl-*'")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="case names or patterns, such as 'machine-*'")
     parser.add_argument("--ci", action="store_true", help="run a subset, with NCCL on both torch versions")
     parser.add_argument("--torchrun", action="store_true", help="also run each case under torchrun")
     parser.add_argument("--repeat", type=int, default=1, metavar="N", help="run each case N times")
@@ -73,6 +74,19 @@ def list_trials(options: argparse.Namespace) -> list[Trial]:
             for repetition in range(1, options.repeat + 1)
             for launcher in ([LAUNCH, TORCHRUN] if options.torchrun else [LAUNCH])
         ]
+    return trials
+
+
+def omit_impossible(trials: list[Trial], is_strict: bool) -> list[Trial]:
+    """Omit the cases whose namespaces or cgroup this machine does not permit. If ``is_strict``, exit instead."""
+    for has_limit in (False, True):
+        affected = [each for each in trials if each.case.machine and each.case.machine.has_memory_limit == has_limit]
+        if affected and (obstacle := find_obstacle(needs_cgroup=has_limit)):
+            problem = f"{', '.join(sorted({trial.case.name for trial in affected}))}: {obstacle}"
+            if is_strict or affected == trials:
+                sys.exit(f"cannot run {problem}")
+            print(f"skipping {problem}", file=sys.stderr)
+            trials = [trial for trial in trials if trial not in affected]
     return trials
 
 
@@ -117,6 +131,7 @@ def main() -> int:
         for version in {trial.version for trial in trials}
     }
     isolate_network()
+    trials = omit_impossible(trials, is_strict=options.ci)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     output = Path(tempfile.mkdtemp(prefix="flodl-tw-diagnosis-"))
     print(f"output: {output}", flush=True)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
+
+from tests.diagnosis.cluster import Host
 
 PROGRAMS = Path(__file__).with_name("programs")
 HANG_TIMEOUT_SECS = 5
@@ -12,6 +15,23 @@ OTHER_PID = os.getpid()
 """The process that nvidia-smi shows on an occupied GPU. It is alive and not part of the job."""
 ALL = None
 HANG = r"\bh[au]ng\b|no progress|\bstall|timed out|\btimeout\b"
+
+
+@dataclass(frozen=True, eq=False)
+class Machine:
+    """The hosts of a case that runs in namespaces, and what happens to them."""
+
+    before: Callable[[list[Host]], None] = lambda hosts: None
+    """Changes the hosts before the job starts."""
+    fault: Callable[[list[Host]], None] = lambda hosts: None
+    """Changes the hosts during the job, just before the injecting ranks show the symptom."""
+    gpus: int = 1
+    counts_gpus: bool = False
+    """Whether --nproc-per-node is ``gpu`` instead of a number."""
+    has_memory_limit: bool = False
+    environ: Mapping[str, str] = field(default_factory=dict)
+    wrong: str | None = None
+    """A pattern for a claim that the final message must not make."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +64,7 @@ class Case:
     hints: tuple[str, ...] = ()
     """Patterns for further facts in the final message."""
     needs_dump: bool = False
+    machine: Machine | None = None
 
     @property
     def injecting_ranks(self) -> set[int]:

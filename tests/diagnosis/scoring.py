@@ -6,9 +6,11 @@ import re
 from dataclasses import dataclass
 
 from tests.diagnosis.case import ALL, Case
+from tests.diagnosis.cluster import HOSTS
 from tests.support.transcripts import list_own_lines, read_cause
 
 LAUNCH, TORCHRUN = "launch", "torchrun"
+CONSEQUENCE = "connection (closed|reset)|timed out"
 
 
 @dataclass(frozen=True)
@@ -22,6 +24,7 @@ class Outcome:
     has_finished: bool = False
     """Whether every rank reached the end of the program."""
     has_dump: bool = False
+    rounds: int = 1
 
     @property
     def message(self) -> str:
@@ -29,7 +32,9 @@ class Outcome:
         if self.launcher == LAUNCH:
             return next(filter(None, map(read_cause, self.consoles)), "")
         start = "ChildFailedError:"
-        return next((console[console.index(start) :] for console in self.consoles if start in console), "").strip()
+        summaries = [console[console.index(start) :].strip() for console in self.consoles if start in console]
+        # Each node reports only its own ranks. A reader would prefer a node that did more than lose its peer.
+        return min(summaries, key=lambda summary: _contains(summary, CONSEQUENCE), default="")
 
 
 @dataclass(frozen=True)
@@ -70,12 +75,19 @@ def find_blamed(outcome: Outcome) -> set[int]:
     return {rank for first, last in spans for rank in range(int(first), int(last or first) + 1)}
 
 
+def find_blamed_on_hosts(case: Case, outcome: Outcome) -> set[int]:
+    """Return the blamed ranks. A host in the headline stands for its injecting ranks, or else for all of its ranks."""
+    headline, size = outcome.message.partition("\n")[0], case.world_size // case.nodes
+    named = [set(range(node * size, (node + 1) * size)) for node, name in enumerate(HOSTS) if name in headline]
+    return {rank for ranks in named for rank in ranks & case.injecting_ranks or ranks} or find_blamed(outcome)
+
+
 def find_warnings(case: Case, console: str) -> list[str]:
     return [line for line in list_own_lines(console) if case.warning and _contains(line, case.warning)]
 
 
 def score(case: Case, outcome: Outcome) -> Score:
-    blamed = find_blamed(outcome)
+    blamed = find_blamed_on_hosts(case, outcome) if case.machine else find_blamed(outcome)
     if case.cause is None:
         return Score(
             healthy_rank_blamed=bool(blamed),
@@ -88,6 +100,8 @@ def score(case: Case, outcome: Outcome) -> Score:
     if case.may_name_nobody and len(blamed) == case.world_size:
         blamed = set()  # "All 3 ranks are at this line" singles out none of them.
     is_wrong = bool(blamed - case.injecting_ranks)
+    if case.machine and case.rank is ALL and is_launch:
+        is_wrong = bool(blamed)
     if case.warning:
         count = len(find_warnings(case, outcome.consoles[0]))
         # The agent and the controller may both log a failed health check.
@@ -102,7 +116,11 @@ def score(case: Case, outcome: Outcome) -> Score:
     line = case.find_line()
     location = rf'\b{case.program}\.py(:|", line ){line}\b'
     extras = [_contains(message, hint) for hint in case.hints]
-    extras += [_contains(console, location) for console in outcome.consoles if case.nodes > 1]
+    if case.machine:
+        extras += [_contains(read_cause(console), case.cause) for console in outcome.consoles]
+        extras += [outcome.rounds == 1, not (case.machine.wrong and _contains(message, case.machine.wrong))]
+    elif case.nodes > 1:
+        extras += [_contains(console, location) for console in outcome.consoles]
     extras += [outcome.has_dump] if case.needs_dump else []
     return Score(
         right_rank=bool(message) and is_right,

@@ -38,13 +38,35 @@ class ScoringTests(SynchronousTestCase):
             score_console("ddp-exception", format_ending("rank 1", f"  {details}"), was_injected=False).is_miss
         )
 
+    def test_host_fault_must_name_its_host_after_one_round(self):
+        right, wrong = (format_ending(f"GPU 0 on {host} needs a reset") for host in ("birch", "alder"))
+        self.assertFalse(score_console("machine-gpu-reset", right).is_miss)
+        self.assertTrue(score_console("machine-gpu-reset", right, rounds=2).is_miss)
+        self.assertTrue(score_console("machine-gpu-reset", wrong).healthy_rank_blamed)
+
+    def test_shared_or_old_fault_must_blame_no_host(self):
+        self.assertFalse(
+            score_console("machine-switch-failure", format_ending("the job hung", "  data0 is down")).is_miss
+        )
+        blaming = format_ending("data0 on birch is down")
+        self.assertTrue(score_console("machine-switch-failure", blaming).healthy_rank_blamed)
+        hang = "the job hung", f"  machine.py:{BY_NAME['machine-stale-errors'].find_line()}"
+        self.assertFalse(score_console("machine-stale-errors", format_ending(*hang)).is_miss)
+        self.assertTrue(score_console("machine-stale-errors", format_ending(*hang, "  Xid 79")).is_miss)
+
+    def test_torchrun_is_read_on_the_node_that_has_its_own_error(self):
+        errors = enumerate(("Connection closed by peer", "unexpected pos"))
+        consoles = [f"ChildFailedError:\nRoot Cause\n  rank  : {rank}\n{error}" for rank, error in errors]
+        self.assertEqual(find_blamed(Outcome(TORCHRUN, consoles, 1)), {1})
+
     def test_silence_is_a_miss_in_every_case(self):
         for name in BY_NAME:
             for status in (None, 0, 1):
                 self.assertTrue(score_console(name, "", status).is_miss, name)
 
     def test_faults_mark_a_line_unless_they_have_none(self):
-        unmarked = {case.conditions for case in CASES if case.cause and not case.warning and not case.find_line()}
+        programs = [case for case in CASES if not case.machine]
+        unmarked = {case.conditions for case in programs if case.cause and not case.warning and not case.find_line()}
         killed = {"killed", "stopped", "loader-killed", "loader-segfault", "saver-killed process"}
         others = {"exit", "early-return", "missing-file", "second-init", "ecc", "network-error"}
         self.assertEqual(unmarked, killed | others)

@@ -21,7 +21,7 @@
 
 enum { DEVICES = 8, MAX_RANKS = 16, QUEUE_DEPTH = 1024, POLL_MICROSECONDS = 2000 };
 enum { CUDA_NO_MEMORY = 2, CUDA_NOT_INITIALIZED = 3, CUDA_INVALID_DEVICE = 101, CUDA_ECC = 214, CUDA_NOT_READY = 600,
-       CUDA_ILLEGAL_ADDRESS = 700 };
+       CUDA_ILLEGAL_ADDRESS = 700, CUDA_LAUNCH_FAILURE = 719 };
 enum { NCCL_SYSTEM_ERROR = 2, NCCL_INVALID_ARGUMENT = 4, NCCL_REMOTE_ERROR = 6 };
 #define MEMORY_BYTES (24UL << 30)
 #define NO_OP(name) int name(void) { return 0; }
@@ -227,6 +227,7 @@ const char *cudaGetErrorString(int code) {
     case CUDA_INVALID_DEVICE: return "invalid device ordinal";
     case CUDA_ECC: return "uncorrectable ECC error encountered";
     case CUDA_ILLEGAL_ADDRESS: return "an illegal memory access was encountered";
+    case CUDA_LAUNCH_FAILURE: return "unspecified launch failure";
     default: return "unknown error";
     }
 }

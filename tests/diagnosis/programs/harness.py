@@ -5,6 +5,7 @@ In the programs, a comment ``# fault: NAME`` marks the line that a right diagnos
 
 import json
 import os
+import time
 from datetime import timedelta
 from pathlib import Path
 
@@ -28,6 +29,16 @@ def inject(name, step=None):
     if is_due:
         Path(f"injected-{RANK}").touch()
     return is_due
+
+
+def wait_for_fault(step):
+    """At the case's step, let the runner break the machine. Every rank waits, so that none gets ahead."""
+    if step == _plan["step"]:
+        Path(f"waiting-{RANK}").touch()
+        deadline = time.monotonic() + FOREVER
+        while not Path("broken").exists() and time.monotonic() < deadline:
+            time.sleep(0.02)
+        inject("no-symptom")
 
 
 def get_timeout():

@@ -1,0 +1,65 @@
+"""One host's simulated NVIDIA driver, as nvidia-smi shows it."""
+
+import json
+import os
+import sys
+import zlib
+from pathlib import Path
+
+NEEDS_RESET = {"gpu_recovery_action": "Reset", "ecc.errors.uncorrected.volatile.total": "1"}
+LOST = {"lost": "fails"}
+"""Every query fails with status 15."""
+OMITTED = {"lost": "omits"}
+"""An error line replaces the GPU's row, and the query succeeds. Newer drivers report a lost GPU in this way."""
+
+
+class GpuDriver:
+    """Installs nvidia-smi in a new ``directory``. ``path`` is a value of PATH that finds it."""
+
+    def __init__(self, directory, count=1):
+        directory.mkdir(parents=True)
+        self.path = os.pathsep.join([str(directory), os.environ.get("PATH", os.defpath)])
+        self._file = directory / "nvidia-smi.json"
+        self._state = {"is_hung": False, "gpus": [_describe(index, directory) for index in range(count)]}
+        self._save()
+        tool = directory / "nvidia-smi"
+        tool.write_text(f"#!{sys.executable} -IS\n{Path(__file__).with_name('nvidia_smi.py').read_text()}")
+        tool.chmod(0o755)
+
+    def update(self, fields, index=0):
+        self._state["gpus"][index].update(fields)
+        self._save()
+
+    def hang(self):
+        self._state["is_hung"] = True
+        self._save()
+
+    def _save(self):
+        part = self._file.with_suffix(".part")
+        part.write_text(json.dumps(self._state))
+        part.replace(self._file)
+
+
+def get_bus(index):
+    """Return a GPU's PCI address as the kernel log prints it."""
+    return f"0000:{0x9B + index:02x}:00"
+
+
+def _describe(index, directory):
+    return {
+        "index": str(index),
+        "uuid": f"GPU-{zlib.crc32(bytes(directory)):08x}-bbbb-cccc-dddd-{index:012}",
+        "name": "NVIDIA H100 80GB HBM3",
+        "pci.bus_id": f"0000{get_bus(index).upper()}.0",
+        "compute_cap": "9.0",
+        "mig.mode.current": "Disabled",
+        "memory.total": "81559",
+        "memory.used": "3",
+        "utilization.gpu": "0",
+        "gpu_recovery_action": "None",
+        "remapped_rows.failure": "No",
+        "remapped_rows.pending": "No",
+        "ecc.errors.uncorrected.volatile.total": "0",
+        "clocks_throttle_reasons.hw_slowdown": "Not Active",
+        "lost": "",
+    }
