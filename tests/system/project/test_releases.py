@@ -23,6 +23,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from tests.compat import DATA
 from tests.loopback.forking import spawn, start_server
 from tests.loopback.process import TWISTD_MODULES, WAIT, environment, free_port, until
+from tests.support.gpu_driver import NEEDS_RESET
+from tests.support.gpu_faults import RESET, GpuJob
 from tests.support.repository import ROOT
 
 CURRENT = "current"
@@ -232,6 +234,32 @@ class MixedReleaseTests(ReleaseTestCase):
 
     def test_current_agent_reports_a_failure_over_pinned_tls(self) -> None:
         self.check_rank_failure_over_tls("b9d6d33", CURRENT)
+
+    def fail_on_a_broken_gpu(self, server: str, alder: str, birch: str) -> str:
+        """Break birch's GPU, check that every process ends with the rank's error, and return alder's output."""
+        job, controller, agents = GpuJob(self.directory), self.start_controller(server, PAIR), []
+        for host, release in (("alder", alder), ("birch", birch)):
+            self.environ |= job.get_environ(host)
+            agents.append(self.cli(release, "join", "--host", host, "--devices", "all", "--", *job.program))
+        for agent in agents:
+            agent.wait_for("round 0")
+        job.drivers["birch"].update(NEEDS_RESET)
+        job.proceed("fail")
+        for process in (*agents, controller):
+            status, output = process.child.wait(WAIT), process.log.read_text()
+            self.assertEqual(status, 1, output)
+            self.assertIn("unspecified launch failure", output)
+            self.assertNotRegex(output, "Unhandled|internal error")
+        return agents[0].log.read_text()
+
+    def test_39431cf_agent_with_a_broken_gpu_fails_with_the_current_controller(self) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "39431cf"), r"rank \d on birch")
+
+    def test_39431cf_agent_shows_the_broken_gpu_of_a_current_agent(self) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, "39431cf", CURRENT), RESET)
+
+    def test_current_agent_with_a_broken_gpu_fails_with_the_39431cf_controller(self) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu("39431cf", CURRENT, CURRENT), r"rank \d of host .birch")
 
     def test_rank_environment_keeps_every_released_variable(self) -> None:
         self.start_controller(CURRENT, PAIR)
