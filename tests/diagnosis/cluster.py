@@ -30,8 +30,9 @@ hostname "${host##*/}"
 mount --bind "$host/../hosts" /etc/hosts
 mount -t sysfs none "$host/sys"
 mount --bind "$host/class" /sys/class
-mount --bind "$host/kmsg" /dev/kmsg
-test /dev/kmsg -ef "$host/kmsg"
+for name in null zero random urandom shm; do mount --rbind "/dev/$name" "$host/dev/$name"; done
+mount --rbind "$host/dev" /dev
+test /dev/kmsg -ef "$host/dev/kmsg"
 mount -t tmpfs -o size=1m,nr_inodes=64 none "$host/checkpoints"
 if [ -e "$host/cgroup" ]; then echo $$ > "$host/cgroup/cgroup.procs"; fi
 exec setpriv --bounding-set=-dac_override,-dac_read_search --inh-caps=-all "$@"
@@ -47,12 +48,13 @@ class Host:
         self.name, self._switch, self._stack = HOSTS[node], switch, stack
         self.directory = directory / self.name
         self.driver = GpuDriver(self.directory / "bin", gpus)
-        for name in ("sys", "class", "checkpoints"):
+        for name in ("sys", "class", "checkpoints", "dev", "dev/shm", "dev/infiniband"):
             (self.directory / name).mkdir()
+        for name in ("null", "zero", "random", "urandom", "kmsg", "infiniband/uverbs0"):
+            (self.directory / "dev" / name).touch()
         # A new sysfs shows the namespace's interfaces. Mounting it on /sys would hide the cgroups.
         (self.directory / "class/net").symlink_to(self.directory / "sys/class/net")
-        self.kernel_log = self.directory / "kmsg"
-        self.kernel_log.touch()
+        self.kernel_log = self.directory / "dev/kmsg"
         self.log("NVRM: loading NVIDIA UNIX Open Kernel Module for x86_64  570.158.01")
         for device in ("mlx5_0", "mlx5_1"):
             self.set_port(device, is_up=True)

@@ -5,7 +5,7 @@ A fault strikes birch, the second host. The kernel's messages follow public repo
 
 from tests.diagnosis.case import ALL, HANG, Case, Machine
 from tests.diagnosis.cluster import DATA, MEMORY_LIMIT_MIB, UNUSED
-from tests.support.gpu_driver import LOST, NEEDS_RESET, OMITTED, get_bus
+from tests.support.gpu_driver import LOST, NEEDS_RESET, OMITTED, UNREADABLE, get_bus
 
 FELL_OFF = "79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus."
 ASKS_FOR_RESET = "154, GPU recovery action changed from 0x0 (None) to 0x1 (GPU Reset Required)"
@@ -24,6 +24,15 @@ def reset_gpu(hosts):
 
 def lose_gpu(hosts):
     hosts[1].driver.update(LOST)
+
+
+def drop_gpu_off_the_bus(hosts):
+    hosts[1].log_xid(FELL_OFF)
+    lose_gpu(hosts)
+
+
+def lose_readings(hosts):
+    hosts[1].driver.update(UNREADABLE)
 
 
 def omit_second_gpu(hosts):
@@ -122,7 +131,10 @@ CASES = (
     create("gpu-reset-counted", "launch-failure nccl", 1, RESET, fault=reset_gpu, restarts=3, counts_gpus=True),
     create("gpu-hang", "stuck-kernel nccl", 1, RESET, fault=reset_gpu),
     create("gpu-hang-counted", "stuck-kernel nccl", 1, RESET, fault=reset_gpu, counts_gpus=True),
+    create("gpu-hang-container", "stuck-kernel nccl container", 1, RESET, fault=reset_gpu),
     create("gpu-lost", "launch-failure nccl", 1, GONE, fault=lose_gpu),
+    create("gpu-lost-hang", "stuck-kernel nccl", 1, GONE, fault=drop_gpu_off_the_bus),
+    create("gpu-lost-readings", "launch-failure nccl", 1, GONE, fault=lose_readings),
     create("gpu-omitted", "stuck-kernel nccl", 3, rf"GPU 1\b.*({GONE})", per_node=2, gpus=2, fault=omit_second_gpu),
     create("gpu-remapping", "launch-failure nccl", 1, "remap", fault=fail_remapping),
     create("xid-79", "stuck-kernel nccl", 1, BUS, hints=("Xid 79",), fault=log_xid(FELL_OFF), in_ci=True),
@@ -143,7 +155,7 @@ CASES = (
     create("unused-gpu", "deadlock nccl", ALL, HANG, **ONE_OF_TWO),
     create("cpu-job", "deadlock", ALL, HANG, fault=reset_gpu),
     create("user-space-xid", "deadlock nccl", ALL, HANG, fault=log_xid(FELL_OFF, priority=12), wrong="Xid"),
-    create("slowdown", "deadlock nccl", ALL, HANG, hints=("slow|throttl",), fault=overheat),
+    create("slowdown", "deadlock nccl", ALL, HANG, hints=("slow|throttl|clocks",), fault=overheat),
     create("nfs-timeout", "deadlock", ALL, HANG, hints=("filer",), fault=log_nfs_timeout),
     create("hung-driver", "diverged nccl", 0, "loss diverged", fault=hang_driver),
     # Healthy jobs

@@ -11,6 +11,8 @@ LOST = {"lost": "fails"}
 """Every query fails with status 15."""
 OMITTED = {"lost": "omits"}
 """An error line replaces the GPU's row, and the query succeeds. Newer drivers report a lost GPU in this way."""
+UNREADABLE = dict.fromkeys((*NEEDS_RESET, "remapped_rows.failure", "memory.used", "utilization.gpu"), "[GPU is lost]")
+"""The GPU is lost during a query, which prints its row with this text in place of each reading."""
 
 
 class GpuDriver:

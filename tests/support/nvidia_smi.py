@@ -10,6 +10,15 @@ ALIASES = {"gpu_uuid": "uuid", "gpu_bus_id": "pci.bus_id", "gpu_name": "name"}
 INVALID_ARGUMENT, GPU_IS_LOST = 2, 15
 
 
+def list_processes(gpu, query):
+    """Print the live processes that have registered themselves with a file ``process-GPU-PID``."""
+    for path in Path(__file__).parent.glob(f"process-{gpu['index']}-*"):
+        pid = path.name.rpartition("-")[2]
+        row = {**gpu, "pid": pid, "process_name": "python", "used_memory": "512", "used_gpu_memory": "512"}
+        if Path("/proc", pid).exists():
+            print(", ".join(row[ALIASES.get(name, name)] for name in query.split(",")))
+
+
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("-L", "--list-gpus", action="store_true")
@@ -42,6 +51,8 @@ def main():
             )
         elif options.list_gpus:
             print(f"GPU {gpu['index']}: {gpu['name']} (UUID: {gpu['uuid']})")
+        elif options.query_compute_apps:
+            list_processes(gpu, options.query_compute_apps)
         elif fields:
             print(", ".join(gpu[field] for field in fields))
     return 0

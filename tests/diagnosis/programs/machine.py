@@ -10,7 +10,8 @@ import torch
 import torch.distributed as dist
 from harness import FOREVER, RANK, STEP_SECS, STEPS, apply_timeout, inject, run, uses, wait_for_fault
 
-CHECKPOINTS = Path(socket.gethostname(), "checkpoints")
+HOST = Path(socket.gethostname())
+CHECKPOINTS = HOST / "checkpoints"
 
 
 def exhaust_memory():
@@ -57,11 +58,21 @@ def run_on_device(step):
         device.set_cuda_error(device.CUDA_ILLEGAL_ADDRESS)
 
 
+def open_devices():
+    """Leave the traces of a real CUDA context and of NCCL's InfiniBand transport."""
+    index = int(os.environ["LOCAL_RANK"])
+    torch.cuda.set_device(index)
+    # In a container with its own PID namespace, nvidia-smi often lists no processes.
+    if not uses("container"):
+        (HOST / f"bin/process-{index}-{os.getpid()}").touch()
+    os.open("/dev/infiniband/uverbs0", os.O_RDWR)
+
+
 def main():
     with open(f"rounds-{RANK}", "a") as rounds:
         rounds.write("x")
     if uses("nccl"):
-        torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+        open_devices()
     dist.init_process_group("nccl" if uses("nccl") else "gloo")
     loss = torch.ones(1, device="cuda" if uses("nccl") else "cpu")
     for step, _ in enumerate(torch.utils.data.DataLoader(Samples(), num_workers=int(uses("loader-oom")))):
