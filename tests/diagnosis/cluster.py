@@ -30,6 +30,10 @@ hostname "${host##*/}"
 mount --bind "$host/../hosts" /etc/hosts
 mount -t sysfs none "$host/sys"
 mount --bind "$host/class" /sys/class
+if [ -d "$host/dead" ]; then
+    exec 9<>/dev/fuse
+    mount -i -c -t fuse -o fd=9,rootmode=40000,user_id=0,group_id=0 dead "$host/dead"
+fi
 for name in null zero random urandom shm; do mount --rbind "/dev/$name" "$host/dev/$name"; done
 mount --rbind "$host/dev" /dev
 test /dev/kmsg -ef "$host/dev/kmsg"
@@ -86,6 +90,10 @@ class Host:
 
     def log_xid(self, text: str, gpu: int = 0, priority: int = 4) -> None:
         self.log(f"NVRM: Xid (PCI:{get_bus(gpu)}): {text}", priority)
+
+    def add_dead_mount(self) -> None:
+        """Mount a FUSE file system that has no server, so that every access blocks."""
+        (self.directory / "dead").mkdir()
 
     def limit_memory(self) -> None:
         (self.directory / "cgroup").symlink_to(create_cgroup(self._stack))

@@ -90,6 +90,10 @@ def deny_log(hosts):
     hosts[1].kernel_log.chmod(0)
 
 
+def add_dead_mount(hosts):
+    hosts[1].add_dead_mount()
+
+
 def unplug(interface):
     return lambda hosts: hosts[1].unplug(interface)
 
@@ -121,6 +125,7 @@ ONE_PORT = {"NCCL_IB_HCA": "mlx5_0"}
 CASES = (
     # Real faults
     create("disk-full", "large-save", 1, r"\bfull\b|no (free )?space", hints=("birch/checkpoints",), in_ci=True),
+    create("disk-full-dead-mount", "large-save", 1, r"checkpoints\b.*\bfull\b", before=add_dead_mount),
     create("inodes-full", "many-saves", 1, "inodes", hints=("birch/checkpoints",)),
     create("link-down", "no-symptom", 1, rf"{DATA}\b.*\bdown", nodes=3, fault=unplug(DATA), in_ci=True),
     create("rank-oom", "rank-oom", 1, MEMORY, hints=LIMIT, has_memory_limit=True),

@@ -117,7 +117,9 @@ def score(case: Case, outcome: Outcome) -> Score:
     location = rf'\b{case.program}\.py(:|", line ){line}\b'
     extras = [_contains(message, hint) for hint in case.hints]
     if case.machine:
-        extras += [_contains(read_cause(console), case.cause) for console in outcome.consoles]
+        # An unhealthy host leaves before the job ends, so its console has no summary.
+        endings = [read_cause(console) or "\n".join(list_own_lines(console)) for console in outcome.consoles]
+        extras += [_contains(ending, case.cause) for ending in endings]
         extras += [outcome.rounds == 1, not (case.machine.wrong and _contains(message, case.machine.wrong))]
     elif case.nodes > 1:
         extras += [_contains(console, location) for console in outcome.consoles]

@@ -3,8 +3,12 @@
 import json
 import os
 import sys
+import time
 import zlib
+from contextlib import suppress
 from pathlib import Path
+
+from tests.loopback.process import until
 
 NEEDS_RESET = {"gpu_recovery_action": "Reset", "ecc.errors.uncorrected.volatile.total": "1"}
 LOST = {"lost": "fails"}
@@ -35,6 +39,17 @@ class GpuDriver:
     def hang(self):
         self._state["is_hung"] = True
         self._save()
+
+    def wait_until_idle(self):
+        """Wait for the agent's queries at the start of a round. It takes an earlier fault for an old one."""
+        until(lambda: not (self._is_busy() or time.sleep(0.2) or self._is_busy()), "nvidia-smi to exit")
+
+    def _is_busy(self):
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            with suppress(OSError):
+                if bytes(self._file.with_suffix("")) in path.read_bytes():
+                    return True
+        return False
 
     def _save(self):
         part = self._file.with_suffix(".part")

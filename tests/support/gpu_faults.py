@@ -65,6 +65,7 @@ class GpuFaultTestCase(AgentTestCase):
         """Change birch's GPU once the commands' ranks are running."""
         for command in commands:
             command.wait_for_output(b"round 0")
+        self.job.drivers["birch"].wait_until_idle()
         self.job.drivers["birch"].update(fields)
         if outcome:
             self.job.proceed(outcome)

@@ -29,7 +29,9 @@ class LaunchTests(GpuFaultTestCase):
         self.break_gpu(NEEDS_RESET, *nodes)
         for node in nodes:
             self.assertEqual((node.wait(), node.out), (1, b"round 0\n"), node.err)
-            self.assertRegex(node.cause, RESET, node.err)
+            self.assertRegex(node.err, RESET)
+        # birch leaves as unhealthy before the job ends, so only alder prints the summary.
+        self.assertRegex(nodes[0].cause, RESET, nodes[0].err)
         report = self.invoke("alder", "report")
         self.assertEqual(report.wait(), 0, report.err)
         self.assertRegex(report.out.decode(), RESET)

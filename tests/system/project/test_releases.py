@@ -243,6 +243,7 @@ class MixedReleaseTests(ReleaseTestCase):
             agents.append(self.cli(release, "join", "--host", host, "--devices", "all", "--", *job.program))
         for agent in agents:
             agent.wait_for("round 0")
+        job.drivers["birch"].wait_until_idle()
         job.drivers["birch"].update(NEEDS_RESET)
         job.proceed("fail")
         for process in (*agents, controller):
