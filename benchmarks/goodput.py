@@ -14,6 +14,12 @@ an undisturbed run under torchrun takes for those steps.
 Both launchers keep their default heartbeat interval of 5 s. torchrun uses c10d, a new store for each round, and the
 hang timeout as torch's collective timeout. `launch` has no restart backoff, which applies only to faults less than a
 minute apart.
+
+With --spares, an extra node with the same command line is waiting when a node is preempted or lost. Before each fault,
+training is held, at no cost, until every launcher is idle: torchrun's spare in its rendezvous, and our fork servers
+with their imports done. No spare waits during a crash or hang, because torchrun's would compete for a place and cause
+further restarts. Both launchers give up on a silent node after 15 s. That is torchrun's default; `launch` gets
+FLODL_NET_TIMEOUT_SCALE=0.6.
 """
 
 from __future__ import annotations
@@ -30,9 +36,20 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from benchmarks.shared import HERE, LAUNCHERS, ROOT, BenchmarkParser, Comparison
+from flodl_tw.limits import SCALE_VARIABLE, Limits
 from tests.flodl.network import SUBNET, Network, Process
 
 KINDS = ("crash", "hang", "preemption", "lost-node")
+NODE_FAULTS = ("preemption", "lost-node")
+TORCHRUN_SILENCE_SECS = 15
+"""Three missed heartbeats."""
+IDLE_LINES = {
+    "warm": r"the fork server is ready.*transformers",
+    "cold": r"joined .*; waiting",
+    "torchrun": r"attempts to join the next round",
+}
+"""The line after which a waiting node has nothing left to do."""
+SETTLE_SECS = 1.5
 STEP_SECS = 0.1
 JITTER_STEPS = 20
 """The example's checkpoint interval, so that a fault is equally likely anywhere in it."""
@@ -70,7 +87,7 @@ def create_schedule(seed: int, kinds: list[str], gap: int) -> list[Fault]:
     rng, step, faults = random.Random(seed), 0, []
     for kind in rng.sample(kinds, len(kinds)):
         step += gap + rng.randrange(JITTER_STEPS)
-        faults.append(Fault(kind, step, rng.randrange(2) if kind in ("crash", "hang") else 1))
+        faults.append(Fault(kind, step, 1 if kind in NODE_FAULTS else rng.randrange(2)))
     return faults
 
 
@@ -100,31 +117,45 @@ def try_lock(file: IO[str]) -> bool:
 
 
 class Job:
-    """Two nodes under one launcher."""
+    """Two nodes, and any spares, under one launcher."""
 
     def __init__(self, network: Network, launcher: str, options: argparse.Namespace) -> None:
         self.network, self.launcher, self.options = network, launcher, options
         self.steps: list[Step] = []
-        self._is_replacing = False
+        self._nodes: dict[str, Process] = {}
+        self._victim = ""
         (network.directory / "steps").touch()
-        self._nodes = [self._start_node(0), self._start_node(1)]
+        self._start_node()
+        self._start_node()
 
-    def _start_node(self, node: int) -> Process:
+    def _start_node(self) -> None:
         index, python, timeout = len(self.network.processes), self.options.torch_python, self.options.hang_timeout
-        self._newest_host = host = f"node-{index}"
+        host = f"node-{index}"
         environ = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
         if self.launcher == "torchrun":
             argv = [python, "-m", "torch.distributed.run", f"--local-addr={SUBNET}.{index + 2}"]
             environ |= {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+            environ |= {"TORCH_LOGS": "torch.distributed.elastic.rendezvous"} if self.options.spares else {}
         else:
             argv = ["flodl-tw", "launch", f"--host={host}", f"--hang-timeout={timeout}", "--restart-backoff=0"]
             argv += ["--warm-restart"] if self.launcher == "warm" else []
             environ |= {"PYTHON_EXEC": python, "XDG_STATE_HOME": str(self.network.directory / host), "LOGLEVEL": "INFO"}
+            environ |= {SCALE_VARIABLE: str(TORCHRUN_SILENCE_SECS / Limits().link_stall)} if self.options.spares else {}
         argv += ["--nnodes=2", "--nproc-per-node=1", "--max-restarts=100", f"--shutdown-timeout={timeout}"]
         argv += ["--rdzv-backend=c10d", f"--rdzv-endpoint={SUBNET}.2:29400", "--rdzv-id=goodput"]
-        argv += [f"--rdzv-conf=is_host={int(not node)}"]
-        argv += [HERE / "programs/goodput_train.py", node, STEP_SECS, timeout if self.launcher == "torchrun" else 0]
-        return self.network.spawn(*map(str, argv), host=host, environ=environ)
+        argv += [f"--rdzv-conf=is_host={int(not index)}"]
+        argv += [HERE / "programs/goodput_train.py", host, STEP_SECS, timeout if self.launcher == "torchrun" else 0]
+        self._nodes[host] = self.network.spawn(*map(str, argv), host=host, environ=environ)
+
+    def _prepare_fault(self, fault: Fault) -> None:
+        """Start a spare if the fault needs one, and release the fault's step once all launchers are idle."""
+        self.wait_for_step(fault.step - 1)
+        if fault.kind in NODE_FAULTS:
+            self._start_node()
+        pattern = re.compile(IDLE_LINES[self.launcher])
+        self._wait_until(lambda: all(pattern.search(process.output) for process in self._nodes.values()))
+        time.sleep(SETTLE_SECS)
+        (self.network.directory / f"release-{fault.step}").touch()
 
     def _wait_until(self, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + self.options.timeout
@@ -133,12 +164,14 @@ class Job:
             for line in (self.network.directory / "steps").read_text().split("\n")[len(self.steps) : -1]:
                 number, pid, started_at = line.split()
                 self.steps.append(Step(int(number), int(pid), float(started_at)))
-            for node, process in enumerate(self._nodes):
+            for host, process in list(self._nodes.items()):
                 if (status := process.popen.poll()) is None:
                     continue
-                if not (node and self._is_replacing):
-                    raise NoRecoveryError(f"the launcher of node {node} exited with {status}")
-                self._nodes[node], self._is_replacing = self._start_node(node), False
+                if host != self._victim:
+                    raise NoRecoveryError(f"the launcher of {host} exited with {status}")
+                del self._nodes[host]
+                if not self.options.spares:
+                    self._start_node()
             if time.monotonic() > deadline:
                 raise NoRecoveryError(f"timed out after {self.options.timeout:g} s")
 
@@ -146,12 +179,18 @@ class Job:
         self._wait_until(lambda: self.steps and self.steps[-1].number >= number and self.steps[-1].pid != old_pid)
 
     def measure_faults(self, schedule: list[Fault], reference: list[Step]) -> Iterator[Cost]:
+        has_spares = self.options.spares
         for fault in schedule:
-            if fault.kind in ("crash", "hang"):
+            if has_spares:
+                (self.network.directory / f"hold-{fault.step}").touch()
+            if fault.kind not in NODE_FAULTS:
                 (self.network.directory / f"fault-{fault.node}-{fault.step}").write_text(fault.kind)
-        ends = [*(fault.step for fault in schedule[1:]), schedule[-1].step + FINAL_STEPS]
-        self.wait_for_step(schedule[0].step)
+        # A fault's cost ends before the next hold.
+        ends = [*(fault.step - has_spares for fault in schedule[1:]), schedule[-1].step + FINAL_STEPS]
         for fault, end in zip(schedule, ends, strict=True):
+            if has_spares:
+                self._prepare_fault(fault)
+            self.wait_for_step(fault.step)
             old_pid = self.steps[-1].pid
             stopped_at = self._end_round(fault.kind)
             self.wait_for_step(end, old_pid)
@@ -161,12 +200,13 @@ class Job:
         """Inject a fault unless a rank does so, and return the time at which the last rank exited."""
         with (path := self.network.directory / "running").open() as lock:
             path.unlink()
-            self._is_replacing = kind in ("preemption", "lost-node")
+            if kind in NODE_FAULTS:
+                self._victim = (self.network.directory / "rank-1").read_text()
             if kind == "preemption":
-                self.network.kill(self._nodes[1].pid, signal.SIGTERM)
+                self.network.kill(self._nodes[self._victim].pid, signal.SIGTERM)
             elif kind == "lost-node":
-                self.network.pull_cable(self._newest_host)
-                self.network.run("sh", "-c", f"kill -KILL $(ip netns pids {self._newest_host})", check=False)
+                self.network.pull_cable(self._victim)
+                self.network.run("sh", "-c", f"kill -KILL $(ip netns pids {self._victim})", check=False)
             self._wait_until(lambda: try_lock(lock))
         return time.monotonic()
 
@@ -226,6 +266,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3], help="each gives one run per launcher")
     parser.add_argument("--faults", nargs="+", choices=KINDS, default=KINDS, help="the faults of each run")
     parser.add_argument("--launchers", nargs="+", choices=LAUNCHERS, default=LAUNCHERS, help="the launchers to run")
+    parser.add_argument("--spares", action="store_true", help="replace nodes with waiting spares, as described above")
     parser.add_argument("--gap", type=int, default=50, help=f"minimum steps of {STEP_SECS} s between faults")
     parser.add_argument("--hang-timeout", type=int, default=5, help="in seconds; also sets --shutdown-timeout")
     parser.add_argument("--timeout", type=float, default=180, help="maximum seconds to reach the next fault")
