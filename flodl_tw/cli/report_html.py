@@ -70,7 +70,7 @@ def _format_timeline(report: Report) -> Iterator[str]:
     for entry in report.rounds:
         if (position := entry.start / total) >= last + MIN_LABEL_GAP:
             last = position
-            yield f'<a href="#round-{entry.round}" style="left: {position:.2%}">{entry.round}</a>'
+            yield f'<a href="#round-{entry.round}" style="left: min({position:.2%}, 100% - 1rem)">{entry.round}</a>'
     yield '</div><div class="strip" aria-hidden="true">'
     for kind, start, end in report.segments:
         title = _escape(f"{kind} for {text.format_secs(end - start)}")

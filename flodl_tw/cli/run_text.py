@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from flodl_tw.core.formatting import format_duration, format_fraction
+from flodl_tw.core.formatting import describe_quarantine, format_duration, format_fraction
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status.report import read_secs
@@ -96,7 +96,10 @@ def get_resume_secs(run: Fields) -> int:
 def format_policy(run: Fields) -> list[str]:
     """Format the quarantined hosts and the preemption budget. Older controllers report neither."""
     entries = run.get_optional("quarantine", run.get_objects) or ()
-    lines = [f"quarantined: {entry.get_str('host')}: {entry.get_str('reason')}" for entry in entries]
+    lines = []
+    for entry in entries:
+        reason = describe_quarantine(entry.get_str("reason"), entry.get_optional("round", entry.get_int))
+        lines.append(f"quarantined: {entry.get_str('host')}: {reason}")
     if (left := run.get_optional("preemptions_left", run.get_int)) is not None:
         lines.append(f"preemptions: {run.get_int('preemptions')} used, {left} left")
     return [make_printable(line, 1000) for line in lines]

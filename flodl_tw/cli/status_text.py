@@ -30,7 +30,7 @@ CELL_CHARS: Final = {"HOST": 40, "RANKS": 30, "DEVICES": 30, "GPUS": 80, "LIBTOR
 LAST_COLUMNS: Final = ("JOINED AFTER", "STATE")
 OPEN_PHASES: Final = ("waiting", "staging")
 FINAL_PHASES: Final = ("done", "failed")
-FAILED_STATES: Final = ("failed", "lost", "aborted", "suspected", "cut-off")
+FAILED_STATES: Final = ("failed", "lost", "aborted", "suspected", "quarantined", "cut-off")
 """The states of hosts and past runs whose table rows are red."""
 COUNTDOWNS: Final = ("window_remaining_secs", "cap_remaining_secs")
 TIME_DEPENDENT_KEYS: Final = (*COUNTDOWNS, "blocking_on")
@@ -185,7 +185,9 @@ def format_round_history(body: Mapping[str, object]) -> list[str]:
     ended = [
         (end.get_int("round"), _read_cause(end), end.get_int("ended_at_secs")) for end in fields.get_objects("rounds")
     ]
-    waiting = [(entry.get_str("host"), entry.get_int("ranks")) for entry in fields.get_objects("waiting")]
+    quarantined = {entry.get_str("host") for entry in fields.get_optional("quarantine", fields.get_objects) or ()}
+    spares = [(entry.get_str("host"), entry.get_int("ranks")) for entry in fields.get_objects("waiting")]
+    waiting = [(host, ranks) for host, ranks in spares if host not in quarantined]
     left = fields.get_optional("restarts_left", fields.get_int)
     lines = describe_rounds(fields.get_int("round"), fields.get_int("restarts"), left, ended, waiting, shown)
     return [make_printable(line, 1000) for line in lines]

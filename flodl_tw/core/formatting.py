@@ -125,6 +125,11 @@ def format_join_commands(endpoint: str, credentialed: bool, file: str = "FILE", 
     return f"flodl-tw join {endpoint}{token_file} -- PROGRAM", f"fdl join {endpoint} --bin PROGRAM{token}"
 
 
+def describe_quarantine(reason: str, number: int | None) -> str:
+    """Return the reason for a quarantine, unless the cause of round ``number`` states it."""
+    return reason if number is None else f"its fault ended round {number}"
+
+
 def describe_rounds(
     number: int,
     restarts: int,

@@ -129,7 +129,9 @@ class RunJson:
         return {
             "seq": controller.journal.seq,
             "version": VERSION,
-            **run_json.run_summary(run),
+            **run_json.run_summary(
+                run, {entry.round: entry.late_faults for entry in controller.reporter.report.rounds}
+            ),
             "job_id": self._job_id,
             "report": controller.report_view(),
             "on_loss": run.failure_action,

@@ -22,8 +22,10 @@ from flodl_tw.testing import ClockedController, FakeDial
 from tests.core.run.reporting import ReportingWorld
 from tests.core.store.queries import HELLO, many
 from tests.in_memory import MANUAL, TOKEN, join_hosts, window
+from tests.support.examiner import CUDA, RESET, ExaminerTestCase
 from tests.support.http_messages import HttpResponse, build_request
 from tests.support.repository import table
+from tests.support.restarts import rounds
 from tests.support.web_views import RunJsonTestCase
 
 KINDS = {"int": (int,), "float": (int, float), "str": (str,), "bool": (bool,), "list": (list,), "dict": (dict,)}
@@ -70,7 +72,7 @@ def paths(value: object, path: str) -> Iterator[tuple[str, object]]:
             yield from paths(part, f"{path}[]")
 
 
-class SchemaTests(RunJsonTestCase):
+class SchemaTests(RunJsonTestCase, ExaminerTestCase):
     def every_phase(self) -> Iterator[tuple[str, Any]]:
         """Yield the expected phase and the document at each step of a run."""
         settings = replace(
@@ -115,6 +117,10 @@ class SchemaTests(RunJsonTestCase):
         seen: set[str] = set()
         registry = SessionRegistry(1, 60, float, print, print, print)
         failover = registry.view(ClockedController().controller.run) | {"away": ["a"], "fenced": ["b"]}
+        self.form(rounds(2, restarts=0), "ab")
+        self.changes["b"] = (RESET,)
+        self.crash(CUDA)
+        faults = self.fetch(self.harness)["host_faults"]
         for phase, document in self.every_phase():
             # Forwarding needs sockets, which the fake clock lacks.
             document["channels"] = {
@@ -123,6 +129,7 @@ class SchemaTests(RunJsonTestCase):
             self.assertIsNone(document["coordinator"])
             document["coordinator"] = {"program": "train", **CoordinatorChanged().as_json()}
             document["failover"] = failover
+            document["host_faults"] = faults
             self.assertEqual(document["phase"], phase)
             self.assertEqual(set(document), always)
             for path, value in paths(document, ""):

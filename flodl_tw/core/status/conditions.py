@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.wire.refusals import RefusalCode
 
 Document = Mapping[str, Any]
@@ -41,20 +42,25 @@ def get_run_status(run: Document, *, is_stalled: bool) -> str:
 
 
 def find_own_failures(run: Document, member: Document) -> list[Document]:
-    """Return the host's failed exits, except those caused by an interruption or by the failure of another host."""
-    if member["state"] != "failed" or is_interrupted(run):
+    """Return the host's failed exits, except those caused by an interruption, a host fault or another host."""
+    cause = run["failure_cause"] or {}
+    if member["state"] != "failed" or is_interrupted(run) or cause.get("kind") == FailureKind.HOST_FAULT.value:
         return []
-    is_bystander = (run["failure_cause"] or {}).get("host") not in (None, member["host"])
+    is_bystander = cause.get("host") not in (None, member["host"])
     return [item for item in member["exits"] if item["code"] and not (is_bystander and item["has_lost_peer"])]
 
 
 def list_host_statuses(run: Document) -> Iterator[str]:
     """Yield each member's status. ``run`` must include its own status and diagnostics."""
     stall = (run["progress"] or {}).get("stall") or {}
-    awaited = {stall.get("host"), *(host for item in run["troubles"] if not item["harmless"] for host in item["who"])}
+    troubled = [host for item in run["troubles"] if not item["harmless"] for host in item["who"]]
+    awaited = {*stall.get("suspects", ()), *troubled}
     away = (run["failover"] or {}).get("away", ())
+    quarantined = {entry["host"] for entry in run["quarantine"]}
     for member in run["members"]:
-        if run["phase"] == "failed":
+        if member["state"] == "spare" and member["host"] in quarantined:
+            yield "quarantined"
+        elif run["phase"] == "failed":
             yield _get_status_after_failure(run, member)
         elif member["state"] != "training" or run["phase"] != "training":
             yield member["state"]

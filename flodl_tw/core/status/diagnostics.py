@@ -9,7 +9,7 @@ from typing import Final
 
 from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.diagnosis.failure import FailureKind
-from flodl_tw.core.formatting import PHASE_DESCRIPTIONS, format_count, format_ranks
+from flodl_tw.core.formatting import PHASE_DESCRIPTIONS, describe_quarantine, format_count, format_ranks
 from flodl_tw.core.membership.constraints import CONSTRAINTS_BY_CODE, format_setter_hint
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.status.conditions import (
@@ -337,7 +337,8 @@ def _check_backends(run: Document) -> Iterator[Diagnostic]:
 def _check_quarantine(run: Document) -> Iterator[Diagnostic]:
     for entry in run.get("quarantine", ()):
         hint = "repair it, then release it with flodl-tw include"
-        yield Diagnostic((entry["host"],), f"quarantined: {entry['reason']}", hint, harmless=entry["by_operator"])
+        problem = f"quarantined: {describe_quarantine(entry['reason'], entry.get('round'))}"
+        yield Diagnostic((entry["host"],), problem, hint, harmless=entry["by_operator"])
 
 
 def _check_early_exits(run: Document) -> Iterator[Diagnostic]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Final
 
+from flodl_tw.core.diagnosis.failure import RunFailure
+from flodl_tw.core.diagnosis.host_faults import HostFault
 from flodl_tw.core.diagnosis.progress import WorldProgress
-from flodl_tw.core.run.events import StragglerFound
+from flodl_tw.core.run.events import ProgressStalled, StragglerFound
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.status.cause_lines import list_stall_lines
 from flodl_tw.core.wire.negotiation import Feature
@@ -36,13 +38,19 @@ def progress_view(run: Run) -> dict[str, object] | None:
         "longest_pause_secs": round(progress.longest_pause_secs),
         "progressing_share": round(share, 3) if progress.series else None,
         "series": list(progress.series),
-        "stall": stall
-        and {**stall.as_json(), "text": stall.text, "lines": list_stall_lines(run.hangs.describe_stall())},
+        "stall": stall and _stall_view(stall, run.hangs.describe_stall(), run.round.faults),
         "straggler": straggler
         and {**straggler.as_json(), "text": straggler.text, "lines": [_describe_straggler(straggler)]},
         "ranks": [{"rank": rank, **row} for rank, row in rows],
         "ranks_omitted": progress.world_size - len(rows),
     }
+
+
+def _stall_view(stall: ProgressStalled, failure: RunFailure | None, faults: Sequence[HostFault]) -> dict[str, object]:
+    causes = [fault for fault in faults if fault.is_cause]
+    hosts = [host for fault in causes if not fault.is_shared for host in fault.hosts] if causes else [stall.host]
+    suspects = list(dict.fromkeys(filter(None, hosts)))
+    return {**stall.as_json(), "text": stall.text, "lines": list_stall_lines(failure, faults), "suspects": suspects}
 
 
 def _describe_straggler(found: StragglerFound) -> str:

@@ -55,6 +55,10 @@ class RoundReport:
     cause_lines: tuple[str, ...] = ()
     """The cause in the console's words: a headline and its details. It is empty if only ``cause`` is known."""
     stall_lines: tuple[str, ...] = ()
+    late_faults: tuple[str, ...] = ()
+    """The faults that hosts reported only after the next round had formed, and that the cause therefore lacks."""
+    unread_sources: dict[str, int] = field(default_factory=dict)
+    """The number of hosts that could not read each source of faults, such as the kernel log."""
 
 
 @dataclass(slots=True)
@@ -134,6 +138,7 @@ def read_secs(body: Fields, key: str) -> float:
 
 
 def _read_round(body: Fields) -> RoundReport:
+    unread = body.get_optional("unread_sources", body.get_object) or Fields({})
     return RoundReport(
         body.get_int("round"),
         read_secs(body, "start"),
@@ -157,6 +162,8 @@ def _read_round(body: Fields) -> RoundReport:
         body.get_optional("signal_at", lambda key: read_secs(body, key)),
         body.get_optional("cause_lines", body.get_strs) or (),
         body.get_optional("stall_lines", body.get_strs) or (),
+        body.get_optional("late_faults", body.get_strs) or (),
+        {name: unread.get_int(name) for name in unread.values},
     )
 
 

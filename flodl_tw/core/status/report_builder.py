@@ -7,6 +7,7 @@ from itertools import islice
 from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.host_faults import MAX_NOTES, HostFault
 from flodl_tw.core.diagnosis.progress import MAX_REPORT_GAP_SECS, MAX_STEP_SECS, WorldProgress
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.redaction import redact_secrets
@@ -65,6 +66,7 @@ class ReportBuilder:
         self._remote_signal: str | None = None
         self._launcher_failure: str | None = None
         self._failure: RunFailure | None = None
+        self._faults: list[HostFault] = []
         self._sampled_at = self._elapsed_secs = self._pause_start = 0.0
 
     def build(self, now: float) -> Report:
@@ -100,8 +102,8 @@ class ReportBuilder:
             self.report.reason, self.report.reason_lines = self._launcher_failure, ()
         elif self.report.result == FAILED:
             self.report.reason_lines = _describe(run.state.failure)
-        if type(event.payload) is events.ProgressStalled and run.hangs is not None:
-            self.report.rounds[-1].stall_lines = tuple(map(_clean, list_stall_lines(run.hangs.describe_stall())))
+        if type(event.payload) is events.ProgressStalled:
+            self._describe_stall(run)
         if type(event.payload) in (events.WorldForming, events.RunResumed) and run.round is not None:
             report, members = self.report, run.round.members
             report.world_size, report.host_count = run.round.world.world_size, len(members)
@@ -149,6 +151,10 @@ class ReportBuilder:
             case events.CauseRevised.NAME if report.rounds and not (self._signal or self._failure):
                 report.rounds[-1].cause, report.rounds[-1].cause_lines = _clean(event.get_str("reason")), ()
                 report.reason = report.reason and report.rounds[-1].cause
+            case events.HostFaultFound.NAME:
+                for entry in report.rounds[:-1]:
+                    if entry.round == event.get_int("round"):
+                        entry.late_faults = (*entry.late_faults, _clean(event.get_str("description")))[:MAX_NOTES]
             case events.RunEnded.NAME:
                 if event.get_str("phase") == DONE:
                     report.result, self._signal = DONE, None
@@ -168,6 +174,9 @@ class ReportBuilder:
         at, is_training = now - self.timeline.started_at, entry.end is None
         if is_training and round_.progress.elapsed_secs >= self._elapsed_secs + MIN_SAMPLE_SECS:
             self._sample(round_.progress, at)
+        if round_.faults is not self._faults:
+            self._faults, entry.unread_sources = round_.faults, round_.unread_sources
+            self._describe_stall(run)
         if run.round is round_ and run.state.failure and (failure is None or failure.kind is run.state.failure.kind):
             failure = run.state.failure
         if failure is not None and failure is not self._failure and not self._signal:
@@ -220,6 +229,11 @@ class ReportBuilder:
             return self._startup_kind
         is_quiet = self._activity == PROGRESSING and at - self.timeline.end > MAX_STEP_SECS
         return UNKNOWN if is_quiet or self._activity == _LOADING else self._activity
+
+    def _describe_stall(self, run: Run) -> None:
+        entry = self.report.rounds[-1]
+        if entry.stall and run.hangs is not None:
+            entry.stall_lines = tuple(map(_clean, list_stall_lines(run.hangs.describe_stall(), self._faults)))
 
     def _set_stall(self, text: str | None) -> None:
         for entry in self.report.rounds[-1:]:

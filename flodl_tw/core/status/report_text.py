@@ -77,10 +77,13 @@ def format_round(report: Report, entry: RoundReport) -> str:
 
 def list_causes(entry: RoundReport) -> Iterator[tuple[str, ...]]:
     """Yield the lines of the round's last stall, unless its cause describes that already, and of the cause."""
-    if entry.stall and entry.kind != FailureKind.HANG.value:
-        yield entry.stall_lines or (entry.stall,)
+    if entry.stall and entry.kind not in (FailureKind.HANG.value, FailureKind.HOST_FAULT.value):
+        yield tuple(line for line in entry.stall_lines if line not in entry.cause_lines) or (entry.stall,)
     if entry.cause:
-        yield entry.cause_lines or (entry.cause,)
+        yield *(entry.cause_lines or (entry.cause,)), *entry.late_faults
+    if entry.result == FAILED and entry.unread_sources:
+        sources = (f"{name} ({format_count(count, 'host')})" for name, count in entry.unread_sources.items())
+        yield (f"not readable: {', '.join(sources)}",)
 
 
 def format_report(report: Report) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from math import ceil
 from typing import Final, Literal, TypeAlias, get_args
@@ -9,6 +10,7 @@ from typing import Final, Literal, TypeAlias, get_args
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.diagnosis.failure import RunFailure, format_earlier_cause
 from flodl_tw.core.diagnosis.root_cause import has_lost_peer
+from flodl_tw.core.formatting import MAX_LISTED_ROUNDS
 from flodl_tw.core.membership.constraints import format_unquoted, gpu_vendor
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.run.join_window import JoinWindow
@@ -27,8 +29,8 @@ HostState: TypeAlias = Literal["in", "spare", "getting-ready", "training", "fini
 HOST_STATES: Final[tuple[HostState, ...]] = get_args(HostState)
 
 
-def run_summary(run: Run) -> dict[str, object]:
-    """Return the run's phase, failure, rank errors and rounds."""
+def run_summary(run: Run, late_faults: Mapping[int, Sequence[str]] = {}) -> dict[str, object]:
+    """Return the run's phase, failure, rank errors and rounds. ``late_faults`` is from the report, by round."""
     rounds, cause = run.rounds, run.state.failure
     errors = [] if run.round is None else sorted(run.round.exits.errors.items())[:MAX_RANK_ERRORS]
     return {
@@ -44,20 +46,51 @@ def run_summary(run: Run) -> dict[str, object]:
         "restarts_left": rounds.restarts_left,
         "preemptions": run.state.causes[RestartCause.PREEMPTION],
         "preemptions_left": rounds.preemptions_left,
-        "quarantine": [{"host": host, **asdict(entry)} for host, entry in run.window.quarantine.items()],
+        "quarantine": _quarantine_view(run),
+        "host_faults": _faults_view(run),
         "rounds": [
             {
                 "round": end.round,
                 "cause": end.cause.value,
                 "why": str(end.reason),
                 "brief": format_earlier_cause(end.reason, cause),
-                "lines": list_cause_lines(end.reason),
+                "lines": [*list_cause_lines(end.reason), *late_faults.get(end.round, ())],
                 "ended_at_secs": int(end.at),
             }
             for end in run.state.ended_rounds
         ],
         "waiting": [{"host": member.host, "ranks": member.size} for member in run.ledger.spares],
     }
+
+
+def _quarantine_view(run: Run) -> list[dict[str, object]]:
+    """Return the quarantined hosts. ``round`` is the recent round, if any, whose cause is the host's fault."""
+    recent = list(run.state.ended_rounds)[-MAX_LISTED_ROUNDS:]
+    rounds = {
+        end.reason.host: end.round for end in recent if isinstance(end.reason, RunFailure) and end.reason.needs_repair
+    }
+    return [
+        {"host": host, **asdict(entry), "round": None if entry.by_operator else rounds.get(host)}
+        for host, entry in run.window.quarantine.items()
+    ]
+
+
+def _faults_view(run: Run) -> list[dict[str, object]]:
+    """Return the faults that the hosts reported for the latest round's failure, or for its current stall."""
+    round_ = run.latest_round
+    if round_ is None or not (round_.is_examined or (run.hangs and run.hangs.stall)):
+        return []
+    return [
+        {
+            "hosts": fault.hosts,
+            "source": fault.verdict.source,
+            "kind": fault.change.kind.value,
+            "subject": fault.change.subject,
+            "severity": fault.verdict.severity.value,
+            "text": fault.text,
+        }
+        for fault in round_.faults
+    ]
 
 
 def host_view(member: Member) -> dict[str, object]:
@@ -98,7 +131,7 @@ def get_host_state(member: Member, window: JoinWindow, round_: Round | None) -> 
 
 
 def cause_view(cause: RunFailure) -> dict[str, object]:
-    names = ("detail", "host", "rank", "exit_code", "error", "is_certain", "headline")
+    names = ("detail", "host", "rank", "exit_code", "error", "is_certain", "headline", "effect")
     fields = {name: getattr(cause, name) for name in names}
     return {"kind": cause.kind.value, "notes": cause.remarks, "lines": list_cause_lines(cause), **fields}
 

@@ -1,14 +1,17 @@
 // The event list, newest first.
 
-import { create, duration } from "./elements.js";
+import { counted, create, duration } from "./elements.js";
 
 const MAX_EVENTS = 100;
 // The page shows causes elsewhere, so these events are collapsed to a summary.
 const SUMMARIES = {
   "progress-stalled": ({ secs }) => `no progress for ${duration(secs)}`,
   "straggler-found": ({ rank, host }) => `rank ${rank} on ${host} is a straggler`,
+  "rank-exited": ({ rank, host, error }) => error && `rank ${rank} on ${host} exited with an error`,
   "round-over": ({ round }) => `round ${round} ended`,
   "cause-revised": ({ round }) => `the cause of round ${round} was revised`,
+  "host-fault-found": ({ hosts }) => `${hosts.length > 1 ? counted(hosts.length, "host") : hosts[0]} reported a problem`,
+  "host-quarantined": ({ host }) => `${host} is quarantined`,
   "run-ended": ({ why, lost }) => why && lost && "the run has failed",
 };
 const body = document.querySelector("#events .body");

@@ -8,6 +8,7 @@ const STATES = {
   failed: "failed",
   lost: "lost",
   suspected: "suspected",
+  quarantined: "quarantined",
   away: "away",
   stalled: "stalled",
   "getting-ready": "preparing",
@@ -64,14 +65,15 @@ function newCell() {
 /** Update a host's cell only if it changed. */
 function paint({ host, state, ranks }, index) {
   const cell = cells[index];
-  const label = ranks.length ? `${pluralize("rank", ranks.length)} ${formatRanges(ranks)}` : "";
+  const isInWorld = ranks.length && !["spare", "quarantined"].includes(state);
+  const label = isInWorld ? `${pluralize("rank", ranks.length)} ${formatRanges(ranks)}` : "";
   const signature = `${state} ${label} ${host === selected} ${grid.className} ${host}`;
   if (cell.signature === signature) return;
   cell.signature = signature;
   cell.className = state;
   cell.ariaSelected = host === selected;
   cell.title = cell.ariaLabel = sanitize([host, label, STATES[state] ?? state].filter(Boolean).join(", "));
-  cell.replaceChildren(...(grid.className ? [create("b", {}, host), create("small", {}, label)] : []));
+  cell.replaceChildren(...(grid.className ? [create("b", {}, host), create("small", {}, label || state)] : []));
 }
 
 export function selectHost(host, focus = true) {

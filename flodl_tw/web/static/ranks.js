@@ -21,7 +21,7 @@ function* listRanks() {
   }
 }
 
-function describe({ rank, state, monitored, finished }, exits, hostStatus) {
+function describe({ rank, host, state, monitored, finished }, exits, hostStatus) {
   const { stall, straggler, ranks_omitted: omitted } = run.progress;
   const cause = run.failure_cause;
   if (run.status === "interrupted") return "stopped";
@@ -29,7 +29,7 @@ function describe({ rank, state, monitored, finished }, exits, hostStatus) {
   if (exits.has(rank)) return !exits.get(rank) ? "finished" : hostStatus === "stopped" ? "stopped" : "failed";
   if (hostStatus === "lost" || hostStatus === "away") return hostStatus;
   if (run.phase !== "training") return cause ? "stopped" : "–";
-  if (stall?.rank === rank) return "suspected";
+  if (stall?.rank === rank && stall.suspects.includes(host)) return "suspected";
   if (run.status === "starting") return STATES[state] ?? "starting";
   if (straggler?.rank === rank) return "straggler";
   if (monitored === undefined && omitted && run.progress.monitored) return "–";
@@ -84,7 +84,7 @@ export function showProgress({ progress, phase, status, round }) {
       createSvg("path", { class: "area", d: `M0 ${HEIGHT}L${line}V${HEIGHT}Z` }),
       createSvg("path", { class: "line", d: `M${line}` }),
     );
-    const scale = create("div", { className: "goal" }, create("span", {}, `${Number(peak.toPrecision(3))} collectives/s${round ? ` in round ${round}` : ""}`));
+    const scale = create("div", { className: "goal" }, create("span", {}, `${counted(Number(peak.toPrecision(3)), "collective")}/s${round ? ` in round ${round}` : ""}`));
     const axis = create("p", { className: "axis" }, create("span", {}, duration(start)), create("span", {}, duration(end)));
     return [create("div", { className: "plot" }, drawing, scale), axis, note];
   });

@@ -26,9 +26,10 @@ export function showTimeline(run, age) {
   for (const { end } of ended) strip.appendChild(create("i")).style.left = `${(100 * end) / (secs + age)}%`;
   const legend = keys.map(([kind, text]) => create("span", { className: `key ${kind}` }, text));
   updateSection("phases", keys, () => [strip, create("p", { className: "keys" }, ...legend)]);
+  const waiting = run.waiting.filter(({ host }) => !run.quarantine.some((entry) => entry.host === host));
   // The list is separate because rebuilding it every second would close its details and clear the selection.
-  updateSection("rounds", [ended, run.rounds, run.details, run.waiting], () => {
-    const spares = run.waiting.map(({ host, ranks }) => create("li", {}, create("b", {}, host), ` is a spare with ${counted(ranks, "rank")}`));
+  updateSection("rounds", [ended, run.rounds, run.details, waiting], () => {
+    const spares = waiting.map(({ host, ranks }) => create("li", {}, create("b", {}, host), ` is a spare with ${counted(ranks, "rank")}`));
     const lines = [...ended.slice(-MAX_LINES).map((entry) => describeRound(run, entry)), ...spares.slice(0, MAX_LINES)];
     return lines.length ? [create("ul", {}, ...lines)] : [];
   });

@@ -4,6 +4,7 @@ import json
 
 from flodl_tw.cli.report_html import format_html
 from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.status.cause_lines import list_stall_lines
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.report_text import format_report
 from tests.core.run.reporting import ReportingWorld
@@ -24,6 +25,9 @@ class CauseTests(DisplayTestCase):
         world = ReportingWorld().train().report(4, 3, 4, secs=65).report(5, 5, 5)
         for text in self.list_displays(world):
             self.assertNotIn(LOCATION, text)
+
+    def test_no_stall_has_no_lines(self):
+        self.assertEqual(list_stall_lines(ReportingWorld().train().run.hangs.describe_stall(), []), [])
 
     def test_straggler(self):
         text = self.format_status(ReportingWorld().straggle(62))

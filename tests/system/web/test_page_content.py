@@ -12,7 +12,9 @@ from tests.core.run.reporting import ReportingWorld
 from tests.in_memory import MANUAL, window
 from tests.loopback.process import LOOPBACK, free_port
 from tests.support.displays import hang_twice, restart
+from tests.support.examiner import CUDA, FULL, RESET, ExaminerTestCase
 from tests.support.page import PageTestCase
+from tests.support.restarts import rounds
 
 LOCATION = "a.py:7 in step"
 LIST_COLORS = "return [...document.querySelectorAll(arguments[0])].map((e) => getComputedStyle(e).backgroundColor)"
@@ -73,6 +75,21 @@ class ContentTests(PageTestCase):
         self.assertIn("making progress after 1 restart", self.text("#headline"))
         self.assertIn(LOCATION, self.text("#rounds"))
         self.assertRegex(self.text("#figures"), r"\brestart left\s+1\b")
+
+    def test_host_fault_is_shown_once_and_blames_only_its_host(self) -> None:
+        for restarts, legend in ((0, ["1 failed", "1 stopped", "1 spare"]), (1, ["1 quarantined", "2 training"])):
+            hosts = ExaminerTestCase()
+            hosts.form(rounds(2, restarts=restarts, spare_ranks=1))
+            hosts.changes.update(a=(FULL,), b=(RESET,))
+            hosts.crash(CUDA)
+            self.show_in_memory(hosts.harness)
+            self.wait_for_text("b reported a problem", "#events")
+            text = self.text("body")
+            self.assertEqual(
+                [text.count(fact) for fact in ("on b needs a reset", "on a is full", CUDA.message)], [1] * 3, text
+            )
+            self.assertEqual(self.text("#legend").splitlines(), legend)
+            self.assertNotIn("failed", self.text("#ranks tbody tr"))
 
     def test_title_and_labels_before_the_start(self) -> None:
         harness = ClockedController(window(min_rank_start=2, start_mode=MANUAL))
