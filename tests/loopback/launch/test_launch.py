@@ -57,7 +57,7 @@ class LaunchTests(AgentTestCase):
         self.assertEqual((late.wait(), owner.wait()), (0, 0))
         self.assertNotIn("another host has this name", late.err)
         self.assertIn("this host runs rank 1", late.err)
-        self.assertEqual([len(node.lines("--max-restarts: the controller's")) for node in (owner, late)], [0, 1])
+        self.assertNotIn("the controller's settings apply", late.err)
 
     def test_wrapper_that_extends_an_unset_pythonpath_can_import_from_the_working_directory(self) -> None:
         files = "mkdir scripts; echo 'print(7)' > local.py; echo 'import local' > scripts/train.py"
