@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import os
+import select
 import signal
 import socket
-import threading
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from flodl_tw.agent.console import ROUTINE, Console
+from flodl_tw.agent.console import Console, print_to_stderr
 from flodl_tw.agent.gpu.detection import GpuProbe
 from flodl_tw.agent.gpu.devices import DeviceSelection, select_by_index, select_devices
 from flodl_tw.agent.gpu.nccl import find_program_nccl
-from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
 from flodl_tw.cli.main import run_command
 from flodl_tw.cli.terminal import STOP_SIGNALS, prepare_reactor, run_reactor
@@ -24,72 +22,30 @@ from flodl_tw.config import launch_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.errors import TemporaryError
-from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.tokens import parse_token
-from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.launch.agent_settings import configure_ranks, read_options
 from flodl_tw.launch.ranks import build_program, choose_devices
 from flodl_tw.launch.script import check_script
 from flodl_tw.ssh.bootstrap import greet
-from flodl_tw.ssh.records import LOG, OUTCOME, READY, decode_text, format_record
+from flodl_tw.ssh.host import ForwardingConsole, LauncherLink
+from flodl_tw.ssh.records import DONE, OUTCOME, READY, decode_text, format_record
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
 MAX_RECORD_BYTES: Final = 128 << 10
 
 
-class HostState(AgentHooks):
-    def __init__(self) -> None:
-        self.is_stopping = self.has_ranks = False
-
-    def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
-        self.has_ranks = True
-
-    def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
-        self.has_ranks = False
-
-
-class ForwardingConsole(Console):
-    """Sends the agent's messages to the launcher, which prints the controller's notices and the job's end itself."""
-
-    def __init__(self, state: HostState) -> None:
-        super().__init__(os.environ, "WARNING")
-        self._state = state
-
-    def show(self, text: str, level: str = "info", *, topic: Hashable = None, host: str = "") -> None:
-        has_stopped = self._state.is_stopping and not self._state.has_ranks
-        super().show(text, ROUTINE if has_stopped and level == "info" else level, topic=topic)
-
-    def format(self, text: str, level: str = "info", *, host: str = "") -> str:
-        return format_record(LOG, text=text, level=level)
-
-    def show_block(self, lines: Sequence[str], level: str = "info") -> None:
-        pass
-
-
 def main() -> int:
-    job, state = greet(READY), HostState()
-    # Children must not read the launcher's signals.
-    channel, console = os.dup(0), ForwardingConsole(state)
-    with open(os.devnull, "rb") as empty:
-        os.dup2(empty.fileno(), 0)
-    threading.Thread(target=_follow_launcher, args=(channel, state), name="launcher", daemon=True).start()
-    return run_command(partial(_run, job, console, state), console)
+    job = greet(READY)
+    link = LauncherLink(has_tunnel=job["has_tunnel"])
+    link.start()
+    console = ForwardingConsole(link)
+    status = run_command(partial(_run, job, console, link), console)
+    if select.select([], [STDERR], [], 1)[1]:
+        print_to_stderr(format_record(DONE))
+    return status
 
 
-def _follow_launcher(channel: int, state: HostState) -> None:
-    """Raise the launcher's signals in this process, and SIGTERM at end of file: sshd sends none without a terminal."""
-    has_forwarded_stop = False
-    with open(channel, "rb", buffering=0) as lines:
-        for number in map(int, lines):
-            # A scheduler signals the launcher and its local agent together, and a repeat would skip the grace period.
-            if number not in STOP_SIGNALS or has_forwarded_stop or not state.is_stopping:
-                os.kill(os.getpid(), number)
-            has_forwarded_stop |= number in STOP_SIGNALS
-    if not (has_forwarded_stop or state.is_stopping):
-        os.kill(os.getpid(), signal.SIGTERM)
-
-
-def _run(job: dict[str, Any], console: Console, state: HostState, environ: Mapping[str, str]) -> int:
+def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Mapping[str, str]) -> int:
     args: dict[str, object] = {name: decode_text(text) for name, text in job["args"].items()}
     if job["slots"] and job["nnodes"]:
         args[opt.NPROC_PER_NODE.name] = job["slots"]
@@ -120,7 +76,7 @@ def _run(job: dict[str, Any], console: Console, state: HostState, environ: Mappi
         warn(line)
     if settings.log_dir is not None:
         console.show(f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err")
-    return _run_agent(settings, choice, environ, console, state)
+    return _run_agent(settings, choice, environ, console, link)
 
 
 def _check_route(controller: tuple[str, int], secs: int, setting: str) -> None:
@@ -145,23 +101,26 @@ def _run_agent(
     choice: DeviceSelection,
     environ: Mapping[str, str],
     console: Console,
-    state: HostState,
+    link: LauncherLink,
 ) -> int:
     with without_openssl_or_gc():
         from flodl_tw.agent.runner import AgentRunner
         from flodl_tw.agent.workers.spawn import SIGNALS
+        from flodl_tw.util.timers import create_loop
 
         reactor = prepare_reactor()
     agents = AgentRunner(reactor, environ, settings.stop_grace, console)
-    agents.add(settings, choice, state)
+    agent = agents.add(settings, choice, link)
     agents.show_log("critical")
 
     def handle_signal(number: int) -> None:
-        state.is_stopping |= number in STOP_SIGNALS
+        link.is_stopping |= number in STOP_SIGNALS
         agents.handle_signal(number)
 
     async def run() -> int:
+        create_loop(reactor, link.check_silence, agent, agents.sink).start(1)
         (outcome,) = await agents.run()
+        agents.sink.retry(STDERR)
         record = outcome.error_record[:MAX_RECORD_BYTES].decode(errors="replace")
         line = format_record(OUTCOME, status=outcome.status, is_rank_status=outcome.is_rank_status, record=record)
         agents.sink.write(STDERR, f"{line}\n".encode())

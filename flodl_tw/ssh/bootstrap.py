@@ -11,7 +11,7 @@ from typing import Any, Final, NoReturn
 from flodl_tw.agent.workers.exec_wrapper import read_environ
 from flodl_tw.core.errors import PERMANENT, TRANSIENT
 from flodl_tw.core.version import VERSION
-from flodl_tw.ssh.records import HELLO, LOG, build_python_arguments, decode_text, format_record
+from flodl_tw.ssh.records import DONE, HELLO, LOG, build_python_arguments, decode_text, format_record
 
 WAIT_SECS: Final = 3600
 """Time limit for the launcher's reply. sshd does not notice that a launcher has become unreachable."""
@@ -44,7 +44,7 @@ def main() -> NoReturn:
         os.chdir(directory)
     except OSError as error:
         text = f"cannot enter {directory} ({error.strerror}); copy or mount the job's files at that path"
-        print(format_record(LOG, text=text, level="error"), file=sys.stderr)
+        print(format_record(LOG, text=text, level="error"), format_record(DONE), sep="\n", file=sys.stderr)
         sys.exit(PERMANENT)
     environ[b"PWD"] = os.getcwdb()
     # PYTHONPATH and the locale take effect only when Python starts.

@@ -22,6 +22,7 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.run import events
 from flodl_tw.ssh.output import MergedOutput, format_hosts
+from flodl_tw.ssh.records import KEEPALIVE
 from flodl_tw.ssh.session import Login, Session
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.reactor import IReactor
@@ -93,7 +94,7 @@ class Fleet:
     async def run(self) -> list[Outcome]:
         """Run until the job is over and every session has ended. Return the outcome of the whole job."""
         self.controller.journal.listen(self._handle_event)
-        watchdog = create_loop(self.reactor, self._kill_stuck_sessions)
+        watchdog = create_loop(self.reactor, self._watch_sessions)
         watchdog.start(1)
         hosts = [Deferred.fromCoroutine(self._supervise(login)) for login in self.logins]
         await gatherResults(hosts, consumeErrors=True)
@@ -257,15 +258,18 @@ class Fleet:
                 session.close()
         self._ending.fire(None)
 
-    def _kill_stuck_sessions(self) -> None:
-        if self._ending_at is None:
-            return
+    def _watch_sessions(self) -> None:
+        """Send keepalives, and disconnect the hosts that should have exited by now."""
         now = self.reactor.seconds()
         for session in self._sessions.values():
+            if session.has_job:
+                session.send_signal(KEEPALIVE)
             if self.output.is_paused:
                 session.last_output_at = now
-            silence = now - max(self._ending_at, session.last_output_at)
-            if session.has_ranks and self._stop_count < KILL_SIGNALS:
+            if self._ending_at is None and not session.is_done:
+                continue
+            silence = now - max(self._ending_at or 0, session.last_output_at)
+            if session.has_ranks and not session.is_done and self._stop_count < KILL_SIGNALS:
                 if silence >= self.settings.exit_secs:
                     session.kill(f"no reply for {self.settings.exit_secs:g} s after the job ended; disconnecting")
             elif silence >= IDLE_EXIT_SECS:

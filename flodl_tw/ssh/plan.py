@@ -205,7 +205,7 @@ def build_logins(
             "environ": [list(map(encode_text, item)) for item in {**shared, **host.environ}.items()],
         }
         place = {"host": host.name, "index": index, "address": address, "slots": host.slots, "devices": host.devices}
-        logins.append(Login(host, argv, own_environ, setup, job | place))
+        logins.append(Login(host, argv, own_environ, setup, job | place | {"has_tunnel": host.has_tunnel}))
     return logins
 
 

@@ -17,6 +17,10 @@ HELLO: Final = "hello"
 READY: Final = "ready"
 LOG: Final = "log"
 OUTCOME: Final = "outcome"
+DONE: Final = "done"
+"""The host's last record. sshd keeps the session open if a startup file has left a process in the background."""
+KEEPALIVE: Final = 0
+"""The signal number that only shows that the launcher is reachable."""
 
 
 def format_record(kind: str, **fields: object) -> str:

@@ -64,7 +64,7 @@ class Session(ProcessProtocol):
         self.logged_in: OneShot[None] = OneShot()
         """Fires when the host has answered or the session has ended."""
         self.ended: OneShot[None] = OneShot()
-        self.has_answered = self.is_ready = self.has_job = self.has_joined = self.has_exited = False
+        self.has_answered = self.is_ready = self.has_job = self.has_joined = self.is_done = self.has_exited = False
         self.has_ranks = False
         """Whether the agent is in the latest world."""
         self.outcome: Outcome | None = None
@@ -191,6 +191,8 @@ class Session(ProcessProtocol):
                 self._error = make_printable(text, MAX_TEXT_CHARS)
             case {"kind": records.LOG, "text": str(text), "level": str(level)}:
                 self.log(make_printable(text, MAX_TEXT_CHARS), "info" if level == "info" else "warn")
+            case {"kind": records.DONE}:
+                self.is_done = True
             case {"kind": records.OUTCOME, "status": int(status), "is_rank_status": bool(is_rank), "record": str(text)}:
                 self.outcome = Outcome(status, "", is_rank_status=is_rank, error_record=text.encode(errors="replace"))
 

@@ -17,7 +17,7 @@ from flodl_tw.core.version import VERSION
 from flodl_tw.core.wire.extensions import CanRestart
 from flodl_tw.ssh import fleet, output
 from flodl_tw.ssh.fleet import Fleet, FleetSettings
-from flodl_tw.ssh.records import HELLO, LOG, OUTCOME, READY, format_record
+from flodl_tw.ssh.records import DONE, HELLO, LOG, OUTCOME, READY, format_record
 from flodl_tw.ssh.session import Login, Session
 from flodl_tw.testing import ClockedController
 
@@ -199,6 +199,12 @@ class FleetTests(SynchronousTestCase):
         self.assertEqual([a.has_exited, b.has_exited], [False, True])
         a.finish(130)
         self.assertEqual((self.get_status(), len(self.sessions)), (130, 2))
+
+    def test_session_that_sshd_keeps_open_ends_soon_after_its_agent(self):
+        a, b = self.start_training()
+        b.say(DONE)
+        self.advance(fleet.IDLE_EXIT_SECS + 1)
+        self.assertEqual((a.has_exited, a.sent[-1], b.has_exited), (False, b"0\n", True))
 
     def test_third_ctrl_c_does_not_wait_for_an_unreachable_host(self):
         self.start_training()

@@ -1,0 +1,110 @@
+"""A host's side of a session: it follows the launcher's signals and keepalives, and forwards the agent's messages."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from flodl_tw.agent.console import ROUTINE, Console
+from flodl_tw.agent.hooks import AgentHooks
+from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.core.output_tail import OutputTail
+from flodl_tw.core.wire.assignment import Assignment
+from flodl_tw.limits import scaled
+from flodl_tw.ssh.records import KEEPALIVE, LOG, format_record
+from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
+
+if TYPE_CHECKING:
+    from flodl_tw.agent.agent import Agent
+
+DROP_SECS: Final = 20
+"""The launcher's silence after which output no longer blocks the ranks. The control connection lasts longer."""
+TUNNEL_SECS: Final = 30
+"""The silence that stops a tunneled agent, whose control connection ends at sshd and so cannot time out."""
+
+
+class LauncherLink(AgentHooks):
+    def __init__(self, *, has_tunnel: bool, seconds: Callable[[], float] = time.monotonic) -> None:
+        self.is_stopping = self.has_ranks = False
+        self._has_tunnel, self._seconds = has_tunnel, seconds
+        self._heard_at = seconds()
+        self._has_raised_stop = self._is_dropping = False
+
+    def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
+        self.has_ranks = True
+
+    def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
+        self.has_ranks = False
+
+    def start(self) -> None:
+        """Take over stdin, so that children cannot read it. A thread reads it, because GPU detection may block."""
+        channel = os.dup(0)
+        with open(os.devnull, "rb") as empty:
+            os.dup2(empty.fileno(), 0)
+        threading.Thread(target=self._read, args=(channel,), name="launcher", daemon=True).start()
+
+    def _read(self, channel: int) -> None:
+        with open(channel, "rb", buffering=0) as lines:
+            for line in lines:
+                self.handle_line(line)
+        self.handle_eof()
+
+    def handle_line(self, line: bytes) -> None:
+        number, self._heard_at = int(line), self._seconds()
+        if number in (signal.SIGINT, signal.SIGTERM) and not self._has_raised_stop:
+            self._stop(number)
+        elif number != KEEPALIVE:
+            os.kill(os.getpid(), number)
+
+    def handle_eof(self) -> None:
+        """Stop the agent. Without a terminal, sshd sends no signal when the connection closes."""
+        self._heard_at = -math.inf
+        self._stop(signal.SIGTERM)
+
+    def _stop(self, number: int) -> None:
+        # A scheduler signals the launcher and its local agent together, and a repeat would skip the grace period.
+        if not (self._has_raised_stop or self.is_stopping):
+            os.kill(os.getpid(), number)
+        self._has_raised_stop = True
+
+    def check_silence(self, agent: Agent, sink: OutputWriter) -> None:
+        """Act on a launcher that has become unreachable. sshd then stops reading, but keeps its pipes open."""
+        silence, scale = self._seconds() - self._heard_at, agent.settings.scale
+        if self._has_tunnel and silence >= scaled(TUNNEL_SECS, scale):
+            self._stop(signal.SIGTERM)
+        if silence >= scaled(DROP_SECS, scale):
+            if self._is_dropping or sink.is_waiting_for_reader:
+                # A rank that is blocked in print() cannot save.
+                self._is_dropping = True
+                sink.broken |= dict.fromkeys((STDOUT, STDERR), TimeoutError())
+                agent.resume()
+        elif self._is_dropping:
+            self._is_dropping = False
+            for descriptor in (STDOUT, STDERR):
+                sink.retry(descriptor)
+            if sink.paused:
+                agent.pause()
+            agent.log("some output was dropped while the launcher did not respond", "warn")
+
+
+class ForwardingConsole(Console):
+    """Sends the agent's messages to the launcher, which prints the controller's notices and the job's end itself."""
+
+    def __init__(self, link: LauncherLink) -> None:
+        super().__init__(os.environ, "WARNING")
+        self._link = link
+
+    def show(self, text: str, level: str = "info", *, topic: Hashable = None, host: str = "") -> None:
+        has_stopped = self._link.is_stopping and not self._link.has_ranks
+        super().show(text, ROUTINE if has_stopped and level == "info" else level, topic=topic)
+
+    def format(self, text: str, level: str = "info", *, host: str = "") -> str:
+        return format_record(LOG, text=text, level=level)
+
+    def show_block(self, lines: Sequence[str], level: str = "info") -> None:
+        pass

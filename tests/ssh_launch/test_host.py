@@ -1,0 +1,64 @@
+"""A host's reaction to its launcher's signals and silence."""
+
+import unittest
+from signal import SIGINT, SIGTERM, SIGUSR1
+from unittest.mock import Mock, patch
+
+from twisted.internet.task import Clock
+
+from flodl_tw.ssh.host import DROP_SECS, TUNNEL_SECS, LauncherLink
+
+
+class LauncherLinkTests(unittest.TestCase):
+    def setUp(self):
+        self.clock, self.raised = Clock(), []
+        self.agent, self.sink = Mock(settings=Mock(scale=1)), Mock(broken={}, is_waiting_for_reader=True)
+        self.sink.retry = self.sink.broken.pop
+        self.link = LauncherLink(has_tunnel=False, seconds=self.clock.seconds)
+        patcher = patch("flodl_tw.ssh.host.os", Mock(kill=lambda pid, number: self.raised.append(number)))
+        self.addCleanup(patcher.stop)
+        patcher.start()
+
+    def send(self, *numbers):
+        for number in numbers:
+            self.link.handle_line(b"%d\n" % number)
+
+    def wait(self, secs):
+        self.clock.advance(secs)
+        self.link.check_silence(self.agent, self.sink)
+
+    def test_end_of_file_stops_the_agent(self):
+        self.send(0, SIGUSR1)
+        self.link.handle_eof()
+        self.assertEqual(self.raised, [SIGUSR1, SIGTERM])
+
+    def test_end_of_file_does_not_cut_a_checkpoint_short(self):
+        self.send(SIGINT, SIGINT)
+        self.link.handle_eof()
+        self.assertEqual(self.raised, [SIGINT, SIGINT])
+
+    def test_signal_that_the_agent_has_also_received_counts_once(self):
+        self.link.is_stopping = True
+        self.send(SIGTERM)
+        self.assertEqual(self.raised, [])
+        self.send(SIGTERM)
+        self.assertEqual(self.raised, [SIGTERM])
+
+    def test_blocked_output_is_dropped_only_while_the_launcher_is_silent(self):
+        for _ in range(3):
+            self.send(0)
+            self.wait(DROP_SECS - 1)
+        self.assertEqual(self.sink.broken, {})
+        self.wait(3600)
+        self.assertEqual((set(self.sink.broken), self.agent.resume.call_count, self.raised), ({1, 2}, 1, []))
+        self.send(0)
+        self.wait(1)
+        self.assertEqual((self.sink.broken, self.agent.pause.call_count, self.agent.log.call_count), ({}, 1, 1))
+
+    def test_silence_stops_a_tunneled_agent_once(self):
+        self.link = LauncherLink(has_tunnel=True, seconds=self.clock.seconds)
+        self.wait(TUNNEL_SECS - 1)
+        self.assertEqual(self.raised, [])
+        for _ in range(3):
+            self.wait(1)
+        self.assertEqual(self.raised, [SIGTERM])
