@@ -9,6 +9,7 @@ from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.wire.extensions import Ready
 from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL
 from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.web.run_json import RunJson
 from tests.core.run.reporting import ReportingWorld, sample
 from tests.in_memory import InMemoryTestCase
@@ -40,8 +41,10 @@ class StatusTests(InMemoryTestCase):
         self.assert_status(world.report(4, 3, 4, secs=50), "stalled", ["stalled", "suspected", "stalled"])
 
     def test_refused_duplicate_does_not_make_a_member_suspect(self):
-        world = ReportingWorld().train()
-        world.harness.dial("10.0.0.9").join(host="h0")
+        world = ReportingWorld()
+        refusal = Refusal(RefusalCode.DUPLICATE_HOST, "already joined", "stop it", "'h0'")
+        world.run.window.refused_hosts.add("'h0'", "10.0.0.9", refusal, world.run.window.age)
+        world.train()
         self.assertIn("no problems detected", self.assert_status(world, "training")["headline"])
         self.assert_status(world.report(4, 3, 4, secs=65), "stalled", ["stalled", "suspected", "stalled"])
 
