@@ -54,7 +54,7 @@ class Worlds:
             self.assertRegex(read_cause(agent.err), rf"raises.py:{line + 1} in main: .*\n  LabelError: batch 7 has no")
         status = self.command("status", f"{LOOPBACK}:{controller.port}")
         self.assertEqual(status.wait(), 0, status.err)
-        self.assertEqual(status.out.decode().count(error), 1, status.out)
+        self.assertEqual(status.out.decode().count("LabelError: batch 7 has no labels"), 1, status.out)
         self.assertRegex(status.out.decode(), "failed.*rank 1")
 
 

@@ -255,8 +255,9 @@ class RankErrorTests(AgentTestCase):
         status = self.command("status", f"{LOOPBACK}:{controller.port}")
         self.assertEqual(status.wait(), 0)
         printed = status.out.decode()
-        self.assertRegex(printed.splitlines()[0], "failed: rank 1 .*'gpu-a'.* code 3")
-        self.assertEqual(printed.count("ValueError: no such shard: 7, at train.py:12 in main: load(7)"), 1, printed)
+        self.assertRegex(printed.splitlines()[0], "failed: rank 1 on gpu-a .* code 3")
+        self.assertIn("  train.py:12 in main: load(7)\n  ValueError: no such shard: 7\n", printed)
+        self.assertEqual(printed.count("no such shard"), 1, printed)
 
     def test_native_controller_gets_no_report_and_rank_no_error_file(self) -> None:
         launcher = self.start_launcher()
