@@ -6,6 +6,7 @@ import traceback
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 
+from tests.simulation import rules
 from tests.simulation.job import SimulationTestCase
 
 
@@ -16,6 +17,7 @@ def play(seed):
         violations = job.play_seed(seed)
         result = "unfinished" if job.ending is None else "failed" if job.ending.failure else "done"
         counts = {result: 1, "worlds": len(job.worlds), "faults": sum("FAULT" in line for line in job.trace)}
+        counts["with an excused host"] = any(rules.is_excused(job, node) for node in job.hosts)
         return violations, counts, job.describe()
     except Exception:
         return [traceback.format_exc(-3)], {}, job.describe()

@@ -14,12 +14,14 @@ from flodl_tw.agent.round import round_runner
 from flodl_tw.core.run import events, roll_call
 from flodl_tw.net import sockets
 from flodl_tw.util.timers import CaughtErrors, after
-from tests.controller.failover.cluster import STEP, ClusterTestCase
+from tests.controller.failover.cluster import LEASE, STEP, ClusterTestCase
 from tests.simulation import faults, rules
 from tests.simulation.machines import Node, World
 from tests.simulation.plan import draw_plan
 
 MAX_SECS = 900
+MAX_OUTAGE_SECS = {True: LEASE - 1 - RECONNECT_SECS * 1.5, False: 25}
+"""The outage that a host must survive, with and without failover: the timeout, less a heartbeat and a reconnection."""
 
 
 async def check_health(checker):
@@ -155,6 +157,10 @@ class SimulationTestCase(ClusterTestCase):
             self.joined_at[event.payload.host] = self.now
         elif isinstance(event.payload, events.RunEnded) and self.ending is None:
             self.ending = rules.Ending.capture(self)
+            for node in self.hosts:
+                is_member = self.current.ledger.member(node.name) in self.current.links
+                if is_member and node.is_present and node.in_contact_at == self.now:
+                    node.outage_ended_at = None
 
     def run_for(self, secs):
         self.later(secs, lambda: None)
@@ -213,5 +219,9 @@ class SimulationTestCase(ClusterTestCase):
         for node in self.hosts:
             node.clock.rightNow = self.now
             node.poll_guardian()
+            if self.is_listening and not (node.is_frozen or node.is_partitioned):
+                node.in_contact_at = self.now
+            elif node.is_present and self.now - node.in_contact_at > MAX_OUTAGE_SECS[self.plan.has_failover]:
+                node.outage_ended_at = self.now
         self.agenda.advance(secs)
         return True

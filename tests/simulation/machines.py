@@ -59,6 +59,9 @@ class Node(Host):
 
     def __init__(self, job, name, size, node_rank):
         self.is_dead = self.is_off = self.is_unhealthy = self.was_cut_off = False
+        self.in_contact_at = job.now
+        self.outage_ended_at = None
+        """The end of an outage that outlasted the controller's patience, unless the host was back by the end."""
         self.checked_at = 0
         self.lost_at = None
         """When a fault removed the host for good."""

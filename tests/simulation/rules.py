@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from flodl_tw.agent.resumable_link import RECONNECT_SECS
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from tests.controller.failover.cluster import GRACE
 
@@ -65,6 +66,20 @@ def _is_available(job, node):
     return all(min(other.lost_at or job.now, other.exited_at or 0) < node.started_at for other in others)
 
 
+def _needs_result(node):
+    return node.lost_at is None and not _was_never_admitted(node)
+
+
+def is_excused(job, node):
+    """Return whether an outage kept the host from learning the result, so that its exit need not agree with it."""
+    if node.outage_ended_at is None or job.ending is None or not _needs_result(node):
+        return False
+    if job.plan.has_failover:
+        # A host that is back in time joins again.
+        return job.ending.at < node.outage_ended_at + RECONNECT_SECS * 2
+    return job.ending.failure is None
+
+
 def check_overlap(alive):
     worlds = {rank.world for rank in alive}
     return [f"overlap: {sorted(worlds)} ran at once"] if len(worlds) > len({run_id for run_id, _ in worlds}) else []
@@ -99,7 +114,7 @@ def _check_node(job, ending, node):
         yield f"false success: {node.name} exited with 0, but the run failed"
     if node.is_present:
         yield f"status: {node.name} never exited"
-    elif node.lost_at is None and not node.was_cut_off and not _was_never_admitted(node):
+    elif _needs_result(node) and not is_excused(job, node):
         if node.status and ending.failure is None:
             yield f"status: {node.name} exited with {node.status}, but the run is done"
         if node.exited_at > max(ending.at, job.calm_at) + PROMPT_SECS:
