@@ -1,10 +1,12 @@
 """The faults that a schedule draws from. Each records the restarts that it may cost."""
 
 import math
-from signal import SIGTERM
+from signal import SIGHUP, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 
+from flodl_tw.core.wire.host_changes import Change, ChangeKind
 from tests.controller.failover.cluster import LEASE
 from tests.simulation.machines import TCP_TIMEOUT_SECS
+from tests.simulation.rules import Ending
 
 HARMLESS_SECS = 5
 """Delays that add up to no more than this must cost nothing."""
@@ -25,6 +27,11 @@ def crash_rank_twice(job, node):
 
 def signal_agent(job, node, delay=0):
     job.later(delay, node.signals.append, SIGTERM)
+    node.is_signalled = True
+    record_departure(job, node)
+
+
+def record_departure(job, node):
     job.preemptions += 1
     # An agent can announce its departure only once it is admitted.
     job.failures += not node.starts and job.joined_at.get(node.name, job.now) >= job.now
@@ -37,7 +44,15 @@ def signal_all_processes(job, node):
     signal_agent(job, node, job.rng.choice((0, 0.1)))
 
 
+def forward_signal(job, node):
+    """Send a signal that the agent passes to its ranks. Without ranks, SIGHUP and SIGQUIT stop the agent."""
+    node.signals.append(job.rng.choice((SIGUSR1, SIGUSR2, SIGHUP, SIGQUIT)))
+
+
 def kill_agent(job, node):
+    if node is job.launcher:
+        job.crash()
+        job.ending = job.ending or Ending.without_controller(job)
     node.is_dead = True
     node.terminate()
     job.failures += 1
@@ -51,7 +66,20 @@ def cut_power(job, node):
     for wire in job.wires:
         if wire.host is node:
             job.later(TCP_TIMEOUT_SECS, wire.time_out)
+    if node is job.launcher:
+        for other in job.hosts[1:]:
+            other.is_partitioned = True
+            job.later(TCP_TIMEOUT_SECS, setattr, other, "is_partitioned", other.is_off)
+        job.calm_at = max(job.calm_at, job.now + TCP_TIMEOUT_SECS)
     kill_agent(job, node)
+
+
+def break_hardware(job, node):
+    """Give the host a fault that it can prove. One with a bad GPU fails its next check."""
+    if node.alive:
+        choices = Change(ChangeKind.GPU_RESET, "0"), Change(ChangeKind.LINK_DOWN, "eth1")
+        node.hardware.changes.append(job.rng.choice(choices))
+        crash_rank(job, node)
 
 
 def fail_health_check(job, node):
@@ -76,7 +104,7 @@ def freeze_agent(job, node):
         secs = job.rng.choice((0.05, 0.5, 3, LEASE + 1, 29, 45))
         node.is_frozen = True
         job.later(secs, setattr, node, "is_frozen", False)
-        _add_delay(job, secs, [node])
+        _add_delay(job, secs, job.hosts if node is job.launcher else [node])
 
 
 def delay_packets(job, node):
@@ -99,12 +127,12 @@ def crash_controller(job, node):
 
 
 def request_restart(job, node):
-    if job.is_listening and job.current.restart_blocker() is None:
+    if job.is_listening and not job.is_controller_frozen and job.current.restart_blocker() is None:
         job.current.restart("test", "here")
 
 
 def abort_run(job, node):
-    if job.is_listening:
+    if job.is_listening and not job.is_controller_frozen:
         job.current.abort("test", "here")
 
 
@@ -128,7 +156,7 @@ def _lose(job, node):
 
 WEIGHTS = {
     **dict.fromkeys((crash_rank, signal_agent, signal_all_processes, kill_agent, crash_controller), 8),
-    **dict.fromkeys((freeze_agent, delay_packets, reset_link), 6),
-    **dict.fromkeys((crash_rank_twice, cut_power, fail_health_check, request_restart), 3),
+    **dict.fromkeys((freeze_agent, delay_packets, reset_link, forward_signal), 6),
+    **dict.fromkeys((crash_rank_twice, cut_power, fail_health_check, break_hardware, request_restart), 3),
     abort_run: 1,
 }

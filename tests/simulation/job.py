@@ -2,6 +2,7 @@
 
 import math
 import random
+from dataclasses import replace
 from types import SimpleNamespace
 
 from twisted.internet.defer import succeed
@@ -13,10 +14,13 @@ from flodl_tw.agent.control.resumable_link import RECONNECT_SECS
 from flodl_tw.agent.round import round_runner
 from flodl_tw.core.run import events, roll_call
 from flodl_tw.net import sockets
+from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.timers import CaughtErrors, after
-from tests.controller.failover.cluster import LEASE, STEP, ClusterTestCase
+from tests.controller.failover.cluster import LEASE, STEP, ClusterTestCase, ControllerProcess
+from tests.in_memory import TOKEN
 from tests.simulation import faults, rules
-from tests.simulation.machines import Node, World
+from tests.simulation.launcher import Launcher
+from tests.simulation.machines import Children, Node, World
 from tests.simulation.plan import draw_plan
 
 MAX_SECS = 900
@@ -43,6 +47,8 @@ class SimulationTestCase(ClusterTestCase):
     def setUp(self):
         super().setUp()
         self.patch(HealthChecker, "_run_command", check_health)
+        self.patch(HealthChecker, "collector", property(lambda checker: checker.guardian.hardware))
+        self.patch(round_runner, "Children", Children)
         self.patch(round_runner, "JoinProgress", poll_status)
         for module in (joiner, round_runner):
             self.patch(module, "fetch_window_state", lambda *args: succeed(self.is_listening or None))
@@ -66,7 +72,10 @@ class SimulationTestCase(ClusterTestCase):
                     self.run_for(rng.uniform(0, 5))
             self.run_until(lambda: rng.random() < 0.2)
             if nodes := [node for node in self.hosts if node.is_present]:
-                self.inject(rng.choices(list(faults.WEIGHTS), list(faults.WEIGHTS.values()))[0], rng.choice(nodes))
+                fault, node = rng.choices(list(faults.WEIGHTS), list(faults.WEIGHTS.values()))[0], rng.choice(nodes)
+                # A launcher's agent reaches its controller through loopback.
+                if node is not self.launcher or fault not in (faults.reset_link, faults.delay_packets):
+                    self.inject(fault, node)
         return self.finish_job()
 
     def start_job(self, plan, rng):
@@ -74,7 +83,7 @@ class SimulationTestCase(ClusterTestCase):
         self.plan, self.rng, self.options = plan, rng, {"state-dir": "unused", **plan.options}
         self.agenda = Clock()
         self.agenda.advance(self.now)
-        self.worlds, self.trace, self.ending = {}, [], None
+        self.worlds, self.trace, self.ending, self.launcher = {}, [], None, None
         self._caught_errors = CaughtErrors.count
         self.work_left = plan.work_secs
         self.failures = self.preemptions = self.delay_secs = self.calm_at = 0
@@ -107,8 +116,17 @@ class SimulationTestCase(ClusterTestCase):
 
     def add_node(self, name, size, node_rank):
         if self.ending is None:
-            self.hosts.append(node := Node(self, name, size, node_rank))
+            is_launcher = self.plan.has_launcher and not self.hosts
+            self.hosts.append(node := (Launcher if is_launcher else Node)(self, name, size, node_rank))
+            self.launcher = node if is_launcher else self.launcher
             node.lines.output = SimpleNamespace(append=self.note)
+
+    def record_departure(self, node):
+        faults.record_departure(self, node)
+
+    @property
+    def is_controller_frozen(self):
+        return self.launcher is not None and self.launcher.is_frozen
 
     def is_recorded(self, node):
         """Return whether the host can expect a new controller to know it. Its admission takes a moment to save."""
@@ -118,11 +136,14 @@ class SimulationTestCase(ClusterTestCase):
         if self.ending is not None and not self.record.results:
             # The result was never saved, so this controller decides again.
             self.ending = None
-        super().start_controller()
-        process = self.process
+        self.settings = ControllerSettings.from_options(self.options, {"FLODL_JOIN_TOKEN": TOKEN.hex()})
+        if self.plan.has_launcher:
+            self.settings = replace(self.settings, run=replace(self.settings.run, first_host="a"))
+        process = self.process = ControllerProcess(self, self.settings)
         self.is_listening = True
         process.server.controller.journal.listen(self._handle_event)
-        process.server.when_over().addCallback(lambda _: process.clock.callLater(0, self._stop_controller))
+        if not self.plan.has_launcher:
+            process.server.when_over().addCallback(lambda _: process.clock.callLater(0, self._stop_controller))
 
     def reset_cluster(self):
         super().reset_cluster()
@@ -135,6 +156,8 @@ class SimulationTestCase(ClusterTestCase):
     def stop_agents(self):
         """Unwind the coroutines of killed agents now, because the garbage collector would do so during another job."""
         hosts, self.hosts = self.hosts, []
+        if hosts and self.launcher is not None:
+            self.launcher.running.cancel()
         for node in hosts:
             node.lines.output = []
             # The first cancellation leaves the agent closing its link.
@@ -183,7 +206,7 @@ class SimulationTestCase(ClusterTestCase):
                 actions += node.list_actions(self.now)
         for wire in self.wires:
             actions += wire.list_actions()
-        if process.is_alive:
+        if process.is_alive and not self.is_controller_frozen:
             if process.clock.calls and process.clock.calls[0].getTime() <= process.clock.rightNow:
                 actions.append(lambda: process.clock.advance(0))
             if process.jobs and not self.is_disk_hung:
@@ -206,7 +229,7 @@ class SimulationTestCase(ClusterTestCase):
             return False
         self.wires = [wire for wire in self.wires if not wire.is_over]
         clocks = [self.agenda, *(node.clock for node in self.hosts if node.is_active)]
-        clocks += [self.process.clock] if self.process.is_alive else []
+        clocks += [self.process.clock] if self.process.is_alive and not self.is_controller_frozen else []
         delays = [clock.calls[0].getTime() - clock.rightNow for clock in clocks if clock.calls]
         delays += [rank.exit_at - self.now for rank in alive]
         is_working = bool(alive) and self.worlds[alive[0].world].is_working
@@ -219,7 +242,7 @@ class SimulationTestCase(ClusterTestCase):
         for node in self.hosts:
             node.clock.rightNow = self.now
             node.poll_guardian()
-            if self.is_listening and not (node.is_frozen or node.is_partitioned):
+            if self.is_listening and not (node.is_frozen or node.is_partitioned or self.is_controller_frozen):
                 node.in_contact_at = self.now
             elif node.is_present and self.now - node.in_contact_at > MAX_OUTAGE_SECS[self.plan.has_failover]:
                 node.outage_ended_at = self.now

@@ -1,12 +1,15 @@
 """Models of what surrounds an agent: its ranks, its guardian, its kernel and its connections."""
 
 import math
-from signal import SIGKILL, SIGTERM
+from signal import SIGHUP, SIGKILL, SIGQUIT, SIGTERM
 
 from twisted.internet.error import ConnectError, ConnectionDone, ConnectionLost
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from tests.controller.failover.cluster import GRACE, Host, Wire
+from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
+from tests.controller.failover.cluster import GRACE, FakeChildren, Host, Wire
+from tests.support.evidence import IdleCollector
 
 TCP_TIMEOUT_SECS = 25
 
@@ -42,6 +45,17 @@ class World:
                 self.signalled.add(each)
                 self.end(each, self.ranks[each].stop_secs, 0)
 
+    def forward(self, rank, number):
+        behaviour = self.job.plan.on_forwarded if self.has_met else "dies"
+        if behaviour == "dies":
+            self.end(rank, 0, -number)
+        elif behaviour == "saves" and not self.finishing:
+            # The guarantees require a nonzero code after such a save.
+            for each in set(self.ranks) - self.signalled:
+                self.signalled.add(each)
+                self.end(each, self.ranks[each].stop_secs, 75)
+        return behaviour != "continues"
+
     def update(self):
         has_lost_rank = any(rank.exit_at <= self.job.now for rank in self.ranks)
         self.has_met |= len(self.ranks) == self.size and not has_lost_rank
@@ -54,11 +68,35 @@ class World:
                 self.end(rank, 0, 1, b"RuntimeError: Connection closed by peer")
 
 
+class Children(FakeChildren):
+    def signal(self, number, ranks):
+        job, self.host.has_forwarded = self.host.cluster, True
+        job.failures += True in [job.worlds[rank.world].forward(rank, number) for rank in self.host.alive]
+
+
+class Hardware(IdleCollector):
+    """A host's evidence. An agent replies within 4 s, but one that a driver has blocked may never do so."""
+
+    def __init__(self, node, reply_secs):
+        self.node, self.reply_secs = node, reply_secs
+        self.changes = []
+
+    async def handle_request(self, request):
+        await deferLater(self.node.clock, self.reply_secs)
+        return HostChanges(tuple(self.changes)).to_json()
+
+    async def find_gpu_fault(self):
+        if Change(ChangeKind.GPU_RESET, "0") in self.changes:
+            self.node.lost_at = self.node.now()
+            return "GPU 0 needs a reset"
+        return None
+
+
 class Node(Host):
     """A host whose events the scheduler delivers one at a time."""
 
     def __init__(self, job, name, size, node_rank):
-        self.is_dead = self.is_off = self.is_unhealthy = self.was_cut_off = False
+        self.is_dead = self.is_off = self.is_signalled = self.is_unhealthy = self.was_cut_off = False
         self.in_contact_at = job.now
         self.outage_ended_at = None
         """The end of an outage that outlasted the controller's patience, unless the host was back by the end."""
@@ -68,6 +106,8 @@ class Node(Host):
         self.started_at, self.exited_at = job.now, None
         self.is_early = job.current.latest_round is None
         self.signals = []
+        self.has_forwarded = False
+        self.hardware = Hardware(self, job.rng.choice(job.plan.reply_secs))
         self.size, self.node_rank = size, node_rank
         fields = {"nnodes": job.plan.nnodes, "node_rank": node_rank, "own_store": job.plan.has_failover}
         super().__init__(job, name, size, health_check="check" if job.plan.health_secs else None, **fields)
@@ -77,18 +117,25 @@ class Node(Host):
         self._has_fenced = False
 
     @property
-    def is_present(self):
+    def has_agent(self):
         return not self.is_dead and self.outcome is None
 
     @property
+    def is_present(self):
+        return not self.is_dead and self.status is None
+
+    @property
     def is_active(self):
-        return not (self.is_frozen or self.is_dead) and self.outcome is None
+        return self.is_present and not self.is_frozen
+
+    def handle_signal(self, number):
+        self.agent.handle_signal(number)
 
     @property
     def has_closed_sockets(self):
         """The guardian keeps the connection of a dead or frozen agent open until the ranks have exited."""
         if self._watchdog is None:
-            return not self.is_present
+            return not self.has_agent
         return (self.is_dead or self._has_fenced) and not self.alive
 
     def has_fenced(self, session):
@@ -123,7 +170,10 @@ class Node(Host):
     def _run_timers(self):
         # The reactor handles signals before timers, but it may read sockets and reap children before either.
         while self.signals:
-            self.agent.handle_signal(self.signals.pop())
+            self.has_forwarded = False
+            self.handle_signal(number := self.signals.pop())
+            if number in (SIGHUP, SIGQUIT) and not self.has_forwarded:
+                self.cluster.record_departure(self)
         self.clock.advance(0)
 
     def _reap(self, rank):
@@ -153,7 +203,7 @@ class Connection(Wire):
         near, far, node = self.near, self.far, self.host
         if node.is_partitioned:
             return
-        if self.process.is_alive and not (far.lost or far.aborted):
+        if self.process.is_alive and not node.cluster.is_controller_frozen and not (far.lost or far.aborted):
             if self.is_reset or near.aborted:
                 yield lambda: far.lose(ConnectionLost())
             elif near.io.tell():

@@ -6,6 +6,7 @@ from itertools import combinations
 from tests.controller.failover.cluster import LEASE
 
 JOIN_SECS = 80
+NEVER = 1e6
 
 
 @dataclass
@@ -22,6 +23,12 @@ class Plan:
     """The duration of the health check between rounds."""
     on_term: str = "dies"
     on_peer_loss: str = "waits"
+    on_forwarded: str = "continues"
+    """The ranks' reaction to a forwarded signal, such as SIGUSR1."""
+    has_launcher: bool = False
+    """Whether the controller runs in the first node's ``launch`` process."""
+    reply_secs: tuple = (0,)
+    """The times that a host may take to report the changes in its hardware."""
     work_secs: float = 6
 
     @property
@@ -62,6 +69,8 @@ def draw_plan(rng):
         health_secs=rng.choices((0, 1, 40), (16, 3, 1))[0],
         on_term=rng.choice(("dies", "saves", "shares", "shares", "ignores")),
         on_peer_loss=rng.choice(("raises", "waits")),
+        reply_secs=rng.choice(((0,), (0,), (0, 0.5, 4), (0, 6, NEVER))),
+        on_forwarded=rng.choice(("continues", "dies", "saves")),
     )
     if rng.random() < 0.4:
         plan.options["max-preemptions"] = rng.choice((1, 5))
@@ -70,6 +79,8 @@ def draw_plan(rng):
         plan.options["spare-ranks"] = sum(plan.spares)
     if rng.random() < 0.35:
         plan.nnodes = rng.choice((1, len(sizes))), len(sizes) + (rng.random() < 0.3)
+        # Failover needs a separate controller.
+        plan.has_launcher = not plan.has_failover and rng.random() < 0.8
     else:
         plan.options |= {"min-rank-start": rng.choice((total, total, multiple)), "target-ranks": total}
         if rng.random() < 0.25:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from flodl_tw.agent.resumable_link import RECONNECT_SECS
+
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from tests.controller.failover.cluster import GRACE
 
@@ -15,6 +16,7 @@ class Ending:
 
     at: float
     failure: RunFailure | None
+    has_world: bool
     is_finished: bool
     has_budget: bool
     has_released_host: bool
@@ -32,11 +34,17 @@ class Ending:
         return cls(
             job.now,
             run.state.failure,
+            run.round is not None,
             world is not None and all(map(world.has_finished, world.ranks)),
             has_budget,
             not job.plan.nnodes and any(_has_finished(job, node) for node in job.hosts),
-            [node.size for node in job.hosts if (has_budget or node.is_present) and _is_available(job, node)],
+            [node.size for node in job.hosts if (has_budget or node.has_agent) and _is_available(job, node)],
         )
+
+    @classmethod
+    def without_controller(cls, job):
+        failure = RunFailure(FailureKind.STOPPED, "the launcher was killed")
+        return cls(job.now, failure, False, False, False, False, [])
 
 
 def _has_finished(job, node):
@@ -51,7 +59,7 @@ def _is_available(job, node):
     """Return whether a host is healthy. One that was turned away counts, unless the job did not need it then."""
     if node.lost_at is not None or node.name in job.current.window.quarantine or node.is_frozen or node.is_partitioned:
         return False
-    if node.is_present:
+    if node.has_agent:
         # The controller cannot wait for the health check of a host that it has lost.
         return not (node.was_cut_off and node.checked_at > job.now)
     has_timed_out = "did not reply" in node.outcome.text or "cannot connect" in node.outcome.text
@@ -94,17 +102,28 @@ def find_violations(job):
         yield "false success: the run is done, with work left"
     if ending.failure is not None and not _is_justified(job, ending):
         yield f"no world: the run failed needlessly ({ending.failure})"
+    faulty = {node.name for node in job.hosts if node.hardware.changes}
+    for cause in (ending.failure, *(ended.reason for ended in job.current.state.ended_rounds)):
+        if isinstance(cause, RunFailure) and cause.kind is FailureKind.HOST_FAULT and cause.host not in {*faulty, None}:
+            yield f"blame: {cause}"
     for node in job.hosts:
         yield from _check_node(job, ending, node)
     yield from (f"protocol: {line}" for line in job.trace if "protocol" in line or "expected" in line)
 
 
 def _is_justified(job, ending):
-    if ending.failure.kind in (FailureKind.JOIN_WINDOW, FailureKind.NO_HOSTS):
+    kind = ending.failure.kind
+    is_stopped = job.launcher is not None and (job.launcher.is_dead or job.launcher.is_signalled)
+    if kind is FailureKind.STOPPED:
+        return is_stopped
+    if kind is FailureKind.HOST_FAULT and not ending.has_world:
+        # The run names the fault of the host that it could not replace.
+        return is_stopped or not job.plan.can_form_world(ending.available)
+    if kind in (FailureKind.JOIN_WINDOW, FailureKind.NO_HOSTS):
         return not job.plan.can_form_world(ending.available)
     if "already finished" in str(ending.failure):
         return ending.has_released_host
-    return ending.failure.kind is FailureKind.ABORTED or not ending.has_budget
+    return kind is FailureKind.ABORTED or not ending.has_budget
 
 
 def _check_node(job, ending, node):
