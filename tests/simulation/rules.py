@@ -2,8 +2,7 @@
 
 from dataclasses import dataclass
 
-from flodl_tw.agent.resumable_link import RECONNECT_SECS
-
+from flodl_tw.agent.control.resumable_link import RECONNECT_SECS
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from tests.controller.failover.cluster import GRACE
 

@@ -1,11 +1,9 @@
 """A quick run of the simulation, and evidence that it finds faults. ``make simulation`` runs many more seeds."""
 
 import random
-from signal import SIGTERM, SIGUSR1
 
 from twisted.internet.defer import succeed
 
-from flodl_tw.agent.agent import Agent
 from flodl_tw.core.membership import selection
 from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.run.roll_call import RollCaller
@@ -41,13 +39,6 @@ class SeededTests(SimulationTestCase):
     def test_finds_a_launcher_that_takes_its_controller_away_early(self):
         self.patch(Node, "wait_for_result", lambda node: succeed(None))
         self.assert_found("failed needlessly", lambda plan: plan.has_launcher and plan.health_secs and plan.spares)
-
-    def test_finds_an_agent_that_stops_on_a_forwarded_signal(self):
-        handle = Agent.handle_signal
-        self.patch(
-            Agent, "handle_signal", lambda agent, number: handle(agent, SIGTERM if number == SIGUSR1 else number)
-        )
-        self.assert_found("exited with 143", lambda plan: plan.on_forwarded == "continues" and plan.spares)
 
     def test_finds_a_small_spare_that_blocks_a_larger_one(self):
         self.patch(selection, "MAX_SWAPS", 0)

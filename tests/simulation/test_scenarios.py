@@ -2,7 +2,7 @@
 
 import math
 import random
-from signal import SIGTERM
+from signal import SIGHUP, SIGTERM, SIGUSR1
 
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.core.diagnosis.failure import FailureKind
@@ -202,6 +202,14 @@ class Scenarios:
         self.run_for(0.5)
         self.assertEqual(self.current.state.failure.host, "a")
 
+    def test_forwarded_signal_costs_a_restart_only_if_the_ranks_exit(self):
+        for behaviour, ranks in (("continues", 1), ("saves", 2), ("dies", 2)):
+            a, _, spare = self.start(spares=[1], on_forwarded=behaviour)
+            a.signals.append(SIGHUP)
+            spare.signals.append(SIGUSR1)
+            self.assert_statuses(0, 0, 0)
+            self.assertEqual(len(a.ranks), ranks)
+
     def test_hang_restarts_the_round(self):
         self.patch(ProgressReporter, "handle", lambda *args: None)
         hosts = self.start(options={"hang-timeout": 5})
@@ -235,6 +243,12 @@ class PlainLinkTests(Scenarios, SimulationTestCase):
         faults.reset_link(self, a)
         self.run_for(GRACE + 1)
         self.assert_statuses(1, 0)
+
+    def test_launcher_keeps_its_controller_after_its_own_host_has_left(self):
+        a, _, _ = self.start(spares=[1], health_secs=1, nnodes=(2, 2), has_launcher=True)
+        faults.fail_health_check(self, a)
+        self.assert_statuses(1, 0, 0)
+        self.assertGreaterEqual(a.exited_at, self.ending.at)
 
     def test_frozen_spare_is_dropped(self):
         _, spare = self.start([1], spares=[1], secs=10)
