@@ -39,7 +39,7 @@ class InvitationTests(TestCase):
         cluster.saving.clear()
         cluster.play("drop:a")
         self.assertTrue(is_invited(cluster, "c", 3))
-        cluster.wait(cluster.run.window.hold_secs)
+        cluster.wait(cluster.run.barrier.hold_secs)
         self.assertTrue(cluster.run.is_open)
         self.assertFalse(is_invited(cluster, "c", 3))
 
@@ -48,7 +48,7 @@ class InvitationTests(TestCase):
             cluster = Cluster(spare_ranks=0)
             self.assertTrue(is_invited(cluster, "a"))
             cluster.play(f"drop:{lost}")
-            self.assertEqual(cluster.run.window.hold_secs > 0, is_held)
+            self.assertEqual(cluster.run.barrier.hold_secs > 0, is_held)
 
     def test_roll_call_reply_after_its_round_is_ignored(self):
         cluster = Cluster().play("drop:a")

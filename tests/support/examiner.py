@@ -23,7 +23,7 @@ class ExaminerTestCase(InMemoryTestCase):
         self.harness.controller.announcer.on_notice = lambda notice: self.lines.extend(notice.lines)
         self.changes, self.asked, self.unanswered, self.silent, self.count = {}, [], [], "", 0
         features = frozenset((Feature.REQUESTS, Feature.PROGRESS))
-        self.job.window.hold(hold_secs)
+        self.job.barrier.hold(hold_secs)
         for host in hosts:
             peer = self.peers[host] = self.harness.dial()
             options = JoinOptions(features, ready_secs=1, reports_changes=reports_changes)

@@ -58,7 +58,7 @@ class SessionRegistry:
 
     def watch(self, run: Run) -> None:
         """Make each world of ``run`` wait until earlier ranks have stopped and the run record is saved."""
-        run.window.wait_for(self.awaited.values())
+        run.barrier.awaited = self.awaited.values()
         run.on_round_formed = self._start_round
 
     def restore(self, run: Run, record: Record) -> None:

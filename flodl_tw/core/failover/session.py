@@ -235,7 +235,7 @@ class HostSession:
         """Give the host its full time to stop its ranks, because it may not have received RoundEnded yet."""
         if self.member is not None and self.state.round_ended is not None:
             assert self.run.latest_round is not None
-            self.run.window.expect_ready(self.member, self.run.latest_round.restartable[self.member])
+            self.run.barrier.expect_ready(self.member, self.run.latest_round.restartable[self.member])
 
     def disconnect(self) -> None:
         connection, self.connection = self.connection, None

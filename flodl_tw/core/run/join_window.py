@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -11,6 +11,7 @@ from typing import Final
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.formatting import format_count, format_goal
 from flodl_tw.core.membership.constraints import MODEL_CONSTRAINT, Offer
+from flodl_tw.core.membership.goal import GoalInputs, derive_goal
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.selection import count_usable_ranks, find_surplus, select_hosts
@@ -25,6 +26,7 @@ from flodl_tw.core.membership.window_policy import (
     decide_window,
     open_phase,
 )
+from flodl_tw.core.run.barrier import Barrier
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.run.torchrun_policy import ExpectedHosts, TorchrunPolicy
@@ -45,9 +47,9 @@ class JoinWindow:
         self.quarantine = {} if quarantine is None else quarantine
         self.departing: set[Member] = set()
         """Connected members that have announced their departure."""
-        self._holds: dict[str | None, float] = {}
         self.settings = settings.window
         """The settings of the current or upcoming round."""
+        self._goal = GoalInputs()
         self.ledger = Ledger(
             nccl=settings.nccl,
             dataset_sig=settings.dataset_sig,
@@ -62,10 +64,7 @@ class JoinWindow:
         self.auth_failures: Counter[str] = Counter()
         """Unauthenticated connections, by problem."""
         self.refused_hosts = RefusedHosts()
-        self.stopping: dict[Member, float] = {}
-        """Members that are still stopping the previous round's ranks, with their deadlines."""
-        self.awaited: Collection[str] = ()
-        """Hosts that delay the next world because they may reconnect or still have running ranks."""
+        self.barrier = Barrier(seconds, settings.rounds.ready_secs)
         self.is_probing_model = False
         """Whether the coordinator's model signature is still being determined."""
         self._coordinator_secs = 0 if settings.coordinator is None else settings.coordinator.start_secs
@@ -77,7 +76,7 @@ class JoinWindow:
         self._first_opened = self._opened = seconds()
         self._initial_settings = settings.window
         self._max_ranks = settings.window.most_ranks
-        self._closed = self._has_reopened = False
+        self._closed = False
         self._layout = settings.launch.layout
         self._surplus = 0
         """Ranks that members offer beyond those in the cluster file."""
@@ -90,23 +89,7 @@ class JoinWindow:
 
     def close(self) -> None:
         self._closed = True
-        self._holds.clear()
-
-    def hold(self, secs: float, host: str | None = None) -> None:
-        """Keep the window open for ``secs``, or until ``host`` joins."""
-        self._holds[host] = self._seconds() + secs
-
-    def expect_ready(self, member: Member, secs: float) -> None:
-        """Delay the next world until the member, which needs up to ``secs`` from now, has stopped its ranks."""
-        self.stopping[member] = self._seconds() + secs + self.rounds.ready_secs
-
-    def wait_for(self, hosts: Collection[str]) -> None:
-        """Delay each world while ``hosts``, a live view, is not empty."""
-        self.awaited = hosts
-
-    @property
-    def hold_secs(self) -> float:
-        return max(0.0, max(self._holds.values()) - self._seconds()) if self._holds else 0.0
+        self.barrier.clear_holds()
 
     def find_eligible_spares(self) -> list[Member]:
         barred = self._find_barred()
@@ -133,25 +116,19 @@ class JoinWindow:
         """Reopen after a round of ``previous_size`` ranks. Wait for replacement hosts only if some may be missing."""
         after_failure |= self._demote_barred()
         self._recount_surplus()
-        initial, rounds = self._initial_settings, self.rounds
-        target = initial.target_ranks or previous_size
-        self._max_ranks = max(target, previous_size, rounds.max_ranks or 0)
-        self._closed, self._has_reopened = False, True
+        target = self._initial_settings.target_ranks or previous_size
+        self._max_ranks = max(target, previous_size, self.rounds.max_ranks or 0)
+        self._closed = False
         self._opened = self._seconds()
         self.refused = 0
         self._refused.clear()
-        self.settings = replace(initial, target_ranks=target, start_mode=StartMode.AUTO)
+        self._set_goal(GoalInputs(restart_target=target))
         self.promote_spares()
         self._recount_surplus()
         # torchrun's last-call timeout waits for missing hosts, which exist only after a failure.
         self.torchrun.reopen(has_last_call=after_failure)
-        self.settings = replace(
-            self.settings,
-            target_ranks=self.settings.target_ranks if after_failure else max(1, self.usable_ranks),
-            join_timeout=int(rounds.rejoin_secs),
-            window_secs=rounds.rejoin_secs,
-            cap_secs=max(initial.cap_secs, rounds.rejoin_secs),
-        )
+        if not after_failure:
+            self._set_goal(GoalInputs(restart_target=max(1, self.usable_ranks)))
 
     def refresh(self) -> None:
         """Promote spares and apply torchrun's ``--nnodes``, before deciding whether the window closes."""
@@ -160,12 +137,14 @@ class JoinWindow:
             self.promote_spares()
         self._recount_surplus()
         if self.torchrun.nodes is not None:
-            self.settings = self.torchrun.derive_window(self.settings, self.ledger, self.elapsed)
+            self._set_goal(replace(self._goal, nodes=self.torchrun.count_nodes(self.ledger, self.elapsed)))
         if self.expected.is_complete:
-            # No other host can join, but the operator can still include an excluded one.
-            can_grow = any(entry.by_operator and self.ledger.member(host) for host, entry in self.quarantine.items())
-            cap = self._initial_settings.cap_secs if can_grow else 0
-            self.settings = replace(self.settings, window_secs=0, cap_secs=cap)
+            is_excluded = any(entry.by_operator and self.ledger.member(host) for host, entry in self.quarantine.items())
+            self._set_goal(replace(self._goal, is_complete=True, has_excluded_host=is_excluded))
+
+    def _set_goal(self, inputs: GoalInputs) -> None:
+        self._goal = inputs
+        self.settings = derive_goal(self._initial_settings, inputs, self.rounds.rejoin_secs)
 
     def _recount_surplus(self) -> None:
         if self._layout.derived and self._counted_moves != self.ledger.moves:
@@ -176,8 +155,11 @@ class JoinWindow:
     def _add_surplus(self, ranks: int) -> None:
         if ranks:
             self._surplus += ranks
-            self.settings = self._layout.shift_goal(self.settings, ranks)
             self._initial_settings = self._layout.shift_goal(self._initial_settings, ranks)
+            goal = self._goal
+            if goal.restart_target is not None:
+                goal = replace(goal, restart_target=self._layout.shift_goal(self.settings, ranks).target_ranks)
+            self._set_goal(goal)
 
     def register_torchrun(self, member: Member, nodes: Torchrun, round_: Round | None) -> Refusal | None:
         refusal = self.torchrun.register(member, nodes, round_)
@@ -187,11 +169,11 @@ class JoinWindow:
     def arm(self) -> bool:
         """Record the operator's start request, and return whether it is the first in this round."""
         # An explicit start also skips the restart backoff.
-        self._holds.clear()
+        self.barrier.clear_holds()
         is_first, self.armed = not self.armed, True
         if self.settings.start_mode is StartMode.AUTO and self._initial_settings.start_mode is not StartMode.AUTO:
             # Later rounds open in auto mode, which ignores the flag.
-            self.settings = replace(self.settings, start_mode=StartMode.HYBRID)
+            self._set_goal(replace(self._goal, is_started=True))
             return True
         return is_first
 
@@ -270,8 +252,7 @@ class JoinWindow:
             return None
         if self.is_probing_model and self.ledger.holders(MODEL_CONSTRAINT) and self.elapsed < self.settings.window_secs:
             return None
-        is_blocked = self.stopping or self.awaited or self.hold_secs
-        return None if is_blocked else decide_window(self.settings, self.snapshot())
+        return None if self.barrier.is_closed else decide_window(self.settings, self.snapshot())
 
     def _decide_for_admission(self) -> WindowDecision:
         """Decide whether the window is about to close, and so cannot add a joining host to the world.
@@ -308,7 +289,8 @@ class JoinWindow:
     def _can_displace(self, offer: Offer) -> bool:
         """Return whether the world would grow if this host took the place of smaller ones."""
         count = partial(self.count_with_spares, list(self.ledger.world()), self._max_ranks)
-        return (self._allows_spares or self._has_reopened) and count(Member(offer, 0, 0)) > count()
+        has_reopened = self._goal.restart_target is not None
+        return (self._allows_spares or has_reopened) and count(Member(offer, 0, 0)) > count()
 
     def record_refusal(self, offer: Offer, refusal: Refusal) -> bool:
         """Record a refusal and return whether it counts toward ``max_rejects`` (once per name and address)."""
@@ -331,7 +313,7 @@ class JoinWindow:
         full = not self._has_room(len(offer.hello.local_devices), self._max_ranks)
         is_spare = self._closed or full or (self._allows_spares and self._decide_for_admission() is not None)
         is_spare = is_spare or offer.hello.host in self.quarantine
-        self._holds.pop(offer.hello.host, None)
+        self.barrier.end_hold(offer.hello.host)
         self._last_join_at = self._seconds()
         member = self.torchrun.unidentified = self.ledger.admit(offer, self.age, is_spare=is_spare)
         if self._layout.derived and not is_spare:
@@ -368,11 +350,9 @@ class JoinWindow:
         return bool(self.ledger.joined_hosts or self.ledger.moves or self.auth_failures or any(self.refused_hosts))
 
     def secs_to_deadline(self) -> float | None:
-        if self.stopping:
-            return max(0.0, min(self.stopping.values()) - self._seconds())
-        if self.awaited:
-            return None
-        if (grace := max(self._torchrun_grace(), self.hold_secs)) > 0:
+        if self.barrier.has_hosts:
+            return self.barrier.secs_to_deadline()
+        if (grace := max(self._torchrun_grace(), self.barrier.hold_secs)) > 0:
             return grace
         settings, elapsed = self.settings, self.elapsed
         return max(0.0, (settings.window_secs if elapsed < settings.window_secs else settings.cap_secs) - elapsed)
@@ -381,10 +361,12 @@ class JoinWindow:
         """Return the maximum number of seconds until the member receives its assignment."""
         if member in self.ledger.spares:
             return SPARE_WAIT_SECS
-        if self.rounds.rank_multiple > 1 or self.awaited or (self.stopping and self.rounds.resume_secs):
+        barrier = self.barrier
+        if self.rounds.rank_multiple > 1 or barrier.awaited or (self.rounds.resume_secs and barrier.stopping):
             # Any host may become a spare when the world forms, and waiting for a lost host can outlast the window.
             return SPARE_WAIT_SECS - 1
-        return max(countdown(self.settings.cap_secs, self.elapsed) or 0, int(self.hold_secs)) + self._coordinator_secs
+        secs = max(countdown(self.settings.cap_secs, self.elapsed) or 0, int(barrier.hold_secs))
+        return secs + self._coordinator_secs
 
     def countdowns(self) -> tuple[int | None, int | None]:
         """Return the seconds until ``--join-timeout`` and ``--max-join-timeout``, each None once expired."""
@@ -395,8 +377,8 @@ class JoinWindow:
         settings, ledger = self.settings, self.ledger
         goal = format_goal(settings.min_rank_start, settings.target_ranks)
         text = f"{format_count(ledger.world_ranks, 'rank')} joined ({goal})"
-        if self.stopping:
-            text += f"; {format_count(len(self.stopping), 'host')} from the previous round not ready yet"
+        if stopping := self.barrier.stopping:
+            text += f"; {format_count(len(stopping), 'host')} from the previous round not ready yet"
         return text + (f"; {format_count(len(ledger.spares), 'spare host')}" if ledger.spares else "")
 
     @property

@@ -131,7 +131,7 @@ class RestartPolicy:
         secs = min((1 << min(history.short_rounds, MAX_DOUBLINGS)) // 2, self.settings.max_backoff_secs)
         history.short_rounds += 1
         if secs:
-            self._window.hold(secs)
+            self._window.barrier.hold(secs)
             yield events.RestartDelayed(secs)
 
     def apply_quarantine(self, round_: Round) -> Iterator[events.RunEvent]:
@@ -206,10 +206,10 @@ class RestartPolicy:
         window = self._window
         if len(self._invited) >= MAX_INVITED:
             return False
-        if window.stopping or window.awaited or window.departing:
+        if window.barrier.has_hosts or window.departing:
             return True
         if self._state.closed_phase is None:
-            return bool(window.hold_secs) or refusal.code is not RefusalCode.TOO_MANY_RANKS
+            return bool(window.barrier.hold_secs) or refusal.code is not RefusalCode.TOO_MANY_RANKS
         is_intact = round_.roll_call.check(host)
         round_.roll_call.forget(host)
         return not is_intact or round_.first_failure is not None
@@ -220,7 +220,7 @@ class RestartPolicy:
         self.gpu_warnings.pop(member, None)
         for host in self._invited:
             if self._window.ledger.member(host) in (None, member):
-                self._window.hold(2 * REPLACEMENT_RETRY_SECS, host)
+                self._window.barrier.hold(2 * REPLACEMENT_RETRY_SECS, host)
 
     def host_joined(self, member: Member, now: float) -> None:
         self._invited.discard(member.host)

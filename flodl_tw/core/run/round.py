@@ -147,7 +147,7 @@ class Round:
         """Record that the host's ranks really finished. Return whether it may leave before the run ends."""
         self.unconfirmed.discard(member)
         # A launch node exits with the job's result.
-        if member.offer.options.nnodes:
+        if member.offer.options.is_launch_node:
             self.idle.add(member)
         else:
             self.finished[member] = None

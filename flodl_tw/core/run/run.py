@@ -89,6 +89,7 @@ class Run:
         self.window = JoinWindow(settings, seconds, quarantine)
         self.ledger = self.window.ledger
         """The admitted hosts. Those in the world stay until the round ends, even if they disconnect."""
+        self.barrier = self.window.barrier
         self.links = ControlLinks()
         self.rounds = RestartPolicy(self.state, self.window, continues_on_failure=settings.on_loss is OnLoss.CONTINUE)
         self.coordinators = CoordinatorTracker(self.state, self._publish, schedule_evaluation)
@@ -176,7 +177,7 @@ class Run:
         if not self.is_open and self.window.expected.is_awaited(offer):
             # Admit it even if the run has ended, so that it learns the result.
             return self.window.check_offer(offer, Phase.TRAINING)
-        if offer.options.nnodes and self.round is not None and self.round.finished:
+        if offer.options.is_launch_node and self.round is not None and self.round.finished:
             # The node has moved on to its next job. As a spare of this one, it would exit without running anything.
             return self.window.check_offer(offer, Phase.DONE)
         return self.window.check_offer(offer, self.state.closed_phase)
@@ -228,7 +229,7 @@ class Run:
         close_reason = self.links.remove(member, end)
         if close_reason is None:
             return
-        if self.window.stopping.pop(member, None) is not None and close_reason is not LinkCloseReason.ABORTED:
+        if self.barrier.release(member) and close_reason is not LinkCloseReason.ABORTED:
             self._record_late_loss(member, end)
             self._fence(self._previous_round, member, end)
         self.rounds.host_left(member)
@@ -245,8 +246,8 @@ class Run:
         round_, grace = self.latest_round, member.offer.options.stop_grace
         if grace is None or round_ is None or round_.is_resumable or self.rounds.continues_on_failure:
             return False
-        if member in self.window.stopping:
-            self.window.expect_ready(member, round_.restartable[member])
+        if member in self.barrier.stopping:
+            self.barrier.expect_ready(member, round_.restartable[member])
             self._record_late_loss(member, LinkCloseReason.SILENT)
         elif round_ is self.round and round_.is_unfinished(member):
             round_.roll_call.excuse(member)
@@ -356,7 +357,7 @@ class Run:
 
     def record_progress(self, member: Member, message: ProgressReport | RankLocation) -> None:
         """Pass a message to the hang detector. Ignore one that is not from a round in training."""
-        if self.window.awaited and isinstance(message, ProgressReport):
+        if self.barrier.awaited and isinstance(message, ProgressReport):
             # The only ranks that make progress may be on a host that is away.
             return
         hangs = self.hangs if self.state.closed_phase is Phase.TRAINING else None
@@ -395,9 +396,9 @@ class Run:
         match message:
             case CanRestart() if self.round is not None and self.round.expects_can_restart(member):
                 self.round.restartable[member] = message.stop_grace
-            case CanRestart() if member in self.window.stopping and member.offer.options.ready_secs is not None:
+            case CanRestart() if member in self.barrier.stopping and member.offer.options.ready_secs is not None:
                 pass  # The round ended with the frame in flight.
-            case Ready() if member in self.window.stopping and message.round == self.rounds.number - 1:
+            case Ready() if member in self.barrier.stopping and message.round == self.rounds.number - 1:
                 self._mark_ready(member)
             case Ready() if self.round is not None and self.round.can_await_result(member, message.round):
                 self.round.awaiting_result.add(member)
@@ -462,10 +463,10 @@ class Run:
         grace = member.offer.options.stop_grace
         is_broken = end in (LinkCloseReason.RESET, LinkCloseReason.PROTOCOL_ERROR)
         if is_broken and grace is not None and round_ and not round_.is_resumable and round_.is_unfinished(member):
-            self.window.stopping[member] = self._seconds() + grace + FENCE_MARGIN_SECS
+            self.barrier.fence(member, grace + FENCE_MARGIN_SECS)
 
     def _mark_ready(self, member: Member) -> None:
-        del self.window.stopping[member]
+        self.barrier.release(member)
         self._publish(events.HostReady(member.host, self.window.format_progress()))
 
     def _evict(self, member: Member, refusal: Refusal) -> None:
@@ -489,7 +490,7 @@ class Run:
     def _handle_new_round(self, member: Member, request: NewRound) -> None:
         """Handle a torchrun agent that stopped its ranks after a failure."""
         round_ = self.round
-        if member in self.window.stopping and request.round == self.rounds.number - 1:
+        if member in self.barrier.stopping and request.round == self.rounds.number - 1:
             self._mark_ready(member)
         elif round_ is not None and round_.has_assigned(member) and request.round == self.rounds.number:
             round_.restart_requesters.add(member)
@@ -506,7 +507,7 @@ class Run:
         """Return the round that the member's frame belongs to, or None if it ended with the frame in flight."""
         if self.round is not None and self.round.has_assigned(member):
             return self.round
-        if member in self.window.stopping:
+        if member in self.barrier.stopping:
             return None
         raise ViolationError(f"{frame_name} before its world was formed")
 
@@ -550,7 +551,7 @@ class Run:
 
     def _evaluate_window(self) -> None:
         window = self.window
-        if window.stopping:
+        if self.barrier.stopping:
             self._evict_overdue_hosts()
         window.refresh()
         decision = window.decide()
@@ -575,11 +576,10 @@ class Run:
             self.fail(failure, expects_world=self.expects_world, inputs=inputs)
 
     def _evict_overdue_hosts(self) -> None:
-        now = self._seconds()
-        for member, deadline in list(self.window.stopping.items()):
-            if now >= deadline and member not in self.links:
-                del self.window.stopping[member]
-            elif now >= deadline:
+        for member in self.barrier.list_overdue():
+            if member not in self.links:
+                self.barrier.release(member)
+            else:
                 reason = "was disconnected: it was not ready for the next round in time"
                 self._publish(events.HostEvicted(member.host, member.offer.address, reason))
                 self._disconnect(member, "the ranks of the previous round did not exit in time")
@@ -710,7 +710,7 @@ class Run:
             if member in round_.restart_requesters:
                 continue
             if member not in round_.awaiting_result:
-                self.window.expect_ready(member, round_.restartable[member])
+                self.barrier.expect_ready(member, round_.restartable[member])
             self.links.send(member, RoundEnded(ended.round, str(ended.reason), left, reloads_code))
         for event in (*self.rounds.apply_quarantine(round_), *self.rounds.apply_backoff(round_, self._seconds())):
             self._publish(event)

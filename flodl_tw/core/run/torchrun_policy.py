@@ -8,6 +8,7 @@ from typing import Final
 
 from flodl_tw.core.formatting import join_truncated
 from flodl_tw.core.membership.constraints import Offer
+from flodl_tw.core.membership.goal import NodeCount
 from flodl_tw.core.membership.ledger import Ledger, Member
 from flodl_tw.core.membership.selection import find_surplus
 from flodl_tw.core.membership.window_policy import WindowSettings
@@ -143,21 +144,16 @@ class TorchrunPolicy:
             return replace(rounds, max_ranks=nodes.max_nodes * nodes.local_world_size)
         return rounds
 
-    def derive_window(self, window: WindowSettings, ledger: Ledger, elapsed: float) -> WindowSettings:
-        """Convert the run's ``--nnodes`` into a quorum and a target in ranks, given the current members."""
-        assert self.nodes is not None
-        nodes, ranks_per_host = self.nodes, self.nodes.local_world_size
+    def count_nodes(self, ledger: Ledger, elapsed: float) -> NodeCount | None:
+        """Compare the members with the run's ``--nnodes``, if it has any, and note when they reach its minimum."""
+        if (nodes := self.nodes) is None:
+            return None
         hosts, ranks = ledger.world_hosts, ledger.world_ranks
         if ranks % (multiple := self._settings.rounds.rank_multiple):
             surplus = find_surplus(list(ledger.world()), multiple)
             hosts, ranks = hosts - len(surplus), ranks - sum(member.size for member in surplus)
         if hosts < nodes.min_nodes:
             self._quorum_at = None
-            quorum = ranks + (nodes.min_nodes - hosts) * ranks_per_host
-        else:
-            self._quorum_at = elapsed if self._quorum_at is None else self._quorum_at
-            quorum = min(ranks, nodes.min_nodes * ranks_per_host)
-        cap = window.cap_secs
-        last_call = cap if self._quorum_at is None else min(cap, self._quorum_at + self._settings.rounds.rejoin_secs)
-        target = max(1, ranks + (nodes.max_nodes - hosts) * ranks_per_host)
-        return replace(window, min_rank_start=quorum, target_ranks=target, window_secs=last_call)
+        elif self._quorum_at is None:
+            self._quorum_at = elapsed
+        return NodeCount(nodes.min_nodes, nodes.max_nodes, nodes.local_world_size, hosts, ranks, self._quorum_at)

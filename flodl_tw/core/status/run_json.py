@@ -115,7 +115,7 @@ def host_view(member: Member) -> dict[str, object]:
 
 
 def get_host_state(member: Member, window: JoinWindow, round_: Round | None) -> HostState:
-    if member in window.stopping:
+    if member in window.barrier.stopping:
         return "getting-ready"
     if member in window.ledger.spares:
         return "spare"
@@ -214,7 +214,7 @@ def find_obstacles(window: JoinWindow) -> Obstacles:
     for entry in window.refused_hosts:
         if is_refusal_current(entry.refusal.code.value, entry.at, joined_at.get(entry.host)):
             refused.setdefault(entry.refusal.code.value, []).append(entry.host)
-    awaited = list(map(quote_name, dict.fromkeys((*(member.host for member in window.stopping), *window.awaited))))
+    awaited = list(map(quote_name, window.barrier.list_hosts()))
     return Obstacles(
-        awaited, refused, dict(window.auth_failures.most_common()), window.idle_mins, ceil(window.hold_secs)
+        awaited, refused, dict(window.auth_failures.most_common()), window.idle_mins, ceil(window.barrier.hold_secs)
     )

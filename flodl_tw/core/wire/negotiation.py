@@ -70,6 +70,11 @@ class JoinOptions:
     reports_changes: Annotated[bool, Fields.get_bool] = False
     """Whether the host replies to a ``changes`` request."""
 
+    @property
+    def is_launch_node(self) -> bool:
+        """Whether the host runs ``launch``, and so stays until it has the result of the whole job."""
+        return self.nnodes is not None
+
 
 NO_OPTIONS: Final = JoinOptions()
 DEFAULT_OPTIONS: Final = JoinOptions(ALL_FEATURES)

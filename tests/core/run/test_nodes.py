@@ -116,7 +116,7 @@ class ExpectedHostTests(NodeTestCase):
 
     def restart(self):
         self.assertEqual((self.advance(), self.advance(), self.job.failure), ("", "", None))
-        for member in list(self.job.window.stopping):
+        for member in list(self.job.barrier.stopping):
             self.job.handle_extension(member, Ready(0))
         return self.advance()
 

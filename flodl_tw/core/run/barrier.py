@@ -1,0 +1,70 @@
+"""The conditions that delay the next world. They ensure that two worlds of one job never train at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, KeysView
+
+from flodl_tw.core.membership.ledger import Member
+
+
+class Barrier:
+    """Tracks the hosts and the periods that the next world waits for. ``seconds`` is a monotonic clock."""
+
+    def __init__(self, seconds: Callable[[], float], ready_secs: float) -> None:
+        self.awaited: Collection[str] = ()
+        """A live view of the hosts that may reconnect, or that have left and may still have running ranks."""
+        self._seconds = seconds
+        self._ready_secs = ready_secs
+        self._stopping: dict[Member, float] = {}
+        self._holds: dict[str | None, float] = {}
+
+    @property
+    def stopping(self) -> KeysView[Member]:
+        """The hosts that are still stopping the previous round's ranks."""
+        return self._stopping.keys()
+
+    @property
+    def has_hosts(self) -> bool:
+        """Whether the next world waits for any host."""
+        return bool(self._stopping or self.awaited)
+
+    @property
+    def is_closed(self) -> bool:
+        return self.has_hosts or bool(self.hold_secs)
+
+    @property
+    def hold_secs(self) -> float:
+        return max(0.0, max(self._holds.values()) - self._seconds()) if self._holds else 0.0
+
+    def list_hosts(self) -> list[str]:
+        return list(dict.fromkeys((*(member.host for member in self._stopping), *self.awaited)))
+
+    def expect_ready(self, member: Member, secs: float) -> None:
+        """Wait until the member, which needs up to ``secs`` from now, has stopped its ranks."""
+        self.fence(member, secs + self._ready_secs)
+
+    def fence(self, member: Member, secs: float) -> None:
+        """Wait ``secs`` for the member's ranks to stop, or until it is released."""
+        self._stopping[member] = self._seconds() + secs
+
+    def release(self, member: Member) -> bool:
+        """Stop waiting for the member. Return whether it was stopping its ranks."""
+        return self._stopping.pop(member, None) is not None
+
+    def list_overdue(self) -> list[Member]:
+        now = self._seconds()
+        return [member for member, deadline in self._stopping.items() if now >= deadline]
+
+    def secs_to_deadline(self) -> float | None:
+        """Return the seconds until the first host is overdue, or None if no host has a deadline."""
+        return max(0.0, min(self._stopping.values()) - self._seconds()) if self._stopping else None
+
+    def hold(self, secs: float, host: str | None = None) -> None:
+        """Wait for ``secs``, or until ``host`` joins."""
+        self._holds[host] = self._seconds() + secs
+
+    def end_hold(self, host: str) -> None:
+        self._holds.pop(host, None)
+
+    def clear_holds(self) -> None:
+        self._holds.clear()
