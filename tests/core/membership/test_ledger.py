@@ -98,7 +98,7 @@ ADMISSION: tuple[tuple[str, dict[str, Any], RefusalCode, tuple[str, ...]], ...] 
         "a name that is taken",
         {"host": "gpu-a"},
         RefusalCode.DUPLICATE_HOST,
-        ("'gpu-a'", "10.0.0.1", "7 s ago", "stale", "--host"),
+        ("'gpu-a'", "10.0.0.1", "7 s earlier", "stale", "--host"),
     ),
     (
         "another dataset",
