@@ -11,7 +11,7 @@ from tests.core.store.queries import HELLO
 from tests.flodl.cases import WEIGHTS
 from tests.flodl.cluster import ENVIRON, PORT, PROGRAM
 from tests.flodl.network import BRIDGE_ADDRESS, wait_until
-from tests.ssh.cases import SshTestCase
+from tests.ssh.cases import SshTestCase, slow
 from tests.support.store_client import PING, PONG
 
 SLOW_STEPS = {"TRAIN_TEST_STEP_MS": "1000"}
@@ -130,3 +130,12 @@ class ClusterFileTests(SshTestCase):
         self.wait_for_first_steps(launcher)
         launcher.send_signal(signal.SIGKILL)
         self.assert_ends(launcher, 137)
+
+    @slow
+    def test_pulled_cable_leaves_no_process_behind_a_tunnel(self):
+        # birch's agent is connected to its own sshd, which keeps that connection open.
+        self.boot("alder", "birch")
+        launcher = self.launch_cluster(env=SLOW_STEPS, alder={}, birch={"tunnel": True})
+        self.wait_for_first_steps(launcher)
+        self.lab.pull_cable("birch")
+        self.assert_ends(launcher, 1)
