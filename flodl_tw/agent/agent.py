@@ -23,7 +23,7 @@ from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.outcome import Outcome, stopped, transient
 from flodl_tw.agent.round.round_runner import MAX_WAIT, RoundRunner
 from flodl_tw.agent.round.worker_group import WorkerGroup
-from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.agent.settings import FORK_SERVER_SECS, AgentSettings
 from flodl_tw.agent.workers.environment import predict_rank_environ
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.environ import is_slurm_job
@@ -44,8 +44,6 @@ MAX_DELAY: Final = 60.0
 """The limit of the exponential backoff under ``--persist``, in seconds."""
 LONG_RUN_SECS: Final = 120.0
 """A run of at least this length resets the backoff."""
-FORK_SERVER_SECS: Final = 5.0
-"""Time for a fork server to finish importing between rounds. It must fit in the controller's ``ready_secs``."""
 ORPHAN_POLL_SECS: Final = 0.5
 
 Result = TypeVar("Result")
@@ -200,7 +198,7 @@ class Agent:
     async def _prepare_round(self) -> None:
         await self._health.check_between_rounds(self.choice)
         if self._rounds.warm is not None:
-            await self._rounds.warm.wait_for_server(scaled(FORK_SERVER_SECS, self.settings.scale))
+            await self._rounds.warm.wait_for_server(FORK_SERVER_SECS)
 
     async def _check_between_rounds(self, link: JoinLink, notices: NoticeReceiver) -> bool:
         """Prepare for the next round. Return False if the run or the link ends first."""

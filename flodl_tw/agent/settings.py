@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 HOST_VARIABLE: Final = "FLODL_HOST_NAME"
 FLODL_MARKER: Final = b"FLODL_INTERNAL_"
 """A variable name prefix that occurs in every native flodl executable."""
+FORK_SERVER_SECS: Final = 30.0
+"""Time for a fork server to finish importing between rounds."""
 _HASH = re.compile(r"[0-9a-fA-F]{64}")
 _VERSION = re.compile(r"([0-9]{1,9})\.([0-9]{1,9})(?:\.([0-9]{1,9}))?")
 
@@ -96,8 +98,9 @@ class AgentSettings:
 
     @property
     def max_ready_secs(self) -> float:
-        """The time that this host may need between rounds, to stop its ranks and run its health check."""
-        return min(self.stop_grace + (self.health_check_timeout if self.health_check else 0), MAX_GRACE)
+        """The time that this host may need between rounds, to stop its ranks, check its health and preload."""
+        secs = self.stop_grace + (self.health_check_timeout if self.health_check else 0)
+        return min(secs + (FORK_SERVER_SECS if self.preload else 0), MAX_GRACE)
 
     @property
     def join_options(self) -> JoinOptions:

@@ -73,6 +73,9 @@ class WarmTestCase(AgentTestCase):
         (self.root / name).parent.mkdir(parents=True, exist_ok=True)
         (self.root / name).write_text(text)
 
+    def install(self, name: str, code: str = "") -> None:
+        self.write(f"site/{name.replace('.', '/')}/__init__.py", f"import os\nPID = os.getpid()\n{code}")
+
     def write_script(self, **parts: object) -> None:
         defaults = dict.fromkeys(("before_torch", "before_group", "before_dynamo"), "")
         self.write("job/train.py", SCRIPT.format(**{**defaults, "has_group": True, "awaits_probe": False, **parts}))
@@ -121,3 +124,28 @@ class WarmTestCase(AgentTestCase):
         self.assertFalse(self.restart()[0]["is_warm"])
         until(lambda: len(self.agent.lines(" start: ")) > self.round, "the reason")
         self.assertRegex(self.agent.lines("cold start: ")[-1], reason)
+
+
+class SpareTestCase(WarmTestCase):
+    """A world of one host, and a second host that takes its place."""
+
+    admission: tuple[str, ...] = ("--open-admission",)
+
+    def join_warm(self, host: str, *options: str) -> Command:
+        return self.join(self.port, host, "--warm-restart", *options, program=self.program, environ=self.environ)
+
+    def start_world(self, *options: str) -> Command:
+        sizes = ("--min-rank-start=1", "--target-ranks=1", "--spare-ranks=1", "--max-restarts=2", "--restart-backoff=0")
+        self.port, self.ranks = self.start(*self.admission, *sizes).port, 1
+        self.first = self.agent = self.join_warm("first", *options)
+        self.wait_for_round(0)
+        return self.first
+
+    def start_spare(self, package: str, *options: str, host: str = "spare") -> None:
+        """Start the second host, and wait until it has preloaded ``package``."""
+        self.agent = self.join_warm(host, *options)
+        until(lambda: re.search(f"server is ready.*{package}", self.agent.err), package, COMMAND_TIMEOUT)
+
+    def promote_spare(self) -> Any:
+        self.first.send_signal(signal.SIGTERM)
+        return self.wait_for_round(1)[0]

@@ -30,7 +30,8 @@ def _list_running_imports() -> "list[str]":
 class ImportObserver:
     """A ``sys.meta_path`` entry that reports imports of ``modules`` and of frameworks.
 
-    Each report has the environment variables that the program had changed by then.
+    Each report has the environment variables that the program had changed by then. Any import updates the file's
+    modification time, from which the agent sees that the rank is still importing.
     """
 
     def __init__(self, path: str, *modules: str) -> None:
@@ -40,18 +41,27 @@ class ImportObserver:
         self._pid = os.getpid()
         self._search_path = list(sys.path)
         self._frameworks = set(FRAMEWORKS)
+        self._module_count = 0
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        if not (name in self._modules or self._is_candidate(name)) or os.getpid() != self._pid:
+        if os.getpid() != self._pid:
             return
-        now = dict(os.environ)
-        changes = {key: now.get(key) for key, _ in now.items() ^ self._environ.items()}
         try:
-            with open(self._path, "a", encoding="ascii") as file:
-                file.write(f"{(name, changes)!a}\n")
+            # Some programs try a missing module in every step.
+            if len(sys.modules) != self._module_count:
+                self._module_count = len(sys.modules)
+                os.utime(self._path)
+            if name in self._modules or self._is_candidate(name):
+                self._report(name)
         except OSError:
             # A warm rank repeats the comparison itself.
             return
+
+    def _report(self, name: str) -> None:
+        now = dict(os.environ)
+        changes = {key: now.get(key) for key, _ in now.items() ^ self._environ.items()}
+        with open(self._path, "a", encoding="ascii") as file:
+            file.write(f"{(name, changes)!a}\n")
 
     def _is_candidate(self, name: str) -> bool:
         if name.partition(".")[0] not in self._frameworks:

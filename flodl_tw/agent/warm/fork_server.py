@@ -7,6 +7,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from signal import SIGCONT, SIGSTOP
 from typing import Any, Final
 
 from twisted.internet.interfaces import IProcessProtocol
@@ -91,7 +92,10 @@ class ForkServer:
         self._preloads = preloads
         self._changes: Changes = {}
         self._importing = ""
+        self._should_pause = self._is_paused = False
         self.has_loaded = False
+        self.is_overdue = False
+        """Whether a restart has already waited in vain for the imports."""
         self.failure: str | None = None
         """Why the server is unusable."""
         self._reactor, self._guardian = reactor, guardian
@@ -144,7 +148,17 @@ class ForkServer:
         self._guardian.register(process)
         return process
 
+    def set_paused(self, should_pause: bool) -> None:
+        """Suspend or resume the imports. A lower priority would not do, because forked ranks could not raise theirs."""
+        self._should_pause = should_pause
+        # Only an import is suspended: a starting process holds the guardian's pipe, and an idle one must reply.
+        is_paused = should_pause and bool(self._importing) and not self.failure
+        if is_paused != self._is_paused and self.process.exit_code is None:
+            self._is_paused = is_paused
+            self._guardian.sessions.signal(SIGSTOP if is_paused else SIGCONT, [self.process.pid])
+
     def stop(self) -> None:
+        self.set_paused(False)
         self._channel.close()
         self.process.terminate(EXIT_SECS if self.has_loaded else 0)
 
@@ -187,6 +201,7 @@ class ForkServer:
             self._importing = line.removeprefix(IMPORTING)
         elif line.startswith(REFUSED):
             self.failure = line.removeprefix(REFUSED)
+        self.set_paused(self._should_pause)
 
     def _on_ended(self, _: None) -> None:
         self.failure = self.failure or f"the fork server {self.process.describe_exit()}"

@@ -23,7 +23,7 @@ class RankReport:
 
     def __init__(self) -> None:
         self._descriptor = open_anonymous_file()
-        self._offset = 0
+        self._offset = self._modified_at = 0
         self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
         self.changes: Changes = {}
         self.abandon_reason: str | None = None
@@ -46,6 +46,11 @@ class RankReport:
                 # The rank was killed while it wrote the line.
                 continue
         return bool(lines)
+
+    def poll_activity(self) -> bool:
+        """Return whether the rank has imported any module since the last call."""
+        before, self._modified_at = self._modified_at, os.fstat(self._descriptor).st_mtime_ns
+        return before != self._modified_at
 
     def reset(self) -> None:
         """Empty the file for the next round, and keep ``changes``."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import os
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -24,6 +26,8 @@ from flodl_tw.util.timers import create_loop
 
 FIRST_ROUND: Final = "the first round records what the program imports"
 POLL_SECS: Final = 0.25
+QUIET_SECS: Final = 2.0
+"""The ranks have finished importing if none has loaded a module for this long."""
 PROGRESS_SECS: Final = 900.0
 """A round of this length counts as progress even if the probe saw no collective. It exceeds NCCL's timeout."""
 MAX_ABANDONED_ROUNDS: Final = 2
@@ -56,7 +60,9 @@ class WarmStarter:
         self._warm_since: float | None = None
         self._abandoned_rounds = 0
         self._logged: set[str] = set()
-        self._poll = create_loop(self.reactor, self._check_server)
+        self._is_in_round = False
+        self._importing_until = -math.inf
+        self._poll = create_loop(self.reactor, self._on_poll)
 
     def start(self, environ: Mapping[str, str]) -> None:
         """Start a fork server for ranks that are expected to have ``environ``."""
@@ -66,6 +72,7 @@ class WarmStarter:
 
     def start_round(self, number: int) -> None:
         self._logged.clear()
+        self._is_in_round = True
         if not number:
             self._cold_reason = FIRST_ROUND
 
@@ -88,6 +95,7 @@ class WarmStarter:
         except ColdStartError as error:
             line = f"cold start: {error}"
             self._log_once_per_round(line, ROUTINE if self._cold_reason == FIRST_ROUND else "info")
+            self._pace_server(has_activity=True)
             return self.guardian.spawn(protocol, argv, environ, stdin)
         self._warm_since = self.reactor.seconds()
         lacking = f", which cannot preload {', '.join(self._preloads.excluded)}" if self._preloads.excluded else ""
@@ -96,6 +104,8 @@ class WarmStarter:
 
     def end_round(self, *, reloads_code: bool, has_progress: bool) -> None:
         """Decide whether the round that just ended rules out a warm start of the next one."""
+        self._is_in_round, self._importing_until = False, -math.inf
+        self._pace_server()
         self._check_server()
         abandoned = [report for report in self._reports.values() if report.abandon_reason]
         self._cold_reason = None
@@ -116,10 +126,14 @@ class WarmStarter:
             report.reset()
 
     async def wait_for_server(self, secs: float) -> None:
-        """Wait up to ``secs`` for a server that is still importing, because cold ranks would start from nothing."""
+        """Wait up to ``secs`` for a server that is still importing, because cold ranks would start from nothing.
+
+        Its import may hang, so a server that misses this limit is not awaited again.
+        """
         deadline = self.reactor.seconds() + secs
         while (server := self._server) and not (server.has_loaded or server.failure or self._cold_reason):
-            if self.reactor.seconds() >= deadline:
+            if server.is_overdue or self.reactor.seconds() >= deadline:
+                server.is_overdue = True
                 return
             await deferLater(self.reactor, POLL_SECS / 5)
             self._check_server()
@@ -132,6 +146,19 @@ class WarmStarter:
             report.close()
         for server in self._retired:
             await server.process.ended.wait()
+
+    def _on_poll(self) -> None:
+        active = [report for report in self._reports.values() if report.poll_activity()]
+        self._pace_server(has_activity=self._is_in_round and bool(active))
+        self._check_server()
+
+    def _pace_server(self, *, has_activity: bool = False) -> None:
+        """Suspend the server's imports while the ranks import, if the ranks leave no core for it."""
+        if has_activity:
+            self._importing_until = self.reactor.seconds() + QUIET_SECS
+        if self._server is not None:
+            is_crowded = len(self._environs) >= len(os.sched_getaffinity(0))
+            self._server.set_paused(is_crowded and self.reactor.seconds() < self._importing_until)
 
     def _renew_if_stale(self) -> str | None:
         """Replace the fork server if it is missing or its environment or files are outdated. Return why, or None."""
@@ -209,6 +236,7 @@ class WarmStarter:
             self._server = ForkServer(self.reactor, self.guardian, self.argv, self._preloads, environ, changes)
         except OSError as error:
             self.log(f"cannot start the fork server: {error.strerror}")
+        self._pace_server()
 
     def _retire_server(self) -> None:
         if self._server is not None:

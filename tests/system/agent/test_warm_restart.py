@@ -7,7 +7,8 @@ import re
 import signal
 from typing import Any
 
-from tests.loopback.process import LOOPBACK
+from tests.loopback.agents import COMMAND_TIMEOUT, is_stopped
+from tests.loopback.process import LOOPBACK, until
 from tests.support.fake_packages import PACKAGES
 from tests.support.warm_restarts import WarmTestCase
 
@@ -36,9 +37,6 @@ signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
 
 class FrameworkTests(WarmTestCase):
     """Stand-ins with the names of frameworks. ``tests/frameworks`` runs the real ones."""
-
-    def install(self, name: str, code: str = "") -> None:
-        self.write(f"site/{name.replace('.', '/')}/__init__.py", f"import os\nPID = os.getpid()\n{code}")
 
     def restart_with(self, packages: str) -> list[Any]:
         self.agent.wait_for_log(f") with torch, {packages}")
@@ -102,6 +100,51 @@ except ImportError:
         self.assertIn("replaces torch.cuda.is_initialized", self.agent.wait_for_log("not preloading accelerate"))
         (report,) = self.restart_with("timm")
         self.assertEqual((report["result"], report["preloaded"]), ([], ["timm"]))
+
+
+class CrowdedHostTests(WarmTestCase):
+    """The agent has one core, which its rank needs."""
+
+    def start_importing_rank(self) -> int:
+        """Start a rank that imports modules until a file appears. Return the server, which waits for that file too."""
+        self.gate = self.root / "gate"
+        code = f"""
+import __main__, time
+while not os.path.exists('{self.gate}'):
+    time.sleep(0.02)
+    if hasattr(__main__, '__file__'):
+        sys.modules[f'module{{len(sys.modules)}}'] = sys
+        __import__('importlib.util').util.find_spec('missing')
+"""
+        self.write("site/torch/__init__.py", PACKAGES["torch/__init__.py"] + code)
+        self.ranks = 1
+        argv = ("run", "--nproc=1", "--max-restarts=1", "--warm-restart", "--", *self.program)
+        wrapper = ("taskset", "--cpu-list", str(min(os.sched_getaffinity(0))))
+        self.agent = self.command(*argv, environ=self.environ, wrapper=wrapper)
+        return until(lambda: next(filter(is_stopped, self.agent.children()), 0), "the server to pause", COMMAND_TIMEOUT)
+
+    def test_server_pauses_while_the_ranks_import_and_forks_them_with_their_usual_priority(self) -> None:
+        self.write_script(before_group="result = os.nice(0), os.sched_getscheduler(0)")
+        server = self.start_importing_rank()
+        self.gate.touch()
+        (cold,) = self.wait_for_round(0)
+        self.assertEqual(self.wait_for_server(), server)
+        (warm,) = self.restart()
+        self.assertEqual((warm["is_warm"], warm["result"]), (True, cold["result"]))
+
+    def test_failure_resumes_the_server_and_the_restart_waits_for_it(self) -> None:
+        server = self.start_importing_rank()
+        (rank,) = set(self.agent.children()) - {server, self.agent.guardian()}
+        os.kill(rank, signal.SIGKILL)
+        until(lambda: not is_stopped(server), "the server to resume")
+        self.gate.touch()
+        self.assertTrue(self.wait_for_round(1)[0]["is_warm"], self.agent.err)
+
+    def test_killed_agent_leaves_no_paused_server(self) -> None:
+        server = self.start_importing_rank()
+        self.kill_on_cleanup(server)
+        self.agent.send_signal(signal.SIGKILL)
+        self.wait_for_exits([server])
 
 
 class ColdStartTests(WarmTestCase):
