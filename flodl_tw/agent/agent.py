@@ -30,6 +30,7 @@ from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, GpuWarning, RoundEnded
+from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLY_SECS
 from flodl_tw.core.wire.messages import Abort, Accept
 from flodl_tw.core.wire.negotiation import Feature
@@ -78,7 +79,8 @@ class Agent:
             self.hooks,
             self.jitter,
         )
-        self._joiner = Joiner(*shared, self.resolver or ThreadResolver(self.reactor), self._replace_settings)
+        resolver = self.resolver or ThreadResolver(self.reactor)
+        self._joiner = Joiner(*shared, resolver, self._replace_settings, self._start_fork_server)
         self._rounds = RoundRunner(*shared, self.sink, self._health, self._joiner.wrap, self.shows_progress)
         self._interrupt: Callable[[], None] | None = None
         self._stop: Outcome | None = None
@@ -180,7 +182,7 @@ class Agent:
             self.guardian.start()
         except OSError as error:
             return transient(f"cannot start the guardian process: {describe_spawn_error(error)}")
-        self._start_fork_server()
+        self._start_fork_server(link)
         while True:
             outcome = await self._rounds.run(
                 link, notices, self.choice.devices, min(wait, MAX_WAIT) + scaled(REPLY_SECS, self.settings.scale)
@@ -224,14 +226,20 @@ class Agent:
             link.keep_events(*events)
         return True
 
-    def _start_fork_server(self) -> None:
-        if self.settings.preload and self._rounds.warm is None:
+    def _start_fork_server(self, link: JoinLink) -> None:
+        """Start preloading, or update the preloads, with the imports in the controller's reply."""
+        if not self.settings.preload:
+            return
+        imports, warm = link.talk.controller_options.imports, self._rounds.warm
+        if warm is None:
             from flodl_tw.agent.warm.starter import WarmStarter
 
-            self._rounds.warm = WarmStarter(
-                self.reactor, self.guardian, self.settings.program, self.settings.preload, self.log
-            )
-            self._rounds.warm.start(predict_rank_environ(self.environ, len(self.choice.devices)))
+            warm = WarmStarter(self.reactor, self.guardian, self.settings.program, self.settings.preload, self.log)
+            self._rounds.warm = warm
+            warm.start(predict_rank_environ(self.environ, len(self.choice.devices)), imports)
+        else:
+            warm.learn(imports)
+        link.on_imports, warm.share = warm.learn, lambda text: link.send_extension(Imports(text))
 
     def _log_admission(self, link: JoinLink, accept: Accept) -> None:
         if (self.settings.nnodes or self.settings.node_rank is not None) and not link.has_feature(Feature.NODES):

@@ -33,6 +33,7 @@ from flodl_tw.core.wire.extensions import (
     get_delivery,
 )
 from flodl_tw.core.wire.framing import ZERO_KEY, Frame, FrameKind, encode_frame
+from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.messages import (
     Abort,
     Accept,
@@ -272,6 +273,8 @@ class JoinProtocol(FramedProtocol):
         outcome = self.run.handle_hello(offer, self)
         if isinstance(outcome, Refusal):
             reply_options = NO_OPTIONS if offer.options is NO_OPTIONS else JoinOptions(retry_secs=outcome.retry_secs)
+            if outcome.retry_secs:
+                reply_options = self._factory.controller.imports.add_to_reply(reply_options, offer)
             self._reject(key, outcome, quote_name(offer.hello.host), self.peeker.peer, reply_options)
         else:
             self._accept(key, outcome)
@@ -284,7 +287,9 @@ class JoinProtocol(FramedProtocol):
         accept = Accept(tuple(member.accepted_ranks), salt_hex, self.run.window.formation_wait(member))
         payload = join_payload(accept, self.version)
         if member.offer.options is not NO_OPTIONS:
-            payload += encode_options(self._factory.options)
+            payload += encode_options(
+                self._factory.controller.imports.add_to_reply(self._factory.options, member.offer)
+            )
         self._send_frame(key, FrameKind.JOIN, payload)
 
     def _reject(self, key: bytes, refusal: Refusal, host: str, address: str, options: JoinOptions = NO_OPTIONS) -> None:
@@ -327,6 +332,8 @@ class JoinProtocol(FramedProtocol):
             self._factory.controller.requests.handle_chunk(member, message)
         elif isinstance(message, OutputChunk):
             self._factory.controller.output.record(member, message)
+        elif isinstance(message, Imports):
+            self._factory.controller.imports.record(member, message)
         elif message == SUMMARY_REQUEST:
             self._factory.controller.announcer.handle_request(member)
         else:

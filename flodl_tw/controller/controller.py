@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 
 from flodl_tw.controller.agent_requests import AgentRequests
 from flodl_tw.controller.announcer import Announcer
+from flodl_tw.controller.import_relay import ImportRelay
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.window_policy import Phase, describe_formation, describe_window
@@ -202,6 +203,7 @@ class Controller:
         if self.sessions is not None:
             self.sessions.watch(self.run)
         self.announcer = Announcer(self.clock, self.run, lambda: self.reporter.build(self.clock.seconds()))
+        self.imports = ImportRelay(self.run)
         self._checks: StartupChecks | None = None
         self._examiner: HostExaminer | None = None
         self._state_json = StateJson(self.run)

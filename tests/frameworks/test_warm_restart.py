@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+
 from tests.frameworks.cases import ENVIRON, FrameworkTestCase
 from tests.loopback.process import until
 from tests.torch.cases import LONG
@@ -32,3 +34,29 @@ class WarmRestartTests(FrameworkTestCase):
 
     def test_lightning(self) -> None:
         self.assertEqual(self.compare_rounds("lightning"), ["lightning", "torchvision"])
+
+
+class WarmSpareTests(FrameworkTestCase):
+    def compare_spare(self, framework: str, package: str) -> list[str]:
+        """Check that a promoted spare agrees with the cold rank that it replaces, and return what it had preloaded."""
+        options = ("--min-rank-start=2", "--target-ranks=2", "--spare-ranks=1", "--max-restarts=1")
+        port, directory = self.start("--open-admission", *options).port, self.create_temp_dir()
+        program = self.program("warm.py", framework, str(directory), fresh=True)
+        first = self.host(port, "first", 1, "--warm-restart", program=program)
+        first.wait_for_log("joined")
+        second = self.host(port, "second", 1, "--warm-restart", "--stop-grace=1", program=program)
+        until(lambda: len(self.read_reports(first, second)) == 2, "the first round", LONG)
+        spare = self.host(port, "spare", 1, "--warm-restart", program=program)
+        until(lambda: self.is_preloaded(spare, package), "the spare's fork server", LONG)
+        second.send_signal(signal.SIGKILL)
+        self.assertEqual((first.wait(LONG), spare.wait(LONG)), (0, 0), spare.err)
+        (cold,), (warm,) = self.read_reports(second), self.read_reports(spare)
+        self.assertEqual(cold, warm | {"preloaded": []})
+        return warm["preloaded"]
+
+    def test_trainer(self) -> None:
+        expected = ["accelerate", "torchvision", "transformers.models.gpt2.modeling_gpt2", "transformers.trainer"]
+        self.assertEqual(self.compare_spare("trainer", "transformers"), expected)
+
+    def test_lightning(self) -> None:
+        self.assertEqual(self.compare_spare("lightning", "lightning"), ["lightning", "torchvision"])

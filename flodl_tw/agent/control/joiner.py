@@ -81,6 +81,8 @@ class Joiner:
     jitter: Callable[[], float]
     resolver: ThreadResolver
     on_settings: Callable[[AgentSettings], None]
+    on_waiting: Callable[[JoinLink], None]
+    """Called with each refused link while this host waits for its predecessor to leave."""
 
     def __post_init__(self) -> None:
         self._limits = Limits.at(self.settings.scale)
@@ -147,6 +149,7 @@ class Joiner:
             if not secs or (deadline is not None and self.reactor.seconds() >= deadline):
                 return link, reply
             link.close()
+            self.on_waiting(link)
             if deadline is None:
                 deadline = self.reactor.seconds() + secs
             if not self._has_logged_occupied:

@@ -18,6 +18,7 @@ from flodl_tw.core.errors import WireError
 from flodl_tw.core.tls import describe_tls_error
 from flodl_tw.core.wire.extensions import Departing, ExtensionFrame, Ready, adapt_frame
 from flodl_tw.core.wire.framing import FrameKind
+from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.join_client import ControllerMessage, JoinClient
 from flodl_tw.core.wire.messages import Hello
 from flodl_tw.core.wire.negotiation import NO_OPTIONS, Feature, JoinOptions
@@ -59,6 +60,7 @@ class JoinLink(Protocol):
         self._ready_round: int | None = None
         self._has_departed = False
         self.on_request: Callable[[Request], None] = lambda request: None
+        self.on_imports: Callable[[str], None] = lambda imports: None
         self._has_sent_options = False
         self.ended = False
         self.can_rejoin = False
@@ -96,6 +98,8 @@ class JoinLink(Protocol):
     def _handle_message(self, message: ControllerMessage) -> None:
         if isinstance(message, Request):
             self.on_request(message)
+        elif isinstance(message, Imports):
+            self.on_imports(message.imports)
         else:
             self._dispatch(message)
 

@@ -29,6 +29,7 @@ from flodl_tw.core.wire.extensions import (
     get_delivery,
 )
 from flodl_tw.core.wire.framing import FrameKind
+from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.join_client import ControllerMessage
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, WorldFormed
 from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
@@ -141,7 +142,7 @@ class ResumableLink(JoinLink):
             case Abort():
                 self.can_rejoin = message.reason.startswith(OUT_OF_CONTACT)
                 return self._session.abort()
-            case ControllerFrame() if not isinstance(message, Request | Notice):
+            case ControllerFrame() if not isinstance(message, Request | Notice | Imports):
                 # The lease may have ended the round here before the controller knew.
                 return self._session.round_kind is not RoundKind.NONE
             case _:

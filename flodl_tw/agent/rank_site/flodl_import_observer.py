@@ -16,6 +16,12 @@ def is_framework(name: str) -> bool:
     return name.partition(".")[0] in FRAMEWORKS
 
 
+def is_installed(name: str, origin: "str | None") -> bool:
+    """Return whether the top-level module at ``origin`` can be the framework of this name."""
+    # Many programs have a module of their own with this name on PYTHONPATH.
+    return origin is not None and (name != "datasets" or "-packages/" in origin)
+
+
 def _list_running_imports() -> "list[str]":
     """Return the modules that this thread is importing, innermost first."""
     names = []
@@ -75,9 +81,7 @@ class ImportObserver:
             return not any(is_framework(outer) and outer in sys.modules for outer in running[1:])
         finder = sys.modules["_frozen_importlib_external"].PathFinder
         spec = finder.find_spec(name)
-        is_installed = spec is not None and spec.origin and spec == finder.find_spec(name, self._search_path)
-        # Many programs have a module of their own with this name on PYTHONPATH.
-        if not is_installed or (name == "datasets" and "-packages/" not in spec.origin):
+        if not (spec and is_installed(name, spec.origin) and spec == finder.find_spec(name, self._search_path)):
             self._frameworks.discard(name)
         return name in self._frameworks
 

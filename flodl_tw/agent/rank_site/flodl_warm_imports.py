@@ -246,10 +246,15 @@ class Preload:
         """Return one of those that the program has replaced. A fresh import would have taken the replacement."""
         return next((".".join(key) for key, value in self._originals.items() if _look_up(*key) is not value), None)
 
-    def find_conflicts(self, environ: Mapping[str, str], per_rank: Iterable[str]) -> set[str]:
-        """Return the variables in ``environ`` that might have changed the result of the import."""
+    def find_conflicts(
+        self, environ: Mapping[str, str], per_rank: Iterable[str], *, is_strict: bool = False
+    ) -> set[str]:
+        """Return the variables in ``environ`` that might have changed the result of the import.
+
+        ``is_strict`` applies the rule for requested modules to an observed one.
+        """
         changed = set(diff_environ(self.environ, environ))
-        if self.name.startswith("torch.") or self.is_observed or not self.modules:
+        if self.name.startswith("torch.") or (self.is_observed and not is_strict) or not self.modules:
             # Native libraries were already loaded, or saw the same environment as in the observed rank.
             return changed & self.reads
         # Native code's getenv() calls are not recorded, so assume that it read everything else.

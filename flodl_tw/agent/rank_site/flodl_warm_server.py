@@ -1,7 +1,7 @@
 """The fork server: preloads modules, then forks a rank for each JSON request on the socket that is its stdin.
 
 A request without file descriptors is a dry run. An empty request checks whether the preloaded files have changed.
-A request with ``observed`` adds modules, and has no reply.
+A request with ``observed`` adds modules, and has no reply. One with ``shared`` lists those that spares can preload.
 """
 
 from __future__ import annotations
@@ -22,10 +22,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 if TYPE_CHECKING or __package__:
+    from flodl_tw.agent.rank_site import flodl_import_observer as observer
     from flodl_tw.agent.rank_site import flodl_warm_imports as imports
 else:
     # In the server, this directory is on sys.path and flodl_tw may not be.
     imports = importlib.import_module("flodl_warm_imports")
+    observer = importlib.import_module("flodl_import_observer")
 
 READY = "flodl-tw fork server: ready"
 REFUSED = "flodl-tw fork server: refused: "
@@ -111,22 +113,40 @@ def _check_fork_safety(name: str, files: set[str]) -> None:
     _refuse(f"importing {name} started a thread")
 
 
+def _can_find(name: str) -> bool:
+    """Return whether an observed module exists. A rank may have tried one that does not, or run on another host."""
+    package = name.partition(".")[0]
+    if package not in sys.modules:
+        spec = importlib.util.find_spec(package)
+        if spec is None or not observer.is_installed(package, spec.origin):
+            return False
+    return name in sys.modules or importlib.util.find_spec(name) is not None
+
+
+def _add_writes(variables: dict[str, str], earlier: list[imports.Preload]) -> dict[str, str | None]:
+    """Return the changes for an import that was seen on another host, which does not send those made by imports."""
+    return {name: value for preload in earlier for name, value in preload.writes.items()} | variables
+
+
 def _preload(config: dict[str, Any], preloads: list[imports.Preload]) -> None:
     """Import the requested and the observed modules, and append them to ``preloads``. Exit if one is unsafe."""
     environ, files = dict(os.environ), _list_open_files()
     for name in (*config["modules"], *config["observed"]):
         print(f"\n{IMPORTING}{name}", flush=True)
-        if name in config["changes"]:
-            wanted = imports.merge_environ(environ, config["changes"][name])
+        learned = config["learned"].get(name)
+        changes = config["changes"].get(name) if learned is None else _add_writes(learned, preloads)
+        if changes is not None:
+            wanted = imports.merge_environ(environ, changes)
             imports.update_environ(imports.diff_environ(os.environ, wanted))
         states, is_observed = _get_random_states(), name in config["observed"]
         try:
-            # The rank may have tried a module that does not exist.
-            if is_observed and name not in sys.modules and not importlib.util.find_spec(name):
+            if is_observed and not _can_find(name):
                 continue
             preloads.append(preload := imports.Preload(name, preloads, is_observed=is_observed))
         except Exception as error:
             _refuse(f"cannot import {name} ({type(error).__name__}: {error}); only installed modules can be preloaded")
+        # Another host's values are only a guess, so each rank must confirm them.
+        preload.reads.update(learned or ())
         if excluded := preload.modules.intersection(config["excluded"]):
             _refuse(f"{name} imports {min(excluded)}")
         _check_fork_safety(name, files)
@@ -163,6 +183,7 @@ class Server:
 
     def __init__(self, config: dict[str, Any]) -> None:
         self._argv: list[str] = config["argv"]
+        self._learned = set(config["learned"])
         self._packages = {entry: _list_packages(entry) for entry in sys.path}
         self._preloads: list[imports.Preload] = []
         self._files: dict[str, tuple[int, ...] | None] = {}
@@ -201,6 +222,8 @@ class Server:
                 continue
             if not request:
                 reply = {"reason": self._find_changed_file()}
+            elif "shared" in request:
+                reply = {"modules": self._list_reproducible(request["shared"], request["per_rank"])}
             elif (conflict := self._find_conflict(request)) or not descriptors:
                 reply = conflict
             elif pid := self._fork_orphan():
@@ -219,6 +242,17 @@ class Server:
                 return f"the packages in {directory} changed"
         return next((f"{file} changed" for file, status in self._files.items() if _stat(file) != status), None)
 
+    def _list_reproducible(self, shared: dict[str, dict[str, str]], per_rank: list[str]) -> list[str]:
+        """Return the modules in ``shared``, up to the first that may depend on a variable that it omits."""
+        names = []
+        for index, preload in enumerate(self._preloads):
+            if preload.modules and preload.name in shared:
+                environ = imports.merge_environ(os.environ, _add_writes(shared[preload.name], self._preloads[:index]))
+                if preload.find_conflicts(environ, per_rank, is_strict=True):
+                    break
+                names.append(preload.name)
+        return names
+
     def _find_conflict(self, request: dict[str, Any]) -> dict[str, object]:
         """Return the module because of which a forked rank would differ from a new interpreter, and the reason.
 
@@ -229,6 +263,8 @@ class Server:
         for preload in self._preloads:
             if preload.name in request["changes"]:
                 environ = imports.merge_environ(start, request["changes"][preload.name])
+            elif preload.name in self._learned:
+                environ = imports.merge_environ(preload.environ, request["differences"])
             elif preload.is_observed:
                 continue
             if names := preload.find_conflicts(environ, request["per_rank"]):

@@ -18,6 +18,7 @@ from flodl_tw.agent.rank_site.sitecustomize import SERVER_VARIABLE
 from flodl_tw.agent.warm.preloads import Preloads
 from flodl_tw.agent.warm.program import add_hook, is_set_after_fork
 from flodl_tw.agent.warm.reports import Changes, RankReport
+from flodl_tw.agent.warm.sharing import select_shared
 from flodl_tw.agent.workers.exec_wrapper import GO
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.spawn import Guardian, get_output_fds
@@ -74,7 +75,8 @@ class _AdoptedProcess(Process):
 class ForkServer:
     """A Python process that imports ``preloads`` and forks ranks on request.
 
-    ``changes`` maps each module to the environment variables to set or unset before importing it.
+    ``changes`` maps each module to the environment variables to set or unset before importing it. ``learned`` is
+    the same from another host, without the variables that earlier imports set.
     The constructor starts the process, and raises OSError if it cannot.
     """
 
@@ -86,6 +88,7 @@ class ForkServer:
         preloads: Preloads,
         environ: Mapping[str, str],
         changes: Changes,
+        learned: Changes,
     ) -> None:
         self.environ = environ
         self.modules: list[str] = []
@@ -99,7 +102,7 @@ class ForkServer:
         self.failure: str | None = None
         """Why the server is unusable."""
         self._reactor, self._guardian = reactor, guardian
-        config = {"argv": argv, "path": environ.get("PYTHONPATH"), **self._add_modules(changes)}
+        config = {"argv": argv, "path": environ.get("PYTHONPATH"), **self._add_modules(changes, learned)}
         variables = add_hook(environ) | {SERVER_VARIABLE: json.dumps(config)}
         self._channel, remote = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.settimeout(REPLY_SECS)
@@ -110,7 +113,7 @@ class ForkServer:
 
     def extend(self, changes: Changes) -> None:
         """Start importing any new modules in a rank's report. The server is unavailable until it has finished."""
-        request = self._add_modules(changes)
+        request = self._add_modules(changes, {})
         if request["observed"]:
             self.has_loaded = False
             # If the server has died, its exit is reported next.
@@ -132,6 +135,12 @@ class ForkServer:
     def check_rank(self, environ: Mapping[str, str], report: RankReport) -> None:
         """Raise ColdStartError if the server cannot fork this rank. No process is started."""
         self._request(self._describe_rank(environ, report))
+
+    def select_reproducible(self, environ: Mapping[str, str], report: RankReport) -> Changes:
+        """Return the part of a rank's report that a spare can repeat with only the shared variables."""
+        shared = {name: select_shared(report.changes[name]) for name in self.modules if name in report.changes}
+        reply = self._request({"shared": shared, "per_rank": self._describe_rank(environ, report)["per_rank"]})
+        return {name: shared[name] for name in reply["modules"]}
 
     def fork(
         self, protocol: IProcessProtocol, environ: Mapping[str, str], report: RankReport, stdin: int | None
@@ -162,13 +171,19 @@ class ForkServer:
         self._channel.close()
         self.process.terminate(EXIT_SECS if self.has_loaded else 0)
 
-    def _add_modules(self, changes: Changes) -> dict[str, object]:
+    def _add_modules(self, changes: Changes, learned: Changes) -> dict[str, object]:
         requested = [name for name in self._preloads.list_requested() if name not in self.modules]
-        observed = [name for name in self._preloads.list_observed(changes) if name not in self.modules]
+        observed = [name for name in self._preloads.list_observed(learned | changes) if name not in self.modules]
         added = {name: changes[name] for name in requested + observed if name in changes}
         self.modules += requested + observed
         self._changes |= added
-        return {"modules": requested, "observed": observed, "changes": added, "excluded": self._preloads.excluded}
+        return {
+            "modules": requested,
+            "observed": observed,
+            "changes": added,
+            "learned": {name: variables for name, variables in learned.items() if name not in changes},
+            "excluded": self._preloads.excluded,
+        }
 
     def _describe_rank(self, environ: Mapping[str, str], report: RankReport) -> dict[str, object]:
         names = set(environ).union(*report.changes.values())

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import os
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,7 +20,8 @@ from flodl_tw.agent.rank_site.sitecustomize import OBSERVER_VARIABLE
 from flodl_tw.agent.warm.fork_server import ColdStartError, ForkServer
 from flodl_tw.agent.warm.preloads import Preloads
 from flodl_tw.agent.warm.program import add_hook, get_server_environ
-from flodl_tw.agent.warm.reports import RankReport
+from flodl_tw.agent.warm.reports import Changes, RankReport
+from flodl_tw.agent.warm.sharing import format_imports, parse_imports
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.util.timers import create_loop
@@ -39,6 +41,7 @@ class WarmStarter:
     """Starts one host's ranks, by forking them (warm) or in fresh interpreters (cold).
 
     Ranks report their imports and their environment at each one, so that the fork server can import in the same way.
+    Until a cold rank has done so, the server follows the imports of another host.
     """
 
     reactor: IReactor
@@ -48,6 +51,10 @@ class WarmStarter:
     log: Log
 
     def __post_init__(self) -> None:
+        self.share: Callable[[str], None] = lambda imports: None
+        """Sends this host's imports to the controller. It is called only during a round."""
+        self._learned: Changes = {}
+        self._needs_sharing = False
         self._server: ForkServer | None = None
         self._preloads = Preloads(self.modules)
         self._retired: list[ForkServer] = []
@@ -64,11 +71,23 @@ class WarmStarter:
         self._importing_until = -math.inf
         self._poll = create_loop(self.reactor, self._on_poll)
 
-    def start(self, environ: Mapping[str, str]) -> None:
-        """Start a fork server for ranks that are expected to have ``environ``."""
-        self._environs[0] = environ
+    def start(self, environ: Mapping[str, str], imports: str) -> None:
+        """Start a fork server for ranks that are expected to have ``environ`` and another host's ``imports``."""
+        self._environs[0], self._learned = environ, parse_imports(imports, self.modules)
         self._renew_server()
         self._poll.start(POLL_SECS, now=False)
+
+    def learn(self, imports: str) -> None:
+        """Preload another host's imports, unless this host's own are known."""
+        learned = parse_imports(imports, self.modules)
+        if imports and learned != self._learned and not self._has_own_imports:
+            self._learned = learned
+            self._renew_server()
+
+    @property
+    def _has_own_imports(self) -> bool:
+        # A forked rank does not report the modules that were preloaded.
+        return "torch" in self._reports[0].changes
 
     def start_round(self, number: int) -> None:
         self._logged.clear()
@@ -151,6 +170,15 @@ class WarmStarter:
         active = [report for report in self._reports.values() if report.poll_activity()]
         self._pace_server(has_activity=self._is_in_round and bool(active))
         self._check_server()
+        if self._needs_sharing and self._is_in_round and self.reactor.seconds() >= self._importing_until:
+            self._share_imports()
+
+    def _share_imports(self) -> None:
+        if self._server is not None and not self._needs_check and self._has_own_imports:
+            self._needs_sharing = False
+            with suppress(ColdStartError):
+                changes = self._server.select_reproducible(self._environs[0], self._reports[0])
+                self.share(format_imports(changes, self.modules))
 
     def _pace_server(self, *, has_activity: bool = False) -> None:
         """Suspend the server's imports while the ranks import, if the ranks leave no core for it."""
@@ -190,7 +218,7 @@ class WarmStarter:
             return
         if server is None or not self._needs_check or not (server.has_loaded or server.failure):
             return
-        self._needs_check = False
+        self._needs_check = self._needs_sharing = False
         try:
             server.check_rank(self._environs[0], self._reports[0])
         except ColdStartError as error:
@@ -204,6 +232,7 @@ class WarmStarter:
         server.extend(changes)
         self._needs_check = not server.has_loaded
         if server.has_loaded:
+            self._needs_sharing = True
             packages = ", ".join(dict.fromkeys(name.partition(".")[0] for name in server.modules))
             self._log_once_per_round(f"the fork server is ready (PID {server.process.pid}) with {packages}", ROUTINE)
 
@@ -232,8 +261,8 @@ class WarmStarter:
         self._needs_check = True
         environ = get_server_environ(self._environs[0])
         try:
-            changes = self._reports[0].changes
-            self._server = ForkServer(self.reactor, self.guardian, self.argv, self._preloads, environ, changes)
+            changes, learned = self._reports[0].changes, {} if self._has_own_imports else self._learned
+            self._server = ForkServer(self.reactor, self.guardian, self.argv, self._preloads, environ, changes, learned)
         except OSError as error:
             self.log(f"cannot start the fork server: {error.strerror}")
         self._pace_server()

@@ -25,5 +25,7 @@ class Feature(str, Enum):
     """The host prints the controller's Notice frames."""
     HOST_FAULTS = "host-faults"
     """The controller applies ``reports_changes``, and accepts GpuWarning."""
+    IMPORTS = "imports"
+    """The peer accepts Imports."""
 
     __str__ = str.__str__

@@ -14,6 +14,7 @@ from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.wire.extensions import MAX_NODES, read_grace
 from flodl_tw.core.wire.features import Feature as Feature  # noqa: PLC0414  The released import path.
+from flodl_tw.core.wire.imports import read_imports
 
 MAX_OPTIONS_BYTES: Final = 2048
 MAX_HEALTH_CHARS: Final = 400
@@ -69,6 +70,8 @@ class JoinOptions:
     """The grace period of a host that closes its connection only after its ranks have exited, even if it is killed."""
     reports_changes: Annotated[bool, Fields.get_bool] = False
     """Whether the host replies to a ``changes`` request."""
+    imports: Annotated[str, read_imports] = ""
+    """The latest Imports of the run, for a host that is accepted or may retry."""
 
     @property
     def is_launch_node(self) -> bool:

@@ -1,6 +1,6 @@
 """Resumes from the same checkpoint in every round, and prints the weights. The first round then fails on request.
 
-usage: warm.py trainer|lightning
+usage: warm.py trainer|lightning [DIRECTORY]
 """
 
 import hashlib
@@ -63,13 +63,17 @@ def train_lightning(steps, *, resumes):
     report["loggers"] = [(logger.propagate, len(logger.handlers)) for logger in loggers]
     lightning.seed_everything(0)
     model, loader = Model(), torch.utils.data.DataLoader(torch.randn(4, 8), shuffle=True)
-    trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_steps=steps, barebones=True)
+    devices = int(os.environ["LOCAL_WORLD_SIZE"])
+    trainer = lightning.Trainer(
+        accelerator="cpu", devices=devices, num_nodes=2 // devices, strategy="ddp", max_steps=steps, barebones=True
+    )
     trainer.fit(model, loader, ckpt_path="2.ckpt" if resumes else None)
     trainer.save_checkpoint(f"{steps}.ckpt")
     return model
 
 
 train = {"trainer": train_trainer, "lightning": train_lightning}[sys.argv[1]]
+os.chdir(sys.argv[2] if sys.argv[2:] else ".")
 is_first_round = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
 os.environ.update(TRITON_CACHE_DIR=f"triton-{report['rank']}", WANDB_RUN_ID=str(os.getpid()))
 random.seed(0)

@@ -6,7 +6,7 @@ import os
 import signal
 
 from tests.loopback.process import until
-from tests.support.warm_restarts import WarmTestCase
+from tests.support.warm_restarts import SpareTestCase, WarmTestCase
 
 
 class WarmRankTests(WarmTestCase):
@@ -79,3 +79,16 @@ class WarmRankTests(WarmTestCase):
         self.start_run("--preload=library")
         (report,) = self.restart_until_warm()
         self.assertEqual((report["threads"], report["environ"]["OMP_NUM_THREADS"]), ("5", "5"))
+
+
+class WarmSpareTests(SpareTestCase):
+    def test_spare_preloads_the_frameworks_of_the_world_with_its_settings(self) -> None:
+        for name in ("transformers", "transformers.trainer", "timm"):
+            self.install(name)
+        setting = "os.environ['OMP_NUM_THREADS'] = '3'"
+        self.write_script(before_torch=setting, before_dynamo="import torch._dynamo, transformers.trainer")
+        self.start_world()
+        self.start_spare("transformers")
+        report = self.promote_spare()
+        self.assertEqual(report["preloaded"], ["transformers", "transformers.trainer"], self.agent.err)
+        self.assertEqual((report["threads"], report["cache"]), ("3", "default"))

@@ -1,0 +1,40 @@
+"""Passes a training host's list of imports on to the hosts that may replace it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from flodl_tw.core.membership.constraints import Offer
+from flodl_tw.core.membership.ledger import Member
+from flodl_tw.core.run.run import Run
+from flodl_tw.core.wire.imports import Imports
+from flodl_tw.core.wire.negotiation import Feature, JoinOptions
+
+
+@dataclass(eq=False)
+class ImportRelay:
+    """Keeps one list per run, from one host at a time, because a spare imports everything again if the list changes."""
+
+    run: Run
+
+    def __post_init__(self) -> None:
+        self._imports = ""
+        self._source: Member | None = None
+
+    def record(self, member: Member, message: Imports) -> None:
+        """Keep a host's list and send it to the spares, unless its sender is not training or another host's is."""
+        round_ = self.run.round
+        if round_ is None or not round_.has_assigned(member):
+            return
+        if self._source not in round_.members:
+            self._source = member
+        if self._source is member and message.imports != self._imports:
+            self._imports = message.imports
+            for spare in list(self.run.ledger.spares):
+                self.run.links.send(spare, message)
+
+    def add_to_reply(self, options: JoinOptions, offer: Offer) -> JoinOptions:
+        """Return the options of the reply to ``offer``, with the list if there is one and the host can read it."""
+        if self._imports and Feature.IMPORTS in offer.options.features:
+            return replace(options, imports=self._imports)
+        return options

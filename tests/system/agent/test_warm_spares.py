@@ -1,0 +1,77 @@
+"""Spares and replacements preload what the world imported, with a small stand-in for torch."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+from tests.loopback.process import free_port
+from tests.support.warm_restarts import SpareTestCase
+
+
+class LearningTests(SpareTestCase):
+    def test_framework_that_sets_a_variable_before_torch_is_warm(self) -> None:
+        self.install("lightning", "os.environ['PYTORCH_NVML_BASED_CUDA_CHECK'] = '1'\nimport torch._dynamo")
+        self.write_script(before_torch="import lightning")
+        self.start_world()
+        self.start_spare("lightning")
+        report = self.promote_spare()
+        self.assertEqual(report["preloaded"], ["lightning"], self.agent.err)
+        self.assertEqual(report["environ"]["PYTORCH_NVML_BASED_CUDA_CHECK"], "1")
+
+    def test_preloads_end_before_a_variable_that_cannot_be_shared(self) -> None:
+        self.install("timm")
+        self.install("peft", "import torch; TOKEN = (torch.getenv(b'HF_TOKEN') or b'').decode()")
+        code = "import timm; os.environ['HF_TOKEN'] = 'secret'; import peft; result = peft.TOKEN"
+        self.write_script(before_torch="os.environ['WANDB_PROJECT'] = 'mine'", before_dynamo=code)
+        self.start_world()
+        self.start_spare("timm")
+        report = self.promote_spare()
+        self.assertEqual((report["preloaded"], report["result"]), (["timm"], "secret"), self.agent.err)
+
+    def test_rank_with_another_value_than_the_world_starts_again_cold(self) -> None:
+        self.install("timm", "import torch; THREADS = torch.getenv(b'MKL_NUM_THREADS').decode()")
+        code = "os.environ['MKL_NUM_THREADS'] = os.environ['TORCHELASTIC_RESTART_COUNT']; import timm"
+        self.write_script(before_group=f"{code}; result = timm.THREADS")
+        self.start_world()
+        self.start_spare("timm")
+        report = self.promote_spare()
+        self.assertEqual((report["is_warm"], report["result"]), (False, "1"))
+
+    def test_spare_skips_what_it_lacks_or_did_not_request_and_its_own_datasets_module(self) -> None:
+        for name in ("timm", "library", "peft", "peft.tuners"):
+            self.install(name)
+        self.write("more-packages/datasets.py", "")
+        self.write("own/datasets.py", "open(__file__ + '.imported', 'w').close()")
+        self.environ["PYTHONPATH"] = str(self.root / "more-packages")
+        self.write_script(before_dynamo="import datasets, library, peft.tuners, timm")
+        self.start_world("--preload=library").wait_for_log("datasets, peft, timm")
+        (self.root / "site/peft").rename(self.root / "removed")
+        self.environ["PYTHONPATH"] = str(self.root / "own")
+        self.write_script(before_dynamo="import timm")
+        self.start_spare("timm")
+        self.assertEqual(self.promote_spare()["preloaded"], ["timm"], self.agent.err)
+        self.assertEqual((self.agent.lines("not preloading"), list(self.root.glob("own/*.imported"))), ([], []))
+
+    def test_replacement_imports_while_it_waits_for_its_predecessor(self) -> None:
+        self.install("timm")
+        self.write_script(before_dynamo="import timm")
+        self.start_world()
+        self.start_spare("timm", host="first")
+        self.assertEqual(self.agent.lines("joined"), [])
+        self.assertEqual(self.promote_spare()["preloaded"], ["timm"], self.agent.err)
+
+    def test_spare_with_a_session_learns_a_later_import_and_stays_warm_after_its_promotion(self) -> None:
+        self.install("timm")
+        code = "signal.signal(signal.SIGALRM, lambda *_: __import__('timm'))"
+        self.write_script(before_dynamo=f"import torch._dynamo; {code}", awaits_probe=True)
+        self.write("token", "ab" * 16)
+        (self.root / "token").chmod(0o600)
+        token = f"--token-file={self.root}/token"
+        self.admission = (token, "--resume-timeout=60", f"--state-dir={self.root}/state", f"--port={free_port()}")
+        self.start_world(token, "--master-addr=rank0")
+        self.start_spare("torch", token, "--master-addr=rank0")
+        os.kill(self.reports[0]["pid"], signal.SIGALRM)
+        self.agent.wait_for_log("with torch, timm")
+        self.assertEqual(self.promote_spare()["preloaded"], ["timm"], self.agent.err)
+        self.assertEqual(self.restart(signal.SIGKILL)[0]["preloaded"], ["timm"], self.agent.err)
