@@ -1,22 +1,44 @@
 """Trains until it is stopped, prints when it took its first step, and raises in the step after a SIGUSR1.
 
-usage: restart_train.py DDP|Trainer|Lightning
+usage: restart_train.py DDP|Trainer|Lightning [--time-imports]
 """
 
+import importlib
 import os
 import signal
 import sys
 import time
 
-STARTED = time.monotonic()
+STARTED, STARTED_CPU = time.monotonic(), time.process_time()
 STEPS = 10_000
 signals = []
+import_secs = [0.0, 0.0]
+"""Wall and CPU time."""
+
+
+def time_imports() -> None:
+    """Add the time of every outermost import of a new module to ``import_secs``."""
+    original = importlib._bootstrap._find_and_load
+
+    def find_and_load(*args):
+        importlib._bootstrap._find_and_load = original
+        wall, cpu = time.monotonic(), time.process_time()
+        try:
+            return original(*args)
+        finally:
+            import_secs[0] += time.monotonic() - wall
+            import_secs[1] += time.process_time() - cpu
+            importlib._bootstrap._find_and_load = find_and_load
+
+    importlib._bootstrap._find_and_load = find_and_load
 
 
 def end_step(step: int) -> None:
     if step == 1:
         fields = ("STEP", os.environ["RANK"], os.getpid(), STARTED, time.monotonic())
         os.write(1, f"{' '.join(map(str, fields))}\n".encode())
+        if any(import_secs):
+            os.write(1, b"IMPORTS %f %f %f\n" % (*import_secs, time.process_time() - STARTED_CPU))
     time.sleep(0.02)
     if signals:
         raise RuntimeError("injected fault")
@@ -74,4 +96,6 @@ def train_lightning() -> None:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
+    if "--time-imports" in sys.argv:
+        time_imports()
     {"DDP": train_ddp, "Trainer": train_trainer, "Lightning": train_lightning}[sys.argv[1]]()
