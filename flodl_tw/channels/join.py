@@ -273,8 +273,7 @@ class JoinProtocol(FramedProtocol):
         outcome = self.run.handle_hello(offer, self)
         if isinstance(outcome, Refusal):
             reply_options = NO_OPTIONS if offer.options is NO_OPTIONS else JoinOptions(retry_secs=outcome.retry_secs)
-            if outcome.retry_secs:
-                reply_options = self._factory.controller.imports.add_to_reply(reply_options, offer)
+            reply_options = self._factory.controller.imports.add_to_refusal(reply_options, offer, outcome)
             self._reject(key, outcome, quote_name(offer.hello.host), self.peeker.peer, reply_options)
         else:
             self._accept(key, outcome)

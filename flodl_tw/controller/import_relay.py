@@ -9,6 +9,7 @@ from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
+from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
 
 @dataclass(eq=False)
@@ -38,3 +39,9 @@ class ImportRelay:
         if self._imports and Feature.IMPORTS in offer.options.features:
             return replace(options, imports=self._imports)
         return options
+
+    def add_to_refusal(self, options: JoinOptions, offer: Offer, refusal: Refusal) -> JoinOptions:
+        """Add the list if the host only lacks a place. An extra ``launch`` node keeps asking for one uninvited."""
+        is_full = refusal.code in (RefusalCode.WINDOW_CLOSED, RefusalCode.TOO_MANY_RANKS)
+        is_waiting = refusal.retry_secs or (is_full and not self.run.state.has_ended)
+        return self.add_to_reply(options, offer) if is_waiting else options

@@ -48,7 +48,13 @@ class ImportRelayTests(TestCase):
         text = "x" * MAX_IMPORTS_CHARS
         self.send("a", Imports(text))
         self.assertEqual([self.join("s"), self.join("b")], [(Accept, text), (Reject, text)])
+        self.assertEqual([self.join("t"), self.join("extra")], [(Accept, text), (Reject, text)])
         self.assertEqual(self.join("sick", replace(CURRENT, unhealthy="no GPU")), (Reject, ""))
+
+    def test_host_that_is_refused_after_the_run_gets_nothing(self):
+        self.send("a", Imports("timm"))
+        self.harness.controller.run.abort("enough", "operator")
+        self.assertEqual(self.join("late"), (Reject, ""))
 
     def test_older_agent_gets_nothing(self):
         self.join("s", OLDER)

@@ -82,7 +82,7 @@ class Joiner:
     resolver: ThreadResolver
     on_settings: Callable[[AgentSettings], None]
     on_waiting: Callable[[JoinLink], None]
-    """Called with each refused link while this host waits for its predecessor to leave."""
+    """Called with each refused link while this host waits for another to leave."""
 
     def __post_init__(self) -> None:
         self._limits = Limits.at(self.settings.scale)
@@ -112,6 +112,8 @@ class Joiner:
                 link.close()
                 self.settings = retry
                 self.on_settings(retry)
+                if link.talk.controller_options.imports:
+                    self.on_waiting(link)
                 link, reply = await self._join_when_there_is_room(choice, max_hellos)
             if not isinstance(reply, Accept):
                 return await self._diagnose_join_failure(link, reply)

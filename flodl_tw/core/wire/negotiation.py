@@ -71,7 +71,7 @@ class JoinOptions:
     reports_changes: Annotated[bool, Fields.get_bool] = False
     """Whether the host replies to a ``changes`` request."""
     imports: Annotated[str, read_imports] = ""
-    """The latest Imports of the run, for a host that is accepted or may retry."""
+    """The latest Imports of the run, for a host that is accepted or only lacks a place."""
 
     @property
     def is_launch_node(self) -> bool:

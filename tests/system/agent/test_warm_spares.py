@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import signal
 
-from tests.loopback.process import free_port
+from tests.loopback.agents import Command
+from tests.loopback.process import LOOPBACK, free_port
 from tests.support.warm_restarts import SpareTestCase
 
 
@@ -59,6 +60,25 @@ class LearningTests(SpareTestCase):
         self.start_world()
         self.start_spare("timm", host="first")
         self.assertEqual(self.agent.lines("joined"), [])
+        self.assertEqual(self.promote_spare()["preloaded"], ["timm"], self.agent.err)
+
+    def test_extra_node_of_a_fixed_size_job_imports_while_it_is_refused(self) -> None:
+        self.install("timm")
+        self.write_script(before_dynamo="import timm")
+        self.ranks, endpoint = 1, f"--rdzv-endpoint={LOOPBACK}:{free_port()}"
+
+        def launch(host: str) -> Command:
+            options = ("--nnodes=2", "--max-restarts=1", "--rdzv-backend=c10d", endpoint, "--warm-restart")
+            return self.command(
+                "launch", *options, f"--host={host}", "--no-python", *self.program, environ=self.environ
+            )
+
+        launch("head").wait_for_log("joined")
+        self.first = self.agent = launch("first")
+        self.wait_for_round(0)
+        self.agent = launch("extra")
+        self.agent.wait_for_log("needs no more nodes")
+        self.agent.wait_for_log("with torch, timm")
         self.assertEqual(self.promote_spare()["preloaded"], ["timm"], self.agent.err)
 
     def test_spare_with_a_session_learns_a_later_import_and_stays_warm_after_its_promotion(self) -> None:
