@@ -141,7 +141,9 @@ class Job:
             argv += ["--warm-restart"] if self.launcher == "warm" else []
             environ |= {"PYTHON_EXEC": python, "XDG_STATE_HOME": str(self.network.directory / host), "LOGLEVEL": "INFO"}
             environ |= {SCALE_VARIABLE: str(TORCHRUN_SILENCE_SECS / Limits().link_stall)} if self.options.spares else {}
-        argv += ["--nnodes=2", "--nproc-per-node=1", "--max-restarts=100", f"--shutdown-timeout={timeout}"]
+        # With a fixed number, `launch` would refuse the extra node until a place is free.
+        argv += ["--nnodes=1:2" if self.options.spares else "--nnodes=2"]
+        argv += ["--nproc-per-node=1", "--max-restarts=100", f"--shutdown-timeout={timeout}"]
         argv += ["--rdzv-backend=c10d", f"--rdzv-endpoint={SUBNET}.2:29400", "--rdzv-id=goodput"]
         argv += [f"--rdzv-conf=is_host={int(not index)}"]
         argv += [HERE / "programs/goodput_train.py", host, STEP_SECS, timeout if self.launcher == "torchrun" else 0]

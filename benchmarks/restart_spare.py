@@ -11,11 +11,11 @@ import re
 
 from benchmarks.agent import AGENT, Program, process_group
 from benchmarks.figures import OURS
-from benchmarks.restart import PROGRAMS
 from benchmarks.revisions import interleave
 from benchmarks.shared import HERE, BenchmarkParser, Comparison
 from tests.support.isolation import isolate_network
 
+PACKAGES = {"DDP": "torch", "Trainer": "transformers", "Lightning": "lightning"}
 MEASUREMENTS = ("imports", "imports, CPU", "first line to first step, CPU")
 
 
@@ -23,7 +23,7 @@ def measure_promotion(mode: str, program: str, python: str) -> list[float]:
     """Return the seconds of each of ``MEASUREMENTS`` in the spare's rank."""
     environ = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
     environ |= {"PYTHON_EXEC": python, "LOGLEVEL": "INFO"}
-    flags = ["--nnodes=2", "--max-restarts=1", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1", "--stop-grace=1"]
+    flags = ["--nnodes=1:2", "--max-restarts=1", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1", "--stop-grace=1"]
     flags += ["--warm-restart"] if mode == "warm" else []
     with process_group() as group:
 
@@ -37,7 +37,7 @@ def measure_promotion(mode: str, program: str, python: str) -> list[float]:
             return next(re.finditer(pattern, node.output.read_text()))
 
         first, second = start("a"), start("b")
-        ready = f"the fork server is ready.*{PROGRAMS[program]}"
+        ready = f"the fork server is ready.*{PACKAGES[program]}"
         for node in (first, second):
             wait_for_line(node, "STEP")
             wait_for_line(node, ready if mode == "warm" else "")
@@ -52,7 +52,7 @@ def measure_promotion(mode: str, program: str, python: str) -> list[float]:
 def main() -> None:
     parser = BenchmarkParser(__doc__, smoke="--turns=1 --programs=DDP")
     parser.add_argument("--turns", type=int, default=3, help="promotions of each program in each mode")
-    parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=["Trainer", "Lightning"], help="to run")
+    parser.add_argument("--programs", nargs="+", choices=PACKAGES, default=["Trainer", "Lightning"], help="to run")
     parser.add_torch_option(frameworks=True)
     options = parser.parse_options()
     isolate_network()
