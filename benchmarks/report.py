@@ -40,6 +40,8 @@ class Section:
 
 SECTIONS = {
     "goodput": Section("goodput", omit="^(detection|restart|recomputation), cold"),
+    "spares": Section("goodput --spares --launchers warm torchrun --gap 30", omit=", cold"),
+    "promotion": Section("restart_spare"),
     "restarts": Section("restart", "torchrun", "first line|(DDP|Lightning): memory"),
     "startup": Section("startup"),
     "ssh": Section("ssh"),
