@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.agent.evidence.kernel_log import find_pci_address
-from flodl_tw.agent.gpu.detection import NVIDIA, run_tools
+from flodl_tw.agent.gpu.detection import LOST_STATUS, NVIDIA, run_tools
 from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
 from flodl_tw.core.wire.host_changes import ChangeKind
 
@@ -20,7 +20,6 @@ REMAP_FAILURE: Final = "remapped_rows.failure"
 RECOVERY: Final = "gpu_recovery_action"
 PROCESS_QUERY: Final = (*NVIDIA[:2], "--query-compute-apps=pid,gpu_uuid")
 UNKNOWN_FIELD_STATUS: Final = 2
-LOST_STATUS: Final = 15
 _NO_HANDLE: Final = re.compile(r"Unable to determine the device handle.*(Unknown Error|is lost)", re.IGNORECASE)
 
 

@@ -16,7 +16,14 @@ from pathlib import Path
 from typing import Final
 
 from flodl_tw.agent.gpu.devices import Gpu, Inventory
-from flodl_tw.agent.gpu.smi_parsers import clean, parse_amd, parse_amd_smi, parse_mig_instances, parse_nvidia
+from flodl_tw.agent.gpu.smi_parsers import (
+    clean,
+    parse_amd,
+    parse_amd_smi,
+    parse_lost_gpus,
+    parse_mig_instances,
+    parse_nvidia,
+)
 from flodl_tw.util.process_limit import describe_spawn_error
 
 PIPE_BYTES: Final = 256 * 1024
@@ -38,6 +45,8 @@ OLD_NVIDIA: Final = (*NVIDIA[:2], "--query-gpu=index,uuid,name,memory.total")
 NVIDIA_LIST: Final = ("nvidia-smi", "-L")
 INFOROM_STATUS: Final = 14
 """nvidia-smi's exit status for a corrupted infoROM. The output is still complete."""
+LOST_STATUS: Final = 15
+"""nvidia-smi's exit status if a GPU is lost. It may still list the others."""
 AMD: Final = ("rocm-smi", "--showproductname", "--showmeminfo", "vram", "--showuniqueid", "--json")
 AMD_SMI: Final = ("amd-smi", "static", "--asic", "--vram", "--json")
 AMD_SMI_LIST: Final = ("amd-smi", "list", "--json")
@@ -60,7 +69,7 @@ class Tool:
         self.name = argv[0]
         self.error: str | None = None
         """Why the tool failed, or None if it succeeded or is not installed."""
-        self.timed_out = False
+        self.timed_out = self.has_lost_gpu = False
         self._process: subprocess.Popen[bytes] | None = None
         found = find_tool(self.name, environ)
         if found is not None:
@@ -104,7 +113,8 @@ class Tool:
             return ""
         finally:
             self.close()
-        if status not in (0, INFOROM_STATUS):
+        self.has_lost_gpu = status == LOST_STATUS and bool(re.search("^(GPU )?[0-9]+[,:] ", text, re.MULTILINE))
+        if status not in (0, INFOROM_STATUS) and not self.has_lost_gpu:
             detail = f": {clean(text.splitlines()[0])}" if text else ""
             cause = f"status {status}" if status > 0 else f"signal {-status}"
             self.error = f"{self.name} failed with {cause}{detail}"
@@ -165,6 +175,7 @@ class GpuProbe:
         self._environ = environ
         self._nvidia, self._amd = Tool(NVIDIA, environ), Tool(AMD, environ)
         self._amd_list: Tool | None = None
+        self._lost: tuple[str, ...] = ()
         if not self._amd.found:
             self._amd, self._amd_list = Tool(AMD_SMI, environ), Tool(AMD_SMI_LIST, environ)
         atexit.register(self.close)
@@ -189,12 +200,12 @@ class GpuProbe:
                 if note is not None:
                     notes.append(note if gpus else f"{note}: no {vendor} GPU detected")
                 if gpus:
-                    return Inventory(vendor, tuple(gpus), tuple(notes))
+                    return Inventory(vendor, tuple(gpus), tuple(notes), lost=self._lost)
         finally:
             self.close()
         no_tool = not (self._nvidia.found or self._amd.found)
         hung = self._nvidia.timed_out or self._amd.timed_out
-        failed = bool(self._nvidia.error or self._amd.error)
+        failed = bool(self._nvidia.error or self._nvidia.has_lost_gpu or self._amd.error)
         return Inventory(None, (), tuple(notes) or (NO_TOOL,), has_no_tool=no_tool, timed_out=hung, has_failed=failed)
 
     def _query_nvidia(self, deadline: float) -> tuple[list[Gpu], str | None]:
@@ -204,6 +215,8 @@ class GpuProbe:
             self._nvidia = tool = Tool(OLD_NVIDIA, self._environ)
             text = tool.read_output(deadline)
         gpus = parse_nvidia(text)
+        if tool.has_lost_gpu and gpus:
+            self._lost = tuple(parse_lost_gpus(text)) or ("(not identified)",)
         if tool.error is None and any(gpu.mig_instances is not None for gpu in gpus):
             self._nvidia = tool = Tool(NVIDIA_LIST, self._environ)
             instances = parse_mig_instances(tool.read_output(deadline))

@@ -57,6 +57,8 @@ class Inventory:
     timed_out: bool = False
     has_failed: bool = field(default=False, compare=False)
     """Whether a tool failed, as it does while a driver is loading. ``notes`` has the error."""
+    lost: tuple[str, ...] = ()
+    """The index or PCI address of each GPU that the driver has lost. These are not in ``gpus``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +200,8 @@ def select_devices(
             raise TemporaryError(f"no GPU is available: {reason}; try again, or use --nproc N for CPU-only ranks")
         raise requested.error(f"no GPU is available: {reason}", "use --nproc N for CPU-only ranks")
     chosen = list(view.gpus.values()) if requested.text == "all" else view.select(requested, requested.entries)
+    if inventory.lost:
+        _check_lost(chosen, inventory)
     libtorch, notes = _infer_libtorch(chosen[0].gpu, inventory)
     if is_unverified:
         named = view.masks[-1] if requested.text == "all" else requested
@@ -231,8 +235,24 @@ def select_by_index(numbers: Sequence[int], inventory: Inventory) -> DeviceSelec
     return DeviceSelection(devices, libtorch, (*inventory.notes, *notes))
 
 
+def _check_lost(chosen: Sequence[VisibleGpu], inventory: Inventory) -> None:
+    """Raise TemporaryError unless every chosen GPU is known to be one of those that still work."""
+    instances = {name for gpu in inventory.gpus for name in gpu.mig_instances or ()}
+    # If the listed indexes have no gap, those after a lost GPU may have shifted onto other GPUs.
+    has_gap = max(gpu.index for gpu in inventory.gpus) >= len(inventory.gpus)
+    first_shifted = MAX_DEVICES if has_gap else min(int(name) if name.isdecimal() else 0 for name in inventory.lost)
+    for each in chosen:
+        is_shifted = each.index is not None and each.index >= first_shifted
+        if is_shifted or (each.gpu is None and each.text not in instances):
+            problem = f"the driver has lost GPU {', '.join(inventory.lost)}"
+            raise TemporaryError(f"{problem}; reboot the host, or select working GPUs by UUID (see nvidia-smi -L)")
+
+
 def _apply_masks(inventory: Inventory, environ: Mapping[str, str]) -> MaskedInventory:
     gpus = {gpu.index: VisibleGpu(str(gpu.index), gpu) for gpu in inventory.gpus}
+    if inventory.lost:
+        # A lost GPU keeps its place, so that a selection that includes it is refused instead of shortened.
+        gpus = {number: VisibleGpu(str(number), None) for number in range(len(gpus) + len(inventory.lost))} | gpus
     if inventory.has_no_tool:
         # Without a vendor tool, accept any index.
         gpus = {number: VisibleGpu(str(number), None) for number in range(MAX_DEVICES)}

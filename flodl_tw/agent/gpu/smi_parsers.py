@@ -51,6 +51,12 @@ def parse_nvidia(text: str) -> list[Gpu]:
     return [gpu for line in text.split("\n") if (gpu := _nvidia_gpu(line)) is not None]
 
 
+def parse_lost_gpus(text: str) -> list[str]:
+    """Return the index, or else the PCI address, of each GPU that nvidia-smi reports as lost."""
+    pattern = r"device handle for GPU ?([0-9]{1,2}(?=: )|[0-9a-f:.]{7,16}(?=: ))|^([0-9]{1,2}),.*\[GPU is lost\]"
+    return [handle or row for handle, row in re.findall(pattern, text, re.IGNORECASE | re.MULTILINE)]
+
+
 def _nvidia_gpu(line: str) -> Gpu | None:
     cells = [cell.strip() for cell in line.split(",")]
     if len(cells) not in (4, 5, 6):

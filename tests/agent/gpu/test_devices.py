@@ -377,3 +377,26 @@ class SelectionProperties(unittest.TestCase):
         for device in choice.devices:
             self.assertLessEqual(len(device.label.encode()), 255)
             self.assertTrue(device.mask == str(device.number) or device.label.endswith(f" {device.mask}"))
+
+
+class LostGpuTests(unittest.TestCase):
+    def select(self, indexes: tuple[int, ...], lost: str, mask: str | None) -> str:
+        inventory = Inventory("NVIDIA", tuple(Gpu(n, f"GPU-a{n}", H100, "sm90") for n in indexes), lost=(lost,))
+        choice = select_devices(None, inventory, {} if mask is None else {CUDA: mask})
+        self.assertEqual(len(select_devices(mask, inventory, {}).devices), len(choice.devices))
+        return ",".join(device.mask for device in choice.devices)
+
+    def test_hidden_lost_gpu_is_ignored(self) -> None:
+        for indexes, lost, mask in (((0, 2), "1", "0,2"), ((0, 1), "1", "0"), ((0, 1), "0000:91:00.0", "GPU-a1")):
+            self.assertEqual(self.select(indexes, lost, mask), mask)
+
+    def test_lost_gpu_that_may_be_selected_is_named(self) -> None:
+        for indexes, lost, mask in (
+            ((0, 1), "2", None),
+            ((0, 2), "1", "0,1"),
+            ((0, 2), "1", "GPU-a1"),
+            ((0, 1), "1", "1"),
+            ((0, 1), "0000:91:00.0", "0"),
+        ):
+            with self.assertRaisesRegex(TemporaryError, f"has lost GPU {lost};"):
+                self.select(indexes, lost, mask)

@@ -154,6 +154,13 @@ class NvidiaSmiTests(ProbeTestCase):
         self.create_printing_tool("nvidia-smi", f"{H100_ROW}\n{lost}\n")
         self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,), (f"nvidia-smi printed {lost!r}",)))
 
+    def test_rows_are_used_if_another_gpu_is_lost(self) -> None:
+        for name, lost in (("1: 0000:91:00.0", "1"), ("0000:91:00.0", "0000:91:00.0")):
+            line = f"Unable to determine the device handle for GPU{name}: Unknown Error"
+            self.tool("nvidia-smi", f"echo '{H100_ROW}'; echo '{line}'; exit 15")
+            inventory = self.inventory()
+            self.assertEqual((inventory.gpus, inventory.lost), ((H100,), (lost,)))
+
     def test_binary_output_yields_short_printable_note(self) -> None:
         (self.directory / "garbage").write_bytes(bytes(range(1, 256)) * 300)
         self.tool("nvidia-smi", f'cat "{self.directory}/garbage"')
