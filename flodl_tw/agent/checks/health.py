@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
+from twisted.internet import defer
 from twisted.internet.defer import Deferred, succeed
 
 from flodl_tw.agent.gpu.detection import NVIDIA, find_tool
 from flodl_tw.agent.gpu.devices import DeviceSelection
-from flodl_tw.agent.gpu.status import find_recovery_action
+from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS, find_recovery_action
 from flodl_tw.agent.gpu.visibility import find_rank_gpus
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
@@ -53,7 +54,7 @@ class HealthChecker:
         self._is_first_join = True
         self._logged_warning: str | None = None
         self.gpu_warning = OneShot[str]()
-        """Fires if the check before the latest join finds a bad GPU that the job may not use."""
+        """Fires if the check before the latest join finds a bad GPU, which the job might not use."""
 
     @cached_property
     def collector(self) -> Collector:
@@ -83,8 +84,15 @@ class HealthChecker:
         recovery = self._query_recovery(offered)
         fault = Deferred.fromCoroutine(self.collector.find_gpu_fault())
         try:
-            current = await self._detect_devices(offered)
-            change = None if current.devices == offered.devices else _describe_change(offered, current)
+            # The controller's deadline for a restart is shorter than the time that a first detection may take.
+            detection = Deferred.fromCoroutine(self._detect_devices(offered))
+            current = await detection.addTimeout(RECOVERY_TIMEOUT_SECS, self.reactor)
+            # The number of a GPU that is selected by UUID shifts if an unused one is lost.
+            old, new = ([(device.mask, device.label) for device in each.devices] for each in (offered, current))
+            change = None if old == new else _describe_change(offered, current)
+        except defer.TimeoutError:
+            self.log(f"GPU detection did not finish within {RECOVERY_TIMEOUT_SECS:g} s; keeping the same GPUs", "warn")
+            change = None
         except UnhealthyError as error:
             change = str(error)
         # A fault names the GPU, which a failed detection does not.

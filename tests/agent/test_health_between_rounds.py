@@ -1,0 +1,24 @@
+"""The health check between rounds, on a fake clock."""
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from flodl_tw.agent.checks import health
+from flodl_tw.agent.gpu.devices import select_cpu_devices
+from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.core.run.settings import RoundSettings
+from tests.support.evidence import IdleCollector
+
+
+class BetweenRoundsTests(SynchronousTestCase):
+    def test_hung_detection_is_only_a_warning(self):
+        clock, lines, choice = Clock(), [], select_cpu_devices(1)
+        self.patch(health, "defer_to_daemon_thread", lambda *args: Deferred())
+        settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=lambda: choice)
+        checker = health.HealthChecker(clock, settings, {}, None, lambda line, level: lines.append(level))
+        checker.collector = IdleCollector()
+        check = Deferred.fromCoroutine(checker.check_between_rounds(choice))
+        clock.advance(RoundSettings().ready_secs / 2)
+        self.successResultOf(check)
+        self.assertEqual(lines, ["warn"])
