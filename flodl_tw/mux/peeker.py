@@ -42,7 +42,7 @@ from flodl_tw.logs.rate_limit import RateLimitedLog
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.mux.pending import PendingConnections
 from flodl_tw.net.peer_uid import is_other_local_user, is_same_user
-from flodl_tw.net.sockets import get_local_address, is_encrypted
+from flodl_tw.net.sockets import get_local_address, has_hung_up, is_encrypted
 from flodl_tw.util.timers import ConnectionCloser, DeadlineQueue, Item
 
 if TYPE_CHECKING:
@@ -353,6 +353,11 @@ class Peeker:
         count = 1 if magic == STORE_MAGIC else 2
         if factory is not None and name is not None:
             if not self._has_rank_rights():
+                if has_hung_up(self.transport):
+                    # A closed socket has no known owner. It may be an agent's probe that has timed out.
+                    self.count_close(DropReason.BEFORE_CHANNEL)
+                    self.close()
+                    return
                 self.drop(DropReason.OTHER_USER, f"the {name} channel is restricted to the user who started the run")
                 return
             refusal = self._mux.capacity.reserve(self, self.address, name, count)

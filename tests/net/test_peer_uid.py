@@ -9,6 +9,7 @@ import tempfile
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.wire.framing import CONTROL_MAGIC, RENDEZVOUS_MAGIC, STORE_MAGIC
+from flodl_tw.mux import peeker
 from flodl_tw.net.peer_uid import find_client
 from flodl_tw.testing import ClockedController, make_hello
 from tests.in_memory import MANUAL, InMemoryTestCase, window
@@ -67,6 +68,14 @@ class OneUserTests(InMemoryTestCase):
         self.assertEqual(harness.ends(), {"other-user": 2})
         harness.dial("127.0.0.1").send(CONTROL_MAGIC)
         self.assertEqual(harness.ends()["unserved-channel"], 1)
+
+    def test_peer_that_has_closed_is_not_called_another_user(self) -> None:
+        harness = ClockedController(RunSettings(store=StoreLimits()), one_user=True)
+        self.patch(peeker, "has_hung_up", lambda transport: True)
+        conn = harness.dial("127.0.0.1")
+        conn.send(STORE_MAGIC)
+        harness.turn()
+        self.assertEqual((conn.closed, conn.received(), "other-user" in harness.ends()), (True, b"", False))
 
     def test_local_post_needs_token_but_get_does_not(self) -> None:
         harness = ClockedController(window(start_mode=MANUAL), one_user=True)
