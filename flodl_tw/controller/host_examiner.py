@@ -36,12 +36,20 @@ class HostExaminer:
     def _start(self, failure: RunFailure | None) -> bool:
         """Replace any earlier request with a new one. Return whether any host can reply."""
         self.stop()
-        members = [m for m in self.round.members if m.offer.options.reports_changes and m in self.run.links]
+        members = _list_reporters(self.run, self.round)
         if members:
-            self._task = Deferred.fromCoroutine(self._examine(members, failure))
+            self._task = Deferred.fromCoroutine(self._examine(failure))
             self._task.addErrback(lambda error: error.trap(CancelledError))
         return bool(members)
 
-    async def _examine(self, members: list[Member], failure: RunFailure | None) -> None:
-        requests = {m.host: self.requests.send(self.run, m, "changes", timeout=REPLY_SECS) for m in members}
-        self.run.record_changes(self.round, await collect_replies(requests, HostChanges.from_json), failure)
+    async def _examine(self, failure: RunFailure | None) -> None:
+        self.run.record_changes(self.round, await collect_changes(self.requests, self.run, self.round), failure)
+
+
+async def collect_changes(requests: AgentRequests, run: Run, round_: Round) -> dict[str, HostChanges]:
+    sent = {m.host: requests.send(run, m, "changes", timeout=REPLY_SECS) for m in _list_reporters(run, round_)}
+    return await collect_replies(sent, HostChanges.from_json)
+
+
+def _list_reporters(run: Run, round_: Round) -> list[Member]:
+    return [member for member in round_.members if member.offer.options.reports_changes and member in run.links]

@@ -11,6 +11,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from flodl_tw.controller.agent_requests import AgentRequests, collect_replies
+from flodl_tw.controller.host_examiner import collect_changes
 from flodl_tw.core.addresses import classify, is_address
 from flodl_tw.core.diagnosis.connectivity import (
     Finding,
@@ -24,6 +25,7 @@ from flodl_tw.core.diagnosis.software import describe_differences
 from flodl_tw.core.run.events import ConnectionTestFailed, HostsDiffer, RunEvent
 from flodl_tw.core.run.round import Hold, Round
 from flodl_tw.core.run.run import Run
+from flodl_tw.core.wire.host_changes import ChangeKind
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.startup import SOFTWARE, Listeners, read_text
 
@@ -102,7 +104,7 @@ class StartupChecks:
         # A host lists nothing until its ranks wait for their peers. Until all do, the start may only be slow.
         if hosts and all(listeners.endpoints for listeners in hosts.values()):
             finding = await self._connect(hosts, "")
-            if finding is None:
+            if finding is None or await self._has_downed_link():
                 await deferLater(self.clock, RETEST_SECS)
             elif self.round.progress.pause_secs >= STALL_SECS:
                 self._report(finding)
@@ -118,7 +120,8 @@ class StartupChecks:
     async def _test_failure(self, backend: str, error: str) -> None:
         try:
             hosts = await self._listen(backend)
-            if finding := find_missing_interface(hosts, backend) or await self._connect(hosts, error):
+            finding = find_missing_interface(hosts, backend) or await self._connect(hosts, error)
+            if finding and not await self._has_downed_link():
                 self._report(finding)
         finally:
             self.round.release(Hold.CONNECTION_TEST)
@@ -143,6 +146,15 @@ class StartupChecks:
         # A host that has left has closed its listeners.
         results = {attempt: result for attempt, result in results.items() if members[attempt.target] in self.run.links}
         return find_unreachable(hosts, results, error)
+
+    async def _has_downed_link(self) -> bool:
+        """Return whether an interface of the job is down. That explains a failed test, and makes its advice wrong."""
+        replies = await collect_changes(self.requests, self.run, self.round)
+        changes = (change for reply in replies.values() for change in reply.changes)
+        is_down = any(change.kind is ChangeKind.LINK_DOWN and not change.may_be_unrelated for change in changes)
+        if is_down and self.round.first_failure is None and not self.round.is_examined:
+            self.run.record_changes(self.round, replies, None)
+        return is_down
 
     def _report(self, finding: Finding) -> None:
         self.round.evidence.finding = finding

@@ -5,6 +5,7 @@ from dataclasses import asdict
 
 from flodl_tw.core.run.events import ConnectionTestFailed, HostsDiffer
 from flodl_tw.core.wire.extensions import Ready, RoundEnded
+from flodl_tw.core.wire.host_changes import HostChanges
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.progress import STARTING, RankSample, encode_progress
 from flodl_tw.core.wire.rank_errors import RankError
@@ -12,13 +13,14 @@ from flodl_tw.core.wire.requests import ReplyChunk, Request, encode_base64
 from flodl_tw.core.wire.startup import CONNECTED, NCCL, TIMED_OUT, Endpoint, Listeners
 from flodl_tw.testing import ClockedController, make_hello
 from tests.in_memory import InMemoryTestCase
+from tests.support.examiner import DOWN
 from tests.support.restarts import BUG, rounds
 
 ERROR = RankError("DistBackendError", "ncclInternalError: Internal check failed", "train.py:3 in main")
 
 
 class StartupCheckTests(InMemoryTestCase):
-    def form(self, restarts=0, features=(Feature.REQUESTS, Feature.STARTUP_CHECKS)):
+    def form(self, restarts=0, features=(Feature.REQUESTS, Feature.STARTUP_CHECKS), *, reports_changes=False):
         """Form a world of hosts a and b, which cannot connect, with spare s."""
         self.harness = ClockedController(rounds(2, restarts=restarts, spare_ranks=1))
         self.job, self.peers, self.requests, self.events = self.harness.controller.run, {}, [], []
@@ -26,7 +28,8 @@ class StartupCheckTests(InMemoryTestCase):
         self.result, self.endpoints, self.is_silent = TIMED_OUT, {}, False
         for number, host in enumerate("abs", 1):
             peer = self.peers[host] = self.harness.dial(f"10.0.0.{number}")
-            peer.send(peer.talk.hello(make_hello(host, 1), JoinOptions(frozenset(features), ready_secs=1)))
+            options = JoinOptions(frozenset(features), ready_secs=1, reports_changes=reports_changes)
+            peer.send(peer.talk.hello(make_hello(host, 1), options))
             self.endpoints[host] = {NCCL: Endpoint("eth0", f"10.0.0.{number}", 4000)}
             self.harness.turn()
         self.wait(1)
@@ -41,6 +44,7 @@ class StartupCheckTests(InMemoryTestCase):
                 "software": {"python": "3.12.1", "script": host, **({"torch": "2.6.0"} if host == "a" else {})},
                 "listen": asdict(Listeners(host, self.endpoints[host])),
                 "connect": {"result": self.result},
+                "changes": HostChanges((DOWN,) if host == "b" else ()).to_json(),
             }[message.name]
             chunk = ReplyChunk(message.id, encode_base64(json.dumps(reply).encode()), last=True)
             peer.send(peer.talk.encode_extension(chunk))
@@ -87,6 +91,15 @@ class StartupCheckTests(InMemoryTestCase):
         self.endpoints["b"] = endpoints
         self.wait(16, collectives=0)
         self.assertEqual((len(self.find(ConnectionTestFailed)), self.requests.count("connect")), (1, 2))
+
+    def test_downed_link_replaces_the_advice(self):
+        for stall_secs in (0, 16):
+            self.form(reports_changes=True)
+            self.wait(stall_secs, collectives=0)
+            self.crash(secs=8)
+            self.assertIn("connect", self.requests)
+            self.assertEqual(self.find(ConnectionTestFailed), [])
+            self.assertRegex(self.job.failure, "^interface data0 on b went down")
 
     def test_no_test_after_startup(self):
         self.form()

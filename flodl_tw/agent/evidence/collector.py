@@ -76,6 +76,7 @@ class _Round:
     """The last processes that were seen on each GPU. The ranks may have exited since an earlier request."""
     gpu_fault: str | None = None
     """A lasting fault that has been found in a GPU that the job uses."""
+    is_fault_reported: bool = False
 
 
 class Collector:
@@ -106,7 +107,9 @@ class Collector:
             self._readers[name].submit(partial(read, name, source), RECOVERY_TIMEOUT_SECS)
 
     async def handle_request(self, request: Request) -> Mapping[str, object]:
-        return (await self.collect()).to_json()
+        current, changes = self._round, await self.collect()
+        current.is_fault_reported = current.gpu_fault is not None
+        return changes.to_json()
 
     async def collect(self) -> HostChanges:
         """Return the changes since the round began, within ``COLLECT_SECS``."""
@@ -126,7 +129,9 @@ class Collector:
         job = self._round.describe_job()
         if self._round.gpu_fault is None and (job.gpus.is_assigned or list_cuda_failures(job)):
             await self._collect_gpus_and_log(RECOVERY_TIMEOUT_SECS)
-        return self._round.gpu_fault
+        fault = self._round.gpu_fault
+        # The controller prints the fix with a fault that it has been told of.
+        return fault.partition("; ")[0] if fault and self._round.is_fault_reported else fault
 
     async def find_bad_gpu(self, job: LocalJob) -> str | None:
         """Describe a lasting fault of a GPU that the ranks will see."""

@@ -26,7 +26,7 @@ def list_cuda_failures(job: LocalJob) -> list[int]:
 
 
 def describe_lasting_fault(change: Change) -> str | None:
-    """Describe a GPU fault that outlasts a restart of the ranks. Return None for any other change."""
+    """Describe a GPU fault that outlasts a restart of the ranks as ``PROBLEM; FIX``, or else return None."""
     match change.kind:
         case ChangeKind.GPU_RESET | ChangeKind.GPU_REBOOT:
             return describe_recovery(change.subject, change.kind.value.removeprefix("gpu-"))
@@ -54,7 +54,7 @@ class GpuComparison:
             if self.before is not None and (gpu, kind) not in self.before.faults:
                 yield from self._report(gpu, kind, 0, is_used=self._is_used(gpu))
             elif kind is not ChangeKind.GPU_SLOWDOWN:
-                yield from self._report(gpu, kind, 0, is_used=self._has_failed_on(gpu))
+                yield from self._report(gpu, kind, 0, is_used=self._has_failed_on(gpu), is_old=self.before is not None)
         for gpu, count in self.now.ecc_errors.items():
             if self.before is not None and (added := count - self.before.ecc_errors.get(gpu, count)) > 0:
                 yield from self._report(gpu, ChangeKind.GPU_ECC, added, is_used=self._is_used(gpu))
@@ -66,12 +66,14 @@ class GpuComparison:
             if kind in GPU_EVENTS and not (is_hidden or is_foreign):
                 yield from self._report(gpu, kind, code, is_used=self._is_used(gpu))
 
-    def _report(self, gpu: GpuId, kind: ChangeKind, value: int, *, is_used: bool) -> Iterator[Change]:
+    def _report(
+        self, gpu: GpuId, kind: ChangeKind, value: int, *, is_used: bool, is_old: bool = False
+    ) -> Iterator[Change]:
         visible = self.job.gpus.visible
         is_visible = visible is None or (_is_among(gpu, visible) if gpu.number else bool(visible))
         is_foreign = False in self._list_owners(gpu) and not self._is_used(gpu)
         if is_used or (is_visible and not is_foreign):
-            yield Change(kind, gpu.number or gpu.address, value, may_be_unrelated=not is_used)
+            yield Change(kind, gpu.number or gpu.address, value, may_be_unrelated=not is_used, is_old=is_old)
 
     def _is_used(self, gpu: GpuId) -> bool:
         gpus = self.job.gpus

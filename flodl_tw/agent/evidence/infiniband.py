@@ -29,8 +29,11 @@ class PortBaseline:
 @dataclass(frozen=True, slots=True)
 class InfiniBand:
     directory: Path = Path("/sys/class/infiniband")
+    _down: set[tuple[str, str]] = field(default_factory=set)
+    """The ports that went down while the job used them."""
 
     def read(self, job: LocalJob) -> PortBaseline | None:
+        self._down.difference_update([port for port in self._down if self._read_state(*port).is_up])
         if not job.has_peers or not (paths := sorted(self.directory.glob("*/ports/*"))):
             return None
         environ = {**read_nccl_files(job.environ), **job.environ}
@@ -51,6 +54,12 @@ class InfiniBand:
             if old.is_up and (downs or not now.is_up):
                 kind = ChangeKind.PORT_FLAPPED if now.is_up else ChangeKind.PORT_DOWN
                 yield Change(kind, ":".join(port), downs, may_be_unrelated=not before.is_used)
+                if before.is_used and not now.is_up:
+                    self._down.add(port)
+            elif port in self._down and not now.is_up:
+                # NCCL skips a port that is down when it starts.
+                is_used = job.has_failed_to_connect()
+                yield Change(ChangeKind.PORT_DOWN, ":".join(port), may_be_unrelated=not is_used, is_old=True)
 
     def _read_state(self, device: str, port: str) -> LinkState:
         path = self.directory / device / "ports" / port

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from flodl_tw.agent.gpu.visibility import RankGpus
+from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.wire.rank_errors import RankError
 
 
@@ -32,6 +33,13 @@ class LocalJob:
             return pid in self.pids or os.getsid(pid) in self.pids if pid else None
         except (OSError, OverflowError):
             return None
+
+    def has_failed_to_connect(self) -> bool:
+        # NCCL reports the exit of a peer with the same errors as a failed connection.
+        return any(
+            Symptom.GLOO_CONNECT in found or (Symptom.NCCL_CONNECT in found and Symptom.LOST_PEER not in found)
+            for found in map(classify, self.errors.values())
+        )
 
     def has_failed_in(self, backend: str) -> bool:
         """Return whether a rank's error names the backend."""

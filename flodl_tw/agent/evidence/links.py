@@ -41,8 +41,12 @@ class LinkBaseline:
 @dataclass(frozen=True, slots=True)
 class Links:
     directory: Path = Path("/sys/class/net")
+    _down: dict[str, set[str]] = field(default_factory=dict)
+    """The interfaces that went down while the job used them, and the backends that selected each at that time."""
 
     def read(self, job: LocalJob) -> LinkBaseline | None:
+        for name in [name for name in self._down if self._read_state(name).is_up]:
+            del self._down[name]
         if not job.has_peers:
             return None
         interfaces = list_interfaces()
@@ -64,8 +68,16 @@ class Links:
         used = (before.listening or failed) | {before.owners.get(job.relay_address, "")}
         # Once the ranks have exited, any interface may have been the one on which a backend failed.
         possible = () if before.listening else before.members if failed else before.predicted.values()
+        selectors = {name: {key for key, each in before.predicted.items() if each == name} for name in before.members}
+        for name, backends in self._down.items():
+            if not (before.states.get(name, LinkState(False, None)).is_up or self._read_state(name).is_up):
+                is_selected = bool(backends) and backends == selectors.get(name)
+                is_used = name in used or (not before.listening and (is_selected or job.has_failed_to_connect()))
+                yield Change(ChangeKind.LINK_DOWN, name, may_be_unrelated=not is_used, is_old=True)
         for name in sorted(before.members.keys() & {*used, *possible}):
             if change := self._compare(name, before, may_be_unrelated=name not in used):
+                if change.kind is ChangeKind.LINK_DOWN and name in used:
+                    self._down[name] = selectors[name]
                 yield change
             else:
                 # A bond survives the loss of a member.

@@ -23,7 +23,7 @@ GPU, LINK, INFINIBAND, MEMORY, DISK = SOURCES = ("gpu", "link", "infiniband", "m
 MAX_FAULTS: Final = 16
 MAX_NOTES: Final = 4
 MAX_LISTED_HOSTS: Final = 3
-SHARED_HINT: Final = "most hosts have this fault, so none is blamed; check what they share, such as a switch"
+SHARED_HINT: Final = "most hosts have this fault, so none is blamed"
 _SCRIPT_SYMPTOMS: Final = {Symptom.EXITED, Symptom.LOGGED, Symptom.OUT_OF_MEMORY, Symptom.MISMATCH}
 
 
@@ -77,6 +77,11 @@ _XID_HINTS: Final = {
     Severity.NOTE: "this does not show whether the host or the program is at fault",
     Severity.PROGRAM: "the program is usually at fault, not the host",
 }
+_SHARED_FIXES: Final = {
+    _CABLE: "check what they share, such as a switch",
+    _XID_HINTS[Severity.HOST_FAULT]: "reset the GPUs, or reboot the hosts",
+    _XID_HINTS[Severity.CAUSE]: "the GPUs need no reset",
+}
 _DOUBTS: Final = {MEMORY: "this counts other jobs too", DISK: "it was full before the job began"}
 
 
@@ -100,7 +105,10 @@ class HostFault:
 
     @property
     def hint(self) -> str:
-        return SHARED_HINT if self.is_shared else self._format(self.verdict.hint)
+        if not self.is_shared:
+            return self._format(self.verdict.hint)
+        fix = _SHARED_FIXES.get(self.verdict.hint, self.verdict.hint)
+        return "; ".join(filter(None, (SHARED_HINT, self._format(fix))))
 
     @property
     def text(self) -> str:
@@ -130,6 +138,11 @@ def is_script_error(failure: RunFailure) -> bool:
     return has_line and failure.symptoms <= _SCRIPT_SYMPTOMS
 
 
+def _is_plain_exit(failure: RunFailure) -> bool:
+    """Return whether a rank chose to exit, without an error that suggests a fault of its machine."""
+    return 0 < (failure.exit_code or 0) < 128 and failure.symptoms <= {*_SCRIPT_SYMPTOMS, Symptom.NO_EXCEPTION}
+
+
 def can_be_host_fault(failure: RunFailure) -> bool:
     return failure.is_from_rank or failure.kind in (FailureKind.HANG, FailureKind.COORDINATOR)
 
@@ -141,6 +154,11 @@ def judge_changes(changes: Mapping[str, Sequence[Change]], failure: RunFailure |
         for change in dict.fromkeys(listed):
             if _is_relevant(change, failure):
                 reporters[change].append(host)
+    full = [change for change in reporters if change.kind in (ChangeKind.DISK_FULL, ChangeKind.INODES_FULL)]
+    if not all(change.may_be_unrelated for change in full):
+        # A disk that has just filled explains the failure better than those that were full before.
+        for change in filter(lambda change: change.may_be_unrelated, full):
+            del reporters[change]
     faults = [HostFault(tuple(hosts), change, _judge(change)) for change, hosts in reporters.items()]
     faulty: defaultdict[str, set[str]] = defaultdict(set)
     for fault in faults:
@@ -166,7 +184,7 @@ def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
         return False
     if not change.may_be_unrelated:
         return True
-    if failure is None or is_script_error(failure):
+    if failure is None or is_script_error(failure) or (change.is_old and _is_plain_exit(failure)):
         return False
     source = VERDICTS[change.kind].source
     if source == DISK:
@@ -177,7 +195,8 @@ def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
 def _judge(change: Change) -> Verdict:
     verdict = VERDICTS[change.kind]
     if change.may_be_unrelated:
-        return verdict._replace(severity=Severity.NOTE, hint=_DOUBTS.get(verdict.source, "the job may not use it"))
+        doubt = _DOUBTS.get(verdict.source, "it is not known whether the job uses it")
+        return verdict._replace(severity=Severity.NOTE, hint=doubt)
     if change.kind is ChangeKind.XID:
         severity = look_up_xid(change.value).severity
         return verdict._replace(severity=severity, hint=_XID_HINTS[severity])
@@ -189,10 +208,13 @@ def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure
     if not faults or not can_be_host_fault(failure):
         return failure
     first, *others = faults
-    # A script error is a cause of its own, unless it occurred only on the faulty host.
     is_own = failure.host in first.hosts and not first.is_shared
-    if first.is_cause and (not is_script_error(failure) or (is_own and failure.is_certain)):
+    if first.is_cause and not is_script_error(failure):
         return _blame(failure, first, others, is_own=is_own)
+    # A script error is a cause of its own, but its host may need a repair too.
+    needs_repair = is_own and failure.is_certain and first.verdict.severity is Severity.HOST_FAULT
+    if needs_repair != failure.needs_repair:
+        failure = replace(failure, needs_repair=needs_repair)
     notes = [note for note in _list_notes(faults) if note not in failure.notes]
     return failure.with_notes(*notes) if notes else failure
 

@@ -5,7 +5,7 @@ An agent reports only facts. ``core/diagnosis/host_faults.py`` decides what they
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from enum import Enum
 from typing import Final
 
@@ -60,12 +60,15 @@ class Change:
     """The cgroup's peak memory use and its limit, or 0 if unknown."""
     may_be_unrelated: bool = False
     """Whether the job may not use this GPU or link, the disk was full before, or the OOM counter covers other jobs."""
+    is_old: bool = field(default=False, compare=False)
+    """Whether the GPU or link already had this fault when the round began."""
 
     @classmethod
     def from_json(cls, body: Fields) -> Change:
         value, peak, limit = (body.get_int(key, 0, MAX_VALUE) for key in ("value", "peak_bytes", "limit_bytes"))
         subject = make_printable(body.get_str("subject"), MAX_SUBJECT_CHARS)
-        return cls(ChangeKind(body.get_str("kind")), subject, value, peak, limit, body.get_bool("may_be_unrelated"))
+        flags = body.get_bool("may_be_unrelated"), body.get_bool("is_old")
+        return cls(ChangeKind(body.get_str("kind")), subject, value, peak, limit, *flags)
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,12 +70,18 @@ class CauseTests(SynchronousTestCase):
             cause = diagnose(crash(error, "a"), b=[DOWN])
             self.assertEqual((cause.headline, cause.host, cause.rank), ("interface data0 on b went down", "b", None))
 
-    def test_script_error_stays_the_cause_unless_only_the_faulty_host_has_it(self):
+    def test_script_error_stays_the_cause(self):
         for failure in (crash(BUG, "a"), replace(crash(BUG, "b"), is_certain=False)):
             cause = diagnose(failure, b=[DOWN])
             self.assertEqual(replace(cause, notes=()), failure)
             self.assertEqual(cause.notes, ("interface data0 on b went down; check its cable and switch port",))
-        self.assertIs(diagnose(crash(BUG, "b"), b=[DOWN]).kind, FailureKind.HOST_FAULT)
+        own = diagnose(crash(BUG, "b"), b=[RESET])
+        self.assertEqual((own.kind, own.effect, own.needs_repair), (FailureKind.RANK_EXIT, "", True))
+        self.assertEqual(own.notes, ("GPU 3 on b needs a reset; run nvidia-smi --gpu-reset -i 3",))
+
+    def test_shared_gpu_fault_keeps_its_fix(self):
+        self.assertRegex(str(diagnose(HANG, a=[RESET], b=[RESET])), "none is blamed; run nvidia-smi --gpu-reset -i 3$")
+        self.assertIn("such as a switch", str(diagnose(HANG, a=[DOWN], b=[DOWN])))
 
     def test_fault_of_most_hosts_blames_none(self):
         suspected = replace(HANG, host="a", rank=0)
@@ -140,6 +146,21 @@ class NoteTests(SynchronousTestCase):
             self.assertEqual((cause.kind, len(cause.notes)), (shown.kind, len(shown.notes) + 1))
             self.assertIs(diagnose(hidden, a=[unrelated(change)]), hidden)
             self.assertEqual(judge_changes({"a": [unrelated(change)]}, None), [])
+
+    def test_old_fault_does_not_explain_a_plain_exit(self):
+        old = replace(unrelated(RESET), is_old=True)
+        self.assertEqual(diagnose(crash(None, code=3), a=[old]).notes, ())
+        for failure, change in (
+            (crash(None, code=3), unrelated(RESET)),
+            (crash(CUDA), old),
+            (crash(None, code=-6), old),
+        ):
+            self.assertIn("not known whether the job uses it", diagnose(failure, a=[change]).notes[0])
+
+    def test_disk_that_has_just_filled_hides_those_that_were_full(self):
+        failure = crash(RankError("OSError", "No space left on device", "train.py:3 in save"))
+        [note] = diagnose(failure, a=[unrelated(replace(FULL, subject="/old")), FULL]).notes
+        self.assertIn("/ckpt", note)
 
     def test_notes_are_bounded(self):
         cause = diagnose(crash(BUG), a=[replace(FULL, subject=f"/{n}") for n in range(30)])
