@@ -9,6 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.core.diagnosis import failure_text
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.host_faults import is_script_error
 from flodl_tw.core.diagnosis.xid import Severity
 from flodl_tw.core.formatting import format_duration, format_fraction
 from flodl_tw.core.membership.ledger import Member
@@ -71,6 +72,9 @@ class Announcer:
                 self._announce_revision()
             case events.HostFaultFound() as fault if not self._is_part_of_cause(fault):
                 self._announce(STALL, [fault.text], "warn")
+            case events.HostQuarantined(host=host) if (member := self._run.ledger.member(host)) in self._run.links:
+                assert member is not None
+                self._send([member], Notice(STALL, sanitize_lines([event.payload.text]), "warn"))
             case events.RunEnded():
                 self._announce_end()
 
@@ -149,7 +153,8 @@ class Announcer:
         if round_ is None or round_.world.round != fault.round or not round_.is_examined:
             return False
         # Once a round has ended, only a new cause is announced.
-        return round_ is self._run.round or fault.severity == Severity.HOST_FAULT.value
+        keeps_cause = round_.first_failure is not None and is_script_error(round_.first_failure)
+        return round_ is self._run.round or (fault.severity == Severity.HOST_FAULT.value and not keeps_cause)
 
     def _announce_revision(self) -> None:
         ended = self._run.state.ended_rounds[-1]

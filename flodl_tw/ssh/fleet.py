@@ -21,6 +21,8 @@ from flodl_tw.controller.controller import Controller
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.run import events
+from flodl_tw.core.sanitize import quote_name
+from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.ssh.output import MergedOutput, format_hosts
 from flodl_tw.ssh.records import KEEPALIVE
 from flodl_tw.ssh.session import Login, Session
@@ -78,6 +80,8 @@ class Fleet:
         """Each host's latest session."""
         self._failures: dict[str, Outcome] = {}
         """The latest failure of each host that has not joined since."""
+        self._broken: set[str] = set()
+        """The hosts that have been refused with a proven GPU fault, and have not joined since."""
         self._turns = DeferredSemaphore(MAX_LOGINS)
         self._ending: OneShot[None] = OneShot()
         self._ending_at: float | None = None
@@ -225,14 +229,26 @@ class Fleet:
         self._run.fail(RunFailure(FailureKind.JOIN_WINDOW, headline, notes=tuple(notes)), expects_world=True)
         self.controller.schedule_evaluation()
 
+    def _fail_without_broken_hosts(self) -> None:
+        """End the job if it needs a host that must be repaired. Logging in again would only repeat the refusal."""
+        others = [login.host for login in self.logins if login.host.name not in self._broken]
+        if self._run.is_open and not self.settings.can_form(others):
+            self._run.fail(RunFailure(FailureKind.JOIN_WINDOW, "too few healthy hosts are listed"), expects_world=True)
+            self.controller.schedule_evaluation()
+
     def _handle_event(self, event: events.Event) -> None:
         # The handlers publish events themselves, so they must not run inside the journal's dispatch.
         match event.payload:
             case events.HostJoined(host=name) if name in self._sessions:
                 self._sessions[name].has_joined = True
                 self._failures.pop(name, None)
+                self._broken.discard(name)
                 if self._is_hopeless:
                     after(self.reactor, 0, self._fail_start_if_settled)
+            case events.HostRefused(host=quoted, code=RefusalCode.UNHEALTHY.value):
+                if broken := [name for name in self._run.rounds.broken_hosts if quote_name(name) == quoted]:
+                    self._broken.update(broken)
+                    after(self.reactor, 0, self._fail_without_broken_hosts)
             case events.WorldForming(round=number) if self._run.round is not None:
                 members = {member.host for member in self._run.round.members}
                 for name, session in self._sessions.items():

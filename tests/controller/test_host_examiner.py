@@ -3,9 +3,12 @@
 from dataclasses import replace
 
 from flodl_tw.core.diagnosis.failure import FailureKind
+from flodl_tw.core.run.restart_policy import GPU_CHECK_SECS
 from flodl_tw.core.run.settings import HangSettings, OnLoss
 from flodl_tw.core.wire.extensions import GpuWarning, Ready
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
+from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, JoinOptions
+from flodl_tw.testing import make_hello
 from tests.support.examiner import CUDA, DOWN, FULL, RESET, ExaminerTestCase
 from tests.support.restarts import BUG, TIMEOUT, rounds
 
@@ -39,6 +42,50 @@ class FailureTests(ExaminerTestCase):
             self.harness.clock.pump([wait_secs] * 20)
             self.harness.controller.stop()
             self.assertRegex(self.job.failure, "^GPU 0 on b needs a reset.*no other host replaced b")
+
+    def leave(self, host, error, changes=()):
+        """Fail the round, and disconnect the host before the next one."""
+        self.changes[host] = changes
+        self.crash(error, is_ready=False)
+        self.peers.pop(host).hang_up()
+        for other in self.peers:
+            self.send(other, Ready(0))
+        self.harness.turn()
+
+    def dial(self, host, options=DEFAULT_OPTIONS):
+        peer = self.peers[host] = self.harness.dial()
+        peer.send(peer.talk.hello(make_hello(host, 1), options))
+        self.harness.turn()
+        peer.messages()
+
+    def test_unhealthy_host_is_the_result_if_no_world_forms(self):
+        for hosts, wait_secs, note in (("a", 0, " on a$"), ("ab", 100, r": no other host replaced a \(quorum")):
+            self.form(rounds(len(hosts), quorum=len(hosts)), hosts)
+            self.leave("a", BUG)
+            self.dial("a", JoinOptions(unhealthy="scratch is not mounted"))
+            self.harness.clock.pump([wait_secs] * 20)
+            self.harness.controller.stop()
+            self.assertRegex(self.job.state.failure.headline, "^host 'a' is unhealthy: scratch is not mounted$")
+            self.assertRegex("\n".join(self.job.state.failure.notes), f"(?m)^cannot restart{note}")
+
+    def test_host_with_a_proven_fault_trains_again_only_once_it_is_repaired(self):
+        self.form(rounds(2, quorum=2), "ab")
+        self.leave("b", CUDA, (RESET,))
+        self.dial("b")
+        self.assertIsNone(self.job.round)
+        self.send("b", GpuWarning("GPU 0 needs a reset"))
+        self.harness.clock.pump([1] * (GPU_CHECK_SECS + 1))
+        self.assertEqual((self.job.round, self.job.ledger.member("b")), (None, None))
+        self.dial("b")
+        self.harness.clock.pump([1] * (GPU_CHECK_SECS + 1))
+        self.assertEqual(self.world, "ab")
+
+    def test_only_the_quarantined_host_is_told(self):
+        self.form(rounds(2, spare_ranks=1))
+        told = []
+        self.patch(self.job.links, "send", lambda member, message: told.append((member.host, message.lines[0])))
+        self.job.exclude("s", "noisy", "10.0.0.1")
+        self.assertEqual([(host, line[:15]) for host, line in told], [("s", "quarantined 's'")])
 
     def test_stop_is_the_result_if_the_faulty_host_stayed(self):
         self.form(rounds(2), "ab")
@@ -89,13 +136,14 @@ class FailureTests(ExaminerTestCase):
         self.assertEqual(self.job.state.ended_rounds[0].reason.notes, ())
         self.assertEqual([line.split()[1] for line in self.lines[-2:]], ["data0", "file"])
 
-    def test_reply_before_the_next_round_revises_the_cause(self):
+    def test_reply_after_a_script_error_quarantines_the_host_and_keeps_the_cause(self):
         self.form(rounds(2, spare_ranks=1))
         self.silent, self.changes["a"] = "a", (RESET,)
         self.crash(BUG, is_ready=False)
         self.silent = ""
         self.exchange()
-        self.assertIs(self.job.state.ended_rounds[0].reason.kind, FailureKind.HOST_FAULT)
+        self.assertIs(self.job.state.ended_rounds[0].reason.kind, FailureKind.RANK_EXIT)
+        self.assertEqual(self.job.window.quarantine["a"].reason, "GPU 0 on a needs a reset")
         self.assertEqual((list(self.job.window.quarantine), "".join(self.lines).count("needs a reset")), (["a"], 1))
 
     def test_run_that_continues_keeps_the_fault_for_its_result(self):

@@ -115,7 +115,7 @@ def _is_justified(job, ending):
     is_stopped = job.launcher is not None and (job.launcher.is_dead or job.launcher.is_signalled)
     if kind is FailureKind.STOPPED:
         return is_stopped
-    if kind is FailureKind.HOST_FAULT and not ending.has_world:
+    if (kind is FailureKind.HOST_FAULT or ending.failure.needs_repair) and not ending.has_world:
         # The run names the fault of the host that it could not replace.
         return is_stopped or not job.plan.can_form_world(ending.available)
     if kind in (FailureKind.JOIN_WINDOW, FailureKind.NO_HOSTS):

@@ -15,11 +15,12 @@ from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.version import VERSION
 from flodl_tw.core.wire.extensions import CanRestart
+from flodl_tw.core.wire.negotiation import JoinOptions
 from flodl_tw.ssh import fleet, output
 from flodl_tw.ssh.fleet import Fleet, FleetSettings
 from flodl_tw.ssh.records import DONE, HELLO, LOG, OUTCOME, READY, format_record
 from flodl_tw.ssh.session import Login, Session
-from flodl_tw.testing import ClockedController
+from flodl_tw.testing import ClockedController, make_hello
 
 UNREACHABLE = "ssh: connect to host b port 22: No route to host"
 DROPPED = "kex_exchange_identification: read: Connection reset by peer"
@@ -114,6 +115,18 @@ class FleetTests(SynchronousTestCase):
             "\n".join(self.state.failure.notes), f"^a: {UNREACHABLE}; .*\nb, c: it has flodl-tw 0.0.1, .*$"
         )
         self.assertEqual((self.get_status(), self.text), (1, ""))
+
+    def test_job_ends_if_no_listed_host_can_replace_one_with_a_broken_gpu(self):
+        for names, has_ended in (("ab", True), ("abc", False)):
+            self.start_training(names, restarts=1)
+            self.harness.controller.run.rounds.broken_hosts.add("b")
+            self.dials[1].hang_up()
+            self.advance()
+            dial = self.harness.dial()
+            dial.send(dial.talk.hello(make_hello("b", 1), JoinOptions(unhealthy="GPU 0 needs a reset")))
+            self.advance(1)
+            self.assertEqual(self.state.has_ended, has_ended)
+            self.assertEqual("GPU 0 needs a reset" in str(self.state.failure), has_ended)
 
     def test_failed_start_does_not_wait_for_a_slow_login(self):
         a, b = self.start("ab")

@@ -10,8 +10,9 @@ from typing import Final
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.diagnosis.connectivity import find_failed_backend
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
-from flodl_tw.core.diagnosis.host_faults import judge_changes
+from flodl_tw.core.diagnosis.host_faults import GPU, judge_changes
 from flodl_tw.core.diagnosis.root_cause import find_culprit, is_provisional
+from flodl_tw.core.diagnosis.xid import Severity
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run import events
 from flodl_tw.core.run.coordinator import MISSING_HINT, needs_coordinator
@@ -85,6 +86,8 @@ class FailureRecorder:
         unread = Counter(name for reply in replies.values() for name in set(reply.unread))
         round_.unread_sources = dict(unread.most_common(MAX_UNREAD_SOURCES))
         for fault in round_.faults:
+            if (fault.verdict.source, fault.verdict.severity) == (GPU, Severity.HOST_FAULT):
+                self.policy.broken_hosts.update(fault.hosts)
             if fault not in known:
                 change, (source, severity, *_) = fault.change, fault.verdict
                 fields = source, change.kind.value, change.subject, severity.value, change.may_be_unrelated

@@ -23,6 +23,7 @@ from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.round import Hold, Round
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.run.state import RestartCause, RunState
+from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.core.wire.extensions import STOP_GRACE
@@ -34,6 +35,8 @@ SHORT_ROUND_SECS: Final = 60
 """A round that lasts this long resets the backoff."""
 MAX_DOUBLINGS: Final = 32
 MAX_INVITED: Final = 1024
+GPU_CHECK_SECS: Final = 12
+"""Time for an agent to warn of a bad GPU after it has joined."""
 _OCCUPIED_CODES: Final = (
     RefusalCode.DUPLICATE_HOST,
     RefusalCode.DUPLICATE_NODE_RANK,
@@ -62,7 +65,9 @@ class RestartPolicy:
         self._invited: set[str] = set()
         """Refused hosts that keep trying to join."""
         self.gpu_warnings: dict[Member, str] = {}
-        """Connected hosts with a bad GPU that the job may not use."""
+        """Connected hosts with a bad GPU, which the job might not use."""
+        self.broken_hosts: set[str] = set()
+        """Hosts on which a GPU of this run has had a proven fault. They are refused while they warn of a bad GPU."""
 
     @property
     def number(self) -> int:
@@ -150,7 +155,8 @@ class RestartPolicy:
                     yield events.HostReleased(name, f"rank {failure.rank} also fails on {host!r}")
         elif self._can_quarantine(host, round_.world.world_size):
             repeated = f"it caused two failures in a row (last: {failure.headline})"
-            quarantine[host] = QuarantineEntry(failure.headline if failure.needs_repair else repeated)
+            problem = next((fault.problem for fault in round_.evidence.faults), failure.headline)
+            quarantine[host] = QuarantineEntry(problem if failure.needs_repair else repeated)
             round_.has_quarantined = True
             if failure.rank is not None and not failure.needs_repair:
                 history.replaced[host] = failure.rank
@@ -224,6 +230,8 @@ class RestartPolicy:
 
     def host_joined(self, member: Member, now: float) -> None:
         self._invited.discard(member.host)
+        if member.host in self.broken_hosts:
+            self._window.barrier.hold(GPU_CHECK_SECS, member.host)
         if member in self._window.ledger.spares:
             self.last_spare_joined_at = now
 
@@ -327,14 +335,24 @@ class RestartPolicy:
         return round_.find_unrestartable(links)
 
     def blame_missing_host(self, failure: RunFailure) -> RunFailure:
-        """Return the last round's host fault if no world has formed because that host left, otherwise ``failure``."""
-        cause = self._state.ended_rounds[-1].reason if self._state.ended_rounds else None
-        if self._state.closed_phase is not None or not (isinstance(cause, RunFailure) and cause.needs_repair):
+        """Name the faulty or unhealthy host if no world has formed since it left. Otherwise, return ``failure``."""
+        if self._state.closed_phase is not None or not self._state.ended_rounds:
             return failure
-        if self._window.ledger.member(str(cause.host)) is not None:
+        ended, ledger = self._state.ended_rounds[-1], self._window.ledger
+        missing = {quote_name(each.host): each.host for each in self.previous_members if not ledger.member(each.host)}
+        unhealthy = (
+            replace(failure, detail=f"host {each.host} is unhealthy: {each.refusal.problem}", host=missing[each.host])
+            for each in self._window.refused_hosts
+            if each.refusal.code is RefusalCode.UNHEALTHY and each.host in missing and each.at >= ended.at
+        )
+        cause = ended.reason if isinstance(ended.reason, RunFailure) and ended.reason.needs_repair else None
+        if cause is None or ledger.member(str(cause.host)) is not None:
+            cause = next(unhealthy, None)
+        if cause is None:
             return failure
+        problem = f": no other host replaced {cause.host}" if len(self.previous_members) > 1 else f" on {cause.host}"
         waited = "" if failure.kind is FailureKind.STOPPED else f" ({failure.detail})"
-        return cause.with_notes(f"cannot restart: no other host replaced {cause.host}{waited}")
+        return cause.with_notes(f"cannot restart{problem}{waited}")
 
     def add_restart_history(self, failure: RunFailure) -> RunFailure:
         """Return the failure with a note on the restarts that preceded it, if any."""

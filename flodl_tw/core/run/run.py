@@ -46,7 +46,7 @@ from flodl_tw.core.wire.extensions import (
 from flodl_tw.core.wire.host_changes import HostChanges
 from flodl_tw.core.wire.progress import ProgressReport
 from flodl_tw.core.wire.rank_errors import RankError
-from flodl_tw.core.wire.refusals import Refusal
+from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
 FENCE_MARGIN_SECS: Final = 5
 """Allowance for clock drift and for SIGKILL to take effect."""
@@ -418,7 +418,7 @@ class Run:
             case Departing() if member not in self.window.departing:
                 self._handle_departure(member, message.reason)
             case GpuWarning():
-                self.rounds.gpu_warnings[member] = message.reason
+                self._handle_gpu_warning(member, message.reason)
             case NewRound() if member in self._torchrun.members:
                 self._handle_new_round(member, message)
             case _:
@@ -477,6 +477,14 @@ class Run:
     def _disconnect(self, member: Member, reason: str) -> None:
         self.links[member].send_abort(reason)
         self.link_closed(member, LinkCloseReason.ABORTED)
+
+    def _handle_gpu_warning(self, member: Member, reason: str) -> None:
+        is_training = self.round is not None and member in self.round.members
+        if member.host in self.rounds.broken_hosts and not is_training:
+            self.barrier.end_hold(member.host)
+            self._evict(member, Refusal(RefusalCode.UNHEALTHY, reason))
+        else:
+            self.rounds.gpu_warnings[member] = reason
 
     def _handle_departure(self, member: Member, reason: str) -> None:
         round_ = self.round
