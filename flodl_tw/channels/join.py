@@ -15,6 +15,7 @@ from zope.interface import implementer
 
 from flodl_tw.channels.framed import FramedProtocol
 from flodl_tw.controller.controller import Controller
+from flodl_tw.controller.silence_watcher import SilenceWatcher
 from flodl_tw.core.close_reasons import DropReason, LinkCloseReason
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.errors import ViolationError, WireError
@@ -89,6 +90,7 @@ class JoinFactory:
             HEARTBEAT_SECS, JoinProtocol.heartbeat_timed_out
         )
         self.heartbeats = mux.create_deadline_queue(secs - HEARTBEAT_SECS, self.final_heartbeats.start)
+        self.silence = SilenceWatcher(controller, mux.create_deadline_queue, secs / DEFAULT_OPTIONS.heartbeat_secs)
         self.uploads: DeadlineQueue[JoinProtocol] = mux.create_deadline_queue(UPLOAD_SECS, JoinProtocol.finish)
         self.first_host = controller.settings.first_host
         """The host whose hello the others wait for, so that they cannot take its place or its node rank."""
@@ -341,6 +343,8 @@ class JoinProtocol(FramedProtocol):
     def _handle_heartbeat(self) -> None:
         self._factory.final_heartbeats.stop(self)
         self._factory.heartbeats.start(self)
+        if self.member is not None:
+            self._factory.silence.record_heartbeat(self.member)
 
     def heartbeat_timed_out(self) -> None:
         """Handle a connection that is open but has no heartbeats: the agent is stopped or its machine hangs."""

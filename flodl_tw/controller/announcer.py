@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
@@ -18,11 +19,22 @@ from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.state import RestartCause
 from flodl_tw.core.status.report import FAILED, Report
 from flodl_tw.core.status.summary import format_summary
-from flodl_tw.core.wire.notices import DRAFT, REVISION, ROUND_END, STALL, SUMMARY, WAITING, Notice, sanitize_lines
+from flodl_tw.core.wire.notices import (
+    DRAFT,
+    REVISION,
+    ROUND_END,
+    SILENCE,
+    STALL,
+    SUMMARY,
+    WAITING,
+    Notice,
+    sanitize_lines,
+)
 from flodl_tw.util.timers import PendingCall, after
 
 WAIT_NOTICE_SECS: Final = 3.0
 """Delay before hosts are told that nodes are missing, because the nodes of a job never start at the same moment."""
+MAX_NAMED_HOSTS: Final = 4
 EVIDENCE_SECS: Final = 1.0
 """Time limit for the hosts' last errors after an Abort. Normally they take one round trip."""
 
@@ -44,6 +56,7 @@ class Announcer:
         """The hosts that know of the current wait, or have the final summary."""
         self._witnesses: set[Member] | None = None
         """The hosts whose last errors may still be in flight. None unless the summary is waiting for them."""
+        self._named_silent: set[str] = set()
         self._greeted_count = 0
         self._summary: Notice | None = None
         self._timer: PendingCall | None = None
@@ -75,6 +88,8 @@ class Announcer:
             case events.HostQuarantined(host=host) if (member := self._run.ledger.member(host)) in self._run.links:
                 assert member is not None
                 self._send([member], Notice(STALL, sanitize_lines([event.payload.text]), "warn"))
+            case events.HostSilent() | events.HostResponding() as change:
+                self._announce_silence(change)
             case events.RunEnded():
                 self._announce_end()
 
@@ -131,6 +146,26 @@ class Announcer:
         if not self._told:
             self.on_notice(notice)
         self._send_once(notice)
+
+    def _announce_silence(self, event: events.HostSilent | events.HostResponding) -> None:
+        """Name a silent host and its return. If many hosts are silent at once, name only the first few."""
+        links, lines = self._run.links, [event.text]
+        if isinstance(event, events.HostResponding):
+            if event.host not in self._named_silent:
+                return
+            self._named_silent.remove(event.host)
+        else:
+            self._named_silent &= {member.host for member in islice(links.silent, MAX_NAMED_HOSTS)}
+            if len(links.silent) <= MAX_NAMED_HOSTS:
+                self._named_silent.add(event.host)
+            elif len(links.silent) == MAX_NAMED_HOSTS + 1:
+                lines = [f"more than {MAX_NAMED_HOSTS} hosts are not responding; check the network"]
+            else:
+                return
+        notice = Notice(SILENCE, sanitize_lines(lines), event.level.value)
+        self.on_notice(notice)
+        # Unacknowledged data would restart TCP's timeout, and so delay the detection of a dead host.
+        self._send([member for member in links if member not in links.silent], notice)
 
     def _announce_restart(self) -> None:
         run = self._run

@@ -49,6 +49,8 @@ class ControlLinks:
         self._aborted: set[Member] = set()
         self._has_polled = False
         self.added_count = 0
+        self.silent: dict[Member, float] = {}
+        """The hosts that have been reported as silent, with the time of their last heartbeat."""
 
     def __len__(self) -> int:
         return len(self._open)
@@ -74,6 +76,7 @@ class ControlLinks:
         """Remove a connection and return its close reason, or None if it was already removed."""
         if self._open.pop(member, None) is None:
             return None
+        self.silent.pop(member, None)
         if member in self._aborted:
             self._aborted.discard(member)
             return LinkCloseReason.ABORTED

@@ -624,6 +624,33 @@ class CoordinatorChanged(RunEvent):
 
 
 @dataclass(slots=True)
+class HostSilent(RunEvent):
+    """A host's heartbeats have stopped. It stays in the run until a timeout."""
+
+    NAME = "host-silent"
+    LEVEL = Level.WARN
+    host: str
+    silent_secs: int
+
+    @property
+    def text(self) -> str:
+        return f"{self.host} has not responded for {self.silent_secs} s; waiting for it"
+
+
+@dataclass(slots=True)
+class HostResponding(RunEvent):
+    """A silent host has sent a heartbeat."""
+
+    NAME = "host-responding"
+    host: str
+    silent_secs: int
+
+    @property
+    def text(self) -> str:
+        return f"{self.host} is responding again after {self.silent_secs} s"
+
+
+@dataclass(slots=True)
 class HostAway(RunEvent):
     """A host in a resumable round disconnected. Its ranks keep running."""
 

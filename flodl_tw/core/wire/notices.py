@@ -18,6 +18,7 @@ LEVELS: Final = ("info", "warn", "error")
 
 WAITING: Final = "waiting"
 STALL: Final = "stall"
+SILENCE: Final = "silence"
 ROUND_END: Final = "round-end"
 """Explains the RoundEnded or Abort that follows."""
 REVISION: Final = "revision"

@@ -1,0 +1,47 @@
+"""Reports a host whose heartbeats have stopped, long before the controller gives up on it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from flodl_tw.core.membership.ledger import Member
+from flodl_tw.core.run import events
+from flodl_tw.limits import HEARTBEAT_SECS
+from flodl_tw.util.timers import DeadlineQueue
+
+if TYPE_CHECKING:
+    from flodl_tw.controller.controller import Controller
+
+SILENCE_SECS: Final = 9.0
+"""A host is reported after this time without a heartbeat, unless the timeouts are scaled up."""
+CONFIRMATION_SECS: Final = HEARTBEAT_SECS / 2
+QueueFactory = Callable[[float, Callable[[Member], None]], DeadlineQueue[Member]]
+
+
+class SilenceWatcher:
+    """Publishes HostSilent and HostResponding. It decides nothing, and its timers start at the first heartbeat."""
+
+    def __init__(self, controller: Controller, create_queue: QueueFactory, scale: float) -> None:
+        self._controller = controller
+        self._secs = SILENCE_SECS * max(1, scale)
+        # If this process was busy or suspended, the second timer leaves time to send and read the heartbeats.
+        self._confirming = create_queue(CONFIRMATION_SECS, self._report)
+        self._waiting = create_queue(self._secs - CONFIRMATION_SECS, self._confirming.start)
+
+    def record_heartbeat(self, member: Member) -> None:
+        self._confirming.stop(member)
+        self._waiting.start(member)
+        since = self._controller.run.links.silent.pop(member, None)
+        if since is not None:
+            self._publish(events.HostResponding(member.host, round(self._controller.clock.seconds() - since)))
+
+    def _report(self, member: Member) -> None:
+        run = self._controller.run
+        if member in run.links and not run.state.has_ended:
+            run.links.silent[member] = self._controller.clock.seconds() - self._secs
+            self._publish(events.HostSilent(member.host, round(self._secs)))
+
+    def _publish(self, event: events.RunEvent) -> None:
+        self._controller.journal.publish(self._controller.run.run_id, event)
+        self._controller.schedule_evaluation()
