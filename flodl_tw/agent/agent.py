@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from signal import SIGINT, SIGTERM, SIGUSR1, SIGUSR2
@@ -29,7 +29,7 @@ from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, GpuWarning, RoundEnded
+from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, Checked, CheckHost, GpuWarning
 from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLY_SECS
 from flodl_tw.core.wire.messages import Abort, Accept
@@ -183,28 +183,40 @@ class Agent:
         except OSError as error:
             return transient(f"cannot start the guardian process: {describe_spawn_error(error)}")
         self._start_fork_server(link)
+        passed: CheckHost | None = None
         while True:
             outcome = await self._rounds.run(
                 link, notices, self.choice.devices, min(wait, MAX_WAIT) + scaled(REPLY_SECS, self.settings.scale)
             )
-            if not isinstance(outcome, RoundEnded):
+            if isinstance(outcome, Outcome):
                 return outcome
             if self._stop is not None:
                 return self._stop
-            if await self._check_between_rounds(link, notices):
+            if isinstance(outcome, CheckHost):
+                # The controller repeats its request after a reconnection.
+                if outcome == passed or await self._prepare_round(link, notices, self._check_spare(link)):
+                    passed = outcome
+                    link.send_extension(Checked(outcome.round))
+            elif await self._prepare_round(link, notices, self._health.check_between_rounds(self.choice)):
                 link.send_ready(outcome.round)
                 self.log(f"ready for round {outcome.round + 1}; waiting for its world", ROUTINE)
             # The controller times out restarts, and the link reports a dead controller.
             wait = MAX_WAIT
 
-    async def _prepare_round(self) -> None:
-        await self._health.check_between_rounds(self.choice)
+    async def _check_spare(self, link: JoinLink) -> None:
+        self.log("the next world needs this host; checking it", ROUTINE)
+        link.start_heartbeats()
+        if warning := await self._health.check_spare(self.choice):
+            link.send_extension(GpuWarning(warning))
+
+    async def _check_and_warm_up(self, checks: Awaitable[None]) -> None:
+        await checks
         if self._rounds.warm is not None:
             await self._rounds.warm.wait_for_server(FORK_SERVER_SECS)
 
-    async def _check_between_rounds(self, link: JoinLink, notices: NoticeReceiver) -> bool:
+    async def _prepare_round(self, link: JoinLink, notices: NoticeReceiver, checks: Awaitable[None]) -> bool:
         """Prepare for the next round. Return False if the run or the link ends first."""
-        check = Deferred.fromCoroutine(self._prepare_round())
+        check = Deferred.fromCoroutine(self._check_and_warm_up(checks))
         events: list[LinkEvent] = []
 
         def handle_event(event: LinkEvent) -> None:

@@ -112,6 +112,7 @@ class AgentSettings:
             answers_roll_call=True,
             stop_grace=self.stop_grace,
             reports_changes=True,
+            answers_checks=True,
         )
 
     @property

@@ -1,4 +1,4 @@
-"""Checks that this host can train, before each join and between rounds."""
+"""Checks that this host can train, before each join, between rounds, and before a spare trains."""
 
 from __future__ import annotations
 
@@ -81,8 +81,16 @@ class HealthChecker:
 
     async def check_between_rounds(self, offered: DeviceSelection) -> None:
         """Check the host, which must still have the devices that it joined with."""
+        await self._check_again(offered, Deferred.fromCoroutine(self.collector.find_gpu_fault()))
+
+    async def check_spare(self, offered: DeviceSelection) -> str | None:
+        """Check a host that has waited without ranks. Describe a bad GPU that the job may not use, if there is one."""
+        warning = Deferred.fromCoroutine(self._find_bad_gpu(offered))
+        await self._check_again(offered, succeed(None))
+        return await warning
+
+    async def _check_again(self, offered: DeviceSelection, fault: Deferred[str | None]) -> None:
         recovery = self._query_recovery(offered)
-        fault = Deferred.fromCoroutine(self.collector.find_gpu_fault())
         try:
             # The controller's deadline for a restart is shorter than the time that a first detection may take.
             detection = Deferred.fromCoroutine(self._detect_devices(offered))
@@ -101,17 +109,21 @@ class HealthChecker:
         await self._run_command()
 
     async def _warn_of_bad_gpu(self, selection: DeviceSelection, warning: OneShot[str]) -> None:
+        if problem := await self._find_bad_gpu(selection):
+            warning.fire(problem)
+
+    async def _find_bad_gpu(self, selection: DeviceSelection) -> str | None:
         """Check the GPUs that the ranks will see although none was requested."""
         gpus = find_rank_gpus(selection.devices, self.settings.gpu_view, self.environ)
         if gpus.is_assigned or gpus.visible == () or find_tool(NVIDIA[0], self.environ) is None:
-            return
+            return None
         from flodl_tw.agent.evidence.job import LocalJob
 
-        if problem := await self.collector.find_bad_gpu(LocalJob(gpus)):
-            if problem != self._logged_warning:
-                self._logged_warning = problem
-                self.log(f"the job may fail if it uses a bad GPU on this host: {problem}", "warn")
-            warning.fire(problem)
+        problem = await self.collector.find_bad_gpu(LocalJob(gpus))
+        if problem and problem != self._logged_warning:
+            self._logged_warning = problem
+            self.log(f"the job may fail if it uses a bad GPU on this host: {problem}", "warn")
+        return problem
 
     def _query_recovery(self, selection: DeviceSelection) -> Deferred[str | None]:
         if self.settings.detect_devices is None or not any(device.label for device in selection.devices):

@@ -21,6 +21,7 @@ from flodl_tw.core.errors import WireError
 from flodl_tw.core.failover.client import ClientSession, Connection, RoundKind
 from flodl_tw.core.wire.extensions import (
     CanRestart,
+    CheckHost,
     ControllerFrame,
     Delivery,
     ExtensionFrame,
@@ -142,7 +143,7 @@ class ResumableLink(JoinLink):
             case Abort():
                 self.can_rejoin = message.reason.startswith(OUT_OF_CONTACT)
                 return self._session.abort()
-            case ControllerFrame() if not isinstance(message, Request | Notice | Imports):
+            case ControllerFrame() if not isinstance(message, CheckHost | Request | Notice | Imports):
                 # The lease may have ended the round here before the controller knew.
                 return self._session.round_kind is not RoundKind.NONE
             case _:

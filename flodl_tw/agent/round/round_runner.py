@@ -30,7 +30,7 @@ from flodl_tw.core.environ import inheritable_environ, select_outer_variables
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.redaction import register_secrets
 from flodl_tw.core.wire.assignment import Assignment, parse_assignment
-from flodl_tw.core.wire.extensions import UNNEEDED, RoundEnded
+from flodl_tw.core.wire.extensions import UNNEEDED, CheckHost, RoundEnded
 from flodl_tw.core.wire.messages import Abort, WorldFormed
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.notices import Notice
@@ -84,8 +84,8 @@ class RoundRunner:
 
     async def run(
         self, link: JoinLink, notices: NoticeReceiver, devices: Sequence[Device], secs: float
-    ) -> Outcome | RoundEnded:
-        """Wait up to ``secs`` for a world, then run this host's ranks in it."""
+    ) -> Outcome | RoundEnded | CheckHost:
+        """Wait up to ``secs`` for a world, then run this host's ranks in it. A request for a check ends the wait."""
         show = self.console.show_progress if self.shows_progress else None
         waiting = JoinProgress(self.reactor, link, self.log, self.jitter, show, self.wrap)
         try:
@@ -93,6 +93,8 @@ class RoundRunner:
                 notices.handle(event)
         finally:
             waiting.stop()
+        if isinstance(event, CheckHost):
+            return event
         if isinstance(event, Abort):
             notices.handle_abort()
             return Outcome(CLEAN, UNNEEDED) if event.reason == UNNEEDED else aborted(event.reason)

@@ -156,6 +156,7 @@ class HostSession:
             elif round_ is not None and round_.has_assigned(self.member):
                 self.send_world(round_.world, self.member, round_.members[self.member])
                 round_.roll_call.repeat(self.member, self)
+            self.run.spare_checks.repeat(self.member)
 
     def detach(self, reason: LinkCloseReason) -> None:
         """Handle a closed connection."""
@@ -232,7 +233,9 @@ class HostSession:
             self.postpone_ready_deadline()
 
     def postpone_ready_deadline(self) -> None:
-        """Give the host its full time to stop its ranks, because it may not have received RoundEnded yet."""
+        """Give the host its full time to get ready, because it may not have received RoundEnded or CheckHost yet."""
+        if self.member is not None and self.connection is None:
+            self.run.spare_checks.repeat(self.member)
         if self.member is not None and self.state.round_ended is not None:
             assert self.run.latest_round is not None
             self.run.barrier.expect_ready(self.member, self.run.latest_round.restartable[self.member])

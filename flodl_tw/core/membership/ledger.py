@@ -374,7 +374,7 @@ def check_capacity(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
     max_ranks, count = ledger.max_ranks, len(offer.hello.local_devices)
     if max_ranks is None or ledger.joined_ranks + count <= max_ranks:
         return None
-    free = max_ranks - ledger.joined_ranks
+    free = max(0, max_ranks - ledger.joined_ranks)
     hint = f"offer {free} or fewer (--devices or --nproc)" if free else "wait until a host leaves"
     capacity = f"{format_fraction(free, max_ranks, 'rank')} {'is' if free == 1 else 'are'} free"
     problem = f"offers {format_count(count, 'device')}, but {capacity} ({ledger.max_ranks_source})"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, KeysView
+from itertools import chain
 
 from flodl_tw.core.membership.ledger import Member
 
@@ -16,6 +17,7 @@ class Barrier:
         self._seconds = seconds
         self._ready_secs = ready_secs
         self._stopping: dict[Member, float] = {}
+        self._checking: dict[Member, float] = {}
         self._holds: dict[str | None, float] = {}
 
     @property
@@ -24,9 +26,14 @@ class Barrier:
         return self._stopping.keys()
 
     @property
+    def checking(self) -> KeysView[Member]:
+        """The promoted spares that have yet to pass their checks."""
+        return self._checking.keys()
+
+    @property
     def has_hosts(self) -> bool:
         """Whether the next world waits for any host."""
-        return bool(self._stopping or self.awaited)
+        return bool(self._stopping or self._checking or self.awaited)
 
     @property
     def is_closed(self) -> bool:
@@ -37,6 +44,7 @@ class Barrier:
         return max(0.0, max(self._holds.values()) - self._seconds()) if self._holds else 0.0
 
     def list_hosts(self) -> list[str]:
+        """Return the hosts that may still have ranks of the previous round."""
         return list(dict.fromkeys((*(member.host for member in self._stopping), *self.awaited)))
 
     def expect_ready(self, member: Member, secs: float) -> None:
@@ -51,13 +59,22 @@ class Barrier:
         """Stop waiting for the member. Return whether it was stopping its ranks."""
         return self._stopping.pop(member, None) is not None
 
+    def expect_check(self, member: Member, secs: float) -> None:
+        """Wait until the member, which needs up to ``secs`` from now, has checked itself."""
+        self._checking[member] = self._seconds() + secs + self._ready_secs
+
+    def end_check(self, member: Member) -> bool:
+        """Stop waiting for the member's check. Return whether it had one."""
+        return self._checking.pop(member, None) is not None
+
     def list_overdue(self) -> list[Member]:
         now = self._seconds()
-        return [member for member, deadline in self._stopping.items() if now >= deadline]
+        return [member for member, deadline in (self._stopping | self._checking).items() if now >= deadline]
 
     def secs_to_deadline(self) -> float | None:
         """Return the seconds until the first host is overdue, or None if no host has a deadline."""
-        return max(0.0, min(self._stopping.values()) - self._seconds()) if self._stopping else None
+        deadline = min(chain(self._stopping.values(), self._checking.values()), default=None)
+        return None if deadline is None else max(0.0, deadline - self._seconds())
 
     def hold(self, secs: float, host: str | None = None) -> None:
         """Wait for ``secs``, or until ``host`` joins."""

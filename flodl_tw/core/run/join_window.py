@@ -76,7 +76,7 @@ class JoinWindow:
         self._first_opened = self._opened = seconds()
         self._initial_settings = settings.window
         self._max_ranks = settings.window.most_ranks
-        self._closed = False
+        self._closed = self._awaits_replacements = False
         self._layout = settings.launch.layout
         self._surplus = 0
         """Ranks that members offer beyond those in the cluster file."""
@@ -114,7 +114,7 @@ class JoinWindow:
 
     def reopen(self, previous_size: int, *, after_failure: bool) -> None:
         """Reopen after a round of ``previous_size`` ranks. Wait for replacement hosts only if some may be missing."""
-        after_failure |= self._demote_barred()
+        self._awaits_replacements = self._demote_barred() or after_failure
         self._recount_surplus()
         target = self._initial_settings.target_ranks or previous_size
         self._max_ranks = max(target, previous_size, self.rounds.max_ranks or 0)
@@ -123,12 +123,16 @@ class JoinWindow:
         self.refused = 0
         self._refused.clear()
         self._set_goal(GoalInputs(restart_target=target))
+        # torchrun's last-call timeout waits for missing hosts, which exist only after a failure.
+        self.torchrun.reopen(has_last_call=self._awaits_replacements)
+        self.refill()
+
+    def refill(self) -> None:
+        """Fill a later round's world with spares. After a planned restart, wait for no other host."""
         self.promote_spares()
         self._recount_surplus()
-        # torchrun's last-call timeout waits for missing hosts, which exist only after a failure.
-        self.torchrun.reopen(has_last_call=after_failure)
-        if not after_failure:
-            self._set_goal(GoalInputs(restart_target=max(1, self.usable_ranks)))
+        if not self._awaits_replacements:
+            self._set_goal(replace(self._goal, restart_target=max(1, self.usable_ranks)))
 
     def refresh(self) -> None:
         """Promote spares and apply torchrun's ``--nnodes``, before deciding whether the window closes."""
@@ -197,6 +201,12 @@ class JoinWindow:
         if nodes is not None and len(chosen) - len(find_surplus(chosen, multiple)) < nodes.min_nodes:
             return 0
         return count_usable_ranks(chosen, multiple)
+
+    def has_quorum(self, members: Iterable[Member]) -> bool:
+        """Return whether ``members`` and the spares could form another round's world, with no new host."""
+        barred = self._find_barred()
+        ranks = self.count_with_spares([member for member in members if member not in barred], self._max_ranks)
+        return ranks >= self._initial_settings.min_rank_start
 
     def promote_spares(self) -> None:
         """Move spares into the world, preferring those that fit its size limit."""
@@ -281,6 +291,9 @@ class JoinWindow:
         if phase is not None and not is_admitting:
             return create_closed_refusal(phase)
         self._update_rank_limit(full=phase is not None)
+        if offer.hello.host in self.quarantine:
+            # It gets no ranks, so it needs no capacity.
+            self.ledger.max_ranks = None
         refusal = self.ledger.check_offer(offer, self.age)
         if refusal and refusal.code is RefusalCode.TOO_MANY_RANKS and phase is None and self._can_displace(offer):
             return None
@@ -362,7 +375,8 @@ class JoinWindow:
         if member in self.ledger.spares:
             return SPARE_WAIT_SECS
         barrier = self.barrier
-        if self.rounds.rank_multiple > 1 or barrier.awaited or (self.rounds.resume_secs and barrier.stopping):
+        is_open_ended = barrier.awaited or barrier.checking or (self.rounds.resume_secs and barrier.stopping)
+        if self.rounds.rank_multiple > 1 or is_open_ended:
             # Any host may become a spare when the world forms, and waiting for a lost host can outlast the window.
             return SPARE_WAIT_SECS - 1
         secs = max(countdown(self.settings.cap_secs, self.elapsed) or 0, int(barrier.hold_secs))
@@ -393,19 +407,19 @@ class JoinWindow:
     def _update_rank_limit(self, *, full: bool) -> None:
         """Set the ledger's rank limit, including spares. If ``full``, new hosts can only be spares."""
         spare, ledger = self.rounds.spare_ranks, self.ledger
+        barred = sum(m.size for m in self._find_barred() if m in ledger.spares) if ledger.spares else 0
         max_ranks, world = self._max_ranks, ledger.world_ranks
         if self.torchrun.max_hosts is not None:
             ledger.max_ranks = None
         elif full:
             target = self.settings.target_ranks or 0
-            ledger.max_ranks = max(world, self.rounds.max_ranks or 0, target if spare else 0) + spare
-            ledger.max_ranks += sum(member.size for member in self._find_barred() if member in ledger.spares)
+            ledger.max_ranks = max(world, self.rounds.max_ranks or 0, target if spare else 0) + spare + barred
         elif world < (self.settings.target_ranks or 0) and not self._has_size_limit:
             ledger.max_ranks = None
         else:
             # Spares must not use up the capacity that the world needs to form.
             ledger.max_ranks = (
-                None if max_ranks is None else max(max_ranks + ledger.joined_ranks - world, world + spare)
+                None if max_ranks is None else max(max_ranks + ledger.joined_ranks - world, world + spare + barred)
             )
         if self._allows_spares or max_ranks != self._initial_settings.most_ranks:
             ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"

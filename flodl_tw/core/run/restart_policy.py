@@ -68,6 +68,8 @@ class RestartPolicy:
         """Connected hosts with a bad GPU, which the job might not use."""
         self.broken_hosts: set[str] = set()
         """Hosts on which a GPU of this run has had a proven fault. They are refused while they warn of a bad GPU."""
+        self._replaced: dict[str, int] = {}
+        """The hosts that were quarantined in this join window, with the world size that spares had to preserve."""
 
     @property
     def number(self) -> int:
@@ -157,7 +159,7 @@ class RestartPolicy:
             repeated = f"it caused two failures in a row (last: {failure.headline})"
             problem = next((fault.problem for fault in round_.evidence.faults), failure.headline)
             quarantine[host] = QuarantineEntry(problem if failure.needs_repair else repeated)
-            round_.has_quarantined = True
+            round_.has_quarantined, self._replaced[host] = True, round_.world.world_size
             if failure.rank is not None and not failure.needs_repair:
                 history.replaced[host] = failure.rank
             yield events.HostQuarantined(host, quarantine[host].reason)
@@ -178,9 +180,21 @@ class RestartPolicy:
         window = self._window
         for member, reason in self.gpu_warnings.items():
             if member not in window.ledger.spares and self._can_quarantine(member.host, window.usable_ranks):
+                self._replaced[member.host] = window.usable_ranks
                 window.quarantine[member.host] = QuarantineEntry(self.gpu_warnings.pop(member))
                 return events.HostQuarantined(member.host, reason)
         return None
+
+    def release_unreplaced(self) -> Iterator[events.HostReleased]:
+        """After a spare has failed its check, release the quarantined hosts that no other spare can replace."""
+        window = self._window
+        for host, size in self._replaced.items():
+            entry = window.quarantine.get(host)
+            is_needed = window.count_with_spares(window.ledger.world(), window.settings.most_ranks) < size
+            if entry is not None and not entry.by_operator and is_needed and window.ledger.member(host):
+                del window.quarantine[host]
+                self._state.history.replaced.pop(host, None)
+                yield events.HostReleased(host, "the spare that was to replace it failed its check")
 
     def _can_quarantine(self, host: str, world_size: int) -> bool:
         window = self._window
@@ -243,6 +257,7 @@ class RestartPolicy:
         """
         ledger = self._window.ledger
         self._invited.clear()
+        self._replaced.clear()
         for member in find_surplus(list(ledger.world()), self.settings.rank_multiple):
             ledger.demote(member)
         if self.previous_members:
@@ -314,11 +329,18 @@ class RestartPolicy:
         if round_.coordinator not in (CoordinatorState.IDLE, CoordinatorState.FINISHING):
             # flodl ranks also exit with 0 when a peer or the coordinator fails.
             finished = [member for member in finished if member not in links]
-        if finished and not round_.is_preempted:
+        if finished and not round_.is_preempted and not self._can_replace_finished(round_, links):
             return f"cannot restart: {format_hosts(finished)} already finished"
         if unsupported := round_.find_unrestartable(links):
             return f"cannot restart {format_hosts(unsupported)} (flodl agent, or outdated flodl-tw agent)"
         return None
+
+    def _can_replace_finished(self, round_: Round, links: Collection[Member]) -> bool:
+        """Return whether a world can form without the ``join`` hosts that have finished, and so will not return."""
+        # Without a roll call, exit code 0 does not show that a host has finished.
+        is_confirmed = all(member.offer.options.answers_roll_call for member in round_.finished)
+        others = (member for member in round_.members if member in links and member not in round_.finished)
+        return is_confirmed and not round_.world.launch.has_coordinator and self._window.has_quorum(others)
 
     def deadlines(self, round_: Round, links: Collection[Member]) -> Iterator[float]:
         """Yield the times at which the round must be evaluated again."""

@@ -26,6 +26,7 @@ from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.restart_policy import RestartDecision, RestartPolicy, format_hosts
 from flodl_tw.core.run.round import Hold, Round, format_rank_moves
 from flodl_tw.core.run.settings import OnLoss, RunSettings
+from flodl_tw.core.run.spare_checks import SpareChecks
 from flodl_tw.core.run.state import OPEN, RunState
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.store.world_store import WorldStore
@@ -33,6 +34,7 @@ from flodl_tw.core.wire.extensions import (
     UNNEEDED,
     Advertised,
     CanRestart,
+    Checked,
     Departing,
     ExtensionFrame,
     GpuWarning,
@@ -91,6 +93,7 @@ class Run:
         """The admitted hosts. Those in the world stay until the round ends, even if they disconnect."""
         self.barrier = self.window.barrier
         self.links = ControlLinks()
+        self.spare_checks = SpareChecks(self.ledger, self.barrier, self.links)
         self.rounds = RestartPolicy(self.state, self.window, continues_on_failure=settings.on_loss is OnLoss.CONTINUE)
         self.coordinators = CoordinatorTracker(self.state, self._publish, schedule_evaluation)
         self._failures = FailureRecorder(self.state, self.rounds, self._publish)
@@ -239,6 +242,10 @@ class Run:
                 self._record_failure(self.round, self._failures.report_lost_host(self.round, member, end))
         elif self.state.closed_phase is not Phase.FAILED:
             self._remove_member(member, end)
+        if self.spare_checks.forget(member) and self.is_open:
+            for event in self.rounds.release_unreplaced():
+                self._publish(event)
+            self.window.refill()
         self._schedule_evaluation()
 
     def handle_freeze(self, member: Member) -> bool:
@@ -402,6 +409,8 @@ class Run:
                 self._mark_ready(member)
             case Ready() if self.round is not None and self.round.can_await_result(member, message.round):
                 self.round.awaiting_result.add(member)
+            case Checked():
+                self.spare_checks.record_reply(member, message.round)
             case Present():
                 if self.round is not None:
                     self.round.roll_call.record_reply(member, message.id)
@@ -450,10 +459,14 @@ class Run:
         """Take over the latest round of a previous controller, as restored from the run record."""
         if self.is_open:
             self._previous_round, self.rounds.previous_members = round_, tuple(round_.members)
-            self.window.reopen(round_.world.world_size, after_failure=round_.first_failure is not None)
+            self._reopen_window(round_)
         else:
             self.round = round_
             self.window.close()
+
+    def _reopen_window(self, last: Round) -> None:
+        self.spare_checks.reset(self.rounds.number, self.ledger.spares)
+        self.window.reopen(last.world.world_size, after_failure=last.first_failure is not None)
 
     def _fence(self, round_: Round | None, member: Member, end: LinkCloseReason | None) -> None:
         """Delay the next world if a host's connection broke, because its ranks then take their grace period to stop.
@@ -559,9 +572,10 @@ class Run:
 
     def _evaluate_window(self) -> None:
         window = self.window
-        if self.barrier.stopping:
+        if self.barrier.has_hosts:
             self._evict_overdue_hosts()
         window.refresh()
+        self.spare_checks.update()
         decision = window.decide()
         if decision is not None:
             self.links.poll_eof()
@@ -590,7 +604,10 @@ class Run:
             else:
                 reason = "was disconnected: it was not ready for the next round in time"
                 self._publish(events.HostEvicted(member.host, member.offer.address, reason))
-                self._disconnect(member, "the ranks of the previous round did not exit in time")
+                if member in self.barrier.checking:
+                    self._disconnect(member, "this host did not finish its checks in time")
+                else:
+                    self._disconnect(member, "the ranks of the previous round did not exit in time")
 
     def _remove_member(self, member: Member, end: LinkCloseReason) -> None:
         was_spare = member in self.ledger.spares
@@ -722,7 +739,7 @@ class Run:
             self.links.send(member, RoundEnded(ended.round, str(ended.reason), left, reloads_code))
         for event in (*self.rounds.apply_quarantine(round_), *self.rounds.apply_backoff(round_, self._seconds())):
             self._publish(event)
-        self.window.reopen(round_.world.world_size, after_failure=round_.first_failure is not None)
+        self._reopen_window(round_)
         self._schedule_evaluation()
 
     def _close_lingering_links(self, round_: Round) -> None:

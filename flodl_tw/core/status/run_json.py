@@ -115,7 +115,7 @@ def host_view(member: Member) -> dict[str, object]:
 
 
 def get_host_state(member: Member, window: JoinWindow, round_: Round | None) -> HostState:
-    if member in window.barrier.stopping:
+    if member in window.barrier.stopping or member in window.barrier.checking:
         return "getting-ready"
     if member in window.ledger.spares:
         return "spare"
@@ -215,6 +215,6 @@ def find_obstacles(window: JoinWindow) -> Obstacles:
         if is_refusal_current(entry.refusal.code.value, entry.at, joined_at.get(entry.host)):
             refused.setdefault(entry.refusal.code.value, []).append(entry.host)
     awaited = list(map(quote_name, window.barrier.list_hosts()))
-    return Obstacles(
-        awaited, refused, dict(window.auth_failures.most_common()), window.idle_mins, ceil(window.barrier.hold_secs)
-    )
+    checking = [quote_name(member.host) for member in window.barrier.checking]
+    failures, hold_secs = dict(window.auth_failures.most_common()), ceil(window.barrier.hold_secs)
+    return Obstacles(awaited, refused, failures, window.idle_mins, hold_secs, checking)

@@ -22,6 +22,7 @@ class Obstacles:
     auth_failures: Mapping[str, int] = field(default_factory=dict)
     idle_mins: int = 0
     hold_secs: int = 0
+    checking: Sequence[str] = ()
 
 
 class WaitReason(NamedTuple):
@@ -39,6 +40,8 @@ def explain_wait(settings: WindowSettings, now: WindowStatus, obstacles: Obstacl
     parts = []
     if obstacles.stopping:
         reason = WaitReason(f"waiting for {_format_hosts(obstacles.stopping)} to stop the previous round's ranks")
+    elif obstacles.checking:
+        reason = WaitReason(f"waiting for {_format_hosts(obstacles.checking)} to pass the health check")
     elif obstacles.hold_secs:
         reason = WaitReason("waiting ", obstacles.hold_secs, " s before the next round")
     elif now.joined_ranks < settings.min_rank_start:

@@ -133,6 +133,22 @@ class GpuWarning(ExtensionFrame):
 
 
 @dataclass(frozen=True, slots=True)
+class CheckHost(ControllerFrame):
+    """The spare is about to train in ``round``. It checks itself, and replies with Checked or leaves."""
+
+    KIND: ClassVar = FrameKind.CHECK_HOST
+    round: _U32
+
+
+@dataclass(frozen=True, slots=True)
+class Checked(ExtensionFrame):
+    """The host has passed the checks that CheckHost requested."""
+
+    KIND: ClassVar = FrameKind.CHECKED
+    round: _U32
+
+
+@dataclass(frozen=True, slots=True)
 class RollCall(ControllerFrame):
     """The host replies with Present, unless something is stopping its ranks."""
 

@@ -72,6 +72,8 @@ class FrameKind(IntEnum):
     PRESENT = 0x5A
     NOTICE = 0x5B  # See notices.py.
     GPU_WARNING = 0x5C
+    CHECK_HOST = 0x5D
+    CHECKED = 0x5E
     IMPORTS = 0x60  # See imports.py.
     RESUME = 0x68  # This and the following kinds are in resume.py.
     RENEW = 0x69

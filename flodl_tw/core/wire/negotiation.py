@@ -70,6 +70,8 @@ class JoinOptions:
     """The grace period of a host that closes its connection only after its ranks have exited, even if it is killed."""
     reports_changes: Annotated[bool, Fields.get_bool] = False
     """Whether the host replies to a ``changes`` request."""
+    answers_checks: Annotated[bool, Fields.get_bool] = False
+    """Whether the host replies to CheckHost."""
     imports: Annotated[str, read_imports] = ""
     """The latest Imports of the run, for a host that is accepted or only lacks a place."""
 
