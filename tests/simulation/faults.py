@@ -87,7 +87,15 @@ def fail_health_check(job, node):
     crash_rank(job, node)
 
 
+def fail_spares_check(job, node):
+    """Make a waiting spare unhealthy, and give the job a reason to use it."""
+    if spares := [other for other in job.hosts if other.starts and not other.ranks]:
+        job.rng.choice(spares).is_unhealthy = True
+    job.rng.choice((signal_agent, kill_agent, crash_rank_twice))(job, node)
+
+
 def reset_link(job, node):
+    node.was_disturbed = True
     job.reset_link(node)
     if job.plan.has_failover:
         _add_delay(job, 1, [node])
@@ -156,7 +164,7 @@ def _lose(job, node):
 
 WEIGHTS = {
     **dict.fromkeys((crash_rank, signal_agent, signal_all_processes, kill_agent, crash_controller), 8),
-    **dict.fromkeys((freeze_agent, delay_packets, reset_link, forward_signal), 6),
+    **dict.fromkeys((freeze_agent, delay_packets, reset_link, forward_signal, fail_spares_check), 6),
     **dict.fromkeys((crash_rank_twice, cut_power, fail_health_check, break_hardware, request_restart), 3),
     abort_run: 1,
 }

@@ -30,7 +30,7 @@ MAX_OUTAGE_SECS = {True: LEASE - 1 - RECONNECT_SECS * 1.5, False: 25}
 
 async def check_health(checker):
     node = checker.guardian
-    if node.ranks and checker.settings.health_check:
+    if node.starts and checker.settings.health_check:
         node.checked_at = node.now() + node.cluster.plan.health_secs
         await deferLater(node.clock, node.cluster.plan.health_secs)
         if node.is_unhealthy:
@@ -165,6 +165,8 @@ class SimulationTestCase(ClusterTestCase):
                 node.result.cancel()
 
     def check_start(self, host, rank, environ):
+        if host.barred_from == rank.world:
+            self.violations.append(f"health: {host.name} trains, but was unhealthy when the previous round ended")
         self.worlds.setdefault(rank.world, World(self, int(environ["WORLD_SIZE"]))).ranks[rank] = host
 
     def check_send(self, host, data):
@@ -178,6 +180,14 @@ class SimulationTestCase(ClusterTestCase):
         self.note(f"controller: {event.payload.text}")
         if isinstance(event.payload, events.HostJoined):
             self.joined_at[event.payload.host] = self.now
+        elif isinstance(event.payload, events.RoundOver) and self.plan.health_secs:
+            for node in self.hosts:
+                if node.is_unhealthy and node.starts:
+                    node.barred_from = self.current.run_id, event.payload.round + 1
+        elif isinstance(event.payload, events.HostSilent):
+            nodes = [node for node in self.hosts if node.name == event.payload.host]
+            if not any(node.was_disturbed or not node.has_agent for node in nodes):
+                self.violations.append(f"false alarm: {event.payload.text}")
         elif isinstance(event.payload, events.RunEnded) and self.ending is None:
             self.ending = rules.Ending.capture(self)
             for node in self.hosts:
@@ -242,6 +252,7 @@ class SimulationTestCase(ClusterTestCase):
         for node in self.hosts:
             node.clock.rightNow = self.now
             node.poll_guardian()
+            node.was_disturbed |= (node.is_frozen and node is not self.launcher) or node.is_partitioned
             if self.is_listening and not (node.is_frozen or node.is_partitioned or self.is_controller_frozen):
                 node.in_contact_at = self.now
             elif node.is_present and self.now - node.in_contact_at > MAX_OUTAGE_SECS[self.plan.has_failover]:

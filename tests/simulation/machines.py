@@ -101,6 +101,10 @@ class Node(Host):
         self.outage_ended_at = None
         """The end of an outage that outlasted the controller's patience, unless the host was back by the end."""
         self.checked_at = 0
+        self.barred_from = None
+        """The world that the host's health check must keep it out of."""
+        self.was_disturbed = False
+        """Whether the controller has had a reason to call the host silent."""
         self.lost_at = None
         """When a fault removed the host for good."""
         self.started_at, self.exited_at = job.now, None

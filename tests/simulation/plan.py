@@ -66,7 +66,7 @@ def draw_plan(rng):
         },
         spares=rng.choices(choices, k=rng.choice((0, 0, 1, 2))),
         has_node_ranks=rng.random() < 0.3,
-        health_secs=rng.choices((0, 1, 40), (16, 3, 1))[0],
+        health_secs=rng.choices((0, 1, 40), (12, 6, 2))[0],
         on_term=rng.choice(("dies", "saves", "shares", "shares", "ignores")),
         on_peer_loss=rng.choice(("raises", "waits")),
         reply_secs=rng.choice(((0,), (0,), (0, 0.5, 4), (0, 6, NEVER))),

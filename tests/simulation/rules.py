@@ -21,6 +21,8 @@ class Ending:
     has_released_host: bool
     available: list
     """The rank counts of the hosts that could have trained."""
+    connected: list
+    """Those of them that were in the run and had not finished. The job does not wait for others to replace these."""
 
     @classmethod
     def capture(cls, job):
@@ -38,16 +40,22 @@ class Ending:
             has_budget,
             not job.plan.nnodes and any(_has_finished(job, node) for node in job.hosts),
             [node.size for node in job.hosts if (has_budget or node.has_agent) and _is_available(job, node)],
+            [node.size for node in job.hosts if _is_connected(job, node) and _is_available(job, node)],
         )
 
     @classmethod
     def without_controller(cls, job):
         failure = RunFailure(FailureKind.STOPPED, "the launcher was killed")
-        return cls(job.now, failure, False, False, False, False, [])
+        return cls(job.now, failure, False, False, False, False, [], [])
 
 
 def _has_finished(job, node):
     return bool(node.ranks) and all(job.worlds[rank.world].has_finished(rank) for rank in node.ranks[-node.size :])
+
+
+def _is_connected(job, node):
+    member = job.current.ledger.member(node.name)
+    return node.has_agent and node.starts and member in job.current.links and not _has_finished(job, node)
 
 
 def _was_never_admitted(node):
@@ -113,15 +121,15 @@ def find_violations(job):
 def _is_justified(job, ending):
     kind = ending.failure.kind
     is_stopped = job.launcher is not None and (job.launcher.is_dead or job.launcher.is_signalled)
+    if (kind in (FailureKind.STOPPED, FailureKind.HOST_FAULT) or ending.failure.needs_repair) and not ending.has_world:
+        # A launcher stops once every host has left, and a run names the fault of a host that it could not replace.
+        return is_stopped or not job.plan.can_form_world(ending.available)
     if kind is FailureKind.STOPPED:
         return is_stopped
-    if (kind is FailureKind.HOST_FAULT or ending.failure.needs_repair) and not ending.has_world:
-        # The run names the fault of the host that it could not replace.
-        return is_stopped or not job.plan.can_form_world(ending.available)
     if kind in (FailureKind.JOIN_WINDOW, FailureKind.NO_HOSTS):
         return not job.plan.can_form_world(ending.available)
     if "already finished" in str(ending.failure):
-        return ending.has_released_host
+        return ending.has_released_host and not job.plan.can_form_world(ending.connected)
     return kind is FailureKind.ABORTED or not ending.has_budget
 
 

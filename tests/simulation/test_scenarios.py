@@ -4,6 +4,8 @@ import math
 import random
 from signal import SIGHUP, SIGTERM, SIGUSR1
 
+from twisted.internet.defer import Deferred
+
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.run.restart_policy import RestartPolicy
@@ -13,7 +15,14 @@ from tests.controller.failover.cluster import GRACE, LEASE
 from tests.core.run.reporting import sample
 from tests.simulation import faults
 from tests.simulation.job import SimulationTestCase
+from tests.simulation.machines import Node
 from tests.simulation.plan import Plan
+
+SILENT = "flodl-tw: a has not responded for 9 s; waiting for it"
+
+
+async def _answer(value):
+    return value
 
 
 class Scenarios:
@@ -133,6 +142,118 @@ class Scenarios:
         faults.fail_health_check(self, a)
         self.assert_statuses(1, 0, 0)
 
+    def test_unhealthy_spare_makes_way_for_the_next_without_a_restart(self):
+        a, _, _ = self.start(options={"max-restarts": 1, "spare-ranks": 2}, spares=[1], health_secs=1)
+        bad, good = self.hosts[-1], self.add("good")
+        bad.is_unhealthy = True
+        faults.signal_agent(self, a)
+        self.assert_statuses(143, 0, 1, 0)
+        self.assertEqual((len(bad.ranks), len(good.ranks), self.current.rounds.number), (0, 1, 1))
+        self.assertIn("ECC errors", bad.outcome.text)
+
+    def test_checks_of_spares_may_outlast_the_join_timeouts(self):
+        options = {"spare-ranks": 2, "join-timeout": 10, "max-join-timeout": 10, "rejoin-timeout": 2}
+        a, bad = self.start([1], options, spares=[1], health_secs=GRACE + 45)
+        self.add("good")
+        bad.is_unhealthy = True
+        faults.signal_agent(self, a)
+        self.run_for(20)
+        self.assertIn("waiting for host 'spare-0' to pass the health check", self.run_json()["headline"])
+        self.assert_statuses(143, 1, 0)
+
+    def test_spare_whose_check_never_ends_is_disconnected(self):
+        a, stuck = self.start([1], {"spare-ranks": 2}, spares=[1])
+        self.add("good")
+        self.patch(stuck.agent._health, "check_spare", lambda choice: Deferred())
+        faults.signal_agent(self, a)
+        self.work_left = 3
+        self.run_for(150)
+        self.assertEqual(stuck.outcome.text, "the run was aborted: this host did not finish its checks in time")
+        self.assertEqual((self.ending.failure, self.current.rounds.number), (None, 1))
+
+    def test_spare_without_checks_starts_at_once(self):
+        a, spare = self.start([1], spares=[1])
+        faults.signal_agent(self, a)
+        self.run_for(0.001)
+        self.assertEqual(len(spare.alive), 1)
+
+    def test_quarantined_host_returns_if_its_replacement_is_unhealthy(self):
+        a, _, spare = self.start(spares=[1], health_secs=1)
+        spare.is_unhealthy = True
+        for _ in range(2):
+            faults.crash_rank(self, a)
+            self.run_for(5)
+        self.assert_statuses(0, 0, 1)
+        self.assertEqual((self.count("host-quarantined"), self.count("host-released"), len(a.ranks)), (1, 1, 3))
+
+    def test_spare_with_a_new_gpu_warning_makes_way_only_if_another_can_train(self):
+        for others in (0, 1):
+            a, warned = self.start([1], {"spare-ranks": 2}, spares=[1])
+            self.patch(warned.agent._health, "_find_bad_gpu", lambda choice: _answer("GPU 0 needs a reset"))
+            if others:
+                self.add("good")
+            faults.signal_agent(self, a)
+            self.assert_statuses(143, 0, *[0] * others)
+            self.assertEqual(len(warned.ranks), 1 - others)
+
+    def test_growth_does_not_wait_to_replace_an_unhealthy_newcomer(self):
+        (a,) = self.start([1], {"max-ranks": 2, "grow-after": 2, "max-restarts": 0}, health_secs=1)
+        self.add("new").is_unhealthy = True
+        self.run_for(4)
+        self.assertEqual((len(a.ranks), len(a.alive)), (2, 1))
+        self.assert_statuses(0, 1)
+
+    def test_quarantined_host_needs_no_spare_capacity(self):
+        for hosts in (("excluded", "spare"), ("spare", "excluded")):
+            self.start([1], {"spare-ranks": 1})
+            self.current.exclude("excluded", "test", "here")
+            for name in hosts:
+                self.add(name)
+            self.assertEqual([member.host for member in self.current.ledger.spares], list(hosts))
+            self.assert_statuses(0, 0, 0)
+
+    def test_spare_takes_the_place_of_a_join_host_that_finished_early(self):
+        a, b, spare = self.start(spares=[1], work_secs=5)
+        b.finish_secs = 100
+        self.run_for(5)
+        self.assertEqual(a.status, 0)
+        b.finish_secs = 0
+        faults.crash_rank(self, b)
+        self.assert_statuses(0, 0, 0)
+        self.assertEqual((len(b.ranks), len(spare.ranks)), (2, 1))
+
+    def test_job_does_not_wait_to_replace_a_join_host_that_finished_early(self):
+        _, b = self.start(work_secs=5)
+        b.finish_secs = 100
+        self.run_for(5)
+        faults.crash_rank(self, b)
+        self.run_for(1)
+        self.assertIn("host 'a' already finished", self.current.failure)
+
+    def list_silences(self):
+        return [line for line in self.trace if line.startswith("flodl-tw:", 8) and "respond" in line]
+
+    def test_every_other_console_names_a_silent_host_once(self):
+        a, _, _ = self.start(spares=[1], secs=10.01)
+        a.is_partitioned = True
+        self.run_for(10)
+        self.assertEqual([line[8:] for line in self.list_silences()], [SILENT] * 2)
+        self.assertFalse(any(b"respond" in wire.far.value() for wire in self.wires))
+        a.is_partitioned = False
+        self.run_for(20)
+        self.assertEqual([" a is responding again after " in line for line in self.list_silences()[2:]], [True] * 3)
+        self.assertEqual((self.count("host-silent"), self.current.rounds.number), (1, 0))
+
+    def test_only_the_first_of_many_silent_hosts_are_named(self):
+        self.start([1], {"spare-ranks": 7})
+        spares = [self.add(f"s{index}") for index in range(7)]
+        for is_frozen in (False, True, False):
+            for spare in spares:
+                spare.is_frozen = is_frozen
+            self.hosts[0].lines.output = self.hosts[0].lines.output if not is_frozen else (lines := [])
+            self.run_for(10)
+        self.assertEqual([line.partition(" ")[2][2:6] for line in lines], [" has"] * 4 + ["re t"] + [" is "] * 4)
+
     def test_replacement_with_a_new_name_waits_for_its_predecessor(self):
         for fault, status in ((faults.kill_agent, None), (faults.cut_power, None), (faults.signal_agent, 143)):
             for fields, node_rank in (({}, None), ({"nnodes": (2, 2), "has_node_ranks": True}, 0)):
@@ -250,6 +371,17 @@ class PlainLinkTests(Scenarios, SimulationTestCase):
         self.assert_statuses(1, 0, 0)
         self.assertGreaterEqual(a.exited_at, self.ending.at)
 
+    def test_suspended_job_raises_no_alarm(self):
+        for secs in (7, 12, 600):
+            hosts = self.start(nnodes=(2, 2), has_launcher=True, secs=8)
+            # Ctrl-Z suspends the guardians too.
+            self.patch(Node, "poll_guardian", lambda node: None)
+            for delay, node in enumerate(hosts):
+                node.is_frozen = True
+                self.later(secs + delay, setattr, node, "is_frozen", False)
+            self.run_for(secs + 15)
+            self.assertEqual((self.count("host-silent"), self.current.rounds.number), (0, 0))
+
     def test_frozen_spare_is_dropped(self):
         _, spare = self.start([1], spares=[1], secs=10)
         spare.is_frozen = True
@@ -267,6 +399,21 @@ class ResumableLinkTests(Scenarios, SimulationTestCase):
         self.later(2, self.start_controller)
         self.later(8, setattr, spare, "is_frozen", False)
         self.assert_statuses(0, 0)
+
+    def test_check_of_a_spare_survives_a_reset_or_a_crash_at_any_step(self):
+        for steps in range(30):
+            a, bad = self.start([1], {"spare-ranks": 2}, spares=[1], health_secs=1, work_secs=8)
+            good = self.add("good")
+            bad.is_unhealthy = True
+            faults.signal_agent(self, a)
+            self.run_until(lambda bad=bad: bad.outcome)
+            self.run_until(iter([False] * (steps // 2) + [True]).__next__)
+            if steps % 2:
+                self.reset_link(good)
+            else:
+                self.crash()
+                self.later(1, self.start_controller)
+            self.assert_statuses(143, 1, 0)
 
     def test_result_survives_a_crash_at_any_step(self):
         for steps in range(40):

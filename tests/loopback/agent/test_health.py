@@ -34,6 +34,21 @@ class HealthCheckTests(AgentTestCase):
             self.assertRegex(text, r"health check.*code 3 \(Xid 79\)")
             self.assertIn("/dev/shm", text)
 
+    def test_spare_that_has_become_unhealthy_makes_way_for_the_next(self) -> None:
+        controller = self.start("--target-ranks=1", "--spare-ranks=2", "--max-restarts=1")
+        broken = self.create_temp_dir() / "broken"
+        agent = self.join(controller.port, "gpu-a", program=(*SH, "echo runs; exec sleep 600"))
+        agent.wait_for_output(b"runs")
+        bad = self.join(controller.port, "gpu-b", "--health-check", f"test ! -e {broken}", program=(*SH, "exit 3"))
+        bad.wait_for_log("as a spare")
+        good = self.join(controller.port, "gpu-c", "--health-check", "true")
+        good.wait_for_log("as a spare")
+        broken.touch()
+        agent.send_signal(signal.SIGTERM)
+        self.assertEqual((agent.wait(), bad.wait(), good.wait()), (143, 1, 0))
+        self.assertIn("the health check exited with code 1", bad.err)
+        self.assertIn("as round 1", good.err)
+
     def test_check_is_killed_on_timeout_or_signal(self) -> None:
         slow = self.join(free_port(), "gpu-a", "--health-check=sleep 600", "--health-check-timeout=0.1")
         path = self.create_temp_dir() / "pid"
