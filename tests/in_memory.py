@@ -21,6 +21,7 @@ FIRST_ROUND = {
     "preemptions": 0,
     "preemptions_left": None,
     "quarantine": [],
+    "host_faults": [],
 }
 """The round fields of ``run.json`` before any restart."""
 TOKEN = bytes.fromhex("00112233445566778899aabbccddeeff")

@@ -124,7 +124,7 @@ class FailurePolicyTests(InMemoryTestCase):
         cluster = Cluster(**SPARES).play("crash:a crash:a")
         self.line("quarantined 'a'", "two failures in a row")
         self.assertIn(b"flodl_quarantined_hosts 1.0", cluster.harness.http(b"GET /metrics HTTP/1.0\r\n\r\n"))
-        self.assertIn(b"host a: quarantined", cluster.harness.http(b"GET /run.json HTTP/1.0\r\n\r\n"))
+        self.assertIn(b"quarantined: it caused two failures", cluster.harness.http(b"GET /run.json HTTP/1.0\r\n\r\n"))
         history = asdict(cluster.run.state.history)
         self.assertEqual(json.loads(json.dumps(history)), history)
 

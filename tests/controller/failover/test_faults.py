@@ -311,8 +311,10 @@ class FenceTests(FaultTestCase):
         self.assert_training([1], self.spare, restarts=1)
 
     def test_assignment_that_is_read_too_late_starts_no_ranks(self) -> None:
-        self.spare.is_frozen = True
         self.b.agent.handle_signal(SIGTERM)
+        # The spare passes its check while the other hosts stop their ranks.
+        self.advance(0.5)
+        self.spare.is_frozen = True
         self.advance(GRACE + 2)
         self.add_host("late")
         self.advance(FENCE + 1)
