@@ -113,9 +113,9 @@ class HealthChecker:
             warning.fire(problem)
 
     async def _find_bad_gpu(self, selection: DeviceSelection) -> str | None:
-        """Check the GPUs that the ranks will see although none was requested."""
+        """Check the GPUs that the ranks will see, even if none was requested."""
         gpus = find_rank_gpus(selection.devices, self.settings.gpu_view, self.environ)
-        if gpus.is_assigned or gpus.visible == () or find_tool(NVIDIA[0], self.environ) is None:
+        if gpus.visible == () or find_tool(NVIDIA[0], self.environ) is None:
             return None
         from flodl_tw.agent.evidence.job import LocalJob
 

@@ -1,17 +1,26 @@
-"""The health check between rounds, on a fake clock."""
+"""The health checks of the GPUs, on a fake clock."""
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.checks import health
-from flodl_tw.agent.gpu.devices import select_cpu_devices
+from flodl_tw.agent.gpu.devices import Device, DeviceSelection, select_cpu_devices
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.run.settings import RoundSettings
 from tests.support.evidence import IdleCollector
 
 
-class BetweenRoundsTests(SynchronousTestCase):
+class GpuCheckTests(SynchronousTestCase):
+    def test_fault_of_an_assigned_gpu_is_sent_as_a_warning(self):
+        self.patch(health, "find_tool", lambda *args: "nvidia-smi")
+        settings = AgentSettings(("head", 29500), "a", ("/bin/true",))
+        checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: None)
+        checker.collector = IdleCollector()
+        checker.collector.find_bad_gpu = lambda job: succeed("GPU 0 has failed to remap faulty memory")
+        self.successResultOf(checker.check_before_join(DeviceSelection((Device(0, "0", "H100"),), "sm90")))
+        self.assertIn("remap", self.successResultOf(checker.gpu_warning.wait()))
+
     def test_hung_detection_is_only_a_warning(self):
         clock, lines, choice = Clock(), [], select_cpu_devices(1)
         self.patch(health, "defer_to_daemon_thread", lambda *args: Deferred())
