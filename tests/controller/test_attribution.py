@@ -37,10 +37,10 @@ ROUNDS = (
     ("throw:b:disk+crash:b", "rank 1 of host 'b' exited", "b"),
     ("throw:a:disks+crash:a", "a distributed checkpoint failed", ""),
     ("throw:a:subgroup+crash:a", "a distributed checkpoint failed", ""),
-    ("throw:a:closed+crash:a+throw:b:logged", "rank 1 of host 'b' logged", ""),
+    ("throw:a:closed+crash:a+throw:b:logged", "rank 1 on b logged", ""),
     ("throw:a:peer+crash:a+throw:b:logged", "rank 0 of host 'a' exited", ""),
     ("throw:a:comma+crash:a", "rank 0 of host 'a' exited", "a"),
-    ("throw:a:peer+crash:a+throw:b:segfault", "rank 1 of host 'b' crashed", "b"),
+    ("throw:a:peer+crash:a+throw:b:segfault", "rank 1 on b crashed", "b"),
     ("throw:a:mismatch+crash:a:-6", "the ranks issued mismatched collectives", ""),
     ("throw:a:closed+crash:a+throw:b:handled+crash:b:3", "rank 1 of host 'b' exited", "b"),
     ("throw:a:closed+crash:a+throw:b:terminate+crash:b:-6", "rank 1 of host 'b' exited", ""),
@@ -79,7 +79,7 @@ class AttributionTests(InMemoryTestCase):
         self.assertEqual(cause.notes[1:], ("rank 1 was at train.py:9 in log",))
 
     def test_cause_starts_with_a_rank_that_left_too_early(self):
-        cause = "rank 0 exited with code 0, and rank 1 of host 'b' lost a peer"
+        cause = "rank 0 exited with code 0, and rank 1 on b lost a peer"
         for steps in ("finish:a throw:b:closed+crash:b", "throw:b:closed finish:a crash:b"):
             failure = ErrorCluster(restarts=0).play(f"{steps} wait:30").run.state.failure
             self.assertEqual((failure.headline, failure.notes), (cause, ()), steps)

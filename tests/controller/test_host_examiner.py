@@ -183,8 +183,17 @@ class StallTests(ExaminerTestCase):
         self.assertEqual((self.world, self.asked, self.job.round.first_failure), ("ab", ["a", "b"], None))
         self.changes.clear()
         self.wait(2, has_progress=True)
+        self.assertEqual(self.job.round.faults, [])
         self.crash(TIMEOUT)
         self.assertNotIn("data0", self.job.failure)
+
+    def test_progress_after_a_failure_keeps_its_faults(self):
+        self.form_with(stall_secs=5)
+        self.changes["b"] = (DOWN,)
+        self.wait(10)
+        self.job.round.is_examined = True
+        self.wait(2, has_progress=True)
+        self.assertEqual([fault.change for fault in self.job.round.faults], [DOWN])
 
     def test_stall_that_is_found_after_a_failure_does_not_replace_its_request(self):
         self.form_with(stall_secs=5)

@@ -24,10 +24,10 @@ def describe_error(host: str, rank: int, error: RankError) -> RunFailure:
     """Return the failure of a rank that has reported an error, but not yet its exit."""
     failure = RunFailure(FailureKind.RANK_ERROR, "", host, rank).with_error(error)
     if Symptom.LOGGED in failure.symptoms:
-        detail = f"rank {rank} of host {host!r} logged an exception just before the failure"
+        detail = f"rank {rank} on {host} logged an exception just before the failure"
         return replace(failure, detail=detail, is_certain=False)
     if Symptom.CRASH in failure.symptoms:
-        return replace(failure, detail=f"rank {rank} of host {host!r} crashed")
+        return replace(failure, detail=f"rank {rank} on {host} crashed")
     return failure
 
 

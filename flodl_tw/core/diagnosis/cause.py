@@ -87,7 +87,7 @@ def blame_early_exit(failure: RunFailure, evidence: Evidence) -> RunFailure:
     """Explain a closed connection with the first ranks that exit with code 0. Their exits can be reported later."""
     if failure.detail or not _is_disconnected(failure) or not (clean := evidence.exits.successful_ranks()):
         return failure
-    peer = f"rank {failure.rank} of host {failure.host!r}"
+    peer = f"rank {failure.rank} on {failure.host}"
     return replace(failure, detail=f"{format_ranks(clean)} exited with code 0, and {peer} lost a peer")
 
 

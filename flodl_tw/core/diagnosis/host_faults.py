@@ -230,7 +230,7 @@ def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault], *
         host=None if fault.is_shared else failure.host if is_own else fault.hosts[0],
         rank=failure.rank if is_own and not is_consequence(failure) else None,
         effect=f"as a result, {effect}",
-        notes=(*notes, *_list_notes(others), *filter(None, [fault.hint])),
+        notes=(*filter(None, [fault.hint]), *notes, *_list_notes(others)),
         is_certain=not fault.is_shared,
         needs_repair=fault.verdict.severity is Severity.HOST_FAULT and not fault.is_shared,
         pause=None,

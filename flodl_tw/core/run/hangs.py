@@ -115,6 +115,8 @@ class HangDetector:
                 self._previous_pause, self._snapshot = self._snapshot._replace(pause_secs=pause), None
             self._early_query_secs = max(MIN_TORCH_TIMEOUT_SECS, progress.longest_pause_secs + 1)
             if stall is not None:
+                if not self._round.is_examined:
+                    self._round.faults = []
                 self._publish(ProgressResumed(round(pause)))
         if is_new_tick:
             self._report_straggler()

@@ -79,6 +79,9 @@ class CauseTests(SynchronousTestCase):
         self.assertEqual((own.kind, own.effect, own.needs_repair), (FailureKind.RANK_EXIT, "", True))
         self.assertEqual(own.notes, ("GPU 3 on b needs a reset; run nvidia-smi --gpu-reset -i 3",))
 
+    def test_fix_precedes_the_other_notes(self):
+        self.assertEqual(diagnose(crash(CUDA), a=[FULL, RESET]).notes[0], "run nvidia-smi --gpu-reset -i 3")
+
     def test_shared_gpu_fault_keeps_its_fix(self):
         self.assertRegex(str(diagnose(HANG, a=[RESET], b=[RESET])), "none is blamed; run nvidia-smi --gpu-reset -i 3$")
         self.assertIn("such as a switch", str(diagnose(HANG, a=[DOWN], b=[DOWN])))
