@@ -27,11 +27,11 @@ def crash_rank_twice(job, node):
 
 def signal_agent(job, node, delay=0):
     job.later(delay, node.signals.append, SIGTERM)
-    node.is_signalled = True
     record_departure(job, node)
 
 
 def record_departure(job, node):
+    node.is_signalled = True
     job.preemptions += 1
     # An agent can announce its departure only once it is admitted.
     job.failures += not node.starts and job.joined_at.get(node.name, job.now) >= job.now

@@ -90,8 +90,9 @@ def is_excused(job, node):
     if node.outage_ended_at is None or job.ending is None or not _needs_result(node):
         return False
     if job.plan.has_failover:
-        # A host that is back in time joins again.
-        return job.ending.at < node.outage_ended_at + RECONNECT_SECS * 2
+        # A host that is back in time joins again, unless the next world has formed without it.
+        is_too_late = node.outcome is not None and "window-closed" in node.outcome.text
+        return is_too_late or job.ending.at < node.outage_ended_at + RECONNECT_SECS * 2
     return job.ending.failure is None
 
 

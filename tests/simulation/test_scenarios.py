@@ -186,6 +186,16 @@ class Scenarios:
         self.assert_statuses(0, 0, 1)
         self.assertEqual((self.count("host-quarantined"), self.count("host-released"), len(a.ranks)), (1, 1, 3))
 
+    def test_quarantined_host_stays_out_if_another_spare_is_healthy(self):
+        a, _, bad = self.start(options={"spare-ranks": 2}, spares=[1], health_secs=1)
+        good = self.add("good")
+        bad.is_unhealthy = True
+        for _ in range(2):
+            faults.crash_rank(self, a)
+            self.run_for(5)
+        self.assert_statuses(0, 0, 1, 0)
+        self.assertEqual((self.count("host-released"), len(a.ranks), len(good.ranks)), (0, 2, 1))
+
     def test_spare_with_a_new_gpu_warning_makes_way_only_if_another_can_train(self):
         for others in (0, 1):
             a, warned = self.start([1], {"spare-ranks": 2}, spares=[1])

@@ -144,10 +144,10 @@ class TorchrunPolicy:
             return replace(rounds, max_ranks=nodes.max_nodes * nodes.local_world_size)
         return rounds
 
-    def count_nodes(self, ledger: Ledger, elapsed: float) -> NodeCount | None:
-        """Compare the members with the run's ``--nnodes``, if it has any, and note when they reach its minimum."""
-        if (nodes := self.nodes) is None:
-            return None
+    def count_nodes(self, ledger: Ledger, elapsed: float) -> NodeCount:
+        """Compare the members with the run's ``--nnodes``, and note when they reach its minimum."""
+        nodes = self.nodes
+        assert nodes is not None
         hosts, ranks = ledger.world_hosts, ledger.world_ranks
         if ranks % (multiple := self._settings.rounds.rank_multiple):
             surplus = find_surplus(list(ledger.world()), multiple)

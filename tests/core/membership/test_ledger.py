@@ -467,7 +467,7 @@ class TestEdges(LedgerTestCase):
         ledger = Ledger()
         self.admitted(ledger, offer("localhost", address="10.0.0.9"), 1.5)
         reason = self.refused(ledger, offer("localhost", address="10.0.0.10"), 62.4).reason
-        for part in ("'localhost'", "10.0.0.9", "60 s ago", "stale", "(--host NAME"):
+        for part in ("'localhost'", "10.0.0.9", "60 s earlier", "stale", "(--host NAME"):
             self.assertIn(part, reason)
 
     def test_id_with_control_characters_is_escaped_in_the_reason(self) -> None:
