@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
@@ -29,6 +30,7 @@ from flodl_tw.ssh.plan import build_fleet_settings, build_logins, read_plan
 
 class FleetController(LocalController):
     writes_error_file = True
+    stop_signals = (*LocalController.stop_signals, signal.SIGHUP)
 
     async def wait_for_result(self) -> None:
         # After a signal, the run may be waiting for the hosts that have just left.

@@ -82,6 +82,7 @@ class LocalController(AgentHooks):
 
     writes_error_file = False
     """Whether a failure is also described in torchrun's error file."""
+    stop_signals: Sequence[int] = STOP_SIGNALS
 
     def __init__(
         self,
@@ -109,7 +110,7 @@ class LocalController(AgentHooks):
 
     def record_signal(self, number: int, host: str) -> None:
         self.registration.record_signal(number)
-        if self.server is not None and number in STOP_SIGNALS:
+        if self.server is not None and number in self.stop_signals:
             announcer = self.server.controller.announcer
             announcer.interruption = announcer.interruption or f"the launcher on {host} received {signal_name(number)}"
 

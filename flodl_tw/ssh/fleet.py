@@ -120,12 +120,18 @@ class Fleet:
         return transient(str(failure))
 
     def handle_signal(self, number: int) -> None:
-        """Forward a signal to the agents. As for one agent, SIGHUP and SIGQUIT stop the job only if it has no ranks."""
+        """Forward a signal to the agents. SIGHUP stops the job, and so does SIGQUIT if the job has no ranks."""
         has_started = self._run.latest_round is not None
-        if number not in STOP_SIGNALS and (has_started or number in (signal.SIGUSR1, signal.SIGUSR2)):
+        if number in (signal.SIGUSR1, signal.SIGUSR2) or (number == signal.SIGQUIT and has_started):
             for session in self._sessions.values():
                 if session.has_ranks:
                     session.send_signal(number)
+            return
+        # A hang-up often arrives twice, or with logind's SIGTERM. A repeat would skip the grace period.
+        if number == signal.SIGHUP and self._stop is not None:
+            return
+        if number == signal.SIGTERM and self._stop == stopped(signal.SIGHUP):
+            self._stop = stopped(number)
             return
         self._stop = self._stop or stopped(number)
         self._stop_count += 1

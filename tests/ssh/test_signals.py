@@ -64,13 +64,20 @@ class SignalTests(SshTestCase):
             self.run_command("ssh", "-Oexit", host)
         self.assert_completes(launcher, *BOTH)
 
-    def test_sighup_and_sigusr1_are_forwarded_and_the_job_continues(self):
+    def test_repeated_sighup_lets_the_ranks_save(self):
+        launcher = self.start_training("--max-restarts=3", "--stop-grace=60", environ={"SAVE_SECS": "3"})
+        launcher.send_signal(signal.SIGHUP)
+        self.wait_for_events(2, "signal")
+        launcher.send_signal(signal.SIGHUP)
+        self.assert_ends(launcher, 129)
+        self.assert_saved_after("SIGTERM")
+
+    def test_sigusr1_is_forwarded_and_the_job_continues(self):
         launcher = self.start_training()
-        for count, number in ((2, signal.SIGHUP), (4, signal.SIGUSR1)):
-            launcher.send_signal(number)
-            self.wait_for_events(count, "signal")
+        launcher.send_signal(signal.SIGUSR1)
+        self.wait_for_events(2, "signal")
         self.assert_completes(launcher, *BOTH)
-        self.assertEqual([self.list_signals(host) for host in BOTH], [["SIGHUP", "SIGUSR1"]] * 2)
+        self.assertEqual([self.list_signals(host) for host in BOTH], [["SIGUSR1"]] * 2)
 
     def assert_survives_suspension(self, secs):
         launcher = self.start_training()

@@ -226,10 +226,25 @@ class FleetTests(SynchronousTestCase):
         self.advance(fleet.IDLE_EXIT_SECS + 1)
         self.assertEqual(self.get_status(), 130)
 
-    def test_sighup_reaches_only_hosts_with_ranks(self):
+    def test_sigquit_reaches_only_hosts_with_ranks(self):
         sessions = self.start_training("abc")
-        self.fleet.handle_signal(signal.SIGHUP)
-        self.assertEqual([session.sent[-1] == b"1\n" for session in sessions], [True, True, False])
+        self.fleet.handle_signal(signal.SIGQUIT)
+        self.assertEqual([session.sent[-1] == b"3\n" for session in sessions], [True, True, False])
+
+    def test_repeated_sighup_stops_the_job_with_one_sigterm(self):
+        sessions = self.start_training(restarts=1)
+        for _ in range(2):
+            self.fleet.handle_signal(signal.SIGHUP)
+        for session in sessions:
+            self.assertEqual((session.sent.count(b"15\n"), session.sent.count(b"1\n")), (1, 0))
+            session.finish(143)
+        self.assertEqual((self.get_status(), len(self.sessions)), (129, 2))
+
+    def test_only_the_second_sigterm_after_sighup_skips_the_grace_period(self):
+        a, _ = self.start_training()
+        for number, count in ((signal.SIGHUP, 1), (signal.SIGTERM, 1), (signal.SIGHUP, 1), (signal.SIGTERM, 2)):
+            self.fleet.handle_signal(number)
+            self.assertEqual(a.sent.count(b"15\n"), count)
 
     def test_sighup_stops_a_job_that_has_no_ranks(self):
         self.start("ab")
