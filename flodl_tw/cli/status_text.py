@@ -47,15 +47,15 @@ def strip_countdowns(state: Fields) -> dict[str, object]:
 
 
 def _format_row(member: Fields) -> tuple[str, ...]:
+    state = make_printable(member.get_optional("state", member.get_str) or "", 20)
     values = (
         make_printable(member.get_str("host")),
-        format_ranges(member.get_ints("ranks")) or "-",
+        "-" if state in ("spare", "quarantined") else format_ranges(member.get_ints("ranks")) or "-",
         format_ranges(member.get_ints("local_devices")) or "-",
         ", ".join(collapse_repeats(map(make_printable, member.get_strs("gpus")))) or "-",
         make_printable(member.get_str("libtorch")) or "-",
     )
     cells = (truncate(text, max_chars) for text, max_chars in zip(values, CELL_CHARS.values(), strict=True))
-    state = make_printable(member.get_optional("state", member.get_str) or "", 20)
     return (*cells, format_duration(member.get_int("joined_at_secs")), state)
 
 

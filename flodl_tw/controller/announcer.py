@@ -172,7 +172,8 @@ class Announcer:
         ended, round_ = run.state.ended_rounds[-1], run.round
         assert round_ is not None
         if not isinstance(ended.reason, RunFailure):
-            self._announce(ROUND_END, [f"restarting: {ended.reason}"], "info")
+            event = f"round {ended.round} ended" if ended.cause is RestartCause.OPERATOR else "restarting"
+            self._announce(ROUND_END, [f"{event}: {ended.reason}"], "info")
             return
         lines = failure_text.format_update(ended.reason, self._shown)
         self._shown = ended.reason

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.json_fields import Fields, decode_object
@@ -12,14 +12,13 @@ from flodl_tw.core.membership.ledger import check_version
 from flodl_tw.core.membership.quarantine import MAX_QUARANTINED
 from flodl_tw.core.membership.window_policy import Phase, StartMode
 from flodl_tw.core.redaction import redact_secrets
-from flodl_tw.core.run.run import Run
+from flodl_tw.core.run.run import NO_REASON, Run
 from flodl_tw.core.sanitize import MAX_TEXT_BYTES, format_value, is_too_long
 from flodl_tw.limits import MAX_REASON_BYTES
 from flodl_tw.web.auth import HttpError
 from flodl_tw.web.hello_json import hello_from_json
 
 T = TypeVar("T")
-NO_REASON: Final = "no reason given"
 
 
 def start_run(run: Run, address: str, body: bytes) -> dict[str, object]:

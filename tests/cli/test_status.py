@@ -127,6 +127,7 @@ class StatusTests(OperatorTestCase):
         server.clock.advance(70)
         self.assertEqual(self.status(self.http(server)), 0)
         self.assertRegex(self.output[-1], "^spare is a spare with 1 rank")
+        self.assertRegex("\n".join(self.output), r"\nspare +- +0 ")
         self.assertRegex(self.output[1], "1 rank.*1 host.*quorum 1.*target 1")
         connection.send(connection.talk.encode_exit(0, 1))
         server.turn()

@@ -61,6 +61,13 @@ class AnnouncerTests(InMemoryTestCase):
         cluster.play("timeout:b+throw:a")
         self.assertEqual(notices[-1].lines[0], "the root cause in round 0: rank 0 on a raised an exception:")
 
+    def test_restart_without_a_reason_is_announced_without_repetition(self):
+        cluster, notices = Cluster("ab"), []
+        cluster.harness.controller.announcer.on_notice = notices.append
+        cluster.run.restart("no reason given", "127.0.0.1")
+        cluster.harness.turn()
+        self.assertEqual(list(notices[-1].lines), ["round 0 ended: restarted by the operator"])
+
     def test_interrupted_launcher_announces_no_restart(self):
         cluster, notices = Cluster("ab"), []
         announcer = cluster.harness.controller.announcer

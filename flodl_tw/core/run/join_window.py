@@ -289,7 +289,7 @@ class JoinWindow:
         if refusal := self.torchrun.check_job(offer, is_admitting=is_admitting):
             return refusal
         if phase is not None and not is_admitting:
-            return create_closed_refusal(phase)
+            return create_closed_refusal(phase, has_nnodes=self.torchrun.nodes is not None)
         self._update_rank_limit(full=phase is not None)
         if offer.hello.host in self.quarantine:
             # It gets no ranks, so it needs no capacity.
@@ -425,8 +425,9 @@ class JoinWindow:
             ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
 
 
-def create_closed_refusal(phase: Phase) -> Refusal:
+def create_closed_refusal(phase: Phase, *, has_nnodes: bool = False) -> Refusal:
     hint = "wait for the next run"
     if phase not in (Phase.DONE, Phase.FAILED):
-        hint += "; to admit late hosts, use flodl-tw controller with --max-ranks or --spare-ranks"
+        options = "--nnodes MIN:MAX and --max-restarts" if has_nnodes else "--max-ranks or --spare-ranks"
+        hint += f"; to admit late hosts, {'start the job' if has_nnodes else 'use flodl-tw controller'} with {options}"
     return Refusal(RefusalCode.WINDOW_CLOSED, f"the run is {phase.value}, and its join window is closed", hint)

@@ -50,6 +50,7 @@ from flodl_tw.core.wire.progress import ProgressReport
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
+NO_REASON: Final = "no reason given"
 FENCE_MARGIN_SECS: Final = 5
 """Allowance for clock drift and for SIGKILL to take effect."""
 ASSIGNMENT_BATCH_SIZE: Final = 256
@@ -316,7 +317,8 @@ class Run:
     def restart(self, reason: str, address: str) -> None:
         """Schedule the operator's restart. The caller must first check that one is possible."""
         self._publish(events.OperatorActed("restart", address, reason, self.window.format_progress()))
-        self.state.restart_request = self.state.restart_request or f"restarted by the operator: {reason}"
+        detail = "" if reason == NO_REASON else f": {reason}"
+        self.state.restart_request = self.state.restart_request or f"restarted by the operator{detail}"
         self.state.reloads_code = True
         self._schedule_evaluation()
 

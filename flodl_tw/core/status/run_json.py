@@ -217,4 +217,5 @@ def find_obstacles(window: JoinWindow) -> Obstacles:
     awaited = list(map(quote_name, window.barrier.list_hosts()))
     checking = [quote_name(member.host) for member in window.barrier.checking]
     failures, hold_secs = dict(window.auth_failures.most_common()), ceil(window.barrier.hold_secs)
-    return Obstacles(awaited, refused, failures, window.idle_mins, hold_secs, checking)
+    ranks, multiple = window.ledger.world_ranks, window.rounds.rank_multiple
+    return Obstacles(awaited, refused, failures, window.idle_mins, hold_secs, checking, ranks, multiple)

@@ -23,6 +23,9 @@ class Obstacles:
     idle_mins: int = 0
     hold_secs: int = 0
     checking: Sequence[str] = ()
+    joined_ranks: int = 0
+    """Includes the ranks that ``rank_multiple`` leaves out of the world."""
+    rank_multiple: int = 1
 
 
 class WaitReason(NamedTuple):
@@ -44,6 +47,12 @@ def explain_wait(settings: WindowSettings, now: WindowStatus, obstacles: Obstacl
         reason = WaitReason(f"waiting for {_format_hosts(obstacles.checking)} to pass the health check")
     elif obstacles.hold_secs:
         reason = WaitReason("waiting ", obstacles.hold_secs, " s before the next round")
+    elif now.joined_ranks < min(settings.min_rank_start, obstacles.joined_ranks):
+        status = (
+            f"with {format_count(obstacles.joined_ranks, 'rank')}, no world can reach the quorum "
+            f"and satisfy --rank-multiple {obstacles.rank_multiple}"
+        )
+        reason = WaitReason(f"{status}: add more hosts, ", countdown(settings.cap_secs, now.elapsed) or 0, " s left")
     elif now.joined_ranks < settings.min_rank_start:
         reason = _describe_missing_quorum(settings, now)
         if now.joined_ranks and obstacles.idle_mins and not obstacles.refused and not obstacles.auth_failures:

@@ -23,6 +23,10 @@ class WaitReasonTests(unittest.TestCase):
             str(reason), "2 ranks short of quorum 4: add more hosts, 500 s left; host 'a' refused: no-devices"
         )
 
+    def test_ranks_that_the_rank_multiple_leaves_out_are_explained(self) -> None:
+        reason = explain_wait(AUTO, WindowStatus(0, 100), Obstacles(joined_ranks=6, rank_multiple=8))
+        self.assertRegex(str(reason), "^with 6 ranks, .*--rank-multiple 8: add more hosts, 500 s left$")
+
     def test_reason_has_the_countdown_rank_counts_and_next_step(self) -> None:
         for settings, status, secs, pattern in (
             (AUTO, WindowStatus(0, 100.5), 499, "4 ranks.*flodl-tw join"),
