@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.wire.assignment import Assignment
+from flodl_tw.core.wire.departure import encode_departure
 
 
 class UnusableEndpointError(Exception):
@@ -37,6 +38,14 @@ class AgentHooks:
 
     def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
         """Receive the last output of each of this host's ranks, once they have all exited."""
+
+    def describe_stop(self, signal_name: str) -> str:
+        """Return the reason that the controller receives when a signal stops this host's ranks."""
+        return encode_departure(signal_name)
+
+    def explain_wait(self, code: str | None, secs: int, settings: AgentSettings) -> bool:
+        """Tell the user why this host retries for ``secs`` after a refusal. Return False to leave it to the agent."""
+        return False
 
     async def handle_refusal(self, reason: str, settings: AgentSettings) -> AgentSettings | None:
         """Return the settings with which to join again, or None to accept the refusal."""

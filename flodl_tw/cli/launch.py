@@ -43,14 +43,16 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         # These variables may be set for flodl-tw controller, which has the same options.
         ignored = {environment_name(option.name) for option in (opt.CLUSTER, opt.BACKEND)}
         environ = {name: text for name, text in environ.items() if name not in ignored}
+        if args.get(opt.BACKEND.name) is not None:
+            hint = "remove it; a PyTorch script chooses its backend in init_process_group()"
+            raise SettingError("--backend", "", "it needs --cluster", hint)
     if any(option in OptionReader(args, environ) for option in (opt.HOSTFILE, opt.CLUSTER)):
         # Imported here to keep it out of the startup time of other jobs.
         from flodl_tw.cli.ssh_launch import launch_hosts
 
         return launch_hosts(args, program, environ, console)
-    for option in (opt.REMOTE_PYTHON, opt.BACKEND):
-        if args.get(option.name) is not None:
-            raise SettingError(f"--{option.name}", "", "it needs --hostfile or --cluster", "add one, or remove it")
+    if args.get(opt.REMOTE_PYTHON.name) is not None:
+        raise SettingError("--remote-python", "", "it needs --hostfile or --cluster", "add one, or remove it")
     options, agent_options = read_options(args, environ, console)
     warn = partial(console.show, level="warn")
     job = read_rendezvous(options, warn)

@@ -39,6 +39,7 @@ def main() -> int:
     link = LauncherLink(has_tunnel=job["has_tunnel"])
     link.start()
     console = ForwardingConsole(link)
+    link.log = console.show
     status = run_command(partial(_run, job, console, link), console)
     if select.select([], [STDERR], [], 1)[1]:
         print_to_stderr(format_record(DONE))
@@ -71,7 +72,10 @@ def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Map
         settings = replace(settings, nnodes=tuple(job["nnodes"]))
     else:
         inventory, devices = GpuProbe(environ).inventory(warn), job["devices"]
-        choice = select_by_index(devices, inventory) if devices else select_devices(None, inventory, environ)
+        if devices:
+            choice = select_by_index(devices, inventory)
+        else:
+            choice = select_devices(None, inventory, environ, source="local_devices", cpu_option="a list of numbers")
     for line in (*warnings, *choice.notes):
         warn(line)
     if settings.log_dir is not None:

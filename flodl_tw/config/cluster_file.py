@@ -271,7 +271,7 @@ def _count_ranks(cluster: Block, hosts: Sequence[ListedHost]) -> SourcedValue | 
         raise cluster.values["workers"].location.error(problem, "number them without gaps, or remove all ranks keys")
     if not count and None not in devices:
         count = sum(len(item or ()) for item in devices)
-    return SourcedValue(str(count), f"{cluster.location.file}: the roster's ranks") if count else None
+    return SourcedValue(str(count), f"{cluster.location.file}: the number of ranks") if count else None
 
 
 def _read_window(join: Block, ranks: SourcedValue | None, start: str | None) -> dict[str, SourcedValue]:

@@ -69,7 +69,11 @@ NODE_RANK = JOINING.add(
     default_help="by arrival",
 )
 CONNECT_TIMEOUT = JOINING.add(
-    "connect-timeout", Duration(), None, "Time to wait for the controller.", default_help="about 30; 600 for launch"
+    "connect-timeout",
+    Duration(),
+    None,
+    "Time to wait for the controller.",
+    default_help="about 30; 600 for launch; 10 for each ssh login",
 )
 PERSIST = JOINING.add("persist", Flag(), False, "Join again after each run, whether it succeeded or failed.")
 CHECK = JOINING.add("check", Flag(), False, "Check whether this host would be admitted, without joining.")

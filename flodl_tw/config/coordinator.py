@@ -31,7 +31,7 @@ def read_coordinator(options: OptionReader, scale: float) -> CoordinatorSettings
             raise options.error(option, "--coordinator serves this channel", "remove one of the two options")
     for option in (opt.MIN_RANK_START, opt.TARGET_RANKS, opt.MAX_RANKS):
         if options.get(option, MIN_WORLD_SIZE) < MIN_WORLD_SIZE:
-            problem = f"--coordinator needs at least {MIN_WORLD_SIZE} ranks"
+            problem = f"flodl's coordinator needs at least {MIN_WORLD_SIZE} ranks"
             raise options.error(option, problem, "raise the value, or run the program directly to train on one device")
     if options[opt.PORT] > MAX_PORT:
         raise options.error(opt.PORT, "flodl's relays listen on this port + 4 and + 5", f"use at most {MAX_PORT}")

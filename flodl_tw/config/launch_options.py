@@ -31,7 +31,10 @@ MASTER_PORT = NODES.add(
 SSH = Group("Starting hosts over ssh")
 HOSTFILE = SSH.add("hostfile", Text("FILE"), None, "Start the job on every host in FILE, one HOST [slots=N] per line.")
 CLUSTER = SSH.add(
-    "cluster", Text("FILE"), None, "Start a flodl program on every worker in this cluster.yml. Has no variable."
+    "cluster",
+    Text("FILE"),
+    None,
+    "Start a flodl program on every worker in this cluster.yml. Ignores $FLODL_TW_CLUSTER.",
 )
 BACKEND = SSH.add(
     "backend",

@@ -108,7 +108,7 @@ class CoordinatorService(Service):
             signature, status = await query_signature(spawn, self._settings.start_secs)
             if signature is None and run.is_open:
                 _log.warn(
-                    "the --coordinator program printed no model signature and {status}; "
+                    "the coordinator printed no model signature and {status}; "
                     "check that it runs flodl's Trainer on this machine",
                     status=status,
                 )

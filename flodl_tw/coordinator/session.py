@@ -122,7 +122,7 @@ def _start_hint(exit_code: int | None, status: str) -> str:
     # flodl's error names a setting that the user never sees.
     if "tunnel_only" in status:
         return "; the program averages with NCCL: use --backend nccl, or AverageBackend::Cpu in the program"
-    return "" if exit_code else "; --coordinator must name a program that runs flodl's Trainer"
+    return "" if exit_code else "; the program must run flodl's Trainer"
 
 
 def _log_output(line: str) -> None:

@@ -330,14 +330,25 @@ class Node(LocalController):
         secs = settings.connect_timeout or 0
         if code not in _BUSY_CODES or self.server is not None or self._clock.seconds() >= self._started_at + secs:
             return None
-        other = (
-            "with another --rdzv-id or owner" if code == RefusalCode.RUN_MISMATCH.value else "that needs no more nodes"
-        )
-        hint = "jobs that run at the same time need different ports"
-        line = f"{settings.endpoint} serves a job {other}; waiting up to {secs} s ({hint})"
-        self._console.show(line, "warn", topic=("busy", code))
+        self._show_busy(code, secs, settings)
         await deferLater(self._clock, RETRY_SECS)
         return settings
+
+    def explain_wait(self, code: str | None, secs: int, settings: AgentSettings) -> bool:
+        self._has_reply = True
+        if code not in _BUSY_CODES:
+            return False
+        self._show_busy(code, max(secs, settings.connect_timeout or 0), settings)
+        return True
+
+    def _show_busy(self, code: str | None, secs: int, settings: AgentSettings) -> None:
+        if code == RefusalCode.RUN_MISMATCH.value:
+            hint = "jobs that run at the same time need different ports"
+            line = f"{settings.endpoint} serves a job with another --rdzv-id or owner; waiting up to {secs} s ({hint})"
+        else:
+            hint = "another job needs another port"
+            line = f"the job at {settings.endpoint} is full; waiting up to {secs} s for a place ({hint})"
+        self._console.show(line, "warn", topic=("busy", code))
 
     async def wait_for_result(self) -> None:
         """Keep the controller running until the job ends or a signal stops this node."""

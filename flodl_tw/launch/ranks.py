@@ -107,7 +107,7 @@ def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows
         for line in check_device_order(inventory, environ) if listed else ():
             warn(line)
         try:
-            choice = select_devices(listed, inventory, environ, source=source)
+            choice = select_devices(listed, inventory, environ, source=source, cpu_option="--nproc-per-node N")
             return choice if text in ANY_TYPE else replace(choice, devices=distribute_devices(choice.devices, count))
         except (SettingError, TemporaryError) as error:
             # Without a list, the selection's error quotes the list "all", which the user did not write.

@@ -15,6 +15,7 @@ from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.wire.assignment import Assignment
+from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.limits import scaled
 from flodl_tw.ssh.records import KEEPALIVE, LOG, format_record
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
@@ -33,13 +34,26 @@ class LauncherLink(AgentHooks):
         self.is_stopping = self.has_ranks = False
         self._has_tunnel, self._seconds = has_tunnel, seconds
         self._heard_at = seconds()
-        self._has_raised_stop = self._is_dropping = False
+        self.log: Callable[[str], None] = lambda line: None
+        self._has_raised_stop = self._is_dropping = self._is_cut_off = False
 
     def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
         self.has_ranks = True
 
     def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
         self.has_ranks = False
+
+    def describe_stop(self, signal_name: str) -> str:
+        if self._is_cut_off:
+            return "its agent lost its connection to the launcher"
+        return super().describe_stop(signal_name)
+
+    def explain_wait(self, code: str | None, secs: int, settings: AgentSettings) -> bool:
+        # Only the listed hosts have the token, and their names differ.
+        if code not in (RefusalCode.DUPLICATE_HOST.value, RefusalCode.DUPLICATE_NODE_RANK.value):
+            return False
+        self.log(f"waiting up to {secs} s for its previous agent to exit")
+        return True
 
     def start(self) -> None:
         """Take over stdin, so that children cannot read it. A thread reads it, because GPU detection may block."""
@@ -64,11 +78,12 @@ class LauncherLink(AgentHooks):
     def handle_eof(self) -> None:
         """Stop the agent. Without a terminal, sshd sends no signal when the connection closes."""
         self._heard_at = -math.inf
-        self._stop(signal.SIGTERM)
+        self._stop(signal.SIGTERM, is_cut_off=True)
 
-    def _stop(self, number: int) -> None:
+    def _stop(self, number: int, *, is_cut_off: bool = False) -> None:
         # A scheduler signals the launcher and its local agent together, and a repeat would skip the grace period.
         if not (self._has_raised_stop or self.is_stopping):
+            self._is_cut_off = is_cut_off
             os.kill(os.getpid(), number)
         self._has_raised_stop = True
 
@@ -76,7 +91,7 @@ class LauncherLink(AgentHooks):
         """Act on a launcher that has become unreachable. sshd then stops reading, but keeps its pipes open."""
         silence, scale = self._seconds() - self._heard_at, agent.settings.scale
         if self._has_tunnel and silence >= scaled(TUNNEL_SECS, scale):
-            self._stop(signal.SIGTERM)
+            self._stop(signal.SIGTERM, is_cut_off=True)
         if silence >= scaled(DROP_SECS, scale):
             if self._is_dropping or sink.is_waiting_for_reader:
                 # A rank that is blocked in print() cannot save.

@@ -17,8 +17,9 @@ from flodl_tw.config import command_options as cmd
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.hostfile import SshHost, read_hostfile
 from flodl_tw.config.option import AnyOption
-from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader
-from flodl_tw.config.shared_options import TOKEN_FILE
+from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, parse_value
+from flodl_tw.config.shared_options import RANK_MULTIPLE, TOKEN_FILE
+from flodl_tw.config.value_types import Integer
 from flodl_tw.core.addresses import LOOPBACK, parse_endpoint
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.formatting import format_count
@@ -99,6 +100,9 @@ def read_plan(options: OptionReader, program: Sequence[str], warn: Callable[[str
 
 def _read_hostfile_plan(options: OptionReader, warn: Callable[[str], None]) -> Plan:
     hosts = read_hostfile(options[opt.HOSTFILE] or "", options.source(opt.HOSTFILE))
+    if len(local := [format_value(host.name) for host in hosts if is_local(host)]) > 1:
+        problem = f"{local[0]} and {local[1]} are both this machine"
+        raise options.error(opt.HOSTFILE, problem, "list it once, with slots=N for its number of ranks")
     address, port = _read_endpoint(options)
     job = read_rendezvous(options, warn, (address or socket.gethostname(), port), len(hosts))
     min_hosts, max_hosts = job.nnodes
@@ -107,10 +111,29 @@ def _read_hostfile_plan(options: OptionReader, warn: Callable[[str], None]) -> P
     # No other host can join, so the world must not wait for more.
     max_hosts = min(max_hosts, len(hosts))
     settings = build_launch_settings(options, job, None)
+    nproc = options.get(opt.NPROC_PER_NODE, "gpu" if options[cmd.DEVICES] else "1").strip()
+    default = parse_value(Integer(1), options.source(opt.NPROC_PER_NODE), nproc) if nproc.isdecimal() else 0
+    _check_rank_multiple(options, [host.slots or default for host in hosts], min_hosts, max_hosts)
     spare_ranks = sum(host.slots or MAX_DEVICES for host in hosts[max_hosts:])
     run = replace(settings.run, rounds=replace(settings.run.rounds, spare_ranks=spare_ranks))
     settings = replace(settings, run=run, port=port)
     return Plan(hosts, settings, address, max_hosts, lambda left: len(left) >= min_hosts, (min_hosts, max_hosts))
+
+
+def _check_rank_multiple(options: OptionReader, slots: Sequence[int], min_hosts: int, max_hosts: int) -> None:
+    """Raise SettingError if no choice of hosts satisfies ``--rank-multiple``. Unknown slots are 0."""
+    if not all(slots):
+        return
+    multiple = options[RANK_MULTIPLE]
+    # Bit N of counts[R] is set if the ranks of some N hosts leave the remainder R.
+    counts = {0: 1}
+    for size in slots:
+        for remainder, bits in list(counts.items()):
+            key = (remainder + size) % multiple
+            counts[key] = counts.get(key, 0) | bits << 1
+    if not any(counts[0] >> count & 1 for count in range(min_hosts, max_hosts + 1)):
+        problem = f"the listed hosts have {format_count(sum(slots), 'rank')}, and cannot form a multiple of it"
+        raise options.error(RANK_MULTIPLE, problem, "change it, or the hosts and their ranks")
 
 
 def _read_endpoint(options: OptionReader) -> tuple[str, int]:
@@ -141,10 +164,11 @@ def _read_cluster_plan(options: OptionReader, program: Sequence[str], warn: Call
             raise options.error(opt.CLUSTER, problem, "pass --backend cpu, or remove the tunnel")
         # Every process on such a host would otherwise count as a local process of the job's owner.
         settings = replace(settings, loopback_needs_token=True, run=replace(settings.run, store_by_agent=True))
-    quorum = settings.run.window.min_rank_start
+    quorum, needs_all = settings.run.window.min_rank_start, "min-rank-start" in cluster.layout.derived
+    _check_rank_multiple(options, [host.slots or 0 for host in hosts], len(hosts) if needs_all else 1, len(hosts))
 
     def can_form(left: Sequence[SshHost]) -> bool:
-        if "min-rank-start" in cluster.layout.derived:
+        if needs_all:
             return len(left) == len(hosts)
         return sum(host.slots or MAX_DEVICES for host in left) >= quorum
 

@@ -266,7 +266,7 @@ class WindowTests(ClusterFileTestCase):
             (("target_ranks: 2",), f"{join}.target_ranks (line 6) 2: the minimum is --min-rank-start, 3"),
             (
                 ("min_rank_start: 4",),
-                "--cluster fdl.yml: the roster's ranks 3: the minimum is --min-rank-start, 4",
+                "--cluster fdl.yml: the number of ranks 3: the minimum is --min-rank-start, 4",
             ),
             (
                 ("join_timeout: 20", "max_join_timeout: 10"),

@@ -32,6 +32,20 @@ class LauncherLinkTests(unittest.TestCase):
         self.link.handle_eof()
         self.assertEqual(self.raised, [SIGUSR1, SIGTERM])
 
+    def test_lost_connection_is_the_cause_of_the_stop(self):
+        self.link.handle_eof()
+        self.assertEqual(self.link.describe_stop("SIGTERM"), "its agent lost its connection to the launcher")
+
+    def test_signal_before_the_end_of_file_remains_the_cause(self):
+        self.send(SIGINT)
+        self.link.handle_eof()
+        self.assertEqual(self.link.describe_stop("SIGINT"), "its agent received SIGINT")
+
+    def test_holder_of_the_name_is_the_previous_agent(self):
+        self.link.log = Mock()
+        self.assertEqual([self.link.explain_wait(code, 9, None) for code in ("duplicate-host", "x")], [True, False])
+        self.link.log.assert_called_once_with("waiting up to 9 s for its previous agent to exit")
+
     def test_end_of_file_does_not_cut_a_checkpoint_short(self):
         self.send(SIGINT, SIGINT)
         self.link.handle_eof()

@@ -62,6 +62,29 @@ class HostfilePlanTests(PlanTestCase):
         with self.assertRaisesRegex(SettingError, "--nnodes '4': the hostfile has 3 hosts"):
             self.plan("--nnodes 4")
 
+    def test_impossible_rank_multiple_is_refused(self):
+        for options, hosts in (
+            ("", "a\nb"),
+            ("--nproc-per-node 3", "a\nb"),
+            ("", "a slots=4\nb"),
+            ("--nnodes 1", "a slots=2\nb slots=2"),
+        ):
+            with self.assertRaisesRegex(SettingError, "--rank-multiple '4': the listed hosts have"):
+                self.plan(f"--rank-multiple 4 {options}", hosts)
+
+    def test_rank_multiple_that_some_hosts_may_satisfy_is_accepted(self):
+        for options, hosts in (
+            ("--nproc-per-node 2", "a\nb"),
+            ("--nproc-per-node gpu", "a\nb"),
+            ("--devices 0,1", "a\nb"),
+            ("--nnodes 2:3", "a\nb slots=2\nc slots=3"),
+        ):
+            self.assertEqual(self.plan(f"--rank-multiple 4 {options}", hosts).controller.run.rounds.rank_multiple, 4)
+
+    def test_two_entries_for_this_machine_are_refused(self):
+        with self.assertRaisesRegex(SettingError, "'localhost' and '127.0.0.1' are both this machine"):
+            self.plan(hosts="localhost\na\n127.0.0.1")
+
     def test_endpoint(self):
         for options, expected in (
             ("", ("", 0)),
@@ -148,6 +171,8 @@ class ClusterPlanTests(PlanTestCase):
 
     def test_refusals(self):
         for arguments, problem in (
+            ({"options": "--rank-multiple 4"}, "--rank-multiple"),
+            ({"join": {"min_rank_start": 1}}, ": flodl's coordinator needs at least 2 ranks"),
             ({"options": "", "tunnel": True}, "'b' has a tunnel, which NCCL cannot use"),
             ({"docker": "gpu"}, "does not start containers"),
             ({"ssh": {"target": "-V"}}, "expected HOST or USER@HOST"),
@@ -171,8 +196,12 @@ class CommandTests(unittest.TestCase):
                 parse(f"{flag} x train.py")
 
     def test_options_that_need_a_file(self):
-        for option in ("--backend cpu", "--remote-python python"):
-            with self.assertRaisesRegex(SettingError, "needs --hostfile or --cluster"):
+        for option, problem in (
+            ("--backend cpu", "needs --cluster"),
+            ("--backend cpu --hostfile hosts", "needs --cluster"),
+            ("--remote-python python", "needs --hostfile or --cluster"),
+        ):
+            with self.assertRaisesRegex(SettingError, problem):
                 self.launch(f"{option} train.py")
 
     def test_variables_of_a_controller_do_not_affect_launch(self):

@@ -28,6 +28,7 @@ from flodl_tw.core.tokens import ReloadableToken
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_SECS, REPLY_SECS
 from flodl_tw.core.wire.messages import Accept, Hello, Reject
 from flodl_tw.core.wire.negotiation import JoinOptions
+from flodl_tw.core.wire.refusals import read_refusal_code
 from flodl_tw.limits import Limits, scaled
 from flodl_tw.net.connector import (
     ATTEMPTS,
@@ -154,9 +155,10 @@ class Joiner:
             self.on_waiting(link)
             if deadline is None:
                 deadline = self.reactor.seconds() + secs
-            if not self._has_logged_occupied:
+            if isinstance(reply, Reject) and not self._has_logged_occupied:
                 self._has_logged_occupied = True
-                self.log(f"another host has this name or place; waiting up to {secs} s in case it is leaving")
+                if not self.hooks.explain_wait(read_refusal_code(reply.reason), secs, self.settings):
+                    self.log(f"another host has this name or place; waiting up to {secs} s in case it is leaving")
             await deferLater(self.reactor, REPLACEMENT_RETRY_SECS)
 
     async def _send_hello(self, choice: DeviceSelection, max_hellos: int) -> tuple[JoinLink, LinkEvent]:

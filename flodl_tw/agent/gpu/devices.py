@@ -185,7 +185,12 @@ class MaskedInventory:
 
 
 def select_devices(
-    option: str | None, inventory: Inventory, environ: Mapping[str, str], *, source: str = "--devices"
+    option: str | None,
+    inventory: Inventory,
+    environ: Mapping[str, str],
+    *,
+    source: str = "--devices",
+    cpu_option: str = "--nproc N",
 ) -> DeviceSelection:
     """Select one device per rank from the GPU list ``option``. ``source`` names its source in errors.
 
@@ -197,8 +202,8 @@ def select_devices(
     if not view.gpus or (inventory.has_no_tool and not is_unverified):
         reason = "; ".join([*inventory.notes, *view.notes]) or "the GPU tools found none"
         if inventory.timed_out or inventory.has_failed:
-            raise TemporaryError(f"no GPU is available: {reason}; try again, or use --nproc N for CPU-only ranks")
-        raise requested.error(f"no GPU is available: {reason}", "use --nproc N for CPU-only ranks")
+            raise TemporaryError(f"no GPU is available: {reason}; try again, or use {cpu_option} for CPU-only ranks")
+        raise requested.error(f"no GPU is available: {reason}", f"use {cpu_option} for CPU-only ranks")
     chosen = list(view.gpus.values()) if requested.text == "all" else view.select(requested, requested.entries)
     if inventory.lost:
         _check_lost(chosen, inventory)

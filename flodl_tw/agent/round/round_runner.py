@@ -191,6 +191,7 @@ class RoundRunner:
             notices,
             self.console.is_quiet,
         )
+        self.workers.describe_stop = self.hooks.describe_stop
         try:
             self.workers.start(self.warm)
             self._serve_checks(assignment, self.workers)

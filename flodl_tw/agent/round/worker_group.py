@@ -110,6 +110,7 @@ class WorkerGroup:
         self._has_notices = self.link.has_feature(Feature.NOTICES)
         self._failure_level = REPEATED if self._has_notices else "info"
         self._stop_signal_count = 0
+        self.describe_stop = encode_departure
         self._stop_signal = SIGTERM
         group = self.assignment.group
         self._can_report_errors = group is not None and group.reports
@@ -207,7 +208,7 @@ class WorkerGroup:
         self._reporter.release()
         self._stop_signal_count += signalled is not None
         if signalled is not None and self._can_restart:
-            self.link.send_departing(encode_departure(signal_name(signalled)))
+            self.link.send_departing(self.describe_stop(signal_name(signalled)))
         if self._state in (GroupState.RUNNING, GroupState.RESTARTING, GroupState.AWAITING_RESULT):
             self._result = cause
         if self._state is GroupState.RESTARTING:
@@ -218,7 +219,7 @@ class WorkerGroup:
             return
         self._stop_signal = SIGINT if signalled == SIGINT else SIGTERM
         if signalled is not None and self._can_report_errors:
-            self._stop_error = RankError("stopped", f"its agent received {signal_name(signalled)}", "")
+            self._stop_error = RankError("stopped", self.describe_stop(signal_name(signalled)), "")
         self._begin_stop(GroupState.STOPPING, "" if cause.is_abort and self._is_explained else cause.text)
 
     def _begin_stop(self, state: GroupState, reason: str) -> None:

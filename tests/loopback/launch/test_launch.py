@@ -48,6 +48,14 @@ class LaunchTests(AgentTestCase):
         owner.send_signal(signal.SIGTERM)
         self.assertEqual((owner.wait(), other.wait()), (143, 1))
 
+    def test_extra_node_says_once_that_the_job_is_full(self) -> None:
+        owner, _ = (self.start_node(f"--nnodes 2 --max-restarts 1 --host {name}", "exec sleep 600") for name in "ab")
+        owner.wait_for_log("the world has formed")
+        late = self.start_node("--nnodes 2 --max-restarts 1 --host c", "true")
+        late.wait_for_log("is full; waiting")
+        self.assertNotIn("another host has this name", late.err)
+        owner.wait_for_log("with --nnodes MIN:MAX")
+
     def test_late_launcher_on_the_same_machine_joins_without_waiting_for_the_name(self) -> None:
         options = "--nnodes 1:2 --max-restarts 1 --rdzv-conf last_call_timeout=1"
         script = "[ $WORLD_SIZE = 2 ] || exec sleep 600"

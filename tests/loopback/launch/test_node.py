@@ -151,6 +151,16 @@ class NodeTests(SynchronousTestCase):
         self.prepare(node, REMOTE)
         self.assertFalse(node.has_local_controller)
 
+    def test_wait_for_a_place_is_explained_once(self):
+        node, settings = self.create_node(), Mock(connect_timeout=600, endpoint="head:1")
+        node._console = console = Console({})
+        console.write = Mock()
+        self.assertFalse(node.explain_wait(RefusalCode.DUPLICATE_HOST.value, 90, settings))
+        self.assertTrue(node.explain_wait(RefusalCode.WINDOW_CLOSED.value, 90, settings))
+        Deferred.fromCoroutine(node.handle_refusal(f"{RefusalCode.WINDOW_CLOSED.value}: closed", settings))
+        (call,) = console.write.call_args_list
+        self.assertIn(b"the job at head:1 is full; waiting up to 600 s for a place", call.args[0])
+
     def test_controller_behind_nat_keeps_running(self):
         node = self.create_node(is_host=True)
         self.prepare(node, REMOTE)

@@ -93,6 +93,14 @@ class SshLaunchTests(AgentTestCase):
         # A host that is slow to act on the signal may first learn that its peer has stopped.
         self.assertIn(signal.SIGINT, signals)
 
+    def test_sighup_lets_the_ranks_save(self):
+        self.assertEqual(self.stop_job(signal.SIGHUP), (129, [signal.SIGTERM] * 2))
+
+    def test_hint_for_missing_gpus_names_an_option_of_launch(self):
+        job = self.start_job("localhost\n", "finish", options=["--devices=all"], CUDA_VISIBLE_DEVICES="")
+        self.assertEqual(job.wait(), 2, job.err)
+        self.assertIn("--nproc-per-node", job.err)
+
     def test_killed_launcher_lets_the_ranks_save_and_leaves_no_agent(self):
         self.assertEqual(self.stop_job(signal.SIGKILL)[1], [signal.SIGTERM] * 2)
 

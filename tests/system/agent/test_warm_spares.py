@@ -77,7 +77,7 @@ class LearningTests(SpareTestCase):
         self.first = self.agent = launch("first")
         self.wait_for_round(0)
         self.agent = launch("extra")
-        self.agent.wait_for_log("needs no more nodes")
+        self.agent.wait_for_log("is full")
         self.agent.wait_for_log("with torch, timm")
         self.assertEqual(self.promote_spare()["preloaded"], ["timm"], self.agent.err)
 
