@@ -142,7 +142,7 @@ SIGNALS = (
         "SIGHUP, SIGQUIT",
         "They are forwarded to the ranks, and the job continues if the ranks survive or restart. "
         "torchrun stops the job.",
-        "Programs can use them as requests, such as for a checkpoint.",
+        "Programs can use them as requests, such as for a checkpoint. With `--hostfile`, SIGHUP stops the job.",
     ),
     Difference(
         "SIGUSR1, SIGUSR2",
