@@ -61,7 +61,7 @@ class DeploymentTests(unittest.TestCase):
                 else:
                     own_args = split_arguments(argv)[0] if name == "launch" else argv
                     build_parser(name).parse_args([name, *own_args])
-        self.assertEqual(count, {"flodl-controller": 4, "join": 3, "launch": 2, "token": 2, "abort": 1})
+        self.assertEqual(count, {"flodl-controller": 3, "join": 2, "launch": 2, "token": 1, "abort": 1})
 
     def test_launch_job_finds_its_first_pod(self) -> None:
         job, service, _ = yaml.safe_load_all((DEPLOY / "kubernetes/launch.yaml").read_text())

@@ -71,7 +71,7 @@ class WarmStarter:
         self._importing_until = -math.inf
         self._poll = create_loop(self.reactor, self._on_poll)
 
-    def start(self, environ: Mapping[str, str], imports: str) -> None:
+    def start(self, environ: Mapping[str, str], imports: str = "") -> None:
         """Start a fork server for ranks that are expected to have ``environ`` and another host's ``imports``."""
         self._environs[0], self._learned = environ, parse_imports(imports, self.modules)
         self._renew_server()
