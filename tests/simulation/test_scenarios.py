@@ -222,6 +222,15 @@ class Scenarios:
             self.assertEqual([member.host for member in self.current.ledger.spares], list(hosts))
             self.assert_statuses(0, 0, 0)
 
+    def test_quarantined_host_leaves_the_spare_capacity_free_between_rounds(self):
+        (a,) = self.start([1], {"spare-ranks": 1}, on_term="ignores")
+        self.current.exclude("excluded", "test", "here")
+        self.add("excluded")
+        faults.request_restart(self, a)
+        self.run_for(1)
+        self.add("spare")
+        self.assertEqual((self.current.is_open, len(self.current.ledger.spares)), (True, 2))
+
     def test_spare_takes_the_place_of_a_join_host_that_finished_early(self):
         a, b, spare = self.start(spares=[1], work_secs=5)
         b.finish_secs = 100
@@ -424,6 +433,17 @@ class ResumableLinkTests(Scenarios, SimulationTestCase):
                 self.crash()
                 self.later(1, self.start_controller)
             self.assert_statuses(143, 1, 0)
+
+    def test_spare_has_its_whole_lease_to_return_for_its_check(self):
+        a, spare = self.start([1], {"resume-timeout": 120}, spares=[1])
+        spare.is_partitioned = True
+        for wire in self.wires:
+            if wire.host is spare:
+                wire.time_out()
+        faults.signal_agent(self, a)
+        self.later(80, setattr, spare, "is_partitioned", False)
+        self.assert_statuses(143, 0)
+        self.assertEqual(self.count("host-given-up"), 0)
 
     def test_result_survives_a_crash_at_any_step(self):
         for steps in range(40):
