@@ -204,13 +204,13 @@ class HangDetector:
         self._found = self._diagnose(snapshot)
         if is_new:
             self._report(self._found.stall)
+        if is_new and not self._has_timed_out():
+            self._round.request_changes(None)
         if self._has_timed_out():
             self.is_hang_declared, suspect = True, self._found.stall.rank
             pending = {rank for host in self._list_hosts(Feature.STALL_DETAILS) for rank in self._round.members[host]}
             self._query = _StackQuery(now, pending if suspect is None else pending | {suspect})
             self._broadcast(HangDeclared(self._round.world.round, suspect))
-        elif is_new:
-            self._round.request_changes(None)
 
     def _check_exit(self, samples: Samples, locations: dict[int, RankLocation]) -> None:
         """Report, but never stop, ranks whose programs ended long ago. They may be uploading their results."""

@@ -69,6 +69,11 @@ class HeadlineTests(unittest.TestCase):
         ):
             self.assertRegex(summarize(**run)["headline"], pattern)
 
+    def test_headline_counts_the_restarts_of_a_healthy_run(self) -> None:
+        progress = {"supported": True, "monitored": 2, "stall": None, "straggler": None}
+        summary = summarize(progress=progress, round=1, report={"result": "running", "activity": "progressing"})
+        self.assertEqual(summary["headline"], "the ranks are making progress after 1 restart")
+
     def test_hosts_outside_the_world_never_make_the_headline(self) -> None:
         outsiders = {
             "refusals": [refusal("a", "duplicate-host", "joined: stop it"), refusal("b", "bad-label", "long: cut it")],
