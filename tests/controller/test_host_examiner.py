@@ -205,6 +205,22 @@ class StallTests(ExaminerTestCase):
         self.exchange()
         self.assertEqual((self.asked, self.job.state.has_ended), (["a", "b"], True))
 
+    def test_exit_code_after_a_hang_is_not_fatal_if_a_fault_has_replaced_the_hang(self):
+        settings = rounds(2, restarts=1, spare_ranks=1, fatal_exit_codes=frozenset([42]))
+        self.form(replace(settings, hangs=HangSettings(stall_secs=5, timeout_secs=15)))
+        self.wait(3, has_progress=True)
+        self.silent, self.changes["b"] = "ab", (DOWN,)
+        for _ in range(30):
+            if not self.job.round.is_examined:
+                self.wait(1)
+        self.silent = ""
+        self.exchange(is_ready=False)
+        self.assertIs(self.job.state.ended_rounds[0].reason.kind, FailureKind.HOST_FAULT)
+        peer = self.peers["a"]
+        peer.send(peer.talk.encode_exit(peer.talk.ranks[0], 42))
+        self.harness.turn()
+        self.assertIsNone(self.job.failure)
+
     def test_hang_is_replaced_and_the_fault_counted_once(self):
         for restarts in (0, 1):
             self.form_with(restarts, stall_secs=5, timeout_secs=15)

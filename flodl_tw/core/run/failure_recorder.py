@@ -51,8 +51,8 @@ class FailureRecorder:
         """Record a failure. Return the cause with which the run must fail now, if any."""
         state, policy, number = self.state, self.policy, round_.world.round
         before, cause = round_.first_failure, round_.cause.record(failure)
-        # Ranks that a hang has stopped or timed out can exit with any code.
-        own = cause if cause.kind is FailureKind.HANG else failure
+        # Ranks that a hang or a host fault has stopped or timed out can exit with any code.
+        own = cause if cause.kind in (FailureKind.HANG, FailureKind.HOST_FAULT) else failure
         if state.failure is not None and is_provisional(state.failure) and cause is not before:
             # The evidence was in flight when the run failed.
             state.failure = policy.add_restart_history(cause)
