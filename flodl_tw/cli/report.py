@@ -84,7 +84,7 @@ def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | 
     if jobs:
         return _read_job(directory, jobs[0])
     problem = f"--job {format_value(name)}: no such job" if name else "no job is recorded"
-    hint = "run this command on the node that ran the controller, or pass its --state-dir"
+    hint = "run this command on the host that ran the controller, or pass its --state-dir"
     raise LookupError(f"{problem} in {state_dir or directory.path}; {hint}")
 
 

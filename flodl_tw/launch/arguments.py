@@ -58,7 +58,7 @@ def _find_option(flag: str, argument: str) -> AnyOption:
     if spelled in _FLAGS:
         return _FLAGS[spelled]
     if spelled == "--resume-timeout":
-        hint = "pass it to flodl-tw controller at the endpoint, and set FLODL_TW_MASTER_ADDR=rank0 on every node"
+        hint = "pass it to flodl-tw controller at the endpoint, and set FLODL_TW_MASTER_ADDR=rank0 on every host"
         raise SettingError(spelled, "", "failover needs a separate controller", hint)
     # Only torchrun's options can be abbreviated, so that new options never break a command line.
     matches = sorted(f"--{name}" for name in opt.TORCHRUN_NAMES if f"--{name}".startswith(spelled))
@@ -86,7 +86,7 @@ def describe_unused(options: OptionReader) -> Iterator[str]:
         if option in options:
             yield f"{options.source(option)} has no effect. {option.help}"
     if options[HANG_TIMEOUT] and options[NO_PROBE]:
-        yield f"{options.source(HANG_TIMEOUT)} cannot watch this node's ranks. Remove {options.source(NO_PROBE)}."
+        yield f"{options.source(HANG_TIMEOUT)} cannot watch this host's ranks. Remove {options.source(NO_PROBE)}."
     for name in options.environ:
         if name in _UNUSED_VARIABLES:
             yield f"{name} has no effect. {_UNUSED_VARIABLES[name]}"

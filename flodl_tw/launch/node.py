@@ -54,18 +54,18 @@ OUTAGE_WARNING: Final = (
 )
 MAX_LOGGED_REFUSALS: Final = 64
 PUBLIC_ENDPOINT: Final = (
-    "is a public address, which needs a token: create one with flodl-tw token, and pass --token-file on every node"
+    "is a public address, which needs a token: create one with flodl-tw token, and pass --token-file on every host"
 )
 NODE_RANK_WARNING: Final = (
     "several nodes have the same --node-rank; ordering them by arrival. Remove the option, or give each node its own"
 )
 RANK0_NOTICE: Final = (
-    "rank 0 runs on this node, but MASTER_ADDR leads to the controller; "
-    "if the program listens on a port of its own on rank 0, set FLODL_TW_MASTER_ADDR=rank0 on every node"
+    "rank 0 runs on this host, but MASTER_ADDR leads to the controller; "
+    "if the program listens on a port of its own on rank 0, set FLODL_TW_MASTER_ADDR=rank0 on every host"
 )
 OTHER_USER_WARNING: Final = (
     "refused a rank connection from another user's process, which this job did not start; if it is a rank in a "
-    "container, run it as this user, or set FLODL_TW_MASTER_ADDR=rank0 on every node"
+    "container, run it as this user, or set FLODL_TW_MASTER_ADDR=rank0 on every host"
 )
 _BUSY_CODES: Final = (RefusalCode.WINDOW_CLOSED.value, RefusalCode.RUN_MISMATCH.value)
 
@@ -271,7 +271,7 @@ class Node(LocalController):
         if self.server is None or not self._is_unconfirmed:
             return
         server, self.server, self._can_host = self.server, None, False
-        self._console.show("another controller serves the endpoint; stopping the one on this node", ROUTINE)
+        self._console.show("another controller serves the endpoint; stopping the one on this host", ROUTINE)
         self.registration.remove(server)
         self._unused_stopped = server.stopService()
 
@@ -293,7 +293,7 @@ class Node(LocalController):
         differs = "--max-restarts" in flags and assignment.group is not None and assignment.group.max_restarts != limit
         is_ignored = differs or agent.trust is not None or await self._is_controller_separate(assignment.controller)
         if is_ignored:
-            self._console.show(f"{', '.join(flags)}: the controller's settings apply, not this node's")
+            self._console.show(f"{', '.join(flags)}: the controller's settings apply, not this host's")
 
     async def _is_controller_separate(self, address: tuple[str, int]) -> bool:
         endpoint = create_endpoint(self._clock, *address, HEALTH_SECS)
@@ -359,7 +359,7 @@ class Node(LocalController):
         if run.is_open and not run.links and (self._is_unconfirmed or not self._job.launchers):
             return
         secs = LONG_WAIT_SECS if self._console.is_quiet and self._has_joined else RETRY_SECS
-        notice = after(self._clock, secs, self._console.show, "the controller stays up until all nodes finish", "info")
+        notice = after(self._clock, secs, self._console.show, "the controller stays up until all hosts finish", "info")
         self._waiting = self.server.when_over().addCallback(lambda result: None)
         with suppress(CancelledError):
             await self._waiting

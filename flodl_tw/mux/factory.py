@@ -141,7 +141,7 @@ class MuxFactory(ServerFactory):
 
     def _await_magic(self, peeker: Peeker) -> None:
         if self.private_only and not peeker.address.private:
-            peeker.drop(DropReason.PUBLIC_ADDRESS, "public addresses need a token: pass --token-file on every node")
+            peeker.drop(DropReason.PUBLIC_ADDRESS, "public addresses need a token: pass --token-file on every host")
             return
         if self.tls is None and not peeker.address.private:
             self._warn_public(peeker)

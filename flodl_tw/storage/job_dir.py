@@ -129,7 +129,7 @@ class JobDirectory:
             try:
                 return read_record(path) if path.exists() else None
             except (OSError, ValueError) as error:
-                warn(f"ignoring {path}: {error}; a later job may have its report on another node")
+                warn(f"ignoring {path}: {error}; a later job may have its report on another host")
         return None
 
     def mark_ended(self, job_id: str) -> None:

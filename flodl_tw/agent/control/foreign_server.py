@@ -13,9 +13,9 @@ from flodl_tw.util.reactor import IReactor
 TIMEOUT_SECS: Final = 1.0
 _COUNT_KEYS: Final = struct.pack("<BIB", Opcode.VALIDATE, VALIDATE_MAGIC, Opcode.GETNUMKEYS)
 _COUNT_BYTES: Final = 8
-ETCD: Final = "is an etcd server, which flodl-tw does not use: choose a free port on one of the job's nodes"
+ETCD: Final = "is an etcd server, which flodl-tw does not use: choose a free port on one of the job's hosts"
 TORCH_STORE: Final = (
-    "is a PyTorch store, probably torchrun's: if it belongs to this job, use flodl-tw on every node; "
+    "is a PyTorch store, probably torchrun's: if it belongs to this job, use flodl-tw on every host; "
     "otherwise stop that job or choose another port"
 )
 

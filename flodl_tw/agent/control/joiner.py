@@ -53,7 +53,7 @@ CONNECT_HINT: Final = (
 ENDPOINT_HINT: Final = "check that the launcher or controller at that endpoint has started"
 NO_REPLY_HINT: Final = (
     "in a row without a reply, and ignores status requests. If flodl-tw controller uses --tls-required, pass "
-    "--tls-pin or --tls-ca. If you use flodl-tw launch over public addresses, pass --token-file on every node. "
+    "--tls-pin or --tls-ca. If you use flodl-tw launch over public addresses, pass --token-file on every host. "
     "Otherwise check the address, and that any proxy forwards raw TCP"
 )
 NO_TLS_HINT: Final = "in a row during the TLS handshake: check that the controller has --tls-cert"

@@ -136,7 +136,7 @@ class ProgressReporter:
             self._has_logged_dump = True
             directory, prefix = os.path.split(path.removesuffix(str(rank)))
             command = shlex.join(["torchfrtrace", directory, f"--prefix={prefix}"])
-            self.log(f"saved the flight recorders; to compare them, gather all nodes' files and run: {command}")
+            self.log(f"saved the flight recorders; to compare them, gather all hosts' files and run: {command}")
         if is_suspect:
             self._log_stack(f"stack of rank {rank}, innermost call last (from {stack.source}):", stack.frames)
             self._log_stack(f"stack of {stack.awaited} of rank {rank}:", stack.awaited_frames)

@@ -31,7 +31,7 @@ CRASH = [
     "  RuntimeError: bad batch",
 ]
 STOPPING = "stopping the job: rank 1 on a raised an exception (exit code 1)"
-IGNORED = "the controller's settings apply, not this node's"
+IGNORED = "the controller's settings apply, not this host's"
 VARIABLES = {r"http://\S+": "URL", r"\b[0-9a-f]{12}\b": "ID", r"(?<=after )[\d.]+ s|(?<=for )\d+ s": "T", r"/\S+/": ""}
 
 
