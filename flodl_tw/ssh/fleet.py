@@ -60,6 +60,7 @@ class FleetSettings:
     """ssh's time limit for a connection."""
     exit_secs: float
     """Time for a silent host to exit once the job is over."""
+    is_slurm_job: bool = False
 
 
 @dataclass(eq=False)
@@ -132,6 +133,9 @@ class Fleet:
             return
         if number == signal.SIGTERM and self._stop == stopped(signal.SIGHUP):
             self._stop = stopped(number)
+            return
+        if number == signal.SIGTERM and self._stop == stopped(number) and self.settings.is_slurm_job:
+            # Slurm repeats SIGTERM when GraceTime ends. Agents on other hosts do not know that they are in its job.
             return
         self._stop = self._stop or stopped(number)
         self._stop_count += 1

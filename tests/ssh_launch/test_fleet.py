@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -245,6 +246,13 @@ class FleetTests(SynchronousTestCase):
         for number, count in ((signal.SIGHUP, 1), (signal.SIGTERM, 1), (signal.SIGHUP, 1), (signal.SIGTERM, 2)):
             self.fleet.handle_signal(number)
             self.assertEqual(a.sent.count(b"15\n"), count)
+
+    def test_sigterm_that_slurm_repeats_is_not_forwarded(self):
+        a, _ = self.start_training()
+        self.fleet.settings = replace(self.fleet.settings, is_slurm_job=True)
+        for _ in range(2):
+            self.fleet.handle_signal(signal.SIGTERM)
+        self.assertEqual(a.sent.count(b"15\n"), 1)
 
     def test_sighup_stops_a_job_that_has_no_ranks(self):
         self.start("ab")
