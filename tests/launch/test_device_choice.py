@@ -4,7 +4,7 @@ import unittest
 from unittest.mock import patch
 
 from flodl_tw.agent.console import Console
-from flodl_tw.agent.gpu.devices import Inventory
+from flodl_tw.agent.gpu.devices import Gpu, Inventory
 from flodl_tw.cli.main import build_parser
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.launch.agent_settings import read_options
@@ -95,6 +95,11 @@ class DeviceChoiceTests(unittest.TestCase):
         self.assertRaises(SettingError, self.choose, "", STEP | {INTEL: "0,1", CUDA: ""})
         self.inventory.return_value = Inventory(None, (), ("nvidia-smi failed",), has_failed=True)
         self.assertRaises(TemporaryError, self.choose, "", STEP | {INTEL: "0,1"})
+
+    def test_lost_gpu_refuses_auto_unless_all_gpus_are_hidden(self):
+        self.inventory.return_value = Inventory("NVIDIA", (Gpu(0, "GPU-a0", "H100", "sm90"),), lost=("1",))
+        self.assertRaises(TemporaryError, self.choose, "--nproc-per-node auto", {})
+        self.assertTrue(self.choose("--nproc-per-node auto", {CUDA: ""}))
 
     def test_tasks_divide_every_vendors_mask(self):
         tasks = {"SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_TASKS_PER_NODE": "2", "SLURM_LOCALID": "1"}
