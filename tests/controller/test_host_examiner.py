@@ -242,6 +242,13 @@ class GpuWarningTests(ExaminerTestCase):
         self.start("abst", "sa")
         self.assertEqual((sorted(self.world), list(self.job.window.quarantine)), (["b", "t"], ["a", "s"]))
 
+    def test_host_returns_if_its_replacement_is_lost(self):
+        self.start("abs", "a")
+        self.peers.pop("s").hang_up()
+        self.harness.turn()
+        self.exchange()
+        self.assertEqual((sorted(self.world), self.job.window.quarantine), (["a", "b"], {}))
+
     def test_host_trains_if_there_is_no_spare(self):
         self.start("ab", "a")
         self.assertEqual((self.world, self.job.window.quarantine), ("ab", {}))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -70,6 +70,8 @@ class RestartPolicy:
         """Hosts on which a GPU of this run has had a proven fault. They are refused while they warn of a bad GPU."""
         self._replaced: dict[str, int] = {}
         """The hosts that were quarantined in this join window, with the world size that spares had to preserve."""
+        self._warned_hosts: list[str] = []
+        """The hosts that were quarantined only for a bad GPU that the job might not use."""
 
     @property
     def number(self) -> int:
@@ -181,20 +183,30 @@ class RestartPolicy:
         for member, reason in self.gpu_warnings.items():
             if member not in window.ledger.spares and self._can_quarantine(member.host, window.usable_ranks):
                 self._replaced[member.host] = window.usable_ranks
+                self._warned_hosts.append(member.host)
                 window.quarantine[member.host] = QuarantineEntry(self.gpu_warnings.pop(member))
                 return events.HostQuarantined(member.host, reason)
         return None
 
     def release_unreplaced(self) -> Iterator[events.HostReleased]:
         """After a spare has failed its check, release the quarantined hosts that no other spare can replace."""
+        return self._release(self._replaced, "the spare that was to replace it failed its check")
+
+    def release_warned_hosts(self, world_size: int) -> Iterator[events.HostReleased]:
+        """Release the hosts that only warned of a bad GPU, if the next world would otherwise be smaller."""
+        sizes = dict.fromkeys(self._warned_hosts, world_size)
+        return self._release(sizes, "no spare is left, and the job might not use its bad GPU")
+
+    def _release(self, world_sizes: Mapping[str, int], reason: str) -> Iterator[events.HostReleased]:
         window = self._window
-        for host, size in self._replaced.items():
+        for host, size in world_sizes.items():
             entry = window.quarantine.get(host)
             is_needed = window.count_with_spares(window.ledger.world(), window.settings.most_ranks) < size
             if entry is not None and not entry.by_operator and is_needed and window.ledger.member(host):
                 del window.quarantine[host]
                 self._state.history.replaced.pop(host, None)
-                yield events.HostReleased(host, "the spare that was to replace it failed its check")
+                self._warned_hosts = [name for name in self._warned_hosts if name != host]
+                yield events.HostReleased(host, reason)
 
     def _can_quarantine(self, host: str, world_size: int) -> bool:
         window = self._window
@@ -270,6 +282,7 @@ class RestartPolicy:
             ledger.apply_node_ranks()
         assignments = tuple((member, ranks) for member, ranks in ledger.roster() if member not in ledger.spares)
         members = {member for member, _ in assignments}
+        self.broken_hosts.difference_update(member.host for member in members)
         torchrun = self._window.torchrun
         torchrun.update_restart_owner(members)
         reported_id: str | None = ledger.expected(RUN_ID_CONSTRAINT)

@@ -467,6 +467,8 @@ class Run:
             self.window.close()
 
     def _reopen_window(self, last: Round) -> None:
+        for event in self.rounds.release_warned_hosts(last.world.world_size):
+            self._publish(event)
         self.spare_checks.reset(self.rounds.number, self.ledger.spares)
         self.window.reopen(last.world.world_size, after_failure=last.first_failure is not None)
 
