@@ -107,7 +107,7 @@ def build_launch_command(*parents: Command) -> Command:
         seen.update(option.name for option in subset.options)
         inherited.append(subset)
     return Command(
-        "Run a torchrun command line, the same on every node.",
+        "Run a torchrun command line, the same on every host.",
         "--nnodes 2 --nproc-per-node 8 --rdzv-endpoint node-a --rdzv-id 7 train.py",
         (NODES, SSH, SCRIPT, CONSOLE, *inherited, UNUSED),
         Argument("script", "SCRIPT", "Training script. Everything after it is passed to the script.", is_required=True),

@@ -47,7 +47,7 @@ from flodl_tw.util.timers import after
 RETRY_SECS: Final = 2.0
 POLL_SECS: Final = 0.2
 HEALTH_SECS: Final = 5.0
-NO_TOKEN_WARNING: Final = "no token: any machine on a private network can join; pass --token-file on every node"  # noqa: S105
+NO_TOKEN_WARNING: Final = "no token: any machine on a private network can join; pass --token-file on every host"  # noqa: S105
 OUTAGE_WARNING: Final = (
     "hosts of a running job are reconnecting to this port; waiting for their controller instead of starting one "
     "(to start another job, choose another port)"

@@ -32,7 +32,7 @@ def check_script(argv: Sequence[str]) -> None:
                 os.stat(name)
             except FileNotFoundError:
                 problem = "there is no such file" + ("" if os.path.isabs(name) else f" in {os.getcwd()}")
-                hint = "check the path on every node" + ("" if name.endswith(".py") else ", or use -m for a module")
+                hint = "check the path on every host" + ("" if name.endswith(".py") else ", or use -m for a module")
                 raise SettingError("script", format_value(name), problem, hint) from None
 
 

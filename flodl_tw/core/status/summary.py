@@ -1,4 +1,4 @@
-"""The summary that ends a job's console output on every node."""
+"""The summary that ends a job's console output on every host."""
 
 from __future__ import annotations
 

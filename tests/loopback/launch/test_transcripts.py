@@ -1,4 +1,4 @@
-"""Every line that a job prints by default, on every node."""
+"""Every line that a job prints by default, on every host."""
 
 import re
 import signal
@@ -86,7 +86,7 @@ class TranscriptTests(AgentTestCase):
         first.wait_for_log("waiting for")
         second = self.start_node(f"{options} --host a", "crash")
         ending = [STOPPING, f"job failed after T. {DETAILS}", *CRASH]
-        warning = "no token: any machine on a private network can join; pass --token-file on every node"
+        warning = "no token: any machine on a private network can join; pass --token-file on every host"
         waiting = "waiting for 1 of 2 nodes (up to 10 min)"
         self.assertEqual(self.read(first, 1), [START[0], warning, START[1], waiting, *ending])
         self.assertEqual(self.read(second, 1), [START[0], *ending])
