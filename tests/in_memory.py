@@ -21,6 +21,7 @@ FIRST_ROUND = {
     "preemptions": 0,
     "preemptions_left": None,
     "quarantine": [],
+    "silent_hosts": [],
     "host_faults": [],
 }
 """The round fields of ``run.json`` before any restart."""

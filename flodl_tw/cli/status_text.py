@@ -187,9 +187,12 @@ def format_round_history(body: Mapping[str, object]) -> list[str]:
     ]
     quarantined = {entry.get_str("host") for entry in fields.get_optional("quarantine", fields.get_objects) or ()}
     spares = [(entry.get_str("host"), entry.get_int("ranks")) for entry in fields.get_objects("waiting")]
-    waiting = [(host, ranks) for host, ranks in spares if host not in quarantined]
+    silent = set(fields.get_optional("silent_hosts", fields.get_strs) or ())
+    waiting = [(host, ranks) for host, ranks in spares if host not in quarantined and host not in silent]
     left = fields.get_optional("restarts_left", fields.get_int)
     lines = describe_rounds(fields.get_int("round"), fields.get_int("restarts"), left, ended, waiting, shown)
+    if silent_spares := [host for host, _ in spares if host in silent]:
+        lines.append(f"spares that are not responding: {', '.join(silent_spares)}")
     return [make_printable(line, 1000) for line in lines]
 
 

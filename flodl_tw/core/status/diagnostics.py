@@ -87,7 +87,8 @@ def _find_obstacle(run: Document) -> Diagnostic | None:
     """Return the worst problem that the ranks have now. Refused and quarantined hosts are not part of the world."""
     checks = [] if _is_continuing(run) else [_check_failed_ranks, _check_lost_hosts]
     if run["phase"] != "done":
-        checks += [_check_progress, _check_failover, _check_store_waits, _check_store_usage, _check_backends]
+        checks += [_check_progress, _check_failover, _check_silent_hosts]
+        checks += [_check_store_waits, _check_store_usage, _check_backends]
     return next((item for check in checks for item in check(run) if not item.harmless), None)
 
 
@@ -137,6 +138,7 @@ def find_diagnostics(run: Document) -> Iterator[Diagnostic]:
         _check_lost_hosts,
         _check_progress,
         _check_failover,
+        _check_silent_hosts,
         _check_final_failure,
         _check_previous_run,
         _check_refusals,
@@ -206,6 +208,17 @@ def _check_failover(run: Document) -> Iterator[Diagnostic]:
         yield _create_diagnostic(failover["fenced"], "may still have ranks of an earlier round", hint)
     if failover["blocker"]:
         yield Diagnostic((), "this round is not resumable", failover["blocker"], harmless=True)
+
+
+def _check_silent_hosts(run: Document) -> Iterator[Diagnostic]:
+    away = set((run.get("failover") or {}).get("away", ()))
+    silent = [host for host in run.get("silent_hosts", ()) if host not in away]
+    spares = {item["host"] for item in run.get("waiting", ())}
+    hint = "check the machine and its network"
+    if hosts := [host for host in silent if host not in spares]:
+        yield _create_diagnostic(hosts, "not responding", hint)
+    if hosts := [host for host in silent if host in spares]:
+        yield replace(_create_diagnostic(hosts, "not responding, but not part of the world", hint), harmless=True)
 
 
 def _check_final_failure(run: Document) -> Iterator[Diagnostic]:

@@ -47,6 +47,7 @@ def run_summary(run: Run, late_faults: Mapping[int, Sequence[str]] = {}) -> dict
         "preemptions": run.state.causes[RestartCause.PREEMPTION],
         "preemptions_left": rounds.preemptions_left,
         "quarantine": _quarantine_view(run),
+        "silent_hosts": [] if run.state.has_ended else [member.host for member in run.links.silent],
         "host_faults": _faults_view(run),
         "rounds": [
             {

@@ -26,7 +26,7 @@ export function showTimeline(run, age) {
   for (const { end } of ended) strip.appendChild(create("i")).style.left = `${(100 * end) / (secs + age)}%`;
   const legend = keys.map(([kind, text]) => create("span", { className: `key ${kind}` }, text));
   updateSection("phases", keys, () => [strip, create("p", { className: "keys" }, ...legend)]);
-  const waiting = run.waiting.filter(({ host }) => !run.quarantine.some((entry) => entry.host === host));
+  const waiting = run.waiting.filter(({ host }) => !run.quarantine.some((entry) => entry.host === host) && !run.silent_hosts?.includes(host));
   // The list is separate because rebuilding it every second would close its details and clear the selection.
   updateSection("rounds", [ended, run.rounds, run.details, waiting], () => {
     const spares = waiting.map(({ host, ranks }) => create("li", {}, create("b", {}, host), ` is a spare with ${counted(ranks, "rank")}`));

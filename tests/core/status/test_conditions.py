@@ -3,7 +3,7 @@
 import json
 
 from flodl_tw.cli.run_text import format_progress, to_state
-from flodl_tw.cli.status_text import format_result
+from flodl_tw.cli.status_text import format_result, format_round_history
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.wire.extensions import Ready
@@ -47,6 +47,18 @@ class StatusTests(InMemoryTestCase):
         world.train()
         self.assertIn("no problems detected", self.assert_status(world, "training")["headline"])
         self.assert_status(world.report(4, 3, 4, secs=65), "stalled", ["stalled", "suspected", "stalled"])
+
+    def test_silent_host_is_named_until_it_responds(self):
+        world = ReportingWorld().train()
+        world.run.links.silent[world.run.ledger.member("h1")] = 0.0
+        run = self.assert_status(world, "training")
+        self.assertEqual((run["silent_hosts"], run["headline"]), (["h1"], "host h1: not responding"))
+        world.run.links.silent.clear()
+        self.assertIn("no problems detected", self.assert_status(world.report(4, 4, 4, secs=2), "training")["headline"])
+
+    def test_silent_spare_is_not_called_available(self):
+        run = ReportingWorld().train().fetch() | {"waiting": [{"host": "c", "ranks": 1}], "silent_hosts": ["c"]}
+        self.assertEqual(format_round_history(run), ["spares that are not responding: c"])
 
     def test_suspended_job_is_paused(self):
         self.assert_status(ReportingWorld().train().report(*[sample(3, state="T")] * 3, secs=15), "paused")

@@ -87,6 +87,11 @@ class HeadlineTests(unittest.TestCase):
                 [(*row["who"], row["harmless"]) for row in summary["troubles"]], [("b", True), ("c", False)]
             )
 
+    def test_silent_spare_is_listed_but_does_not_make_the_headline(self) -> None:
+        summary = summarize(silent_hosts=["c"], waiting=[{"host": "c", "ranks": 1}])
+        self.assertEqual(summary["headline"], summarize()["headline"])
+        self.assertEqual([(*row["who"], row["harmless"]) for row in summary["troubles"]], [("c", True)])
+
     def test_finished_run_is_not_described_by_its_backends(self) -> None:
         channels = {"data": {"backends": 1, "unreachable": ["tcp:a:1: refused"]}}
         self.assertIn("no backend", summarize(channels=channels)["headline"])
