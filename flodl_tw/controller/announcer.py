@@ -57,6 +57,7 @@ class Announcer:
         self._witnesses: set[Member] | None = None
         """The hosts whose last errors may still be in flight. None unless the summary is waiting for them."""
         self._named_silent: set[str] = set()
+        self._told_of_quarantine: dict[str, Member] = {}
         self._greeted_count = 0
         self._summary: Notice | None = None
         self._timer: PendingCall | None = None
@@ -85,11 +86,10 @@ class Announcer:
                 self._announce_revision()
             case events.HostFaultFound() as fault if not self._is_part_of_cause(fault):
                 self._announce(STALL, [fault.text], "warn")
-            case events.HostQuarantined(host=host) if (member := self._run.ledger.member(host)) in self._run.links:
-                assert member is not None
-                self._send([member], Notice(STALL, sanitize_lines([event.payload.text]), "warn"))
-            case events.HostSilent() | events.HostResponding() as change:
-                self._announce_silence(change)
+            case events.HostQuarantined() | events.HostReleased() as change:
+                self._tell_of_quarantine(change)
+            case events.HostSilent() | events.HostResponding() as silence:
+                self._announce_silence(silence)
             case events.RunEnded():
                 self._announce_end()
 
@@ -101,10 +101,17 @@ class Announcer:
                 self.finish()
 
     def greet_late_hosts(self) -> None:
-        """Send the summary to hosts that joined after the run ended. Call between their Accept and their Abort."""
-        if self._summary is not None and self._run.links.added_count != self._greeted_count:
-            self._greeted_count = self._run.links.added_count
+        """Tell new hosts of their quarantine, or of the run's end. Call between their Accept and their Abort."""
+        run = self._run
+        if run.links.added_count == self._greeted_count:
+            return
+        self._greeted_count = run.links.added_count
+        if self._summary is not None:
             self._send_once(self._summary)
+            return
+        for host, entry in run.window.quarantine.items():
+            if run.ledger.member(host) is not self._told_of_quarantine.get(host):
+                self._tell_of_quarantine(events.HostQuarantined(host, entry.reason))
 
     def observe(self) -> None:
         """Act on the run's state after an evaluation."""
@@ -146,6 +153,15 @@ class Announcer:
         if not self._told:
             self.on_notice(notice)
         self._send_once(notice)
+
+    def _tell_of_quarantine(self, event: events.HostQuarantined | events.HostReleased) -> None:
+        """Tell a connected host that it has been quarantined or released."""
+        self._told_of_quarantine.pop(event.host, None)
+        member = self._run.ledger.member(event.host)
+        if member is not None and member in self._run.links:
+            if isinstance(event, events.HostQuarantined):
+                self._told_of_quarantine[event.host] = member
+            self._send([member], Notice(STALL, sanitize_lines([event.text]), event.level.value))
 
     def _announce_silence(self, event: events.HostSilent | events.HostResponding) -> None:
         """Name a silent host and its return. If many hosts are silent at once, name only the first few."""

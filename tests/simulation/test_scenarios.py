@@ -231,6 +231,16 @@ class Scenarios:
         self.add("spare")
         self.assertEqual((self.current.is_open, len(self.current.ledger.spares)), (True, 2))
 
+    def test_excluded_host_is_told_once_of_its_quarantine_and_of_its_release(self):
+        self.start([1], {"spare-ranks": 1})
+        self.current.exclude("x", "ECC", "here")
+        self.add("x")
+        self.add("spare")
+        self.current.include("x", "here")
+        self.run_for(1)
+        lines = [line[8:] for line in self.trace if line.startswith("flodl-tw:", 8) and "quarantine" in line]
+        self.assertEqual([line.split()[1:3] for line in lines], [["quarantined", "'x':"], ["released", "'x'"]])
+
     def test_spare_takes_the_place_of_a_join_host_that_finished_early(self):
         a, b, spare = self.start(spares=[1], work_secs=5)
         b.finish_secs = 100
