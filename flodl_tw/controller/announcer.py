@@ -181,7 +181,7 @@ class Announcer:
         notice = Notice(SILENCE, sanitize_lines(lines), event.level.value)
         self.on_notice(notice)
         # Unacknowledged data would restart TCP's timeout, and so delay the detection of a dead host.
-        self._send([member for member in links if member not in links.silent], notice)
+        self._send([member for member in links if member not in links.silent and member.host != event.host], notice)
 
     def _announce_restart(self) -> None:
         run = self._run

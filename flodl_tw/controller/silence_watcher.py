@@ -40,7 +40,8 @@ class SilenceWatcher:
         run = self._controller.run
         if member in run.links and not run.state.has_ended:
             run.links.silent[member] = self._controller.clock.seconds() - self._secs
-            self._publish(events.HostSilent(member.host, round(self._secs)))
+            is_idle = member in run.ledger.spares and not run.is_open
+            self._publish(events.HostSilent(member.host, round(self._secs), is_idle))
 
     def _publish(self, event: events.RunEvent) -> None:
         self._controller.journal.publish(self._controller.run.run_id, event)

@@ -281,6 +281,17 @@ class TestJoinReplies(InMemoryAgentTestCase):
         self.assert_outcome(1, "aborted: x")
         self.assertEqual(self.sink.output[3:-1], [overwrite_line("")])
 
+    def test_progress_line_shows_no_fraction_above_the_target(self) -> None:
+        self.agent._rounds.shows_progress = True
+        transport = self.accept_hello()
+        self.send(transport, ACCEPT)
+        for secs in (FIRST_POLL_SECS, REDRAW_INTERVAL_SECS):
+            self.reactor.advance(secs)
+            self.respond(STATE.replace(b'"joined_ranks":6', b'"joined_ranks":9'))
+        self.assertIn("ranks joined: 9, target: 8, 239 s left", self.sink.output[-1])
+        self.send(transport, Abort("x"))
+        self.assert_outcome(1, "aborted: x")
+
     def test_spare_logs_no_deadline_or_rank_numbers(self) -> None:
         transport = self.accept_hello()
         self.send(transport, Accept((4, 5), None, SPARE_WAIT_SECS))

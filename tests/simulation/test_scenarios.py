@@ -270,8 +270,15 @@ class Scenarios:
         self.assertFalse(any(b"respond" in wire.far.value() for wire in self.wires))
         a.is_partitioned = False
         self.run_for(20)
-        self.assertEqual([" a is responding again after " in line for line in self.list_silences()[2:]], [True] * 3)
+        self.assertEqual([" a is responding again after " in line for line in self.list_silences()[2:]], [True] * 2)
         self.assertEqual((self.count("host-silent"), self.current.rounds.number), (1, 0))
+
+    def test_job_is_not_said_to_wait_for_a_silent_spare(self):
+        _, spare = self.start([1], spares=[1], secs=10.01)
+        spare.is_frozen = True
+        self.run_for(10)
+        (line,) = self.list_silences()
+        self.assertIn("has not responded for 9 s; it runs no ranks, so the job continues", line)
 
     def test_only_the_first_of_many_silent_hosts_are_named(self):
         self.start([1], {"spare-ranks": 7})

@@ -52,6 +52,8 @@ class WindowState:
             return "training is in progress and this host is a spare"
         if self.target is None:
             status = f"ranks joined: {self.joined}, needed: {self.min_ranks}"
+        elif self.joined > self.target:
+            status = f"ranks joined: {self.joined}, target: {self.target}"
         else:
             missing = self.target - self.joined
             status = f"{format_fraction(self.joined, self.target, 'rank')} joined"

@@ -631,10 +631,12 @@ class HostSilent(RunEvent):
     LEVEL = Level.WARN
     host: str
     silent_secs: int
+    is_idle: bool = False
 
     @property
     def text(self) -> str:
-        return f"{self.host} has not responded for {self.silent_secs} s; waiting for it"
+        effect = "it runs no ranks, so the job continues" if self.is_idle else "waiting for it"
+        return f"{self.host} has not responded for {self.silent_secs} s; {effect}"
 
 
 @dataclass(slots=True)
