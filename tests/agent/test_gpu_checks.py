@@ -21,6 +21,19 @@ class GpuCheckTests(SynchronousTestCase):
         self.successResultOf(checker.check_before_join(DeviceSelection((Device(0, "0", "H100"),), "sm90")))
         self.assertIn("remap", self.successResultOf(checker.gpu_warning.wait()))
 
+    def test_spare_warns_of_a_bad_gpu_only_if_it_passes_its_check(self):
+        self.patch(health, "find_tool", lambda *args: "nvidia-smi")
+        lines, choice = [], DeviceSelection((Device(0, "0", "H100"),), "sm90")
+        settings = AgentSettings(("head", 29500), "a", ("/bin/true",))
+        checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: lines.append(level))
+        checker.collector = IdleCollector()
+        checker.collector.find_bad_gpu = lambda job: succeed("GPU 0 needs a reset")
+        checker._query_recovery = lambda selection: succeed("GPU 0 needs a reset")
+        self.failureResultOf(checker.check_spare(choice), health.UnhealthyError)
+        self.assertEqual(lines, [])
+        checker._query_recovery = lambda selection: succeed(None)
+        self.assertEqual((self.successResultOf(checker.check_spare(choice)), lines), ("GPU 0 needs a reset", ["warn"]))
+
     def test_hung_detection_is_only_a_warning(self):
         clock, lines, choice = Clock(), [], select_cpu_devices(1)
         self.patch(health, "defer_to_daemon_thread", lambda *args: Deferred())

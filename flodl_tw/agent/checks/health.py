@@ -87,7 +87,10 @@ class HealthChecker:
         """Check a host that has waited without ranks. Describe a bad GPU that the job may not use, if there is one."""
         warning = Deferred.fromCoroutine(self._find_bad_gpu(offered))
         await self._check_again(offered, succeed(None))
-        return await warning
+        # Warn only now, because a failed check may have the same reason.
+        if problem := await warning:
+            self._log_warning(problem)
+        return problem
 
     async def _check_again(self, offered: DeviceSelection, fault: Deferred[str | None]) -> None:
         recovery = self._query_recovery(offered)
@@ -110,6 +113,7 @@ class HealthChecker:
 
     async def _warn_of_bad_gpu(self, selection: DeviceSelection, warning: OneShot[str]) -> None:
         if problem := await self._find_bad_gpu(selection):
+            self._log_warning(problem)
             warning.fire(problem)
 
     async def _find_bad_gpu(self, selection: DeviceSelection) -> str | None:
@@ -119,11 +123,12 @@ class HealthChecker:
             return None
         from flodl_tw.agent.evidence.job import LocalJob
 
-        problem = await self.collector.find_bad_gpu(LocalJob(gpus))
-        if problem and problem != self._logged_warning:
+        return await self.collector.find_bad_gpu(LocalJob(gpus))
+
+    def _log_warning(self, problem: str) -> None:
+        if problem != self._logged_warning:
             self._logged_warning = problem
             self.log(f"the job may fail if it uses a bad GPU on this host: {problem}", "warn")
-        return problem
 
     def _query_recovery(self, selection: DeviceSelection) -> Deferred[str | None]:
         if self.settings.detect_devices is None or not any(device.label for device in selection.devices):

@@ -342,18 +342,23 @@ class RestartPolicy:
         if round_.coordinator not in (CoordinatorState.IDLE, CoordinatorState.FINISHING):
             # flodl ranks also exit with 0 when a peer or the coordinator fails.
             finished = [member for member in finished if member not in links]
-        if finished and not round_.is_preempted and not self._can_replace_finished(round_, links):
-            return f"cannot restart: {format_hosts(finished)} already finished"
+        if finished and not round_.is_preempted:
+            blocker = f"cannot restart: {format_hosts(finished)} already finished"
+            if not self._can_replace_finished(round_):
+                return blocker
+            others = (member for member in round_.members if member in links and member not in round_.finished)
+            if not self._window.has_quorum(others):
+                option = "--min-rank-start" if self._window.torchrun.nodes is None else "--nnodes"
+                return f"{blocker}, and too few hosts remain for {option}"
         if unsupported := round_.find_unrestartable(links):
             return f"cannot restart {format_hosts(unsupported)} (flodl agent, or outdated flodl-tw agent)"
         return None
 
-    def _can_replace_finished(self, round_: Round, links: Collection[Member]) -> bool:
-        """Return whether a world can form without the ``join`` hosts that have finished, and so will not return."""
+    def _can_replace_finished(self, round_: Round) -> bool:
+        """Return whether a world may form without the ``join`` hosts that have finished, and so will not return."""
         # Without a roll call, exit code 0 does not show that a host has finished.
         is_confirmed = all(member.offer.options.answers_roll_call for member in round_.finished)
-        others = (member for member in round_.members if member in links and member not in round_.finished)
-        return is_confirmed and not round_.world.launch.has_coordinator and self._window.has_quorum(others)
+        return is_confirmed and not round_.world.launch.has_coordinator
 
     def deadlines(self, round_: Round, links: Collection[Member]) -> Iterator[float]:
         """Yield the times at which the round must be evaluated again."""
