@@ -247,12 +247,6 @@ def _read_advertised(options: OptionReader) -> tuple[str, ...]:
     return addresses
 
 
-def _read_health_check_timeout(options: OptionReader) -> float:
-    if not options[opt.HEALTH_CHECK_TIMEOUT]:
-        raise options.error(opt.HEALTH_CHECK_TIMEOUT, "every check would fail", "use a duration above 0")
-    return options[opt.HEALTH_CHECK_TIMEOUT]
-
-
 def _read_preload(options: OptionReader, program: tuple[str, ...], warn: Callable[[str], None]) -> tuple[str, ...]:
     names = [item.strip() for item in (options[opt.PRELOAD] or "").split(",") if item.strip()]
     if not all(part.isidentifier() for name in names for part in name.split(".")):
@@ -318,7 +312,7 @@ def read_agent_settings(
         trust=read_trust(options),
         advertised=_read_advertised(options),
         health_check=options[opt.HEALTH_CHECK],
-        health_check_timeout=_read_health_check_timeout(options),
+        health_check_timeout=options[opt.HEALTH_CHECK_TIMEOUT],
     )
     settings = replace(settings, is_trainer=is_flodl_program(settings.program[0], PROBE_VARIABLE.encode()))
     settings = replace(settings, preload=_read_preload(options, settings.program, warnings.append))

@@ -11,6 +11,7 @@ from flodl_tw.config.value_types import (
     Integer,
     Number,
     OneOf,
+    PositiveDuration,
     Repeated,
     Text,
     Utf8,
@@ -81,7 +82,7 @@ HEALTH_CHECK = JOINING.add(
     "health-check", Text("COMMAND"), None, "Shell command that must succeed before each join and each restart."
 )
 HEALTH_CHECK_TIMEOUT = JOINING.add(
-    "health-check-timeout", FractionalDuration(3600), 60.0, "Time after which the health check fails."
+    "health-check-timeout", PositiveDuration(3600), 60.0, "Time after which the health check fails."
 )
 ADVERTISE = JOINING.add(
     "advertise", Repeated("ADDRESSES"), None, "Other IP addresses from which ranks access the store, comma-separated."

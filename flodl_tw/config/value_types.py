@@ -203,6 +203,19 @@ class FractionalDuration(Number):
         return super().parse(_to_seconds(text))
 
 
+class PositiveDuration(FractionalDuration):
+    """Seconds above 0, with an optional fraction."""
+
+    def __init__(self, maximum: float) -> None:
+        super().__init__(maximum)
+        self.limits = f"0 (exclusive) to {maximum:g}"
+
+    def parse(self, text: str) -> float:
+        if not (secs := super().parse(text)):
+            raise InvalidValueError("expected a duration above 0", self.hint)
+        return secs
+
+
 class OneOf(ValueType[Value]):
     """One of a few keywords, each mapped to a value."""
 

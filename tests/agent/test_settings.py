@@ -41,6 +41,7 @@ INVALID_VALUES: tuple[tuple[str, tuple[str, ...], str], ...] = (
     ("dataset-sig", ("ab",), "64 hex"),
     ("model-sig", ("zz" * 32, "a" * 500), "64 hex"),
     ("gpu-ram-share", ("0",), "above 0"),
+    ("health-check-timeout", ("0", "0s"), "above 0"),
     ("gpu-ram-share", ("nan", "-0.5", "1e999", "½"), "0 to 1024"),
     ("stop-grace", ("inf", "86401", "30x"), "0 to 86400"),
 )
