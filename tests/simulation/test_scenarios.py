@@ -257,7 +257,7 @@ class Scenarios:
         self.run_for(5)
         faults.crash_rank(self, b)
         self.run_for(1)
-        self.assertIn("host 'a' already finished, and too few hosts remain for --min-rank-start", self.current.failure)
+        self.assertIn("host 'a' already finished, and too few hosts remain for", self.current.failure)
 
     def list_silences(self):
         return [line for line in self.trace if line.startswith("flodl-tw:", 8) and "respond" in line]

@@ -625,7 +625,7 @@ class CoordinatorChanged(RunEvent):
 
 @dataclass(slots=True)
 class HostSilent(RunEvent):
-    """A host's heartbeats have stopped. It stays in the run until a timeout."""
+    """A host's heartbeats have stopped. It stays in the run until a timeout. ``is_idle`` marks an unused spare."""
 
     NAME = "host-silent"
     LEVEL = Level.WARN

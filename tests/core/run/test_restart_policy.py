@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import unittest
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.membership.constraints import Offer
+from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.restart_policy import RestartDecision, RestartPolicy, format_hosts
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.run.state import RestartCause, RunState
 from flodl_tw.core.wire.messages import Hello
+from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 
 GROWS = RoundSettings(max_restarts=1, max_ranks=3)
 FAILURE = RunFailure(FailureKind.RANK_EXIT, host="a", rank=0, exit_code=1)
@@ -109,6 +111,20 @@ class TestRounds(unittest.TestCase):
         rounds = RestartPolicy(RunState(bytes(16)), JoinWindow(settings, lambda: 0.0), continues_on_failure=True)
         world = rounds.create_round(settings, bytes(16), "run", lambda: 0.0)
         self.assertIn("--on-loss continue", rounds.restart_blocker(world, ()))
+
+    def test_finished_host_blocks_a_restart_only_without_a_quorum(self) -> None:
+        blockers, options = [], replace(DEFAULT_OPTIONS, answers_roll_call=True)
+        for quorum in (1, 2):
+            settings = RunSettings(window=WindowSettings(min_rank_start=quorum))
+            window = JoinWindow(settings, lambda: 0.0)
+            rounds = RestartPolicy(RunState(bytes(16)), window, continues_on_failure=False)
+            a, b = (window.admit(replace(self.offer(name), options=options)) for name in "ab")
+            world = rounds.create_round(settings, bytes(16), "run", lambda: 0.0)
+            world.restartable = {a: 30.0}
+            world.confirm(b)
+            blockers.append(rounds.restart_blocker(world, {a}))
+        self.assertIsNone(blockers[0])
+        self.assertRegex(blockers[1], "'b' already finished, and too few hosts remain for .*--min-rank-start$")
 
     def test_long_host_list_is_truncated(self) -> None:
         window = JoinWindow(RunSettings(), lambda: 0.0)
