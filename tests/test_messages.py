@@ -51,7 +51,10 @@ NOT_MESSAGES = re.compile(
     r"|cli/completion:|cli/report_html:_STYLE|cli/token:format_instructions|core/formatting:format_join_commands"
 )
 """Help text, descriptions for the reference pages, CSS, and parts of shell commands."""
-IN_USE = re.compile(r"\(--persist\)|refused with --tls-required|ignores --node-rank and --nnodes|\S+ \(or --nproc\)")
+IN_USE = re.compile(
+    r"start the job with --nnodes MIN:MAX|"
+    r"\(--persist\)|refused with --tls-required|ignores --node-rank and --nnodes|\S+ \(or --nproc\)"
+)
 """Phrases that are printed only if the user has set the option, or that give each command's spelling."""
 OTHER_PROGRAM = re.compile(r"\b(docker|fdl|nvidia-smi|srun|torchrun)\b[^;,)]*")
 

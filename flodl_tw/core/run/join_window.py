@@ -428,6 +428,9 @@ class JoinWindow:
 def create_closed_refusal(phase: Phase, *, has_nnodes: bool = False) -> Refusal:
     hint = "wait for the next run"
     if phase not in (Phase.DONE, Phase.FAILED):
-        options = "--nnodes MIN:MAX and --max-restarts" if has_nnodes else "--max-ranks or --spare-ranks"
-        hint += f"; to admit late hosts, {'start the job' if has_nnodes else 'use flodl-tw controller'} with {options}"
+        hint += "; to admit late hosts, " + (
+            "start the job with --nnodes MIN:MAX and --max-restarts"
+            if has_nnodes
+            else "use flodl-tw controller with --max-ranks or --spare-ranks"
+        )
     return Refusal(RefusalCode.WINDOW_CLOSED, f"the run is {phase.value}, and its join window is closed", hint)
