@@ -49,7 +49,9 @@ class LaunchTests(AgentTestCase):
         self.assertEqual((owner.wait(), other.wait()), (143, 1))
 
     def test_extra_node_says_once_that_the_job_is_full(self) -> None:
-        owner, _ = (self.start_node(f"--nnodes 2 --max-restarts 1 --host {name}", "exec sleep 600") for name in "ab")
+        owner = self.start_node("--nnodes 2 --max-restarts 1 --host a", "exec sleep 600")
+        owner.wait_for_log("started the controller")
+        self.start_node("--nnodes 2 --max-restarts 1 --host b", "exec sleep 600")
         owner.wait_for_log("the world has formed")
         late = self.start_node("--nnodes 2 --max-restarts 1 --host c", "true")
         late.wait_for_log("is full; waiting")
