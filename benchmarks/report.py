@@ -1,7 +1,8 @@
 """Run the benchmarks, then update the tables of docs/performance.md and the README's chart.
 
 Each section is saved to docs/performance.json when it finishes. A section that fails keeps its earlier results,
-and the others still run. Use an idle machine. The "diagnosis" section is copied there from `make diagnosis`.
+and the others still run. Use an idle machine. The "diagnosis" and "machines" sections are copied there from
+`make diagnosis`.
 """
 
 from __future__ import annotations
