@@ -13,12 +13,12 @@ class Severity(Enum):
     """The effect of a change on a round's diagnosis. The values appear in events and ``run.json``."""
 
     HOST_FAULT = "host-fault"
-    """It becomes the cause, and the host is quarantined if a spare can replace it."""
+    """The change becomes the cause, and the host is quarantined if a spare can replace it."""
     CAUSE = "cause"
-    """It becomes the cause, but the host can probably continue."""
+    """The change becomes the cause, but the host can probably continue."""
     NOTE = "note"
     PROGRAM = "program"
-    """It is a note, and the program is the likely cause."""
+    """The change is a note, and the program is the likely cause."""
 
 
 class Xid(NamedTuple):
