@@ -47,7 +47,7 @@ class CommandLineTests(unittest.TestCase):
         pages = "".join(path.read_text() for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
         self.assertIsNone(re.search(r"python3? benchmarks/", pages))
         commands = re.findall(r"-m (benchmarks\.[a-z][^`\n]*)", pages)
-        self.assertIn("benchmarks.soak", commands)
+        self.assertIn("benchmarks.join", commands)
         commands += [f"benchmarks.{section.command}" for section in SECTIONS.values()]
         commands += [f"benchmarks.{name} {flag}" for name in names for flag in ("--help", "--smoke")]
         argv = [sys.executable, "-c", PARSE_ONLY, *commands]
