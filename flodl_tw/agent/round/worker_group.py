@@ -421,7 +421,9 @@ class WorkerGroup:
             self._error_record = self._errors.read_earliest(self.assignment.ranks)
         if error := self._find_error(child, rank, code, uncaught):
             self._reporter.report(child, error)
-        self._reporter.call_in_order(partial(self._report_exit, index, code))
+        # A rank that the guardian stopped has not failed, and status 143 would claim that this agent was asked to stop.
+        failure = transient(f"rank {rank} did not finish") if self.children.is_fenced else rank_failed(rank, code)
+        self._reporter.call_in_order(partial(self._report_exit, index, code, failure))
 
     def _find_error(self, child: Child, rank: int, code: int, uncaught: Uncaught | None) -> RankError | None:
         recorded = self._errors.read(rank) if code else None
@@ -437,7 +439,7 @@ class WorkerGroup:
             self.log(f"rank {rank} {phrase}", self._failure_level)
         return error
 
-    def _report_exit(self, index: int, code: int) -> None:
+    def _report_exit(self, index: int, code: int, failure: Outcome) -> None:
         rank = self.assignment.ranks[index]
         if code or not self._state.is_stopping:
             # A rank that exits with 0 on request has not finished its work. Leaving it unreported makes the controller
@@ -452,7 +454,7 @@ class WorkerGroup:
             self._timers.append(after(self.clock, secs, self._warn_early_exit, rank))
         if code and self._state is GroupState.RUNNING:
             self._enter(GroupState.FAILING)
-            self._result = rank_failed(rank, code)
+            self._result = failure
         if not others and self._relay is not None and self._relay.running:
             self._timers.append(after(self.clock, RELAY_SECS, self.children.stop, self._relay))
 

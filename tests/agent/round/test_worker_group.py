@@ -38,7 +38,7 @@ class FakeChildren:
         self.exited, self.all_gone = exited, all_gone
         self.started: list[Any] = []
         self.requests: list[str] = []
-        self.has_survivors = False
+        self.has_survivors = self.is_fenced = False
 
     @property
     def running_count(self) -> int:
@@ -147,6 +147,13 @@ class TestShutdown(HostTestCase):
         self.assertIn("SIGTERM while stopping", self.lines[-1])
         self.signalled(SIGTERM)
         self.assertEqual(self.children.requests, ["15", "kill"])
+
+    def test_rank_that_the_guardian_stopped_does_not_set_the_exit_status(self) -> None:
+        self.children.is_fenced = True
+        self.children.end(0, -SIGTERM)
+        self.children.end(1, -SIGKILL)
+        self.assertEqual(self.outcome(), Outcome(1, "rank 0 did not finish"))
+        self.assertIn((4, -SIGTERM), self.link.reports)
 
     def test_abort_after_signal_keeps_grace_period(self) -> None:
         self.signalled(SIGTERM)
@@ -432,7 +439,7 @@ class WrapperTests(ErrorTestCase):
 
 class ErrorReporterTests(ErrorTestCase):
     def call_roll(self, *, has_failed):
-        self.link.has_lost_lease, self.children.is_fenced = lambda: False, False
+        self.link.has_lost_lease = lambda: False
         self.link.deliver(RollCall(1, has_failed))
         self.reactor.advance(1)
 
@@ -495,7 +502,6 @@ class TestRollCall(HostTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.link.has_lost_lease = lambda: False
-        self.children.is_fenced = False
         self.link.deliver(RollCall(7))
 
     def list_replies(self) -> list[object]:
