@@ -82,6 +82,8 @@ class RunRecord:
     is_preempted: bool
     waiting: tuple[Member, ...] = ()
     """The spares and other members outside that round."""
+    final_failure: RunFailure | None = None
+    """The failure with which the run was about to end, while the hosts checked their hardware."""
 
 
 @dataclass(frozen=True, slots=True)

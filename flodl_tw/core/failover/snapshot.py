@@ -33,7 +33,16 @@ def capture_run(run: Run, started_at: float) -> RunRecord:
     waiting = tuple(member for member in run.links if member not in round_.members)
     state, errors = deepcopy(replace(run.state, session_salt=b"")), dict(exits.errors)
     return RunRecord(
-        state, started_at, members, world.run_id, world.salt, errors, round_.first_failure, round_.is_preempted, waiting
+        state,
+        started_at,
+        members,
+        world.run_id,
+        world.salt,
+        errors,
+        round_.first_failure,
+        round_.is_preempted,
+        waiting,
+        round_.final_failure,
     )
 
 
@@ -59,7 +68,7 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
     )
     round_ = Round(world, None)
     round_.cause.restore(_restore_failure(record))
-    round_.is_preempted = record.is_preempted
+    round_.is_preempted, round_.final_failure = record.is_preempted, record.final_failure
     round_.make_resumable()
     # Each session resends its assignment when its host reconnects.
     round_.unsent.clear()

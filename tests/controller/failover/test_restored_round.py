@@ -1,4 +1,4 @@
-"""What a new controller knows about the hosts that finished under its predecessor."""
+"""A new controller's knowledge of the exits and decisions under its predecessor."""
 
 from unittest import TestCase
 
@@ -34,6 +34,19 @@ class RestoredRoundTests(ClusterTestCase):
         self.restart_controller()
         after = self.run_json()["members"][0]
         self.assertEqual(before, after)
+
+    def test_fatal_exit_code_survives_a_failover_during_the_wait_for_evidence(self):
+        a, b = self.train(fatal_exit_codes="3")
+        b.is_frozen = True
+        a.exit(3)
+        self.advance(1)
+        self.assertFalse(self.current.state.has_ended)
+        self.crash()
+        b.is_frozen = False
+        self.restart_controller()
+        self.advance(10)
+        self.assertEqual((a.rounds, b.rounds, a.status, b.status), ([0], [0], 3, 1))
+        self.assertIn("code 3 is in --fatal-exit-codes", self.current.failure)
 
 
 class OlderRecordTests(TestCase):
