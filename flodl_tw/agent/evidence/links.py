@@ -43,6 +43,8 @@ class Links:
     directory: Path = Path("/sys/class/net")
     _down: dict[str, set[str]] = field(default_factory=dict)
     """The interfaces that went down while the job used them, and the backends that selected each at that time."""
+    _selected: dict[str, set[str]] = field(default_factory=dict)
+    """The backends that selected each interface while it was up. It can go down in a round that is not examined."""
 
     def read(self, job: LocalJob) -> LinkBaseline | None:
         for name in [name for name in self._down if self._read_state(name).is_up]:
@@ -56,6 +58,9 @@ class Links:
         states = {name: self._read_state(name) for name in set(members).union(*members.values())}
         endpoints = {GLOO: predict_gloo(interfaces, job.environ), NCCL: predict_nccl(interfaces, job.environ)}
         predicted = {backend: owners.get(endpoint.address, "") for backend, endpoint in endpoints.items()}
+        for backend, name in predicted.items():
+            if name and states[name].is_up:
+                self._selected.setdefault(name, set()).add(backend)
         return LinkBaseline(states, owners, members, predicted)
 
     def find_changes(self, before: LinkBaseline | None, job: LocalJob) -> Iterator[Change]:
@@ -69,11 +74,16 @@ class Links:
         # Once the ranks have exited, any interface may have been the one on which a backend failed.
         possible = () if before.listening else before.members if failed else before.predicted.values()
         selectors = {name: {key for key, each in before.predicted.items() if each == name} for name in before.members}
-        for name, backends in self._down.items():
-            if not (before.states.get(name, LinkState(False, None)).is_up or self._read_state(name).is_up):
+        cannot_connect = not before.listening and job.has_failed_to_connect()
+        for name, backends in (self._selected | self._down).items():
+            if before.states.get(name, LinkState(False, None)).is_up or self._read_state(name).is_up:
+                continue
+            if name in self._down:
                 is_selected = bool(backends) and backends == selectors.get(name)
-                is_used = name in used or (not before.listening and (is_selected or job.has_failed_to_connect()))
+                is_used = name in used or cannot_connect or (is_selected and not before.listening)
                 yield Change(ChangeKind.LINK_DOWN, name, may_be_unrelated=not is_used, is_old=True)
+            elif name in before.listening or (cannot_connect and any(map(job.has_failed_in, backends))):
+                yield Change(ChangeKind.LINK_DOWN, name, is_old=True)
         for name in sorted(before.members.keys() & {*used, *possible}):
             if change := self._compare(name, before, may_be_unrelated=name not in used):
                 if change.kind is ChangeKind.LINK_DOWN and name in used:
