@@ -95,6 +95,8 @@ class ResumeProtocol(JoinProtocol):
             self.mark_identified()
             sockets.tune_control_connection(self.peeker.transport, self._factory.limits)
             session.attach(self, request.sent_at)
+            if session.member is not None:
+                self._factory.controller.requests.repeat(session.run, session.member)
 
     def _refuse_resume(self, reason: str) -> None:
         self.peeker.log_drop(DropReason.RESUME_REFUSED, f"cannot resume: {reason}", warn=True)

@@ -40,7 +40,7 @@ class AgentRequests:
         self._clock = clock
         self._ids = count(1)
         self._slots = DeferredSemaphore(MAX_IN_FLIGHT)
-        self._pending: dict[tuple[Member, int], tuple[bytearray, Deferred[None]]] = {}
+        self._pending: dict[tuple[Member, int], tuple[Request, bytearray, Deferred[None]]] = {}
 
     async def send(
         self,
@@ -71,7 +71,7 @@ class AgentRequests:
 
     async def _exchange(self, run: Run, member: Member, request: Request) -> bytes:
         await self._slots.acquire()
-        data, complete = self._pending[member, request.id] = bytearray(), Deferred[None]()
+        _, data, complete = self._pending[member, request.id] = request, bytearray(), Deferred[None]()
         try:
             link = run.links.get(member)
             if link is None or run.round is None or not run.round.has_assigned(member):
@@ -88,15 +88,22 @@ class AgentRequests:
         """Add a chunk to its reply. Ignore it if the request has already failed."""
         if (member, chunk.id) not in self._pending:
             return
-        data, complete = self._pending[member, chunk.id]
+        _, data, complete = self._pending[member, chunk.id]
         data += decode_base64(chunk.data)
         if len(data) > MAX_RESPONSE_BYTES:
             complete.errback(AgentRequestError(f"the host's reply exceeds {MAX_RESPONSE_BYTES} bytes"))
         elif chunk.last:
             complete.callback(None)
 
+    def repeat(self, run: Run, member: Member) -> None:
+        """Send a host's pending requests again, because it has resumed its session on a new connection."""
+        for (target, _), (request, data, _) in self._pending.items():
+            if target is member:
+                data.clear()
+                run.links.send(member, request)
+
     def handle_disconnect(self, member: Member) -> None:
-        for (target, _), (_, complete) in list(self._pending.items()):
+        for (target, _), (_, _, complete) in list(self._pending.items()):
             if target is member:
                 complete.errback(AgentRequestError("the host disconnected"))
 

@@ -139,6 +139,8 @@ class Controller:
             self.run.window.open(age=age)
             self.timeline.started_at = self.clock.seconds() - age
             self.journal.publish(self.run.run_id, RunResumed(self.run.rounds.number, len(self.run.links)))
+            # The round may have failed before its hosts were examined.
+            self._start_checks()
             self.schedule_evaluation()
             return
         self.run.window.open()
@@ -225,8 +227,7 @@ class Controller:
     def _run_scheduled_evaluation(self) -> None:
         self._evaluation_call = None
         self._evaluate()
-        if self.run.state.closed_phase is Phase.TRAINING:
-            self._start_checks()
+        self._start_checks()
         run, formed, ended = self.run, self._formed, self._ended
         if run.is_over and self._rearm:
             self._start_next_run(run)
@@ -237,7 +238,7 @@ class Controller:
     def _start_checks(self) -> None:
         """Start the current round's startup checks and its examiner, once."""
         run, last = self.run, self._checks
-        if run.round is None or (last is not None and last.round is run.round):
+        if run.state.closed_phase is not Phase.TRAINING or run.round is None or (last and last.round is run.round):
             return
         # Imported here to keep them out of the startup time.
         from flodl_tw.controller.host_examiner import HostExaminer

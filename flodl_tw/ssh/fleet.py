@@ -256,7 +256,7 @@ class Fleet:
                 if self._is_hopeless:
                     after(self.reactor, 0, self._fail_start_if_settled)
             case events.HostRefused(host=quoted, code=RefusalCode.UNHEALTHY.value):
-                if broken := [name for name in self._run.rounds.broken_hosts if quote_name(name) == quoted]:
+                if broken := [name for name in self._run.state.broken_hosts if quote_name(name) == quoted]:
                     self._broken.update(broken)
                     after(self.reactor, 0, self._fail_without_broken_hosts)
             case events.WorldForming(round=number) if self._run.round is not None:

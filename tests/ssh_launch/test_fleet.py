@@ -120,7 +120,7 @@ class FleetTests(SynchronousTestCase):
     def test_job_ends_if_no_listed_host_can_replace_one_with_a_broken_gpu(self):
         for names, has_ended in (("ab", True), ("abc", False)):
             self.start_training(names, restarts=1)
-            self.harness.controller.run.rounds.broken_hosts.add("b")
+            self.harness.controller.run.state.broken_hosts.add("b")
             self.dials[1].hang_up()
             self.advance()
             dial = self.harness.dial()

@@ -23,7 +23,7 @@ def to_json(value: Any) -> Any:
         return value.hex()
     if isinstance(value, dict):
         return [[to_json(key), to_json(item)] for key, item in value.items()]
-    if isinstance(value, (tuple, list, deque, frozenset)):
+    if isinstance(value, (tuple, list, deque, set, frozenset)):
         return [to_json(item) for item in value]
     return {field.name: to_json(getattr(value, field.name)) for field in fields(value)}
 

@@ -87,7 +87,7 @@ class FailureRecorder:
         round_.unread_sources = dict(unread.most_common(MAX_UNREAD_SOURCES))
         for fault in round_.faults:
             if (fault.verdict.source, fault.verdict.severity) == (GPU, Severity.HOST_FAULT):
-                self.policy.broken_hosts.update(fault.hosts)
+                self.state.broken_hosts.update(fault.hosts)
             if fault not in known:
                 change, (source, severity, *_) = fault.change, fault.verdict
                 fields = source, change.kind.value, change.subject, severity.value, change.may_be_unrelated

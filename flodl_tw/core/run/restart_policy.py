@@ -66,8 +66,6 @@ class RestartPolicy:
         """Refused hosts that keep trying to join."""
         self.gpu_warnings: dict[Member, str] = {}
         """Connected hosts with a bad GPU, which the job might not use."""
-        self.broken_hosts: set[str] = set()
-        """Hosts on which a GPU of this run has had a proven fault. They are refused while they warn of a bad GPU."""
         self._replaced: dict[str, int] = {}
         """The hosts that were quarantined in this join window, with the world size that spares had to preserve."""
         self._warned_hosts: list[str] = []
@@ -256,7 +254,7 @@ class RestartPolicy:
 
     def host_joined(self, member: Member, now: float) -> None:
         self._invited.discard(member.host)
-        if member.host in self.broken_hosts:
+        if member.host in self._state.broken_hosts:
             self._window.barrier.hold(GPU_CHECK_SECS, member.host)
         if member in self._window.ledger.spares:
             self.last_spare_joined_at = now
@@ -282,7 +280,7 @@ class RestartPolicy:
             ledger.apply_node_ranks()
         assignments = tuple((member, ranks) for member, ranks in ledger.roster() if member not in ledger.spares)
         members = {member for member, _ in assignments}
-        self.broken_hosts.difference_update(member.host for member in members)
+        self._state.broken_hosts.difference_update(member.host for member in members)
         torchrun = self._window.torchrun
         torchrun.update_restart_owner(members)
         reported_id: str | None = ledger.expected(RUN_ID_CONSTRAINT)

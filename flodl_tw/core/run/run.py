@@ -497,7 +497,7 @@ class Run:
 
     def _handle_gpu_warning(self, member: Member, reason: str) -> None:
         is_training = self.round is not None and member in self.round.members
-        if member.host in self.rounds.broken_hosts and not is_training:
+        if member.host in self.state.broken_hosts and not is_training:
             self.barrier.end_hold(member.host)
             self._evict(member, Refusal(RefusalCode.UNHEALTHY, reason))
         else:
@@ -679,7 +679,7 @@ class Run:
     def _evaluate_round(self, round_: Round) -> None:
         now = self._seconds()
         if (final := round_.final_failure) is not None:
-            if Hold.HOST_CHANGES not in round_.holds:
+            if not round_.examine_hosts(final):
                 # The cause of a provisional failure may have arrived in the meantime.
                 self.fail(round_.cause.reconsider((round_.first_failure or final) if is_provisional(final) else final))
             return

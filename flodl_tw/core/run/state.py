@@ -76,6 +76,8 @@ class RunState:
     """Whether the pending restart must import all modules again."""
     coordinator: CoordinatorChanged = field(default_factory=CoordinatorChanged)
     """The most recent coordinator, which can outlast its round by a few seconds."""
+    broken_hosts: set[str] = field(default_factory=set)
+    """Hosts on which a GPU of this run has had a proven fault. They are refused while they warn of a bad GPU."""
 
     @property
     def restarts(self) -> int:
