@@ -41,13 +41,18 @@ def format_summary(report: Report, state: RunState, command: str = "", interrupt
 def _list_earlier_rounds(state: RunState, final: RunFailure | None) -> Iterator[str]:
     """Yield the causes of the last few restarts. Details that a later failure repeats are left to it."""
     rounds = list(state.ended_rounds)[-MAX_EARLIER_ROUNDS:]
-    causes = [
-        format_cause(ended.reason, is_brief=True) if isinstance(ended.reason, RunFailure) else [ended.reason]
-        for ended in rounds
-    ]
-    later = [cause[1:] for cause in causes] + ([format_cause(final, is_brief=True)[1:]] if final else [])
-    for index, (ended, (headline, *details)) in enumerate(zip(rounds, causes, strict=True)):
-        if details and later[index + 1 : index + 2] == [details]:
+    reasons = [*(ended.reason for ended in rounds), final]
+    for ended, later in zip(rounds, reasons[1:], strict=True):
+        cause = ended.reason
+        headline, *details = format_cause(cause, is_brief=True) if isinstance(cause, RunFailure) else [cause]
+        if details and isinstance(cause, RunFailure) and isinstance(later, RunFailure) and _is_repeat(cause, later):
             yield f"round {ended.round}: {headline.removesuffix(':')}, as below"
         else:
             yield from (f"round {ended.round}: {headline}", *details)
+
+
+def _is_repeat(first: RunFailure, second: RunFailure) -> bool:
+    # The notes under a machine fault are about that machine.
+    if FailureKind.HOST_FAULT in (first.kind, second.kind) and first.detail != second.detail:
+        return False
+    return format_cause(first, is_brief=True)[1:] == format_cause(second, is_brief=True)[1:]

@@ -74,6 +74,11 @@ class SummaryTests(TestCase):
         earlier = ["round 0: scaling up", "round 1: rank 1 on b raised an exception (exit code 1), as below"]
         self.assertEqual(lines, ["job failed after 27 s and 2 restarts. Details: report", *earlier, *CRASH_LINES])
 
+    def test_earlier_round_does_not_refer_to_the_fault_of_another_host(self):
+        first, last = (replace(CRASH, kind=FailureKind.HOST_FAULT, detail=f"GPU 0 on {host} is lost") for host in "ab")
+        self.assertEqual(summarize("failed", last, first)[1], "round 0: GPU 0 on a is lost:")
+        self.assertEqual(summarize("failed", last, last)[1], "round 0: GPU 0 on b is lost, as below")
+
     def test_long_message_of_an_earlier_round_is_shortened_but_not_its_location(self):
         _, _, location, message = summarize("done", None, EXIT.with_error(replace(CRASH.raised, message="x" * 500)))
         self.assertEqual((location, len(message), message[-1]), (CRASH_LINES[1], 88, "…"))
