@@ -28,6 +28,10 @@ LOCAL_VARIABLES: Final = (
 
 _INSTALL: Final = "install flodl-tw there at the same path, or pass --remote-python"
 _DROPPED: Final = r"(kex|ssh)_exchange_identification|Connection (closed|reset) by \S+ port"
+_DISCONNECTED: Final = re.compile(
+    rb"^(client_loop: |packet_write_wait: |Timeout, server |Read from remote host |Connection to \S+ closed).*\r\n",
+    re.M,
+)
 _SSH_ERRORS: Final = (
     (r"Host key for .* has changed", "confirm the new key with the host's administrator, and update known_hosts"),
     (r"Host key verification failed", "run ssh {target} once, to check and accept its key"),
@@ -72,6 +76,11 @@ def is_dropped(status: int, lines: Sequence[str]) -> bool:
     text = "\n".join(lines)
     is_explained = any(re.search(pattern, text) for pattern, _ in _SSH_ERRORS)
     return status == SSH_FAILED and not is_explained and re.search(_DROPPED, text) is not None
+
+
+def remove_disconnect_notices(stderr: bytes) -> bytes:
+    """Remove ssh's last words about a broken connection. The launcher reports that, with the host's name."""
+    return _DISCONNECTED.sub(b"", stderr) if stderr.endswith(b"\r\n") else stderr
 
 
 def explain_failure(host: SshHost, status: int, lines: Sequence[str]) -> str:

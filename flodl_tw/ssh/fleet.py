@@ -1,7 +1,8 @@
-"""Starts an agent on every host, fails the job if too few start, and starts lost hosts again for a restart."""
+"""Starts an agent on every host, fails the job if too few start, and starts lost hosts again."""
 
 from __future__ import annotations
 
+import math
 import random
 import signal
 from collections.abc import Callable, Sequence
@@ -46,7 +47,7 @@ KILL_SIGNALS: Final = 3
 POLL_SECS: Final = 0.5
 RETRY_SECS: Final = 3.0
 MAX_RETRY_SECS: Final = 60.0
-"""The limit of the backoff for a host that is up, but whose agent keeps failing."""
+"""The limit of the backoff for a host whose agent keeps failing, or that no restart is waiting for."""
 MAX_LISTED_PROBLEMS: Final = 8
 
 
@@ -148,6 +149,8 @@ class Fleet:
 
     async def _supervise(self, login: Login) -> None:
         name, drops, delay = login.host.name, 0, RETRY_SECS
+        # During training, log in only to a host that has worked before, because failed logins can lock an account.
+        idle_delay = math.inf
         while session := await self._run_session(login):
             if session.is_dropped and drops < MAX_DROPS:
                 drops += 1
@@ -162,9 +165,23 @@ class Fleet:
                 delay = min(max(2 * delay, RETRY_SECS), MAX_RETRY_SECS)
             else:
                 delay = RETRY_SECS
+            if session.has_joined:
+                idle_delay = RETRY_SECS
+            elif idle_delay < math.inf:
+                idle_delay = min(2 * idle_delay, MAX_RETRY_SECS)
+            # A reboot sends SIGTERM. After any other outcome, such as a refusal, a new agent would fail too.
+            is_lost = session.outcome is None or session.outcome.status == stopped(signal.SIGTERM).status
+            retry_at = self.reactor.seconds() + idle_delay if is_lost else math.inf
             await self._sleep(delay)
-            while self._ending_at is None and not (self._run.is_open and self._run.latest_round is not None):
+            while self._ending_at is None and not self._is_wanted(session, retry_at):
                 await self._sleep(POLL_SECS)
+
+    def _is_wanted(self, ended: Session, retry_at: float) -> bool:
+        """Return whether a restart awaits the host or, from ``retry_at`` on, whether it can join during training."""
+        if self._run.latest_round is None:
+            return False
+        has_room = self._run.window.allows_spares and not ended.has_ranks
+        return self._run.is_open or (has_room and self.reactor.seconds() >= retry_at)
 
     async def _run_session(self, login: Login) -> Session | None:
         """Log in to a host, and return the session once it has ended. Return None if the job is over."""
@@ -215,16 +232,22 @@ class Fleet:
                 # Name every bad host at once. One that is down fails only when ssh's timeout expires.
                 timeout_in = self._started_at + self.settings.connect_secs - self.reactor.seconds()
                 after(self.reactor, max(0, timeout_in) + COLLECT_SECS, self._fail_start)
-            self._fail_start_if_settled()
+            self._decide_start_if_settled()
         elif failure is not None and failure != previous:
             self._failures[name] = failure
-            self.output.log(name, failure.text, "warn")
+            if not session.is_unhealthy:
+                self.output.log(name, failure.text, "warn")
 
-    def _fail_start_if_settled(self) -> None:
+    def _decide_start_if_settled(self) -> None:
+        """Once no other host can join, fail the job, or start it without those that have failed."""
         sessions = [self._sessions.get(login.host.name) for login in self._list_candidates()]
-        is_settled = all(each and (each.has_joined or (each.is_ready and not each.has_job)) for each in sessions)
-        if self._is_hopeless and is_settled:
+        if not all(each and (each.has_joined or (each.is_ready and not each.has_job)) for each in sessions):
+            return
+        if self._is_hopeless:
             self._fail_start()
+        elif self._run.latest_round is None:
+            self._run.window.torchrun.end_last_call()
+            self.controller.schedule_evaluation()
 
     def _fail_start(self) -> None:
         if self._ending_at is not None or self._run.latest_round is not None:
@@ -253,9 +276,11 @@ class Fleet:
                 self._sessions[name].has_joined = True
                 self._failures.pop(name, None)
                 self._broken.discard(name)
-                if self._is_hopeless:
-                    after(self.reactor, 0, self._fail_start_if_settled)
+                if self._failures and self._run.latest_round is None:
+                    after(self.reactor, 0, self._decide_start_if_settled)
             case events.HostRefused(host=quoted, code=RefusalCode.UNHEALTHY.value):
+                for name, session in self._sessions.items():
+                    session.is_unhealthy |= quote_name(name) == quoted
                 if broken := [name for name in self._run.state.broken_hosts if quote_name(name) == quoted]:
                     self._broken.update(broken)
                     after(self.reactor, 0, self._fail_without_broken_hosts)

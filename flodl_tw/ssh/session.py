@@ -25,7 +25,7 @@ from flodl_tw.core.formatting import format_exit_code
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.version import VERSION
 from flodl_tw.ssh import records
-from flodl_tw.ssh.command import SSH_FAILED, explain_failure, is_dropped
+from flodl_tw.ssh.command import SSH_FAILED, explain_failure, is_dropped, remove_disconnect_notices
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.output_writer import STDERR, STDOUT
 from flodl_tw.util.reactor import IReactor
@@ -67,6 +67,8 @@ class Session(ProcessProtocol):
         self.has_answered = self.is_ready = self.has_job = self.has_joined = self.is_done = self.has_exited = False
         self.has_ranks = False
         """Whether the agent is in the latest world."""
+        self.is_unhealthy = False
+        """Whether the controller has refused the agent as unhealthy, and so has printed the reason."""
         self.outcome: Outcome | None = None
         self.last_output_at = self.reactor.seconds()
         self._error = ""
@@ -165,7 +167,7 @@ class Session(ProcessProtocol):
         if not self.is_ready:
             lines = filter(None, map(str.strip, data.decode(errors="backslashreplace").splitlines()))
             self._login_lines.extend(make_printable(line, MAX_TEXT_CHARS) for line in lines)
-        elif data:
+        elif data := remove_disconnect_notices(data) if number == STDERR else data:
             self.write(number, data if data.endswith(b"\n") else data + b"\n")
 
     def _flush_partial(self, *numbers: int) -> None:

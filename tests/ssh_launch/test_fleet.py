@@ -16,7 +16,8 @@ from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.version import VERSION
 from flodl_tw.core.wire.extensions import CanRestart
-from flodl_tw.core.wire.negotiation import JoinOptions
+from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
+from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.ssh import fleet, output
 from flodl_tw.ssh.fleet import Fleet, FleetSettings
 from flodl_tw.ssh.records import DONE, HELLO, LOG, OUTCOME, READY, format_record
@@ -58,16 +59,18 @@ class FakeSession(Session):
 
 
 class FleetTests(SynchronousTestCase):
-    def start(self, names, restarts=0):
-        """Start a job that needs two hosts."""
-        rounds = RoundSettings(max_restarts=restarts, spare_ranks=8)
-        self.harness = ClockedController(RunSettings(WindowSettings(min_rank_start=2, target_ranks=2), rounds=rounds))
+    def start(self, names, restarts=0, *, is_elastic=False):
+        """Start a job that needs two hosts or, if it is elastic, takes two or three."""
+        rounds = RoundSettings(max_restarts=restarts, spare_ranks=0 if is_elastic else 8)
+        window = WindowSettings() if is_elastic else WindowSettings(min_rank_start=2, target_ranks=2)
+        self.harness = ClockedController(RunSettings(window, rounds=rounds))
+        self.options = JoinOptions(nnodes=(2, 3)) if is_elastic else NO_OPTIONS
         self.clock, self.state = self.harness.clock, self.harness.controller.run.state
         self.clock.callFromThread, self.sessions, self.written = None, [], []
         self.sink = Mock(paused=False, write=lambda descriptor, data: self.written.append(data))
         self.patch(output, "OutputWriter", lambda *args, **kwargs: self.sink)
         logins = [Login(SshHost(name, name), (), {}, {}, {"host": name}) for name in names]
-        settings = FleetSettings(2, lambda hosts: len(hosts) >= 2, connect_secs=10, exit_secs=45)
+        settings = FleetSettings(2 + is_elastic, lambda hosts: len(hosts) >= 2, connect_secs=10, exit_secs=45)
         self.fleet = Fleet(self.clock, self.harness.controller, logins, settings, Console({}), self.create_session)
         self.done = Deferred.fromCoroutine(self.fleet.run())
         return list(self.sessions)
@@ -83,7 +86,7 @@ class FleetTests(SynchronousTestCase):
     def join(self, session):
         session.get_ready()
         dial = self.harness.dial()
-        dial.join(host=session.login.host.name)
+        dial.send(dial.talk.hello(make_hello(session.login.host.name, 1), self.options))
         self.advance()
         return dial
 
@@ -185,6 +188,56 @@ class FleetTests(SynchronousTestCase):
             self.assertEqual(len(self.sessions), count)
             self.sessions[-1].exit(255, UNREACHABLE)
         self.assertEqual(self.text.count(UNREACHABLE), 1)
+
+    def test_lost_spare_is_started_again_during_training_with_a_backoff(self):
+        *_, spare = self.start_training("abc", restarts=1)
+        self.dials[2].hang_up()
+        spare.exit(255)
+        for count, secs in ((4, 6), (5, 6), (6, 12)):
+            self.advance(secs - 1)
+            self.assertEqual(len(self.sessions), count - 1)
+            self.advance(1.5)
+            self.assertEqual(len(self.sessions), count)
+            if count < 6:
+                self.sessions[-1].exit(255, UNREACHABLE)
+        self.join(self.sessions[-1])
+        self.assertEqual([member.host for member in self.harness.controller.run.ledger.spares], ["c"])
+
+    def test_spare_returns_during_training_after_sigterm_but_not_after_an_error(self):
+        for status, count in ((143, 4), (1, 3)):
+            *_, spare = self.start_training("abc", restarts=1)
+            self.dials[2].hang_up()
+            spare.finish(status)
+            self.advance(10)
+            self.assertEqual(len(self.sessions), count)
+
+    def test_elastic_job_does_not_wait_for_a_host_that_could_not_start(self):
+        for fails_first in (True, False):
+            a, b, c = self.start("abc", is_elastic=True)
+            self.join(a)
+            steps = [lambda: c.exit(255, UNREACHABLE), lambda: self.join(b)]  # noqa: B023
+            for step in steps if fails_first else reversed(steps):
+                self.assertIsNone(self.harness.controller.run.round)
+                step()
+                self.advance(1)
+            self.assertRegex(self.text, f"c: {UNREACHABLE}.*continuing without it")
+
+    def test_refusal_of_an_unhealthy_host_is_not_repeated(self):
+        *_, spare = self.start_training("abc", restarts=1)
+        self.harness.controller.run.publish_refusal("'c'", "10.0.0.3", Refusal(RefusalCode.UNHEALTHY, "no scratch"))
+        self.advance()
+        spare.say(LOG, text="this host is unhealthy: no scratch", level="error")
+        spare.finish(1)
+        self.advance(1)
+        self.assertEqual(self.text, "")
+
+    def test_lost_connection_is_reported_once(self):
+        for line in ("client_loop: send disconnect: Broken pipe", "Timeout, server b not responding."):
+            _, b = self.start_training(restarts=1)
+            b.exit(255, f"[b:r1] {line}\r\n{line}\r\n")
+            self.advance(1)
+            self.assertEqual(self.text.count(line), 1)
+            self.assertRegex(self.text, r"^\[b:r1\] .*\n.*b: the ssh connection was lost")
 
     def test_status_is_that_of_the_failed_rank(self):
         a, b = self.start_training()

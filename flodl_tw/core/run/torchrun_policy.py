@@ -130,6 +130,10 @@ class TorchrunPolicy:
     def reopen(self, *, has_last_call: bool) -> None:
         self._quorum_at = None if has_last_call else -self._settings.rounds.rejoin_secs
 
+    def end_last_call(self) -> None:
+        """Wait for no further host, provided that the minimum has joined."""
+        self.reopen(has_last_call=False)
+
     def grace_remaining(self, window: WindowSettings, opened: float, joined: float, now: float) -> float:
         """Return the seconds left to wait for the newest member to send its torchrun settings."""
         is_late = now - opened >= window.window_secs and window.target_ranks is None
