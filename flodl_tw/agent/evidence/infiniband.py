@@ -31,8 +31,6 @@ class InfiniBand:
     directory: Path = Path("/sys/class/infiniband")
     _down: set[tuple[str, str]] = field(default_factory=set)
     """The ports that went down while the job used them."""
-    _active: set[tuple[str, str]] = field(default_factory=set)
-    """The ports that were active at the start of any round. One can go down in a round that is not examined."""
 
     def read(self, job: LocalJob) -> PortBaseline | None:
         self._down.difference_update([port for port in self._down if self._read_state(*port).is_up])
@@ -43,9 +41,7 @@ class InfiniBand:
             return None
         ports = [(path.parts[-3], path.name) for path in paths]
         pattern = environ.get("NCCL_IB_HCA", "").strip()
-        states = {port: self._read_state(*port) for port in ports if _is_selected(*port, pattern)}
-        self._active.update(port for port, state in states.items() if state.is_up)
-        return PortBaseline(states)
+        return PortBaseline({port: self._read_state(*port) for port in ports if _is_selected(*port, pattern)})
 
     def find_changes(self, before: PortBaseline | None, job: LocalJob) -> Iterator[Change]:
         if before is None:
@@ -64,8 +60,6 @@ class InfiniBand:
                 # NCCL skips a port that is down when it starts.
                 is_used = job.has_failed_to_connect()
                 yield Change(ChangeKind.PORT_DOWN, ":".join(port), may_be_unrelated=not is_used, is_old=True)
-            elif port in self._active and not now.is_up and job.has_failed_in(NCCL) and job.has_failed_to_connect():
-                yield Change(ChangeKind.PORT_DOWN, ":".join(port), is_old=True)
 
     def _read_state(self, device: str, port: str) -> LinkState:
         path = self.directory / device / "ports" / port

@@ -34,6 +34,8 @@ class LinkBaseline:
     """The interfaces under each one, such as the members of a bond."""
     predicted: Mapping[str, str]
     """The interface of each backend, unless the program chooses another."""
+    previous: Mapping[str, str]
+    """The interface of each backend in the previous round, which may have ended without a request for changes."""
     listening: set[str] = field(default_factory=set)
     """The interfaces on which the ranks have been seen to listen in this round."""
 
@@ -43,12 +45,14 @@ class Links:
     directory: Path = Path("/sys/class/net")
     _down: dict[str, set[str]] = field(default_factory=dict)
     """The interfaces that went down while the job used them, and the backends that selected each at that time."""
-    _selected: dict[str, set[str]] = field(default_factory=dict)
-    """The backends that selected each interface while it was up. It can go down in a round that is not examined."""
+    _selected: dict[str, str] = field(default_factory=dict)
+    """The predicted interface of each backend, if it was up when the latest round began."""
 
     def read(self, job: LocalJob) -> LinkBaseline | None:
         for name in [name for name in self._down if self._read_state(name).is_up]:
             del self._down[name]
+        previous = dict(self._selected)
+        self._selected.clear()
         if not job.has_peers:
             return None
         interfaces = list_interfaces()
@@ -58,10 +62,8 @@ class Links:
         states = {name: self._read_state(name) for name in set(members).union(*members.values())}
         endpoints = {GLOO: predict_gloo(interfaces, job.environ), NCCL: predict_nccl(interfaces, job.environ)}
         predicted = {backend: owners.get(endpoint.address, "") for backend, endpoint in endpoints.items()}
-        for backend, name in predicted.items():
-            if name and states[name].is_up:
-                self._selected.setdefault(name, set()).add(backend)
-        return LinkBaseline(states, owners, members, predicted)
+        self._selected.update({backend: name for backend, name in predicted.items() if name and states[name].is_up})
+        return LinkBaseline(states, owners, members, predicted, previous)
 
     def find_changes(self, before: LinkBaseline | None, job: LocalJob) -> Iterator[Change]:
         if before is None:
@@ -74,16 +76,18 @@ class Links:
         # Once the ranks have exited, any interface may have been the one on which a backend failed.
         possible = () if before.listening else before.members if failed else before.predicted.values()
         selectors = {name: {key for key, each in before.predicted.items() if each == name} for name in before.members}
-        cannot_connect = not before.listening and job.has_failed_to_connect()
-        for name, backends in (self._selected | self._down).items():
-            if before.states.get(name, LinkState(False, None)).is_up or self._read_state(name).is_up:
-                continue
-            if name in self._down:
+        for backend, name in list(self._selected.items()):
+            if before.listening and name not in before.listening:
+                del self._selected[backend]
+        for backend, name in before.previous.items():
+            cannot_connect = not before.listening and job.has_failed_in(backend) and job.has_failed_to_connect()
+            if (cannot_connect or name in before.listening) and self._has_stayed_down(name, before):
+                self._down.setdefault(name, selectors.get(name, set()))
+        for name, backends in self._down.items():
+            if self._has_stayed_down(name, before):
                 is_selected = bool(backends) and backends == selectors.get(name)
-                is_used = name in used or cannot_connect or (is_selected and not before.listening)
+                is_used = name in used or (not before.listening and (is_selected or job.has_failed_to_connect()))
                 yield Change(ChangeKind.LINK_DOWN, name, may_be_unrelated=not is_used, is_old=True)
-            elif name in before.listening or (cannot_connect and any(map(job.has_failed_in, backends))):
-                yield Change(ChangeKind.LINK_DOWN, name, is_old=True)
         for name in sorted(before.members.keys() & {*used, *possible}):
             if change := self._compare(name, before, may_be_unrelated=name not in used):
                 if change.kind is ChangeKind.LINK_DOWN and name in used:
@@ -93,6 +97,9 @@ class Links:
                 # A bond survives the loss of a member.
                 members = sorted(before.members[name])
                 yield from filter(None, (self._compare(each, before, may_be_unrelated=True) for each in members))
+
+    def _has_stayed_down(self, name: str, before: LinkBaseline) -> bool:
+        return not (before.states.get(name, LinkState(False, None)).is_up or self._read_state(name).is_up)
 
     def _compare(self, name: str, before: LinkBaseline, *, may_be_unrelated: bool) -> Change | None:
         now = self._read_state(name)

@@ -172,6 +172,7 @@ def judge_changes(changes: Mapping[str, Sequence[Change]], failure: RunFailure |
             severities.index(fault.verdict.severity),
             fault.is_shared,
             fault.change.may_be_unrelated,
+            fault.change.is_old,
             kinds.index(fault.change.kind),
         )
     )

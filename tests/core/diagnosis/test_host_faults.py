@@ -150,6 +150,10 @@ class NoteTests(SynchronousTestCase):
             self.assertIs(diagnose(hidden, a=[unrelated(change)]), hidden)
             self.assertEqual(judge_changes({"a": [unrelated(change)]}, None), [])
 
+    def test_new_fault_is_blamed_before_an_old_one(self):
+        old = Change(ChangeKind.LINK_DOWN, "data1", is_old=True)
+        self.assertEqual(diagnose(HANG, "abcd", a=[old], c=[DOWN]).host, "c")
+
     def test_old_fault_does_not_explain_a_plain_exit(self):
         old = replace(unrelated(RESET), is_old=True)
         self.assertEqual(diagnose(crash(None, code=3), a=[old]).notes, ())
