@@ -422,7 +422,7 @@ class WorkerGroup:
         if error := self._find_error(child, rank, code, uncaught):
             self._reporter.report(child, error)
         # A rank that the guardian stopped has not failed, and status 143 would claim that this agent was asked to stop.
-        failure = transient(f"rank {rank} did not finish") if self.children.is_fenced else rank_failed(rank, code)
+        failure = transient(f"the guardian stopped rank {rank}") if self.children.is_fenced else rank_failed(rank, code)
         self._reporter.call_in_order(partial(self._report_exit, index, code, failure))
 
     def _find_error(self, child: Child, rank: int, code: int, uncaught: Uncaught | None) -> RankError | None:

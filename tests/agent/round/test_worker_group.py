@@ -152,7 +152,7 @@ class TestShutdown(HostTestCase):
         self.children.is_fenced = True
         self.children.end(0, -SIGTERM)
         self.children.end(1, -SIGKILL)
-        self.assertEqual(self.outcome(), Outcome(1, "rank 0 did not finish"))
+        self.assertEqual(self.outcome(), Outcome(1, "the guardian stopped rank 0"))
         self.assertIn((4, -SIGTERM), self.link.reports)
 
     def test_abort_after_signal_keeps_grace_period(self) -> None:
