@@ -28,6 +28,7 @@ LOCAL_VARIABLES: Final = (
 
 _INSTALL: Final = "install flodl-tw there at the same path, or pass --remote-python"
 _DROPPED: Final = r"(kex|ssh)_exchange_identification|Connection (closed|reset) by \S+ port"
+_DENIED: Final = r"Permission denied|authentication failures|Host key verification failed"
 _DISCONNECTED: Final = re.compile(
     rb"^(client_loop: |packet_write_wait: |Timeout, server |Read from remote host |Connection to \S+ closed).*\r\n",
     re.M,
@@ -78,8 +79,13 @@ def is_dropped(status: int, lines: Sequence[str]) -> bool:
     return status == SSH_FAILED and not is_explained and re.search(_DROPPED, text) is not None
 
 
+def is_denied(status: int, lines: Sequence[str]) -> bool:
+    """Return whether the host rejected the user's key, or ssh rejected the host's."""
+    return status == SSH_FAILED and re.search(_DENIED, "\n".join(lines)) is not None
+
+
 def remove_disconnect_notices(stderr: bytes) -> bytes:
-    """Remove ssh's last words about a broken connection. The launcher reports that, with the host's name."""
+    """Remove ssh's messages about a broken connection. The launcher reports that, with the host's name."""
     return _DISCONNECTED.sub(b"", stderr) if stderr.endswith(b"\r\n") else stderr
 
 

@@ -47,7 +47,7 @@ KILL_SIGNALS: Final = 3
 POLL_SECS: Final = 0.5
 RETRY_SECS: Final = 3.0
 MAX_RETRY_SECS: Final = 60.0
-"""The limit of the backoff for a host whose agent keeps failing, or that no restart is waiting for."""
+"""The maximum delay between logins, during training or after repeated failures of an agent."""
 MAX_LISTED_PROBLEMS: Final = 8
 
 
@@ -169,19 +169,18 @@ class Fleet:
                 idle_delay = RETRY_SECS
             elif idle_delay < math.inf:
                 idle_delay = min(2 * idle_delay, MAX_RETRY_SECS)
-            # A reboot sends SIGTERM. After any other outcome, such as a refusal, a new agent would fail too.
-            is_lost = session.outcome is None or session.outcome.status == stopped(signal.SIGTERM).status
-            retry_at = self.reactor.seconds() + idle_delay if is_lost else math.inf
+            retry_at = self.reactor.seconds() + idle_delay if session.is_lost else math.inf
             await self._sleep(delay)
             while self._ending_at is None and not self._is_wanted(session, retry_at):
                 await self._sleep(POLL_SECS)
 
     def _is_wanted(self, ended: Session, retry_at: float) -> bool:
-        """Return whether a restart awaits the host or, from ``retry_at`` on, whether it can join during training."""
+        """Return whether to log in again: during a restart, or during training once ``retry_at`` has passed."""
         if self._run.latest_round is None:
             return False
-        has_room = self._run.window.allows_spares and not ended.has_ranks
-        return self._run.is_open or (has_room and self.reactor.seconds() >= retry_at)
+        # Without a restart left, a second loss of the host would end the job.
+        can_return = self._run.window.can_admit_spares and self._run.rounds.has_budget and not ended.has_ranks
+        return self._run.is_open or (can_return and self.reactor.seconds() >= retry_at)
 
     async def _run_session(self, login: Login) -> Session | None:
         """Log in to a host, and return the session once it has ended. Return None if the job is over."""
@@ -298,7 +297,8 @@ class Fleet:
 
     def _report_absent_hosts(self, consequence: str) -> None:
         for name, failure in self._failures.items():
-            self.output.log(name, failure.text + consequence, "warn")
+            text = "this host is unhealthy" if self._sessions[name].is_unhealthy else failure.text
+            self.output.log(name, text + consequence, "warn")
 
     def _end(self) -> None:
         """Start no more sessions, and close those whose agents the controller cannot tell that the job is over."""

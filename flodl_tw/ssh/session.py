@@ -16,7 +16,7 @@ from twisted.internet.process import Process
 from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
-from flodl_tw.agent.outcome import Outcome
+from flodl_tw.agent.outcome import Outcome, stopped
 from flodl_tw.agent.workers import exec_wrapper
 from flodl_tw.agent.workers.spawn import SIGNALS
 from flodl_tw.config.hostfile import SshHost
@@ -25,7 +25,7 @@ from flodl_tw.core.formatting import format_exit_code
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.version import VERSION
 from flodl_tw.ssh import records
-from flodl_tw.ssh.command import SSH_FAILED, explain_failure, is_dropped, remove_disconnect_notices
+from flodl_tw.ssh.command import SSH_FAILED, explain_failure, is_denied, is_dropped, remove_disconnect_notices
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.output_writer import STDERR, STDOUT
 from flodl_tw.util.reactor import IReactor
@@ -98,6 +98,13 @@ class Session(ProcessProtocol):
     @property
     def is_dropped(self) -> bool:
         return not self.has_answered and is_dropped(self._status, self._login_lines)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the session ended as it would in an outage or a reboot, so that a later login may succeed."""
+        if self.outcome is not None:
+            return self.outcome.status == stopped(signal.SIGTERM).status
+        return self.has_answered or not is_denied(self._status, self._login_lines)
 
     @property
     def failure(self) -> Outcome | None:

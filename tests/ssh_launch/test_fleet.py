@@ -211,6 +211,22 @@ class FleetTests(SynchronousTestCase):
             self.advance(10)
             self.assertEqual(len(self.sessions), count)
 
+    def test_denied_login_is_not_repeated_during_training(self):
+        *_, spare = self.start_training("abc", restarts=1)
+        self.dials[2].hang_up()
+        spare.exit(255)
+        self.advance(10)
+        self.sessions[3].exit(255, "user@c: Permission denied (publickey).")
+        self.advance(20)
+        self.assertEqual(len(self.sessions), 4)
+
+    def test_lost_host_stays_away_if_no_restart_is_left(self):
+        *_, spare = self.start_training("abc")
+        self.dials[2].hang_up()
+        spare.exit(255)
+        self.advance(20)
+        self.assertEqual(len(self.sessions), 3)
+
     def test_elastic_job_does_not_wait_for_a_host_that_could_not_start(self):
         for fails_first in (True, False):
             a, b, c = self.start("abc", is_elastic=True)
@@ -230,6 +246,17 @@ class FleetTests(SynchronousTestCase):
         spare.finish(1)
         self.advance(1)
         self.assertEqual(self.text, "")
+
+    def test_job_that_starts_without_an_unhealthy_host_does_not_repeat_the_reason(self):
+        a, b, c = self.start("abc")
+        self.harness.controller.run.publish_refusal("'a'", "10.0.0.1", Refusal(RefusalCode.UNHEALTHY, "no scratch"))
+        self.advance()
+        a.say(LOG, text="this host is unhealthy: no scratch", level="error")
+        a.finish(1)
+        for session in (b, c):
+            self.join(session)
+        self.advance(1)
+        self.assertIn("a: this host is unhealthy; continuing without it", self.text)
 
     def test_lost_connection_is_reported_once(self):
         for line in ("client_loop: send disconnect: Broken pipe", "Timeout, server b not responding."):

@@ -285,7 +285,7 @@ class JoinWindow:
         if decision is not None:
             # The window will close at the end of this reactor iteration.
             phase = Phase.FORMING if isinstance(decision, Formed) else Phase.FAILED
-        is_admitting = phase is None or (self.allows_spares and phase in (Phase.FORMING, Phase.TRAINING))
+        is_admitting = phase is None or (self.can_admit_spares and phase in (Phase.FORMING, Phase.TRAINING))
         if refusal := self.torchrun.check_job(offer, is_admitting=is_admitting):
             return refusal
         if phase is not None and not is_admitting:
@@ -303,7 +303,7 @@ class JoinWindow:
         """Return whether the world would grow if this host took the place of smaller ones."""
         count = partial(self.count_with_spares, list(self.ledger.world()), self._max_ranks)
         has_reopened = self._goal.restart_target is not None
-        return (self.allows_spares or has_reopened) and count(Member(offer, 0, 0)) > count()
+        return (self.can_admit_spares or has_reopened) and count(Member(offer, 0, 0)) > count()
 
     def record_refusal(self, offer: Offer, refusal: Refusal) -> bool:
         """Record a refusal and return whether it counts toward ``max_rejects`` (once per name and address)."""
@@ -324,7 +324,7 @@ class JoinWindow:
     def admit(self, offer: Offer) -> Member:
         """Admit a host that has passed ``check_offer``, either into the world or as a spare."""
         full = not self._has_room(len(offer.hello.local_devices), self._max_ranks)
-        is_spare = self._closed or full or (self.allows_spares and self._decide_for_admission() is not None)
+        is_spare = self._closed or full or (self.can_admit_spares and self._decide_for_admission() is not None)
         is_spare = is_spare or offer.hello.host in self.quarantine
         self.barrier.end_hold(offer.hello.host)
         self._last_join_at = self._seconds()
@@ -396,7 +396,7 @@ class JoinWindow:
         return text + (f"; {format_count(len(ledger.spares), 'spare host')}" if ledger.spares else "")
 
     @property
-    def allows_spares(self) -> bool:
+    def can_admit_spares(self) -> bool:
         """Whether a host may join during training."""
         return bool(self.rounds.spare_ranks or self.rounds.max_ranks or self.expected.missing)
 
@@ -422,7 +422,7 @@ class JoinWindow:
             ledger.max_ranks = (
                 None if max_ranks is None else max(max_ranks + ledger.joined_ranks - world, world + spare + barred)
             )
-        if self.allows_spares or max_ranks != self._initial_settings.most_ranks:
+        if self.can_admit_spares or max_ranks != self._initial_settings.most_ranks:
             ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
 
 
