@@ -548,6 +548,14 @@ class TorchrunTests(RoundsTestCase):
         self.assertEqual([self.formed(peer) for peer in peers], [True] * 3)
         self.assertEqual(ranks(peers[2]), (4, 5))
 
+    def test_last_call_can_end_early(self) -> None:
+        harness = ClockedController(RunSettings())
+        peer = self.joined(harness, 0, (1, 3))
+        harness.controller.run.window.torchrun.end_last_call()
+        harness.controller.schedule_evaluation()
+        harness.turn()
+        self.assertTrue(self.formed(peer))
+
     def test_nnodes_mismatch_is_refused(self) -> None:
         harness = ClockedController(RunSettings())
         self.joined(harness, 0)
