@@ -10,6 +10,7 @@ from flodl_tw.core.membership.quarantine import MAX_QUARANTINED, QuarantineEntry
 from flodl_tw.core.wire.extensions import Ready, RoundEnded
 from flodl_tw.core.wire.messages import Reject
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
+from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.testing import make_hello
 from tests.in_memory import InMemoryTestCase
 from tests.support.restarts import Cluster
@@ -136,3 +137,23 @@ class FailurePolicyTests(InMemoryTestCase):
         self.assertEqual(cluster.post("include", "a"), 409)
         cluster.run.window.quarantine.update({str(n): QuarantineEntry("") for n in range(MAX_QUARANTINED)})
         self.assertEqual(cluster.post("exclude", "a"), 409)
+
+
+class HandledErrorTests(InMemoryTestCase):
+    """A rank handles a connection error, and exits with a fatal code."""
+
+    def exit_after(self, hosts, kind, message):
+        cluster = Cluster(hosts, len(hosts), fatal_exit_codes=frozenset([42]))
+        cluster.throw("a", RankError(f"handled {kind}", message, "train.py:7 in load"))
+        return cluster.play("crash:a:42").run
+
+    def test_only_rank_cannot_have_lost_a_peer(self):
+        self.assertIn("--fatal-exit-codes", self.exit_after("a", "RuntimeError", "Connection closed by peer").failure)
+
+    def test_error_of_a_data_source_is_not_a_lost_peer(self):
+        for message in ("Connection closed by peer", "Timed out waiting 500ms"):
+            self.assertIn("--fatal-exit-codes", self.exit_after("ab", "ConnectionError", message).failure)
+
+    def test_rank_that_lost_a_peer_is_restarted(self):
+        run = self.exit_after("ab", "RuntimeError", "[gloo/transport/tcp/pair.cc:534] Connection closed by peer")
+        self.assertEqual((run.failure, run.state.restarts), (None, 1))

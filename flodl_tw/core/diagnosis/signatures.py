@@ -32,6 +32,8 @@ class Symptom(Enum):
     INVALID_DEVICE = auto()
     WRITE_FAILED = auto()
     """The disk may be full."""
+    STORAGE_FAILED = auto()
+    """A disk or a file server may have failed."""
     DEAD_WORKER = auto()
     """A DataLoader worker died without an exception."""
     CHECKPOINT = auto()
@@ -46,6 +48,9 @@ class Symptom(Enum):
     NO_EXCEPTION = auto()
 
 
+CONNECT_SYMPTOMS: Final = frozenset((Symptom.GLOO_CONNECT, Symptom.NCCL_CONNECT))
+
+
 class Signature(NamedTuple):
     """``pattern`` is searched for in ``TYPE: MESSAGE``, ignoring case."""
 
@@ -56,8 +61,9 @@ class Signature(NamedTuple):
 SIGNATURES: Final = (
     Signature(Symptom.LOST_PEER, r"gloo.*(Connection (closed|reset|refused)|Broken pipe|Socket closed)"),
     Signature(Symptom.LOST_PEER, r"gloo.*((Read|Write) error|Timed out|timeout)"),
-    Signature(Symptom.LOST_PEER, r"Connection closed by peer"),
-    Signature(Symptom.LOST_PEER, r"Timed out waiting [0-9]+ms"),
+    # The client of a database or an object store can use the same words, but has other exception types than torch.
+    Signature(Symptom.LOST_PEER, rf"(RuntimeError|{NO_EXCEPTION}): .*Connection closed by peer"),
+    Signature(Symptom.LOST_PEER, rf"(RuntimeError|{NO_EXCEPTION}): .*Timed out waiting [0-9]+ms"),
     Signature(Symptom.LOST_PEER, r"Application timeout caused pair closure"),
     Signature(Symptom.LOST_PEER, r"DistNetworkError|DistStoreError|monitoredBarrier"),
     Signature(Symptom.LOST_PEER, r"ncclRemoteError|remote process exited"),
@@ -81,6 +87,7 @@ SIGNATURES: Final = (
     Signature(Symptom.DEVICE, r"CUDA (driver|unknown) error|\bCUDA_ERROR_|CUDNN_STATUS_|ncclUnhandledCudaError"),
     Signature(Symptom.WRITE_FAILED, r"No space left|unexpected pos [0-9]|PytorchStreamWriter failed|^bus error: "),
     Signature(Symptom.WRITE_FAILED, r"unable to write to file|iostream error|signal: Bus error|and 0 written"),
+    Signature(Symptom.STORAGE_FAILED, r"Input/output error|Stale file handle|Read-only file system"),
     Signature(Symptom.DEAD_WORKER, r"DataLoader worker .*(is killed by signal|exited unexpectedly)"),
     Signature(Symptom.OUT_OF_MEMORY, r"CUDA (error: )?out of memory"),
     Signature(Symptom.INVALID_DEVICE, r"invalid device ordinal|Duplicate GPU detected|ranks .*the same GPU"),
