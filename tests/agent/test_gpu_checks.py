@@ -5,6 +5,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.checks import health
+from flodl_tw.agent.gpu import status
 from flodl_tw.agent.gpu.devices import Device, DeviceSelection, select_cpu_devices
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.run.settings import RoundSettings
@@ -33,6 +34,11 @@ class GpuCheckTests(SynchronousTestCase):
         self.assertEqual(lines, [])
         checker._query_recovery = lambda selection: succeed(None)
         self.assertEqual((self.successResultOf(checker.check_spare(choice)), lines), ("GPU 0 needs a reset", ["warn"]))
+
+    def test_assigned_gpu_is_refused_only_if_it_cannot_work(self):
+        for action, is_refused in (("Reset", True), ("Reboot", True), ("Drain and Reset", False), ("None", False)):
+            self.patch(status, "_query", lambda *args, action=action: [[["0", "GPU-0", action]]])
+            self.assertEqual(status.find_recovery_action([Device(0, "0", "H100")], {}) is not None, is_refused, action)
 
     def test_hung_detection_is_only_a_warning(self):
         clock, lines, choice = Clock(), [], select_cpu_devices(1)

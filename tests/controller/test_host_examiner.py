@@ -24,6 +24,22 @@ class FailureTests(ExaminerTestCase):
         self.assertEqual((self.lines[0], "".join(self.lines).count("needs a reset")), ("GPU 0 on b needs a reset:", 1))
         self.assertEqual(self.count_faults(), {"gpu": 1})
 
+    def test_link_is_not_blamed_while_the_host_at_its_other_end_is_silent(self):
+        self.form(rounds(2, spare_ranks=1))
+        self.silent, self.changes["a"] = "b", (DOWN,)
+        self.crash(TIMEOUT)
+        self.wait(5)
+        cause = self.job.state.ended_rounds[0].reason
+        self.assertEqual((cause.kind, self.job.window.quarantine), (FailureKind.RANK_EXIT, {}))
+        self.assertIn("data0 on a went down; a host that did not reply", cause.notes[-1])
+
+    def test_host_whose_gpu_asks_to_be_drained_is_replaced_only_by_a_spare(self):
+        for hosts, world in (("abs", "as"), ("ab", "ab")):
+            self.form(rounds(2, spare_ranks=1), hosts)
+            self.changes["b"] = (Change(ChangeKind.GPU_DRAIN, "0"),)
+            self.crash(CUDA)
+            self.assertEqual((self.world, self.job.state.ended_rounds[0].reason.host), (world, "a"))
+
     def test_host_stays_without_a_spare(self):
         self.form(rounds(2), "ab")
         self.changes["b"] = (DOWN,)

@@ -9,6 +9,9 @@ class IdleCollector:
     def start_round(self, describe_job):
         pass
 
+    def record_progress(self):
+        pass
+
     async def handle_request(self, request):
         return HostChanges().to_json()
 

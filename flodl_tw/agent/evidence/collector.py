@@ -10,7 +10,13 @@ from typing import Any, Final, Protocol
 from twisted.internet.defer import Deferred, DeferredLock, gatherResults, succeed
 
 from flodl_tw.agent.evidence.disks import MAX_REPORTED, Disks
-from flodl_tw.agent.evidence.gpu_changes import GPU_EVENTS, GpuComparison, describe_lasting_fault, list_cuda_failures
+from flodl_tw.agent.evidence.gpu_changes import (
+    GPU_EVENTS,
+    GpuComparison,
+    describe_bad_gpu,
+    describe_lasting_fault,
+    list_cuda_failures,
+)
 from flodl_tw.agent.evidence.gpus import Gpus, GpuStates
 from flodl_tw.agent.evidence.infiniband import InfiniBand
 from flodl_tw.agent.evidence.job import LocalJob
@@ -27,6 +33,9 @@ from flodl_tw.util.threads import defer_to_daemon_thread
 GPUS: Final = "nvidia-smi"
 KERNEL_LOG: Final = "kernel log"
 MEMORY: Final = "memory"
+INFINIBAND: Final = "InfiniBand"
+PORT_CHECK_REPORTS: Final = 5
+"""The number of seconds with progress between two checks of the InfiniBand ports."""
 
 
 class Source(Protocol):
@@ -77,6 +86,7 @@ class _Round:
     gpu_fault: str | None = None
     """A lasting fault that has been found in a GPU that the job uses."""
     is_fault_reported: bool = False
+    progress_count: int = 0
 
 
 class Collector:
@@ -84,11 +94,12 @@ class Collector:
 
     def __init__(self, reactor: IReactor, environ: Mapping[str, str]) -> None:
         self._gpus, self._disks, self._memory, self._log = Gpus(environ), Disks(), Memory(), KernelLog()
+        self._ports = InfiniBand()
         self._sources: dict[str, Source] = {
             MEMORY: self._memory,
             "disks": self._disks,
             "network links": Links(),
-            "InfiniBand": InfiniBand(),
+            INFINIBAND: self._ports,
         }
         self._readers = {name: _Reader(reactor) for name in (*self._sources, KERNEL_LOG, GPUS)}
         self._round: _Round
@@ -105,6 +116,13 @@ class Collector:
         sources: dict[str, Source | Gpus] = {**self._sources, KERNEL_LOG: self._log, GPUS: self._gpus}
         for name, source in sources.items():
             self._readers[name].submit(partial(read, name, source), RECOVERY_TIMEOUT_SECS)
+
+    def record_progress(self) -> None:
+        """Note that the ranks have issued a collective in the last second."""
+        current = self._round
+        current.progress_count += 1
+        if not current.progress_count % PORT_CHECK_REPORTS and (baseline := current.baselines.get(INFINIBAND)):
+            self._readers[INFINIBAND].submit(partial(self._ports.find_unneeded, baseline), COLLECT_SECS)
 
     async def handle_request(self, request: Request) -> Mapping[str, object]:
         current, changes = self._round, await self.collect()
@@ -134,10 +152,10 @@ class Collector:
         return fault.partition("; ")[0] if fault and self._round.is_fault_reported else fault
 
     async def find_bad_gpu(self, job: LocalJob) -> str | None:
-        """Describe a lasting fault of a GPU that the ranks will see."""
+        """Describe a fault of a GPU that the ranks will see."""
         now = await self._readers[GPUS].call(partial(self._gpus.read, job, lists_processes=True), RECOVERY_TIMEOUT_SECS)
         changes = () if isinstance(now, Exception) else GpuComparison(self._gpus, job, None, now, ()).list_changes()
-        return next(filter(None, map(describe_lasting_fault, changes)), None)
+        return next(filter(None, map(describe_bad_gpu, changes)), None)
 
     def count_oom_kills(self) -> int | None:
         """Return the number of OOM kills in this round, or None if it is unknown. These files never block."""

@@ -14,7 +14,8 @@ from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.xid import is_host_fault
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
 
-GPU_EVENTS: Final = (ChangeKind.XID, ChangeKind.GPU_RESET, ChangeKind.GPU_REBOOT)
+GPU_EVENTS: Final = (ChangeKind.XID, ChangeKind.GPU_RESET, ChangeKind.GPU_REBOOT, ChangeKind.GPU_DRAIN)
+BROKEN: Final = (ChangeKind.GPU_LOST, ChangeKind.GPU_RESET, ChangeKind.GPU_REBOOT, ChangeKind.GPU_REMAP_FAILED)
 
 
 def list_cuda_failures(job: LocalJob) -> list[int]:
@@ -39,6 +40,13 @@ def describe_lasting_fault(change: Change) -> str | None:
     return None
 
 
+def describe_bad_gpu(change: Change) -> str | None:
+    """Describe a reason to prefer a spare to this host, or else return None."""
+    if change.kind is ChangeKind.GPU_DRAIN:
+        return f"the driver asks for a reset of GPU {change.subject} once it is idle"
+    return describe_lasting_fault(change)
+
+
 @dataclass(frozen=True, slots=True)
 class GpuComparison:
     """``before`` is None if nvidia-smi did not answer when the round began. ``events`` are those since then."""
@@ -54,7 +62,7 @@ class GpuComparison:
             if self.before is not None and (gpu, kind) not in self.before.faults:
                 yield from self._report(gpu, kind, 0, is_used=self._is_used(gpu))
             elif kind is not ChangeKind.GPU_SLOWDOWN:
-                yield from self._report(gpu, kind, 0, is_used=self._has_failed_on(gpu), is_old=self.before is not None)
+                yield from self._report(gpu, kind, 0, is_used=False, is_old=self.before is not None)
         for gpu, count in self.now.ecc_errors.items():
             if self.before is not None and (added := count - self.before.ecc_errors.get(gpu, count)) > 0:
                 yield from self._report(gpu, ChangeKind.GPU_ECC, added, is_used=self._is_used(gpu))
@@ -78,7 +86,14 @@ class GpuComparison:
     def _is_used(self, gpu: GpuId) -> bool:
         gpus = self.job.gpus
         is_assigned = gpus.is_assigned and _is_among(gpu, gpus.visible or ())
-        return is_assigned or True in self._list_owners(gpu) or self._has_failed_on(gpu) or self._runs_nccl(gpu)
+        if is_assigned or True in self._list_owners(gpu):
+            return True
+        # The rest is a guess from the ranks' numbers. A program may well avoid a GPU that was already broken.
+        return not self._was_faulty(gpu) and (self._has_failed_on(gpu) or self._runs_nccl(gpu))
+
+    def _was_faulty(self, gpu: GpuId) -> bool:
+        faults = () if self.before is None else self.before.faults
+        return any(other == gpu and kind in BROKEN for other, kind in faults)
 
     def _runs_nccl(self, gpu: GpuId) -> bool:
         """Return whether a rank whose GPU this would be uses NCCL. A lost GPU or a container has no process list."""

@@ -94,7 +94,8 @@ class Gpus:
         for kind, is_present in (
             (ChangeKind.GPU_LOST, "gpu is lost" in text),
             (ChangeKind.GPU_REBOOT, "reboot" in action),
-            (ChangeKind.GPU_RESET, "reset" in text and "reboot" not in action),
+            (ChangeKind.GPU_RESET, "reset" in text.replace("drain and reset", "") and "reboot" not in action),
+            (ChangeKind.GPU_DRAIN, "drain and reset" in action),
             (ChangeKind.GPU_REMAP_FAILED, row.get(REMAP_FAILURE, "").lower() in ("1", "yes", "true")),
             (ChangeKind.GPU_SLOWDOWN, row.get(SLOWDOWN, "").lower() == "active"),
         ):

@@ -24,6 +24,10 @@ class PortBaseline:
     """By device and port number."""
     is_used: bool = False
     """Whether the ranks have been seen to use InfiniBand in this round."""
+    last_down: set[tuple[str, str]] = field(default_factory=set)
+    """The ports that were down at the latest call of ``find_unneeded``."""
+    unneeded: set[tuple[str, str]] = field(default_factory=set)
+    """The ports without which training has continued."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +37,7 @@ class InfiniBand:
     """The ports that went down while the job used them."""
 
     def read(self, job: LocalJob) -> PortBaseline | None:
-        self._down.difference_update([port for port in self._down if self._read_state(*port).is_up])
+        self._down.difference_update([port for port in self._down if self._is_up(*port)])
         if not job.has_peers or not (paths := sorted(self.directory.glob("*/ports/*"))):
             return None
         environ = {**read_nccl_files(job.environ), **job.environ}
@@ -42,6 +46,11 @@ class InfiniBand:
         ports = [(path.parts[-3], path.name) for path in paths]
         pattern = environ.get("NCCL_IB_HCA", "").strip()
         return PortBaseline({port: self._read_state(*port) for port in ports if _is_selected(*port, pattern)})
+
+    def find_unneeded(self, before: PortBaseline) -> None:
+        """Record the ports that have stayed down since the last call. Call only after training has made progress."""
+        down = {port for port in before.states if not self._is_up(*port)}
+        before.unneeded, before.last_down = down & before.last_down, down
 
     def find_changes(self, before: PortBaseline | None, job: LocalJob) -> Iterator[Change]:
         if before is None:
@@ -53,18 +62,21 @@ class InfiniBand:
             downs = now.count_downs(old)
             if old.is_up and (downs or not now.is_up):
                 kind = ChangeKind.PORT_FLAPPED if now.is_up else ChangeKind.PORT_DOWN
-                yield Change(kind, ":".join(port), downs, may_be_unrelated=not before.is_used)
-                if before.is_used and not now.is_up:
+                is_used = before.is_used and port not in before.unneeded
+                yield Change(kind, ":".join(port), downs, may_be_unrelated=not is_used)
+                if is_used and not now.is_up:
                     self._down.add(port)
             elif port in self._down and not now.is_up:
                 # NCCL skips a port that is down when it starts.
-                is_used = job.has_failed_to_connect()
-                yield Change(ChangeKind.PORT_DOWN, ":".join(port), may_be_unrelated=not is_used, is_old=True)
+                yield Change(ChangeKind.PORT_DOWN, ":".join(port), may_be_unrelated=True, is_old=True)
 
     def _read_state(self, device: str, port: str) -> LinkState:
-        path = self.directory / device / "ports" / port
+        downs = read_number(self.directory / device / "ports" / port / "counters/link_downed")
+        return LinkState(self._is_up(device, port), downs)
+
+    def _is_up(self, device: str, port: str) -> bool:
         # The file reads "4: ACTIVE", or "5: ACTIVE_DEFER" while the port recovers from an error.
-        return LinkState("ACTIVE" in read_text(path / "state"), read_number(path / "counters/link_downed"))
+        return "ACTIVE" in read_text(self.directory / device / "ports" / port / "state")
 
 
 def _is_selected(device: str, port: str, pattern: str) -> bool:

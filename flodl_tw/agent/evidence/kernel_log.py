@@ -23,7 +23,7 @@ _RECORD: Final = re.compile(r"[0-7],[0-9]+,[0-9]+,[^;]*;(.*)")
 """A higher priority has another facility than the kernel's, so a process has written the record."""
 _ADDRESS: Final = re.compile(r"([0-9a-f]{4,8}):([0-9a-f]{2}):([0-9a-f]{2})\b", re.IGNORECASE)
 _XID: Final = re.compile(r"NVRM: Xid \(([^)]*)\): ([0-9]{1,5})\b(?:, pid='?([0-9]{1,9}))?")
-_ACTION: Final = re.compile(r" to 0x[0-9a-f]+ \([^)]*\b(reset|reboot)", re.IGNORECASE)
+_ACTION: Final = re.compile(r" to 0x[0-9a-f]+ \([^)]*?\b(drain(?= and reset)|reset|reboot)", re.IGNORECASE)
 _OTHERS: Final = (
     (ChangeKind.NFS_TIMEOUT, re.compile(r"nfs: server ([\w.:-]+) not responding")),
     (ChangeKind.IO_ERROR, re.compile(r"(?:\w+: |Buffer )?(?:I/O|critical \w+) error(?:,| on) dev(?:ice)? ([\w-]+)")),

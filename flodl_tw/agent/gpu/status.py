@@ -41,7 +41,8 @@ def find_recovery_action(devices: Sequence[Device], environ: Mapping[str, str]) 
     entries = [entry for device in devices for entry in device.mask.split(",")]
     [rows] = _query(environ, RECOVERY_TIMEOUT_SECS, "--query-gpu=index,uuid,gpu_recovery_action")
     for index, uuid, action in rows:
-        found = re.search("reset|reboot", action.lower())
+        # A GPU that asks for "Drain and Reset" still works.
+        found = re.search("(?<!drain and )reset|reboot", action.lower())
         if found and any(is_selected(entry, index, uuid) for entry in entries):
             return describe_recovery(index, found[0])
     return None

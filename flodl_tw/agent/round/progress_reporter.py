@@ -6,7 +6,7 @@ import math
 import os
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -43,6 +43,8 @@ class ProgressReporter:
 
     def __post_init__(self) -> None:
         self.max_grace = math.inf
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called for each second in which a rank has issued a collective."""
         self._timer: PendingCall | None = None
         self._hung_rank: int | None = None
         self.store: tuple[str, int] | None = None
@@ -94,6 +96,8 @@ class ProgressReporter:
         self._schedule_poll()
         self._check_store()
         ranks = self.monitor.sample()
+        if any(count for count, _ in ranks):
+            self.on_progress()
         if self.children.sink.is_waiting_for_reader:
             # The ranks are waiting for the reader of their output, which is not a hang.
             ranks = [(max(1, count), rank) for count, rank in ranks]

@@ -223,6 +223,7 @@ class RoundRunner:
         collector = self.health.collector
         collector.start_round(describe_job)
         workers.count_oom_kills = collector.count_oom_kills
+        workers.progress.on_progress = collector.record_progress
         workers.responder.handlers["changes"] = collector.handle_request
         if job.has_peers:
             from flodl_tw.agent.checks.startup_checks import StartupResponder

@@ -131,7 +131,7 @@ class WorkerGroup:
         self._reporter: ErrorReporter = ErrorReporter(
             self.clock, self._errors, self.environ, self._send_error, self.monitor.get_pid, self._await_exit
         )
-        self._progress = ProgressReporter(self.clock, self.link, self.monitor, self.children, self._round, self.log)
+        self.progress = ProgressReporter(self.clock, self.link, self.monitor, self.children, self._round, self.log)
         gpus = GpuMeter(self.clock, self.environ)
         self.responder = Responder(self.link, self._round, self.assignment.world_size, self.monitor, gpus)
 
@@ -154,8 +154,8 @@ class WorkerGroup:
         if self._can_report_errors:
             self._errors.open(self.log)
         if assignment.group is not None and assignment.group.store and not self.settings.own_store:
-            self._progress.store = assignment.store_at or assignment.controller
-        self._progress.start(has_probe=self.settings.has_probe)
+            self.progress.store = assignment.store_at or assignment.controller
+        self.progress.start(has_probe=self.settings.has_probe)
         pagers = NO_PAGERS if any(setup.find_terminal_streams() for setup in self.settings.rank_setups) else {}
         try:
             if assignment.relay_hex is not None:
@@ -242,10 +242,10 @@ class WorkerGroup:
 
     def _request_stop(self, reason: str) -> None:
         self._reporter.stop()
-        self._progress.stop()
+        self.progress.stop()
         if count := self.children.running_count:
             processes = f"{count} process{'' if count == 1 else 'es'}"
-            grace = min(self.settings.stop_grace, self._progress.max_grace)
+            grace = min(self.settings.stop_grace, self.progress.max_grace)
             signals = f"with {signal_name(self._stop_signal)}, then SIGKILL in {grace:g} s"
             if not reason:
                 self.log(f"stopping {processes} {signals}", ROUTINE)
@@ -281,7 +281,7 @@ class WorkerGroup:
             case HangDeclared():
                 self._on_hang(event)
             case ControllerFrame():
-                self._progress.handle(event)
+                self.progress.handle(event)
             case _:
                 self._on_unexpected(event)
 
@@ -326,7 +326,7 @@ class WorkerGroup:
 
     def _on_hang(self, hang: HangDeclared) -> None:
         self._reporter.report_suspected()
-        self._progress.handle(hang)
+        self.progress.handle(hang)
 
     def _on_unexpected(self, event: LinkEvent) -> None:
         self.stop(transient(f"the controller sent an unexpected {type(event).__name__} during the run"))
@@ -504,7 +504,7 @@ class WorkerGroup:
         for timer in self._timers:
             timer.cancel()
         self._reporter.stop()
-        self._progress.stop()
+        self.progress.stop()
         self.monitor.close()
         self._errors.close()
         self.logs.close()

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.failure_text import format_headline
-from flodl_tw.core.diagnosis.root_cause import is_consequence
-from flodl_tw.core.diagnosis.signatures import Symptom
+from flodl_tw.core.diagnosis.root_cause import find_culprit, is_consequence
+from flodl_tw.core.diagnosis.signatures import CONNECT_SYMPTOMS, Symptom
 from flodl_tw.core.diagnosis.xid import CLEANUP, Severity, look_up_xid
 from flodl_tw.core.formatting import format_count, join_truncated
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
@@ -24,7 +24,14 @@ MAX_FAULTS: Final = 16
 MAX_NOTES: Final = 4
 MAX_LISTED_HOSTS: Final = 3
 SHARED_HINT: Final = "most hosts have this fault, so none is blamed"
-_SCRIPT_SYMPTOMS: Final = {Symptom.EXITED, Symptom.LOGGED, Symptom.OUT_OF_MEMORY, Symptom.MISMATCH}
+NETWORK_SOURCES: Final = (LINK, INFINIBAND)
+_SCRIPT_SYMPTOMS: Final = {
+    Symptom.EXITED,
+    Symptom.LOGGED,
+    Symptom.OUT_OF_MEMORY,
+    Symptom.MISMATCH,
+    Symptom.STORAGE_FAILED,
+}
 
 
 class Verdict(NamedTuple):
@@ -46,6 +53,9 @@ VERDICTS: Final = {
     ChangeKind.GPU_RESET: Verdict(GPU, Severity.HOST_FAULT, "GPU {subject} on {hosts} needs a reset", _RESET),
     ChangeKind.GPU_REMAP_FAILED: Verdict(
         GPU, Severity.HOST_FAULT, "GPU {subject} on {hosts} could not remap a bad memory row", "replace the GPU"
+    ),
+    ChangeKind.GPU_DRAIN: Verdict(
+        GPU, Severity.NOTE, "GPU {subject} on {hosts} still works, but should be reset once it is idle"
     ),
     ChangeKind.GPU_ECC: Verdict(GPU, Severity.NOTE, "GPU {subject} on {hosts} has new uncorrected memory errors"),
     ChangeKind.GPU_SLOWDOWN: Verdict(
@@ -73,16 +83,17 @@ VERDICTS: Final = {
 """If a host has several faults, the first row names the cause."""
 _XID_HINTS: Final = {
     Severity.HOST_FAULT: "the host is at fault; reset the GPU, or reboot the host",
-    Severity.CAUSE: "the GPU is at fault, but needs no reset",
     Severity.NOTE: "this does not show whether the host or the program is at fault",
     Severity.PROGRAM: "the program is usually at fault, not the host",
 }
 _SHARED_FIXES: Final = {
     _CABLE: "check what they share, such as a switch",
     _XID_HINTS[Severity.HOST_FAULT]: "reset the GPUs, or reboot the hosts",
-    _XID_HINTS[Severity.CAUSE]: "the GPUs need no reset",
 }
 _DOUBTS: Final = {MEMORY: "this counts other jobs too", DISK: "it was full before the job began"}
+_UNUSED_DOUBT: Final = "it is not known whether the job uses it"
+_OLD_DOUBT: Final = "this fault is older than the round"
+_SILENT_DOUBT: Final = "a host that did not reply may be at the other end of its cable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +108,7 @@ class HostFault:
 
     @property
     def is_cause(self) -> bool:
-        return self.verdict.severity in (Severity.HOST_FAULT, Severity.CAUSE)
+        return self.verdict.severity is Severity.HOST_FAULT
 
     @property
     def problem(self) -> str:
@@ -147,7 +158,9 @@ def can_be_host_fault(failure: RunFailure) -> bool:
     return failure.is_from_rank or failure.kind in (FailureKind.HANG, FailureKind.COORDINATOR)
 
 
-def judge_changes(changes: Mapping[str, Sequence[Change]], failure: RunFailure | None) -> list[HostFault]:
+def judge_changes(
+    changes: Mapping[str, Sequence[Change]], failure: RunFailure | None, *, has_silent_host: bool = False
+) -> list[HostFault]:
     """Return the faults, causes first. ``changes`` has each host that replied, and ``failure`` is None in a stall."""
     reporters: defaultdict[Change, list[str]] = defaultdict(list)
     for host, listed in changes.items():
@@ -159,7 +172,10 @@ def judge_changes(changes: Mapping[str, Sequence[Change]], failure: RunFailure |
         # A disk that has just filled explains the failure better than those that were full before.
         for change in filter(lambda change: change.may_be_unrelated, full):
             del reporters[change]
-    faults = [HostFault(tuple(hosts), change, _judge(change)) for change, hosts in reporters.items()]
+    faults = [
+        HostFault(tuple(hosts), change, _judge(change, has_silent_host=has_silent_host))
+        for change, hosts in reporters.items()
+    ]
     faulty: defaultdict[str, set[str]] = defaultdict(set)
     for fault in faults:
         faulty[fault.verdict.source].update(fault.hosts if fault.is_cause else ())
@@ -183,6 +199,9 @@ def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
     """Return whether to show a change. One that may be unrelated to the job needs a failure that it could explain."""
     if change.kind is ChangeKind.XID and change.value == CLEANUP:
         return False
+    if change.kind in (ChangeKind.IO_ERROR, ChangeKind.NFS_TIMEOUT) and failure and is_script_error(failure):
+        # The kernel log also covers the devices and mounts that the job does not use.
+        return Symptom.STORAGE_FAILED in failure.symptoms
     if not change.may_be_unrelated:
         return True
     if failure is None or is_script_error(failure) or (change.is_old and _is_plain_exit(failure)):
@@ -193,36 +212,52 @@ def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
     return source != MEMORY or failure.exit_code in (-SIGKILL, 128 + SIGKILL) or Symptom.DEAD_WORKER in failure.symptoms
 
 
-def _judge(change: Change) -> Verdict:
+def _judge(change: Change, *, has_silent_host: bool) -> Verdict:
     verdict = VERDICTS[change.kind]
     if change.may_be_unrelated:
-        doubt = _DOUBTS.get(verdict.source, "it is not known whether the job uses it")
+        doubt = _OLD_DOUBT if change.is_old else _DOUBTS.get(verdict.source, _UNUSED_DOUBT)
         return verdict._replace(severity=Severity.NOTE, hint=doubt)
+    if verdict.source in NETWORK_SOURCES and has_silent_host:
+        return verdict._replace(severity=Severity.NOTE, hint=_SILENT_DOUBT)
     if change.kind is ChangeKind.XID:
         severity = look_up_xid(change.value).severity
         return verdict._replace(severity=severity, hint=_XID_HINTS[severity])
     return verdict
 
 
+def _can_explain(fault: HostFault, failure: RunFailure) -> bool:
+    """Return whether a fault can be the failure's cause. A round can last days, so the two may be unrelated."""
+    if not fault.is_cause or is_script_error(failure):
+        return False
+    culprit, has_gpu_failed = find_culprit(failure), Symptom.DEVICE in failure.symptoms
+    if fault.verdict.source in NETWORK_SOURCES:
+        # A link that is down makes ranks wait or lose their peers. It does not make one of them crash or stay busy.
+        return (culprit is None or bool(failure.symptoms & CONNECT_SYMPTOMS)) and not has_gpu_failed
+    # Through NVLink, one broken GPU causes CUDA errors on other hosts too.
+    return culprit is None or culprit in fault.hosts or has_gpu_failed
+
+
 def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure:
-    """Make the first fault the cause if it can explain the failure, and add the other faults as notes."""
+    """Make the first fault that can explain the failure its cause, and add the other faults as notes."""
     if not faults or not can_be_host_fault(failure):
         return failure
-    first, *others = faults
-    is_own = failure.host in first.hosts and not first.is_shared
-    if first.is_cause and not is_script_error(failure):
-        return _blame(failure, first, others, is_own=is_own)
-    # A script error is a cause of its own, but its host may need a repair too.
-    needs_repair = is_own and failure.is_certain and first.verdict.severity is Severity.HOST_FAULT
+    for fault in faults:
+        if _can_explain(fault, failure):
+            return _blame(failure, fault, [other for other in faults if other is not fault])
+    # The failure is a cause of its own, but its host may have a broken GPU too.
+    broken = (fault for fault in faults if fault.is_cause and fault.verdict.source == GPU and not fault.is_shared)
+    needs_repair = failure.is_certain and any(failure.host in fault.hosts for fault in broken)
     if needs_repair != failure.needs_repair:
         failure = replace(failure, needs_repair=needs_repair)
     notes = [note for note in _list_notes(faults) if note not in failure.notes]
     return failure.with_notes(*notes) if notes else failure
 
 
-def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault], *, is_own: bool) -> RunFailure:
-    # A hang's hints assume that the program is at fault.
-    notes = () if failure.kind is FailureKind.HANG else failure.notes
+def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault]) -> RunFailure:
+    is_own = failure.host in fault.hosts and not fault.is_shared
+    # A hang's hints assume that the program is at fault. The faults are notes already if the failure seemed certain.
+    listed = set(_list_notes([fault, *others]))
+    notes = () if failure.kind is FailureKind.HANG else [note for note in failure.notes if note not in listed]
     effect = format_headline(replace(failure, rank=None) if failure.pause else failure)
     return replace(
         failure,
@@ -233,7 +268,7 @@ def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault], *
         effect=f"as a result, {effect}",
         notes=(*filter(None, [fault.hint]), *notes, *_list_notes(others)),
         is_certain=not fault.is_shared,
-        needs_repair=fault.verdict.severity is Severity.HOST_FAULT and not fault.is_shared,
+        needs_repair=not fault.is_shared,
         pause=None,
     )
 

@@ -14,8 +14,6 @@ class Severity(Enum):
 
     HOST_FAULT = "host-fault"
     """The change becomes the cause, and the host is quarantined if a spare can replace it."""
-    CAUSE = "cause"
-    """The change becomes the cause, but the host can probably continue."""
     NOTE = "note"
     PROGRAM = "program"
     """The change is a note, and the program is the likely cause."""
@@ -40,7 +38,8 @@ XIDS: Final = {
     74: Xid("NVLink error"),
     79: Xid("fell off the bus", Severity.HOST_FAULT),
     92: Xid("many corrected memory errors"),
-    94: Xid("contained memory error", Severity.CAUSE),
+    # A program's bad access to a peer GPU's memory logs 94 too.
+    94: Xid("contained memory error"),
     95: Xid("uncontained memory error", Severity.HOST_FAULT),
     # The catalog asks for a reset, but NVIDIA's Kubernetes device plugin counts 109 as an application error.
     109: Xid("context switch timeout"),

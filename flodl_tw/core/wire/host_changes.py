@@ -25,6 +25,8 @@ class ChangeKind(str, Enum):
     GPU_RESET = "gpu-reset"
     GPU_REBOOT = "gpu-reboot"
     """The driver asks for this recovery action, also through Xid 154."""
+    GPU_DRAIN = "gpu-drain"
+    """The recovery action is "Drain and Reset": the GPU still works, and should be reset once it is idle."""
     GPU_LOST = "gpu-lost"
     GPU_REMAP_FAILED = "gpu-remap-failed"
     GPU_ECC = "gpu-ecc"
@@ -59,7 +61,7 @@ class Change:
     limit_bytes: int = 0
     """The cgroup's peak memory use and its limit, or 0 if unknown."""
     may_be_unrelated: bool = False
-    """Whether the job may not use this GPU or link, the disk was full before, or the OOM counter covers other jobs."""
+    """Whether the job may not use this GPU or link, the fault is old, or the OOM counter covers other jobs."""
     is_old: bool = field(default=False, compare=False)
     """Whether the GPU or link already had this fault when the round began."""
 

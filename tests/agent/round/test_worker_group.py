@@ -401,7 +401,7 @@ class WrapperTests(ErrorTestCase):
     def test_recent_exception_is_reported_once_the_round_fails_or_hangs(self):
         for event in (LOST_PEER, RollCall(1, has_failed=True), HangDeclared(0, 1)):
             self.setUp()
-            self.host._progress.handle, self.link.has_lost_lease = mock.Mock(), lambda: True
+            self.host.progress.handle, self.link.has_lost_lease = mock.Mock(), lambda: True
             self.print_error("bad", is_fatal=True, pid=8)
             self.assertEqual(self.link.reports, [])
             self.link.deliver(event)

@@ -16,6 +16,7 @@ from tests.support.restarts import BUG, TIMEOUT
 
 RESET = Change(ChangeKind.GPU_RESET, "3")
 DOWN = Change(ChangeKind.LINK_DOWN, "data0")
+PORT = Change(ChangeKind.PORT_DOWN, "mlx5_0:1")
 FULL = Change(ChangeKind.DISK_FULL, "/ckpt")
 CUDA = RankError("RuntimeError", "CUDA error: unspecified launch failure", "train.py:9 in step")
 HANG = RunFailure(
@@ -66,9 +67,17 @@ class CauseTests(SynchronousTestCase):
         self.assertIn("needs a reset; as a result, rank 1 on b raised an exception (exit code 1) (Runtime", str(cause))
 
     def test_fault_clears_the_host_that_noticed_it(self):
-        for error in (CUDA, TIMEOUT, None):
-            cause = diagnose(crash(error, "a"), b=[DOWN])
+        internal = RankError("DistBackendError", "ncclInternalError: Internal check failed", "train.py:3 in main")
+        for failure in (crash(TIMEOUT), crash(internal), crash(None, code=-6)):
+            cause = diagnose(failure, b=[DOWN])
             self.assertEqual((cause.headline, cause.host, cause.rank), ("interface data0 on b went down", "b", None))
+        self.assertEqual(diagnose(crash(CUDA, "a"), b=[RESET]).host, "b")
+
+    def test_note_becomes_the_cause_once_the_suspect_is_in_doubt(self):
+        failure = crash(None, code=3)
+        faults = judge_changes({"a": (), "b": [DOWN]}, failure)
+        cause = apply_faults(replace(apply_faults(failure, faults), is_certain=False), faults)
+        self.assertEqual((cause.host, str(cause).count("went down")), ("b", 1))
 
     def test_script_error_stays_the_cause(self):
         for failure in (crash(BUG, "a"), replace(crash(BUG, "b"), is_certain=False)):
@@ -87,7 +96,7 @@ class CauseTests(SynchronousTestCase):
         self.assertIn("such as a switch", str(diagnose(HANG, a=[DOWN], b=[DOWN])))
 
     def test_fault_of_most_hosts_blames_none(self):
-        suspected = replace(HANG, host="a", rank=0)
+        suspected = replace(HANG, host="a", rank=0, is_certain=False)
         other = Change(ChangeKind.LINK_DOWN, "eth7")
         for cause in (diagnose(suspected, a=[DOWN], b=[DOWN]), diagnose(suspected, "abc", a=[DOWN], c=[other])):
             self.assertEqual((find_culprit(cause), cause.rank, cause.needs_repair), (None, None, False))
@@ -107,8 +116,6 @@ class CauseTests(SynchronousTestCase):
         cause = diagnose(crash(CUDA), a=[Change(ChangeKind.GPU_LOST, "3"), xid(79)])
         self.assertEqual((cause.headline, cause.needs_repair), ("GPU 3 on a logged Xid 79 (fell off the bus)", True))
         self.assertIn("the host is at fault", str(cause))
-        contained = diagnose(crash(CUDA), a=[xid(94)])
-        self.assertEqual((contained.kind, contained.needs_repair), (FailureKind.HOST_FAULT, False))
         for code, text in ((31, "the program is usually at fault"), (109, "does not show"), (9999, "catalog")):
             cause = diagnose(crash(CUDA), a=[xid(code)])
             self.assertEqual((cause.kind, is_host_fault(code)), (FailureKind.RANK_EXIT, False))
@@ -157,12 +164,9 @@ class NoteTests(SynchronousTestCase):
     def test_old_fault_does_not_explain_a_plain_exit(self):
         old = replace(unrelated(RESET), is_old=True)
         self.assertEqual(diagnose(crash(None, code=3), a=[old]).notes, ())
-        for failure, change in (
-            (crash(None, code=3), unrelated(RESET)),
-            (crash(CUDA), old),
-            (crash(None, code=-6), old),
-        ):
-            self.assertIn("not known whether the job uses it", diagnose(failure, a=[change]).notes[0])
+        self.assertIn("not known whether the job uses", diagnose(crash(None, code=3), a=[unrelated(RESET)]).notes[0])
+        for failure in (crash(CUDA), crash(None, code=-6)):
+            self.assertIn("older than the round", diagnose(failure, a=[old]).notes[0])
 
     def test_disk_that_has_just_filled_hides_those_that_were_full(self):
         failure = crash(RankError("OSError", "No space left on device", "train.py:3 in save"))
@@ -178,6 +182,68 @@ class NoteTests(SynchronousTestCase):
             [fault] = judge_changes({"{a}": [Change(kind, "{x}", 1)]}, None)
             self.assertIn("{a}", fault.text)
         self.assertEqual(set(VERDICTS), set(ChangeKind))
+
+
+class InnocentHostTests(SynchronousTestCase):
+    """The evidence of a fault is present, but it is old, unused, another job's or a consequence."""
+
+    def assert_note(self, failure, text, **changes):
+        cause = diagnose(failure, **changes)
+        self.assertEqual(replace(cause, notes=failure.notes), failure)
+        self.assertIn(text, cause.notes[-1])
+
+    def test_port_does_not_explain_a_busy_rank_on_another_host(self):
+        self.assert_note(replace(HANG, host="a", rank=0), "mlx5_0:1 on b went down", b=[PORT])
+
+    def test_port_does_not_explain_a_busy_rank_on_its_own_host(self):
+        self.assert_note(replace(HANG, host="b", rank=1), "mlx5_0:1 on b went down", b=[PORT])
+
+    def test_switch_does_not_explain_a_busy_rank(self):
+        self.assert_note(replace(HANG, host="a", rank=0), "such as a switch", a=[PORT], b=[PORT])
+
+    def test_link_does_not_explain_a_killed_rank(self):
+        for host in "ab":
+            self.assert_note(crash(None, host, code=-9), "data0 on b went down", b=[DOWN])
+
+    def test_link_does_not_explain_a_cuda_error(self):
+        for failure in (crash(CUDA), replace(crash(CUDA), is_certain=False)):
+            self.assert_note(failure, "data0 on b went down", b=[DOWN])
+
+    def test_link_does_not_make_the_host_of_a_script_error_need_a_repair(self):
+        self.assert_note(crash(BUG, "b"), "data0 on b went down", b=[DOWN])
+
+    def test_link_does_not_hide_a_broken_gpu(self):
+        self.assertEqual(diagnose(crash(CUDA), "abc", b=[DOWN], c=[RESET]).host, "c")
+
+    def test_link_that_came_back_is_a_note(self):
+        self.assert_note(HANG, "came back", b=[Change(ChangeKind.LINK_FLAPPED, "data0", 1)])
+
+    def test_gpu_does_not_explain_a_busy_rank_on_another_host(self):
+        self.assert_note(replace(HANG, host="a", rank=0), "GPU 3 on b needs a reset", b=[RESET])
+
+    def test_gpu_does_not_explain_a_segmentation_fault_on_another_host(self):
+        self.assert_note(crash(None, code=-11), "GPU 3 on b needs a reset", b=[RESET])
+
+    def test_xid_94_can_follow_an_error_of_the_program(self):
+        self.assert_note(crash(CUDA), "Xid 94 (contained memory error); this does not show", a=[xid(137), xid(94)])
+
+    def test_memory_errors_of_a_peer_do_not_clear_the_failed_rank(self):
+        self.assert_note(crash(CUDA), "uncorrected memory errors", b=[Change(ChangeKind.GPU_ECC, "3", 1)])
+
+    def test_oom_kill_that_a_host_survived_does_not_clear_the_failed_rank(self):
+        for failure in (crash(BUG), crash(None, code=-9), HANG):
+            self.assert_note(failure, "host memory ran out on b", b=[Change(ChangeKind.OOM_KILL, value=1)])
+
+    def test_disk_that_another_job_filled_does_not_clear_the_failed_rank(self):
+        for failure in (crash(BUG), crash(TIMEOUT), HANG):
+            self.assert_note(failure, "/ckpt on b is full", b=[FULL])
+
+    def test_storage_error_in_the_kernel_log_needs_an_exception_that_it_explains(self):
+        unreadable = crash(RankError("OSError", "[Errno 5] Input/output error", "data.py:3 in load"))
+        for change in (Change(ChangeKind.IO_ERROR, "loop3"), Change(ChangeKind.NFS_TIMEOUT, "archive")):
+            self.assertEqual(diagnose(crash(BUG), a=[change]), crash(BUG))
+            for failure in (unreadable, HANG):
+                self.assert_note(failure, change.subject, a=[change])
 
 
 class ReplyTests(SynchronousTestCase):
