@@ -12,17 +12,19 @@ import json
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from tests.compat import DATA
+from tests.compat import DATA, RELEASES
 from tests.compat.api import create_instances, describe_parameters, list_flags, load, to_json
 from tests.compat.scenarios import observe
 
@@ -66,6 +68,9 @@ NAMES = {
 NAMES["39431cf"] = NAMES["f0aff18"] | {
     "core.wire.extensions": NAMES["f0aff18"]["core.wire.extensions"] + " RollCall Present StallReported"
 }
+NAMES["c26de51e"] = NAMES["39431cf"] | {
+    "core.wire.extensions": NAMES["39431cf"]["core.wire.extensions"] + " GpuWarning CheckHost Checked"
+}
 COMMANDS = {
     "19d3281": "join run status start abort rehearse token",
     "b9d6d33": "join run status events runs wait start abort restart rehearse replay token tunnel",
@@ -73,17 +78,44 @@ COMMANDS = {
     "replay token tunnel",
 }
 COMMANDS["39431cf"] = COMMANDS["f0aff18"] + " report"
+COMMANDS["c26de51e"] = COMMANDS["39431cf"] + " controller"
 ENUMS = {
     "b9d6d33": "core.refusals:RefusalCode core.ends:ConnectionEnd core.ends:ForwardEnd core.ends:LinkEnd",
     "f0aff18": "core.wire.refusals:RefusalCode core.close_reasons:DropReason :FailureKind",
 }
 ENUMS["39431cf"] = ENUMS["f0aff18"]
+ENUMS["c26de51e"] = ENUMS["39431cf"] + " core.wire.features:Feature core.wire.host_changes:ChangeKind"
 STATE_PORT = 29517
+CLI = (
+    sys.executable,
+    "-c",
+    "import socket; socket.gethostname = lambda: 'old-host';import sys, flodl_tw.cli.main as cli; sys.exit(cli.main())",
+)
+LAUNCH = f"launch --rdzv-endpoint 127.0.0.1:{STATE_PORT} --rdzv-id old-job"
 JOB_SCRIPT = """\
 import os
 print("training")
 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     raise ValueError("bad batch")
+"""
+LONG_JOB_SCRIPT = """\
+import os, time
+if int(os.environ["TORCHELASTIC_RESTART_COUNT"]) < 4:
+    raise ValueError("bad batch")
+time.sleep(60)
+"""
+# Counts collectives as torch does, until it hangs. Rank 0 fails when the file `fail` appears.
+HANGING_SCRIPT = """\
+import os, pathlib, sys, time, types
+class Group:
+    _device_types = ()
+    def _get_sequence_number_for_group(self):
+        return 1
+world = types.SimpleNamespace(pg_names={Group(): "0"}, pg_group_ranks={})
+sys.modules["torch.distributed.distributed_c10d"] = types.SimpleNamespace(_world=world)
+pathlib.Path("started" + os.environ["RANK"]).touch()
+while not (os.environ["RANK"] == "0" and os.path.exists("fail")): time.sleep(0.1)
+raise RuntimeError("CUDA error: unspecified launch failure")
 """
 
 
@@ -144,22 +176,81 @@ def record_state(target: Path) -> None:
         shutil.copytree(Path(directory, "state"), target)
 
 
-def record_job(target: Path) -> None:
-    """Launch a job that crashes once, and copy its job directory and the output of ``report --json``."""
-    program = (
-        "import socket; socket.gethostname = lambda: 'old-host';"
-        "import sys, flodl_tw.cli.main as cli; sys.exit(cli.main())"
-    )
-    with tempfile.TemporaryDirectory() as directory:
-        Path(directory, "train.py").write_text(JOB_SCRIPT)
+@contextmanager
+def start_command(directory: Path, arguments: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
+    environ = os.environ | {"XDG_STATE_HOME": str(directory), **variables}
+    with subprocess.Popen([*CLI, *arguments.split()], cwd=directory, env=environ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
-        def run(arguments: str) -> bytes:
-            argv = [sys.executable, "-c", program, *arguments.split()]
-            return subprocess.check_output(argv, cwd=directory, env=os.environ | {"XDG_STATE_HOME": directory})
 
-        run(f"launch --rdzv-endpoint 127.0.0.1:{STATE_PORT} --rdzv-id old-job --max-restarts 1 train.py")
-        (target / "report.json").write_bytes(run("report --json"))
-        shutil.copytree(Path(directory, "flodl-tw", "jobs"), target / "jobs")
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 30
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError("the release did not reach the state to record")
+        time.sleep(0.02)
+
+
+def copy_jobs(directory: Path, target: Path) -> None:
+    """Copy the job directory and the output of ``report --json``."""
+    shutil.copytree(directory / "flodl-tw" / "jobs", target / "jobs")
+    argv = [*CLI, "report", "--json", "--state-dir", str(directory / "flodl-tw")]
+    (target / "report.json").write_bytes(subprocess.check_output(argv))
+
+
+def record_job(target: Path, program: str = "train.py") -> None:
+    """Record a job that crashes once, or a command that fails because ``program`` is something else."""
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        (directory / "train.py").write_text(JOB_SCRIPT)
+        with start_command(directory, f"{LAUNCH} --max-restarts 1 {program}") as process:
+            process.wait(60)
+        copy_jobs(directory, target)
+
+
+def record_updated_job(target: Path) -> None:
+    """Record a job that is killed after it has saved an update of its report."""
+    with tempfile.TemporaryDirectory() as name:
+        directory = Path(name)
+        (directory / "train.py").write_text(LONG_JOB_SCRIPT)
+
+        def has_update() -> bool:
+            updates = (json.loads(path.read_text()) for path in directory.glob("**/*.update"))
+            return any(update["kept"]["rounds"] >= 4 for update in updates)
+
+        with start_command(directory, f"{LAUNCH} --max-restarts 4 --restart-backoff 0 train.py"):
+            wait_until(has_update)
+        copy_jobs(directory, target)
+
+
+def record_run(target: Path, *, is_hang: bool) -> None:
+    """Copy the run record of a hung round, or of a run that waits for a frozen host's check before it fails."""
+    options = "--hang-timeout 3 --hang-startup-timeout 5 --max-restarts 1 --restart-backoff 60" if is_hang else ""
+    token = {"FLODL_JOIN_TOKEN": "0f" * 16}
+    key = '"first_failure":{' if is_hang else '"final_failure":{'
+    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+        directory = Path(name)
+        (directory / "train.py").write_text(HANGING_SCRIPT)
+        controller = (
+            f"controller --interface 127.0.0.1 --port {STATE_PORT} --port-file port --state-dir state "
+            f"--min-rank-start 2 --target-ranks 2 --resume-timeout 10m {options}"
+        )
+        stack.enter_context(start_command(directory, controller, **token))
+        wait_until((directory / "port").exists)
+        for rank in range(2):
+            join = f"join 127.0.0.1:{STATE_PORT} --host node-{rank} --node-rank {rank} --nproc 1 --master-addr rank0"
+            agent = stack.enter_context(start_command(directory, f"{join} -- {sys.executable} train.py", **token))
+        wait_until(lambda: len(list(directory.glob("started*"))) == 2)
+        if not is_hang:
+            agent.send_signal(signal.SIGSTOP)
+            (directory / "fail").touch()
+        (record,) = directory.glob("state/*/record.jsonl")
+        wait_until(lambda: key in record.read_text())
+        target.parent.mkdir(exist_ok=True)
+        shutil.copyfile(record, target)
 
 
 def write_entries(path: Path, entries: dict[str, Any]) -> None:
@@ -185,6 +276,11 @@ def main(release: str) -> None:
         record_state(target / "state")
     if "report" in COMMANDS[release] and not (target / "jobs").exists():
         record_job(target)
+    if release in RELEASES[RELEASES.index("c26de51e") :] and not (target / "records").exists():
+        record_job(target / "failed-command", "--nnodes many train.py")
+        record_updated_job(target / "updated-job")
+        record_run(target / "records" / "hang.jsonl", is_hang=True)
+        record_run(target / "records" / "final-failure.jsonl", is_hang=False)
     if release != "19d3281":
         topics, log = observe(release)
         (target / "observations.json").write_text(json.dumps(topics, default=sorted, indent=1) + "\n")

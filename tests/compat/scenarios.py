@@ -416,12 +416,28 @@ def roll_call_frames(observer: Observer) -> None:
         observer.add("frames", client.encode_extension(frame).hex(), f"extensions:{name}", exact=True)
 
 
+def host_check_and_notice_frames(observer: Observer) -> None:
+    client = load("testing:SimulatedClient")(4, TOKEN)
+    evidence = ("worker", "step()", "all_reduce", True, "ALLREDUCE", "0:7", 2, "MASTER_PORT=12355", "hint")
+    for path, values in {
+        "extensions:GpuWarning": ("reason",),
+        "extensions:CheckHost": (1,),
+        "extensions:Checked": (1,),
+        "extensions:LocateRanks": (1, True),
+        "extensions:RankLocation": (1, 2, "main", "train.py", 3, False, *evidence),
+        "imports:Imports": ("numpy,yaml",),
+        "notices:Notice": ("summary", ("first", "  second"), "error"),
+    }.items():
+        observer.add("frames", client.encode_extension(load(f"core.wire.{path}")(*values)).hex(), path, exact=True)
+
+
 SCENARIOS = (
     *(operator_requests, refused_hosts, restart_with_spares, rank_failure, growth_and_eviction, torchrun_restart),
     *(window_timeout, failed_windows, forwarded_channels, parsed_options, encoded_frames),
 )
 ADDED_SCENARIOS = {"b9d6d33": (), "f0aff18": (quarantine_and_departure, negotiated_frames)}
 ADDED_SCENARIOS["39431cf"] = (*ADDED_SCENARIOS["f0aff18"], roll_call_frames)
+ADDED_SCENARIOS["c26de51e"] = (*ADDED_SCENARIOS["39431cf"], host_check_and_notice_frames)
 
 
 def observe(release: str) -> tuple[dict[str, set[str]], str]:

@@ -77,16 +77,40 @@ class Version020Tests(RecordedTests):
 class Version030Tests(RecordedTests):
     release = DATA / "39431cf"
 
-    def test_released_job_directory_and_report_open_whole(self) -> None:
+    def check_report(self, source: Path, *selection: str, ignored: tuple[str, ...] = ()) -> None:
+        """Check that ``report --json`` shows every value that the release showed for the jobs in ``source``."""
         state = self.create_directory()
         # Git does not store this mode.
-        shutil.copytree(self.release / "jobs", state / "jobs").chmod(0o700)
-        released = json.loads((self.release / "report.json").read_text())
-        for selection in ((), ("--job", "old-job"), ("--job", released["job_id"])):
-            status, output = run_cli("report", "--json", "--state-dir", str(state), *selection)
-            self.assertEqual(status, 0)
-            current = set(flatten(json.loads(output), exact=True))
-            self.assertEqual(set(flatten(released, exact=True)) - current, set())
+        shutil.copytree(source / "jobs", state / "jobs").chmod(0o700)
+        stored = json.loads((source / "report.json").read_text())
+        released = {key: value for key, value in stored.items() if key not in ignored}
+        status, output = run_cli("report", "--json", "--state-dir", str(state), *selection)
+        self.assertEqual(status, 0)
+        current = set(flatten(json.loads(output), exact=True))
+        self.assertEqual(set(flatten(released, exact=True)) - current, set())
+
+    def test_released_job_directory_and_report_open_whole(self) -> None:
+        job_id = json.loads((self.release / "report.json").read_text())["job_id"]
+        for selection in ((), ("--job", "old-job"), ("--job", job_id)):
+            self.check_report(self.release, *selection)
+
+
+class Version040Tests(Version030Tests):
+    release = DATA / "c26de51e"
+
+    def test_released_record_of_a_failed_command_opens_whole(self) -> None:
+        self.check_report(self.release / "failed-command")
+
+    def test_released_report_update_is_applied(self) -> None:
+        # Only the writer's own host can tell that the job was killed.
+        self.check_report(self.release / "updated-job", ignored=("result", "reason", "reason_lines"))
+
+    def test_released_run_records_keep_every_value(self) -> None:
+        for name in ("hang", "final-failure"):
+            stored = (self.release / "records" / f"{name}.jsonl").read_bytes()
+            saved = load("core.failover.record:encode_record")(load("core.failover.record:decode_record")(stored))
+            released, current = (set(flatten(json.loads(data.splitlines()[1]), exact=True)) for data in (stored, saved))
+            self.assertEqual(released - current, set())
 
 
 class ProgramTests(SynchronousTestCase):

@@ -166,6 +166,12 @@ class MixedReleaseTests(ReleaseTestCase):
     def test_current_clients_restart_with_the_39431cf_controller(self) -> None:
         self.check_restart_and_spare("39431cf", CURRENT)
 
+    def test_c26de51e_clients_restart_with_the_current_controller(self) -> None:
+        self.check_restart_and_spare(CURRENT, "c26de51e")
+
+    def test_current_clients_restart_with_the_c26de51e_controller(self) -> None:
+        self.check_restart_and_spare("c26de51e", CURRENT)
+
     def check_failover_with_a_spare(self, server: str, client: str, successor: str = "") -> None:
         options = f"{PAIR} --max-restarts 1 --spare-ranks 1 --resume-timeout 10m --state-dir state --after-run exit"
         controller = self.start_controller(server, options)
@@ -197,6 +203,9 @@ class MixedReleaseTests(ReleaseTestCase):
 
     def test_current_controller_resumes_the_run_of_a_39431cf_controller(self) -> None:
         self.check_failover_with_a_spare("39431cf", "39431cf", successor=CURRENT)
+
+    def test_current_controller_resumes_the_run_of_a_c26de51e_controller(self) -> None:
+        self.check_failover_with_a_spare("c26de51e", "c26de51e", successor=CURRENT)
 
     def check_manual_start(self, server: str, client: str) -> None:
         controller = self.start_controller(server, "--start manual")
@@ -261,6 +270,12 @@ class MixedReleaseTests(ReleaseTestCase):
 
     def test_current_agent_with_a_broken_gpu_fails_with_the_39431cf_controller(self) -> None:
         self.assertRegex(self.fail_on_a_broken_gpu("39431cf", CURRENT, CURRENT), r"rank \d of host .birch")
+
+    def test_c26de51e_agent_reports_its_broken_gpu_to_the_current_controller(self) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "c26de51e"), RESET)
+
+    def test_current_agent_reports_its_broken_gpu_to_the_c26de51e_controller(self) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu("c26de51e", "c26de51e", CURRENT), RESET)
 
     def test_rank_environment_keeps_every_released_variable(self) -> None:
         self.start_controller(CURRENT, PAIR)
@@ -331,6 +346,9 @@ class StateDirectoryTests(ReleaseTestCase):
 
     def test_19d3281_directory_opens(self) -> None:
         self.open_state("19d3281", "new-host")
+
+    def test_c26de51e_directory_opens(self) -> None:
+        self.open_state("c26de51e", "old-host")
 
     def test_39431cf_directory_opens(self) -> None:
         self.open_state("39431cf", "old-host")
