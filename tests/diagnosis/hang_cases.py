@@ -7,6 +7,7 @@ UNMONITORED = r"hang-(startup-)?timeout|hang detection"
 DIFFERENT = "wait in different collectives"
 FIXED_PORT = "no rank has connected to the store.*MASTER_PORT=12355"
 STALE = "init_process_group was called again"
+SAME_NAME = "two process groups have the same name"
 CANNOT_EXIT = r"rank 0 .*with a thread at lifecycle\.py:\d+ in upload"
 
 CASES = (
@@ -33,6 +34,14 @@ CASES = (
     Case("no-process-group", "sockets", "stuck-read", 2, 1, HANG, warning=r"rank 1 at sockets\.py:\d+ in main: time"),
     Case("async-save-thread-hang", "async_save", "stuck-thread", 2, 1, HANG),
     Case("async-save-process-hang", "async_save", "stuck-process", 2, 1, HANG),
+    # With several process groups
+    Case("tensor-hang", "groups", "stuck-forward tensor", 4, 3, HANG),
+    Case("pipeline-replica-hang", "groups", "stuck-forward pipeline", 6, 4, HANG),
+    Case("pipeline-skipped-batch", "groups", "skipped-batch pipeline", 4, 3, HANG, may_name_nobody=True),
+    Case("expert-hang", "groups", "stuck-forward", 4, 3, HANG),
+    Case("expert-skipped-exchange", "groups", "idle-expert", 4, 3, HANG, may_name_nobody=True),
+    Case("new-group-skipped", "groups", "skipped-group", 4, 3, HANG, may_name_nobody=True),
+    Case("new-group-own-pair", "groups", "own-pair", 4, ALL, SAME_NAME, may_name_nobody=True),
     # On the simulated device
     Case("nccl-other-collective", "nccl", "mismatch", 3, 1, HANG, hints=("enqueued broadcast",), in_ci=True),
     Case("nccl-other-size", "nccl", "mismatch size", 3, 0, HANG, hints=("enqueued all_reduce of 3 x Float",)),

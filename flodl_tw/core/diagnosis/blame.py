@@ -11,17 +11,25 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from flodl_tw.core.diagnosis.counters import Samples, select_responsive
+from flodl_tw.core.diagnosis.counters import Samples, differ_with_subgroups, select_responsive
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.wire.extensions import RankLocation
 from flodl_tw.core.wire.progress import ASYNC_WAIT, IDLE, WAITING
 
 MIN_DISK_WAIT_SECS: Final = 5
-GROUP_CONSTRUCTORS: Final = ("init_process_group", "new_group")
-POINT_TO_POINT: Final = ("send", "recv", "send_object_list", "recv_object_list", "batch_isend_irecv", ASYNC_WAIT)
+GROUP_CONSTRUCTORS: Final = ("init_process_group", "new_group", "new_subgroups", "new_subgroups_by_enumeration")
+PIPELINE_SCHEDULES: Final = ("_step_microbatches", "_wait_batch_p2p")
+"""The functions in which the stages of torch.distributed.pipelining wait for each other."""
+POINT_TO_POINT: Final = ("send", "recv", "send_object_list", "recv_object_list", "batch_isend_irecv")
+NON_COLLECTIVES: Final = frozenset((*GROUP_CONSTRUCTORS, *PIPELINE_SCHEDULES, *POINT_TO_POINT))
+"""The calls in which a rank can wait for one peer, whatever the other ranks do."""
 SECOND_INIT: Final = "init_process_group was called again, and read stale keys of the earlier call from the store"
 SECOND_INIT_HINT: Final = "initialize the process group once, or pass each call a PrefixStore with a new prefix"
+SAME_NAME: Final = "two process groups have the same name, and overwrote each other's addresses in the store"
+SAME_NAME_HINT: Final = (
+    "every rank must make the same new_group calls in the same order, even for groups that it is not in"
+)
 
 
 class Verdict(NamedTuple):
@@ -103,15 +111,19 @@ def find_absent(stall: StallEvidence) -> Verdict | None:
     return _accuse(absent, "has not called init_process_group", is_certain=True)
 
 
-def find_second_init(stall: StallEvidence) -> Verdict | None:
-    """Find ranks that are connecting to the addresses of a destroyed process group."""
-    if stall.store is None or not stall.store.keys.has_reused_address or not stall.is_complete or stall.busy:
+def find_reused_address(stall: StallEvidence) -> Verdict | None:
+    """Find ranks that are connecting to the addresses of a destroyed process group, or of one with the same name."""
+    if stall.store is None or not stall.is_complete or stall.busy:
         return None
     # NCCL connects during the first collective.
     is_new = all(sum(sample.counters.values()) <= 1 for sample in stall.samples.values())
-    if is_new or any(location.call in GROUP_CONSTRUCTORS for location in stall.locations.values()):
+    calls = {location.call for location in stall.locations.values()}
+    if not is_new and calls.isdisjoint(GROUP_CONSTRUCTORS):
+        return None
+    keys = stall.store.keys
+    if keys.has_reused_address and (is_new or "init_process_group" in calls or keys.has_reused_subgroup_address):
         return Verdict([], SECOND_INIT, hint=SECOND_INIT_HINT)
-    return None
+    return Verdict([], SAME_NAME, hint=SAME_NAME_HINT) if keys.has_reused_subgroup_address else None
 
 
 def find_mismatched_collective(stall: StallEvidence) -> Verdict | None:
@@ -142,7 +154,9 @@ def find_lagging(stall: StallEvidence) -> Verdict | None:
     """Find ranks that lag without waiting. A count alone is no evidence against a waiting rank."""
     # Most ranks can lag in a group that counts sends and receives, so that alone does not end the search.
     is_minority = 2 * len(stall.behind) <= len(stall.samples)
-    lagging = stall.busy.intersection(stall.behind) or set(stall.behind if is_minority else ()) - stall.waiting
+    # A rank whose line is unknown may be waiting for a silent one, whose counts are missing.
+    candidates = stall.behind if is_minority and not stall.silent else ()
+    lagging = stall.busy.intersection(stall.behind) or set(candidates) - stall.waiting
     return _accuse(lagging, "is behind in collectives", is_certain=True)
 
 
@@ -157,8 +171,12 @@ def find_busy(stall: StallEvidence) -> Verdict | None:
 def find_odd_stack(stall: StallEvidence) -> Verdict | None:
     """Find ranks that wait elsewhere than the majority, as after a skipped collective."""
     # The stages of a pipeline differ anyway, and a helper's collectives do not pair with those of main threads.
-    is_comparable = not any(each.awaited or each.call in POINT_TO_POINT for each in stall.locations.values())
-    if not stall.is_deadlocked_on_cpu or not is_comparable:
+    if any(
+        each.awaited or each.call in NON_COLLECTIVES or each.call == ASYNC_WAIT for each in stall.locations.values()
+    ):
+        return None
+    # A rank that skips a subgroup's collective joins the majority, and leaves its peers in the minority.
+    if not stall.is_deadlocked_on_cpu or differ_with_subgroups(stall.samples):
         return None
     places = {rank: (location.function, location.line, location.call) for rank, location in stall.locations.items()}
     common, count = Counter(places.values()).most_common(1)[0]
@@ -167,14 +185,17 @@ def find_odd_stack(stall: StallEvidence) -> Verdict | None:
 
 
 def find_different_calls(stall: StallEvidence) -> Verdict | None:
-    calls = {location.call for location in stall.locations.values() if location.call}
+    calls = {location.call for location in stall.locations.values() if location.call} - NON_COLLECTIVES
     is_found = stall.is_deadlocked_on_cpu and len(calls) > 1
     return Verdict([], "the ranks wait in different collectives") if is_found else None
 
 
 def find_last_rank(stall: StallEvidence) -> Verdict | None:
-    is_last = stall.has_finished_ranks and len(stall.samples) == 1
-    return _accuse(stall.samples if is_last else (), "is still running after its peers finished")
+    if not stall.has_finished_ranks or len(stall.samples) != 1:
+        return None
+    if stall.waiting:
+        return Verdict([], f"{format_ranks(list(stall.samples))} is still waiting after its peers finished")
+    return _accuse(stall.samples, "is still running after its peers finished")
 
 
 class Rule(NamedTuple):
@@ -188,7 +209,7 @@ RULES: Final = (
     Rule(find_blocked),
     Rule(find_replaced_store),
     Rule(find_absent),
-    Rule(find_second_init),
+    Rule(find_reused_address),
     Rule(find_mismatched_collective),
     Rule(find_exiting, allows_majority=True),
     Rule(find_lagging),

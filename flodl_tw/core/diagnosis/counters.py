@@ -26,36 +26,58 @@ def _find_ranges(samples: Samples) -> dict[int, tuple[int, int]]:
     return {group: (min(seen), max(seen)) for group, seen in counts.items()}
 
 
+def differ_with_subgroups(samples: Samples) -> bool:
+    """Return whether the ranks use groups smaller than the world, and the counts differ in any group."""
+    ranges = _find_ranges(samples)
+    sizes = Counter(group for sample in samples.values() for group in sample.counters)
+    has_subgroups = any(1 < sizes[group] < len(samples) and high > 0 for group, (_, high) in ranges.items())
+    return has_subgroups and any(low < high for low, high in ranges.values())
+
+
 class GroupCounters:
     """Finds lagging ranks by comparing how many collectives each has run in a process group.
 
     Groups whose counts drift apart are ignored: Gloo also counts sends and receives, so a pipeline stage can have a
-    lower count without lagging.
+    lower count without lagging. So is a difference that remains while all of the group's ranks work in other groups.
     """
 
     def __init__(self) -> None:
         self._ranges: dict[int, tuple[int, int]] = {}
         self._comparable: set[int] = set()
+        self._drifting: set[int] = set()
+        self._totals: dict[int, int] = {}
 
     def update(self, samples: Samples) -> None:
         previous, self._ranges = self._ranges, _find_ranges(samples)
         self._comparable &= self._ranges.keys()
+        self._drifting &= self._ranges.keys()
+        old_totals, self._totals = self._totals, {rank: sum(each.counters.values()) for rank, each in samples.items()}
+        paused = (sample for rank, sample in samples.items() if self._totals[rank] == old_totals.get(rank))
+        with_paused_rank = {group for sample in paused for group in sample.counters}
         for group, (low, high) in self._ranges.items():
             old_low, old_high = previous.get(group, (0, 0))
             # A busy group's counts are rarely equal when sampled, but they differ by much less than they grow.
             if low == high > 0 or (old_high and low - old_low >= 2 * (high - low)) or low == old_high > 0:
                 self._comparable.add(group)
+                self._drifting.discard(group)
             elif old_low < low < old_high < high:
                 self._comparable.discard(group)
+                self._drifting.add(group)
+            elif (low, high) == (old_low, old_high) and group not in with_paused_rank:
+                self._comparable.discard(group)
 
-    def find_behind(self, samples: Samples) -> list[int]:
-        """Return the ranks that lag in one process group, and are not waiting in another group or for their GPU."""
+    def find_behind(self, samples: Samples, located: Collection[int] = ()) -> list[int]:
+        """Return the ranks that lag in one process group, and are not waiting in another group or for their GPU.
+
+        Counts cannot show that a pipeline stage waits for another, so stages are omitted unless they are ``located``.
+        """
         ranges = _find_ranges(samples)
         lows = {group: low for group, (low, high) in ranges.items() if low < high and group in self._comparable}
         return [
             rank
             for rank, sample in samples.items()
             if sample.probe != WAITING
+            and (rank in located or self._drifting.isdisjoint(sample.counters))
             and {count == lows[group] for group, count in sample.counters.items() if group in lows} == {True}
         ]
 

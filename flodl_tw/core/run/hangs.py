@@ -301,7 +301,7 @@ class HangDetector:
         progress, samples, locations = self._progress, snapshot.samples, snapshot.locations
         progress.groups.update(samples)
         stall = ProgressStalled(round(snapshot.pause_secs), not progress.has_started)
-        behind = [rank for rank in progress.groups.find_behind(select_responsive(samples)) if rank != waiter]
+        behind = [rank for rank in progress.groups.find_behind(select_responsive(samples), locations) if rank != waiter]
         located = {rank: locations[rank] for rank in samples if rank in locations}
         has_finished_ranks = bool(self._round.exits.successful_ranks())
         verdict = find_verdict(StallEvidence(samples, behind, located, self._round.store, has_finished_ranks))

@@ -44,7 +44,9 @@ class KeySpace:
         self.limit_error: str | None = None
         """The error of the last operation that exceeded a store-wide limit."""
         self.has_reused_address = False
-        """Whether a Gloo or NCCL address was overwritten, as happens if a process group is initialized again."""
+        """Whether an address of the default process group was overwritten, as happens if it is initialized again."""
+        self.has_reused_subgroup_address = False
+        """Whether an address of another group was overwritten, as also happens if ranks call new_group differently."""
         # After its warning, a threshold rises to the limit, so that writes need only one comparison.
         self._keys_threshold = int(self.limits.total_keys * WARNING_SHARE)
         self._bytes_threshold = int(self.limits.total_bytes * WARNING_SHARE)
@@ -87,8 +89,9 @@ class KeySpace:
         return value
 
     def set(self, key: bytes, value: bytes) -> Sequence[Wait]:
-        if key in self._values and key.startswith(ADDRESS_PREFIX) and find_key_owner(key.decode("latin-1")):
-            self.has_reused_address = True
+        if key in self._values and key.startswith(ADDRESS_PREFIX) and (owner := find_key_owner(key.decode("latin-1"))):
+            self.has_reused_address |= owner.group is None
+            self.has_reused_subgroup_address |= owner.group is not None
         self._put(key, value)
         return self._waits.notify_all(key)
 

@@ -53,8 +53,14 @@ class WaitingRankTests(TestCase):
         self.assertEqual(decide(BROADCAST, BARRIER, BARRIER, behind=[1])[0], [0])
 
     def test_pipeline_stage_or_helper_is_not_compared_with_the_majority(self):
-        for odd in (replace(BARRIER, call="recv"), replace(BROADCAST, awaited="a thread")):
+        self.assertIsNone(decide(replace(BARRIER, call="recv"), BARRIER, BARRIER))
+        for odd in (replace(BARRIER, call="wait"), replace(BROADCAST, awaited="a thread")):
             self.assertEqual(decide(odd, BARRIER, BARRIER)[0], [])
+
+    def test_unused_subgroup_does_not_hide_a_rank_that_differs_from_the_majority(self):
+        samples = {rank: sample(0, counters={0: 9 if rank else 10, 1 + rank // 2: 0}) for rank in range(4)}
+        evidence = replace(gather(BROADCAST, BARRIER, BARRIER, BARRIER), samples=samples)
+        self.assertEqual(find_verdict(evidence).ranks, [0])
 
     def test_exiting_ranks_are_named_unless_another_rank_is_working(self):
         exiting = replace(BUSY, is_exiting=True)
@@ -72,11 +78,15 @@ class StoreTests(TestCase):
         self.assertEqual(decide(BARRIER, lost, store=store), ([], f"rank 1 cannot connect {reason}"))
 
     def test_second_init_explains_only_ranks_that_are_connecting(self):
-        store, connecting = make_store(*[b"/default_pg/0//cuda//0"] * 2), replace(BARRIER, call="new_group")
+        store, connecting = make_store(*[b"/default_pg/0//cuda//0"] * 2), replace(BARRIER, call="init_process_group")
         self.assertEqual(decide(connecting, BARRIER, store=store), ([], SECOND_INIT))
         self.assertEqual(decide(BARRIER, BARRIER, store=store, count=1), ([], SECOND_INIT))
         self.assertIsNone(decide(BARRIER, BARRIER, store=store))
         self.assertEqual(decide(connecting, BUSY, store=store)[0], [1])
+
+    def test_second_init_explains_the_stale_addresses_of_subgroups(self):
+        store = make_store(*[b"/default_pg/0//cuda//0", b"/default_pg/0//1//cuda//0"] * 2)
+        self.assertEqual(decide(replace(BARRIER, call="new_group"), BARRIER, store=store), ([], SECOND_INIT))
 
     def test_program_may_overwrite_its_own_keys(self):
         self.assertFalse(make_store(*[b"/epoch", b"/default_pg/0//step"] * 2).keys.has_reused_address)
