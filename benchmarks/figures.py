@@ -43,12 +43,30 @@ def format_cell(row: Row, contender: str) -> str:
     return text if contender == OURS or row.is_score or ratio is None else f"{text} ({ratio:.2f})"
 
 
+def capitalize(text: str) -> str:
+    return text[0].upper() + text[1:]
+
+
+def format_markdown(header: list[str], lines: list[list[str]]) -> str:
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in (header, ["---"] * len(header), *lines))
+
+
 def format_table(rows: Sequence[Row]) -> str:
     """Return a table of medians, with flodl-tw's ratio to each baseline in parentheses."""
     columns = list(dict.fromkeys([OURS, *(name for row in rows for name in row.samples)]))
-    lines = [["Measurement", *columns], ["---"] * (len(columns) + 1)]
-    lines += [[row.name[0].upper() + row.name[1:], *(format_cell(row, name) for name in columns)] for row in rows]
-    return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+    lines = [[capitalize(row.name), *(format_cell(row, name) for name in columns)] for row in rows]
+    return format_markdown(["Measurement", *columns], lines)
+
+
+def format_grid(rows: Sequence[Row]) -> str:
+    """Return a table of flodl-tw's medians, from rows that are named "CASE: COLUMN"."""
+    cases: dict[str, dict[str, str]] = {}
+    for row in rows:
+        case, _, column = row.name.rpartition(": ")
+        cases.setdefault(capitalize(case), {})[capitalize(column)] = row.format_median(OURS)
+    columns = list(dict.fromkeys(column for cells in cases.values() for column in cells))
+    lines = [[case, *(cells.get(column, "") for column in columns)] for case, cells in cases.items()]
+    return format_markdown(["Case", *columns], lines)
 
 
 def draw_chart(title: str, bars: Sequence[tuple[str, Row]], baseline: str) -> str:

@@ -19,11 +19,12 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.figures import OURS, Row, draw_chart, format_table
+from benchmarks.figures import OURS, Row, draw_chart, format_grid, format_table
 from benchmarks.shared import ROOT, ROWS_VARIABLE
 
 RESULTS = "docs/performance.json"
@@ -37,6 +38,7 @@ class Section:
     """The column heading for rows that do not name their baseline."""
     omit: str = ""
     """A pattern for the rows that are saved but not shown."""
+    format_rows: Callable[[Sequence[Row]], str] = format_table
 
 
 SECTIONS = {
@@ -49,6 +51,7 @@ SECTIONS = {
     "probe": Section("probe --secs 400"),
     "rounds": Section("rounds", "no agent", "…|Ready"),
     "joins": Section("join", omit="^1,600 hosts: form|SIGTERM"),
+    "scale": Section("scale", omit=", 128 hosts:", format_rows=format_grid),
     "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory"),
     "flodl": Section("flodl", "flodl's launcher"),
     "forwarding": Section("forward"),
@@ -128,8 +131,9 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     rows = {name: [Row(*row) for row in result["rows"]] for name, result in results.items()}
     blocks, pages = {}, {}
     for name, result in results.items():
-        omit = SECTIONS[name].omit if name in SECTIONS else ""
-        table = format_table([row for row in rows[name] if not (omit and re.search(omit, row.name))])
+        section = SECTIONS.get(name, Section(name))
+        shown = [row for row in rows[name] if not (section.omit and re.search(section.omit, row.name))]
+        table = section.format_rows(shown)
         blocks[name] = f"    {result['command']}\n\n{table}\nMeasured on {result['machine']}.\n"
     for row in rows.get("diagnosis", ()):
         if row.name == "right rank":
