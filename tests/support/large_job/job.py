@@ -119,6 +119,8 @@ class LargeJob(LocalController):
 
     async def run(self, listener: socket.socket | IStreamServerEndpoint) -> Result:
         server = self._serve(listener, "")
+        # For each local peer, the controller would search /proc for the owner. Real hosts are on other machines.
+        server.front.has_owner = False
         server.controller.journal.listen(self._handle_event)
         server.when_over().addCallback(lambda _: self._stop_waiting(has_started=False))
         await self._train()

@@ -2,7 +2,8 @@
 
 The clock skips idle time, and advances by the duration of the controller's turns. A slow controller therefore misses
 its deadlines as it would on an idle machine, whatever the load of this one. Hosts take no time, and the controller's
-file writes count as part of its turns.
+file writes count as part of its turns. Because each write finishes at once, ``--resume-timeout`` saves its record more
+often than it would with an I/O thread.
 """
 
 from __future__ import annotations

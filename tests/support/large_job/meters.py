@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
 from cProfile import Profile
 from enum import Enum, auto
 from pathlib import Path
-from types import CodeType, FrameType
 
 import flodl_tw
 
@@ -88,39 +86,32 @@ class CpuMeter(Meter):
 class CallMeter(Meter):
     """Counts Python calls after the fault, including each resumption of a generator.
 
-    Each call takes ``secs_per_call`` on the simulated clock, so a test can make the controller reproducibly slow.
+    Each of those turns takes ``turn_secs`` on the simulated clock, so a test can make the controller reproducibly slow.
     """
 
-    def __init__(self, secs_per_call: float = 0) -> None:
-        self._secs_per_call = secs_per_call
-        # The keys are the IDs of code objects, whose own hashes are slow to compute.
-        self._calls: defaultdict[int, int] = defaultdict(int)
-        self._codes: dict[int, CodeType] = {}
-        self._total = 0
-        self._previous_profiler = sys.getprofile()
+    def __init__(self, turn_secs: float = 0) -> None:
+        self._turn_secs = turn_secs
+        self._turns = 0
+        # A function for sys.setprofile would count the same calls, but several times more slowly.
+        self._profile = Profile(subcalls=False, builtins=False)
 
     def start_turn(self) -> None:
         if self.phase.is_after_fault:
-            sys.setprofile(self._record)
+            self._profile.enable()
 
     def end_turn(self) -> None:
-        sys.setprofile(self._previous_profiler)
+        self._profile.disable()
+        self._turns += self.phase.is_after_fault
 
     def get_busy_secs(self) -> float:
-        return self._total * self._secs_per_call
+        return self._turns * self._turn_secs
 
     def count_package_calls(self) -> Counter[str]:
         """Return the number of calls to each function of ``flodl_tw``."""
         calls = Counter[str]()
-        for key, code in self._codes.items():
+        for entry in self._profile.getstats():
+            code = entry.code
             if code.co_filename.startswith(PACKAGE):
                 name = getattr(code, "co_qualname", code.co_name)
-                calls[f"{code.co_filename.removeprefix(PACKAGE)}:{code.co_firstlineno} {name}"] += self._calls[key]
+                calls[f"{code.co_filename.removeprefix(PACKAGE)}:{code.co_firstlineno} {name}"] += entry.callcount
         return calls
-
-    def _record(self, frame: FrameType, event: str, arg: object) -> None:
-        if event == "call":
-            key = id(frame.f_code)
-            self._codes[key] = frame.f_code
-            self._calls[key] += 1
-            self._total += 1
