@@ -175,7 +175,8 @@ SIGNALS = (
     Difference(
         "A rank's children",
         "They receive SIGTERM after the rank has exited. torchrun signals the whole process group at once. A shell "
-        "script's foreground command does receive SIGINT and SIGTERM. A wrapper that handles SIGTERM and waits for "
+        "script's foreground command does receive SIGINT and SIGTERM, "
+        "[unless its stdin is redirected](agent.md#wrapper-scripts). A wrapper that handles SIGTERM and waits for "
         "any other child must forward the signal, or the child is killed after `--stop-grace` without receiving it.",
         "A rank may need its DataLoader workers while it saves a checkpoint.",
         Rule("signals to the child", "SIG(INT|HUP|QUIT)", "SIGTERM"),
