@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from flodl_tw.core.membership.constraints import Offer
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.run import Run
-from flodl_tw.core.wire.imports import Imports
+from flodl_tw.core.wire.imports import CONFLICT, Imports
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
@@ -27,12 +27,22 @@ class ImportRelay:
         round_ = self.run.round
         if round_ is None or not round_.has_assigned(member):
             return
+        if message.imports == CONFLICT:
+            self._restart_round(member)
+            return
         if self._source not in round_.members:
             self._source = member
         if self._source is member and message.imports != self._imports:
             self._imports = message.imports
             for spare in list(self.run.ledger.spares):
                 self.run.links.send(spare, message)
+
+    def _restart_round(self, member: Member) -> None:
+        """Start a round that does not count as a restart, because the list was wrong and the job was not."""
+        if self.run.restart_blocker() is None:
+            reason = f"host {member.host!r} preloaded another host's imports, which its ranks cannot use"
+            self.run.state.restart_request = self.run.state.restart_request or reason
+            self.run._schedule_evaluation()
 
     def add_to_reply(self, options: JoinOptions, offer: Offer) -> JoinOptions:
         """Return the options of the reply to ``offer``, with the list if there is one and the host can read it."""

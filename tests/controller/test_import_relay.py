@@ -5,8 +5,8 @@ from unittest import TestCase
 
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import encode_json
-from flodl_tw.core.wire.extensions import Ready, decode_extension
-from flodl_tw.core.wire.imports import MAX_IMPORTS_CHARS, Imports
+from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded, decode_extension
+from flodl_tw.core.wire.imports import CONFLICT, MAX_IMPORTS_CHARS, Imports
 from flodl_tw.core.wire.messages import Accept, Reject
 from flodl_tw.core.wire.negotiation import ALL_FEATURES, Feature, JoinOptions
 from flodl_tw.testing import ClockedController, make_hello
@@ -70,6 +70,32 @@ class ImportRelayTests(TestCase):
         self.assertEqual([self.join("c"), self.join("s")], [(Accept, "timm")] * 2)
         self.send("b", Imports("peft"))
         self.assertEqual(self.read("s"), ["peft"])
+
+    def allow_restarts(self):
+        for host in "ab":
+            self.send(host, CanRestart(1))
+
+    def test_conflict_ends_the_round_once_without_using_a_restart_or_reloading_code(self):
+        self.allow_restarts()
+        self.join("s")
+        run = self.harness.controller.run
+        restarts_left = run.rounds.restarts_left
+        for _ in range(2):
+            self.send("b", Imports(CONFLICT))
+        (ended,) = (message for message in self.peers["a"].messages() if isinstance(message, RoundEnded))
+        self.assertEqual((ended.restarts_left, ended.reloads_code), (restarts_left, False))
+        self.assertIn("'b'", ended.reason)
+        self.assertEqual((self.read("s"), run.state.restart_request), ([], None))
+
+    def test_conflict_of_a_host_without_ranks_is_ignored(self):
+        self.allow_restarts()
+        self.join("s")
+        self.send("s", Imports(CONFLICT))
+        self.assertEqual(self.harness.controller.run.rounds.number, 0)
+
+    def test_conflict_leaves_no_request_if_the_world_cannot_restart(self):
+        self.send("b", Imports(CONFLICT))
+        self.assertIsNone(self.harness.controller.run.state.restart_request)
 
     def test_long_or_unprintable_list_is_a_protocol_error(self):
         for value in ("x" * (MAX_IMPORTS_CHARS + 1), "timm\n", "\x1b[2J", "é", "a/b", ["timm"]):

@@ -134,9 +134,9 @@ class SpareTestCase(WarmTestCase):
     def join_warm(self, host: str, *options: str) -> Command:
         return self.join(self.port, host, "--warm-restart", *options, program=self.program, environ=self.environ)
 
-    def start_world(self, *options: str) -> Command:
-        sizes = ("--min-rank-start=1", "--target-ranks=1", "--spare-ranks=1", "--max-restarts=2", "--restart-backoff=0")
-        self.port, self.ranks = self.start(*self.admission, *sizes).port, 1
+    def start_world(self, *options: str, restarts: int = 2) -> Command:
+        sizes = ("--min-rank-start=1", "--target-ranks=1", "--spare-ranks=1", "--restart-backoff=0")
+        self.port, self.ranks = self.start(*self.admission, *sizes, f"--max-restarts={restarts}").port, 1
         self.first = self.agent = self.join_warm("first", *options)
         self.wait_for_round(0)
         return self.first

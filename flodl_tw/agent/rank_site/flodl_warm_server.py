@@ -35,6 +35,8 @@ IMPORTING = "flodl-tw fork server: importing "
 """Status lines that the server prints for the agent. The last two are followed by the reason or the module."""
 ABANDONED = ""
 """The module name under which a forked rank reports that it cannot use the preloaded modules."""
+RESTART_WAIT_SECS = 10.0
+"""Time for the controller to end the round after a conflict with another host's imports."""
 MAX_MESSAGE_BYTES = 1 << 20
 JOB_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 """A scheduler may send these to every process of the job."""
@@ -178,6 +180,13 @@ def _list_packages(directory: str) -> set[str]:
     return {name for name in imports.list_directory(directory) if name.endswith((".dist-info", ".egg-info", ".pth"))}
 
 
+def _wait_for_stop() -> None:
+    # The program's handler would return to this wait. Only the main thread can remove it.
+    with suppress(ValueError):
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    time.sleep(RESTART_WAIT_SECS)
+
+
 class Server:
     """The preloaded modules, and the state of the files that they came from."""
 
@@ -314,16 +323,27 @@ class Server:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)
 
     def _abandon(self, request: dict[str, Any], pid: int, directory: str, module: str, reason: str) -> NoReturn:
-        """Re-execute this rank in a fresh interpreter, or fail it if its peers are already connected to it."""
+        """Re-execute this rank in a fresh interpreter, or fail it if its peers are already connected to it.
+
+        Another host's imports are only a guess, which must not fail the job. A rank that has any asks for a new round.
+        """
         try:
-            with suppress(OSError), open(request["report"], "a", encoding="ascii") as file:
-                file.write(f"{(ABANDONED, (module, reason))!a}\n")
             can_restart = os.getpid() == pid and not imports.has_process_group()
-            action = "starting this rank again, cold" if can_restart else "exiting, so that any restart is cold"
+            needs_new_round = not can_restart and bool(self._learned)
+            with suppress(OSError), open(request["report"], "a", encoding="ascii") as file:
+                file.write(f"{(ABANDONED, (module, reason, needs_new_round))!a}\n")
+            if can_restart:
+                action = "starting this rank again, cold"
+            elif needs_new_round:
+                action = "asking for a new round, in which this host starts cold"
+            else:
+                action = "exiting, so that any restart is cold"
             os.write(2, os.fsencode(f"flodl-tw: {reason}; {action}\n"))
             if can_restart:
                 os.chdir(directory)
                 os.execve(self._argv[0], self._argv, request["environ"])  # noqa: S606
+            if needs_new_round:
+                _wait_for_stop()
         finally:
             os._exit(1)
 

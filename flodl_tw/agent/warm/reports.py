@@ -29,6 +29,8 @@ class RankReport:
         self.abandon_reason: str | None = None
         """Why the forked rank could not use the preloaded modules in this round."""
         self.abandoned_module = ""
+        self.needs_new_round = False
+        """Whether the rank is waiting to be stopped, because it cannot use another host's imports."""
 
     def read(self) -> bool:
         """Update ``changes`` from the lines that the rank has appended, and return whether there were any."""
@@ -38,7 +40,7 @@ class RankReport:
             try:
                 module, detail = ast.literal_eval(line.decode("ascii"))
                 if module == ABANDONED:
-                    self.abandoned_module, self.abandon_reason = map(str, detail)
+                    self.abandoned_module, self.abandon_reason, self.needs_new_round = detail
                     self.changes = {}
                 else:
                     self.changes = {**self.changes, str(module): dict(detail)}
@@ -55,7 +57,7 @@ class RankReport:
     def reset(self) -> None:
         """Empty the file for the next round, and keep ``changes``."""
         os.ftruncate(self._descriptor, 0)
-        self._offset, self.abandon_reason = 0, None
+        self._offset, self.abandon_reason, self.needs_new_round = 0, None, False
 
     def close(self) -> None:
         os.close(self._descriptor)

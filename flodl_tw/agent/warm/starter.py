@@ -23,6 +23,7 @@ from flodl_tw.agent.warm.program import add_hook, get_server_environ
 from flodl_tw.agent.warm.reports import Changes, RankReport
 from flodl_tw.agent.warm.sharing import format_imports, parse_imports
 from flodl_tw.agent.workers.spawn import Guardian
+from flodl_tw.core.wire.imports import CONFLICT
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.util.timers import create_loop
 
@@ -170,7 +171,10 @@ class WarmStarter:
         active = [report for report in self._reports.values() if report.poll_activity()]
         self._pace_server(has_activity=self._is_in_round and bool(active))
         self._check_server()
-        if self._needs_sharing and self._is_in_round and self.reactor.seconds() >= self._importing_until:
+        if any(report.needs_new_round for report in self._reports.values()):
+            # This repeats until the round ends, because a reconnection can lose the frame.
+            self.share(CONFLICT)
+        elif self._needs_sharing and self._is_in_round and self.reactor.seconds() >= self._importing_until:
             self._share_imports()
 
     def _share_imports(self) -> None:
@@ -209,7 +213,9 @@ class WarmStarter:
         """Make the fork server follow the imports of local rank 0, without the modules that some rank cannot use."""
         for report in self._reports.values():
             self._needs_check |= report.read()
-            if report.abandon_reason and report.abandoned_module not in self.modules:
+            if report.needs_new_round:
+                self._forget_learned()
+            elif report.abandon_reason and report.abandoned_module not in self.modules:
                 self._exclude(report.abandoned_module, report.abandon_reason)
         server, changes = self._server, self._reports[0].changes
         if server is not None and not server.has_loaded and server.lacks_torch_variables(changes):
@@ -235,6 +241,12 @@ class WarmStarter:
             self._needs_sharing = True
             packages = ", ".join(dict.fromkeys(name.partition(".")[0] for name in server.modules))
             self._log_once_per_round(f"the fork server is ready (PID {server.process.pid}) with {packages}", ROUTINE)
+
+    def _forget_learned(self) -> None:
+        """Replace the fork server with one that follows only this host's imports."""
+        if self._learned:
+            self._learned = {}
+            self._renew_server()
 
     def _exclude_for_other_ranks(self, server: ForkServer) -> bool:
         for index in range(1, len(self._environs)):

@@ -11,6 +11,8 @@ from flodl_tw.core.wire.framing import FrameKind
 
 MAX_IMPORTS_CHARS: Final = 1600
 """The list must fit in the options of an Accept."""
+CONFLICT: Final = ":conflict"
+"""Sent instead of a list by a host whose rank cannot use another host's imports. It is not a valid module name."""
 _TEXT: Final = re.compile(rf"[A-Za-z0-9_.:=, ]{{0,{MAX_IMPORTS_CHARS}}}")
 
 

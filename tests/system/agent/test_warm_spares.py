@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import signal
 
-from tests.loopback.agents import Command
-from tests.loopback.process import LOOPBACK, free_port
+from tests.loopback.agents import COMMAND_TIMEOUT, Command
+from tests.loopback.process import LOOPBACK, free_port, until
 from tests.support.warm_restarts import SpareTestCase
 
 
@@ -95,3 +95,48 @@ class LearningTests(SpareTestCase):
         self.agent.wait_for_log("with torch, timm")
         self.assertEqual(self.promote_spare()["preloaded"], ["timm"], self.agent.err)
         self.assertEqual(self.restart(signal.SIGKILL)[0]["preloaded"], ["timm"], self.agent.err)
+
+
+class ConflictTests(SpareTestCase):
+    """The spare's rank differs from the one whose imports it preloaded. Its promotion uses the job's only restart."""
+
+    def promote_with(self, **parts: str) -> None:
+        self.install("timm", "from torch.cuda import is_initialized; LEVEL = os.getenv('LEVEL')")
+        self.write_script(**parts, awaits_probe=True)
+        self.start_world(restarts=1)
+        self.environ["IS_SPARE"] = "1"
+        self.start_spare("timm")
+        self.first.send_signal(signal.SIGTERM)
+
+    def assert_trains_cold(self, number: int, result: object) -> None:
+        (report,) = self.wait_for_round(number)
+        self.assertEqual((report["is_warm"], report["result"]), (False, result), self.agent.err)
+
+    def test_variable_set_after_connecting_costs_no_restart_and_the_module_is_preloaded_again(self) -> None:
+        self.promote_with(
+            before_group="signal.signal(signal.SIGTERM, lambda *_: None) if os.getenv('IS_SPARE') else None",
+            before_dynamo="if os.getenv('IS_SPARE'): os.environ['LEVEL'] = 'error'\nimport timm; result = timm.LEVEL",
+        )
+        self.assert_trains_cold(2, "error")
+        until(lambda: len(self.agent.lines("with torch, timm")) > 1, "the new fork server", COMMAND_TIMEOUT)
+        self.assertEqual(self.agent.lines("not preloading"), [])
+
+    def test_module_that_the_world_imported_before_connecting_costs_no_restart(self) -> None:
+        self.promote_with(
+            before_group="if not os.getenv('IS_SPARE'): import timm",
+            before_dynamo="os.environ['LEVEL'] = 'error'; import timm; result = timm.LEVEL",
+        )
+        self.assert_trains_cold(2, "error")
+
+    def test_patch_after_connecting_costs_no_restart(self) -> None:
+        self.promote_with(before_dynamo="torch.cuda.is_initialized = list; import timm; result = timm.is_initialized()")
+        self.assert_trains_cold(2, [])
+
+    def test_variable_set_before_connecting_needs_no_new_round(self) -> None:
+        code = "if os.getenv('IS_SPARE'): os.environ['LEVEL'] = 'error'\nimport timm; result = timm.LEVEL"
+        self.promote_with(before_group=code)
+        self.assert_trains_cold(1, "error")
+
+    def test_module_that_only_the_world_imports_is_harmless(self) -> None:
+        self.promote_with(before_dynamo="if os.getenv('IS_SPARE'): os.environ['LEVEL'] = 'error'\nelse: import timm")
+        self.assertEqual(self.wait_for_round(1)[0]["preloaded"], ["timm"], self.agent.err)
