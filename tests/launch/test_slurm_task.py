@@ -73,6 +73,15 @@ class TaskTests(unittest.TestCase):
         self.add(20, 10, ["bash", "submit.sh"])
         self.assertTrue(is_step_stale(STEP | {"SLURM_JOB_ID": "42"}))
 
+    def test_another_jobs_batch_script_and_shell_on_the_node_are_ignored(self):
+        other = STEP | {"SLURM_JOB_ID": "40"}
+        self.add(10, 1, ["slurmstepd: [41.1]"])
+        self.add(20, 10, ["bash", "wrapper.sh"])
+        self.add(11, 1, ["slurmstepd: [40.batch]"], environ=other)
+        self.add(21, 11, ["/bin/bash", "/var/spool/slurmd/job00040/slurm_script"], environ=other)
+        self.add(22, 1, ["-bash"], stdin=TERMINAL, environ=other)
+        self.assertEqual((is_interactive(STEP), is_step_stale(STEP)), (False, False))
+
     def test_task_counts_decide_if_the_task_is_hidden(self):
         step = STEP | {"SLURM_STEP_TASKS_PER_NODE": "1(x2)"}
         for more, expected in (

@@ -418,6 +418,14 @@ class WrapperTests(ErrorTestCase):
             self.children.end(1, code)
             self.assertEqual(self.link.reports[-1], (5, reported))
 
+    def test_interpreter_that_is_being_stopped_keeps_its_grace_period(self):
+        self.pids.append(8)
+        self.print_error("bad", is_fatal=True, pid=8)
+        self.wait(20)
+        self.link.deliver(LOST_PEER)
+        self.wait(20)
+        self.assertEqual((self.kill_process.called, self.kill_rank.called), (False, False))
+
     def test_exception_of_a_process_beside_the_trainer_is_ignored(self):
         self.pids += [8, 9]
         self.host._reporter.get_pid = lambda rank: 9

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from signal import SIGTERM
+from signal import SIGTERM, SIGUSR1
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock, call, patch
@@ -117,6 +117,26 @@ class StopTests(InMemoryTestCase):
         self.assertEqual(self.guardian.poll_count, 0)
         self.clock.advance(0.02)
         self.assertEqual(self.guardian.poll_count, 1)
+
+    def test_workers_of_a_rank_that_is_still_saving_are_not_terminated_with_a_peers_leftovers(self):
+        self.guardian.signal = Mock()
+        self.guardian.spawn = Mock(side_effect=[SimpleNamespace(pid=UNUSED_PID + n, pipes={}) for n in range(2)])
+        exited, saving = (self.children.start("", ("true",), {}, {}) for _ in range(2))
+        self.guardian.remaining = {child.session: [child.session + 2] for child in (exited, saving)}
+        self.children.stop()
+        exited.processExited(Failure(ProcessDone(None)))
+        self.clock.pump([1] * 10)
+        terminated = [each.args[1] for each in self.guardian.signal.mock_calls if each.args[0] == SIGTERM]
+        self.assertEqual(terminated, [{exited.session}])
+
+    def test_signal_is_forwarded_unless_the_guardian_has_just_received_the_same_one(self):
+        for received, age, is_forwarded in ((SIGUSR1, 0, False), (SIGUSR1, 1, True), (SIGTERM, 0, True)):
+            guardian, forward = Guardian(self.clock, 30, {}), Mock()
+            guardian.childDataReceived(1, bytes([received]))
+            self.clock.advance(age)
+            guardian.forward_signal(SIGUSR1, forward)
+            self.clock.advance(1)
+            self.assertEqual(forward.called, is_forwarded, (received, age))
 
     def test_under_slurm_no_process_gets_a_second_sigterm(self):
         for has_slurm_signaled in (False, True):

@@ -87,6 +87,11 @@ class NodeTests(SynchronousTestCase):
             retry = self.create_node(launchers=launchers).handle_refusal("duplicate-node-rank: taken", settings)
             self.assertEqual(self.successResultOf(retry), expected)
 
+    def test_node_keeps_its_rank_if_only_its_name_is_taken(self):
+        settings = AgentSettings(("head", self.port), "a", ("true",), node_rank=1)
+        retry = self.create_node(launchers=2, can_rename=True).handle_refusal("duplicate-host: taken", settings)
+        self.assertEqual(self.successResultOf(retry).node_rank, 1)
+
     def test_controller_expects_its_own_node_first(self):
         node = self.create_node()
         node.host = "head"
