@@ -118,12 +118,15 @@ def find_reused_address(stall: StallEvidence) -> Verdict | None:
     # NCCL connects during the first collective.
     is_new = all(sum(sample.counters.values()) <= 1 for sample in stall.samples.values())
     calls = {location.call for location in stall.locations.values()}
-    if not is_new and calls.isdisjoint(GROUP_CONSTRUCTORS):
-        return None
     keys = stall.store.keys
-    if keys.has_reused_address and (is_new or "init_process_group" in calls or keys.has_reused_subgroup_address):
-        return Verdict([], SECOND_INIT, hint=SECOND_INIT_HINT)
-    return Verdict([], SAME_NAME, hint=SAME_NAME_HINT) if keys.has_reused_subgroup_address else None
+    is_subgroup_stuck = keys.has_reused_subgroup_address and (is_new or not calls.isdisjoint(GROUP_CONSTRUCTORS))
+    if keys.has_reused_address:
+        is_found = is_new or is_subgroup_stuck or "init_process_group" in calls
+        return Verdict([], SECOND_INIT, hint=SECOND_INIT_HINT) if is_found else None
+    # Gloo can connect to a member of the other group, and then waits in the group's first collective.
+    is_first_use = stall.is_deadlocked_on_cpu and any(1 in each.counters.values() for each in stall.samples.values())
+    is_found = is_subgroup_stuck or (keys.has_reused_subgroup_address and is_first_use)
+    return Verdict([], SAME_NAME, hint=SAME_NAME_HINT) if is_found else None
 
 
 def find_mismatched_collective(stall: StallEvidence) -> Verdict | None:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from unittest import TestCase
 
 from flodl_tw.core.diagnosis.attribution import ErrorAttribution, describe_error
-from flodl_tw.core.diagnosis.blame import StallEvidence, find_verdict
+from flodl_tw.core.diagnosis.blame import SAME_NAME, StallEvidence, find_verdict
 from flodl_tw.core.diagnosis.connectivity import (
     Finding,
     apply_finding,
@@ -114,6 +114,11 @@ class StoreTests(TestCase):
         self.assertEqual(verdict.ranks, [])
         self.assertNotIn("init_process_group", verdict.evidence)
         self.assertIn("new_group", verdict.hint)
+
+    def test_rank_waits_in_the_first_collective_of_a_group_with_a_shared_name(self):
+        samples = [count({WORLD: 9, MODEL_A: 1})] * 4
+        verdict = diagnose(samples, [REDUCING] + [BARRIER] * 3, overwritten=(SUBGROUP_ADDRESS,))
+        self.assertEqual(verdict[:2], ([], SAME_NAME))
 
     def test_old_second_init_does_not_explain_a_skipped_new_group(self):
         self.assertIsNone(diagnose([sample(9)] * 2, [wait_in("new_group"), BARRIER], overwritten=(DEFAULT_ADDRESS,)))
