@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import random
 import signal
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,7 +25,7 @@ from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.run import events
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.wire.refusals import RefusalCode
-from flodl_tw.ssh.output import MergedOutput, format_hosts
+from flodl_tw.ssh.output import MAX_LISTED_PROBLEMS, MergedOutput, format_hosts, group_problems
 from flodl_tw.ssh.records import KEEPALIVE
 from flodl_tw.ssh.session import Login, Session
 from flodl_tw.util.one_shot import OneShot
@@ -48,7 +49,8 @@ POLL_SECS: Final = 0.5
 RETRY_SECS: Final = 3.0
 MAX_RETRY_SECS: Final = 60.0
 """The maximum delay between logins, during training or after repeated failures of an agent."""
-MAX_LISTED_PROBLEMS: Final = 8
+SUMMARY_SECS: Final = 10.0
+"""While many hosts have failed, further failures are reported together at this interval."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +58,7 @@ class FleetSettings:
     """Hosts after the first ``max_hosts`` are spares. ``can_form`` tells whether some hosts suffice for a world."""
 
     max_hosts: int
-    can_form: Callable[[Sequence[SshHost]], bool]
+    can_form: Callable[[Collection[SshHost]], bool]
     connect_secs: float
     """ssh's time limit for a connection."""
     exit_secs: float
@@ -82,8 +84,21 @@ class Fleet:
         """Each host's latest session."""
         self._failures: dict[str, Outcome] = {}
         """The latest failure of each host that has not joined since."""
-        self._broken: set[str] = set()
-        """The hosts that have been refused with a proven GPU fault, and have not joined since."""
+        self._unreported: dict[str, str] = {}
+        """The problems for the next summary, by host."""
+        self._hosts = {login.host.name: login.host for login in self.logins}
+        self._names_by_quoted: dict[str, list[str]] = {}
+        for name in self._hosts:
+            self._names_by_quoted.setdefault(quote_name(name), []).append(name)
+        self._unbroken = dict(self._hosts)
+        """All hosts but those that have been refused with a proven GPU fault, and have not joined since."""
+        self._candidates = dict(self._hosts)
+        """The hosts that have not failed before the first world."""
+        self._spares = deque(list(self._hosts)[self.settings.max_hosts :])
+        self._chosen = set(self._hosts).difference(self._spares)
+        """The hosts that may join the first world."""
+        self._awaited = set(self._hosts)
+        """The candidates that have not joined, other than spares that are ready."""
         self._turns = DeferredSemaphore(MAX_LOGINS)
         self._ending: OneShot[None] = OneShot()
         self._ending_at: float | None = None
@@ -107,6 +122,7 @@ class Fleet:
         # flodl's coordinator may outlast the ranks, and a host may exit just before the controller decides.
         await self._ending.wait()
         watchdog.stop()
+        self._report_summary()
         self.output.flush_messages()
         return [self._stop or self._find_outcome()]
 
@@ -185,11 +201,12 @@ class Fleet:
     async def _run_session(self, login: Login) -> Session | None:
         """Log in to a host, and return the session once it has ended. Return None if the job is over."""
         name, secs = login.host.name, self.settings.connect_secs + LOGIN_SECS
-        async with self._turns:
+        await self._turns.acquire()
+        try:
             if self._ending_at is not None:
                 return None
             log = partial(self.output.log, name)
-            session = self.create_session(self.reactor, login, self.output.write, log, self._send_jobs)
+            session = self.create_session(self.reactor, login, self.output.write, log, partial(self._send_job, name))
             self._sessions[name] = session
             session.start()
             problem = (
@@ -200,6 +217,9 @@ class Fleet:
             session.logged_in.wait().addCallback(lambda _: deadline.cancel())
             with suppress(defer.TimeoutError):
                 await session.logged_in.wait().addTimeout(LOGIN_TURN_SECS, self.reactor)
+        finally:
+            # release() runs the next waiter. If each finished at once, they would exceed the recursion limit.
+            after(self.reactor, 0, self._turns.release)
         await session.ended.wait()
         return session
 
@@ -207,17 +227,27 @@ class Fleet:
         with suppress(defer.TimeoutError):
             await self._ending.wait().addTimeout(secs, self.reactor)
 
-    def _list_candidates(self) -> list[Login]:
-        return [login for login in self.logins if login.host.name not in self._failures]
+    def _send_job(self, name: str) -> None:
+        """Let a host join if it is ready. Spares wait for the first world, which the controller fills by arrival."""
+        session = self._sessions.get(name)
+        if session is None or not session.is_ready or session.has_job or self._ending_at is not None:
+            return
+        if self._run.latest_round is None and name not in self._chosen:
+            self._awaited.discard(name)
+            return
+        session.send_job()
+        session.set_paused(self.output.is_paused)
 
-    def _send_jobs(self) -> None:
-        """Let the ready hosts join. Spares wait for the first world, because the controller fills it by arrival."""
-        is_first = self._run.latest_round is None
-        for login in self._list_candidates()[: self.settings.max_hosts] if is_first else self.logins:
-            session = self._sessions.get(login.host.name)
-            if session is not None and session.is_ready and not session.has_job and self._ending_at is None:
-                session.send_job()
-                session.set_paused(self.output.is_paused)
+    def _replace_candidate(self, name: str) -> None:
+        """Give a failed host's place in the first world to the next spare that has not failed."""
+        self._candidates.pop(name, None)
+        self._chosen.discard(name)
+        self._awaited.discard(name)
+        while self._spares and len(self._chosen) < self.settings.max_hosts:
+            if (spare := self._spares.popleft()) in self._candidates:
+                self._chosen.add(spare)
+                self._awaited.add(spare)
+                self._send_job(spare)
 
     def _record_failure(self, name: str, session: Session) -> None:
         failure, previous = session.failure, self._failures.get(name)
@@ -225,8 +255,8 @@ class Fleet:
             return
         if self._run.latest_round is None and self._ending_at is None:
             self._failures[name] = failure or transient("its agent exited before the world formed")
-            self._send_jobs()
-            if not self._is_hopeless and not self.settings.can_form([login.host for login in self._list_candidates()]):
+            self._replace_candidate(name)
+            if not self._is_hopeless and not self.settings.can_form(self._candidates.values()):
                 self._is_hopeless = True
                 # Name every bad host at once. One that is down fails only when ssh's timeout expires.
                 timeout_in = self._started_at + self.settings.connect_secs - self.reactor.seconds()
@@ -235,12 +265,23 @@ class Fleet:
         elif failure is not None and failure != previous:
             self._failures[name] = failure
             if not session.is_unhealthy:
-                self.output.log(name, failure.text, "warn")
+                self._report_failure(name, failure.text)
+
+    def _report_failure(self, name: str, text: str) -> None:
+        if len(self._failures) <= MAX_LISTED_PROBLEMS:
+            self.output.log(name, text, "warn")
+            return
+        if not self._unreported:
+            after(self.reactor, SUMMARY_SECS, self._report_summary)
+        self._unreported[name] = text
+
+    def _report_summary(self) -> None:
+        problems, self._unreported = self._unreported, {}
+        self.output.log_problems(problems)
 
     def _decide_start_if_settled(self) -> None:
         """Once no other host can join, fail the job, or start it without those that have failed."""
-        sessions = [self._sessions.get(login.host.name) for login in self._list_candidates()]
-        if not all(each and (each.has_joined or (each.is_ready and not each.has_job)) for each in sessions):
+        if self._awaited:
             return
         if self._is_hopeless:
             self._fail_start()
@@ -251,20 +292,15 @@ class Fleet:
     def _fail_start(self) -> None:
         if self._ending_at is not None or self._run.latest_round is not None:
             return
-        hosts: dict[str, list[str]] = {}
-        for name in (login.host.name for login in self.logins if login.host.name in self._failures):
-            hosts.setdefault(self._failures[name].text, []).append(name)
-        notes = [f"{format_hosts(names)}: {text}" for text, names in hosts.items()]
-        if others := [name for names in list(hosts.values())[MAX_LISTED_PROBLEMS:] for name in names]:
-            notes[MAX_LISTED_PROBLEMS:] = [f"also {format_hosts(others)}"]
+        problems = {name: self._failures[name].text for name in self._hosts if name in self._failures}
+        notes = [f"{format_hosts(names)}: {text}" for names, text in group_problems(problems)]
         headline = f"{format_fraction(len(self._failures), len(self.logins), 'host')} could not start"
         self._run.fail(RunFailure(FailureKind.JOIN_WINDOW, headline, notes=tuple(notes)), expects_world=True)
         self.controller.schedule_evaluation()
 
     def _fail_without_broken_hosts(self) -> None:
         """End the job if it needs a host that must be repaired. Logging in again would only repeat the refusal."""
-        others = [login.host for login in self.logins if login.host.name not in self._broken]
-        if self._run.is_open and not self.settings.can_form(others):
+        if self._run.is_open and not self.settings.can_form(self._unbroken.values()):
             self._run.fail(RunFailure(FailureKind.JOIN_WINDOW, "too few healthy hosts are listed"), expects_world=True)
             self.controller.schedule_evaluation()
 
@@ -274,31 +310,36 @@ class Fleet:
             case events.HostJoined(host=name) if name in self._sessions:
                 self._sessions[name].has_joined = True
                 self._failures.pop(name, None)
-                self._broken.discard(name)
+                self._unbroken[name] = self._candidates[name] = self._hosts[name]
+                self._awaited.discard(name)
                 if self._failures and self._run.latest_round is None:
                     after(self.reactor, 0, self._decide_start_if_settled)
             case events.HostRefused(host=quoted, code=RefusalCode.UNHEALTHY.value):
-                for name, session in self._sessions.items():
-                    session.is_unhealthy |= quote_name(name) == quoted
-                if broken := [name for name in self._run.state.broken_hosts if quote_name(name) == quoted]:
-                    self._broken.update(broken)
-                    after(self.reactor, 0, self._fail_without_broken_hosts)
+                for name in self._names_by_quoted.get(quoted, ()):
+                    if name in self._sessions:
+                        self._sessions[name].is_unhealthy = True
+                    if name in self._run.state.broken_hosts:
+                        self._unbroken.pop(name, None)
+                        after(self.reactor, 0, self._fail_without_broken_hosts)
             case events.WorldForming(round=number) if self._run.round is not None:
                 members = {member.host for member in self._run.round.members}
                 for name, session in self._sessions.items():
                     session.has_ranks = name in members
                 if not number:
                     self._report_absent_hosts("; continuing without it")
-                    self._send_jobs()
+                    for name in self._hosts:
+                        self._send_job(name)
             case events.RunEnded():
                 if self._run.latest_round is None and not self._is_hopeless:
                     self._report_absent_hosts("")
                 after(self.reactor, 0, self._end)
 
     def _report_absent_hosts(self, consequence: str) -> None:
-        for name, failure in self._failures.items():
-            text = "this host is unhealthy" if self._sessions[name].is_unhealthy else failure.text
-            self.output.log(name, text + consequence, "warn")
+        problems = {
+            name: "this host is unhealthy" if self._sessions[name].is_unhealthy else failure.text
+            for name, failure in self._failures.items()
+        }
+        self.output.log_problems(problems, consequence)
 
     def _end(self) -> None:
         """Start no more sessions, and close those whose agents the controller cannot tell that the job is over."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from itertools import takewhile
 from typing import Final, cast
 
 from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, globalLogBeginner
@@ -21,12 +21,31 @@ from flodl_tw.util.timers import after
 MERGE_SECS: Final = 0.3
 """Hosts that send the same message within this time share one line."""
 MAX_LISTED_HOSTS: Final = 4
+MAX_LISTED_PROBLEMS: Final = 8
 MAX_BACKLOG_BYTES: Final = 32 << 20
 """Output to queue for a stalled reader while the job stops. The rest is dropped, so that the ranks can save."""
 
 
 def format_hosts(names: list[str]) -> str:
     return join_truncated(names, MAX_LISTED_HOSTS)
+
+
+def group_problems(problems: Mapping[str, str]) -> list[tuple[list[str], str]]:
+    """Return a few groups of hosts, each with its problem. ``problems`` has the problem of each host."""
+    is_long = len(set(problems.values())) > MAX_LISTED_PROBLEMS
+    alike: dict[str, list[str]] = {}
+    for name, text in problems.items():
+        # ssh's messages contain the host's name or address.
+        key = re.sub("[0-9]+", "", text.replace(name, "")) if is_long else text
+        alike.setdefault(key, []).append(name)
+    groups = []
+    for names in list(alike.values())[:MAX_LISTED_PROBLEMS]:
+        text = problems[names[0]]
+        is_equal = all(problems[name] == text for name in names)
+        groups.append((names, text if is_equal else f"for example, {text}"))
+    if others := [name for names in list(alike.values())[MAX_LISTED_PROBLEMS:] for name in names]:
+        groups.append((others, "other problems"))
+    return groups
 
 
 class MergedOutput:
@@ -44,6 +63,9 @@ class MergedOutput:
         )
         console.write = partial(self._sink.write, STDERR)
         self._messages: list[tuple[str, str, set[str]]] = []
+        # The position in _messages of the latest entry for each message, and for each host.
+        self._latest_by_message: dict[tuple[str, str], int] = {}
+        self._latest_by_host: dict[str, int] = {}
         self._is_stopping = False
         self._backlog = self._dropped = 0
 
@@ -71,15 +93,24 @@ class MergedOutput:
     def log(self, host: str, text: str, level: str = "info") -> None:
         if not self._messages:
             after(self._reactor, MERGE_SECS, self.flush_messages)
+        position = self._latest_by_message.get((text, level), -1)
         # Keep each host's lines in order, such as those of a stack.
-        for other_text, other_level, hosts in takewhile(lambda entry: host not in entry[2], reversed(self._messages)):
-            if (other_text, other_level) == (text, level):
-                hosts.add(host)
-                return
-        self._messages.append((text, level, {host}))
+        if position <= self._latest_by_host.get(host, -1):
+            position = self._latest_by_message[text, level] = len(self._messages)
+            self._messages.append((text, level, set()))
+        self._messages[position][2].add(host)
+        self._latest_by_host[host] = position
+
+    def log_problems(self, problems: Mapping[str, str], consequence: str = "") -> None:
+        """Warn of each host's problem, in a few lines however many hosts there are."""
+        for names, text in group_problems(problems):
+            for name in names:
+                self.log(name, text + consequence, "warn")
 
     def flush_messages(self) -> None:
         messages, self._messages = self._messages, []
+        self._latest_by_message.clear()
+        self._latest_by_host.clear()
         if self._dropped:
             self._console.show("dropping output that is not being read", "warn", topic="dropped")
         for text, level, hosts in messages:

@@ -8,7 +8,7 @@ import shlex
 import shutil
 import socket
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -64,7 +64,7 @@ class Plan:
     controller: ControllerSettings
     address: str
     max_hosts: int
-    can_form: Callable[[Sequence[SshHost]], bool]
+    can_form: Callable[[Collection[SshHost]], bool]
     nnodes: tuple[int, int] | None = None
     """None for a flodl program."""
 
@@ -168,7 +168,7 @@ def _read_cluster_plan(options: OptionReader, program: Sequence[str], warn: Call
     quorum, needs_all = settings.run.window.min_rank_start, "min-rank-start" in cluster.layout.derived
     _check_rank_multiple(options, [host.slots or 0 for host in hosts], len(hosts) if needs_all else 1, len(hosts))
 
-    def can_form(left: Sequence[SshHost]) -> bool:
+    def can_form(left: Collection[SshHost]) -> bool:
         if needs_all:
             return len(left) == len(hosts)
         return sum(host.slots or MAX_DEVICES for host in left) >= quorum

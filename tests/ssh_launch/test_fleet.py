@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+import sys
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -26,6 +27,10 @@ from flodl_tw.testing import ClockedController, make_hello
 
 UNREACHABLE = "ssh: connect to host b port 22: No route to host"
 DROPPED = "kex_exchange_identification: read: Connection reset by peer"
+
+
+def list_names(count):
+    return [f"node{number}" for number in range(count)]
 
 
 class FakeSession(Session):
@@ -59,7 +64,7 @@ class FakeSession(Session):
 
 
 class FleetTests(SynchronousTestCase):
-    def start(self, names, restarts=0, *, is_elastic=False):
+    def start(self, names, restarts=0, *, is_elastic=False, create_session=None):
         """Start a job that needs two hosts or, if it is elastic, takes two or three."""
         rounds = RoundSettings(max_restarts=restarts, spare_ranks=0 if is_elastic else 8)
         window = WindowSettings() if is_elastic else WindowSettings(min_rank_start=2, target_ranks=2)
@@ -71,7 +76,8 @@ class FleetTests(SynchronousTestCase):
         self.patch(output, "OutputWriter", lambda *args, **kwargs: self.sink)
         logins = [Login(SshHost(name, name), (), {}, {}, {"host": name}) for name in names]
         settings = FleetSettings(2 + is_elastic, lambda hosts: len(hosts) >= 2, connect_secs=10, exit_secs=45)
-        self.fleet = Fleet(self.clock, self.harness.controller, logins, settings, Console({}), self.create_session)
+        create_session = create_session or self.create_session
+        self.fleet = Fleet(self.clock, self.harness.controller, logins, settings, Console({}), create_session)
         self.done = Deferred.fromCoroutine(self.fleet.run())
         return list(self.sessions)
 
@@ -165,9 +171,97 @@ class FleetTests(SynchronousTestCase):
         first = self.start("abcdefghijkl")
         self.assertEqual(len(first), fleet.MAX_LOGINS)
         first[0].get_ready()
+        self.advance()
         self.assertEqual(len(self.sessions), fleet.MAX_LOGINS + 1)
         self.advance(fleet.LOGIN_TURN_SECS)
         self.assertEqual(len(self.sessions), 12)
+
+    def refuse_logins(self):
+        """Fail every login, including those that start as a result, with a message that names the host."""
+        for session in self.sessions:
+            if not (session.has_answered or session.has_exited):
+                session.exit(255, f"ssh: connect to host {session.login.host.name} port 22: No route to host")
+                self.advance()
+
+    def test_signal_ends_a_job_whose_hosts_still_wait_for_their_turn(self):
+        self.start(list_names(1000))
+        self.fleet.handle_signal(signal.SIGTERM)
+        self.advance(1)
+        self.assertEqual((self.get_status(), len(self.sessions)), (143, fleet.MAX_LOGINS))
+
+    def test_failed_start_does_not_wait_for_the_turns_of_the_other_hosts(self):
+        first = self.start(list_names(1000))
+        self.fleet.settings = replace(self.fleet.settings, can_form=lambda hosts: len(hosts) == 1000)
+        first[0].exit(255, UNREACHABLE)
+        self.advance(10 + fleet.COLLECT_SECS + 0.5)
+        self.assertEqual(self.get_status(), 1)
+
+    def test_job_fails_if_no_ssh_can_be_spawned_for_the_waiting_hosts(self):
+        def create_session(*args):
+            session = self.create_session(*args)
+            if len(self.sessions) > fleet.MAX_LOGINS:
+                session.start = lambda: session.exit(255, UNREACHABLE)
+            return session
+
+        self.start(list_names(400), create_session=create_session)
+        self.refuse_logins()
+        self.assertEqual((self.state.failure.headline, self.get_status()), ("400 of 400 hosts could not start", 1))
+
+    def test_failed_start_has_one_note_for_problems_that_differ_only_by_host(self):
+        self.start(list_names(30))
+        self.refuse_logins()
+        (note,) = self.state.failure.notes
+        self.assertRegex(note, "^node0, node1, node2, node3 and 26 more: for example, ssh: connect to host node0 ")
+
+    def test_many_different_problems_are_cut_short(self):
+        groups = output.group_problems({f"node{number}": "x" * number for number in range(11)})
+        self.assertEqual((len(groups), groups[-1]), (9, (["node8", "node9", "node10"], "other problems")))
+
+    def test_many_absent_hosts_share_one_warning(self):
+        a, b, *_ = self.start(list_names(30))
+        a.get_ready()
+        b.get_ready()
+        self.refuse_logins()
+        self.join(a)
+        self.join(b)
+        self.advance(1)
+        self.assertRegex(self.text, "^[^\n]* and 24 more: for example, [^\n]*continuing without it\n$")
+
+    def test_many_failures_during_training_are_summarized(self):
+        a, b, *_ = self.start(list_names(40))
+        self.join(a)
+        self.join(b)
+        self.refuse_logins()
+        self.advance(fleet.SUMMARY_SECS + 1)
+        *first, summary = self.text.splitlines()
+        self.assertEqual(len(first), output.MAX_LISTED_PROBLEMS)
+        self.assertIn("and 26 more: for example, ", summary)
+
+    def count_lines_per_host(self, count):
+        """Return the lines of the ssh package that run while each host logs a message, gets ready and fails."""
+        lines = 0
+
+        def trace(frame, event, arg):
+            nonlocal lines
+            lines += event == "line"
+            return trace if frame.f_globals["__name__"].startswith("flodl_tw.ssh.") else None
+
+        self.start(list_names(count))
+        previous = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            for session in self.sessions:
+                session.say(LOG, text=f"this is {session.login.host.name}", level="info")
+                session.get_ready()
+                session.exit(255)
+                self.advance()
+        finally:
+            sys.settrace(previous)
+        self.assertEqual((len(self.sessions), self.get_status()), (count, 1))
+        return lines / count
+
+    def test_work_per_host_does_not_depend_on_the_number_of_hosts(self):
+        self.assertLess(self.count_lines_per_host(160), 1.1 * self.count_lines_per_host(20))
 
     def test_dropped_connection_is_retried_a_few_times(self):
         self.join(self.start("ab")[0])
