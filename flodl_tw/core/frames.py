@@ -41,6 +41,11 @@ class StackFrame(NamedTuple):
         return f"{self.file}:{self.line} in {self.function}" + (f": {self.code}" if self.code else "")
 
 
+def cut_at_quote(code: str) -> str:
+    """Return a source line up to its first string literal, which could be a password that no rule recognizes."""
+    return re.sub(r"""(?s)['"].*""", "…", code)
+
+
 def select_frame(frames: Sequence[StackFrame]) -> StackFrame | None:
     """Return the frame that best locates a fault. ``frames`` starts with the innermost one.
 

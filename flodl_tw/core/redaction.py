@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Final
 
-from flodl_tw.core.secret_names import KEYWORDS, is_secret, looks_generated
+from flodl_tw.core.secret_names import KEYWORDS, Source, is_label, is_secret, looks_generated
 from flodl_tw.core.tokens import REDACTED, redact_known_tokens
 
 MIN_SECRET_CHARS: Final = 6
@@ -29,10 +29,10 @@ _FORMS: Final = {
     ("bearer", "authorization"): r"(?i)(?:\bbearer +(?!auth)|authorization\W{1,6}(?:basic|token) +)([\w.~+/=-]{8,})",
     ("?", "&"): r"(?i)[?&](?:sig|token|(?:x-amz-|x-goog-)?signature)=(?!\(not)([^\s&'\"]+)",
     ("hf_", "gh", "github_pat_", "glpat-", "sk-", "xox", "wandb_v1_", "akia", "asia", "aiza", "eyj"): (
-        r"(?:(?<![\w-])|(?<=\\n)|(?<=%\w\w))("
+        r"(?:(?<!\w)|(?<=\\n)|(?<=%\w\w))("
         # An older agent may have truncated the token.
         r"hf_(?:[A-Za-z0-9]{30,}|[A-Za-z0-9]{10,}(?=…))|(?:gh[pousr]|github_pat|wandb_v1)_\w{30,}"
-        r"|(?:sk|glpat|xox[abp])-[\w-]{20,}|A[KS]IA[A-Z0-9]{16}|AIza[\w-]{35}|eyJ[\w-]{8,}\.eyJ[\w.-]{8,})"
+        r"|(?:sk|glpat|xox[abp])-[\w-]{20,}|A[KS]IA[A-Z0-9]{16}|AIza[\w-]{35}|(?<!-)eyJ[\w-]{8,}\.eyJ[\w.-]{8,})"
     ),
     ("\x1a",): r"(\x1a{6,})",
 }
@@ -42,12 +42,15 @@ _ASSIGNMENT: Final = rf"""(?i){_KEYWORD}(?=(\\?['"]\]?)?(=(?!=)|: *|, +| +(?:= +
 """The end of a name, followed by its closing quote, if any, and the separator."""
 _VALUE: Final = r"""b?(\\?['"])((?:(?!\1)[^\r\n])*)|((?:(?!&[\w-]{1,40}=|\\n)[^\s'"])*)"""
 _EXPRESSION: Final = (
-    r"(?i)(?:[a-z]+|(?-i:[A-Z][a-z]{2})\w*|\w*[._][\w.]+)[(\[]"
+    r"(?i)(?:(?-i:[a-z][A-Za-z]*|[A-Z][a-z]{2}\w*)|\w*[._][\w.]+)[(\[](?!.*[!@#$^?])"
     rf"|(?:[a-z_]+(?:\.[a-z_]+)+|(?:[a-z_]+_)?{_KEYWORD})(?:$|[,)}}])"
     r"|--|\d+\.\d|[{<][a-z_.]+[}>]"
 )
 """The start of a call, a subscript or a variable in source code, or of an option, a measurement or a placeholder."""
-_DESCRIPTIVE_VARIABLE: Final = r"(?i)_(?:FILE|PATH|DIR|SOCK|NAME|TYPE|LIMIT)$"
+_ENCODED: Final = r"(?i)(?=.*\d)(?=.*[a-z])[\w+/=-]{12,}"
+"""Text that may be base64 or hexadecimal, and is neither a word nor a number."""
+_LOCATION_VARIABLE: Final = r"(?i)_(?:FILE|PATH|DIR|SOCK)$"
+_DESCRIPTIVE_VARIABLE: Final = r"(?i)_(?:NAME|TYPE|LIMIT)$"
 _secrets: set[str] = set()
 
 _Span = tuple[int, int]
@@ -100,10 +103,13 @@ def _has_any(lowered: str, hints: Iterable[str]) -> bool:
 
 def _is_secret_variable(name: str, value: str) -> bool:
     """Return whether the variable holds a secret. Its name may have a suffix, as ``API_KEY_PROD`` does."""
-    if not _has_any(name.lower(), KEYWORDS) or re.search(_DESCRIPTIVE_VARIABLE, name):
+    if not _has_any(name.lower(), KEYWORDS) or re.search(_LOCATION_VARIABLE, name):
+        return False
+    value = value[:MAX_EXAMINED_CHARS]
+    if re.search(_DESCRIPTIVE_VARIABLE, name) and is_label(value):
         return False
     prefixes = accumulate(name.split("_"), "{}_{}".format)
-    return any(is_secret(prefix, value[:MAX_EXAMINED_CHARS], is_setting=True) for prefix in prefixes)
+    return any(is_secret(prefix, value, Source.VARIABLE) for prefix in prefixes)
 
 
 def _find_arguments(argv: Sequence[str]) -> Iterator[tuple[str, list[_Span]]]:
@@ -122,7 +128,7 @@ def _find_arguments(argv: Sequence[str]) -> Iterator[tuple[str, list[_Span]]]:
 
 def _is_secret_argument(name: str, value: str) -> bool:
     has_keyword = name.lower().replace("-", "_").endswith(KEYWORDS)
-    return has_keyword and bool(value) and is_secret(name, value[:MAX_EXAMINED_CHARS].strip("'\""), is_setting=True)
+    return has_keyword and bool(value) and is_secret(name, value[:MAX_EXAMINED_CHARS].strip("'\""), Source.ARGUMENT)
 
 
 def _find_secrets(text: str) -> list[_Span]:
@@ -160,13 +166,14 @@ def _is_named_secret(before: str, separator: str, value: str, *, is_quoted: bool
         return False
     if not is_quoted:
         # argparse's errors and our stack frames have a colon after a name: "train.py:3 in get_token: return ...".
-        is_label = operator == ":" and (is_option or re.search(r":\d+ in $", before.removesuffix(name)))
-        if is_label or operator == "," or len(value) < MIN_SECRET_CHARS or re.match(_EXPRESSION, value):
+        is_heading = operator == ":" and (is_option or re.search(r":\d+ in $", before.removesuffix(name)))
+        if is_heading or operator == "," or len(value) < MIN_SECRET_CHARS or re.match(_EXPRESSION, value):
             return False
-        if operator and separator.startswith(" ") and not looks_generated(value):
+        if operator and separator.startswith(" ") and not (looks_generated(value) or re.fullmatch(_ENCODED, value)):
             return False
         value = value.rstrip(",;)]}")
-    return is_secret(name, value, is_setting=is_option or (name.isupper() and separator == "="))
+    is_argument = is_option or (name.isupper() and separator == "=")
+    return is_secret(name, value, Source.ARGUMENT if is_argument else Source.TEXT)
 
 
 def _replace(text: str, spans: Iterable[_Span]) -> str:

@@ -26,6 +26,7 @@ from typing import Any
 
 from tests.compat import DATA, RELEASES
 from tests.compat.api import create_instances, describe_parameters, list_flags, load, to_json
+from tests.compat.redaction_cases import list_rows
 from tests.compat.scenarios import observe
 
 # Names by module. A star selects every public name that the module defines.
@@ -276,6 +277,8 @@ def main(release: str) -> None:
         record_state(target / "state")
     if "report" in COMMANDS[release] and not (target / "jobs").exists():
         record_job(target)
+    if release in RELEASES[RELEASES.index("39431cf") :]:
+        write_entries(target / "secrets.json", dict(list_rows()))
     if release in RELEASES[RELEASES.index("c26de51e") :] and not (target / "records").exists():
         record_job(target / "failed-command", "--nnodes many train.py")
         record_updated_job(target / "updated-job")

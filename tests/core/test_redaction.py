@@ -12,22 +12,29 @@ from flodl_tw.core.output_tail import OutputTail, format_lines
 from flodl_tw.core.redaction import redact_command, redact_secrets, register_secrets
 from flodl_tw.core.store.waits import decode_key
 from flodl_tw.core.tokens import REDACTED, parse_token
-from flodl_tw.core.wire.extensions import MAX_REASON, Departing, NewRound, decode_extension
+from flodl_tw.core.wire.extensions import MAX_REASON, Departing, NewRound, RankLocation, decode_extension
 from flodl_tw.core.wire.negotiation import JoinOptions, encode_options, extract_options
 from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_report
 
 ORDINARY_ARGUMENTS = (
     *("--metric_key eval/loss", "--pad_token <pad>", "--eos_token <|im_end|>", "--cache-key v1", "--max_tokens 4096"),
     *("--sort_key length", "--tokenizer bert-base", "env TOKENIZERS_PARALLELISM=false", "--mask_token [MASK]"),
-    *("--metric-key val/mAP50-95", "--initializer_token painting", "--think_token </think>", "--foo_key resnet50"),
+    *("--metric-key val/mAP50-95", "--initializer_token painting", "--think_token </think>", "--model_key resnet50"),
     *("--use_auth_token True", "--add_eos_token false", "--tls-key pki/controller.key", "--forward_pass chunked"),
     *("--monkey patched-1", "data.key=input_ids", "--target-key labels", "--token-file run.token --use-token --x"),
-    *("--cache_key 9f86d081884c7d65", "--pad_token_id=128001", "--include_num_input_tokens_seen non_padding"),
+    *("--cls_pw 1.0", "--pw 0.000125", "--pat 10", "--file_pat shard-*.tar", "--compat legacy-v1"),
+    *(
+        "--pat train",
+        "--pad_token <|reserved_special_token_0|>",
+        "--pad_token_id=128001",
+        "--include_num_input_tokens_seen non_padding",
+    ),
 )
 SECRET_ARGUMENTS = (
     *("--api-key {}", "--wandb_key={}", "env HF_TOKEN={}", "db.password={}", "--db=pg://me:{}@db/x", "--hf_token {}"),
     *("--hub_token {}", "--push_to_hub_token {}", "--token {}", "--password {}", "+logger.api_key={}", "--db-pass {}"),
     *("logger.wandb.key='{}'", "--apiKey {}", "--env=HF_TOKEN={}", "--client-secret {}", "--openai_key {}"),
+    *("--pw {}", "--db_pw={}", "--pwd {}"),
 )
 ORDINARY_TEXT = (
     "ms_per_token=0.123456 KeyError: 'weight' token = tokenizer(text) http://host:80/a@b",
@@ -40,6 +47,7 @@ ORDINARY_TEXT = (
     *("Missing key: model.layers.10.self_attn.q_proj.weight", "unexpected token: foobar", 'input("password: ")'),
     *("error: argument --api-key: expected one argument", "usage: train.py --api-key API_KEY", "the password expired"),
     *("def login(password: Optional[str] = None)", "sorted(rows, key=lambda row: row.size)", "PWD=/home/me/project"),
+    *("pat = re.compile(text)", "match(pat='model.layers')", "cls_pw=1.0, obj_pw=1.0", "token=getToken(name)"),
     "self.image_to_token = Sam2Attention(config)",
 )
 
@@ -51,7 +59,17 @@ class RedactionTests(unittest.TestCase):
         self.addCleanup(patcher.stop)
 
     def test_values_of_secret_variables_are_hidden(self):
-        for name in ("HF_TOKEN", "WANDB_API_KEY", "AWS_SECRET_ACCESS_KEY", "PGPASSWORD", "db_pass", "MYSQL_PWD"):
+        for name in (
+            "HF_TOKEN",
+            "WANDB_API_KEY",
+            "AWS_SECRET_ACCESS_KEY",
+            "PGPASSWORD",
+            "db_pass",
+            "MYSQL_PWD",
+            "DB_PW",
+            "GH_PAT",
+            "DATASET_TOKEN",
+        ):
             value = f"a\\b  {name}"
             register_secrets({name: value + "\n"})
             self.assertEqual(redact_secrets(f"{value} {value!r}"), f"{REDACTED} '{REDACTED}'")
@@ -73,8 +91,9 @@ class RedactionTests(unittest.TestCase):
         self.assertEqual(redact_secrets("length swordfish"), f"length {REDACTED}")
 
     def test_value_decides_if_the_name_is_ambiguous(self):
-        for value in ("s3cr3t", "my-own-value", "a1b2c3d4e5f6"):
-            self.assertEqual(redact_command(["--foo_key", value]), ["--foo_key", REDACTED])
+        for value in ("s3cr3t", "my-own-value", "a1b2c3d4e5f6", "bluebird42"):
+            for name in ("--foo_key", "--pat"):
+                self.assertEqual(redact_command([name, value]), [name, REDACTED])
         self.assertEqual(redact_secrets("key='a1b2c3d4e5f6' key='val-loss'"), f"key='{REDACTED}' key='val-loss'")
 
     def test_ordinary_arguments_stay_in_the_command_and_in_output(self):
@@ -117,6 +136,7 @@ class RedactionTests(unittest.TestCase):
         names = ("TOKENIZER", "MAX_TOKENS", "HF_TOKEN_PATH", "SSH_AUTH_SOCK", "PWD", "OLDPWD", "MONKEY", "GIT_AUTHOR")
         register_secrets({"USE_TOKEN": "false", "DB_PASS": "ary", **dict.fromkeys(names, "ordinary")})
         register_secrets({"METRIC_KEY": "eval/loss", "EOS_TOKEN": "<|im_end|>", "PAD_TOKEN_ID": "128001"})
+        register_secrets({"SECRET_NAME": "ordinary", "FOO_TOKEN": "<|im_end|>", "COMPAT": "ordinary"})
         text = "ordinary false eval/loss <|im_end|> 128001"
         self.assertEqual(redact_secrets(text), text)
 
@@ -145,6 +165,13 @@ class RedactionTests(unittest.TestCase):
         for value in received:
             self.assertNotIn("QQ", repr(value))
             self.assertIn(REDACTED, repr(value))
+
+    def test_controller_cuts_the_stalled_line_of_an_older_agent_at_its_first_quote(self):
+        place = {"round": 0, "rank": 0, "function": "main", "file": "train.py", "line": 3, "is_waiting": False}
+        lines = {"code": "login(user, \"QQ\", 'QQ')", "awaited": "a thread at io.py:2 in run: login('QQ')"}
+        location = decode_extension(RankLocation.KIND, json.dumps(place | lines).encode())
+        self.assertEqual(str(location.frame), "train.py:3 in main: login(user, …")
+        self.assertEqual(location.awaited, "a thread at io.py:2 in run: login(…")
 
     def test_agent_masks_output_without_changing_offsets(self):
         register_secrets({"A_TOKEN": "QQQQQQQQ"})

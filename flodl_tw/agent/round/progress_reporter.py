@@ -20,7 +20,7 @@ from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.probe_link import MAX_LABEL_CHARS, Collective, StoreAddress
 from flodl_tw.agent.workers.processes import Children
 from flodl_tw.core.addresses import format_endpoint
-from flodl_tw.core.frames import MAX_NAME_CHARS, StackFrame
+from flodl_tw.core.frames import MAX_NAME_CHARS, StackFrame, cut_at_quote
 from flodl_tw.core.wire.extensions import ControllerFrame, HangDeclared, LocateRanks, RankLocation, StallReported
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import ACTIVE, RANKS_PER_REPORT, WAITING, RankStack, encode_progress
@@ -186,5 +186,5 @@ def _suggest_remedy(address: StoreAddress, store: tuple[str, int]) -> str:
 
 def _locate(stack: RankStack) -> StackFrame:
     frame = stack.location or StackFrame("", "", 0)
-    # The location appears in run.json, which needs no token, so omit the directory.
-    return frame._replace(file=os.path.basename(frame.file))
+    # The location appears in run.json, which needs no token, so omit the directory and string literals.
+    return frame._replace(file=os.path.basename(frame.file), code=cut_at_quote(frame.code))

@@ -13,7 +13,7 @@ from typing import Annotated, ClassVar, Final, get_args
 
 from flodl_tw.core.addresses import is_address
 from flodl_tw.core.errors import WireError
-from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.frames import StackFrame, cut_at_quote
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
@@ -48,9 +48,15 @@ def _read_addresses(body: Fields, key: str) -> tuple[str, ...]:
     return addresses
 
 
+def _read_reason(body: Fields, key: str) -> str:
+    return make_printable(redact_secrets(body.get_str(key)), MAX_REASON)
+
+
 _U32 = Annotated[int, _read_u32]
 _Count = Annotated[int, lambda body, key: body.get_int(key, 1, MAX_NODES)]
-_Reason = Annotated[str, lambda body, key: make_printable(redact_secrets(body.get_str(key)), MAX_REASON)]
+_Reason = Annotated[str, _read_reason]
+_SourceLine = Annotated[str, lambda body, key: cut_at_quote(_read_reason(body, key))]
+"""A stalled rank's line appears on routes that need no token, and 0.4.0's agents send all of it."""
 _FRAME_TYPES: Final[dict[FrameKind, type["ExtensionFrame"]]] = {}
 
 
@@ -217,9 +223,9 @@ class RankLocation(ExtensionFrame):
     file: _Reason
     line: _U32
     is_waiting: Annotated[bool, Fields.get_bool]
-    awaited: Annotated[_Reason, Feature.STALL_DETAILS] = ""
+    awaited: Annotated[_SourceLine, Feature.STALL_DETAILS] = ""
     """The worker or thread that the rank is waiting for, and its line."""
-    code: Annotated[_Reason, Feature.STALL_EVIDENCE] = ""
+    code: Annotated[_SourceLine, Feature.STALL_EVIDENCE] = ""
     call: Annotated[_Reason, Feature.STALL_EVIDENCE] = ""
     """The torch function in which the rank waits for its peers."""
     is_exiting: Annotated[bool, Fields.get_bool, Feature.STALL_EVIDENCE] = False
