@@ -10,6 +10,7 @@ import sys
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from types import TracebackType
+    from weakref import ReferenceType
 
 SUFFIX = ".traceback"
 """Appended to the path of torch's error file.
@@ -17,11 +18,20 @@ SUFFIX = ".traceback"
 The file has a line with the process's PID, a line with the ranks on which a checkpoint failed, and the traceback.
 """
 MAX_PART_CHARS = 1 << 16
+MAX_DUMPED_THREADS = 90
+"""faulthandler dumps only the newest 100 threads. The margin is for threads that native code started."""
 is_shutting_down = False
+_dump_file: "ReferenceType[_DumpFile] | None" = None
+
+
+class _DumpFile:
+    """Standard error. faulthandler releases this object if the program disables it or gives it another file."""
+
+    def fileno(self) -> int:
+        return 2
 
 
 def install(error_file: str) -> None:
-    import faulthandler
     import threading
 
     if os.path.exists(error_file + SUFFIX):
@@ -40,10 +50,26 @@ def install(error_file: str) -> None:
         shutdown()
 
     vars(threading)["_shutdown"] = record_and_shut_down
+    _enable_dump()
+
+
+def _enable_dump() -> None:
+    import _weakref
+    import faulthandler
+
+    global _dump_file  # noqa: PLW0603
     if not faulthandler.is_enabled():
         # The thread that aborts, such as Gloo's or NCCL's watchdog, often has no Python stack. Reading the stacks of
         # running threads is unsafe, but happens only after a fatal signal.
-        faulthandler.enable(2, all_threads=True)
+        file = _DumpFile()
+        faulthandler.enable(file, all_threads=True)
+        _dump_file = _weakref.ref(file)
+
+
+def limit_dump() -> None:
+    """Dump only the thread that crashes once there are so many that faulthandler could omit it."""
+    if _dump_file and _dump_file() and sys.modules["_thread"]._count() >= MAX_DUMPED_THREADS:
+        sys.modules["faulthandler"].enable(2, all_threads=False)
 
 
 def find_uncaught() -> "BaseException | None":

@@ -10,8 +10,9 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:
-    from flodl_tw.agent.rank_site import flodl_threads, flodl_torch_state
+    from flodl_tw.agent.rank_site import flodl_errors, flodl_threads, flodl_torch_state
 else:
+    import flodl_errors
     import flodl_threads
     import flodl_torch_state
 
@@ -122,6 +123,7 @@ class Probe:
                 return ["collective", *flodl_torch_state.read_oldest_collective()]
             except Exception:
                 return ["collective"]
+        flodl_errors.limit_dump()
         return self._read_counters()
 
     def _find_awaited(self) -> "list[str]":

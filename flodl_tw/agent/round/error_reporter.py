@@ -18,10 +18,11 @@ from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 from flodl_tw.agent.gpu.status import GpuUsage, query_usage
 from flodl_tw.agent.workers.exit_watcher import is_in_session
 from flodl_tw.agent.workers.log_files import ErrorFiles
-from flodl_tw.agent.workers.processes import Child
+from flodl_tw.agent.workers.processes import TAIL_BYTES, Child
 from flodl_tw.agent.workers.tracebacks import RECENT_SECS, TracebackWatcher
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr import explain_aborted_communicator, explain_crashed_subprocess, parse_stderr_tail
+from flodl_tw.core.diagnosis.stderr_tail import StderrTail
 from flodl_tw.core.wire.rank_errors import LOGGED, RankError, sanitize_field
 from flodl_tw.util.threads import defer_to_daemon_thread
 from flodl_tw.util.timers import PendingCall, after
@@ -67,7 +68,7 @@ class ErrorReporter:
 
     def add(self, child: Child, rank: int, environ: Mapping[str, str], *, has_probe: bool) -> None:
         watcher = TracebackWatcher(self.clock, partial(self._check, child))
-        child.on_stderr = watcher.feed
+        child.on_stderr = partial(_read_stderr, child, StderrTail(TAIL_BYTES), watcher)
         self._ranks[child] = _Rank(rank, environ, watcher)
         if has_probe and self._timer is None:
             self._timer = after(self.clock, POLL_SECS, self._poll)
@@ -188,6 +189,13 @@ class ErrorReporter:
         error = self.files.read(rank.number) or parse_stderr_tail(child.stderr_tail)
         # Only the traceback file identifies the ranks on which a checkpoint failed.
         return error if error is not None and error.line and Symptom.CHECKPOINT not in classify(error) else None
+
+
+def _read_stderr(child: Child, tail: StderrTail, watcher: TracebackWatcher, data: bytes) -> None:
+    tail.append(data)
+    if tail.has_crash:
+        child.stderr_tail = tail.read()
+    watcher.feed(data)
 
 
 def _needs_gpu_hint(error: RankError) -> bool:

@@ -8,6 +8,7 @@ from typing import Final
 
 from flodl_tw.core.diagnosis.rich_text import convert_tracebacks
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
+from flodl_tw.core.diagnosis.stderr_tail import FAULT, MAX_THREADS
 from flodl_tw.core.diagnosis.traceback_text import (
     EXCEPTION,
     PrintedException,
@@ -37,11 +38,8 @@ _NATIVE_ERRORS: Final = tuple(
 )
 """The type and the message of the errors in such lines, most specific first."""
 _PROGRESS_BAR: Final = re.compile(r"[0-9]%\||[0-9?] ?(it/s|s/it)[\],]|\[[0-9:]{5,9}<[0-9:?]|━━━", re.IGNORECASE)
-_FAULT = re.compile(
-    r"Fatal Python error: (Segmentation fault|Bus error|Illegal instruction|Floating.point exception|Aborted)"
-)
+_FAULT = re.compile(FAULT)
 _FAULT_STACK = re.compile(r"^(Stack|Current thread|Thread) .*most recent call first\):\r?\n((?:  .*\n)*)", re.MULTILINE)
-_MAX_DUMPED_THREADS: Final = 100  # faulthandler omits older threads, including the main one.
 _EXIT_NOISE: Final = re.compile(
     r"\[W[0-9]* |wandb:(?! ERROR)|COMET (INFO|WARNING)|\[neptune\]|\S+:[0-9]+: \w*Warning: | +_?warnings\.warn\("
 )
@@ -185,6 +183,6 @@ def _locate_fault(fault: re.Match[str]) -> str:
     """Return the line of the thread that crashed or, if it runs only native code, of the main thread."""
     stacks = [(kind, parse_frames(text.splitlines())) for kind, text in _FAULT_STACK.findall(fault.string, fault.end())]
     frames = next((frames for kind, frames in stacks if kind != "Thread"), [])
-    if not frames and 0 < len(stacks) < _MAX_DUMPED_THREADS:
+    if not frames and 0 < len(stacks) < MAX_THREADS:
         frames = stacks[-1][1]
     return format_user_frame(frames[::-1])
