@@ -36,6 +36,7 @@ CASES = (
     Case("async-save-process-hang", "async_save", "stuck-process", 2, 1, HANG),
     # With several process groups
     Case("tensor-hang", "groups", "stuck-forward tensor", 4, 3, HANG),
+    Case("tensor-skipped-batch", "groups", "skipped-forward tensor", 4, 3, HANG, may_name_nobody=True),
     Case("pipeline-replica-hang", "groups", "stuck-forward pipeline", 6, 4, HANG),
     Case("pipeline-skipped-batch", "groups", "skipped-batch pipeline", 4, 3, HANG, may_name_nobody=True),
     Case("expert-hang", "groups", "stuck-forward", 4, 3, HANG),

@@ -113,11 +113,13 @@ def read_frame(body: Fields) -> StackFrame:
 def _is_waiting_for_work(frames: Sequence[StackFrame]) -> bool:
     """Return whether the innermost frame calls ``wait`` on the handle of an asynchronous operation.
 
-    That method has no Python frame, unlike the ``wait`` of a thread or process. DeepSpeed calls it through a wrapper.
+    That method has no Python frame, unlike the ``wait`` of a thread or process. DeepSpeed calls it through a wrapper,
+    and DTensor through the operator ``wait_tensor``.
     """
     innermost, caller, *_ = (*(frame.code for frame in frames[:2]), "", "")
     is_direct = re.search(r"(?<!\bos)\.wait\(\)", innermost)
-    return bool(is_direct or (".wait)(" in caller and "(*args" in innermost))
+    is_wrapped = (".wait)(" in caller or "_c10d_functional.wait_tensor" in caller) and "(*args" in innermost
+    return bool(is_direct or is_wrapped)
 
 
 class RankStack(NamedTuple):

@@ -126,6 +126,7 @@ class AsyncWaitTests(TestCase):
         for lines, is_waiting in (
             (("handle.wait()",), True),
             (("ret_val = func(*args, **kwargs)", "instrument_w_nvtx(self.__handle.wait)()"), True),
+            (("return self._op(*args, **kwargs)", "return torch.ops._c10d_functional.wait_tensor(tensor)"), True),
             (("waiter.acquire()", "event.wait()"), False),
             (("os.wait()",), False),
             ((), False),

@@ -22,7 +22,12 @@ def build_tensor_step(layer, mesh):
 
     model = torch.nn.Sequential(layer, torch.nn.Linear(8, 8))
     parallelize_module(model, mesh, {"0": ColwiseParallel(), "1": RowwiseParallel()})
-    return lambda: model(torch.randn(4, 8)).sum().backward()
+
+    def run_step():
+        if not inject("skipped-forward", layer.step):
+            model(torch.randn(4, 8)).sum().backward()  # fault: skipped-forward
+
+    return run_step
 
 
 def build_pipeline_step(layer, mesh):
