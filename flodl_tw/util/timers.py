@@ -7,15 +7,18 @@ from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Generic, ParamSpec, TypeAlias, TypeVar
 
+from twisted.internet import defer
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime, ITCPTransport
 from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from flodl_tw.limits import CLOSE_GRACE
 
 _log = Logger()
 Item = TypeVar("Item", bound=Hashable)
+Result = TypeVar("Result")
 P = ParamSpec("P")
 PendingCall: TypeAlias = "Deferred[object]"
 """A pending call. ``cancel()`` is safe even after it has fired."""
@@ -96,6 +99,33 @@ def after(
     waiting: PendingCall = deferLater(clock, seconds)
     waiting.addCallbacks(lambda _: call_guarded(body, *args, **kwargs), lambda failure: failure.trap(CancelledError))
     return waiting
+
+
+def add_read_timeout(waiting: Deferred[Result], seconds: float, clock: IReactorTime) -> Deferred[Result]:
+    """Like ``Deferred.addTimeout``, for a reply that a busy reactor may be late to ask for or to read.
+
+    The timeout starts after the next reactor iteration, which sends the request. One more iteration follows it, which
+    reads the data that has arrived in time.
+    """
+    timer: IDelayedCall | None = None
+
+    def wait(delays: list[float]) -> None:
+        nonlocal timer
+        if delays:
+            timer = clock.callLater(delays[0], wait, delays[1:])
+        else:
+            timer = None
+            waiting.cancel()
+
+    def finish(result: Result | Failure) -> Result | Failure:
+        if timer is not None:
+            timer.cancel()
+        elif isinstance(result, Failure) and result.check(CancelledError):
+            raise defer.TimeoutError
+        return result
+
+    wait([0, seconds, 0])
+    return waiting.addBoth(finish)
 
 
 def create_loop(clock: IReactorTime, body: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> LoopingCall:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from flodl_tw.controller import agent_requests
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.run.restart_policy import GPU_CHECK_SECS
 from flodl_tw.core.run.settings import HangSettings, OnLoss
@@ -167,6 +168,14 @@ class FailureTests(ExaminerTestCase):
         self.changes["a"] = (RESET,)
         self.crash(CUDA)
         self.assertEqual((self.job.state.has_ended, self.job.round.first_failure.kind), (False, FailureKind.HOST_FAULT))
+
+    def test_hosts_that_are_slow_to_reply_do_not_keep_others_from_being_asked(self):
+        self.patch(agent_requests, "MAX_IN_FLIGHT", 1)
+        self.form(rounds(2, restarts=0), "ab")
+        self.silent, self.changes["b"] = "a", (RESET,)
+        self.crash(CUDA)
+        self.wait(5)
+        self.assertRegex(self.job.failure, "^GPU 0 on b needs a reset")
 
     def test_older_agents_are_not_asked(self):
         self.form(rounds(2, restarts=0), "ab", reports_changes=False)
