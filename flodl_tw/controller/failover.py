@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -22,6 +23,10 @@ from flodl_tw.util.io_thread import STALL_SECS, FileIoExecutor
 from flodl_tw.util.timers import PendingCall, after, create_loop
 
 RETRY_SECS: Final = 1.0
+HOSTS_PER_PAUSE: Final = 128
+MAX_PAUSE_SECS: Final = 1.0
+PAUSE_SECS: Final = 0.05
+"""Every exit asks for a save, and a save writes the whole world. So the pause between two grows with the world."""
 FLUSH_SECS: Final = 1.0
 FLUSH_POLL_SECS: Final = 0.01
 EVENTS_PER_EPOCH: Final = 10**9
@@ -52,8 +57,9 @@ class FailoverService(Service):
 
     def __init__(self, controller: Controller, store: IRunStore, disk: FileIoExecutor) -> None:
         self._controller, self._clock, self._store, self._disk = controller, controller.clock, store, disk
-        self._is_dirty = False
+        self._is_dirty = self._is_urgent = False
         self._writing_since: float | None = None
+        self._saved_at = -math.inf
         self._timer: PendingCall | None = None
         self._sweeper = create_loop(self._clock, self._sweep)
         record = _start_epoch(store)
@@ -75,6 +81,12 @@ class FailoverService(Service):
         self.registry.restore(controller.run, record)
         controller.journal.listen(self._handle_event)
 
+    @property
+    def _pause_secs(self) -> float:
+        return (
+            0 if self._is_urgent else min(MAX_PAUSE_SECS, len(self.registry.sessions) // HOSTS_PER_PAUSE * PAUSE_SECS)
+        )
+
     def startService(self) -> None:
         super().startService()
         self._disk.start()
@@ -84,7 +96,7 @@ class FailoverService(Service):
         """Wait briefly for pending writes, then stop saving, so that disconnects at shutdown are not recorded."""
         if self._controller.run.is_resumable:
             _log.warn("the ranks keep running: start the controller again within --resume-timeout to resume the run")
-        deadline = self._clock.seconds() + FLUSH_SECS
+        deadline = self._clock.seconds() + self._pause_secs + FLUSH_SECS
         while (self._is_dirty or self._writing_since is not None) and self._clock.seconds() < deadline:
             await deferLater(self._clock, FLUSH_POLL_SECS)
         self.stopService()
@@ -103,16 +115,23 @@ class FailoverService(Service):
         self._disk.finish()
 
     def _handle_event(self, event: events.Event) -> None:
-        if isinstance(event.payload, _RECORDED_EVENTS):
+        if type(event.payload) in _RECORDED_EVENTS:
+            # Hosts wait for these decisions, so their save needs no pause.
+            self._is_urgent = True
+            if self._timer is not None and self.registry.save_error is None:
+                self._timer.cancel()
+                self._timer = None
             self._schedule_save()
 
     def _schedule_save(self, delay: float = 0) -> None:
         self._is_dirty = True
         if self.running and self._timer is None and self._writing_since is None:
-            self._timer = after(self._clock, delay, self._save)
+            secs = max(delay, self._saved_at + self._pause_secs - self._clock.seconds())
+            self._timer = after(self._clock, secs, self._save)
 
     def _save(self) -> None:
         self._timer, self._is_dirty, self._writing_since = None, False, self._clock.seconds()
+        self._is_urgent = False
         controller, run = self._controller, self._controller.run
         sessions, commit = self.registry.capture(run.round)
         record = Record(
@@ -132,7 +151,7 @@ class FailoverService(Service):
         return None
 
     def _finish_save(self, commit: Callable[[], None], error: str | None) -> None:
-        self._writing_since = None
+        self._writing_since, self._saved_at = None, self._clock.seconds()
         self._report(error)
         if error is not None:
             self._schedule_save(RETRY_SECS)

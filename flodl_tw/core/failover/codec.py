@@ -15,22 +15,28 @@ Reader = Callable[[Any], Any]
 
 
 def to_json(value: Any) -> Any:
+    """Convert one level of a value that ``json`` cannot encode. Pass this as ``default``, which is the fastest way.
+
+    A dictionary in a dataclass becomes a list of pairs, because its keys need not be strings.
+    """
     if isinstance(value, Enum):
         return value.value
-    if value is None or isinstance(value, (str, int, float)):
-        return value
     if isinstance(value, bytes):
         return value.hex()
-    if isinstance(value, dict):
-        return [[to_json(key), to_json(item)] for key, item in value.items()]
-    if isinstance(value, (tuple, list, deque, set, frozenset)):
-        return [to_json(item) for item in value]
-    return {field.name: to_json(getattr(value, field.name)) for field in fields(value)}
+    if isinstance(value, (deque, set, frozenset)):
+        return list(value)
+    items = ((name, getattr(value, name)) for name in _list_fields(value.__class__))
+    return {name: list(item.items()) if isinstance(item, dict) else item for name, item in items}
+
+
+@cache
+def _list_fields(kind: Any) -> tuple[str, ...]:
+    return tuple(field.name for field in fields(kind))
 
 
 @cache
 def build_reader(kind: Any) -> Reader:
-    """Return a function that rebuilds a value of type ``kind`` from the output of ``to_json``.
+    """Return a function that rebuilds a value of type ``kind`` from the JSON that ``to_json`` led to.
 
     The function raises TypeError or ValueError if the JSON does not match the type.
     """

@@ -98,7 +98,7 @@ class Record:
 
 
 def encode_record(record: Record) -> bytes:
-    body = json.dumps(to_json(record), separators=(",", ":")).encode() + b"\n"
+    body = json.dumps(record, default=to_json, separators=(",", ":")).encode() + b"\n"
     return json.dumps({"format": FORMAT, "sha256": hashlib.sha256(body).hexdigest()}).encode() + b"\n" + body
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
-from copy import deepcopy
 from dataclasses import replace
 
 from flodl_tw.core.diagnosis.failure import RunFailure
@@ -31,7 +30,8 @@ def capture_run(run: Run, started_at: float) -> RunRecord:
         for member in round_.members
     )
     waiting = tuple(member for member in run.links if member not in round_.members)
-    state, errors = deepcopy(replace(run.state, session_salt=b"")), dict(exits.errors)
+    state, errors = run.state.copy(), dict(exits.errors)
+    state.session_salt = b""
     return RunRecord(
         state,
         started_at,

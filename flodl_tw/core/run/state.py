@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import Counter, deque
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final
@@ -83,6 +84,11 @@ class RunState:
     def restarts(self) -> int:
         """The number of restarts that failures caused."""
         return self.causes[RestartCause.FAILURE]
+
+    def copy(self) -> RunState:
+        """Return a copy that shares only the failures, which are immutable and can list every rank."""
+        failures = (self.failure, self.first_restart_cause, *(ended.reason for ended in self.ended_rounds))
+        return deepcopy(self, {id(failure): failure for failure in failures})
 
     def transition(self, phase: Phase | None) -> None:
         """Enter ``phase``, or raise RuntimeError if ``TRANSITIONS`` does not allow it."""
