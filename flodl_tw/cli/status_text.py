@@ -20,6 +20,7 @@ from flodl_tw.core.formatting import (
     format_goal,
     format_ranges,
     format_ranks,
+    mask_numbers,
 )
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable, truncate
@@ -35,6 +36,8 @@ FAILED_STATES: Final = ("failed", "lost", "aborted", "suspected", "quarantined",
 COUNTDOWNS: Final = ("window_remaining_secs", "cap_remaining_secs")
 TIME_DEPENDENT_KEYS: Final = (*COUNTDOWNS, "blocking_on")
 MAX_ERRORS: Final = 8
+MAX_READ_ERRORS: Final = 64
+"""The length of ``rank_errors`` at which the controller cuts it off."""
 """Maximum number of rank errors, and of awaited store keys, to show."""
 
 _VERBS: Final = {"failed": "has", "interrupted": "was"}
@@ -156,21 +159,27 @@ def escape_json(text: str, stream: TextIO) -> str:
 
 
 def format_rank_errors(body: Mapping[str, object]) -> list[str]:
-    """Format each distinct rank error once, followed by the number of exited ranks."""
+    """Format the errors that differ only in numbers once, followed by the number of exited ranks."""
     if body.get("status") == "interrupted":
         return []
     fields = Fields(body, "run.json's ")
-    ranks_by_error: dict[str, list[int]] = {}
-    for entry in fields.get_objects("rank_errors")[:MAX_ERRORS]:
+    groups: dict[str, dict[int, str]] = {}
+    for entry in fields.get_objects("rank_errors")[:MAX_READ_ERRORS]:
         error = ": ".join(filter(None, (entry.get_str("type"), entry.get_str("message"))))
-        if location := entry.get_str("line"):
-            error += f", at {location}"
-        ranks_by_error.setdefault(error, []).append(entry.get_int("rank"))
-    affected = ranks_by_error.pop(_get_error(fields) or "", [])
+        location = entry.get_str("line")
+        text = f"{error}, at {location}" if location else error
+        key = "" if text == _get_error(fields) else f"{mask_numbers(error)}, at {location}"
+        groups.setdefault(key, {})[entry.get_int("rank")] = text
+    affected = list(groups.pop("", ()))
     lines = [f"{format_ranks(affected)}: same error"] if len(affected) > 1 else []
-    lines += [make_printable(f"{format_ranks(ranks)}: {error}", 1000) for error, ranks in ranks_by_error.items()]
-    if len(fields.get_objects("rank_errors")) > MAX_ERRORS:
-        lines.append(f"more ranks failed; only the errors of the first {MAX_ERRORS} are shown")
+    for errors in list(groups.values())[:MAX_ERRORS]:
+        (first, text), *_ = errors.items()
+        example = f", such as rank {first}" if len(set(errors.values())) > 1 else ""
+        lines.append(make_printable(f"{format_ranks(list(errors))}{example}: {text}", 1000))
+    if len(groups) > MAX_ERRORS:
+        lines.append(f"more ranks failed; only the first {MAX_ERRORS} different errors are shown")
+    elif len(fields.get_objects("rank_errors")) >= MAX_READ_ERRORS:
+        lines.append(f"more ranks may have failed; only the errors of the first {MAX_READ_ERRORS} are listed")
     if (exited := fields.get_int("exited_ranks")) and body.get("phase") == "training":
         lines.append(f"exited: {format_count(exited, 'rank')} so far")
     return lines

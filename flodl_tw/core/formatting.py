@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,6 +11,7 @@ from typing import Final
 
 MAX_LISTED_RANGES: Final = 8
 MAX_LISTED_ROUNDS: Final = 8
+_NUMBER: Final = re.compile("[1-9][0-9]*")
 MAX_LISTED_SPARES: Final = 8
 PHASE_DESCRIPTIONS: Final = {
     "waiting": "the join window is open",
@@ -91,6 +93,11 @@ def format_ranges(numbers: Sequence[int]) -> str:
 def format_ranks(ranks: Sequence[int]) -> str:
     """Return ``rank 3`` or ``ranks 0-7, 12``."""
     return f"{'rank' if len(ranks) == 1 else 'ranks'} {format_ranges(ranks)}"
+
+
+def mask_numbers(text: str) -> str:
+    """Replace every number but 0 with 1. The errors of a large job differ mostly in ranks, addresses and times."""
+    return _NUMBER.sub("1", text)
 
 
 def format_goal(quorum: int, target: int | None, note: str = "") -> str:

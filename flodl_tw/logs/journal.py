@@ -10,13 +10,15 @@ from typing import Final
 
 from twisted.logger import Logger, LogLevel
 
-from flodl_tw.core.run.events import Event, HostJoined, HostLeft, RunEvent
+from flodl_tw.core.formatting import mask_numbers
+from flodl_tw.core.run.events import Event, HostJoined, HostLeft, RankExitReported, RunEvent
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.logs.rate_limit import RateCounter
 from flodl_tw.util.timers import call_guarded
 
 MAX_RECENT_EVENTS: Final = 4096
 """Events retained for clients that reconnect."""
+MAX_EQUAL_EXITS_PER_MINUTE: Final = 64
 MAX_JOINS_PER_LINE: Final = 16
 MAX_HOST_LINES_PER_MINUTE: Final = 30
 
@@ -73,6 +75,7 @@ class EventLogger:
         self.listeners: list[Callable[[Sequence[Event]], object]] = []
         self._joined: list[Event] = []
         self._joins_and_leaves = RateCounter()
+        self._exits = RateCounter()
 
     def write(self, event: Event) -> None:
         if isinstance(event.payload, (HostJoined, HostLeft)):
@@ -89,7 +92,9 @@ class EventLogger:
             if len(self._joined) < MAX_JOINS_PER_LINE:
                 return
         self.flush()
-        if not isinstance(event.payload, HostJoined):
+        if type(event.payload) is RankExitReported:
+            self._emit_exit(event, event.payload)
+        elif not isinstance(event.payload, HostJoined):
             self._emit([event], event.payload.text)
 
     def flush(self) -> None:
@@ -100,9 +105,15 @@ class EventLogger:
             assert isinstance(last, HostJoined)
             self._emit(joined, f"joined: {hosts}: {last.standing}")
 
-    def _emit(self, events: Sequence[Event], text: str) -> None:
+    def _emit_exit(self, event: Event, exited: RankExitReported) -> None:
+        """Log an exit. If it repeats many others, mark it so that only a JSON log shows it."""
+        excess = self._exits.count(event.at, f"{exited.code} {mask_numbers(exited.error)}") - MAX_EQUAL_EXITS_PER_MINUTE
+        remark = "; further exits like this one are muted for the rest of this minute" if excess == 0 else ""
+        self._emit([event], exited.text + remark, is_muted=excess > 0)
+
+    def _emit(self, events: Sequence[Event], text: str, *, is_muted: bool = False) -> None:
         level = LogLevel.levelWithName(events[0].payload.level.value)
-        _log.emit(level, "{text}", text=text, happened=events)
+        _log.emit(level, "{text}", text=text, happened=events, is_muted=is_muted)
         self._notify(events)
 
     def _notify(self, events: Sequence[Event]) -> None:

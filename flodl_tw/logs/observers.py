@@ -285,6 +285,8 @@ def observer() -> ILogObserver:
 
 
 def format_text(event: LogEvent) -> str | None:
+    if event.get("is_muted"):
+        return None
     line = formatEventAsClassicLogText(event, lambda when: _format_second(when and int(when)))
     return None if line is None else redact_known_tokens(line)
 

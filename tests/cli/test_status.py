@@ -16,6 +16,7 @@ from twisted.internet.task import Clock
 from flodl_tw.cli import operator
 from flodl_tw.cli.client import ControllerClient
 from flodl_tw.cli.status import show_status, wait_for_end, watch
+from flodl_tw.cli.status_text import format_rank_errors
 from flodl_tw.core.run.settings import AfterRun, RoundSettings
 from flodl_tw.core.status.run_json import run_summary
 from flodl_tw.core.store.wire import Opcode, StoreLimits
@@ -101,12 +102,19 @@ class StatusTests(OperatorTestCase):
         self.assertEqual(self.status(self.http(server)), 0)
         self.assertRegex(self.output[0], "failed.*quorum.*0 of 2 ranks.*600 s")
 
+    def test_errors_that_differ_only_in_numbers_are_grouped(self) -> None:
+        errors = [
+            {"rank": n, "type": "OSError", "message": f"no route to 10.0.0.{n}", "line": ""} for n in range(1, 40)
+        ]
+        lines = format_rank_errors({"rank_errors": errors, "exited_ranks": 0})
+        self.assertEqual(lines, ["ranks 1-39, such as rank 1: OSError: no route to 10.0.0.1"])
+
     def test_error_shared_by_many_ranks_is_printed_once(self) -> None:
         server = self.create_failed_run(100)
         self.assertGreater(len(json.dumps(run_summary(server.controller.run))), 48 * 1024)
         self.assertEqual(self.status(self.http(server)), 0)
         self.assertEqual(len([line for line in self.output if "ValueError" in line]), 1)
-        self.assertIn("ranks 0-7: same error\nmore ranks failed;", "\n".join(self.output))
+        self.assertIn("ranks 0-63: same error\nmore ranks may have failed;", "\n".join(self.output))
 
     def test_open_window_skips_store_request(self) -> None:
         controller = self.create_server().controller

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 
-from twisted.logger import LogLevel
+from twisted.logger import LogLevel, globalLogPublisher
 
-from flodl_tw.core.run.events import EVENT_TYPES, Event, HostJoined, HostLeft, TrainingStarted
+from flodl_tw.core.run.events import EVENT_TYPES, Event, HostJoined, HostLeft, RankExitReported, TrainingStarted
 from flodl_tw.logs.journal import MAX_HOST_LINES_PER_MINUTE, MAX_RECENT_EVENTS, Journal
+from flodl_tw.logs.observers import format_json, format_text
 from flodl_tw.testing import ClockedController
 from tests.in_memory import InMemoryTestCase, join_hosts, window
 
@@ -37,6 +38,18 @@ class JournalTests(InMemoryTestCase):
             result = json.loads(json.dumps(event.as_json()))
             self.assertEqual((result["event"], result["level"]), (event.payload.NAME, event.payload.level.value))
             self.line(result["text"])
+
+    def test_text_log_mutes_equal_exits_but_not_a_different_one(self) -> None:
+        journal, logged = Journal(lambda: 0.0), []
+        globalLogPublisher.addObserver(logged.append)
+        self.addCleanup(globalLogPublisher.removeObserver, logged.append)
+        for rank in range(1, 200):
+            journal.publish("run", RankExitReported("a", rank, rank, 1, f"lost peer {rank}"))
+        journal.publish("run", RankExitReported("a", 0, 0, 1, "bad batch"))
+        *_, last_shown, other = lines = list(filter(None, map(format_text, logged)))
+        self.assertEqual((len(lines), len(list(filter(None, map(format_json, logged))))), (65, 200))
+        self.assertIn("muted", last_shown)
+        self.assertIn("bad batch", other)
 
     def test_flapping_host_is_muted_but_events_are_published(self) -> None:
         journal = Journal(lambda: 60.0 * ((journal.seq - 1) // 1000))

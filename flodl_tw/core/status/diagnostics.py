@@ -9,7 +9,7 @@ from typing import Final
 
 from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.diagnosis.failure import FailureKind
-from flodl_tw.core.formatting import PHASE_DESCRIPTIONS, describe_quarantine, format_count, format_ranks
+from flodl_tw.core.formatting import PHASE_DESCRIPTIONS, describe_quarantine, format_count, format_ranks, mask_numbers
 from flodl_tw.core.membership.constraints import CONSTRAINTS_BY_CODE, format_setter_hint
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.status.conditions import (
@@ -157,11 +157,12 @@ def _create_diagnostic(hosts: Sequence[str], problem: str, hint: str) -> Diagnos
 
 
 def _check_failed_ranks(run: Document) -> Iterator[Diagnostic]:
-    hosts: dict[str, list[str]] = {}
+    groups: dict[tuple[int, str], tuple[str, list[str]]] = {}
     for member in run["members"]:
         if failed := find_own_failures(run, member):
-            hosts.setdefault(failed[0]["text"], []).append(member["host"])
-    for text, names in hosts.items():
+            code, text = failed[0]["code"], failed[0]["text"]
+            groups.setdefault((code, mask_numbers(text)), (text, []))[1].append(member["host"])
+    for text, names in groups.values():
         yield _create_diagnostic(names, f"a rank exited with {text}", "check its agent's output")
 
 
