@@ -41,6 +41,7 @@ from pathlib import Path
 
 from benchmarks.figures import OURS, Row, format_grid
 from benchmarks.shared import BenchmarkParser, raise_descriptor_limit, record_row
+from flodl_tw.util.process import tune_gc
 from tests.support.large_job.job import Result
 from tests.support.large_job.memory import run_in_memory
 from tests.support.large_job.meters import CpuMeter, Phase
@@ -78,6 +79,7 @@ def warm_up(scenario: Scenario) -> None:
     with tempfile.TemporaryDirectory() as directory:
         run_in_memory(scenario, MIN_HOSTS, Path(directory), CpuMeter())
     gc.collect()
+    tune_gc()
 
 
 def run_case(pipe: Connection, scenario: Scenario, hosts: int, directory: Path, options: argparse.Namespace) -> None:

@@ -24,6 +24,7 @@ from flodl_tw.launch.job import Job, build_run_settings
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
+from flodl_tw.util.process import tune_gc
 from flodl_tw.util.reactor import IReactor
 
 
@@ -98,6 +99,7 @@ def run_world(
 def run_job(job: Job) -> int:
     """Run the reactor until the job ends, flush its output and return its exit status."""
     reactor, console = job.reporter.reactor, job.reporter.console
+    tune_gc()
     status = run_reactor(reactor, job.run, on_signal=job.handle_signal, signals=SIGNALS, log_error=console.show)
     job.agents.close()
     return status

@@ -20,7 +20,7 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.window_policy import Phase, describe_formation, describe_window
 from flodl_tw.core.membership.world import World
-from flodl_tw.core.run.events import Event, HostJoined, RunResumed, WindowOpened
+from flodl_tw.core.run.events import Event, HostJoined, RankExitReported, RunResumed, WindowOpened
 from flodl_tw.core.run.run import Run, RunEnd
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.run.state import RunState
@@ -96,8 +96,8 @@ class Controller:
         return self.reporter.build(self.clock.seconds()).as_public_json()
 
     def _report_event(self, events: Sequence[Event]) -> None:
-        # Only joins are batched, and the report does not need them.
-        if type(events[0].payload) is not HostJoined:
+        # Only joins are batched. The report needs neither them nor the exits, which are the most frequent events.
+        if type(events[0].payload) not in (HostJoined, RankExitReported):
             self.reporter.record(events[0], self.run, self.clock.seconds())
 
     def previous_runs(self) -> list[dict[str, object]]:

@@ -41,8 +41,7 @@ class ImportRelay:
         """Start a round that does not count as a restart, because the list was wrong and the job was not."""
         if self.run.restart_blocker() is None:
             reason = f"host {member.host!r} preloaded another host's imports, which its ranks cannot use"
-            self.run.state.restart_request = self.run.state.restart_request or reason
-            self.run._schedule_evaluation()
+            self.run.request_restart(reason)
 
     def add_to_reply(self, options: JoinOptions, offer: Offer) -> JoinOptions:
         """Return the options of the reply to ``offer``, with the list if there is one and the host can read it."""

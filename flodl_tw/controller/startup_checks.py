@@ -55,7 +55,7 @@ class StartupChecks:
     def __post_init__(self) -> None:
         self._members = {m.host: m for m in self.round.members if Feature.STARTUP_CHECKS in m.offer.options.features}
         self._tasks: list[Deferred[None]] = []
-        self._has_tested_failure = False
+        self._has_seen_failure = False
 
     def start(self) -> None:
         if len(self._members) < 2:
@@ -110,8 +110,10 @@ class StartupChecks:
                 self._report(finding)
 
     def _start_failure_test(self, failure: RunFailure) -> None:
-        if not (self._has_tested_failure or self.round.evidence.finding) and self._is_starting():
-            self._has_tested_failure = True
+        if self._has_seen_failure or self.round.evidence.finding:
+            return
+        self._has_seen_failure = True
+        if self._is_starting():
             self.round.hold(Hold.CONNECTION_TEST)
             self._watching.cancel()
             message = "" if failure.raised is None else failure.raised.message

@@ -24,6 +24,7 @@ from flodl_tw.core.run.events import (
     Event,
     HostJoined,
     Level,
+    RankExitReported,
     RoundOver,
     RunEnded,
     RunEvent,
@@ -288,8 +289,10 @@ def _redact(value: object) -> object:
 
 def _format_line(event: Event) -> str:
     line = format_event_line(event)
-    # Only warnings and errors quote the ranks.
-    return line if event.payload.level is Level.INFO else json.dumps(_redact(json.loads(line)), separators=(",", ":"))
+    # Only warnings and errors quote the ranks. An exit's error was redacted when it arrived.
+    if event.payload.level is Level.INFO or type(event.payload) is RankExitReported:
+        return line
+    return json.dumps(_redact(json.loads(line)), separators=(",", ":"))
 
 
 def _new_summary(run_id: str, began_at: float) -> Summary:

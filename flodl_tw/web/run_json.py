@@ -43,6 +43,9 @@ class RunJson:
         self._body = b""
         self._hosts: dict[Member, str] = {}
         """The JSON of each host's immutable fields."""
+        self._exits: dict[Member, list[dict[str, object]]] = {}
+        """The exits of each host that has no running ranks left in the round ``_exits_key``."""
+        self._exits_key = ("", 0)
         self._next_render_at = 0.0
         self._waiters: OneShot[None] | None = None
         self._timer: PendingCall | None = None
@@ -107,7 +110,7 @@ class RunJson:
         run, cached = self._controller.run, self._hosts
         roster = list(islice(run.ledger.roster(), MAX_LISTED_HOSTS))
         self._hosts = {member: cached.get(member) or encode_json(run_json.host_view(member)) for member, _ in roster}
-        views = {member.host: _live_view(run, member, ranks) for member, ranks in roster}
+        views = {member.host: _live_view(run, member, ranks, self._get_exits(member)) for member, ranks in roster}
         head = self._head()
         hosts = {
             "members": [
@@ -121,6 +124,16 @@ class RunJson:
         parts = zip(self._hosts.values(), views.values(), strict=True)
         members = (f"{static[:-1]},{encode_json(view)[1:]}" for static, view in parts)
         return f'{encode_json(head)[:-1]},"members":[{",".join(members)}]}}'
+
+    def _get_exits(self, member: Member) -> list[dict[str, object]]:
+        run = self._controller.run
+        if self._exits_key != (key := (run.run_id, run.rounds.number)):
+            self._exits, self._exits_key = {}, key
+        if run.round is None or member in run.round.exits.running_members:
+            return run_json.exits_view(member, run.round)
+        if member not in self._exits:
+            self._exits[member] = run_json.exits_view(member, run.round)
+        return self._exits[member]
 
     def _head(self) -> dict[str, object]:
         """Return every field of ``run.json`` except the list of hosts."""
@@ -194,7 +207,7 @@ def _coordinator_view(run: Run) -> dict[str, object] | None:
     return {"program": make_printable(os.path.basename(settings.argv[0])), **run.coordinator.as_json()}
 
 
-def _live_view(run: Run, member: Member, ranks: range) -> dict[str, object]:
+def _live_view(run: Run, member: Member, ranks: range, exits: list[dict[str, object]]) -> dict[str, object]:
     current_round, link = run.round, run.links.get(member)
     reason = None if current_round is None else current_round.close_reasons.get(member)
     rtt = None if link is None else link.rtt_ms()
@@ -203,5 +216,5 @@ def _live_view(run: Run, member: Member, ranks: range) -> dict[str, object]:
         "state": run_json.get_host_state(member, run.window, current_round),
         "link": "open" if link is not None else "closed" if reason is None else reason.value,
         "rtt_ms": None if rtt is None else round(rtt, 3),
-        "exits": run_json.exits_view(member, current_round),
+        "exits": exits,
     }

@@ -6,6 +6,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import cached_property
 from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
@@ -44,11 +45,18 @@ class ErrorAttribution:
         self._world_size = world_size
         self._counts: Counter[tuple[str, ...]] = Counter()
         self._hosts: defaultdict[tuple[str, ...], set[str]] = defaultdict(set)
+        self._first_rank_by_line: dict[str, int] = {}
 
-    def add(self, host: str, error: RankError) -> None:
+    def add(self, host: str, rank: int, error: RankError) -> None:
+        if len(self._first_rank_by_line) <= MAX_PEER_LINES:
+            self._first_rank_by_line.setdefault(error.line, rank)
         signature = _get_signature(error)
         self._counts[signature] += 1
         self._hosts[signature].add(host)
+
+    @cached_property
+    def _member_by_rank(self) -> dict[int, Member]:
+        return {rank: member for member, ranks in self._members.items() for rank in ranks}
 
     def apply(self, failure: RunFailure) -> RunFailure:
         """Return a corrected failure if the exception is not that rank's own, or else ``failure`` itself."""
@@ -75,12 +83,9 @@ class ErrorAttribution:
 
     def _attribute_mismatch(self, failure: RunFailure, error: RankError) -> RunFailure:
         """Blame nobody, and add the lines at which other ranks failed, one of which has the other collective."""
-        peers: dict[str, int] = {}
-        for rank, other in self._errors.items():
-            if other.line not in ("", error.line) and len(peers) < MAX_PEER_LINES:
-                peers.setdefault(other.line, rank)
+        peers = [(line, rank) for line, rank in self._first_rank_by_line.items() if line != error.line]
         notes = [f"rank {failure.rank} detected the mismatch, but may not have caused it"]
-        notes += [f"rank {rank} was at {line}" for line, rank in peers.items()]
+        notes += [f"rank {rank} was at {line}" for line, rank in peers[:MAX_PEER_LINES]]
         failure = replace(failure, detail="the ranks issued mismatched collectives", is_certain=False)
         return failure.with_notes(*(note for note in notes if note not in failure.notes))
 
@@ -89,7 +94,7 @@ class ErrorAttribution:
             first, last = int(found[1]), int(found[2] or found[1])
             if failure.rank == first == last:
                 return failure
-            for member, ranks in self._members.items():
-                if first in ranks and last in ranks and last - first + 1 < self._world_size:
-                    return replace(failure, kind=FailureKind.RANK_ERROR, host=member.host, rank=first, exit_code=None)
+            member = self._member_by_rank.get(first)
+            if member is not None and last in self._members[member] and last - first + 1 < self._world_size:
+                return replace(failure, kind=FailureKind.RANK_ERROR, host=member.host, rank=first, exit_code=None)
         return replace(failure, detail="a distributed checkpoint failed", host=None, rank=None, is_certain=False)

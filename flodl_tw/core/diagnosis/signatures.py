@@ -10,6 +10,7 @@ from enum import Enum, auto
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from flodl_tw.core.formatting import mask_numbers
 from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, CRASH, HANDLED, LOGGED, NO_EXCEPTION, RankError
 
 
@@ -52,7 +53,7 @@ CONNECT_SYMPTOMS: Final = frozenset((Symptom.GLOO_CONNECT, Symptom.NCCL_CONNECT)
 
 
 class Signature(NamedTuple):
-    """``pattern`` is searched for in ``TYPE: MESSAGE``, ignoring case."""
+    """``pattern`` is searched for in ``TYPE: MESSAGE``, ignoring case. ``mask_numbers`` has been applied to it."""
 
     symptom: Symptom
     pattern: str
@@ -105,5 +106,9 @@ SIGNATURES: Final = (
 @lru_cache(maxsize=256)
 def classify(error: RankError) -> frozenset[Symptom]:
     """Return the error's symptoms. Its source line is ignored, because that is the user's code."""
-    text = f"{error.type}: {error.message}"
+    return _classify_text(mask_numbers(f"{error.type}: {error.message}"))
+
+
+@lru_cache(maxsize=256)
+def _classify_text(text: str) -> frozenset[Symptom]:
     return frozenset(symptom for symptom, pattern in SIGNATURES if re.search(pattern, text, re.IGNORECASE))

@@ -68,6 +68,8 @@ class Barrier:
         return self._checking.pop(member, None) is not None
 
     def list_overdue(self) -> list[Member]:
+        if self.secs_to_deadline() != 0:
+            return []
         now = self._seconds()
         return [member for member, deadline in (self._stopping | self._checking).items() if now >= deadline]
 

@@ -27,6 +27,10 @@ JITTER_SECS: Final = 0.2
 SETTLE_SECS: Final = 0.3
 """Minimum wait for stacks, during which another host can still report progress."""
 STACK_WAIT_SECS: Final = 2.0
+MAX_STACK_WAIT_SECS: Final = 10.0
+"""While replies keep arriving, the controller may be behind with reading them, and waits up to this long."""
+MAX_EXAMINED_RANKS: Final = 4096
+"""Every rank reports torch's timeout, and each diagnosis examines the whole world. This is their budget per second."""
 MIN_TORCH_TIMEOUT_SECS: Final = 3
 MIN_UNMONITORED_SECS: Final = 20
 """Time for imports before the warning that the hang timeout does not apply."""
@@ -48,6 +52,7 @@ class _StackQuery:
     pending: set[int]
     purpose: _Purpose = _Purpose.STALL
     locations: dict[int, RankLocation] = field(default_factory=dict)
+    replied_at: float = -inf
 
 
 class _Snapshot(NamedTuple):
@@ -88,6 +93,7 @@ class HangDetector:
         self._previous_pause: _Snapshot | None = None
         self._next_exit_query_at = 0.0
         self._exiting_since: float | None = None
+        self._examined_ranks = 0
 
     @property
     def stall(self) -> ProgressStalled | None:
@@ -102,7 +108,7 @@ class HangDetector:
         if message.round != self._round.world.round or member not in self._round.members:
             return False
         if isinstance(message, RankLocation):
-            return self._record_location(member, message)
+            return self._record_location(member, message, now)
         return not self.is_hang_declared and self._record_report(member, message, now)
 
     def _record_report(self, member: Member, report: ProgressReport, now: float) -> bool:
@@ -119,6 +125,7 @@ class HangDetector:
                     self._round.faults = []
                 self._publish(ProgressResumed(round(pause)))
         if is_new_tick:
+            self._examined_ranks = 0
             self._report_straggler()
             self._warn_if_unmonitored(now)
             self._locate_if_due(now)
@@ -158,21 +165,25 @@ class HangDetector:
             else:
                 self._locate(now, _Purpose.UNMONITORED)
 
-    def _record_location(self, member: Member, location: RankLocation) -> bool:
+    def _record_location(self, member: Member, location: RankLocation, now: float) -> bool:
         """Store a rank's reply to the pending stack query. Return whether it was the last reply outstanding."""
         query = self._query
         if query is None or location.rank not in query.pending or location.rank not in self._round.members[member]:
             return False
         query.pending.remove(location.rank)
+        query.replied_at = now
         if location.function:
             query.locations[location.rank] = location
         return not query.pending
 
     def deadlines(self) -> list[float]:
-        if self._query is None:
+        query = self._query
+        if query is None:
             return []
-        settle_secs = 0 if self.is_hang_declared else SETTLE_SECS
-        return [self._query.sent_at + (STACK_WAIT_SECS if self._query.pending else settle_secs)]
+        if not query.pending:
+            return [query.sent_at + (0 if self.is_hang_declared else SETTLE_SECS)]
+        secs = max(STACK_WAIT_SECS, query.replied_at + SETTLE_SECS - query.sent_at)
+        return [query.sent_at + min(secs, MAX_STACK_WAIT_SECS)]
 
     def evaluate(self, now: float) -> RunFailure | None:
         """Process a stack query that has completed or timed out. Return the failure if the round must end."""
@@ -235,14 +246,18 @@ class HangDetector:
         """Return the hang, if any, during which the rank ``waiter`` failed, possibly with torch's own timeout."""
         found = self._found
         if has_timed_out and not self.is_hang_declared:
+            if self._examined_ranks >= MAX_EXAMINED_RANKS:
+                return None
+            self._examined_ranks += self._progress.world_size
             found = self._diagnose_previous_pause(waiter) or self._diagnose_timeout(waiter)
         return None if found is None else self._create_failure(found)
 
     def _diagnose_previous_pause(self, waiter: int | None) -> _Diagnosis | None:
         """Diagnose a pause that only seemed to end: a rank that NCCL has aborted can enqueue more collectives."""
-        previous, current = self._previous_pause, self._progress.get_samples()
+        previous = self._previous_pause
         if previous is None or previous.pause_secs <= self._progress.pause_secs:
             return None
+        current = self._progress.get_samples()
         stuck = {
             rank
             for rank, sample in previous.samples.items()

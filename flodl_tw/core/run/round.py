@@ -125,7 +125,7 @@ class Round:
 
     def is_unfinished(self, member: Member) -> bool:
         """Return whether the loss of this host would fail the round."""
-        return member in self.unconfirmed or self.exits.has_running_ranks([member])
+        return member in self.unconfirmed or member in self.exits.running_members
 
     def is_in_doubt(self, member: Member) -> bool:
         """Return whether the host belongs to this world and is not known to have finished."""
@@ -165,6 +165,8 @@ class Round:
 
     def find_unrestartable(self, links: Collection[Member]) -> list[Member]:
         """Return the connected members that have not announced restart support."""
+        if len(self.restartable) == len(self.members):
+            return []
         return [member for member in self.members if member in links and member not in self.restartable]
 
     def expects_can_restart(self, member: Member) -> bool:

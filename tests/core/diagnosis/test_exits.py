@@ -45,9 +45,9 @@ class TestExits(unittest.TestCase):
     def test_host_is_running_until_its_last_rank_exits(self) -> None:
         self.exits.record_exit(self.first, 1, 0)
         self.assertEqual(self.exits.exit_codes(self.first), [(1, 0)])
-        self.assertTrue(self.exits.has_running_ranks([self.first]))
+        self.assertIn(self.first, self.exits.running_members)
         self.exits.record_exit(self.first, 0, 0)
-        self.assertFalse(self.exits.has_running_ranks([self.first]))
+        self.assertNotIn(self.first, self.exits.running_members)
 
     def test_unknown_or_exited_rank_is_a_violation(self) -> None:
         self.exits.record_exit(self.first, 0, 0)

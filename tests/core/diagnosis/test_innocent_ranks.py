@@ -246,7 +246,7 @@ def attribute(errors, rank=0):
     """Return the failure of ``rank``, given the errors of a world in which hosts a and b have two ranks each."""
     attribution = ErrorAttribution({Host("a", 2): range(2), Host("b", 2): range(2, 4)}, errors, 4)
     for each, error in errors.items():
-        attribution.add("aabb"[each], error)
+        attribution.add("aabb"[each], each, error)
     return attribution.apply(describe_error("aabb"[rank], rank, errors[rank]))
 
 

@@ -9,6 +9,7 @@ from flodl_tw.core.diagnosis.counters import GroupCounters
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.diagnosis.root_cause import find_culprit
 from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.run import hangs
 from flodl_tw.core.run.settings import HangSettings
 from flodl_tw.core.run.stall_text import group_places
 from flodl_tw.core.store.wire import StoreLimits
@@ -355,3 +356,26 @@ class BlameTests(TestCase):
                 "ranks 1-2 at a.py:7 in step, possibly waiting for the GPU",
             ],
         )
+
+
+class LargeWorldTests(InMemoryTestCase):
+    def test_timeouts_without_a_diagnosis_share_one_budget_per_second(self):
+        self.patch(hangs, "MAX_EXAMINED_RANKS", 3)
+        world, calls = ReportingWorld().train(), []
+        self.patch(world.run.hangs, "_diagnose_timeout", calls.append)
+        for _ in range(2):
+            for rank in range(3):
+                self.assertIsNone(world.run.hangs.find_hang(rank, has_timed_out=True))
+            world.report(3, 3, 3)
+        self.assertEqual(calls, [0, 0])
+
+    def test_stack_query_waits_while_a_busy_controller_is_still_reading_replies(self):
+        world = ReportingWorld(5).train()
+        world.function, detector = None, world.run.hangs
+        while not detector.deadlines():
+            world.report(3, 3, 3)
+        sent_at = detector.deadlines()[0] - hangs.STACK_WAIT_SECS
+        for rank, (secs, expected) in enumerate(((4, 4 + hangs.SETTLE_SECS), (60, hangs.MAX_STACK_WAIT_SECS))):
+            location = RankLocation(0, rank, "step", "a.py", 7, False)
+            detector.record(world.run.ledger.member(f"h{rank}"), location, sent_at + secs)
+            self.assertAlmostEqual(detector.deadlines()[0], sent_at + expected)
