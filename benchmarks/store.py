@@ -2,11 +2,15 @@
 
 Each server runs in its own process on loopback and gets the same raw-socket load in every round. With 64 clients the
 load generator also limits throughput; CPU per query measures only the server.
+
+The last rows replay the store traffic of a large NCCL job. Each rank connects, announces itself and fetches the unique
+IDs of four groups. It then checks one absent key per second, as ProcessGroupNCCL's heartbeat monitor does.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import select
 import socket
@@ -20,6 +24,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
+
+from twisted.internet.task import Clock
 
 from benchmarks.shared import (
     TIMEOUT_SECS,
@@ -37,13 +43,20 @@ from benchmarks.shared import (
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.store.wire import VALIDATE_MAGIC, Opcode
 from flodl_tw.core.wire.messages import WorldFormed
+from flodl_tw.mux.capacity import Capacity
 from flodl_tw.testing import SimulatedClient
 
 CONNECTIONS = 4096
 LARGE = 8 * 1024 * 1024
 WAKEUPS = 200
+RANKS = 12_288
+GROUP_SIZES = (8, 16, 128)
+"""The sizes of an NCCL job's groups, besides the default group."""
+UNIQUE_ID = bytes(128)
+BATCH = 512
+"""Ranks whose startup queries are in flight together."""
 MAX_SECS = 40.0
-"""No new round starts after this time."""
+"""No new round of the short measurements starts after this time."""
 VALUE = b"x" * 20
 SINK = bytearray(LARGE + 8)
 UNITS = {
@@ -53,6 +66,8 @@ UNITS = {
     "8 MiB": ("ms", ""),
     "waiter": ("µs", ""),
     "handshakes": ("s", ""),
+    "CPU at startup": ("s", "1.8 × torch"),
+    "CPU while polling": ("% of a core", "1.8 × torch"),
 }
 """Unit and target, keyed by a substring of the measurement name."""
 TORCH_SERVER = """
@@ -116,6 +131,10 @@ def add(key: bytes, amount: int) -> bytes:
 
 def wait(key: bytes) -> bytes:
     return struct.pack("<BQ", Opcode.WAIT, 1) + encode_bytes(key)
+
+
+def check(key: bytes) -> bytes:
+    return struct.pack("<BQ", Opcode.CHECK, 1) + encode_bytes(key)
 
 
 GREETING = struct.pack("<BI", Opcode.VALIDATE, VALIDATE_MAGIC) + ping(os.getpid())
@@ -325,6 +344,67 @@ def measure_burst(server: Server, results: Results, count: int) -> None:
     results.record(f"{count} concurrent handshakes", elapsed)
 
 
+def exchange(ranks: list[socket.socket], queries: list[bytes], size: int) -> None:
+    """Send each rank's query, and read its response of ``size`` bytes."""
+    for start in range(0, len(ranks), BATCH):
+        batch = ranks[start : start + BATCH]
+        for sock, query in zip(batch, queries[start : start + BATCH], strict=True):
+            sock.sendall(query)
+        for sock in batch:
+            recv_exactly(sock, size)
+
+
+def create_groups(ranks: list[socket.socket], attempt: int) -> None:
+    """Announce the ranks, and pass each group's unique ID from its first rank to all of them."""
+    exchange(ranks, [add(b"init/", 1)] * len(ranks), 8)
+    for number, size in enumerate((len(ranks), *GROUP_SIZES)):
+        keys = [b"/default_pg/%d-%d-%d//cuda//0" % (attempt, number, rank // size) for rank in range(len(ranks))]
+        for sock, key in zip(ranks[::size], keys[::size], strict=True):
+            sock.sendall(put(key, UNIQUE_ID))
+        exchange(ranks, list(map(wait, keys)), 1)
+        exchange(ranks, list(map(get, keys)), 8 + len(UNIQUE_ID))
+
+
+def poll_key(server: Server, ranks: list[socket.socket], seconds: float) -> float:
+    """Check a key once a second from each rank, evenly spread. Return the server's CPU, in percent of a core."""
+    query, total = check(b"/default_pg/exception_dump"), math.ceil(seconds * len(ranks))
+    by_descriptor = {sock.fileno(): sock for sock in ranks}
+    with select.epoll() as poller:
+        for descriptor in by_descriptor:
+            poller.register(descriptor, select.EPOLLIN)
+        sent = answered = 0
+        cpu, started = server.cpu_secs(), time.perf_counter()
+        while answered < total:
+            elapsed = time.perf_counter() - started
+            if elapsed > seconds + TIMEOUT_SECS:
+                raise SystemExit(f"{total - answered} queries got no response after {TIMEOUT_SECS} s")
+            # Like a real rank, each waits for its reply before it asks again.
+            while sent < min(total, elapsed * len(ranks), answered + len(ranks)):
+                ranks[sent % len(ranks)].send(query)
+                sent += 1
+            answered += sum(recv_some(by_descriptor[descriptor]) for descriptor, _ in poller.poll(0))
+            time.sleep(0.0002)
+        return 100 * (server.cpu_secs() - cpu) / (total / len(ranks))
+
+
+def measure_job(server: Server, results: Results, count: int, seconds: float, attempt: int | None) -> None:
+    """Measure the startup and the polling of an NCCL job. Without an ``attempt`` number, measure only the polling."""
+    label, cpu = f"{count:,} NCCL ranks", server.cpu_secs()
+    _, ranks = connect_many(server.port, [GREETING] * count, ECHO_BYTES)
+    for sock in ranks:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        # Close with RST, or sockets in TIME_WAIT would use up the ephemeral ports.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        sock.settimeout(TIMEOUT_SECS)
+    if attempt is not None:
+        create_groups(ranks, attempt)
+        results.record(f"{label}: CPU at startup", server.cpu_secs() - cpu)
+    results.record(f"{label}: CPU while polling", poll_key(server, ranks, seconds))
+    close_all(ranks)
+    # The server answers this after it has handled the disconnects.
+    connect(server.port).close()
+
+
 def memory(server: Server, results: Results, count: int) -> None:
     """Measure memory when idle and with ``count`` connections. Call once, before any other load."""
     results.record("memory at startup", server.rss_kib() / 1024)
@@ -333,21 +413,32 @@ def memory(server: Server, results: Results, count: int) -> None:
     close_all(sockets)
 
 
+def find_unit(name: str) -> tuple[str, str]:
+    """Return a measurement's unit and target."""
+    return next((entry for part, entry in UNITS.items() if part in name), ("", ""))
+
+
 def table(ours: Results, torch: Results) -> None:
     """Print the comparison with torch."""
     for name, figures in ours.figures.items():
-        unit, target = next((entry for part, entry in UNITS.items() if part in name), ("", ""))
+        unit, target = find_unit(name)
         print_row(name, figures, torch.figures.get(name), unit, target)
 
 
 def main() -> None:
-    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --seconds=0.02 --connections=16")
+    parser = BenchmarkParser(__doc__, smoke="--rounds=1 --seconds=0.02 --connections=16 --ranks=32 --poll-seconds=0.1")
     parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
     parser.add_argument("--seconds", type=float, default=0.5, help="how long each load lasts")
     parser.add_argument("--connections", type=int, default=CONNECTIONS, help="concurrent handshakes")
+    parser.add_argument("--ranks", type=int, default=RANKS, help="ranks of the NCCL job")
+    parser.add_argument("--poll-seconds", type=float, default=5, help="how long the NCCL ranks poll")
+    parser.add_argument("--nccl-only", action="store_true", help="measure only the NCCL job")
     parser.add_torch_option()
     arguments = parser.parse_options()
-    count = min(arguments.connections, raise_descriptor_limit() - 100)
+    descriptors = raise_descriptor_limit()
+    count = min(arguments.connections, descriptors - 100)
+    if arguments.ranks > (max_ranks := Capacity.from_descriptor_limit(Clock(), descriptors).max_rank_connections):
+        parser.error(f"--ranks {arguments.ranks}: {descriptors} descriptors allow {max_ranks}; raise ulimit -Hn")
     started = time.perf_counter()
     with contextlib.ExitStack() as stack:
         servers = [(stack.enter_context(our_store()), ours := Results())]
@@ -355,9 +446,9 @@ def main() -> None:
         servers.append((server, torch := Results()))
         print(f"Baseline: torch {version}.\n", flush=True)
         twisted, bare = stack.enter_context(baseline()), Results()
-        for server, results in servers:
+        for server, results in () if arguments.nccl_only else servers:
             memory(server, results, count)
-        for number in range(arguments.rounds):
+        for number in range(0 if arguments.nccl_only else arguments.rounds):
             if number and time.perf_counter() - started > MAX_SECS:
                 print(f"Time limit reached after {number} of {arguments.rounds} rounds.\n")
                 break
@@ -369,13 +460,17 @@ def main() -> None:
                 measure_burst(server, results, count)
             for clients in (1, 64):
                 queries(twisted, bare, clients, arguments.seconds, PRESENT)
+        for number in range(arguments.rounds):
+            for server, results in servers:
+                measure_job(server, results, arguments.ranks, arguments.poll_seconds, number)
+            measure_job(twisted, bare, arguments.ranks, arguments.poll_seconds, None)
     print_header("torch", "ratio to torch")
     table(ours, torch)
     print()
     print_header("bare Twisted", "ratio")
     for name, figures in bare.figures.items():
         if "CPU" in name:
-            print_row(f"{name}; baseline: bare Twisted", ours.figures[name], figures, "µs", "")
+            print_row(f"{name}; baseline: bare Twisted", ours.figures[name], figures, find_unit(name)[0], "")
 
 
 if __name__ == "__main__":
