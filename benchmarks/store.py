@@ -66,8 +66,8 @@ UNITS = {
     "8 MiB": ("ms", ""),
     "waiter": ("µs", ""),
     "handshakes": ("s", ""),
-    "CPU at startup": ("s", "1.8 × torch"),
-    "CPU while polling": ("% of a core", "1.8 × torch"),
+    "CPU at startup": ("s", "1.8 times torch"),
+    "CPU while polling": ("% of a core", "1.8 times torch"),
 }
 """Unit and target, keyed by a substring of the measurement name."""
 TORCH_SERVER = """

@@ -136,4 +136,4 @@ class CallBudgetTests(unittest.TestCase):
                 rank.send(query)
                 controller.turn()
             self.assertEqual(rank.received(), response)
-        self.assert_budget(calls, len(queries), 21)
+        self.assert_budget(calls, len(queries), 15)

@@ -148,8 +148,14 @@ class StoreProtocol:
         self._transport.registerProducer(self, True)
 
     def dataReceived(self, data: bytes) -> None:
-        if self._session is not None:
-            self._apply(self._session.feed(data))
+        if (session := self._session) is None:
+            return
+        # A reply may not overtake earlier ones, or ignore backpressure.
+        reply = None if self._unsent or self._paused else session.answer_lookup(data)
+        if reply is None:
+            self._apply(session.feed(data))
+        else:
+            send(self._transport, reply)
 
     def readConnectionLost(self) -> None:
         """Close on EOF, discarding the client's pending waits."""
@@ -183,7 +189,7 @@ class StoreProtocol:
             return
         self._send_chunk()
         if not self._unsent:
-            self._store.unread.pop(self, None)
+            self._store.finish_read(self)
             if self._has_queries:
                 self._apply(self._session.feed(b""))
         if self._unsent or self._has_queries:
@@ -261,6 +267,6 @@ class StoreProtocol:
             return
         session.close()
         self._store.clients.discard(self)
-        self._store.unread.pop(self, None)
+        self._store.finish_read(self)
         # A paused producer would keep a closing connection open.
         self._transport.unregisterProducer()

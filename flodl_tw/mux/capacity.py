@@ -43,6 +43,7 @@ class Capacity:
         self._evict: Callable[[int], None] = lambda count: None
         self._eviction_timer: PendingCall | None = None
         self._pauses = RateCounter()
+        self._refusals = RateCounter()
 
     @classmethod
     def from_descriptor_limit(cls, clock: IReactorTime, descriptors: int) -> Capacity:
@@ -91,7 +92,10 @@ class Capacity:
         """
         key = (address.text, channel)
         if self._ranks_open + count > self.max_rank_connections:
-            return f"ranks have {self._ranks_open} connections open, the most that the file descriptor limit allows"
+            reason = f"ranks have {self._ranks_open} connections open, the most that the file descriptor limit allows"
+            if self._refusals.count(self._clock.seconds()) == 1:
+                _log.warn("{reason}: refusing more (raise the limit with ulimit -n or LimitNOFILE)", reason=reason)
+            return reason
         if self._by_address[key] + count > self.max_per_address and not address.loopback:
             return f"its address has reached the limit of {self._by_address[key]} connections on the {channel} channel"
         self._reservations[connection] = key, count

@@ -106,12 +106,14 @@ def send(transport: ITransport, data: bytes) -> None:
     ``transport.write`` first registers with the reactor, which costs more than the write itself.
     """
     if isinstance(transport, MonitoredServer) and transport.is_idle():
-        sent = transport.writeSomeData(data)
+        try:
+            sent = transport.socket.send(data)
+        except OSError:
+            # The buffer is full or the connection is lost. write() lets the reactor handle both.
+            sent = 0
         if sent == len(data):
             return
-        # A lost connection returns an exception instead of a count. write() lets the reactor handle it.
-        if isinstance(sent, int):
-            data = data[sent:]
+        data = data[sent:]
     transport.write(data)
 
 

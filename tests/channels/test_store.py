@@ -393,6 +393,15 @@ class TestSlowReaders(StoreTestCase):
         client.send(PING)
         self.assertEqual(client.received(), PONG)
 
+    def test_lookup_does_not_overtake_an_unsent_reply(self) -> None:
+        harness = self.create_harness()
+        value = bytes(2 * CHUNK_BYTES)
+        client = self.client(harness, data=q(Opcode.SET, b"/k", value))
+        client.send(q(Opcode.GET, b"/k"))
+        client.send(many(Opcode.CHECK, b"/absent"))
+        harness.turn()
+        self.assertEqual(client.received(), text(value) + b"\1")
+
     def test_paused_waiter_is_woken(self) -> None:
         harness = self.create_harness()
         client, producer = self.connect_paused(harness, many(Opcode.WAIT, b"/k"))

@@ -26,6 +26,10 @@ MAX_QUERIES_PER_FEED: Final = 256  # Bounds work: one read can hold 65,536 one-b
 MAX_WAITS: Final = 8  # Per client, to bound wakeups per reactor iteration. torch uses only one.
 MAX_COPY_BYTES: Final = 4096  # Larger values are sent separately from their length, to avoid a copy.
 
+# Looking up an enum member is slow.
+_GET: Final = int(Opcode.GET)
+_CHECK: Final = int(Opcode.CHECK)
+
 _u64: Final = struct.Struct("<Q").pack
 _i64: Final = struct.Struct("<q").pack
 _u32: Final = struct.Struct("<I").pack
@@ -63,6 +67,20 @@ class StoreSession:
         # The unsent parts of a long reply, and the size of the keys that it retains.
         self._rest: Iterator[bytes] | None = None
         self._rest_bytes = 0
+
+    def answer_lookup(self, data: bytes) -> bytes | None:
+        """Return the reply if ``data`` is one query that reads a key and changes nothing. Otherwise, call ``feed``.
+
+        Most of a large job's queries are of this kind, and this shortcut allocates almost nothing for them.
+        """
+        if self._buffered or (key := self._reader.match_lookup(data)) is None:
+            return None
+        if data[0] == _CHECK:
+            return DONE if self.space.has(key) else NOT_ALL
+        if data[0] == _GET:
+            value = self.space.get(key)
+            return _u64(len(value)) + value if len(value) <= MAX_COPY_BYTES else None
+        return DONE if self.space.has(key) and len(self._waits) < MAX_WAITS else None
 
     def feed(self, data: bytes) -> StoreEffects:
         out = self._out = StoreEffects()

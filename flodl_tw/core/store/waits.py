@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -44,7 +45,7 @@ class WaitQueues:
     __slots__ = ("_queues", "_waits", "size")
 
     def __init__(self) -> None:
-        self._queues: dict[bytes, dict[Wait, None]] = {}
+        self._queues: dict[bytes, OrderedDict[Wait, None]] = {}
         self._waits: dict[Wait, None] = {}  # Oldest first.
         self.size = 0
 
@@ -54,17 +55,19 @@ class WaitQueues:
     def add(self, wait: Wait) -> None:
         """Register a wait. Its keys must be distinct."""
         for key in wait.keys:
-            self._queues.setdefault(key, {})[wait] = None
+            if key not in self._queues:
+                self._queues[key] = OrderedDict()
+            self._queues[key][wait] = None
         self._waits[wait] = None
         self.size += wait.size
 
     def cancel(self, wait: Wait) -> None:
         self._remove(wait)
         for key in wait.keys:
-            queue = self._queues.get(key, {})
-            queue.pop(wait, None)
-            if not queue:
-                self._queues.pop(key, None)
+            if queue := self._queues.get(key):
+                queue.pop(wait, None)
+                if not queue:
+                    del self._queues[key]
 
     def notify_all(self, key: bytes) -> Sequence[Wait]:
         """Notify every wait for ``key``, and return those that complete."""
@@ -78,16 +81,15 @@ class WaitQueues:
 
     def notify_one(self, key: bytes) -> Sequence[Wait]:
         """Complete and return the oldest wait that needs only ``key``."""
-        queue = iter(self._queues.pop(key, ()))
-        completed = next((wait for wait in queue if wait.count_down()), None)
         # Earlier waits have now seen this key. Later ones stay queued for the next item.
-        rest = dict.fromkeys(queue)
-        if rest:
-            self._queues[key] = rest
-        if completed is None:
-            return ()
-        self._remove(completed)
-        return (completed,)
+        while queue := self._queues.get(key):
+            wait, _ = queue.popitem(last=False)
+            if not queue:
+                del self._queues[key]
+            if wait.count_down():
+                self._remove(wait)
+                return (wait,)
+        return ()
 
     def list_awaited(self, now: float, max_keys: int) -> list[AwaitedKey]:
         """Return up to ``max_keys`` awaited keys, longest wait first."""
@@ -96,7 +98,7 @@ class WaitQueues:
             for key in wait.keys:
                 if len(found) == max_keys:
                     return list(found.values())
-                queue = self._queues.get(key, {})
+                queue = self._queues.get(key, ())
                 # Skip the keys that this wait has already seen.
                 if wait in queue and key not in found:
                     found[key] = AwaitedKey(decode_key(key), len(queue), max(0.0, now - wait.since))

@@ -61,6 +61,12 @@ class Opcode(IntEnum):
 _SHAPES: Final = {int(opcode): opcode.shape for opcode in Opcode}
 _OPCODE_SHIFTS: Final = {0x00: 0, 0x03: 1}
 """Opcode offsets by a client's first byte. torch 2.1 has no VALIDATE, so its opcodes are one lower."""
+_LOOKUP_HEADS: Final = {
+    int(Opcode.GET): bytes([Opcode.GET]),
+    int(Opcode.CHECK): struct.pack("<BQ", Opcode.CHECK, 1),
+    int(Opcode.WAIT): struct.pack("<BQ", Opcode.WAIT, 1),
+}
+"""The bytes before the key, in the queries that read a single key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +113,18 @@ class QueryReader:
     def buffered_bytes(self) -> int:
         """The buffered bytes: the incomplete query plus unparsed input."""
         return self._consumed + len(self._data) - self._offset
+
+    def match_lookup(self, data: bytes) -> bytes | None:
+        """Return the key if ``data`` is exactly one valid GET, CHECK or WAIT for one key. Consume nothing."""
+        if not data or self._in_query or self._offset < len(self._data) or self._opcode_shift != 0:
+            return None
+        head = _LOOKUP_HEADS.get(data[0])
+        if head is None or not data.startswith(head):
+            return None
+        key = data[len(head) + 8 :]
+        if 0 < len(key) <= self._max_sizes[_KEY] and _length_at(data, len(head))[0] == len(key):
+            return key
+        return None
 
     def feed(self, data: bytes) -> None:
         if self._missing:

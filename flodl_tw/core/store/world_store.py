@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Protocol
 
 from flodl_tw.core.addresses import Address, classify
@@ -42,6 +44,8 @@ class WorldStore:
         self.keys = KeySpace(seconds, limits)
         self.clients: set[StoreClient] = set()
         self.unread: dict[StoreClient, bytes] = {}  # Long values being sent, oldest first.
+        self._readers: Counter[int] = Counter()  # By the id() of each value in unread.
+        self._unread_bytes = 0  # A value with several readers counts once.
         self._world_size = world_size
         self._stalled: set[str] = set()  # Missing keys that were already reported.
         self.refusal_reason = AGENTS_ONLY if by_agent else MEMBERS_ONLY
@@ -71,8 +75,8 @@ class WorldStore:
 
     def format_unseen_hosts(self) -> str:
         """List the hosts that have not connected yet. A refused address may belong to one of them."""
-        hosts = [f"{host!r} at {address}" for address, host in self._unseen_hosts.items()]
-        return ", ".join(hosts[:MAX_LISTED_HOSTS]) + (" or others" if len(hosts) > MAX_LISTED_HOSTS else "")
+        hosts = [f"{host!r} at {address}" for address, host in islice(self._unseen_hosts.items(), MAX_LISTED_HOSTS)]
+        return ", ".join(hosts) + (" or others" if len(self._unseen_hosts) > MAX_LISTED_HOSTS else "")
 
     def close(self, reason: str) -> None:
         for client in list(self.clients):
@@ -84,12 +88,25 @@ class WorldStore:
 
         Evict the oldest readers while these values exceed twice the store's byte limit.
         """
-        self.unread.pop(client, None)
+        self.finish_read(client)
         self.unread[client] = value
-        while sum({id(item): len(item) for item in self.unread.values()}.values()) > 2 * self.keys.limits.total_bytes:
+        if not self._readers[id(value)]:
+            self._unread_bytes += len(value)
+        self._readers[id(value)] += 1
+        while self._unread_bytes > 2 * self.keys.limits.total_bytes:
             slowest = next(iter(self.unread))
-            del self.unread[slowest]
+            self.finish_read(slowest)
             slowest.evict("evicted to free memory: the client is not reading a large value")
+
+    def finish_read(self, client: StoreClient) -> None:
+        """Stop tracking the client's long value, if it has one."""
+        value = self.unread.pop(client, None)
+        if value is None:
+            return
+        self._readers[id(value)] -= 1
+        if not self._readers[id(value)]:
+            del self._readers[id(value)]
+            self._unread_bytes -= len(value)
 
     def collect_new_stalls(self, secs: float) -> list[AwaitedKey]:
         """Return the keys awaited for at least ``secs`` seconds that have not been reported yet."""
