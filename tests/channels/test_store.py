@@ -125,7 +125,8 @@ class TestConnectionLimits(StoreTestCase):
         harness.front.capacity = Capacity(harness.clock, 768)
         clients = [self.client(harness, "127.0.0.1") for _ in range(580)]
         self.assertEqual(sum(not client.transport.aborted for client in clients), 576)
-        self.line("576 connections")
+        self.line("dropped", "576 connections")
+        self.line("576 connections", "ulimit -n", level=LogLevel.warn)
 
 
 class TestRepeatedRefusals(StoreTestCase):
