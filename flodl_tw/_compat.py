@@ -22,6 +22,8 @@ _AGENT_MODULES: Final = {
 MOVED_MODULES: Final = {
     **{f"agent.{name}": f"{package}.{name}" for package, names in _AGENT_MODULES.items() for name in names},
     "agent.assignment": "core.wire.assignment",
+    "cli.standalone": "cli.run",
+    "cli.worker": "cli.join",
     "controller": "controller.controller",
     "core.ledger": "core.membership.ledger",
     "core.messages": "core.wire.messages",
@@ -41,6 +43,7 @@ MOVED_MODULES: Final = {
 RENAMED: Final[dict[str, str]] = {
     "agent.assignment:MAX_RECEIPT": "core.wire.assignment:MAX_DIGEST_CHARS",
     "agent.assignment:read_world": "core.wire.assignment:parse_assignment",
+    "cli.worker:run": "cli.run:run",
     "controller:PAST_RUNS": "controller.controller:MAX_PAST_RUNS",
     "core.ledger:agreement": "core.membership.ledger:build_constraint_check",
     "core.ledger:check_room": "core.membership.ledger:check_capacity",

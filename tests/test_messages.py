@@ -26,7 +26,7 @@ PRINTED_BY = {
     "launch run cluster": "",
     "launch run join": "agent/",
     "launch": "launch/ ssh/ cli/ssh_ config/hostfile: core/run/torchrun_policy:",
-    "run": "cli/standalone:",
+    "run": "cli/run:",
     "join": "agent/settings:_read_controller cli/operator:check",
     "status": "cli/client: cli/discovery: cli/status_text:",
     "abort": "web/resource:",

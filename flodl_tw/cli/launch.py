@@ -14,7 +14,7 @@ from flodl_tw.agent.gpu.nccl import find_program_nccl
 from flodl_tw.agent.outcome import permanent, transient
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
-from flodl_tw.cli.standalone import can_share_terminal, run_job
+from flodl_tw.cli.start.process import can_share_terminal, run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import HOST

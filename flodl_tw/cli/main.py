@@ -31,7 +31,6 @@ Handler = Callable[[Mapping[str, object], list[str], Mapping[str, str]], int]
 FLAGS: Final = ("--help", "-h", "--version", "--completion")
 LOG_LEVELS: Final = {"launch": "WARNING", "run": "WARNING", "join": "INFO"}
 MODULES: Final = {
-    **dict.fromkeys(("join", "run"), "worker"),
     **dict.fromkeys(("start", "abort", "restart", "exclude", "include"), "operator"),
     **dict.fromkeys(("status", "wait"), "status"),
     **dict.fromkeys(("stacks", "logs"), "inspection"),
@@ -115,10 +114,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def agent_main() -> int:
     """Run ``flodl-tw-agent PROGRAM ARGS…``, the agent that launchers such as ``fdl join --bin`` start."""
-    from flodl_tw.cli import worker
+    from flodl_tw.cli import join
 
     console = Console(os.environ)
-    return run_command(lambda environ: worker.join_from_launcher({}, sys.argv[1:], environ, console), console)
+    return run_command(lambda environ: join.join_from_launcher({}, sys.argv[1:], environ, console), console)
 
 
 def _record_and_dispatch(argv: list[str], environ: Mapping[str, str], console: Console | None) -> int:

@@ -16,8 +16,8 @@ from flodl_tw.agent.gpu.devices import DeviceSelection, select_by_index, select_
 from flodl_tw.agent.gpu.nccl import find_program_nccl
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
 from flodl_tw.cli.main import run_command
+from flodl_tw.cli.start.process import without_openssl_or_gc
 from flodl_tw.cli.terminal import STOP_SIGNALS, prepare_reactor, run_reactor
-from flodl_tw.cli.worker import without_openssl_or_gc
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import format_endpoint

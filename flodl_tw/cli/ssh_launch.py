@@ -11,7 +11,7 @@ from pathlib import Path
 
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.cli.standalone import run_job
+from flodl_tw.cli.start.process import run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import LOG_DIR, STDIN

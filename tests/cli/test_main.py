@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from flodl_tw.cli import join, operator, rehearse, run, status
 from flodl_tw.cli import main as cli
-from flodl_tw.cli import operator, rehearse, status, worker
 from flodl_tw.core.errors import TemporaryError
 
 TOKEN = "00112233445566778899aabbccddeeff"
@@ -82,7 +82,7 @@ class CommandTestCase(unittest.TestCase):
             calls.append((options, program, environ))
             return 7
 
-        module = {"join": worker, "run": worker, "rehearse": rehearse, "status": status, "wait": status}.get(
+        module = {"join": join, "run": run, "rehearse": rehearse, "status": status, "wait": status}.get(
             command, operator
         )
         with mock.patch.object(module, command, record):
@@ -224,7 +224,7 @@ class TestAgentEntryPoint(CommandTestCase):
                 self.assert_usage_error(self.run_agent("true"), "FLODL_INTERNAL_AGENT_JSON.*fdl join --bin")
 
     def test_temporary_error_exits_1(self) -> None:
-        with mock.patch("flodl_tw.cli.worker.join_from_launcher", side_effect=TemporaryError("nvidia-smi is late")):
+        with mock.patch("flodl_tw.cli.join.join_from_launcher", side_effect=TemporaryError("nvidia-smi is late")):
             self.assertEqual(self.run_agent("true"), (1, "flodl-tw: nvidia-smi is late\n"))
 
     def test_invalid_bootstrap_is_redacted(self) -> None:

@@ -39,7 +39,7 @@ BASE = {"PATH": os.environ.get("PATH", os.defpath), "HOME": "/nonexistent", "LAN
 AGENT_MODULES = (
     "-OpenSSL",
     "flodl_tw.cli.main",
-    "flodl_tw.cli.worker",
+    "flodl_tw.cli.join",
     "flodl_tw.core.*",
     "ctypes",
     "flodl_tw.agent.runner",

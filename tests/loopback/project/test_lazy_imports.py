@@ -66,7 +66,7 @@ class TestTorchrun(unittest.TestCase):
 
 class TestAgent(unittest.TestCase):
     def test_agent_does_not_import_the_run_state_machine(self) -> None:
-        loaded = run_python("import sys, flodl_tw.cli.worker, flodl_tw.agent.runner; print(*sys.modules)").split()
+        loaded = run_python("import sys, flodl_tw.cli.join, flodl_tw.agent.runner; print(*sys.modules)").split()
         self.assertIn("flodl_tw.agent.agent", loaded)
         self.assertEqual([name for name in loaded if name.startswith("flodl_tw.core.run")], [])
 

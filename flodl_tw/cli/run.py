@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -11,8 +10,9 @@ from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.gpu.visibility import GpuView, split
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import read_agent_settings
-from flodl_tw.agent.workers.spawn import SIGNALS
-from flodl_tw.cli.terminal import run_reactor
+from flodl_tw.cli.start.devices import choose_devices, start_probe
+from flodl_tw.cli.start.process import can_share_terminal, run_job
+from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import command_options as opt
 from flodl_tw.config import shared_options as shared
 from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, environment_name
@@ -24,7 +24,6 @@ from flodl_tw.launch.job import Job, build_run_settings
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
-from flodl_tw.util.process import tune_gc
 from flodl_tw.util.reactor import IReactor
 
 
@@ -38,17 +37,19 @@ def filter_environ(environ: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def can_share_terminal(options: OptionReader) -> bool:
-    """Return whether ranks may read stdin. If it is a terminal, this process must be in the foreground."""
-    if options[opt.STDIN] == "none":
-        return False
-    if not os.isatty(0):
-        return options[opt.STDIN] == "any"
-    try:
-        return os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:
-        # It is not the controlling terminal, so job control does not apply.
-        return True
+def run(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
+    environ = filter_environ(environ)
+    options = OptionReader(args, environ)
+    console.read_format(options)
+    probe = start_probe(options, environ)
+    return run_world(
+        prepare_reactor(),
+        args,
+        program,
+        environ,
+        console,
+        lambda: choose_devices(options, environ, probe, console.show),
+    )
 
 
 def run_world(
@@ -57,11 +58,11 @@ def run_world(
     program: list[str],
     environ: Mapping[str, str],
     console: Console,
-    choose_devices: Callable[[], DeviceSelection],
+    select: Callable[[], DeviceSelection],
 ) -> int:
     """Form and run the world, and return its exit status. ``environ`` comes from ``filter_environ``."""
     options = OptionReader({**args, "controller": LOOPBACK}, environ)
-    choice = choose_devices()
+    choice = select()
     hosts = options[opt.HOSTS]
     ranks = len(choice.devices)
     if hosts > ranks:
@@ -94,12 +95,3 @@ def run_world(
         local = replace(settings, controller=(LOOPBACK, server.port), host=host, token=server.controller.token)
         agents.add(local, replace(choice, devices=share), controller)
     return run_job(job)
-
-
-def run_job(job: Job) -> int:
-    """Run the reactor until the job ends, flush its output and return its exit status."""
-    reactor, console = job.reporter.reactor, job.reporter.console
-    tune_gc()
-    status = run_reactor(reactor, job.run, on_signal=job.handle_signal, signals=SIGNALS, log_error=console.show)
-    job.agents.close()
-    return status

@@ -1,17 +1,16 @@
-"""The commands that start ranks: ``join``, ``run`` and ``flodl-tw-agent``."""
+"""The ``join`` command and ``flodl-tw-agent``: one agent that joins a separate controller."""
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
-import sys
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from flodl_tw.agent.console import Console
+from flodl_tw.cli.start.devices import choose_devices, start_probe
+from flodl_tw.cli.start.process import without_openssl_or_gc
 from flodl_tw.cli.terminal import prepare_reactor, run_reactor
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, get_env
@@ -25,30 +24,6 @@ if TYPE_CHECKING:
     from flodl_tw.config.join_block import JoinFile
 
 
-def _start_probe(options: OptionReader, environ: Mapping[str, str]) -> GpuProbe | None:
-    """Start GPU detection, unless the ranks are CPU-only and so must not wait for a driver."""
-    from flodl_tw.agent.gpu.detection import GpuProbe
-
-    return None if options[opt.NPROC] is not None and options[opt.DEVICES] is None else GpuProbe(environ)
-
-
-def _choose_devices(
-    options: OptionReader, environ: Mapping[str, str], probe: GpuProbe | None, log: Callable[[str], None]
-) -> DeviceSelection:
-    from flodl_tw.agent.gpu.advice import check_device_order
-    from flodl_tw.agent.gpu.devices import select_cpu_devices, select_devices
-    from flodl_tw.agent.gpu.visibility import distribute_devices
-
-    nproc = options[opt.NPROC]
-    # --nproc overrides devices that come from a file.
-    if probe is None or (nproc is not None and options.is_from_file(opt.DEVICES)):
-        return select_cpu_devices(nproc or 1)
-    inventory = probe.inventory(log)
-    choice = select_devices(options[opt.DEVICES], inventory, environ, source=options.source(opt.DEVICES))
-    choice = replace(choice, notes=(*choice.notes, *check_device_order(inventory, environ)))
-    return choice if nproc is None else replace(choice, devices=distribute_devices(choice.devices, nproc))
-
-
 def _choose_join_devices(
     settings: AgentSettings, options: OptionReader, environ: Mapping[str, str], probe: GpuProbe | None, console: Console
 ) -> tuple[AgentSettings, DeviceSelection]:
@@ -57,14 +32,14 @@ def _choose_join_devices(
     from flodl_tw.agent.gpu.devices import DeviceSelection
 
     if probe is None:
-        choice = _choose_devices(options, environ, probe, console.show)
+        choice = choose_devices(options, environ, probe, console.show)
         return settings, replace(choice, notes=tuple(check_hidden_gpus(len(choice.devices), environ)))
 
     def detect() -> DeviceSelection:
-        return _choose_devices(options, environ, _start_probe(options, environ), lambda line: None)
+        return choose_devices(options, environ, start_probe(options, environ), lambda line: None)
 
     try:
-        choice = _choose_devices(options, environ, probe, console.show)
+        choice = choose_devices(options, environ, probe, console.show)
     except TemporaryError:
         if options[opt.CHECK] or not settings.persist:
             raise
@@ -89,7 +64,7 @@ def join(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
 
     options = OptionReader(args, environ)
     console.read_format(options)
-    probe = _start_probe(options, environ)
+    probe = start_probe(options, environ)
     file = _load_join_file(options)
     options = options.with_file(file.options) if file else options
     is_check = options[opt.CHECK]
@@ -131,7 +106,7 @@ def join_from_launcher(
         )
     spec = read_bootstrap(bootstrap)
     options = OptionReader(spec.options, environ)
-    probe = _start_probe(options, environ)
+    probe = start_probe(options, environ)
     settings, warnings = read_agent_settings(
         options, program, nccl=find_program_nccl(program, environ), token=spec.token, flodl=True
     )
@@ -154,21 +129,6 @@ def _exec_program(argv: tuple[str, ...], environ: Mapping[str, str]) -> None:
     os.execve(argv[0], argv, kept)  # noqa: S606
 
 
-@contextmanager
-def without_openssl_or_gc() -> Iterator[None]:
-    """Hide OpenSSL and pause GC while Twisted is imported, saving a quarter of an agent's memory and startup time."""
-    absent = "OpenSSL" not in sys.modules
-    if absent:
-        sys.modules["OpenSSL"] = None  # type: ignore[assignment]
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
-        if absent:
-            del sys.modules["OpenSSL"]
-
-
 def _run_agent(settings: AgentSettings, choice: DeviceSelection, environ: Mapping[str, str], console: Console) -> int:
     with without_openssl_or_gc():
         from flodl_tw.agent.runner import AgentRunner
@@ -187,20 +147,3 @@ def _run_agent(settings: AgentSettings, choice: DeviceSelection, environ: Mappin
     status = run_reactor(reactor, main, on_signal=agents.handle_signal, signals=SIGNALS, log_error=console.show)
     agents.close()
     return status
-
-
-def run(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
-    from flodl_tw.cli.standalone import filter_environ, run_world
-
-    environ = filter_environ(environ)
-    options = OptionReader(args, environ)
-    console.read_format(options)
-    probe = _start_probe(options, environ)
-    return run_world(
-        prepare_reactor(),
-        args,
-        program,
-        environ,
-        console,
-        lambda: _choose_devices(options, environ, probe, console.show),
-    )
