@@ -24,6 +24,13 @@ SPOT = {"hosts": "abst", "restarts": 0, "max_preemptions": 1}
 WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
     (SPARES, "crash:a", "ab", ""),
     (SPARES, "crash:a crash:a", "sb", "a"),
+    # A suspect returns if no world can form without it, but not merely to keep the world's size.
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s", "ab", ""),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a depart:s drop:s", "ab", ""),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s join:t crash:a crash:a", "tb", "a"),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s+drop:b", "", "a"),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s+drop:b join:t", "at", ""),
+    ({"hosts": "abs"}, "crash:a crash:a drop:s wait:30", "b", "a"),
     (SPARES, "crash:a crash:b crash:a", "ab", ""),
     ({}, "crash:a crash:a crash:a", "ab", ""),
     ({"quorum": 2}, "join:s:2 crash:a crash:a", "s", "a"),

@@ -6,7 +6,7 @@ from flodl_tw.controller import agent_requests
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.run.restart_policy import GPU_CHECK_SECS
 from flodl_tw.core.run.settings import HangSettings, OnLoss
-from flodl_tw.core.wire.extensions import GpuWarning, Ready
+from flodl_tw.core.wire.extensions import Departing, GpuWarning, Ready
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, JoinOptions
 from flodl_tw.testing import make_hello
@@ -40,6 +40,14 @@ class FailureTests(ExaminerTestCase):
             self.changes["b"] = (Change(ChangeKind.GPU_DRAIN, "0"),)
             self.crash(CUDA)
             self.assertEqual((self.world, self.job.state.ended_rounds[0].reason.host), (world, "a"))
+
+    def test_host_with_a_proven_fault_stays_out_if_its_replacement_is_lost(self):
+        self.form(rounds(2, quorum=2, spare_ranks=1), hold_secs=0)
+        self.changes["b"] = (RESET,)
+        self.crash(CUDA)
+        self.peers.pop("s").hang_up()
+        self.exchange()
+        self.assertEqual((self.job.round, list(self.job.window.quarantine)), (None, ["b"]))
 
     def test_host_stays_without_a_spare(self):
         self.form(rounds(2), "ab")
@@ -271,6 +279,14 @@ class GpuWarningTests(ExaminerTestCase):
         self.start("abs", "a")
         self.peers.pop("s").hang_up()
         self.harness.turn()
+        self.exchange()
+        self.assertEqual((sorted(self.world), self.job.window.quarantine), (["a", "b"], {}))
+
+    def test_host_returns_if_its_replacement_is_preempted(self):
+        self.start("abs", "a")
+        self.send("s", Departing("SIGTERM"))
+        self.exchange()
+        self.peers.pop("s").hang_up()
         self.exchange()
         self.assertEqual((sorted(self.world), self.job.window.quarantine), (["a", "b"], {}))
 

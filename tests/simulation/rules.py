@@ -64,7 +64,8 @@ def _was_never_admitted(node):
 
 def _is_available(job, node):
     """Return whether a host is healthy. One that was turned away counts, unless the job did not need it then."""
-    if node.lost_at is not None or node.name in job.current.window.quarantine or node.is_frozen or node.is_partitioned:
+    entry = job.current.window.quarantine.get(node.name)
+    if node.lost_at is not None or (entry is not None and not entry.is_guess) or node.is_frozen or node.is_partitioned:
         return False
     if node.has_agent:
         # The controller cannot wait for the health check of a host that it has lost.

@@ -237,6 +237,11 @@ def _can_explain(fault: HostFault, failure: RunFailure) -> bool:
     return culprit is None or culprit in fault.hosts or has_gpu_failed
 
 
+def find_broken_gpu(faults: Sequence[HostFault], host: str | None) -> HostFault | None:
+    broken = (fault for fault in faults if fault.is_cause and fault.verdict.source == GPU and not fault.is_shared)
+    return next((fault for fault in broken if host in fault.hosts), None)
+
+
 def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure:
     """Make the first fault that can explain the failure its cause, and add the other faults as notes."""
     if not faults or not can_be_host_fault(failure):
@@ -245,8 +250,7 @@ def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure
         if _can_explain(fault, failure):
             return _blame(failure, fault, [other for other in faults if other is not fault])
     # The failure is a cause of its own, but its host may have a broken GPU too.
-    broken = (fault for fault in faults if fault.is_cause and fault.verdict.source == GPU and not fault.is_shared)
-    needs_repair = failure.is_certain and any(failure.host in fault.hosts for fault in broken)
+    needs_repair = failure.is_certain and find_broken_gpu(faults, failure.host) is not None
     if needs_repair != failure.needs_repair:
         failure = replace(failure, needs_repair=needs_repair)
     notes = [note for note in _list_notes(faults) if note not in failure.notes]

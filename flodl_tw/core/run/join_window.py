@@ -92,8 +92,16 @@ class JoinWindow:
         self.barrier.clear_holds()
 
     def find_eligible_spares(self) -> list[Member]:
+        return self.select_eligible(self.ledger.spares)
+
+    def find_suspects(self) -> list[Member]:
+        """Return the members that are quarantined on a guess, and could train if the job needs them."""
+        members = (self.ledger.member(host) for host, entry in self.quarantine.items() if entry.is_guess)
+        return [member for member in members if member is not None and member not in self.departing]
+
+    def select_eligible(self, members: Iterable[Member]) -> list[Member]:
         barred = self._find_barred()
-        return [member for member in self.ledger.spares if member not in barred]
+        return [member for member in members if member not in barred]
 
     def _find_barred(self) -> set[Member]:
         """Return the members that are quarantined or departing."""
@@ -202,10 +210,9 @@ class JoinWindow:
             return 0
         return count_usable_ranks(chosen, multiple)
 
-    def has_quorum(self, members: Iterable[Member]) -> bool:
-        """Return whether ``members`` and the spares could form another round's world, with no new host."""
-        barred = self._find_barred()
-        ranks = self.count_with_spares([member for member in members if member not in barred], self._max_ranks)
+    def has_quorum(self, members: Iterable[Member], *extra: Member) -> bool:
+        """Return whether ``members``, the spares and ``extra`` hosts could form a world, with no new host."""
+        ranks = self.count_with_spares(self.select_eligible(members), self._max_ranks, *extra)
         return ranks >= self._initial_settings.min_rank_start
 
     def promote_spares(self) -> None:

@@ -46,9 +46,6 @@ class Round:
         attribution = ErrorAttribution(self.members, self.exits.errors, world.world_size)
         self.evidence = Evidence(self.exits, attribution, store)
         self.cause = RoundCause(self.evidence)
-        self.earlier_suspect: str | None = None
-        self.has_quarantined = False
-        """With ``earlier_suspect``, what to undo if later evidence clears the host that this round blamed."""
         self.progress = WorldProgress(self.members)
         self.close_reasons: dict[Member, LinkCloseReason] = {}
         self.restartable = {member: grace for member, grace in (restartable or {}).items() if member in self.members}

@@ -51,8 +51,12 @@ class FailureHistory:
     """Consecutive failed rounds since the last long one."""
     suspect: str | None = None
     """The host that caused the latest failure with a known cause."""
+    earlier_suspect: str | None = None
+    """The value that ``suspect`` returns to if late evidence clears it."""
     replaced: dict[str, int] = field(default_factory=dict)
     """The failing rank of each host that this run quarantined."""
+    replacing: dict[str, int] = field(default_factory=dict)
+    """The hosts that were quarantined in this join window, with the world size that spares had to preserve."""
 
 
 @dataclass(slots=True)
@@ -79,6 +83,8 @@ class RunState:
     """The most recent coordinator, which can outlast its round by a few seconds."""
     broken_hosts: set[str] = field(default_factory=set)
     """Hosts on which a GPU of this run has had a proven fault. They are refused while they warn of a bad GPU."""
+    gpu_warnings: dict[str, str] = field(default_factory=dict)
+    """The warning of each connected host that has a bad GPU, which the job might not use."""
 
     @property
     def restarts(self) -> int:
