@@ -19,6 +19,7 @@ SPARES = {"hosts": "abst"}
 EVEN = {"hosts": "abcd", "target": 4, "rank_multiple": 2}
 FATAL = {"fatal_exit_codes": frozenset({2, 42})}
 SPOT = {"hosts": "abst", "restarts": 0, "max_preemptions": 1}
+NEXT_RUN = "crash:a crash:a finish:s+finish:b drop:s+drop:b+drop:a"
 
 # Settings, steps, the resulting world in rank order, and the quarantined hosts.
 WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
@@ -28,8 +29,10 @@ WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s", "ab", ""),
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a depart:s drop:s", "ab", ""),
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s join:t crash:a crash:a", "tb", "a"),
-    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s+drop:b", "", "a"),
-    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s+drop:b join:t", "at", ""),
+    # A later run first waits for other hosts.
+    ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:100", "", "a"),
+    ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:300", "ab", ""),
+    ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a wait:300", "", "a"),
     ({"hosts": "abs"}, "crash:a crash:a drop:s wait:30", "b", "a"),
     (SPARES, "crash:a crash:b crash:a", "ab", ""),
     ({}, "crash:a crash:a crash:a", "ab", ""),

@@ -180,6 +180,8 @@ class SimulationTestCase(ClusterTestCase):
         self.note(f"controller: {event.payload.text}")
         if isinstance(event.payload, events.HostJoined):
             self.joined_at[event.payload.host] = self.now
+        elif isinstance(event.payload, events.WorldForming) and event.payload.round:
+            self.violations += rules.check_size(self)
         elif isinstance(event.payload, events.RoundOver) and self.plan.health_secs:
             for node in self.hosts:
                 if node.is_unhealthy and node.starts:

@@ -40,6 +40,12 @@ class Plan:
         choices = (choice for count in range(1, len(sizes) + 1) for choice in combinations(sizes, count))
         return any(map(self._is_allowed, choices))
 
+    def count_most_ranks(self, sizes, host_count):
+        """Return the size of the largest allowed world. With ``--nnodes``, it must have ``host_count`` hosts."""
+        counts = [host_count] if self.nnodes else range(1, len(sizes) + 1)
+        choices = (choice for count in counts for choice in combinations(sizes, count))
+        return max(map(sum, filter(self._is_allowed, choices)), default=0)
+
     def _is_allowed(self, sizes):
         if sum(sizes) % self.options.get("rank-multiple", 1):
             return False
@@ -64,7 +70,7 @@ def draw_plan(rng):
             **dict.fromkeys(("rejoin-timeout", "grow-after"), 2),
             **dict.fromkeys(("join-timeout", "max-join-timeout"), JOIN_SECS),
         },
-        spares=rng.choices(choices, k=rng.choice((0, 0, 1, 2))),
+        spares=rng.choices(rng.choice((choices, choices, (1, 2, 3))), k=rng.choice((0, 0, 1, 2))),
         has_node_ranks=rng.random() < 0.3,
         health_secs=rng.choices((0, 1, 40), (12, 6, 2))[0],
         on_term=rng.choice(("dies", "saves", "shares", "shares", "ignores")),

@@ -102,6 +102,17 @@ def check_overlap(alive):
     return [f"overlap: {sorted(worlds)} ran at once"] if len(worlds) > len({run_id for run_id, _ in worlds}) else []
 
 
+def check_size(job):
+    """Check that a restart has formed the largest world that the connected hosts allow."""
+    run = job.current
+    eligible = run.window.select_eligible(member for member, _ in run.ledger.roster())
+    size, hosts = run.round.world.world_size, list(run.round.members)
+    # With --nnodes, the first host keeps its place even if a spare is larger.
+    keeps_first = job.plan.nnodes and any(member.size > hosts[0].size for member in run.window.find_eligible_spares())
+    most = job.plan.count_most_ranks([member.size for member in eligible], len(hosts))
+    return [f"size: {size} ranks, but {most} were possible"] if size < most and not keeps_first else []
+
+
 def find_violations(job):
     ending = job.ending
     if ending is None:

@@ -18,7 +18,7 @@ def find_surplus(members: Sequence[Member], multiple: int) -> tuple[Member, ...]
 
     Omit as few ranks as possible, and prefer to omit later hosts.
     """
-    remainder = sum(member.size for member in members) % multiple
+    remainder = _count_ranks(members) % multiple
     # Subset sum: the smallest rank count for each residue, and the hosts that add up to it.
     best: dict[int, tuple[int, tuple[Member, ...]]] = {0: (0, ())}
     for member in reversed(members):
@@ -33,7 +33,7 @@ def find_surplus(members: Sequence[Member], multiple: int) -> tuple[Member, ...]
 
 def count_usable_ranks(members: Sequence[Member], multiple: int) -> int:
     """Return the size of the largest world that these hosts can form."""
-    return sum(member.size for member in members) - sum(member.size for member in find_surplus(members, multiple))
+    return _count_ranks(members) - _count_ranks(find_surplus(members, multiple))
 
 
 def select_hosts(
@@ -47,7 +47,8 @@ def select_hosts(
 ) -> list[Member]:
     """Return ``world`` with the spares that fit. If ``can_swap``, exchange hosts if that gives a larger world.
 
-    ``max_hosts``, if set, replaces ``max_ranks`` as the limit and as the measure of size.
+    ``max_hosts``, if set, replaces ``max_ranks`` as the limit and as the measure of size. Of two worlds with equally
+    many hosts, the one with more ranks wins. The first host keeps its place in a full world, because it has rank 0.
     """
 
     def measure(members: Iterable[Member]) -> int:
@@ -57,26 +58,34 @@ def select_hosts(
     if limit is None:
         return [*chosen, *spares]
     total = measure(chosen)
-    for spare in spares:
+    for spare in sorted(spares, key=lambda spare: -spare.size) if max_hosts else spares:
         if total + measure([spare]) <= limit:
             total += measure([spare])
             chosen.append(spare)
         else:
             others.append(spare)
-    usable = total - measure(find_surplus(chosen, multiple))
-    if usable >= limit or not ((others or max_hosts) and can_swap):
+    surplus = find_surplus(chosen, multiple)
+    usable = total - measure(surplus), _count_ranks(chosen) - _count_ranks(surplus)
+    is_full = usable[0] >= limit
+    has_larger = bool(max_hosts and others) and others[0].size > min(member.size for member in chosen)
+    if (is_full and not has_larger) or not ((others or max_hosts) and can_swap):
         return chosen
-    leaving = _sample_sizes(reversed(chosen))
+    leaving = _sample_sizes(reversed(chosen[1:] if is_full else chosen))
     kept = [member for member in chosen if member not in leaving]
-    # Subset sum: the first selection that reaches each size and residue, so that earlier hosts are preferred.
-    reached: dict[tuple[int, int], tuple[Member, ...]] = {(measure(kept), sum(m.size for m in kept) % multiple): ()}
+    # Subset sum: the first of the largest selections for each size and residue, so that earlier hosts are preferred.
+    reached: dict[tuple[int, int], tuple[Member, ...]] = {(measure(kept), _count_ranks(kept) % multiple): ()}
     for member in (*reversed(leaving), *_sample_sizes(others)):
-        step = measure([member])
         for (size, residue), hosts in list(reached.items()):
-            if size + step <= limit:
-                reached.setdefault((size + step, (residue + member.size) % multiple), (*hosts, member))
+            key = size + measure([member]), (residue + member.size) % multiple
+            if key[0] <= limit and _count_ranks(hosts) + member.size > _count_ranks(reached.get(key, ())):
+                reached[key] = (*hosts, member)
     best = max((size for size, residue in reached if not residue), default=0)
-    return [*kept, *reached[best, 0]] if best > usable else chosen
+    swapped = [*kept, *reached.get((best, 0), ())]
+    return swapped if best and (best, _count_ranks(swapped)) > usable else chosen
+
+
+def _count_ranks(members: Iterable[Member]) -> int:
+    return sum(member.size for member in members)
 
 
 def _sample_sizes(members: Iterable[Member]) -> list[Member]:

@@ -47,6 +47,16 @@ class SelectionTests(TestCase):
     def test_world_has_the_most_hosts_within_a_host_limit(self):
         self.compare_with_brute_force(len)
 
+    def test_larger_spare_is_preferred_within_a_host_limit(self):
+        for world, spares, expected in (
+            ((2,), (1, 2), [2, 2]),
+            ((2, 1), (1, 2), [2, 2]),
+            ((1, 2), (2,), [1, 2]),
+        ):
+            hosts = create_hosts((*world, *spares))
+            chosen = select_hosts(hosts[: len(world)], hosts[len(world) :], 1, None, 2, can_swap=True)
+            self.assertEqual([host.size for host in chosen], expected)
+
     def test_many_equal_spares_do_not_hide_the_one_that_fills_the_gap(self):
         count = 10 * MAX_SWAPS_PER_SIZE
         hosts = create_hosts([2] * 2 * count + [3])
