@@ -76,6 +76,9 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
     round_.exits.errors.update(record.errors)
     replaced = {member.host for member in record.waiting}
     for entry, (member, ranks) in zip(record.members, assignments, strict=True):
+        for rank in ranks:
+            if (error := record.errors.get(rank)) and error.line:
+                round_.evidence.attribution.add(member.host, rank, error)
         for rank, code in entry.exits.items():
             round_.record_exit(member, member.accepted_from + ranks.index(rank), code)
             round_.last_exit_at = now
