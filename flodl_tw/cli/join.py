@@ -9,43 +9,33 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from flodl_tw.agent.console import Console
-from flodl_tw.cli.start.devices import choose_devices, start_probe
+from flodl_tw.agent.gpu.detection import GpuProbe
+from flodl_tw.cli.start.devices import FlodlDevices, OptionDevices, start_probe
 from flodl_tw.cli.start.process import without_openssl_or_gc
 from flodl_tw.cli.terminal import prepare_reactor, run_reactor
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, get_env
-from flodl_tw.core.errors import SettingError, TemporaryError
+from flodl_tw.core.errors import SettingError
 from flodl_tw.core.tokens import TOKEN_VARIABLE
 
 if TYPE_CHECKING:
-    from flodl_tw.agent.gpu.detection import GpuProbe
     from flodl_tw.agent.gpu.devices import DeviceSelection
     from flodl_tw.agent.settings import AgentSettings
+    from flodl_tw.cli.start.host_plan import HostPlan
     from flodl_tw.config.join_block import JoinFile
 
 
-def _choose_join_devices(
+def _plan_from_options(
     settings: AgentSettings, options: OptionReader, environ: Mapping[str, str], probe: GpuProbe | None, console: Console
-) -> tuple[AgentSettings, DeviceSelection]:
-    """Return ``(settings, devices)``. If ``probe`` is set, the settings gain a callback that detects GPUs again."""
+) -> HostPlan:
     from flodl_tw.agent.gpu.advice import check_hidden_gpus
-    from flodl_tw.agent.gpu.devices import DeviceSelection
+    from flodl_tw.cli.start.host_plan import HostPlan, plan_host
 
+    can_wait = settings.persist and not options[opt.CHECK]
+    settings, choice = plan_host(settings, OptionDevices(options, environ, probe), console.show, can_wait=can_wait)
     if probe is None:
-        choice = choose_devices(options, environ, probe, console.show)
-        return settings, replace(choice, notes=tuple(check_hidden_gpus(len(choice.devices), environ)))
-
-    def detect() -> DeviceSelection:
-        return choose_devices(options, environ, start_probe(options, environ), lambda line: None)
-
-    try:
-        choice = choose_devices(options, environ, probe, console.show)
-    except TemporaryError:
-        if options[opt.CHECK] or not settings.persist:
-            raise
-        # The agent repeats the detection until it succeeds.
-        choice = DeviceSelection((), "cpu")
-    return replace(settings, detect_devices=detect), choice
+        choice = replace(choice, notes=tuple(check_hidden_gpus(len(choice.devices), environ)))
+    return HostPlan(settings, choice)
 
 
 def _load_join_file(options: OptionReader) -> JoinFile | None:
@@ -75,7 +65,7 @@ def join(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
         program, notes = file.command(program)
         notes = [*file.notes, *notes]
     settings, warnings = read_agent_settings(options, program, nccl=find_program_nccl(program, environ), file=file)
-    settings, choice = _choose_join_devices(settings, options, environ, probe, console)
+    settings, choice = _plan_from_options(settings, options, environ, probe, console)
     for note in (*notes, *warnings, *choice.notes):
         console.show(note)
     if is_check:
@@ -89,10 +79,9 @@ def join_from_launcher(
     args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console
 ) -> int:
     """Run ``flodl-tw-agent``: join with the settings that a launcher put in the environment."""
-    from flodl_tw.agent.gpu.detection import GpuProbe
-    from flodl_tw.agent.gpu.devices import select_by_index
     from flodl_tw.agent.gpu.nccl import find_program_nccl
     from flodl_tw.agent.settings import find_program, read_agent_settings
+    from flodl_tw.cli.start.host_plan import plan_host
     from flodl_tw.config.bootstrap import read_bootstrap
     from flodl_tw.core.environ import BOOTSTRAP_VARIABLE, PROBE_VARIABLE
 
@@ -111,9 +100,10 @@ def join_from_launcher(
         options, program, nccl=find_program_nccl(program, environ), token=spec.token, flodl=True
     )
     if spec.local_devices is None:
-        settings, choice = _choose_join_devices(settings, options, environ, probe, console)
+        settings, choice = _plan_from_options(settings, options, environ, probe, console)
     else:
-        choice = select_by_index(spec.local_devices, (probe or GpuProbe(environ)).inventory(console.show))
+        source = FlodlDevices(spec.local_devices, environ, probe or GpuProbe(environ))
+        settings, choice = plan_host(settings, source, console.show, can_wait=settings.persist)
     for note in (*warnings, *choice.notes):
         console.show(note)
     return _run_agent(settings, choice, environ, console)

@@ -14,6 +14,7 @@ from flodl_tw.agent.gpu.nccl import find_program_nccl
 from flodl_tw.agent.outcome import permanent, transient
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
+from flodl_tw.cli.start.host_plan import plan_host
 from flodl_tw.cli.start.process import can_share_terminal, run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import launch_options as opt
@@ -27,7 +28,7 @@ from flodl_tw.launch.agent_settings import configure_ranks, read_options
 from flodl_tw.launch.arguments import describe_unused
 from flodl_tw.launch.job import Job, build_launch_settings
 from flodl_tw.launch.node import Node, find_controller_flags
-from flodl_tw.launch.ranks import build_program, choose_devices
+from flodl_tw.launch.ranks import TorchrunDevices, build_program
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
@@ -83,7 +84,7 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         settings = replace(settings, program=tuple(script), startup_failure=failure)
         return _run_node(console, options, job, settings, DeviceSelection((), "cpu"))
     try:
-        choice = choose_devices(options, warn)
+        settings, choice = plan_host(settings, TorchrunDevices(options), warn)
     except (SettingError, TemporaryError) as error:
         if job.launchers:
             # Report this node as unhealthy, so that the others do not wait for it.

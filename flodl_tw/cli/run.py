@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from flodl_tw.agent.console import Console
-from flodl_tw.agent.gpu.devices import DeviceSelection
-from flodl_tw.agent.gpu.visibility import GpuView, split
+from flodl_tw.agent.gpu.visibility import GpuView
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import read_agent_settings
-from flodl_tw.cli.start.devices import choose_devices, start_probe
+from flodl_tw.cli.start.devices import OptionDevices, start_probe
+from flodl_tw.cli.start.host_plan import HostPlan, divide_host, plan_host
 from flodl_tw.cli.start.process import can_share_terminal, run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import command_options as opt
@@ -24,7 +24,6 @@ from flodl_tw.launch.job import Job, build_run_settings
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
-from flodl_tw.util.reactor import IReactor
 
 
 def filter_environ(environ: Mapping[str, str]) -> dict[str, str]:
@@ -38,42 +37,26 @@ def filter_environ(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def run(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
+    """Form and run the world, and return its exit status."""
     environ = filter_environ(environ)
-    options = OptionReader(args, environ)
+    options = OptionReader({**args, "controller": LOOPBACK}, environ)
     console.read_format(options)
     probe = start_probe(options, environ)
-    return run_world(
-        prepare_reactor(),
-        args,
-        program,
-        environ,
-        console,
-        lambda: choose_devices(options, environ, probe, console.show),
-    )
-
-
-def run_world(
-    reactor: IReactor,
-    args: Mapping[str, object],
-    program: list[str],
-    environ: Mapping[str, str],
-    console: Console,
-    select: Callable[[], DeviceSelection],
-) -> int:
-    """Form and run the world, and return its exit status. ``environ`` comes from ``filter_environ``."""
-    options = OptionReader({**args, "controller": LOOPBACK}, environ)
-    choice = select()
+    reactor = prepare_reactor()
+    settings, warnings = read_agent_settings(options, program)
+    check_script(settings.program)
+    settings, choice = plan_host(settings, OptionDevices(options, environ, probe), console.show)
     hosts = options[opt.HOSTS]
     ranks = len(choice.devices)
     if hosts > ranks:
         raise options.error(opt.HOSTS, f"exceeds the total of {format_count(ranks, 'rank')}", "lower it or add ranks")
     if ranks % options[shared.RANK_MULTIPLE]:
         raise options.error(shared.RANK_MULTIPLE, f"does not divide {format_count(ranks, 'rank')}", "change it or -n")
-    controller_settings = build_run_settings(options, ranks)
+    # If a GPU check can refuse an agent, the others must not wait for a replacement.
+    expected_hosts = 0 if settings.detect_devices is None else hosts
+    controller_settings = build_run_settings(options, ranks, expected_hosts)
     if controller_settings.run.hangs.timeout_secs and options[opt.NO_PROBE]:
         raise options.error(shared.HANG_TIMEOUT, "needs the progress probe", "remove it or --no-probe")
-    settings, warnings = read_agent_settings(options, program)
-    check_script(settings.program)
     if options[opt.DEVICES] is None and options[opt.NPROC] is not None and settings.gpu_view is GpuView.ALL:
         settings = replace(settings, gpu_view=GpuView.INHERITED)
     settings = replace(settings, terminal=can_share_terminal(options))
@@ -89,9 +72,8 @@ def run_world(
     job = Job(agents, controller, JobReporter(reactor, controller.registration, settings, console))
     server = controller.start_controller(LOOPBACK, 0)
     console.show(f"dashboard: http://{LOOPBACK}:{server.port}/")
-    for index, share in enumerate(split(choice.devices, hosts)):
-        host = settings.host if hosts == 1 else f"{settings.host}-{index}"
-        # The token never leaves this process.
-        local = replace(settings, controller=(LOOPBACK, server.port), host=host, token=server.controller.token)
-        agents.add(local, replace(choice, devices=share), controller)
+    # The token never leaves this process.
+    settings = replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token)
+    for plan in divide_host(HostPlan(settings, choice), hosts):
+        agents.add(plan.settings, plan.choice, controller)
     return run_job(job)

@@ -12,10 +12,12 @@ from typing import Any, Final
 
 from flodl_tw.agent.console import Console, print_to_stderr
 from flodl_tw.agent.gpu.detection import GpuProbe
-from flodl_tw.agent.gpu.devices import DeviceSelection, select_by_index, select_devices
+from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.gpu.nccl import find_program_nccl
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
 from flodl_tw.cli.main import run_command
+from flodl_tw.cli.start.devices import FlodlDevices
+from flodl_tw.cli.start.host_plan import plan_host
 from flodl_tw.cli.start.process import without_openssl_or_gc
 from flodl_tw.cli.terminal import STOP_SIGNALS, prepare_reactor, run_reactor
 from flodl_tw.config import launch_options as opt
@@ -24,7 +26,7 @@ from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.errors import TemporaryError
 from flodl_tw.core.tokens import parse_token
 from flodl_tw.launch.agent_settings import configure_ranks, read_options
-from flodl_tw.launch.ranks import build_program, choose_devices
+from flodl_tw.launch.ranks import TorchrunDevices, build_program
 from flodl_tw.launch.script import check_script
 from flodl_tw.ssh.bootstrap import greet
 from flodl_tw.ssh.host import ForwardingConsole, LauncherLink
@@ -67,20 +69,17 @@ def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Map
     _check_route(controller, job["connect_secs"], "--rdzv-endpoint" if job["nnodes"] else "controller.host")
     settings = replace(settings, controller=controller, host=job["host"], run_id=job["run_id"], node_rank=job["index"])
     if job["nnodes"]:
-        choice = choose_devices(options, warn)
+        settings, choice = plan_host(settings, TorchrunDevices(options), warn)
         settings = _name_host_in_output(configure_ranks(options, settings, choice, warn), options)
         settings = replace(settings, nnodes=tuple(job["nnodes"]))
     else:
-        inventory, devices = GpuProbe(environ).inventory(warn), job["devices"]
-        if devices:
-            choice = select_by_index(devices, inventory)
-        else:
-            choice = select_devices(None, inventory, environ, source="local_devices", cpu_option="a list of numbers")
+        source = FlodlDevices(job["devices"] or None, environ, GpuProbe(environ))
+        settings, choice = plan_host(settings, source, warn)
     for line in (*warnings, *choice.notes):
         warn(line)
     if settings.log_dir is not None:
         console.show(f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err")
-    return _run_agent(settings, choice, environ, console, link)
+    return _run_for_launcher(settings, choice, environ, console, link)
 
 
 def _check_route(controller: tuple[str, int], secs: int, setting: str) -> None:
@@ -100,13 +99,14 @@ def _name_host_in_output(settings: AgentSettings, options: OptionReader) -> Agen
     return replace(settings, rank_setups=tuple(setups))
 
 
-def _run_agent(
+def _run_for_launcher(
     settings: AgentSettings,
     choice: DeviceSelection,
     environ: Mapping[str, str],
     console: Console,
     link: LauncherLink,
 ) -> int:
+    """Run the agent while the launcher is reachable, and send the launcher its outcome."""
     with without_openssl_or_gc():
         from flodl_tw.agent.runner import AgentRunner
         from flodl_tw.agent.workers.spawn import SIGNALS

@@ -5,7 +5,6 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from flodl_tw.agent.console import Console
@@ -17,7 +16,7 @@ from flodl_tw.config.command_options import DEVICES, MASTER_ADDR
 from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.launch.arguments import read_variables
-from flodl_tw.launch.ranks import choose_devices, read_rank_setups
+from flodl_tw.launch.ranks import read_rank_setups
 from flodl_tw.launch.slurm import divide_gpus, read_slurm_defaults
 
 
@@ -46,9 +45,6 @@ def configure_ranks(
     options: OptionReader, settings: AgentSettings, choice: DeviceSelection, warn: Callable[[str], None]
 ) -> AgentSettings:
     """Return ``settings`` with torchrun's GPU visibility and output options for the ranks on ``choice``."""
-    if any(device.label for device in choice.devices):
-        detect = partial(choose_devices, options, lambda line: None, allows_cpu=False)
-        settings = replace(settings, detect_devices=detect)
     # Only detected devices have labels. With a number of ranks, the program selects its instance, as under torchrun.
     has_mig = any(device.label and MIG in device.mask for device in choice.devices)
     inherits_gpus = settings.gpu_view is GpuView.ALL and DEVICES not in options and not has_mig

@@ -32,10 +32,10 @@ def build_controller_settings(
     return ControllerSettings.from_options(values, {SCALE_VARIABLE: options.get_env(SCALE_VARIABLE) or ""})
 
 
-def build_run_settings(options: OptionReader, ranks: int) -> ControllerSettings:
+def build_run_settings(options: OptionReader, ranks: int, expected_hosts: int = 0) -> ControllerSettings:
     settings = build_controller_settings(options, "run", {})
     window = WindowSettings(min_rank_start=ranks, target_ranks=ranks)
-    return replace(settings, run=replace(settings.run, window=window), one_user=True)
+    return replace(settings, run=replace(settings.run, window=window, expected_hosts=expected_hosts), one_user=True)
 
 
 def build_launch_settings(options: OptionReader, job: Rendezvous, token: bytes | None) -> ControllerSettings:

@@ -83,6 +83,19 @@ def _choose_python(options: OptionReader, log: Log) -> str:
     return python or sys.executable
 
 
+class TorchrunDevices:
+    """The devices that ``--nproc-per-node`` and ``--devices`` ask for."""
+
+    def __init__(self, options: OptionReader) -> None:
+        self._options = options
+
+    def select(self, log: Callable[[str], None]) -> DeviceSelection:
+        return choose_devices(self._options, log)
+
+    def select_again(self) -> DeviceSelection:
+        return choose_devices(self._options, lambda line: None, allows_cpu=False)
+
+
 def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows_cpu: bool = True) -> DeviceSelection:
     """Return one device per rank, from ``--nproc-per-node`` and ``--devices``.
 
