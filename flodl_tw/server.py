@@ -56,6 +56,7 @@ from flodl_tw.web.factory import StatusFactory
 
 if TYPE_CHECKING:
     from flodl_tw.controller.failover import FailoverService, IRunStore
+    from flodl_tw.controller.job_hooks import JobHooks
     from flodl_tw.forwarding.factory import ForwardFactory
     from flodl_tw.mux.tls import TlsAcceptor
     from flodl_tw.util.reactor import IReactor
@@ -117,13 +118,15 @@ class ControllerServer(MultiService):
         token_file: TokenFile | None = None,
         predecessor: Predecessor | None = None,
         run_store: IRunStore | None = None,
+        hooks: JobHooks | None = None,
     ) -> None:
         super().__init__()
         self._reactor = reactor
         self._settings = settings
         needs_token = settings.one_user or settings.loopback_needs_token
         token = settings.token or (secrets.token_bytes(SALT_BYTES) if needs_token else None)
-        self.controller = Controller(reactor, settings.run, token=token, rearm=settings.after_run is AfterRun.REARM)
+        rearm = settings.after_run is AfterRun.REARM
+        self.controller = Controller(reactor, settings.run, token=token, rearm=rearm, hooks=hooks)
         journal, log = self.controller.journal, settings.event_log
         self.disk = create_io_executor(reactor)
         tls = None if settings.tls is None else _create_tls_acceptor(reactor, settings.tls, self.disk)

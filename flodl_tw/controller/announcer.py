@@ -8,6 +8,7 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
+from flodl_tw.controller.job_hooks import JobHooks
 from flodl_tw.core.diagnosis import failure_text
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.host_faults import is_script_error
@@ -42,10 +43,10 @@ EVIDENCE_SECS: Final = 1.0
 class Announcer:
     """Turns the events of one run into notices. It decides nothing about the run."""
 
-    def __init__(self, clock: IReactorTime, run: Run, build_report: Callable[[], Report]) -> None:
-        self.on_notice: Callable[[Notice], None] = lambda notice: None
+    def __init__(self, clock: IReactorTime, run: Run, build_report: Callable[[], Report], hooks: JobHooks) -> None:
+        self.on_notice: Callable[[Notice], None] = hooks.show_notice
         """Receives each notice except the summary, for a console in this process."""
-        self.get_report_command: Callable[[], str] = str
+        self.get_report_command: Callable[[], str] = hooks.get_report_command
         self.interruption = ""
         """Says which node's launcher received a signal, if the controller runs in that launcher."""
         self._clock, self._run, self._build_report = clock, run, build_report

@@ -16,20 +16,24 @@ from twisted.python.failure import Failure
 from flodl_tw.controller.agent_requests import AgentRequests
 from flodl_tw.controller.announcer import Announcer
 from flodl_tw.controller.import_relay import ImportRelay
+from flodl_tw.controller.job_hooks import JobHooks
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.window_policy import Phase, describe_formation, describe_window
 from flodl_tw.core.membership.world import World
+from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.run.events import Event, HostJoined, RankExitReported, RunResumed, WindowOpened
 from flodl_tw.core.run.run import Run, RunEnd
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.run.state import RunState
 from flodl_tw.core.status.event_counts import EventCounts
 from flodl_tw.core.status.output_archive import OutputArchive
+from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.state_json import StateJson
 from flodl_tw.core.status.timeline import Timeline
 from flodl_tw.core.tokens import SALT_BYTES
+from flodl_tw.core.wire.notices import Notice
 from flodl_tw.logs.journal import Journal
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import PendingCall, after, call_guarded
@@ -57,7 +61,13 @@ class Controller:
     """
 
     def __init__(
-        self, clock: IReactorTime, settings: RunSettings, *, token: bytes | None = None, rearm: bool = False
+        self,
+        clock: IReactorTime,
+        settings: RunSettings,
+        *,
+        token: bytes | None = None,
+        rearm: bool = False,
+        hooks: JobHooks | None = None,
     ) -> None:
         self.clock = clock
         self.settings = settings
@@ -75,6 +85,7 @@ class Controller:
         self.sessions: SessionRegistry | None = None
         """None unless ``--resume-timeout`` is set."""
         self._rearm = rearm
+        self._hooks = hooks or JobHooks()
         self.create_run()
         self.journal.listen_to_batches(lambda events: self.announcer.handle_event(events[0]))
         self.results: deque[RunEnd] = deque(maxlen=MAX_PAST_RUNS)
@@ -93,7 +104,41 @@ class Controller:
 
     def report_view(self) -> dict[str, object]:
         """Return the part of the current run's report that needs no token."""
-        return self.reporter.build(self.clock.seconds()).as_public_json()
+        return self.build_report().as_public_json()
+
+    def build_report(self) -> Report:
+        """Return the current run's report."""
+        return self.reporter.build(self.clock.seconds())
+
+    def resume_report(self, earlier: Report) -> None:
+        """Continue the report that the previous controller of the current run saved."""
+        self.reporter = ReportBuilder(self.clock.seconds(), earlier)
+
+    def finish_summary(self) -> Notice | None:
+        """Return the current run's summary without waiting for more evidence, or None if the run has not ended."""
+        return self.announcer.finish() if self.run.state.has_ended else None
+
+    def record_job(self, job_id: str, command: tuple[str, ...], script: str | None) -> None:
+        """Name the launcher's job in the current run's report."""
+        report = self.reporter.report
+        report.job_id, report.command, report.script = job_id, command, script
+
+    def record_signal(self, name: str, host: str, *, is_stop: bool) -> None:
+        """Record that the launcher on ``host`` received a signal. The failures that follow a stop are not blamed."""
+        self.reporter.record_signal(name, self.clock.seconds())
+        if is_stop:
+            self.reporter.interrupt(name)
+            self.announcer.interruption = self.announcer.interruption or f"the launcher on {host} received {name}"
+
+    def record_launcher_failure(self, reason: str) -> None:
+        """Record why the launcher is giving up. Call this before ``stop``."""
+        self.reporter.record_launcher_failure(reason)
+
+    def record_output(self, round_number: int, rank: int, tail: OutputTail) -> None:
+        """Keep the output of a rank of the launcher's own agent, if it is from the latest round."""
+        latest = self.output.latest
+        if latest is not None and latest.number == round_number:
+            latest.tails[rank] = tail
 
     def _report_event(self, events: Sequence[Event]) -> None:
         # Only joins are batched. The report needs neither them nor the exits, which are the most frequent events.
@@ -204,7 +249,7 @@ class Controller:
         )
         if self.sessions is not None:
             self.sessions.watch(self.run)
-        self.announcer = Announcer(self.clock, self.run, lambda: self.reporter.build(self.clock.seconds()))
+        self.announcer = Announcer(self.clock, self.run, self.build_report, self._hooks)
         self.imports = ImportRelay(self.run)
         self._checks: StartupChecks | None = None
         self._examiner: HostExaminer | None = None

@@ -23,6 +23,7 @@ from flodl_tw.agent.runner import STOP_SIGNALS
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.config import command_options, controller_options
 from flodl_tw.config.reader import OptionReader
+from flodl_tw.controller.job_hooks import JobHooks
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.diagnosis.failure import RunFailure
@@ -30,6 +31,7 @@ from flodl_tw.core.errors import SettingError
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.run.events import Event, HostJoined, HostRefused
 from flodl_tw.core.wire.assignment import Assignment
+from flodl_tw.core.wire.notices import Notice
 from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.launch.host_name import NameReservation, add_suffix
 from flodl_tw.launch.outage import detect_outage
@@ -77,8 +79,8 @@ def find_controller_flags(options: OptionReader) -> list[str]:
     return [f"--{option.name}" for option in commands["launch"].options if option.name in names and option in options]
 
 
-class LocalController(AgentHooks):
-    """Agent hooks for a controller in the same process."""
+class LocalController(AgentHooks, JobHooks):
+    """Runs a controller in the launcher's process, and is the hooks of both that controller and the local agents."""
 
     writes_error_file = False
     """Whether a failure is also described in torchrun's error file."""
@@ -109,10 +111,8 @@ class LocalController(AgentHooks):
         return self.server is not None
 
     def record_signal(self, number: int, host: str) -> None:
-        self.registration.record_signal(number)
-        if self.server is not None and number in self.stop_signals:
-            announcer = self.server.controller.announcer
-            announcer.interruption = announcer.interruption or f"the launcher on {host} received {signal_name(number)}"
+        if self.server is not None:
+            self.server.controller.record_signal(signal_name(number), host, is_stop=number in self.stop_signals)
 
     def handle_signal(self, number: int) -> None:
         """React to a signal, after the agents have."""
@@ -120,16 +120,19 @@ class LocalController(AgentHooks):
     def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
         self._outputs.update({rank: (round_number, tail) for rank, tail in tails.items()})
 
+    def show_notice(self, notice: Notice) -> None:
+        self._console.show_block(notice.lines, notice.level)
+
+    def get_report_command(self) -> str:
+        return shlex.join(self.registration.report_command)
+
     def start_controller(self, interface: str, port: int) -> ControllerServer:
         """Start the controller. Raise SettingError if the port is unavailable."""
         return self._serve(sockets.listen(interface, port, self._settings.limits), interface)
 
     def _serve(self, listener: socket.socket, interface: str) -> ControllerServer:
-        self.server = ControllerServer(self._clock, self._settings, listener)
+        self.server = ControllerServer(self._clock, self._settings, listener, hooks=self)
         self.server.controller.journal.listen(partial(log_notice, self._console.show))
-        announcer = self.server.controller.announcer
-        announcer.on_notice = lambda notice: self._console.show_block(notice.lines, notice.level)
-        announcer.get_report_command = lambda: shlex.join(self.registration.report_command)
         self.server.front.on_drop = self._log_drop
         self.server.startService()
         self.registration.open(self.server, interface, self._settings.allowed_hosts)
@@ -149,8 +152,8 @@ class LocalController(AgentHooks):
         if self.server is None:
             return
         # After a signal, the controller stops before it has read the agent's upload.
-        if latest := self.server.controller.output.latest:
-            latest.tails.update({rank: tail for rank, (at, tail) in self._outputs.items() if at == latest.number})
+        for rank, (round_number, tail) in self._outputs.items():
+            self.server.controller.record_output(round_number, rank, tail)
         self.registration.close(self.server)
         await self.server.stopService()
 

@@ -11,8 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from flodl_tw.agent.outcome import Outcome, signal_name
-from flodl_tw.agent.runner import STOP_SIGNALS
+from flodl_tw.agent.outcome import Outcome
 from flodl_tw.core.addresses import LOOPBACK, classify, is_address
 from flodl_tw.core.python_command import PythonCommand, is_python
 from flodl_tw.core.redaction import redact_secrets, register_secrets
@@ -81,20 +80,12 @@ class Registration:
 
         return write
 
-    def record_signal(self, number: int) -> None:
-        if self._server is None:
-            return
-        controller = self._server.controller
-        controller.reporter.record_signal(signal_name(number), controller.clock.seconds())
-        if number in STOP_SIGNALS:
-            controller.reporter.interrupt(signal_name(number))
-
     def record_outcome(self, outcome: Outcome) -> None:
         """Record a failure of this node that no controller knows. Call this before stopping the controller."""
         if not outcome.status:
             return
         if self._server is not None:
-            self._server.controller.reporter.record_launcher_failure(outcome.text)
+            self._server.controller.record_launcher_failure(outcome.text)
         elif self._joined is not None and not self.has_joined:
             report = Report(command=self._command, script=self.script, began_at=self._joined.started_at)
             state_dir = self._directories[-1].path.parent if len(self._directories) > 1 else None
@@ -125,8 +116,7 @@ class Registration:
     def _start(self, server: ControllerServer, record: JobRecord) -> None:
         if not server.running:
             return
-        report = server.controller.reporter.report
-        report.job_id, report.command, report.script = record.job_id, self._command, self.script
+        server.controller.record_job(record.job_id, self._command, self.script)
         for directory in self._directories:
             server.disk.submit(
                 directory.path, partial(self._write, directory, record), partial(self._report, directory)

@@ -53,12 +53,11 @@ class JobReporter:
                 await pending
         if server is None:
             return
-        report = server.controller.reporter.build(self.reactor.seconds())
+        report = server.controller.build_report()
         if (path := self._path) is not None and report.rounds:
             text = "\n".join([*format_report(report), ""])
             await self._write(path, partial(write_atomically, path, text), "check the disk")
-        if server.controller.run.state.has_ended:
-            summary = server.controller.announcer.finish()
+        if (summary := server.controller.finish_summary()) is not None:
             self.console.show_block(summary.lines, summary.level)
 
     async def write_error_file(self, record: bytes, cause: str, status: int) -> None:

@@ -19,7 +19,6 @@ from flodl_tw.core.output_tail import OutputTail, format_lines
 from flodl_tw.core.run import events
 from flodl_tw.core.sanitize import truncate
 from flodl_tw.core.status.report import RUNNING, Report, RoundReport, SharedStack
-from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.report_update import build_update
 from flodl_tw.core.status.stack_groups import StackGroups
 from flodl_tw.core.wire.progress import MAX_FRAMES
@@ -90,7 +89,7 @@ class ReportWriter:
             with suppress(OSError, ValueError):
                 earlier = Report.from_json(read_saved(directory / controller.run.run_id))
                 earlier.result, earlier.reason = RUNNING, None
-                controller.reporter = ReportBuilder(controller.clock.seconds(), earlier)
+                controller.resume_report(earlier)
         self._builder = controller.reporter
         self._loop = create_loop(controller.clock, self._refresh)
         self._tails: dict[int, OutputTail] = {}
