@@ -1,1 +1,1 @@
-"""Steps shared by the commands that start ranks: ``join``, ``run`` and ``launch``. ``start`` is in ``operator.py``."""
+"""The steps that the commands which start ranks share. ``plan_host`` gives each agent its devices and GPU checks."""
