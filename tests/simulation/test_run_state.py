@@ -15,6 +15,7 @@ from flodl_tw.core.failover.snapshot import capture_run, restore_round, restore_
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.barrier import Barrier
 from flodl_tw.core.run.coordinator_tracker import CoordinatorTracker
+from flodl_tw.core.run.ending import Ending
 from flodl_tw.core.run.failure_recorder import FailureRecorder
 from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.quarantine_policy import QuarantinePolicy
@@ -30,9 +31,9 @@ from tests.simulation.plan import draw_plan
 JOBS = 12
 KEPT = {
     Run: "run_id state",
-    RestartPolicy: "",
+    Ending: "pending",
     JoinWindow: "quarantine",
-    Round: "members close_reasons is_resumable is_preempted has_roll_call final_failure unconfirmed finished",
+    Round: "members close_reasons is_resumable is_preempted has_roll_call unconfirmed finished",
     ExitTracker: "count errors running_members _assignments _failed _unreported",
     Evidence: "cause",
 }
@@ -40,12 +41,12 @@ WIRING = "a setting, a callback or a reference to another part"
 TRANSIENT = {
     Run: {
         "settings session_salt rearms on_round_formed _seconds _schedule_evaluation _publish_event": WIRING,
-        "window ledger barrier spare_checks rounds coordinators _quarantine _failures _torchrun": WIRING,
+        "window ledger barrier spare_checks rounds ending coordinators _quarantine _failures _torchrun": WIRING,
         "round _previous_round": "compared as Round",
         "links": "restored from the sessions",
         "_hangs": "the hosts report their progress every second",
-        "_abort_due": "set only once the run has ended, and the record then has its result",
     },
+    Ending: {"state window policy links publish": WIRING, "_is_abort_due": "an ended run stores only its result"},
     RestartPolicy: {
         "_state _window continues_on_failure": WIRING,
         "previous_members": "the members of the stored round, needed only while the window is open",
@@ -53,8 +54,8 @@ TRANSIENT = {
         "_invited": "invited hosts keep trying to join",
     },
     QuarantinePolicy: {"state window publish": WIRING},
-    FailureRecorder: {"state policy quarantine publish": WIRING},
-    CoordinatorTracker: {"state publish schedule_evaluation": WIRING},
+    FailureRecorder: {"state policy quarantine ending publish": WIRING},
+    CoordinatorTracker: {"state ending publish schedule_evaluation": WIRING},
     SpareChecks: {"_ledger _barrier _links": WIRING, "_unchecked _request": "the spares are checked again"},
     Barrier: {
         "_seconds _ready_secs": WIRING,
@@ -169,4 +170,4 @@ class RunStateTests(SimulationTestCase):
             fault = (faults.break_hardware, faults.break_hardware, faults.signal_agent)[seed % 3]
             self.inject(fault, self.hosts[0])
             self.run_until(compare, 20)
-        self.assertLessEqual({"Round.final_failure", "Round.is_preempted", "broken_hosts", "Evidence.cause"}, seen)
+        self.assertLessEqual({"Ending.pending", "Round.is_preempted", "broken_hosts", "Evidence.cause"}, seen)

@@ -42,7 +42,7 @@ def capture_run(run: Run, started_at: float) -> RunRecord:
         round_.first_failure,
         round_.is_preempted,
         waiting,
-        round_.final_failure,
+        run.ending.pending,
     )
 
 
@@ -68,7 +68,7 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
     )
     round_ = Round(world, None)
     round_.cause.restore(_restore_failure(record))
-    round_.is_preempted, round_.final_failure = record.is_preempted, record.final_failure
+    round_.is_preempted, run.ending.pending = record.is_preempted, record.final_failure
     round_.make_resumable()
     # Each session resends its assignment when its host reconnects.
     round_.unsent.clear()

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.membership.world import LaunchSettings
 from flodl_tw.core.run.coordinator import CoordinatorState
+from flodl_tw.core.run.ending import Ending
 from flodl_tw.core.run.events import CoordinatorChanged
 from flodl_tw.core.run.round import Hold, Round
 from flodl_tw.core.run.state import RunState
@@ -16,6 +17,7 @@ from flodl_tw.core.run.state import RunState
 @dataclass(eq=False)
 class CoordinatorTracker:
     state: RunState
+    ending: Ending
     publish: Callable[[CoordinatorChanged], None]
     schedule_evaluation: Callable[[], None]
 
@@ -30,9 +32,9 @@ class CoordinatorTracker:
 
     def record_exit(self, round_: Round, exit_code: int | None, error: str | None) -> RunFailure | None:
         """Record the exit, and return the round's failure if there is an ``error``."""
-        if error is not None and self.state.failure is not None and round_.first_failure is not None:
+        if error is not None and round_.first_failure is not None:
             # The launcher exits only after its links close, so the root cause can arrive after a rank's failure.
-            self.state.failure = self.state.failure.with_notes(error)
+            self.ending.add_note(error)
         state = CoordinatorState.EXITED if error is None else CoordinatorState.FAILED
         pid = None if exit_code is None else self.state.coordinator.pid
         self._set(round_, CoordinatorChanged(round_.world.round, state, pid, exit_code, error))

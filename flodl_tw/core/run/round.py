@@ -77,8 +77,6 @@ class Round:
         """The faults in the latest replies, also during a stall."""
         self.unread_sources: dict[str, int] = {}
         """The number of hosts that could not read each source of changes."""
-        self.final_failure: RunFailure | None = None
-        """The failure with which the run ends once the hosts have replied."""
         self.has_roll_call = any(member.offer.options.answers_roll_call for member in self.members)
         self.roll_call = RollCaller()
         self.unconfirmed: set[Member] = set()

@@ -1,0 +1,50 @@
+"""Completes the failure that ends a run with what its earlier rounds have shown."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure, format_earlier_cause
+from flodl_tw.core.diagnosis.root_cause import is_consequence
+from flodl_tw.core.formatting import format_count
+from flodl_tw.core.sanitize import quote_name
+
+
+def blame_missing_host(
+    failure: RunFailure,
+    last_cause: RunFailure | str,
+    *,
+    host_count: int,
+    present: Collection[str],
+    unhealthy: Mapping[str, str],
+) -> RunFailure:
+    """Name the faulty or unhealthy host that no world could form without. If there is none, return ``failure``.
+
+    The previous world had ``host_count`` hosts and ended with ``last_cause``. ``present`` has the hosts that are still
+    in the run, and ``unhealthy`` the problem of each one that has left and then failed its check.
+    """
+    if isinstance(last_cause, RunFailure) and last_cause.needs_repair and last_cause.host not in present:
+        cause = last_cause
+    elif unhealthy:
+        host, reason = next(iter(unhealthy.items()))
+        cause = replace(failure, detail=f"host {quote_name(host)} is unhealthy: {reason}", host=host)
+    else:
+        return failure
+    problem = f": no other host replaced {cause.host}" if host_count > 1 else f" on {cause.host}"
+    waited = "" if failure.kind is FailureKind.STOPPED else f" ({failure.detail})"
+    return cause.with_notes(f"cannot restart{problem}{waited}")
+
+
+def add_restart_history(
+    failure: RunFailure, first_cause: RunFailure | None, *, restarts: int, has_restarts_left: bool
+) -> RunFailure:
+    """Return the failure with a note on the restarts that preceded it, if any."""
+    if is_consequence(failure) and not failure.detail:
+        failure = failure.with_notes("this rank only lost a peer, and no other rank reported a cause")
+    if not restarts:
+        return failure
+    used = (
+        f"{format_count(restarts, 'restart')} used" if has_restarts_left else f"restart limit reached ({restarts} used)"
+    )
+    return failure.with_history(f"{used}; first failure: {format_earlier_cause(first_cause, failure)}")

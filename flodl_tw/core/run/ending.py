@@ -1,0 +1,135 @@
+"""Ends a run, and owns its result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.final_failure import add_restart_history, blame_missing_host
+from flodl_tw.core.diagnosis.root_cause import is_provisional
+from flodl_tw.core.membership.window_policy import DecisionInputs, Phase
+from flodl_tw.core.run import events
+from flodl_tw.core.run.control_links import ControlLinks
+from flodl_tw.core.run.join_window import JoinWindow
+from flodl_tw.core.run.restart_policy import RestartPolicy
+from flodl_tw.core.run.round import Round
+from flodl_tw.core.run.state import RunState
+from flodl_tw.core.sanitize import quote_name
+from flodl_tw.core.wire.extensions import UNNEEDED
+from flodl_tw.core.wire.refusals import RefusalCode
+
+
+@dataclass(eq=False)
+class Ending:
+    """The only writer of a run's result, ``RunState.failure``.
+
+    A failure that must end the run is first proposed, and stays pending while the hosts look for a machine fault. A
+    failure that no such fault can explain ends the run at once. Evidence that is still in flight can correct the result's
+    text afterward, but never turns a failure into a success.
+    """
+
+    state: RunState
+    window: JoinWindow
+    policy: RestartPolicy
+    links: ControlLinks
+    publish: Callable[[events.RunEvent], None]
+
+    def __post_init__(self) -> None:
+        self.pending: RunFailure | None = None
+        """The failure with which the run ends once the hosts have replied."""
+        self._is_abort_due = False
+
+    def propose(self, round_: Round, failure: RunFailure) -> None:
+        """End the run with a round's failure, after the hosts have been examined. The first proposal wins."""
+        is_training = round_.world.round == self.state.round_number and self.state.closed_phase is Phase.TRAINING
+        if is_training and self.pending is None and round_.examine_hosts(failure):
+            self.pending = failure
+        if not is_training or self.pending is None:
+            self.fail(round_, failure)
+
+    def decide(self, round_: Round) -> None:
+        """End the run with the pending failure, unless replies are outstanding."""
+        failure = self.pending
+        if failure is not None and not round_.examine_hosts(failure):
+            # The cause of a provisional failure may have arrived in the meantime.
+            cause = (round_.first_failure or failure) if is_provisional(failure) else failure
+            self.fail(round_, round_.cause.reconsider(cause))
+
+    def fail(
+        self,
+        round_: Round | None,
+        failure: RunFailure,
+        *,
+        expects_world: bool = False,
+        inputs: DecisionInputs | None = None,
+    ) -> None:
+        """End the run now, unless it has already ended. See ``Run.fail`` for the arguments."""
+        if self.state.has_ended:
+            return
+        is_open = self.state.closed_phase is None
+        lost = expects_world or not is_open or bool(self.window.ledger.joined_hosts)
+        if failure.kind is not FailureKind.ABORTED:
+            failure = self._add_history(self._blame_missing_host(failure) if is_open else failure)
+        self.state.finish(failure)
+        self._is_abort_due = True
+        self.publish(events.RunEnded(Phase.FAILED.value, str(failure), lost, inputs))
+        if round_ is not None:
+            round_.unsent.clear()
+            round_.close()
+
+    def finish(self, round_: Round) -> None:
+        """End a run whose ranks have all exited. Only under ``--on-loss continue`` can its round have a failure."""
+        failure = round_.first_failure and self._add_history(round_.first_failure)
+        self.state.finish(failure)
+        phase, text = (Phase.DONE, None) if failure is None else (Phase.FAILED, str(failure))
+        self.publish(events.RunEnded(phase.value, text, lost=failure is not None))
+        self.links.abort(text or UNNEEDED)
+        round_.close()
+
+    def host_joined(self) -> None:
+        """Send the result again if the run has ended, because a late host is admitted only to learn it."""
+        self._is_abort_due |= self.state.has_ended
+
+    def send_result(self) -> None:
+        """Abort the connected hosts if they do not have the result yet."""
+        if self._is_abort_due:
+            self._is_abort_due = False
+            self.links.abort(UNNEEDED if self.state.failure is None else str(self.state.failure))
+
+    # Corrections after the run has failed
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether the run has failed with an error that any direct evidence would replace."""
+        return self.state.failure is not None and is_provisional(self.state.failure)
+
+    def replace_cause(self, cause: RunFailure) -> None:
+        self.state.failure = self._add_history(cause)
+
+    def revise(self, round_: Round) -> None:
+        if self.state.failure is not None:
+            self.state.failure = round_.cause.reconsider(self.state.failure)
+
+    def add_note(self, note: str) -> None:
+        if self.state.failure is not None:
+            self.state.failure = self.state.failure.with_notes(note)
+
+    def _add_history(self, failure: RunFailure) -> RunFailure:
+        restarts, has_left = self.state.restarts, bool(self.policy.restarts_left)
+        return add_restart_history(
+            failure, self.state.first_restart_cause, restarts=restarts, has_restarts_left=has_left
+        )
+
+    def _blame_missing_host(self, failure: RunFailure) -> RunFailure:
+        if not self.state.ended_rounds:
+            return failure
+        ended, previous = self.state.ended_rounds[-1], self.policy.previous_members
+        present = {member.host for member, _ in self.window.ledger.roster()}
+        # A refusal has the quoted name.
+        missing = {quote_name(member.host): member.host for member in previous if member.host not in present}
+        unhealthy: dict[str, str] = {}
+        for each in self.window.refused_hosts:
+            if each.refusal.code is RefusalCode.UNHEALTHY and each.host in missing and each.at >= ended.at:
+                unhealthy.setdefault(missing[each.host], each.refusal.problem)
+        return blame_missing_host(failure, ended.reason, host_count=len(previous), present=present, unhealthy=unhealthy)
