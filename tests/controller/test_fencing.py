@@ -1,6 +1,6 @@
 """The next world waits for ranks that may still run on a host whose connection broke."""
 
-from flodl_tw.core.run.run import FENCE_MARGIN_SECS
+from flodl_tw.core.run.cycle import FENCE_MARGIN_SECS
 from tests.in_memory import InMemoryTestCase
 from tests.support.agent_cluster import STOP_GRACE, AgentCluster
 

@@ -15,6 +15,7 @@ from flodl_tw.core.failover.snapshot import capture_run, restore_round, restore_
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.barrier import Barrier
 from flodl_tw.core.run.coordinator_tracker import CoordinatorTracker
+from flodl_tw.core.run.cycle import RoundCycle
 from flodl_tw.core.run.ending import Ending
 from flodl_tw.core.run.failure_recorder import FailureRecorder
 from flodl_tw.core.run.join_window import JoinWindow
@@ -40,10 +41,14 @@ KEPT = {
 WIRING = "a setting, a callback or a reference to another part"
 TRANSIENT = {
     Run: {
-        "settings session_salt rearms on_round_formed _seconds _schedule_evaluation _publish_event": WIRING,
-        "window ledger barrier spare_checks rounds ending coordinators _quarantine _failures _torchrun": WIRING,
-        "round _previous_round": "compared as Round",
+        "session_salt rearms on_round_formed _seconds _schedule_evaluation _publish_event": WIRING,
+        "window ledger barrier spare_checks rounds ending coordinators _quarantine _failures _cycle _torchrun": WIRING,
         "links": "restored from the sessions",
+    },
+    RoundCycle: {
+        "settings state window links policy quarantine spare_checks coordinators ending": WIRING,
+        "seconds publish schedule_evaluation disconnect expects_world on_formed": WIRING,
+        "current previous": "compared as Round",
         "_hangs": "the hosts report their progress every second",
     },
     Ending: {"state window policy links publish": WIRING, "_is_abort_due": "an ended run stores only its result"},
@@ -96,7 +101,7 @@ TRANSIENT = {
 
 def list_parts(run):
     round_ = run.latest_round
-    parts = [*vars(run).values(), round_.exits, round_.evidence]
+    parts = [*vars(run).values(), round_, round_.exits, round_.evidence]
     return {type(part): part for part in (run, *parts) if type(part) in TRANSIENT}
 
 
@@ -152,7 +157,7 @@ class RunStateTests(SimulationTestCase):
     def test_every_part_of_a_run_is_classified(self):
         self.start_training(0)
         kinds = {type(part) for part in vars(self.current).values() if type(part).__module__.startswith("flodl_tw.")}
-        stored_or_rebuilt = {"RunState", "RunSettings", "Ledger", "ControlLinks", "TorchrunPolicy", "HangDetector"}
+        stored_or_rebuilt = {"RunState", "Ledger", "ControlLinks", "TorchrunPolicy"}
         self.assertEqual({kind.__name__ for kind in kinds - TRANSIENT.keys()} - stored_or_rebuilt, set())
 
     def test_failover_keeps_everything_else(self):

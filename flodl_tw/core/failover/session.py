@@ -16,7 +16,8 @@ from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.world import World
 from flodl_tw.core.run import events
 from flodl_tw.core.run.control_links import ControlLink
-from flodl_tw.core.run.run import FENCE_MARGIN_SECS, Run
+from flodl_tw.core.run.cycle import FENCE_MARGIN_SECS
+from flodl_tw.core.run.run import Run
 from flodl_tw.core.wire.extensions import UNNEEDED, ExtensionFrame, RoundEnded
 from flodl_tw.core.wire.framing import Frame
 from flodl_tw.core.wire.resume import OUT_OF_CONTACT, Ack, Lease, derive_session_id

@@ -25,8 +25,8 @@ class Ending:
     """The only writer of a run's result, ``RunState.failure``.
 
     A failure that must end the run is first proposed, and stays pending while the hosts look for a machine fault. A
-    failure that no such fault can explain ends the run at once. Evidence that is still in flight can correct the result's
-    text afterward, but never turns a failure into a success.
+    failure that no such fault can explain ends the run at once. Evidence that is still in flight can correct the
+    result's text afterward, but never turns a failure into a success.
     """
 
     state: RunState

@@ -1,4 +1,4 @@
-"""Establishes that nothing was stopping a round when something else happened.
+"""Asks every host to confirm that it is not leaving, before an exit or a lost peer is taken at face value.
 
 A stop signal can travel between ranks faster than its agent's message reaches the controller. So the controller asks
 every host afterward. A host that is stopping, frozen or dead does not reply, and eventually fails the round instead.

@@ -1,0 +1,295 @@
+"""Moves a run from its join window to a round, and from that round to the next window or to the run's end.
+
+The package's docstring describes the states and the reasons for each wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from flodl_tw.core.close_reasons import LinkCloseReason
+from flodl_tw.core.diagnosis.failure import RunFailure
+from flodl_tw.core.diagnosis.host_faults import is_script_error
+from flodl_tw.core.membership.ledger import Member, describe_patch_mismatch
+from flodl_tw.core.membership.window_policy import DecisionInputs, Formed, Phase
+from flodl_tw.core.run import events
+from flodl_tw.core.run.control_links import ControlLinks
+from flodl_tw.core.run.coordinator_tracker import CoordinatorTracker
+from flodl_tw.core.run.ending import Ending
+from flodl_tw.core.run.events import RunEvent
+from flodl_tw.core.run.hangs import HangDetector
+from flodl_tw.core.run.join_window import JoinWindow
+from flodl_tw.core.run.quarantine_policy import QuarantinePolicy
+from flodl_tw.core.run.restart_policy import RestartDecision, RestartPolicy, format_hosts
+from flodl_tw.core.run.round import Hold, Round, format_rank_moves
+from flodl_tw.core.run.settings import RunSettings
+from flodl_tw.core.run.spare_checks import SpareChecks
+from flodl_tw.core.run.state import OPEN, RunState
+from flodl_tw.core.wire.extensions import (
+    UNNEEDED,
+    RoundEnded,
+)
+
+FENCE_MARGIN_SECS: Final = 5
+"""Allowance for clock drift and for SIGKILL to take effect."""
+
+
+@dataclass(eq=False, kw_only=True)
+class RoundCycle:
+    """Owns the current round and the previous one. It acts only when ``Run.evaluate`` calls it."""
+
+    settings: RunSettings
+    state: RunState
+    window: JoinWindow
+    links: ControlLinks
+    policy: RestartPolicy
+    quarantine: QuarantinePolicy
+    spare_checks: SpareChecks
+    coordinators: CoordinatorTracker
+    ending: Ending
+    seconds: Callable[[], float]
+    publish: Callable[[RunEvent], None]
+    schedule_evaluation: Callable[[], None]
+    disconnect: Callable[[Member, str], None]
+    expects_world: Callable[[], bool]
+    on_formed: Callable[[Round], None]
+
+    def __post_init__(self) -> None:
+        self.current: Round | None = None
+        """The current round, or None while the join window is open."""
+        self.previous: Round | None = None
+        """The previous round, kept until the next one forms, because late reports can still change its cause."""
+        self._hangs: HangDetector | None = None
+
+    @property
+    def hangs(self) -> HangDetector | None:
+        """The current round's hang detector."""
+        if self._hangs is None and self.current is not None:
+            self._hangs = HangDetector(self.settings.hangs, self.current, self.links, self.publish)
+            self.current.evidence.stalls = self._hangs
+        return self._hangs
+
+    def find_hang(self) -> RunFailure | None:
+        """Return the failure of the current round if it has just reached its hang timeout."""
+        return None if self._hangs is None or self.state.has_ended else self._hangs.evaluate(self.seconds())
+
+    def adopt(self, round_: Round) -> None:
+        """Continue with a round that was restored from the run record."""
+        if self.state.closed_phase is OPEN:
+            self.previous, self.policy.previous_members = round_, tuple(round_.members)
+            self._reopen_window(round_)
+        else:
+            self.current = round_
+            self.window.close()
+
+    def secs_to_deadline(self) -> float | None:
+        if self.state.closed_phase is OPEN:
+            return self.window.secs_to_deadline()
+        round_ = self.current
+        if round_ is None or self.state.closed_phase is not Phase.TRAINING:
+            return None
+        due = [*self.policy.deadlines(round_, self.links), *self._linger_deadlines(round_)]
+        due += self._hangs.deadlines() if self._hangs else ()
+        return max(0.0, min(due) - self.seconds()) if due else None
+
+    # From the join window to a round
+
+    def evaluate_window(self) -> None:
+        window = self.window
+        if self.window.barrier.has_hosts:
+            self._evict_overdue_hosts()
+        window.refresh()
+        # The first window waits for its hosts before it falls back on a suspect from an earlier run.
+        last, is_overdue = self.previous, window.elapsed >= window.settings.window_secs
+        if (last or is_overdue) and self.quarantine.release_needed(last.world.world_size if last else 0):
+            self._refill_window()
+        self.spare_checks.update()
+        decision = window.decide()
+        if decision is not None:
+            self.links.poll_eof()
+            decision = window.decide()
+        if decision is None:
+            return
+        # The clock has advanced slightly, but these inputs yield the same decision.
+        inputs = DecisionInputs(window.settings, window.snapshot())
+        if isinstance(decision, Formed) and self.quarantine.replace_warned_host():
+            self.schedule_evaluation()
+        elif isinstance(decision, Formed):
+            self._form(decision.why, inputs)
+        else:
+            failure = window.create_failure(decision)
+            if self.state.ended_rounds:
+                ended = self.state.ended_rounds[-1]
+                history = f"round {ended.round} ended earlier: {ended.reason}"
+                failure = failure.with_history(history)
+            self.ending.fail(None, failure, expects_world=self.expects_world(), inputs=inputs)
+
+    def _refill_window(self) -> None:
+        if self.previous is not None:
+            self.window.refill()
+        self.window.refresh()
+
+    def _evict_overdue_hosts(self) -> None:
+        for member in self.window.barrier.list_overdue():
+            if member not in self.links:
+                self.window.barrier.release(member)
+            else:
+                reason = "was disconnected: it was not ready for the next round in time"
+                self.publish(events.HostEvicted(member.host, member.offer.address, reason))
+                if member in self.window.barrier.checking:
+                    self.disconnect(member, "this host did not finish its checks in time")
+                else:
+                    self.disconnect(member, "the ranks of the previous round did not exit in time")
+
+    def _form(self, reason: str, inputs: DecisionInputs) -> None:
+        last = self.previous
+        round_ = self.current = self.policy.create_round(
+            self.settings, self.state.session_salt, self.state.run_id, self.seconds
+        )
+        self.previous = None
+        self.state.transition(Phase.FORMING)
+        self.window.close()
+        if last is not None and last.store is not None:
+            last.store.close("a new round has started")
+        size, target = round_.world.world_size, self.window.settings.target_ranks
+        hosts, secs, digest = len(round_.members), int(self.window.elapsed), round_.world.receipt
+        self.publish(events.WorldForming(round_.world.round, size, hosts, secs, reason, digest, inputs))
+        if target is not None and size > target:
+            self.publish(events.TargetExceeded(target))
+        if versions := describe_patch_mismatch(self.window.ledger):
+            self.publish(events.NcclVersionsDiffer(versions))
+        moves = format_rank_moves(round_.world.assignments, None if last is None else last.members)
+        if moves is not None:
+            self.publish(events.RanksMoved(moves))
+        if self.settings.coordinator is not None:
+            # A relay does not reconnect, so hosts must not start before the coordinator is ready.
+            round_.hold(Hold.COORDINATOR)
+        self.on_formed(round_)
+
+    def send_assignments(self, max_count: int) -> None:
+        round_ = self.current
+        assert round_ is not None
+        if round_.holds:
+            return
+        for _ in range(min(max_count, len(round_.unsent))):
+            member, _ = round_.unsent.popitem()
+            if member in self.links:
+                self.links[member].send_world(round_.world, member, round_.members[member])
+        if round_.unsent:
+            self.schedule_evaluation()
+        else:
+            self.state.transition(Phase.TRAINING)
+            round_.assignments_sent_at = self.seconds()
+            self.publish(events.TrainingStarted(round_.world.round))
+            # A host may have failed while the world was forming.
+            self.schedule_evaluation()
+
+    # From a round to its end
+
+    def evaluate_round(self, round_: Round) -> None:
+        now = self.seconds()
+        if self.ending.pending is not None:
+            self.ending.decide(round_)
+            return
+        self._confirm_exits(round_)
+        if round_.first_failure is not None and self.policy.continues_on_failure:
+            round_.examine_hosts(round_.first_failure)
+        if unrestartable := self.policy.report_unrestartable(round_, self.links, now):
+            self.publish(events.CannotRestart(format_hosts(unrestartable)))
+        match self.policy.evaluate(round_, self.links, now):
+            case RestartDecision() as decision:
+                cause = decision.reason
+                # The restart after a script error does not wait for the hosts' replies.
+                if not (isinstance(cause, RunFailure) and round_.examine_hosts(cause)) or is_script_error(cause):
+                    self._start_next_round(round_, decision)
+            case RunFailure() as failure:
+                if not round_.examine_hosts(failure):
+                    self.ending.fail(round_, failure)
+            case None if any(now >= end for end in self._linger_deadlines(round_)):
+                self._close_lingering_links(round_)
+        if self.state.closed_phase is Phase.TRAINING:
+            members = filter(round_.is_in_doubt, round_.members)
+            if round_.roll_call.start(members, self.links, is_last=round_.exits.count == round_.world.world_size):
+                self.schedule_evaluation()
+
+    def _confirm_exits(self, round_: Round) -> None:
+        """Count exit code 0 as finished once every host has confirmed that nothing was stopping the round."""
+        if any(map(round_.is_unfinished, self.window.departing)):
+            return
+        is_ending = round_.first_failure is not None and not self.policy.continues_on_failure
+        for member in round_.roll_call.collect():
+            is_waiting = member in self.links and member in round_.unconfirmed
+            if is_waiting and not is_ending and round_.confirm(member):
+                self.links[member].send_abort(UNNEEDED)
+
+    def _linger_deadlines(self, round_: Round) -> Iterator[float]:
+        """Yield the deadline for hosts to disconnect, once all ranks have exited."""
+        if round_.last_exit_at is not None and not any(member in self.links for member in round_.exits.running_members):
+            yield round_.last_exit_at + self.settings.linger_secs
+
+    def _close_lingering_links(self, round_: Round) -> None:
+        round_.last_exit_at = None
+        for member in self.links:
+            is_waiting = any(member in hosts for hosts in (round_.awaiting_result, round_.unconfirmed, round_.idle))
+            if member not in round_.members or is_waiting:
+                continue
+            reason = f"was still connected {self.settings.linger_secs:g} s after the last rank exited; disconnecting"
+            self.publish(events.HostEvicted(member.host, member.offer.address, reason))
+            self.links[member].finish()
+
+    def finish_if_complete(self) -> None:
+        """End the run once no host has running ranks and the coordinator, if any, has exited."""
+        round_ = self.current
+        assert round_ is not None
+        if len(self.links) != len(self.window.ledger.spares) + len(round_.awaiting_result) + len(round_.idle):
+            return
+        if self.ending.pending or (round_.first_failure is not None and not self.policy.continues_on_failure):
+            return  # The restart policy decides.
+        if self.coordinators.finish(round_):
+            self.ending.finish(round_)
+
+    def _start_next_round(self, round_: Round, decision: RestartDecision) -> None:
+        reloads_code = self.state.reloads_code
+        ended = self.state.record_round(decision.cause, decision.reason, self.window.age)
+        left = self.policy.restarts_left
+        hosts = sum(member in self.links for member in round_.members)
+        message = RoundEnded(ended.round, str(ended.reason), left, reloads_code)
+        self.publish(events.RoundOver(ended.round, ended.cause.value, str(ended.reason), hosts, left))
+        round_.close()
+        self.previous, self.current = round_, None
+        self._hangs = round_.evidence.stalls = None
+        self.state.transition(OPEN)
+        self.policy.previous_members = tuple(round_.members)
+        for member in round_.members:
+            if member not in self.links:
+                self.window.ledger.remove(member)
+                self.window.torchrun.members.discard(member)
+                self.fence(round_, member, round_.close_reasons.get(member))
+                continue
+            if member in round_.restart_requesters:
+                continue
+            if member not in round_.awaiting_result:
+                self.window.barrier.expect_ready(member, round_.restartable[member])
+            self.links.send(member, message)
+        self.quarantine.blame(round_)
+        for event in self.policy.apply_backoff(round_, self.seconds()):
+            self.publish(event)
+        self._reopen_window(round_)
+        self.schedule_evaluation()
+
+    def _reopen_window(self, last: Round) -> None:
+        self.quarantine.release_needed(last.world.world_size)
+        self.spare_checks.reset(self.policy.number, self.window.ledger.spares)
+        self.window.reopen(last.world.world_size, after_failure=last.first_failure is not None)
+
+    def fence(self, round_: Round | None, member: Member, end: LinkCloseReason | None) -> None:
+        """Delay the next world if a host's connection broke, because its ranks then take their grace period to stop.
+
+        EOF means that they have exited, an unreachable host is taken for dead, and a session has its own fence.
+        """
+        grace = member.offer.options.stop_grace
+        is_broken = end in (LinkCloseReason.RESET, LinkCloseReason.PROTOCOL_ERROR)
+        if is_broken and grace is not None and round_ and not round_.is_resumable and round_.is_unfinished(member):
+            self.window.barrier.fence(member, grace + FENCE_MARGIN_SECS)
