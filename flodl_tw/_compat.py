@@ -12,7 +12,16 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Final
 
-_DIAGNOSIS_MODULES: Final = ("attribution", "blame", "connectivity", "exits", "failure", "progress", "software")
+_DIAGNOSIS_MODULES: Final = (
+    "attribution",
+    "blame",
+    "connectivity",
+    "exits",
+    "failure",
+    "progress",
+    "root_cause",
+    "software",
+)
 _AGENT_MODULES: Final = {
     "agent.control": ("exchange", "foreign_server", "join_status", "lease", "link", "notices", "resumable_link"),
     "agent.round": ("error_reporter", "group_state", "progress_reporter", "rank_command", "responder", "worker_group"),
@@ -22,6 +31,7 @@ _AGENT_MODULES: Final = {
 MOVED_MODULES: Final = {
     **{f"agent.{name}": f"{package}.{name}" for package, names in _AGENT_MODULES.items() for name in names},
     "agent.assignment": "core.wire.assignment",
+    "agent.workers.oom": "agent.workers.exit_cause",
     "cli.standalone": "cli.run",
     "cli.worker": "cli.join",
     "controller": "controller.controller",
@@ -29,6 +39,7 @@ MOVED_MODULES: Final = {
     "core.messages": "core.wire.messages",
     "core.round_frames": "core.wire.extensions",
     **{f"core.run.{name}": f"core.diagnosis.{name}" for name in _DIAGNOSIS_MODULES},
+    "core.wire.delivery": "core.wire.extensions",
     "core.run_settings": "core.run.settings",
     "core.traceback_text": "core.diagnosis.traceback_text",
     "core.window": "core.membership.window_policy",
