@@ -9,6 +9,7 @@ from flodl_tw.core.run.settings import HangSettings, OnLoss
 from flodl_tw.core.wire.extensions import Departing, GpuWarning, Ready
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, JoinOptions
+from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.testing import make_hello
 from tests.support.examiner import CUDA, DOWN, FULL, RESET, ExaminerTestCase
 from tests.support.restarts import BUG, TIMEOUT, rounds
@@ -33,6 +34,25 @@ class FailureTests(ExaminerTestCase):
         cause = self.job.state.ended_rounds[0].reason
         self.assertEqual((cause.kind, self.job.window.quarantine), (FailureKind.RANK_EXIT, {}))
         self.assertIn("data0 on a went down; a host that did not reply", cause.notes[-1])
+
+    def test_older_agent_that_was_not_asked_is_not_a_silent_host(self):
+        self.form(rounds(3, spare_ranks=1), "abcs", older="c")
+        self.changes["b"] = (DOWN,)
+        self.crash(TIMEOUT)
+        self.assertEqual(self.world, "asc")
+
+    def test_failures_do_not_count_while_another_host_has_a_fault(self):
+        self.form(rounds(2, spare_ranks=1))
+        self.changes["b"] = (DOWN,)
+        for _ in range(2):
+            self.crash(RankError("its last line", "watchdog: no step for 60 s", ""))
+        self.assertEqual((self.world, self.job.window.quarantine), ("ab", {}))
+
+    def test_spare_is_preferred_to_a_failed_host_whose_link_is_only_a_note(self):
+        self.form(rounds(2, spare_ranks=1))
+        self.changes["a"] = (DOWN,)
+        self.crash(RankError("its last line", "Network is unreachable", ""))
+        self.assertEqual((self.world, self.job.window.quarantine["a"].is_precaution), ("sb", True))
 
     def test_host_whose_gpu_asks_to_be_drained_is_replaced_only_by_a_spare(self):
         for hosts, world in (("abs", "as"), ("ab", "ab")):

@@ -17,7 +17,7 @@ FULL = Change(ChangeKind.DISK_FULL, "/ckpt")
 
 
 class ExaminerTestCase(InMemoryTestCase):
-    def form(self, settings, hosts="abs", *, reports_changes=True, hold_secs=0):
+    def form(self, settings, hosts="abs", *, reports_changes=True, hold_secs=0, older=""):
         self.harness = ClockedController(settings)
         self.job, self.peers, self.lines = self.harness.controller.run, {}, []
         self.harness.controller.announcer.on_notice = lambda notice: self.lines.extend(notice.lines)
@@ -26,7 +26,7 @@ class ExaminerTestCase(InMemoryTestCase):
         self.job.barrier.hold(hold_secs)
         for host in hosts:
             peer = self.peers[host] = self.harness.dial()
-            options = JoinOptions(features, ready_secs=1, reports_changes=reports_changes)
+            options = JoinOptions(features, ready_secs=1, reports_changes=reports_changes and host not in older)
             peer.send(peer.talk.hello(make_hello(host, 1), options))
             self.harness.turn()
         self.exchange()

@@ -62,7 +62,9 @@ class GpuComparison:
             if self.before is not None and (gpu, kind) not in self.before.faults:
                 yield from self._report(gpu, kind, 0, is_used=self._is_used(gpu))
             elif kind is not ChangeKind.GPU_SLOWDOWN:
-                yield from self._report(gpu, kind, 0, is_used=False, is_old=self.before is not None)
+                # Without a baseline, a fault is known to be new only if the GPU was checked for it before the round.
+                is_new = self.before is None and self._is_assigned(gpu) and kind is not ChangeKind.GPU_REMAP_FAILED
+                yield from self._report(gpu, kind, 0, is_used=is_new, is_old=self.before is not None)
         for gpu, count in self.now.ecc_errors.items():
             if self.before is not None and (added := count - self.before.ecc_errors.get(gpu, count)) > 0:
                 yield from self._report(gpu, ChangeKind.GPU_ECC, added, is_used=self._is_used(gpu))
@@ -83,10 +85,11 @@ class GpuComparison:
         if is_used or (is_visible and not is_foreign):
             yield Change(kind, gpu.number or gpu.address, value, may_be_unrelated=not is_used, is_old=is_old)
 
+    def _is_assigned(self, gpu: GpuId) -> bool:
+        return self.job.gpus.is_assigned and _is_among(gpu, self.job.gpus.visible or ())
+
     def _is_used(self, gpu: GpuId) -> bool:
-        gpus = self.job.gpus
-        is_assigned = gpus.is_assigned and _is_among(gpu, gpus.visible or ())
-        if is_assigned or True in self._list_owners(gpu):
+        if self._is_assigned(gpu) or True in self._list_owners(gpu):
             return True
         # The rest is a guess from the ranks' numbers. A program may well avoid a GPU that was already broken.
         return not self._was_faulty(gpu) and (self._has_failed_on(gpu) or self._runs_nccl(gpu))

@@ -88,8 +88,8 @@ class Ending:
         round_.close()
 
     def host_joined(self) -> None:
-        """Send the result again if the run has ended, because a late host is admitted only to learn it."""
-        self._is_abort_due |= self.state.has_ended
+        """Send the result again, for a host that was admitted after the run's end only to learn it."""
+        self._is_abort_due = True
 
     def send_result(self) -> None:
         """Abort the connected hosts if they do not have the result yet."""
