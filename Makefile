@@ -12,76 +12,75 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Keep each test class on one worker, because its tests may share a process.
 PYTEST := $(BIN)/python -m pytest --dist loadscope
-# These directories need more time or other software than `make test` has. Each is run by a target below.
-NOT_QUICK := $(addprefix tests/,chaos differential flodl frameworks nccl slurm ssh system torch)
+# The tests in these directories use no subprocesses or sockets.
+UNIT := tests/unit tests/project tests/compat tests/simulation
 # These files cover all of the core. The state machines are left out, because tracing makes a test twice as slow.
-TRACED := $(shell find $(addprefix tests/,core channels controller coordinator logs simulation) \
+TRACED := $(shell find $(addprefix tests/unit/,core channels controller coordinator logs) tests/simulation \
 	-name 'test_*.py' ! -name 'test_*machine.py' | sort)
 BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
 
 .PHONY: unit test test-full test-system test-coverage test-torch test-fresh fuzz simulation chaos network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
-# Tests that need no subprocesses or sockets.
 unit: $(VENV)/ready
-	$(PYTEST) -n auto $(addprefix --ignore=,$(NOT_QUICK) tests/loopback)
+	$(PYTEST) -n auto $(UNIT)
 
 # The unit and loopback tests. The loopback tests mostly wait, so four workers keep two cores busy.
 # `make test test-full` runs each test once: it leaves the traced files to test-coverage.
 test: $(VENV)/ready
-	$(PYTEST) -n 4 $(addprefix --ignore=,$(NOT_QUICK) $(if $(filter test-full,$(MAKECMDGOALS)),$(TRACED)))
+	$(PYTEST) -n 4 $(UNIT) tests/loopback $(addprefix --ignore=,$(if $(filter test-full,$(MAKECMDGOALS)),$(TRACED)))
 
 # The rest of the suite.
 test-full: $(VENV)/ready
 	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory test-system test-coverage test-torch
 
 test-system: $(VENV)/ready
-	$(PYTEST) -n 3 tests/chaos tests/system
+	$(PYTEST) -n 3 tests/real/chaos tests/system
 
 test-coverage: $(VENV)/ready
 	@$(PYTEST) $(TRACED) --cov
 
 test-torch: $(VENV)/ready
-	$(PYTEST) tests/torch
+	$(PYTEST) tests/real/torch
 
 # Forked test processes skip interpreter teardown and have extra modules loaded, which can hide a missing import.
 test-fresh: $(VENV)/ready
 	FRESH_PROCESSES=1 $(PYTEST) -n 2 \
-		$(wildcard $(foreach place,loopback/* system/* torch,$(patsubst %,tests/$(place)/test_%.py,launch hangs failover))) \
+		$(wildcard $(foreach place,loopback/* system/* real/torch,$(patsubst %,tests/$(place)/test_%.py,launch hangs failover))) \
 		tests/loopback/launch/test_console.py tests/loopback/launch/test_node.py
 
 # Flood and property tests with 100 times the input and a random seed. Takes over an hour; HOSTILE=10 is faster.
 fuzz: $(VENV)/ready
-	HOSTILE=$(or $(HOSTILE),100) $(PYTEST) -n auto tests/hostile $$(grep -rl --include='test_*.py' '^from hypothesis' tests)
+	HOSTILE=$(or $(HOSTILE),100) $(PYTEST) -n auto tests/unit/hostile $$(grep -rl --include='test_*.py' '^from hypothesis' tests)
 
 # Check the guarantees in seeded jobs, on a fake clock or with real processes. SEED=N RUNS=1 repeats one job.
 simulation: $(VENV)/ready
 	$(BIN)/python -m tests.simulation --runs $(or $(RUNS),20000) $(if $(SEED),--seed $(SEED))
 
 chaos: $(VENV)/ready
-	$(BIN)/python -m tests.chaos --runs $(or $(RUNS),200) --jobs $(or $(JOBS),8) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.real.chaos --runs $(or $(RUNS),200) --jobs $(or $(JOBS),8) $(if $(SEED),--seed $(SEED))
 
 # Firewalls and wrong interfaces, with real gloo in network namespaces.
 network: torch-env
-	NETWORK_TESTS=1 $(PYTEST) -n 2 --dist load tests/torch/test_network.py
+	NETWORK_TESTS=1 $(PYTEST) -n 2 --dist load tests/real/torch/test_network.py
 
 # torch's NCCL process groups on a simulated device.
 nccl: torch-env
-	NCCL_TESTS=1 $(PYTEST) -n 2 tests/nccl
+	NCCL_TESTS=1 $(PYTEST) -n 2 tests/real/nccl
 
 # Run the same jobs under real torchrun and under `flodl-tw launch`, and compare the results.
 differential: torch-env
-	DIFFERENTIAL_TESTS=1 $(PYTEST) -n 2 tests/differential
+	DIFFERENTIAL_TESTS=1 $(PYTEST) -n 2 tests/real/differential
 
 # Crashes and planned stops of the examples, with real FSDP2, Trainer and Lightning.
 frameworks: framework-env
-	FRAMEWORK_TESTS=1 $(PYTEST) -n 2 tests/frameworks
+	FRAMEWORK_TESTS=1 $(PYTEST) -n 2 tests/real/frameworks
 
 # Score the final message of each job in the corpus beside torchrun's, or only the launcher's on a subset.
 diagnosis: $(VENV)/ready
-	$(BIN)/python -m tests.diagnosis --torchrun --jobs 2
+	$(BIN)/python -m tests.real.diagnosis --torchrun --jobs 2
 
 diagnosis-ci: $(VENV)/ready
-	$(BIN)/python -m tests.diagnosis --ci --jobs 2
+	$(BIN)/python -m tests.real.diagnosis --ci --jobs 2
 
 # Train through a crash and a hang. Unless the development tools are already there, install only what the job needs.
 demo: $(or $(wildcard $(VENV)/ready),$(VENV)/runtime)
@@ -109,7 +108,7 @@ framework-env: $(VENV)/ready
 	$(BIN)/python -m tools.framework_env
 
 torch: torch-env
-	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/torch
+	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/real/torch
 
 # Test the wheel on conda-forge's Python. TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.
 environments:
@@ -125,17 +124,17 @@ flodl-build: $(VENV)/ready
 
 # Train the example in network namespaces. Other targets skip these tests; here a missing prerequisite is a failure.
 flodl: flodl-build
-	FLODL_TESTS=1 $(PYTEST) -n 2 tests/flodl
+	FLODL_TESTS=1 $(PYTEST) -n 2 tests/real/flodl
 
-# Run jobs on a real Slurm in namespaces. Needs root and tests/slurm/install.sh. FULL=1 adds the slow cases.
+# Run jobs on a real Slurm in namespaces. Needs root and tests/real/slurm/install.sh. FULL=1 adds the slow cases.
 # Each test has its own cluster and mostly waits.
 slurm: torch-env
-	SLURM_TESTS=1 SLURM_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/slurm
+	SLURM_TESTS=1 SLURM_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
 
 # Start jobs through the real sshd in namespaces. Needs root, OpenSSH, tcsh and fish. FULL=1 adds the slow cases.
 # Each test has its own hosts, and many wait for a timeout.
 ssh: torch-env flodl-build
-	SSH_TESTS=1 SSH_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 6 tests/ssh
+	SSH_TESTS=1 SSH_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 6 tests/real/ssh
 
 # The tests of `make test` and `make test-full` under Twisted's runner, one at a time.
 trial: $(VENV)/ready

@@ -14,8 +14,8 @@ import time
 from dataclasses import dataclass
 
 from benchmarks.shared import TIMEOUT_SECS, BenchmarkParser, print_header, print_row
-from tests.flodl.cluster import Cluster
-from tests.flodl.network import Process
+from tests.real.flodl.cluster import Cluster
+from tests.real.flodl.network import Process
 
 POLL_SECS = 0.002
 

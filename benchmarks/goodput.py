@@ -37,7 +37,7 @@ from typing import IO, NamedTuple
 
 from benchmarks.shared import HERE, LAUNCHERS, ROOT, BenchmarkParser, Comparison
 from flodl_tw.limits import SCALE_VARIABLE, Limits
-from tests.flodl.network import SUBNET, Network, Process
+from tests.real.flodl.network import SUBNET, Network, Process
 
 KINDS = ("crash", "hang", "preemption", "lost-node")
 NODE_FAULTS = ("preemption", "lost-node")

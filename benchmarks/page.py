@@ -24,10 +24,10 @@ from benchmarks.shared import BenchmarkParser, find_torch, raise_descriptor_limi
 from flodl_tw import ControllerServer, ControllerSettings
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
-from tests.browser import Browser
-from tests.core.store.queries import HELLO, many, q
 from tests.loopback.agents import Command
 from tests.loopback.process import Client, until
+from tests.support.browser import Browser
+from tests.unit.core.store.queries import HELLO, many, q
 
 SCREENSHOTS = Path(__file__).parent.parent / "docs" / "screenshots"
 START_TIME = 1_765_940_400.0

@@ -12,7 +12,7 @@ from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
 from flodl_tw.core.diagnosis.xid import XIDS
 from flodl_tw.core.run.events import EVENT_TYPES
 from flodl_tw.core.wire.refusals import RefusalCode
-from tests.differential.differences import SECTIONS
+from tests.real.differential.differences import SECTIONS
 from tests.support.web_views import everything
 
 ROOT = Path(__file__).parent.parent

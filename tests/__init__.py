@@ -10,7 +10,7 @@ from unittest import TestCase
 
 from hypothesis import HealthCheck, settings
 
-from tests.backports import enter_context
+from tests.support.backports import enter_context
 
 if not hasattr(TestCase, "enterContext"):
     TestCase.enterContext = enter_context

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-INTEGRATION = ("chaos", "differential", "flodl", "frameworks", "loopback", "nccl", "slurm", "ssh", "system", "torch")
+INTEGRATION = ("loopback", "real", "system")
 """Directories of integration tests."""
 PROCESS_EVENTS = {"os.exec", "os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"}
 SOCKET_EVENTS = {"socket.bind", "socket.connect", "socket.sendto"}

@@ -20,7 +20,7 @@ from tools.torch_env import CACHE
 
 PYTHONS = {"lowest": "3.10", "newest": "3.14"}
 NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_trial_temp*", "dist", "target", "flodl_tw")
-INTEGRATION = ("chaos", "differential", "flodl", "frameworks", "loopback", "nccl", "slurm", "ssh", "system", "torch")
+INTEGRATION = ("loopback", "real", "system")
 """Directories of integration tests, as in ``tests/conftest.py``."""
 TIMEOUT_SECS = 3600
 
@@ -61,7 +61,7 @@ class Environment:
         if arguments:
             self._run(*pytest, *arguments, **environ)
         else:
-            self._run(*pytest, "-rsf", "tests/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
+            self._run(*pytest, "-rsf", "tests/real/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
             self._run(*pytest, *(f"--ignore=tests/{name}" for name in INTEGRATION), **environ)
 
     def _run(self, *command: str | Path, **variables: str) -> None:

@@ -1,7 +1,7 @@
 """Measure how many of a random sample of cosmic-ray's mutants the unit tests detect.
 
     .venv/bin/pip install --target /tmp/cosmic-ray cosmic-ray
-    PYTHONPATH=/tmp/cosmic-ray .venv/bin/python tools/mutation.py /tmp/mutants tests/core tests/controller
+    PYTHONPATH=/tmp/cosmic-ray .venv/bin/python tools/mutation.py /tmp/mutants tests/unit/core tests/unit/controller
 
 The first run copies the checkout to the scratch directory and records the lines that each test executes. Later runs
 reuse that copy. Each mutant runs only the tests that execute its line, quickest first.

@@ -1,4 +1,4 @@
-"""Build environments with the oldest and newest tested torch releases for ``tests/torch``.
+"""Build environments with the oldest and newest tested torch releases for ``tests/real/torch``.
 
 Each takes about a minute and 1 to 2 GB in the user's cache. ``torch_stubs.py`` replaces the CUDA libraries, which saves
 3 GB. The exit status is 1 if an environment cannot be built.

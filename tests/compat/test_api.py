@@ -10,9 +10,9 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
 
-from tests.backports import tomllib
 from tests.compat import DATA, RELEASES
 from tests.compat.api import create_instances, describe_parameters, list_flags, load, to_json
+from tests.support.backports import tomllib
 
 
 def read_entries(name: str) -> Iterator[tuple[str, str, Any]]:

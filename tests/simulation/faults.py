@@ -4,9 +4,9 @@ import math
 from signal import SIGHUP, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
-from tests.controller.failover.cluster import LEASE
 from tests.simulation.machines import TCP_TIMEOUT_SECS
 from tests.simulation.rules import Ending
+from tests.unit.controller.failover.cluster import LEASE
 
 HARMLESS_SECS = 5
 """Delays that add up to no more than this must cost nothing."""

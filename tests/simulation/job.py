@@ -16,12 +16,12 @@ from flodl_tw.core.run import events, roll_call
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.timers import CaughtErrors, after
-from tests.controller.failover.cluster import LEASE, STEP, ClusterTestCase, ControllerProcess
-from tests.in_memory import TOKEN
 from tests.simulation import faults, rules
 from tests.simulation.launcher import Launcher
 from tests.simulation.machines import Children, Node, World
 from tests.simulation.plan import draw_plan
+from tests.support.in_memory import TOKEN
+from tests.unit.controller.failover.cluster import LEASE, STEP, ClusterTestCase, ControllerProcess
 
 MAX_SECS = 900
 MAX_OUTAGE_SECS = {True: LEASE - 1 - RECONNECT_SECS * 1.5, False: 25}

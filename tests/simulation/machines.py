@@ -8,8 +8,8 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
-from tests.controller.failover.cluster import GRACE, FakeChildren, Host, Wire
 from tests.support.evidence import IdleCollector
+from tests.unit.controller.failover.cluster import GRACE, FakeChildren, Host, Wire
 
 TCP_TIMEOUT_SECS = 25
 

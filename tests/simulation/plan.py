@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from itertools import combinations
 
-from tests.controller.failover.cluster import LEASE
+from tests.unit.controller.failover.cluster import LEASE
 
 JOIN_SECS = 80
 NEVER = 1e6

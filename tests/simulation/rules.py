@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from flodl_tw.agent.control.resumable_link import RECONNECT_SECS
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
-from tests.controller.failover.cluster import GRACE
+from tests.unit.controller.failover.cluster import GRACE
 
 PROMPT_SECS = GRACE + 5
 

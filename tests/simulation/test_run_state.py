@@ -24,10 +24,10 @@ from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.spare_checks import SpareChecks
-from tests.controller.failover.cluster import LEASE
 from tests.simulation import faults
 from tests.simulation.job import SimulationTestCase
 from tests.simulation.plan import draw_plan
+from tests.unit.controller.failover.cluster import LEASE
 
 JOBS = 12
 KEPT = {

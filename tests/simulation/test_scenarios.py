@@ -11,12 +11,12 @@ from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.wire.progress import encode_progress
-from tests.controller.failover.cluster import GRACE, LEASE
-from tests.core.run.reporting import sample
 from tests.simulation import faults
 from tests.simulation.job import SimulationTestCase
 from tests.simulation.machines import Node
 from tests.simulation.plan import Plan
+from tests.unit.controller.failover.cluster import GRACE, LEASE
+from tests.unit.core.run.reporting import sample
 
 SILENT = "flodl-tw: a has not responded for 9 s; waiting for it"
 

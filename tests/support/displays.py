@@ -10,8 +10,8 @@ from flodl_tw.core.status.report_text import format_report
 from flodl_tw.core.wire.extensions import CanRestart, Ready
 from flodl_tw.web.page import Dashboard
 from flodl_tw.web.run_json import RunJson
-from tests.core.run.reporting import ReportingWorld
 from tests.support.operator_commands import OperatorTestCase
+from tests.unit.core.run.reporting import ReportingWorld
 
 
 def restart(world):

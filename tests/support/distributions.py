@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 
 from flodl_tw import __version__
-from tests.backports import chdir
+from tests.support.backports import chdir
 from tests.support.repository import ROOT
 
 NAME = f"flodl_tw-{__version__}"

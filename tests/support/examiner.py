@@ -8,7 +8,7 @@ from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.requests import ReplyChunk, Request, encode_base64
 from flodl_tw.testing import ClockedController, make_hello
-from tests.in_memory import InMemoryTestCase
+from tests.support.in_memory import InMemoryTestCase
 
 CUDA = RankError("RuntimeError", "CUDA error: unspecified launch failure", "train.py:9 in step")
 RESET = Change(ChangeKind.GPU_RESET, "0")

@@ -16,7 +16,7 @@ from flodl_tw.cli.client import ControllerClient
 from flodl_tw.testing import ClockedController
 from flodl_tw.web.notifier import EventNotifier
 from flodl_tw.web.resource import StatusResource
-from tests.in_memory import MANUAL, InMemoryTestCase, window
+from tests.support.in_memory import MANUAL, InMemoryTestCase, window
 
 LOOPBACK = ("127.0.0.1", 29500)
 REFUSED = "cannot reach 127.0.0.1:29500: connection refused"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import unittest
 
-from tests.browser import Browser, find_skip_reason
 from tests.loopback.agents import AgentTestCase
 from tests.loopback.process import LOOPBACK, shared, until
+from tests.support.browser import Browser, find_skip_reason
 
 REMOTE_NAME = "head.example"
 """The browser resolves this name to loopback, but the controller treats it as remote."""

@@ -6,7 +6,7 @@ from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.wire.framing import JOIN_MAGIC, RENDEZVOUS_MAGIC
-from tests.hostile import corpus
+from tests.unit.hostile import corpus
 
 FRAMES = corpus.FRAMES
 REQUESTS = (

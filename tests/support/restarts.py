@@ -12,7 +12,7 @@ from flodl_tw.core.wire.extensions import CanRestart, Departing, Ready, RoundEnd
 from flodl_tw.core.wire.messages import Accept, WorldFormed
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.testing import ClockedController, FakeDial
-from tests.in_memory import window
+from tests.support.in_memory import window
 
 BUG = RankError("ValueError", "bad batch", "train.py:7 in main")
 TIMEOUT = RankError("RuntimeError", "Timed out waiting 1800000ms for recv operation to complete", "c10d.py:1 in f")

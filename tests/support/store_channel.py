@@ -11,8 +11,8 @@ from twisted.logger import LogLevel
 from flodl_tw.core.run.settings import AfterRun, RunSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.testing import ClockedController, FakeDial
-from tests.core.store.queries import HELLO
-from tests.in_memory import InMemoryTestCase, window
+from tests.support.in_memory import InMemoryTestCase, window
+from tests.unit.core.store.queries import HELLO
 
 PING = b"\x0d\1\2\3\4"
 PONG = b"\1\2\3\4"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 import struct
 
-from tests.core.store.queries import HELLO
 from tests.loopback.process import LOOPBACK, WAIT
+from tests.unit.core.store.queries import HELLO
 
 MIB = 1 << 20
 PING = b"\x0d\1\2\3\4"

@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from flodl_tw.testing import ClockedController
-from tests.in_memory import TOKEN, InMemoryTestCase, window
+from tests.support.in_memory import TOKEN, InMemoryTestCase, window
 
 REMOTE = "10.0.0.50"
 LOOPBACK = "127.0.0.1"

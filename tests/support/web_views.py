@@ -16,8 +16,8 @@ from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.wire.framing import DATA_MAGIC
 from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.testing import ClockedController
-from tests.in_memory import InMemoryTestCase, join_hosts, window
 from tests.support.http_messages import HttpResponse, build_request
+from tests.support.in_memory import InMemoryTestCase, join_hosts, window
 
 OPEN_METRICS = "Accept: application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.2"
 

@@ -10,7 +10,7 @@ from typing import Any
 from flodl_tw.core.wire.framing import FRAME_MAGIC
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, JoinMessage, RankExited, Reject, WorldFormed
 
-VECTOR_DIR = Path(__file__).parents[1] / "vectors"
+VECTOR_DIR = Path(__file__).with_name("vectors")
 VECTORS: tuple[tuple[int, dict[str, Any]], ...] = tuple(
     (version, vector)
     for version in (2, 4)

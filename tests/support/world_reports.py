@@ -1,4 +1,4 @@
-"""The expected output of ``tests/torch/programs/world.py``."""
+"""The expected output of ``tests/real/torch/programs/world.py``."""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from tests.certificates import issue_certificate, read_pin, write_pair
 from tests.loopback.process import LOOPBACK, alive, until
+from tests.support.certificates import issue_certificate, read_pin, write_pair
 from tests.support.failover import RANK, FailoverTestCase
 
 OPTIONS = ("--interface", LOOPBACK, "--target-ranks=1", "--max-restarts=1")

@@ -16,12 +16,12 @@ from flodl_tw.cli.discovery import ControllerFinder
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.storage.job_dir import JobDirectory
 from flodl_tw.testing import SimulatedClient, make_hello
-from tests.core.store.queries import HELLO
 from tests.loopback.agents import SH, TOKEN, AgentTestCase
 from tests.loopback.process import LOOPBACK, WAIT, free_port, until
 from tests.loopback.users import AS_OTHER_USER, NOBODY
 from tests.support.store_client import PING, PONG
-from tests.waiting import ReactorTestCase, waits
+from tests.support.waiting import ReactorTestCase, waits
+from tests.unit.core.store.queries import HELLO
 
 
 def send(port, data, user=None):

@@ -11,12 +11,12 @@ import unittest
 
 from flodl_tw.core.formatting import format_join_commands
 from flodl_tw.core.wire.messages import WorldFormed
-from tests.core.store.queries import HELLO
 from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, SH, TOKEN, AgentTestCase, Command, in_sessions
 from tests.loopback.process import LOOPBACK, Twistd, body_of, until
 from tests.loopback.users import NOBODY
 from tests.support.repository import ROOT
 from tests.support.store_client import PING, PONG
+from tests.unit.core.store.queries import HELLO
 
 MEET = str(ROOT / "examples" / "meet.py")
 

@@ -1,4 +1,4 @@
-"""Coordinator programs that never become ready. ``tests/flodl`` covers the real program."""
+"""Coordinator programs that never become ready. ``tests/real/flodl`` covers the real program."""
 
 import signal
 import tempfile

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import signal
 
-from tests.certificates import issue_certificate, write_pair
 from tests.loopback.process import alive, free_port, until
+from tests.support.certificates import issue_certificate, write_pair
 from tests.support.failover import ENVIRON, RANK, FailoverTestCase
 
 

@@ -13,7 +13,6 @@ from typing import Any
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.messages import Abort, WorldFormed
 from flodl_tw.limits import SHUTDOWN_SECS
-from tests.core.store.queries import HELLO, i64, many, q, text
 from tests.loopback.agents import PYTHON, AgentTestCase
 from tests.loopback.process import (
     LOOPBACK,
@@ -28,6 +27,7 @@ from tests.loopback.process import (
     until,
 )
 from tests.support.store_client import MIB, PING, PONG, BlockingClient
+from tests.unit.core.store.queries import HELLO, i64, many, q, text
 
 VALUE = bytes(range(256)) * (8 * MIB // 256)
 """A value of the maximum size."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 
 from flodl_tw.core.store.wire import Opcode
-from tests.certificates import issue_certificate, read_pin, write_pair
-from tests.core.store.queries import HELLO, many, q
 from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, AgentTestCase
 from tests.loopback.process import LOOPBACK
+from tests.support.certificates import issue_certificate, read_pin, write_pair
+from tests.unit.core.store.queries import HELLO, many, q
 
 # Waits for the other rank's key. In round 0, rank 1 then fails and rank 0 waits to be stopped.
 RANK = """

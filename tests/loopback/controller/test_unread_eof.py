@@ -14,8 +14,8 @@ from zope.interface import directlyProvides
 from flodl_tw.core.wire.messages import Accept
 from flodl_tw.net import sockets
 from flodl_tw.testing import ClockedController, FakeDial
-from tests.agent.links import LinkTransport
-from tests.in_memory import InMemoryTestCase, window
+from tests.support.in_memory import InMemoryTestCase, window
+from tests.unit.agent.links import LinkTransport
 
 
 class UnreadEofTests(InMemoryTestCase):

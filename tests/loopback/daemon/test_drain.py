@@ -19,8 +19,6 @@ from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.daemon.handover import ACTIVE_SOCKET, YES, Handover, PredecessorClient, find_predecessor
 from flodl_tw.storage.state_dir import get_lock, lock_state_dir, state_dir_path
-from tests.certificates import issue_certificate, read_pin, write_pair
-from tests.core.store.queries import HELLO, q
 from tests.loopback.agents import PYTHON, AgentTestCase
 from tests.loopback.process import (
     LOOPBACK,
@@ -33,7 +31,9 @@ from tests.loopback.process import (
     read_all,
     reset,
 )
+from tests.support.certificates import issue_certificate, read_pin, write_pair
 from tests.support.store_client import PING, PONG, BlockingClient
+from tests.unit.core.store.queries import HELLO, q
 
 # Connects to the store before and after a file appears, then fails so that round 1 connects again.
 LATE_RANK = """

@@ -63,7 +63,7 @@ from tests.support.forwarding import (
     push,
     read_digest,
 )
-from tests.waiting import ReactorTestCase, waits
+from tests.support.waiting import ReactorTestCase, waits
 
 CLOSE_WAIT = "08"
 SCALE = 0.1

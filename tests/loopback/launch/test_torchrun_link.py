@@ -16,7 +16,7 @@ from flodl_tw.torchrun.connector import JoinFailedError, join
 from flodl_tw.torchrun.link import BlockingLink
 from flodl_tw.torchrun.session import SessionEndCause
 from flodl_tw.torchrun.settings import HostSettings
-from tests.torchrun.controllers import HEARTBEAT, HELLO, OFFER, WAIT, ControllerConnection
+from tests.unit.torchrun.controllers import HEARTBEAT, HELLO, OFFER, WAIT, ControllerConnection
 
 TOKEN = bytes(range(16, 32))
 

@@ -25,11 +25,11 @@ from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.framing import DATA_MAGIC
 from flodl_tw.testing import HostEndedError, SimulatedHost, make_hello
-from tests.certificates import self_signed
-from tests.core.store.queries import HELLO, i64, many, q, text
 from tests.loopback.process import is_closed_by_peer, read_all, reset, until
 from tests.support.blocking_sockets import poll_for_reset, read_exactly, run_in_threads, was_reset
-from tests.waiting import ReactorTestCase, waits
+from tests.support.certificates import self_signed
+from tests.support.waiting import ReactorTestCase, waits
+from tests.unit.core.store.queries import HELLO, i64, many, q, text
 
 LOOPBACK = "127.0.0.1"
 BIG = bytes(range(256)) * 4096 * 8

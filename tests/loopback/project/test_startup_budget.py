@@ -1,4 +1,4 @@
-"""A budget for the imports that delay the controller's start. See also ``tests/test_budgets.py``."""
+"""A budget for the imports that delay the controller's start. See also ``tests/project/test_budgets.py``."""
 
 from __future__ import annotations
 

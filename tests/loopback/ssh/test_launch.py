@@ -1,4 +1,4 @@
-"""``launch --hostfile`` and ``--cluster`` with a stand-in for ssh. tests/ssh uses the real one."""
+"""``launch --hostfile`` and ``--cluster`` with a stand-in for ssh. tests/real/ssh uses the real one."""
 
 import json
 import os

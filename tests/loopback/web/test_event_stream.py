@@ -16,7 +16,7 @@ from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.testing import ClockedController
 from flodl_tw.web.factory import StatusFactory
 from tests.loopback.process import LOOPBACK, WAIT, ProcessTestCase
-from tests.waiting import ReactorTestCase, waits
+from tests.support.waiting import ReactorTestCase, waits
 
 LISTEN = b"GET /events?since=0 HTTP/1.1\r\nHost: localhost\r\n\r\n"
 

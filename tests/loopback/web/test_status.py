@@ -11,9 +11,9 @@ from flodl_tw.limits import Limits
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.testing import ClockedController
 from flodl_tw.web.factory import StatusFactory
-from tests.in_memory import window
 from tests.loopback.process import WAIT
-from tests.waiting import ReactorTestCase, waits
+from tests.support.in_memory import window
+from tests.support.waiting import ReactorTestCase, waits
 
 STATE = b"GET /state.json HTTP/1.1\r\nHost: ctl:29500\r\n\r\n"
 

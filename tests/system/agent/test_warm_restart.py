@@ -36,7 +36,7 @@ signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
 
 
 class FrameworkTests(WarmTestCase):
-    """Stand-ins with the names of frameworks. ``tests/frameworks`` runs the real ones."""
+    """Stand-ins with the names of frameworks. ``tests/real/frameworks`` runs the real ones."""
 
     def restart_with(self, packages: str) -> list[Any]:
         self.agent.wait_for_log(f") with torch, {packages}")

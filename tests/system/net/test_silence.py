@@ -14,7 +14,7 @@ from flodl_tw.torchrun.session import SessionEndCause, TorchrunSession
 from tests.loopback.agents import Command
 from tests.loopback.process import TWISTD, WAIT, ProcessTestCase
 from tests.support.namespaces import FAR, NEAR, SKIP_REASON, Namespace
-from tests.torchrun.controllers import HELLO, OFFER, ControllerConnection
+from tests.unit.torchrun.controllers import HELLO, OFFER, ControllerConnection
 
 SCALE = 0.1
 MAX_DETECTION_SECS = 20.0

@@ -8,13 +8,13 @@ from threading import Lock, Thread
 
 from flodl_tw.cli.report_html import format_html
 from flodl_tw.testing import ClockedController
-from tests.core.run.reporting import ReportingWorld
-from tests.in_memory import MANUAL, window
 from tests.loopback.process import LOOPBACK, free_port
 from tests.support.displays import hang_twice, restart
 from tests.support.examiner import CUDA, FULL, RESET, ExaminerTestCase
+from tests.support.in_memory import MANUAL, window
 from tests.support.page import PageTestCase
 from tests.support.restarts import rounds
+from tests.unit.core.run.reporting import ReportingWorld
 
 LOCATION = "a.py:7 in step"
 LIST_COLORS = "return [...document.querySelectorAll(arguments[0])].map((e) => getComputedStyle(e).backgroundColor)"

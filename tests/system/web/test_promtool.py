@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from flodl_tw.testing import ClockedController
-from tests.in_memory import join_hosts, window
 from tests.support.http_messages import HttpResponse, build_request
+from tests.support.in_memory import join_hosts, window
 from tests.support.repository import DEPLOY, panels
 
 TIMEOUT_SECS = 60

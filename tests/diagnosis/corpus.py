@@ -1,5 +1,0 @@
-"""The faulty and healthy jobs on which the diagnosis is scored."""
-
-from tests.diagnosis import crash_cases, hang_cases, machine_cases
-
-CASES = (*crash_cases.CASES, *hang_cases.CASES, *machine_cases.CASES)

@@ -1,0 +1,1 @@
+"""Checks of the project as a whole: layout, documentation, packaging, budgets and deployment."""

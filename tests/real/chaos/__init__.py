@@ -1,0 +1,1 @@
+"""Seeded jobs with real processes and injected faults. See ``python -m tests.real.chaos --help``."""

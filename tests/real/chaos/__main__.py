@@ -1,0 +1,87 @@
+"""Run seeded jobs with real processes and faults. A seed fixes the plan, but not the timing of the processes."""
+
+import argparse
+import os
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import closing
+
+from tests.real.chaos.faults import Injector
+from tests.real.chaos.job import Job, start_fork_server
+from tests.real.chaos.oracle import find_violations
+from tests.real.chaos.plan import draw_plan
+
+ISOLATE = ("unshare", "-rn", "sh", "-c", 'ip link set lo up && CHAOS_ISOLATED=1 exec "$@"', "sh")
+
+
+def enter_network_namespace():
+    """Run this command again in a private network namespace, because ``launch`` listens on all interfaces."""
+    if os.environ.get("CHAOS_ISOLATED"):
+        return
+    if not shutil.which("unshare") or subprocess.run([*ISOLATE, "true"]).returncode:
+        sys.exit("cannot create a network namespace; install unshare and ip, and enable user namespaces")
+    os.execvp(ISOLATE[0], [*ISOLATE, sys.executable, "-m", "tests.real.chaos", *sys.argv[1:]])
+
+
+def run_seed(seed):
+    """Run one job, and return its counts and its report. Keep its directory if it violates a rule."""
+    options, behavior, faults = draw_plan(seed)
+    directory = tempfile.mkdtemp(prefix=f"chaos-{seed}-")
+    with closing(Job(directory, options, behavior)) as job:
+        injector = Injector(job)
+        try:
+            job.start()
+            injector.run(faults)
+            violations = find_violations(job, injector.can_fail)
+        except Exception:
+            violations = [f"harness error: {traceback.format_exc()}"]
+    counts = Counter({f"fault {kind}": count for kind, count in injector.injected.items()})
+    counts.update({f"violations, {line.partition(':')[0]}" for line in violations})
+    counts["jobs finished"] = int(job.is_work_done)
+    counts["ranks started"] = len(job.read_records())
+    counts["ranks started warm"] = len(job.read_records("forked"))
+    if not violations:
+        shutil.rmtree(directory, ignore_errors=True)
+        return counts, None
+    lines = (f"seed {seed} failed; logs are in {directory}", *violations, options, behavior, *faults)
+    return counts, "\n  ".join(map(str, lines))
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.real.chaos", description=__doc__)
+    parser.add_argument("--runs", type=int, default=200, help="number of consecutive seeds (default: 200)")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="first seed (default: random)")
+    parser.add_argument("--jobs", type=int, default=6, help="runs in parallel (default: 6)")
+    args = parser.parse_args()
+    if min(args.runs, args.jobs) < 1:
+        parser.error("--runs and --jobs must be at least 1")
+    enter_network_namespace()
+    start_fork_server()
+    seeds = range(args.seed, args.seed + args.runs)
+    print(f"seeds {seeds[0]} to {seeds[-1]}", flush=True)
+    totals, failures, started_at = Counter(), 0, time.monotonic()
+    pool = ThreadPoolExecutor(args.jobs)
+    try:
+        for future in as_completed(pool.submit(run_seed, seed) for seed in seeds):
+            counts, report = future.result()
+            totals.update(counts)
+            if report:
+                failures += 1
+                print(report, flush=True)
+    finally:
+        pool.shutdown(cancel_futures=True)
+    for name, count in sorted(totals.items()):
+        print(f"{count:6} {name}")
+    print(f"{failures} of {args.runs} runs failed in {time.monotonic() - started_at:.0f} s")
+    return int(failures > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,84 @@
+"""Checks the exit statuses of a job against what its ranks recorded.
+
+1. Exit status 0 means that the work was finished.
+2. Each node's exit status agrees with the job's result, and the node exits promptly.
+3. Two worlds of one job never train at once.
+4. If healthy hosts can form a world and budget remains, a world forms.
+"""
+
+from tests.real.chaos.job import wait_for
+
+EXIT_SECS = 30
+"""The limit for a prompt exit: ample for a loaded machine, and far below the join timeout."""
+
+
+def find_violations(job, can_fail=False):
+    """Return the violations of a job that has had time to end. ``can_fail`` is whether its faults justify a failure."""
+    violations = list(_check_result(job, can_fail))
+    if job.has_ended:
+        # A node that was never admitted cannot know the result. Under `launch`, it goes on to start another job.
+        members = [node for node in job.nodes if node.has_joined and not _has_started_other_job(job, node)]
+        for node in job.nodes:
+            if node not in members:
+                node.process.kill()
+        wait_for(lambda: all(node.has_exited for node in members) and not job.find_ranks(), EXIT_SECS)
+        for node in job.nodes:
+            if node in members or node.status == 0:
+                violations += _check_node(job, node)
+        violations += [f"rule 2: rank {each.rank} on {each.node} outlived the job" for each in job.find_ranks()]
+        for node in members:
+            violations += [f"rule 3: world {each.world} started twice" for each in job.read_records("duplicate", node)]
+    for each in job.read_records("overlap"):
+        violations.append(f"rule 3: world {each.world} started while another world was running")
+    for process in (*job.controllers, *job.nodes):
+        if "Traceback" in process.log:
+            violations.append(f"internal error: {process.name} logged a traceback")
+    return list(dict.fromkeys(violations))
+
+
+def _has_started_other_job(job, node):
+    is_replacement = job.nodes.index(node) >= len(job.options.hosts)
+    return is_replacement and "started the controller" in node.log.partition("joined ")[0]
+
+
+def _describe(process):
+    state = f"exited with {process.status}" if process.has_exited else "is still running"
+    lines = (line for line in reversed(process.log.splitlines()) if "[twisted." not in line and "[-]" not in line)
+    last_line = next(lines, "").rpartition("journal#")[2]
+    return f"{process.name} {state} [{last_line[-300:]}]"
+
+
+def _infer_success(job):
+    """Return whether the job succeeded, or None if the work was done and a signal hid the controller's result."""
+    if job.has_new_run or (job.controller.stop_signal and job.controller.status != 0):
+        return None if job.is_work_done else False
+    return job.controller.status == 0
+
+
+def _check_result(job, can_fail):
+    controller = _describe(job.controller)
+    if not job.has_ended:
+        yield f"rule 2: the work is done, but {controller}" if job.is_work_done else f"rule 4: stalled; {controller}"
+    elif _infer_success(job) and not job.is_work_done:
+        yield f"rule 1: work is left, but {controller}"
+    elif _infer_success(job) is False and not can_fail:
+        yield f"rule 4: hosts and budget remain, but {controller}"
+
+
+def _check_node(job, node):
+    has_succeeded = _infer_success(job)
+    if not node.has_exited:
+        yield f"rule 2: the job has ended, but {_describe(node)}"
+    elif node.status == 0:
+        if has_succeeded is False or not job.is_work_done:
+            if not job.has_finished(node):
+                rule = 1 if job.read_records("started", node) else 2
+                yield f"rule {rule}: neither the job nor the node finished, but {_describe(node)}"
+            elif job.options.command == "launch":
+                yield f"rule 2: the job failed, but {_describe(node)}"
+    elif node.stop_signal:
+        # A node of a failed job may already have been exiting when the signal arrived.
+        if node.status != 128 + node.stop_signal and (has_succeeded or node.had_ranks_when_stopped):
+            yield f"rule 2: after {node.stop_signal.name}, {_describe(node)}"
+    elif has_succeeded:
+        yield f"rule 2: the job succeeded, but {_describe(node)}"

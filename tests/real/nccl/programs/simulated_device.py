@@ -1,0 +1,31 @@
+"""Controls for the simulated device, from inside a process that runs with ``tests.real.nccl.library.get_environ``."""
+
+import ctypes
+
+CUDA_ECC = 214
+CUDA_ILLEGAL_ADDRESS = 700
+CUDA_LAUNCH_FAILURE = 719
+NCCL_SYSTEM_ERROR = 2
+NCCL_REMOTE_ERROR = 6
+
+_library = ctypes.CDLL(None)
+
+
+def enqueue_kernel(secs):
+    """Keep the device busy for ``secs``, without waiting for it."""
+    _library.sim_enqueue_kernel(round(1000 * secs))
+
+
+def set_cuda_error(code):
+    """Fail every later copy, event query and synchronization."""
+    _library.sim_set_cuda_error(code)
+
+
+def set_nccl_error(code):
+    """Set the asynchronous error of every communicator in this process."""
+    _library.sim_set_nccl_error(code)
+
+
+def is_initialized():
+    """Return whether this process has initialized CUDA, or was forked from one that had."""
+    return bool(_library.sim_is_initialized())

@@ -1,0 +1,1 @@
+"""Tests without processes or sockets. Apart from ``hostile``, the directories mirror ``flodl_tw``."""

@@ -1,0 +1,82 @@
+"""The notices that the controller sends to its hosts."""
+
+from flodl_tw.controller.announcer import EVIDENCE_SECS
+from flodl_tw.core.json_fields import encode_json
+from flodl_tw.core.wire.extensions import decode_extension
+from flodl_tw.core.wire.messages import Abort
+from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
+from flodl_tw.core.wire.notices import DRAFT, MAX_LINE_CHARS, MAX_LINES, SUMMARY, SUMMARY_REQUEST, Notice
+from flodl_tw.testing.memory import make_hello
+from tests.support.in_memory import InMemoryTestCase
+from tests.support.restarts import Cluster
+
+
+class CurrentCluster(Cluster):
+    """Hosts that accept notices."""
+
+    def join(self, host):
+        peer = self.peers[host] = self.harness.dial()
+        peer.send(peer.talk.hello(make_hello(host=host, devices=1), DEFAULT_OPTIONS))
+        peer.messages()
+
+    def request(self, host):
+        self.peers[host].send(self.peers[host].talk.encode_extension(SUMMARY_REQUEST))
+        self.harness.turn()
+
+    def read_summaries(self):
+        found = [
+            [each for each in peer.messages() if getattr(each, "topic", "") == SUMMARY] for peer in self.peers.values()
+        ]
+        return [notices[-1].lines[1] if notices else None for notices in found]
+
+
+class AnnouncerTests(InMemoryTestCase):
+    def fail_run(self):
+        cluster = CurrentCluster("abs", restarts=0).play("throw:a")
+        cluster.crash("a")
+        cluster.harness.turn()
+        for peer in cluster.peers.values():
+            *_, draft, abort = peer.messages()
+            self.assertEqual((draft.topic, type(abort)), (DRAFT, Abort))
+        return cluster
+
+    def test_error_that_follows_the_abort_is_in_every_summary(self):
+        cluster = self.fail_run()
+        cluster.request("a")
+        self.assertEqual(cluster.read_summaries(), [None] * 3)
+        cluster.throw("b")
+        cluster.request("b")
+        self.assertEqual(cluster.read_summaries(), ["all 2 ranks failed with the same error:"] * 3)
+
+    def test_silent_host_delays_the_summary_only_briefly(self):
+        cluster = self.fail_run()
+        cluster.request("a")
+        cluster.wait(EVIDENCE_SECS)
+        cluster.harness.turn()
+        self.assertEqual(cluster.read_summaries(), ["rank 0 on a raised an exception (exit code 1):"] * 3)
+
+    def test_late_root_cause_of_a_restart_is_announced(self):
+        cluster, notices = Cluster("ab"), []
+        cluster.harness.controller.announcer.on_notice = notices.append
+        cluster.play("timeout:b+throw:a")
+        self.assertEqual(notices[-1].lines[0], "the root cause in round 0: rank 0 on a raised an exception:")
+
+    def test_restart_without_a_reason_is_announced_without_repetition(self):
+        cluster, notices = Cluster("ab"), []
+        cluster.harness.controller.announcer.on_notice = notices.append
+        cluster.run.restart("no reason given", "127.0.0.1")
+        cluster.harness.turn()
+        self.assertEqual(list(notices[-1].lines), ["round 0 ended: restarted by the operator"])
+
+    def test_interrupted_launcher_announces_no_restart(self):
+        cluster, notices = Cluster("ab"), []
+        announcer = cluster.harness.controller.announcer
+        announcer.on_notice, announcer.interruption = notices.append, "the launcher on a received SIGINT"
+        cluster.play("crash:a")
+        self.assertEqual((len(cluster.run.state.ended_rounds), notices), (1, []))
+
+    def test_received_notice_is_bounded_and_printable(self):
+        payload = encode_json({"topic": "new", "level": "new", "lines": ["\x1b" + "x" * 2000] * 99}).encode()
+        notice = decode_extension(Notice.KIND, payload)
+        self.assertEqual((notice.level, len(notice.lines), len(notice.lines[0])), ("info", MAX_LINES, MAX_LINE_CHARS))
+        self.assertTrue(notice.lines[0].isprintable())

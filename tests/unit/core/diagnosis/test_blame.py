@@ -1,0 +1,135 @@
+"""The rules that decide a stall from the ranks' locations."""
+
+from dataclasses import replace
+from unittest import TestCase
+
+from flodl_tw.core.diagnosis.blame import SECOND_INIT, StallEvidence, find_verdict
+from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.run.stall_text import group_places
+from flodl_tw.core.store.wire import StoreLimits
+from flodl_tw.core.store.world_store import WorldStore
+from flodl_tw.core.wire.extensions import RankLocation
+from flodl_tw.core.wire.progress import ACTIVE, WAITING, RankStack
+from tests.unit.core.run.reporting import sample
+
+BUSY = RankLocation(0, 0, "train", "a.py", 1, False)
+BARRIER = replace(BUSY, is_waiting=True, call="barrier")
+BROADCAST = replace(BARRIER, call="broadcast")
+
+
+def gather(*places, behind=(), store=None, count=9, probe=ACTIVE):
+    locations = {rank: replace(place, rank=rank) for rank, place in enumerate(places)}
+    return StallEvidence(dict.fromkeys(locations, sample(count, probe=probe)), behind, locations, store)
+
+
+def decide(*places, **options):
+    verdict = find_verdict(gather(*places, **options))
+    return verdict and (verdict.ranks, verdict.evidence)
+
+
+def list_remarks(evidence):
+    return [place.remark for place in group_places(evidence.samples, evidence.locations, None)]
+
+
+def make_store(*keys):
+    store = WorldStore([], 2, lambda: 0, StoreLimits())
+    for key in keys:
+        store.keys.set(key, b"value")
+    return store
+
+
+def enqueued(collective, identity="0/0/5", group_size=3):
+    return replace(BUSY, collective=collective, collective_id=identity, group_size=group_size)
+
+
+class WaitingRankTests(TestCase):
+    def test_count_alone_does_not_blame_a_waiting_rank(self):
+        self.assertIsNone(decide(BARRIER, BARRIER, behind=[1]))
+        self.assertEqual(decide(BROADCAST, BARRIER, behind=[1]), ([], "the ranks wait in different collectives"))
+
+    def test_different_calls_at_one_line_are_different_places(self):
+        self.assertEqual(list_remarks(gather(BROADCAST, BARRIER)), ["in broadcast", "in barrier"])
+        self.assertEqual(list_remarks(gather(BARRIER, BARRIER)), [""])
+        self.assertEqual(decide(BROADCAST, BARRIER, BARRIER, behind=[1])[0], [0])
+
+    def test_pipeline_stage_or_helper_is_not_compared_with_the_majority(self):
+        self.assertIsNone(decide(replace(BARRIER, call="recv"), BARRIER, BARRIER))
+        for odd in (replace(BARRIER, call="wait"), replace(BROADCAST, awaited="a thread")):
+            self.assertEqual(decide(odd, BARRIER, BARRIER)[0], [])
+
+    def test_unused_subgroup_does_not_hide_a_rank_that_differs_from_the_majority(self):
+        samples = {rank: sample(0, counters={0: 9 if rank else 10, 1 + rank // 2: 0}) for rank in range(4)}
+        evidence = replace(gather(BROADCAST, BARRIER, BARRIER, BARRIER), samples=samples)
+        self.assertEqual(find_verdict(evidence).ranks, [0])
+
+    def test_exiting_ranks_are_named_unless_another_rank_is_working(self):
+        exiting = replace(BUSY, is_exiting=True)
+        self.assertEqual(decide(exiting, exiting, exiting)[0], [0, 1, 2])
+        self.assertEqual(decide(replace(BARRIER, is_exiting=True), BUSY)[0], [1])
+        self.assertIsNone(decide(exiting, BUSY))
+
+
+class StoreTests(TestCase):
+    def test_replaced_address_names_the_variable_and_no_rank(self):
+        lost, store = replace(BARRIER, store_override="MASTER_ADDR=localhost"), make_store()
+        reason = "to the store, because the program set MASTER_ADDR=localhost"
+        self.assertEqual(decide(lost, lost, store=store), ([], f"no rank has connected {reason}"))
+        store.clients.add(object())
+        self.assertEqual(decide(BARRIER, lost, store=store), ([], f"rank 1 cannot connect {reason}"))
+
+    def test_second_init_explains_only_ranks_that_are_connecting(self):
+        store, connecting = make_store(*[b"/default_pg/0//cuda//0"] * 2), replace(BARRIER, call="init_process_group")
+        self.assertEqual(decide(connecting, BARRIER, store=store), ([], SECOND_INIT))
+        self.assertEqual(decide(BARRIER, BARRIER, store=store, count=1), ([], SECOND_INIT))
+        self.assertIsNone(decide(BARRIER, BARRIER, store=store))
+        self.assertEqual(decide(connecting, BUSY, store=store)[0], [1])
+
+    def test_second_init_explains_the_stale_addresses_of_subgroups(self):
+        store = make_store(*[b"/default_pg/0//cuda//0", b"/default_pg/0//1//cuda//0"] * 2)
+        self.assertEqual(decide(replace(BARRIER, call="new_group"), BARRIER, store=store), ([], SECOND_INIT))
+
+    def test_program_may_overwrite_its_own_keys(self):
+        self.assertFalse(make_store(*[b"/epoch", b"/default_pg/0//step"] * 2).keys.has_reused_address)
+
+
+class RecorderTests(TestCase):
+    def test_rank_that_differs_from_most_of_its_group_is_named(self):
+        evidence = gather(enqueued("all_reduce"), enqueued("broadcast"), enqueued("all_reduce"), probe=WAITING)
+        verdict = find_verdict(evidence)
+        self.assertEqual(verdict[:3], ([1], "enqueued broadcast where its peers enqueued all_reduce", False))
+        self.assertEqual(list_remarks(evidence), ["with an unfinished broadcast", "with an unfinished all_reduce"])
+
+    def test_no_rank_is_named_without_a_majority_of_the_whole_group(self):
+        places = [enqueued(name, group_size=4) for name in ("all_reduce", "all_reduce", "broadcast")]
+        self.assertEqual(decide(*places, probe=WAITING), ([], "the ranks enqueued different collectives"))
+
+    def test_collectives_of_other_groups_or_steps_are_not_compared(self):
+        for identity in ("0/0/4", "1/0/5"):
+            places = enqueued("all_reduce"), enqueued("all_reduce"), enqueued("broadcast", identity)
+            self.assertIsNone(decide(*places, probe=WAITING))
+
+
+class HelperTests(TestCase):
+    def test_rank_waits_for_its_peers_only_if_its_helper_does(self):
+        main = (StackFrame("wait", "/lib/python3.11/threading.py", 1),)
+        c10d, writer = "/torch/distributed/distributed_c10d.py", "/torch/distributed/checkpoint/filesystem.py"
+        for frames, call in (
+            ((StackFrame("gather", c10d, 1), StackFrame("gather_object", c10d, 2)), "gather_object"),
+            ((StackFrame("_write_files_from_queue", writer, 1),), ""),
+        ):
+            stack = RankStack(0, "probe", main, "a thread", frames)
+            self.assertEqual((stack.call, stack.is_waiting), (call, bool(call)))
+
+
+class AsyncWaitTests(TestCase):
+    def test_rank_that_waits_for_an_asynchronous_operation_is_not_busy(self):
+        for lines, is_waiting in (
+            (("handle.wait()",), True),
+            (("ret_val = func(*args, **kwargs)", "instrument_w_nvtx(self.__handle.wait)()"), True),
+            (("return self._op(*args, **kwargs)", "return torch.ops._c10d_functional.wait_tensor(tensor)"), True),
+            (("waiter.acquire()", "event.wait()"), False),
+            (("os.wait()",), False),
+            ((), False),
+        ):
+            frames = tuple(StackFrame("f", "a.py", 1, code) for code in lines)
+            self.assertEqual(RankStack(0, "probe", frames).is_waiting, is_waiting, lines)
