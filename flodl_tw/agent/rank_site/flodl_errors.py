@@ -27,6 +27,8 @@ _dump_file: "ReferenceType[_DumpFile] | None" = None
 class _DumpFile:
     """Standard error. faulthandler releases this object if the program disables it or gives it another file."""
 
+    is_limited = False
+
     def fileno(self) -> int:
         return 2
 
@@ -67,9 +69,11 @@ def _enable_dump() -> None:
 
 
 def limit_dump() -> None:
-    """Dump only the thread that crashes once there are so many that faulthandler could omit it."""
-    if _dump_file and _dump_file() and sys.modules["_thread"]._count() >= MAX_DUMPED_THREADS:
-        sys.modules["faulthandler"].enable(2, all_threads=False)
+    """Dump only the thread that crashes while there are so many that faulthandler could omit it."""
+    file, is_crowded = _dump_file and _dump_file(), sys.modules["_thread"]._count() >= MAX_DUMPED_THREADS
+    if file and file.is_limited != is_crowded:
+        file.is_limited = is_crowded
+        sys.modules["faulthandler"].enable(file, all_threads=not is_crowded)
 
 
 def find_uncaught() -> "BaseException | None":
