@@ -32,7 +32,8 @@ _FORMS: Final = {
         r"(?:(?<!\w)|(?<=\\n)|(?<=%\w\w))("
         # An older agent may have truncated the token.
         r"hf_(?:[A-Za-z0-9]{30,}|[A-Za-z0-9]{10,}(?=…))|(?:gh[pousr]|github_pat|wandb_v1)_\w{30,}"
-        r"|(?:sk|glpat|xox[abp])-[\w-]{20,}|A[KS]IA[A-Z0-9]{16}|AIza[\w-]{35}|(?<!-)eyJ[\w-]{8,}\.eyJ[\w.-]{8,})"
+        r"|(?:(?<!-)sk|sk(?=[\w-]{0,40}[^\W_]{16})|glpat|xox[abp])-[\w-]{20,}"
+        r"|A[KS]IA[A-Z0-9]{16}|AIza[\w-]{35}|(?<!-)eyJ[\w-]{8,}\.eyJ[\w.-]{8,})"
     ),
     ("\x1a",): r"(\x1a{6,})",
 }

@@ -37,7 +37,7 @@ _CREDENTIAL_NAME: Final = (
 _DATA_NAME: Final = rf"(?:^|_)(?:(?:{_DATA_KINDS})_(?:key|token|pass)|(?:{_INDEX_KINDS})_key)$"
 _AMBIGUOUS_NAME: Final = r"(?:(?:^|_)(?:key|pat)|token)$"
 _ABBREVIATION: Final = r"(?:^|_)(?:pw|pat)$"
-_WEIGHT_OR_PATTERN: Final = r".{0,5}|\d*\.\d+|[\w./-]*\*[\w.*/-]*"
+_WEIGHT_OR_PATTERN: Final = r".{0,5}|\d*\.\d+|[\w./-]*(?:\*|\{\w*\})[\w.*/-]*"
 """What ``pw`` and ``pat`` hold if they stand for a weight, patience or a file pattern."""
 _ORDINARY_VALUE: Final = r"(?i)true|false|none|null|\$\{?[a-z_]+\}?|[\w./~-]+\.(?:json|ya?ml|txt|pem|key|py)"
 """Switches, references to variables, and file names."""
@@ -47,7 +47,7 @@ _PLAIN: Final = (
     rf"(?![A-Za-z]+\d+[a-z]?$)(?:(?:[A-Z]?[a-z]{{1,15}}(?:\d{{1,3}}[a-z]?)?|\d{{1,6}})(?:[_./]|$))+|{_SYMBOL}"
 )
 """Words such as ``eval/top1_acc``, except for one word with a number, which is a common form of password."""
-_LABEL: Final = r"(?!\d{7})[\w./:,# -]+"
+_LABEL: Final = r"(?!\d{7})[\w./:,# -]+|[a-z_/]+@\d{1,3}"
 _GENERATED: Final = (
     r"[A-Za-z0-9]{20}|(?=[A-Za-z0-9]{12})[A-Za-z]*\d+[A-Za-z]|\d[A-Za-z]{2,}\d|(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
 )

@@ -23,6 +23,7 @@ ORDINARY_ARGUMENTS = (
     *("--use_auth_token True", "--add_eos_token false", "--tls-key pki/controller.key", "--forward_pass chunked"),
     *("--monkey patched-1", "data.key=input_ids", "--target-key labels", "--token-file run.token --use-token --x"),
     *("--cls_pw 1.0", "--pw 0.000125", "--pat 10", "--file_pat shard-*.tar", "--compat legacy-v1"),
+    *("--metric_key ndcg@10", "--file_pat shard_{}.tar", "--out /ckpt/run-sk-learn-baseline-comparison-v2"),
     *(
         "--pat train",
         "--pad_token <|reserved_special_token_0|>",
