@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from math import inf
 from typing import Final, NamedTuple
 
 from flodl_tw.core.diagnosis.counters import Samples, differ_with_subgroups, select_responsive
@@ -28,7 +29,8 @@ SECOND_INIT: Final = "init_process_group was called again, and read stale keys o
 SECOND_INIT_HINT: Final = "initialize the process group once, or pass each call a PrefixStore with a new prefix"
 SAME_NAME: Final = "two process groups have the same name, and overwrote each other's addresses in the store"
 SAME_NAME_HINT: Final = (
-    "every rank must make the same new_group calls in the same order, even for groups that it is not in"
+    "every rank must make the same new_group calls in the same order, even for groups that it is not in, "
+    "and initialize torch.distributed only once"
 )
 
 
@@ -157,8 +159,10 @@ def find_lagging(stall: StallEvidence) -> Verdict | None:
     """Find ranks that lag without waiting. A count alone is no evidence against a waiting rank."""
     # Most ranks can lag in a group that counts sends and receives, so that alone does not end the search.
     is_minority = 2 * len(stall.behind) <= len(stall.samples)
-    # A rank whose line is unknown may be waiting for a silent one, whose counts are missing.
-    candidates = stall.behind if is_minority and not stall.silent else ()
+    # A rank whose line is unknown may be waiting for a silent one, unless that one was already ahead of it.
+    totals = {rank: sum(stall.samples[rank].counters.values()) for rank in (*stall.behind, *stall.silent)}
+    silent_at = min((totals[rank] for rank in stall.silent), default=inf)
+    candidates = [rank for rank in stall.behind if is_minority and totals[rank] < silent_at]
     lagging = stall.busy.intersection(stall.behind) or set(candidates) - stall.waiting
     return _accuse(lagging, "is behind in collectives", is_certain=True)
 

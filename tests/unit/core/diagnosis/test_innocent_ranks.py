@@ -98,6 +98,9 @@ class ProcessStateTests(TestCase):
         verdict = diagnose(samples, [wait_in("init_process_group")] * 2 + [None])
         self.assertEqual((verdict.evidence, verdict.is_certain), ("is unresponsive", False))
 
+    def test_silent_rank_is_ahead_of_a_rank_without_a_stack(self):
+        self.assertEqual(find_suspects([sample(9), sample(9, silent_secs=9), sample(9), sample(8)], [None] * 4), [3])
+
     def test_silent_rank_waits_in_a_collective(self):
         samples = [sample(9, silent_secs=9), sample(9), sample(9)]
         self.assertEqual(find_suspects(samples, [REDUCING, REDUCING, BUSY]), [2])
