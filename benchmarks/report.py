@@ -41,6 +41,10 @@ class Section:
     format_rows: Callable[[Sequence[Row]], str] = format_table
 
 
+SCALE_SCENARIOS = (
+    "raise killed all-raise hang timeout rack rack-errors final "
+    "killed+resume+poll timeout+resume+poll rack-errors+resume+poll killed+tcp"
+)
 SECTIONS = {
     "goodput": Section("goodput", omit="^(detection|restart|recomputation), cold"),
     "spares": Section("goodput --spares --launchers warm torchrun --gap 30", omit=", cold"),
@@ -51,7 +55,7 @@ SECTIONS = {
     "probe": Section("probe --secs 400"),
     "rounds": Section("rounds", "no agent", "…|Ready"),
     "joins": Section("join", omit="^1,600 hosts: form|SIGTERM"),
-    "scale": Section("scale", omit=", 128 hosts:", format_rows=format_grid),
+    "scale": Section(f"scale --scenarios {SCALE_SCENARIOS}", omit=", 128 hosts:", format_rows=format_grid),
     "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory"),
     "flodl": Section("flodl", "flodl's launcher"),
     "forwarding": Section("forward"),
