@@ -15,7 +15,10 @@ class IdleCollector:
     async def handle_request(self, request):
         return HostChanges().to_json()
 
-    async def find_gpu_fault(self):
+    def suspects_gpus(self):
+        return True
+
+    async def find_gpu_fault(self, secs):
         return None
 
     def count_oom_kills(self):

@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cached_property, partial
-from typing import TYPE_CHECKING
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet import defer
 from twisted.internet.defer import Deferred, succeed
 
+from flodl_tw.agent.console import ROUTINE
 from flodl_tw.agent.gpu.detection import NVIDIA, find_tool
 from flodl_tw.agent.gpu.devices import DeviceSelection
-from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS, find_recovery_action
+from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
 from flodl_tw.agent.gpu.visibility import find_rank_gpus
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
@@ -31,6 +32,9 @@ from flodl_tw.util.threads import defer_to_daemon_thread
 
 if TYPE_CHECKING:
     from flodl_tw.agent.evidence.collector import Collector
+
+BRIEF_CHECK_SECS: Final = 2.0
+"""Time for the driver to answer between rounds if nothing suggests a GPU fault."""
 
 
 class UnhealthyError(Exception):
@@ -72,7 +76,7 @@ class HealthChecker:
         for note in current.notes:
             if note not in previous.notes:
                 self.log(note, "info")
-        if problem := await self._query_recovery(current):
+        if problem := _find_fault(current):
             raise UnhealthyError(problem)
         self.gpu_warning = OneShot()
         Deferred.fromCoroutine(self._warn_of_bad_gpu(current, self.gpu_warning))
@@ -81,33 +85,34 @@ class HealthChecker:
 
     async def check_between_rounds(self, offered: DeviceSelection) -> None:
         """Check the host, which must still have the devices that it joined with."""
-        await self._check_again(offered, Deferred.fromCoroutine(self.collector.find_gpu_fault()))
+        secs = RECOVERY_TIMEOUT_SECS if self.collector.suspects_gpus() else BRIEF_CHECK_SECS
+        await self._check_again(offered, Deferred.fromCoroutine(self.collector.find_gpu_fault(secs)), secs)
 
     async def check_spare(self, offered: DeviceSelection) -> str | None:
         """Check a host that has waited without ranks. Describe a bad GPU that the job may not use, if there is one."""
         warning = Deferred.fromCoroutine(self._find_bad_gpu(offered))
-        await self._check_again(offered, succeed(None))
+        await self._check_again(offered, succeed(None), RECOVERY_TIMEOUT_SECS)
         # Warn only now, because a failed check may have the same reason.
         if problem := await warning:
             self._log_warning(problem)
         return problem
 
-    async def _check_again(self, offered: DeviceSelection, fault: Deferred[str | None]) -> None:
-        recovery = self._query_recovery(offered)
+    async def _check_again(self, offered: DeviceSelection, fault: Deferred[str | None], secs: float) -> None:
         try:
             # The controller's deadline for a restart is shorter than the time that a first detection may take.
             detection = Deferred.fromCoroutine(self._detect_devices(offered))
-            current = await detection.addTimeout(RECOVERY_TIMEOUT_SECS, self.reactor)
+            current = await detection.addTimeout(secs, self.reactor)
             # The number of a GPU that is selected by UUID shifts if an unused one is lost.
             old, new = ([(device.mask, device.label) for device in each.devices] for each in (offered, current))
-            change = None if old == new else _describe_change(offered, current)
+            change = _find_fault(current) if old == new else _describe_change(offered, current)
         except defer.TimeoutError:
-            self.log(f"GPU detection did not finish within {RECOVERY_TIMEOUT_SECS:g} s; keeping the same GPUs", "warn")
+            level = "warn" if secs == RECOVERY_TIMEOUT_SECS else ROUTINE
+            self.log(f"GPU detection did not finish within {secs:g} s; keeping the same GPUs", level)
             change = None
         except UnhealthyError as error:
             change = str(error)
         # A fault names the GPU, which a failed detection does not.
-        if problem := await fault or change or await recovery:
+        if problem := await fault or change:
             raise UnhealthyError(problem)
         await self._run_command()
 
@@ -129,12 +134,6 @@ class HealthChecker:
         if problem != self._logged_warning:
             self._logged_warning = problem
             self.log(f"the job may fail if it uses a bad GPU on this host: {problem}", "warn")
-
-    def _query_recovery(self, selection: DeviceSelection) -> Deferred[str | None]:
-        if self.settings.detect_devices is None or not any(device.label for device in selection.devices):
-            return succeed(None)
-        query = partial(find_recovery_action, selection.devices, self.environ)
-        return defer_to_daemon_thread(self.reactor, "gpus", query).addErrback(lambda failure: None)
 
     async def _detect_devices(self, previous: DeviceSelection) -> DeviceSelection:
         detect = self.settings.detect_devices
@@ -171,6 +170,10 @@ class HealthChecker:
             raise UnhealthyError(f"the health check timed out after {timeout:g} s (--health-check-timeout){output}")
         if process.exit_code:
             raise UnhealthyError(f"the health check exited with {format_exit_code(process.exit_code)}{output}")
+
+
+def _find_fault(selection: DeviceSelection) -> str | None:
+    return next((device.fault for device in selection.devices if device.fault), None)
 
 
 def _describe_change(before: DeviceSelection, after: DeviceSelection) -> str:

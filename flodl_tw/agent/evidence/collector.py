@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Protocol
@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred, DeferredLock, gatherResults, succee
 
 from flodl_tw.agent.evidence.disks import MAX_REPORTED, Disks
 from flodl_tw.agent.evidence.gpu_changes import (
+    BROKEN,
     GPU_EVENTS,
     GpuComparison,
     describe_bad_gpu,
@@ -24,6 +25,7 @@ from flodl_tw.agent.evidence.kernel_log import KernelLog
 from flodl_tw.agent.evidence.links import Links
 from flodl_tw.agent.evidence.memory import Memory, count_kills
 from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
+from flodl_tw.core.diagnosis.signatures import classify
 from flodl_tw.core.wire.host_changes import COLLECT_SECS, Change, ChangeKind, HostChanges
 from flodl_tw.core.wire.requests import Request
 from flodl_tw.util.one_shot import OneShot
@@ -86,6 +88,8 @@ class _Round:
     gpu_fault: str | None = None
     """A lasting fault that has been found in a GPU that the job uses."""
     is_fault_reported: bool = False
+    are_gpus_suspect: bool = True
+    """False if the latest request for changes has found the GPUs healthy, or is still waiting for the driver."""
     progress_count: int = 0
 
 
@@ -125,7 +129,12 @@ class Collector:
             self._readers[INFINIBAND].submit(partial(self._ports.find_unneeded, baseline), COLLECT_SECS)
 
     async def handle_request(self, request: Request) -> Mapping[str, object]:
-        current, changes = self._round, await self.collect()
+        current = self._round
+        # Only after a script error does the controller end a round before it has the reply.
+        current.are_gpus_suspect = False
+        changes = await self.collect()
+        has_broken_gpu = any(change.kind in BROKEN for change in changes.changes)
+        current.are_gpus_suspect = has_broken_gpu or GPUS in changes.unread
         current.is_fault_reported = current.gpu_fault is not None
         return changes.to_json()
 
@@ -142,11 +151,17 @@ class Collector:
         unread += [f"mount {path}" for path in self._disks.unread[:MAX_REPORTED]]
         return HostChanges(_merge(changes), tuple(unread))
 
-    async def find_gpu_fault(self) -> str | None:
+    def suspects_gpus(self) -> bool:
+        """Return whether a GPU fault may have ended the last round, so that a slow driver is worth waiting for."""
+        job = self._round.describe_job()
+        has_script_error = any(error.line and not classify(error) for error in job.errors.values())
+        return bool(list_cuda_failures(job)) or (self._round.are_gpus_suspect and not has_script_error)
+
+    async def find_gpu_fault(self, secs: float = RECOVERY_TIMEOUT_SECS) -> str | None:
         """Describe a lasting fault of a GPU that the last round used. Ask the driver only if it is known to use one."""
         job = self._round.describe_job()
         if self._round.gpu_fault is None and (job.gpus.is_assigned or list_cuda_failures(job)):
-            await self._collect_gpus_and_log(RECOVERY_TIMEOUT_SECS)
+            await self._collect_gpus_and_log(secs)
         fault = self._round.gpu_fault
         # The controller prints the fix with a fault that it has been told of.
         return fault.partition("; ")[0] if fault and self._round.is_fault_reported else fault
@@ -174,11 +189,10 @@ class Collector:
         now = await self._readers[GPUS].call(
             partial(self._gpus.read, job, lists_processes=not job.gpus.is_assigned), secs
         )
-        results = {GPUS: now, KERNEL_LOG: await reading}
-        unread = tuple(name for name, result in results.items() if isinstance(result, Exception))
-        events = [] if KERNEL_LOG in unread else results[KERNEL_LOG]
+        logged = await reading
+        events = [] if isinstance(logged, Exception) else logged
         # A rank may have reported its error in the meantime.
-        job, states = current.describe_job(), GpuStates() if GPUS in unread else now
+        job, states = current.describe_job(), GpuStates() if isinstance(now, Exception) else now
         states.pids = current.holders = current.holders | states.pids
         changes = list(GpuComparison(self._gpus, job, current.baselines.get(GPUS), states, events).list_changes())
         used = (change for change in changes if not change.may_be_unrelated)
@@ -187,7 +201,16 @@ class Collector:
             is_used = job.gpus.is_assigned or bool(list_cuda_failures(job))
             changes.append(Change(ChangeKind.GPU_QUERY_TIMEOUT, may_be_unrelated=not is_used))
         changes += [Change(event.kind, event.subject) for event in events if event.kind not in GPU_EVENTS]
-        return HostChanges(tuple(changes), unread)
+        return HostChanges(tuple(changes), tuple(self._list_unread(job, now, logged)))
+
+    def _list_unread(self, job: LocalJob, states: object, logged: object) -> Iterator[str]:
+        """Yield the sources that failed. One that is missing counts only on a host with NVIDIA GPUs."""
+        has_cuda_error = bool(list_cuda_failures(job)) and job.has_failed_in("CUDA") and job.gpus.visible != ()
+        if isinstance(states, Exception) or (has_cuda_error and not self._gpus.known):
+            yield GPUS
+        has_gpus = bool(self._gpus.known) or has_cuda_error
+        if isinstance(logged, Exception) and (has_gpus or not isinstance(logged, FileNotFoundError)):
+            yield KERNEL_LOG
 
 
 def _merge(changes: Iterable[Change]) -> tuple[Change, ...]:

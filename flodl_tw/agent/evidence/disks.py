@@ -78,7 +78,9 @@ class Disks:
                 (ChangeKind.INODES_FULL, space.free_inodes, space.inodes > 0 and not space.free_inodes),
             ):
                 most = self._most_free[kind, path] = max(free, self._most_free.get((kind, path), 0))
-                if is_full:
+                # Some FUSE servers, such as ceph-fuse, never report a free inode.
+                is_unknown = kind is ChangeKind.INODES_FULL and mounts[path].startswith("fuse") and not most
+                if is_full and not is_unknown:
                     changes.append(Change(kind, path, may_be_unrelated=most <= 2 * free))
         return changes
 

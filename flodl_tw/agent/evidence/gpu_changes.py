@@ -9,7 +9,8 @@ from typing import Final
 from flodl_tw.agent.evidence.gpus import GpuId, Gpus, GpuStates
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.agent.evidence.kernel_log import KernelEvent
-from flodl_tw.agent.gpu.status import describe_recovery, is_selected
+from flodl_tw.agent.gpu.smi_parsers import describe_recovery
+from flodl_tw.agent.gpu.status import is_selected
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.xid import is_host_fault
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
@@ -26,24 +27,31 @@ def list_cuda_failures(job: LocalJob) -> list[int]:
     ]
 
 
+def _identify(change: Change) -> str:
+    return f"; the GPU's UUID is {change.uuid}" if change.uuid else ""
+
+
 def describe_lasting_fault(change: Change) -> str | None:
     """Describe a GPU fault that outlasts a restart of the ranks as ``PROBLEM; FIX``, or else return None."""
+    identity = _identify(change)
     match change.kind:
         case ChangeKind.GPU_RESET | ChangeKind.GPU_REBOOT:
-            return describe_recovery(change.subject, change.kind.value.removeprefix("gpu-"))
+            return describe_recovery(change.subject, change.uuid, change.kind.value.removeprefix("gpu-"))
         case ChangeKind.GPU_LOST:
-            return f"the driver has lost GPU {change.subject}; reboot the host"
+            return f"the driver has lost GPU {change.subject}; reboot the host{identity}"
         case ChangeKind.GPU_REMAP_FAILED:
-            return f"GPU {change.subject} has failed to remap faulty memory; have it serviced"
+            return f"GPU {change.subject} has failed to remap faulty memory; have it serviced{identity}"
         case ChangeKind.XID if is_host_fault(change.value):
-            return f"the driver logged Xid {change.value} for GPU {change.subject}; reset it or reboot the host"
+            return (
+                f"the driver logged Xid {change.value} for GPU {change.subject}; reset it or reboot the host{identity}"
+            )
     return None
 
 
 def describe_bad_gpu(change: Change) -> str | None:
     """Describe a reason to prefer a spare to this host, or else return None."""
     if change.kind is ChangeKind.GPU_DRAIN:
-        return f"the driver asks for a reset of GPU {change.subject} once it is idle"
+        return f"the driver asks for a reset of GPU {change.subject} once it is idle{_identify(change)}"
     return describe_lasting_fault(change)
 
 
@@ -83,7 +91,8 @@ class GpuComparison:
         is_visible = visible is None or (_is_among(gpu, visible) if gpu.number else bool(visible))
         is_foreign = False in self._list_owners(gpu) and not self._is_used(gpu)
         if is_used or (is_visible and not is_foreign):
-            yield Change(kind, gpu.number or gpu.address, value, may_be_unrelated=not is_used, is_old=is_old)
+            subject = gpu.number or gpu.address
+            yield Change(kind, subject, value, may_be_unrelated=not is_used, is_old=is_old, uuid=gpu.uuid)
 
     def _is_assigned(self, gpu: GpuId) -> bool:
         return self.job.gpus.is_assigned and _is_among(gpu, self.job.gpus.visible or ())

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.agent.evidence.kernel_log import find_pci_address
 from flodl_tw.agent.gpu.detection import LOST_STATUS, NVIDIA, run_tools
+from flodl_tw.agent.gpu.smi_parsers import NO_HANDLE
 from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
 from flodl_tw.core.wire.host_changes import ChangeKind
 
@@ -20,7 +21,6 @@ REMAP_FAILURE: Final = "remapped_rows.failure"
 RECOVERY: Final = "gpu_recovery_action"
 PROCESS_QUERY: Final = (*NVIDIA[:2], "--query-compute-apps=pid,gpu_uuid")
 UNKNOWN_FIELD_STATUS: Final = 2
-_NO_HANDLE: Final = re.compile(r"Unable to determine the device handle.*(Unknown Error|is lost)", re.IGNORECASE)
 
 
 class GpuId(NamedTuple):
@@ -60,14 +60,14 @@ class Gpus:
             cells = [cell.strip() for cell in line.split(",")]
             if len(cells) == len(names) and cells[0].isdecimal():
                 listed.add(self._read_row(dict(zip(names, cells, strict=True)), states))
-            elif _NO_HANDLE.match(line) and (address := find_pci_address(line)):
+            elif NO_HANDLE.match(line) and (address := find_pci_address(line)):
                 states.faults.add((self.find(address), ChangeKind.GPU_LOST))
         missing = set(self.known.values()) - listed
         if status == LOST_STATUS and len(missing) == 1:
             states.faults.add((missing.pop(), ChangeKind.GPU_LOST))
         # Images for CPU jobs often have the tool without a driver.
-        if status and self.known and not listed and not states.faults:
-            raise OSError(f"nvidia-smi failed with status {status}")
+        if self.known and not listed and not states.faults:
+            raise OSError(f"nvidia-smi listed no GPU, and exited with status {status}")
         return states
 
     def find(self, address: str) -> GpuId:
@@ -78,7 +78,8 @@ class Gpus:
             query = (*NVIDIA[:2], f"--query-gpu={','.join((*IDENTITY, *self._fields))}")
             commands = [query, PROCESS_QUERY] if lists_processes else [query]
             (status, text), *others = run_tools(commands, self._environ, RECOVERY_TIMEOUT_SECS)
-            if status != UNKNOWN_FIELD_STATUS or not self._fields:
+            is_rejected = status == UNKNOWN_FIELD_STATUS or "not a valid field" in text
+            if not (is_rejected and self._fields):
                 return status, text, others[0][1] if others else ""
             # One unknown field fails the whole query.
             self._fields.remove(next((name for name in self._fields if name in text), self._fields[-1]))

@@ -64,12 +64,11 @@ class KernelLog:
         self._events: Counter[KernelEvent] = Counter()
 
     def read(self, job: LocalJob) -> Counter[KernelEvent]:
-        """Count the events since the first call. Raise OSError if the log exists but may not be read."""
+        """Count the events since the first call. Raise OSError if the log is missing or may not be read."""
         if self._descriptor is None:
-            try:
-                self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
-            except FileNotFoundError:
-                return Counter()
+            if os.path.samefile(self._path, os.devnull):
+                raise FileNotFoundError(f"the container has replaced {self._path} with {os.devnull}")
+            self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
             with suppress(OSError):
                 os.lseek(self._descriptor, 0, os.SEEK_END)
         rest = b""

@@ -40,6 +40,9 @@ NVIDIA: Final = (
     "--format=csv,noheader,nounits",
     "--query-gpu=index,uuid,name,memory.total,compute_cap,mig.mode.current",
 )
+NEW_NVIDIA: Final = (*NVIDIA[:2], f"{NVIDIA[2]},gpu_recovery_action")
+"""Drivers before 570 reject this. Without persistence mode, every query loads the driver, so one must do."""
+DRIVER_VERSION: Final = Path("/sys/module/nvidia/version")
 OLD_NVIDIA: Final = (*NVIDIA[:2], "--query-gpu=index,uuid,name,memory.total")
 """Drivers older than 2021 reject any query that includes compute_cap."""
 NVIDIA_LIST: Final = ("nvidia-smi", "-L")
@@ -113,7 +116,8 @@ class Tool:
             return ""
         finally:
             self.close()
-        self.has_lost_gpu = status == LOST_STATUS and bool(re.search("^(GPU )?[0-9]+[,:] ", text, re.MULTILINE))
+        is_usable = status == 0 or bool(re.search("^(GPU )?[0-9]+[,:] ", text, re.MULTILINE))
+        self.has_lost_gpu = is_usable and (status == LOST_STATUS or bool(parse_lost_gpus(text)))
         if status not in (0, INFOROM_STATUS) and not self.has_lost_gpu:
             detail = f": {clean(text.splitlines()[0])}" if text else ""
             cause = f"status {status}" if status > 0 else f"signal {-status}"
@@ -168,12 +172,19 @@ def run_tools(
     return results
 
 
+def _choose_nvidia_query() -> Sequence[str]:
+    with contextlib.suppress(OSError, ValueError):
+        if int(DRIVER_VERSION.read_text().partition(".")[0]) < 570:
+            return NVIDIA
+    return NEW_NVIDIA
+
+
 class GpuProbe:
     """The vendor tools, run in parallel with the agent's startup."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
-        self._nvidia, self._amd = Tool(NVIDIA, environ), Tool(AMD, environ)
+        self._nvidia, self._amd = Tool(_choose_nvidia_query(), environ), Tool(AMD, environ)
         self._amd_list: Tool | None = None
         self._lost: tuple[str, ...] = ()
         if not self._amd.found:
@@ -211,9 +222,10 @@ class GpuProbe:
     def _query_nvidia(self, deadline: float) -> tuple[list[Gpu], str | None]:
         tool = self._nvidia
         text = tool.read_output(deadline)
-        if tool.error is not None and re.search(r"compute_cap|mig\.mode", text):
-            self._nvidia = tool = Tool(OLD_NVIDIA, self._environ)
-            text = tool.read_output(deadline)
+        for rejected, older in (("gpu_recovery_action", NVIDIA), (r"compute_cap|mig\.mode", OLD_NVIDIA)):
+            if re.search(rejected, text) and not parse_nvidia(text):
+                self._nvidia = tool = Tool(older, self._environ)
+                text = tool.read_output(deadline)
         gpus = parse_nvidia(text)
         if tool.has_lost_gpu and gpus:
             self._lost = tuple(parse_lost_gpus(text)) or ("(not identified)",)

@@ -1,8 +1,8 @@
 """Selects a host's devices from its GPU inventory, visibility masks and options, without I/O.
 
 A mask, such as CUDA_VISIBLE_DEVICES, lists numbers or opaque names (``GPU-…``, ``MIG-…``). Names reach the rank
-unchanged, except that a known AMD GPU's name becomes its index. Invalid entries are errors: a driver would silently
-ignore the rest of the list, giving too few ranks.
+unchanged, except that a known AMD GPU's name becomes its index. A mask ends at its first invalid entry, as it does
+for the driver. In an option such as ``--devices``, that entry is an error.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ _MASKS: Final = (CUDA_VARIABLE, HIP_VARIABLE, ROCR_VARIABLE)
 MIG: Final = "MIG-"
 _NUMBER = re.compile(r"[0-9]{1,9}")
 _OPAQUE = re.compile(r"(GPU|MIG)-[0-9A-Za-z/_.-]{1,200}")
-_TERMINATOR = re.compile(r"|-[0-9]+|NoDevFiles")
-"""Entries at which the driver stops reading a mask. Slurm sets NoDevFiles for a job without GPUs."""
+_MASK_NUMBER = re.compile(r"\+?([0-9]{1,9})(?![0-9])")
+"""The driver reads a mask's entry with ``strtoul``, which ignores any text after the number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +41,8 @@ class Gpu:
     arch: str
     mig_instances: tuple[str, ...] | None = None
     """The UUIDs of its MIG instances, or None if MIG is disabled."""
+    fault: str = ""
+    """The reset or reboot that the driver asks for, as ``PROBLEM; FIX``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,7 @@ class Device:
     number: int
     mask: str
     label: str
+    fault: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,13 +137,26 @@ class MaskedInventory:
         return next((number for number, other in self.gpus.items() if visible.is_same(other)), None)
 
     def apply_mask(self, mask: GpuList) -> MaskedInventory:
-        entries, notes = mask.entries, self.notes
-        hidden = next((position for position, entry in enumerate(entries) if _TERMINATOR.fullmatch(entry)), None)
+        entries = [number[1] if (number := _MASK_NUMBER.match(entry)) else entry for entry in mask.entries]
+        hidden = next((position for position, entry in enumerate(entries) if self._ends_mask(entry)), None)
+        notes = self.notes
         if hidden is not None:
             hides = f"the GPUs after {entries[hidden - 1]}" if hidden else "every GPU"
-            notes = (*notes, f"{mask} hides {hides}")
+            is_gpu = _NUMBER.fullmatch(entries[hidden]) or _OPAQUE.fullmatch(entries[hidden])
+            reason = f", because there is no GPU {entries[hidden]}" if is_gpu else ""
+            notes = (*notes, f"{mask} hides {hides}{reason}")
         found = self.select(mask, entries[:hidden])
         return MaskedInventory(self.inventory, dict(enumerate(found)), (*self.masks, mask), notes)
+
+    def _ends_mask(self, entry: str) -> bool:
+        """Return whether the driver stops reading at this entry, as it does at -1 and at Slurm's NoDevFiles."""
+        if not _OPAQUE.fullmatch(entry):
+            return not _NUMBER.fullmatch(entry) or int(entry) not in self.gpus
+        gpus = self.inventory.gpus
+        if self.inventory.vendor != "NVIDIA" or self.inventory.lost or entry.startswith(MIG):
+            return False
+        has_all_uuids = all(gpu.uuid and gpu.mig_instances is None for gpu in gpus)
+        return has_all_uuids and sum(gpu.uuid.lower().startswith(entry.lower()) for gpu in gpus) != 1
 
     def select(self, selection: GpuList, entries: Sequence[str]) -> list[VisibleGpu]:
         if len(entries) > MAX_DEVICES:
@@ -180,7 +196,7 @@ class MaskedInventory:
         if selection.source not in _MASKS and name.startswith("GPU-") and uuids and all(uuids):
             problem = f"{len(matches) or 'no'} GPU UUIDs on this host start with {name}"
             raise selection.error(problem, "use a prefix that matches exactly one GPU")
-        # The driver validates MIG names and a scheduler's mask.
+        # The driver validates MIG names, and names that the inventory cannot.
         return visible
 
 
@@ -234,7 +250,8 @@ def select_by_index(numbers: Sequence[int], inventory: Inventory) -> DeviceSelec
     known = {gpu.index: gpu for gpu in inventory.gpus}
     chosen = [known.get(number) for number in numbers]
     devices = tuple(
-        Device(number, str(number), gpu.label if gpu else "") for number, gpu in zip(numbers, chosen, strict=True)
+        Device(number, str(number), gpu.label if gpu else "", gpu.fault if gpu else "")
+        for number, gpu in zip(numbers, chosen, strict=True)
     )
     libtorch, notes = _infer_libtorch(chosen[0] if chosen else None, inventory)
     return DeviceSelection(devices, libtorch, (*inventory.notes, *notes))
@@ -298,7 +315,7 @@ def _assign_numbers(chosen: Sequence[VisibleGpu], view: MaskedInventory) -> tupl
             if number in taken:
                 number = next(free for free in range(MAX_DEVICES) if free not in taken)
             taken.add(number)
-        devices.append(Device(number, visible.text, label))
+        devices.append(Device(number, visible.text, label, visible.gpu.fault if visible.gpu else ""))
     return tuple(devices)
 
 

@@ -14,6 +14,8 @@ from flodl_tw.agent.gpu.devices import Gpu
 from flodl_tw.core.sanitize import MAX_TEXT_BYTES
 
 MAX_BRACKETS: Final = 16
+NO_HANDLE: Final = re.compile(r"Unable to determine the device handle(?!.*permission)", re.IGNORECASE)
+"""Starts nvidia-smi's line about a lost GPU. The rest of the line and the exit status depend on the driver."""
 _HEX_ID = re.compile(r"0x[0-9a-fA-F]+")
 
 
@@ -53,15 +55,22 @@ def parse_nvidia(text: str) -> list[Gpu]:
 
 def parse_lost_gpus(text: str) -> list[str]:
     """Return the index, or else the PCI address, of each GPU that nvidia-smi reports as lost."""
-    pattern = r"device handle for GPU ?([0-9]{1,2}(?=: )|[0-9a-f:.]{7,16}(?=: ))|^([0-9]{1,2}),.*\[GPU is lost\]"
-    return [handle or row for handle, row in re.findall(pattern, text, re.IGNORECASE | re.MULTILINE)]
+    handle = NO_HANDLE.pattern + r" for GPU ?([0-9]{1,2}(?=: )|[0-9a-f:.]{7,16}(?=: ))"
+    row = r"^([0-9]{1,2}),(?:.*\[GPU is lost\]|[^,\n]*, \[(?:Unknown Error|GPU requires reset)\])"
+    return ["".join(names) for names in re.findall(f"{handle}|{row}", text, re.IGNORECASE | re.MULTILINE)]
+
+
+def describe_recovery(gpu: str, uuid: str, action: str) -> str:
+    """Describe the need for a reset or a reboot. The command has the UUID, because a container renumbers the GPUs."""
+    reset = f"run nvidia-smi --gpu-reset -i {uuid}" if uuid else "reset the GPU"
+    return f"the driver reports that GPU {gpu} needs a {action}; {reset if action == 'reset' else 'reboot the host'}"
 
 
 def _nvidia_gpu(line: str) -> Gpu | None:
     cells = [cell.strip() for cell in line.split(",")]
-    if len(cells) not in (4, 5, 6):
+    if len(cells) not in (4, 5, 6, 7):
         return None
-    index, uuid, name, memory, capability, mig_mode = [*cells, "", ""][:6]
+    index, uuid, name, memory, capability, mig_mode, recovery = [*cells, "", "", ""][:7]
     # In place of a value there may be a reason in brackets: [N/A], [Unknown Error], [GPU is lost].
     if not re.fullmatch(r"[0-9]{1,2}", index) or not name or name.startswith("["):
         return None
@@ -69,7 +78,10 @@ def _nvidia_gpu(line: str) -> Gpu | None:
     digits = "".join(found.groups()) if found else ""
     label = _format_label(name, "NVIDIA", _parse_number(memory), digits and f"sm_{digits}")
     known = uuid if re.fullmatch(r"GPU-[0-9A-Za-z-]{1,80}", uuid) else ""
-    return Gpu(int(index), known, label, digits and f"sm{digits}", () if mig_mode == "Enabled" else None)
+    # A GPU that asks for "Drain and Reset" still works.
+    action = re.search("(?<!drain and )reset|reboot", recovery.lower())
+    fault = describe_recovery(index, known, action[0]) if action else ""
+    return Gpu(int(index), known, label, digits and f"sm{digits}", () if mig_mode == "Enabled" else None, fault)
 
 
 def parse_mig_instances(text: str) -> dict[int, tuple[str, ...]]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from flodl_tw.agent.gpu.detection import NVIDIA, Tool
-from flodl_tw.agent.gpu.devices import CUDA_VARIABLE, Device
+from flodl_tw.agent.gpu.devices import CUDA_VARIABLE
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.formatting import format_count, join_truncated
 from flodl_tw.core.wire.rank_errors import RankError
@@ -34,23 +34,6 @@ def _query(environ: Mapping[str, str], timeout: float, *queries: str) -> list[li
 
 def is_selected(entry: str, index: str, uuid: str) -> bool:
     return entry == index or (entry.startswith("GPU-") and uuid.startswith(entry))
-
-
-def find_recovery_action(devices: Sequence[Device], environ: Mapping[str, str]) -> str | None:
-    """Describe a device that needs a reset or a reboot, if any. Drivers before 570 reject the query."""
-    entries = [entry for device in devices for entry in device.mask.split(",")]
-    [rows] = _query(environ, RECOVERY_TIMEOUT_SECS, "--query-gpu=index,uuid,gpu_recovery_action")
-    for index, uuid, action in rows:
-        # A GPU that asks for "Drain and Reset" still works.
-        found = re.search("(?<!drain and )reset|reboot", action.lower())
-        if found and any(is_selected(entry, index, uuid) for entry in entries):
-            return describe_recovery(index, found[0])
-    return None
-
-
-def describe_recovery(gpu: str, action: str) -> str:
-    fix = f"run nvidia-smi --gpu-reset -i {gpu}" if action == "reset" else "reboot the host"
-    return f"the driver reports that GPU {gpu} needs a {action}; {fix}"
 
 
 @dataclass(frozen=True, slots=True)

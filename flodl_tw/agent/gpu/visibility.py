@@ -108,4 +108,5 @@ def _merge(part: Sequence[Device]) -> Device:
     same = all(device.label == first.label for device in part)
     label = f"{len(part)} x {first.label}" if same else f"{first.label} and {len(part) - 1} more"
     label = label.encode()[:MAX_TEXT_BYTES].decode(errors="ignore") if first.label else ""
-    return replace(first, mask=",".join(device.mask for device in part), label=label)
+    fault = next((device.fault for device in part if device.fault), "")
+    return replace(first, mask=",".join(device.mask for device in part), label=label, fault=fault)

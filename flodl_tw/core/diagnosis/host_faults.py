@@ -35,7 +35,7 @@ _SCRIPT_SYMPTOMS: Final = {
 
 
 class Verdict(NamedTuple):
-    """The meaning of one kind of change. The texts can use the fields of the ``Change``."""
+    """The meaning of one kind of change. ``problem`` can use the fields of the ``Change``."""
 
     source: str
     severity: Severity
@@ -43,7 +43,7 @@ class Verdict(NamedTuple):
     hint: str = ""
 
 
-_RESET: Final = "run nvidia-smi --gpu-reset -i {subject}"
+_RESET: Final = "reset the GPU"
 _CABLE: Final = "check its cable and switch port"
 _SPACE: Final = "free some space, or write elsewhere"
 VERDICTS: Final = {
@@ -87,6 +87,7 @@ _XID_HINTS: Final = {
     Severity.PROGRAM: "the program is usually at fault, not the host",
 }
 _SHARED_FIXES: Final = {
+    _RESET: "reset the GPUs",
     _CABLE: "check what they share, such as a switch",
     _XID_HINTS[Severity.HOST_FAULT]: "reset the GPUs, or reboot the hosts",
 }
@@ -105,6 +106,8 @@ class HostFault:
     verdict: Verdict
     is_shared: bool = False
     """Whether most hosts have a fault of this source."""
+    uuids: tuple[str, ...] = ()
+    """The UUID of each host's GPU, if known. Advice needs it, because the job's index may be another GPU's outside."""
 
     @property
     def is_cause(self) -> bool:
@@ -116,10 +119,14 @@ class HostFault:
 
     @property
     def hint(self) -> str:
-        if not self.is_shared:
-            return self._format(self.verdict.hint)
-        fix = _SHARED_FIXES.get(self.verdict.hint, self.verdict.hint)
-        return "; ".join(filter(None, (SHARED_HINT, self._format(fix))))
+        fix, identity = self.verdict.hint, ""
+        if len(self.uuids) == len(self.hosts) == 1 and fix == _RESET:
+            fix = f"run nvidia-smi --gpu-reset -i {self.uuids[0]}"
+        elif self.uuids:
+            label = "the GPU's UUID is" if len(self.uuids) == 1 else "the GPUs' UUIDs are"
+            identity = f"{label} {join_truncated(self.uuids, MAX_LISTED_HOSTS)}"
+        parts = (SHARED_HINT, _SHARED_FIXES.get(fix, fix)) if self.is_shared else (fix,)
+        return "; ".join(filter(None, (*parts, identity)))
 
     @property
     def text(self) -> str:
@@ -162,19 +169,24 @@ def judge_changes(
     changes: Mapping[str, Sequence[Change]], failure: RunFailure | None, *, has_silent_host: bool = False
 ) -> list[HostFault]:
     """Return the faults, causes first. ``changes`` has each host that replied, and ``failure`` is None in a stall."""
-    reporters: defaultdict[Change, list[str]] = defaultdict(list)
+    reporters: defaultdict[Change, dict[str, str]] = defaultdict(dict)
     for host, listed in changes.items():
         for change in dict.fromkeys(listed):
             if _is_relevant(change, failure):
-                reporters[change].append(host)
+                reporters[change][host] = change.uuid
     full = [change for change in reporters if change.kind in (ChangeKind.DISK_FULL, ChangeKind.INODES_FULL)]
     if not all(change.may_be_unrelated for change in full):
         # A disk that has just filled explains the failure better than those that were full before.
         for change in filter(lambda change: change.may_be_unrelated, full):
             del reporters[change]
     faults = [
-        HostFault(tuple(hosts), change, _judge(change, has_silent_host=has_silent_host))
-        for change, hosts in reporters.items()
+        HostFault(
+            tuple(uuids),
+            change,
+            _judge(change, has_silent_host=has_silent_host),
+            uuids=tuple(filter(None, uuids.values())),
+        )
+        for change, uuids in reporters.items()
     ]
     faulty: defaultdict[str, set[str]] = defaultdict(set)
     for fault in faults:
@@ -202,6 +214,9 @@ def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
     if change.kind in (ChangeKind.IO_ERROR, ChangeKind.NFS_TIMEOUT) and failure and is_script_error(failure):
         # The kernel log also covers the devices and mounts that the job does not use.
         return Symptom.STORAGE_FAILED in failure.symptoms
+    if change.kind is ChangeKind.GPU_QUERY_TIMEOUT and failure and is_script_error(failure):
+        # Without persistence mode, the driver unloads when the ranks exit, and is slow to load again.
+        return False
     if not change.may_be_unrelated:
         return True
     if failure is None or is_script_error(failure) or (change.is_old and _is_plain_exit(failure)):

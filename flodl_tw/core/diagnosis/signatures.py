@@ -86,11 +86,17 @@ SIGNATURES: Final = (
     Signature(Symptom.COMMUNICATOR_ABORTED, r"NCCL communicator was aborted"),
     Signature(Symptom.DEVICE, r"(CUDA|HIP) error: "),
     Signature(Symptom.DEVICE, r"CUDA (driver|unknown) error|\bCUDA_ERROR_|CUDNN_STATUS_|ncclUnhandledCudaError"),
+    Signature(Symptom.DEVICE, r"Error \[(CUDA|HIP)\]|\b(cuda|hip)Error[A-Z]|CUBLAS_STATUS_|\b(CUDA|HIP) failure"),
+    Signature(Symptom.DEVICE, r"No (CUDA|HIP) GPUs are available|CUDA driver initialization failed"),
+    # Each library adds its own prefix to the texts of cudaGetErrorString().
+    Signature(Symptom.DEVICE, r"unspecified launch failure|uncorrectable (ECC|NVLink) error|device-side assert"),
+    Signature(Symptom.DEVICE, r"illegal (memory access|instruction) was encountered|launch timed out and was"),
+    Signature(Symptom.DEVICE, r"CUDA-capable device|Invalid access of peer GPU memory"),
     Signature(Symptom.WRITE_FAILED, r"No space left|unexpected pos [0-9]|PytorchStreamWriter failed|^bus error: "),
     Signature(Symptom.WRITE_FAILED, r"unable to write to file|iostream error|signal: Bus error|and 0 written"),
     Signature(Symptom.STORAGE_FAILED, r"Input/output error|Stale file handle|Read-only file system"),
     Signature(Symptom.DEAD_WORKER, r"DataLoader worker .*(is killed by signal|exited unexpectedly)"),
-    Signature(Symptom.OUT_OF_MEMORY, r"CUDA (error: )?out of memory"),
+    Signature(Symptom.OUT_OF_MEMORY, r"CUDA( error:|\]:)? out of memory"),
     Signature(Symptom.INVALID_DEVICE, r"invalid device ordinal|Duplicate GPU detected|ranks .*the same GPU"),
     Signature(Symptom.SUBPROCESS, r"^[\w.]*(CalledProcessError|BrokenProcessPool|ProcessExitedException): "),
     # These types are part of the wire protocol.

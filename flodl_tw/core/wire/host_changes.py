@@ -64,20 +64,23 @@ class Change:
     """Whether the job may not use this GPU or link, the fault is old, or the OOM counter covers other jobs."""
     is_old: bool = field(default=False, compare=False)
     """Whether the GPU or link already had this fault when the round began."""
+    uuid: str = field(default="", compare=False)
+    """A GPU's UUID, if known. Unlike its index, this is the same inside and outside a container or device cgroup."""
 
     @classmethod
     def from_json(cls, body: Fields) -> Change:
         value, peak, limit = (body.get_int(key, 0, MAX_VALUE) for key in ("value", "peak_bytes", "limit_bytes"))
         subject = make_printable(body.get_str("subject"), MAX_SUBJECT_CHARS)
         flags = body.get_bool("may_be_unrelated"), body.get_bool("is_old")
-        return cls(ChangeKind(body.get_str("kind")), subject, value, peak, limit, *flags)
+        uuid = make_printable(body.get_optional("uuid", body.get_str) or "", MAX_SUBJECT_CHARS)
+        return cls(ChangeKind(body.get_str("kind")), subject, value, peak, limit, *flags, uuid)
 
 
 @dataclass(frozen=True, slots=True)
 class HostChanges:
     changes: tuple[Change, ...] = ()
     unread: tuple[str, ...] = ()
-    """The sources that exist but could not be read in time, such as ``kernel log``."""
+    """The sources that could not be read in time, such as ``kernel log``."""
 
     def to_json(self) -> dict[str, object]:
         return {"changes": list(map(asdict, self.changes[:MAX_CHANGES])), "unread": self.unread}

@@ -152,14 +152,25 @@ class NvidiaSmiTests(ProbeTestCase):
     def test_lost_gpu_is_skipped_with_note(self) -> None:
         lost = "1, [GPU is lost], [GPU is lost], [GPU is lost], [GPU is lost]"
         self.create_printing_tool("nvidia-smi", f"{H100_ROW}\n{lost}\n")
-        self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,), (f"nvidia-smi printed {lost!r}",)))
+        self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,), (f"nvidia-smi printed {lost!r}",), lost=("1",)))
 
     def test_rows_are_used_if_another_gpu_is_lost(self) -> None:
         for name, lost in (("1: 0000:91:00.0", "1"), ("0000:91:00.0", "0000:91:00.0")):
             line = f"Unable to determine the device handle for GPU{name}: Unknown Error"
-            self.tool("nvidia-smi", f"echo '{H100_ROW}'; echo '{line}'; exit 15")
-            inventory = self.inventory()
-            self.assertEqual((inventory.gpus, inventory.lost), ((H100,), (lost,)))
+            for status in (0, 15, 255):
+                self.tool("nvidia-smi", f"echo '{H100_ROW}'; echo '{line}'; exit {status}")
+                inventory = self.inventory()
+                self.assertEqual((inventory.gpus, inventory.lost), ((H100,), (lost,)))
+
+    def test_recovery_action_needs_a_second_query_only_if_the_driver_version_is_unknown(self) -> None:
+        calls, version = self.directory / "calls", self.directory / "version"
+        rejection = """*recovery*) echo 'Field "gpu_recovery_action" is not a valid field to query.'; exit 2;;"""
+        self.tool("nvidia-smi", f'printf x >> "{calls}"', f'case "$*" in {rejection} esac', f"echo '{H100_ROW}'")
+        for text, expected in (("", "xx"), ("550.54.15", "x")):
+            calls.write_text("")
+            version.write_text(text)
+            with mock.patch.object(detection, "DRIVER_VERSION", version):
+                self.assertEqual((self.inventory().gpus, calls.read_text()), ((H100,), expected))
 
     def test_binary_output_yields_short_printable_note(self) -> None:
         (self.directory / "garbage").write_bytes(bytes(range(1, 256)) * 300)
@@ -209,7 +220,7 @@ class NvidiaSmiTests(ProbeTestCase):
             (f"12345, {UUID}, NVIDIA A100, 81920, 9.0", None),
             (f"[N/A], {UUID}, NVIDIA A100, 81920, 9.0", None),
             (f"0, {UUID}, NVIDIA A100", None),
-            (f"0, {UUID}, NVIDIA A100, 81920, 9.0, Disabled, more", None),
+            (f"0, {UUID}, NVIDIA A100, 81920, 9.0, Disabled, None, more", None),
             ("WARNING: infoROM is corrupted at gpu 0000:3B:00.0", None),
             ("", None),
         ]

@@ -5,8 +5,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest import TestCase
 
-from flodl_tw.agent.gpu.devices import Device
-from flodl_tw.agent.gpu.status import GpuUsage, find_recovery_action, query_usage
+from flodl_tw.agent.gpu.status import GpuUsage, query_usage
 from flodl_tw.core.wire.rank_errors import RankError
 
 USAGE = GpuUsage(
@@ -44,16 +43,3 @@ class GpuStatusTests(TestCase):
         error = RankError("RuntimeError", "CUDA out of memory.", "")
         self.assertEqual(usage.explain(error, {}, os.getsid(0)), "")
         self.assertEqual(usage.explain(error, {}, -1), f"GPU 0 is in use by PID {os.getpid()} (python, 9 MiB)")
-
-    def test_only_an_offered_gpu_that_needs_recovery_is_unhealthy(self):
-        for script, expected in (
-            ("echo 1, GPU-b, Reset", "GPU 1 needs a reset"),
-            ("echo 1, GPU-b, Reboot", "reboot the host"),
-            ("echo 0, GPU-a, Reset; echo 1, GPU-b, None", "^None$"),
-            ("echo not a valid field to query; exit 2", "^None$"),
-        ):
-            with TemporaryDirectory() as directory:
-                tool = Path(directory, "nvidia-smi")
-                tool.write_text(f"#!/bin/sh\n{script}\n")
-                tool.chmod(0o755)
-                self.assertRegex(str(find_recovery_action([Device(1, "1", "H100")], {"PATH": directory})), expected)

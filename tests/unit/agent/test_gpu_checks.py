@@ -5,8 +5,16 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.checks import health
-from flodl_tw.agent.gpu import status
-from flodl_tw.agent.gpu.devices import Device, DeviceSelection, select_cpu_devices
+from flodl_tw.agent.gpu.devices import (
+    Device,
+    DeviceSelection,
+    Inventory,
+    select_by_index,
+    select_cpu_devices,
+    select_devices,
+)
+from flodl_tw.agent.gpu.smi_parsers import parse_nvidia
+from flodl_tw.agent.gpu.visibility import distribute_devices
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.run.settings import RoundSettings
 from tests.support.evidence import IdleCollector
@@ -29,16 +37,48 @@ class GpuCheckTests(SynchronousTestCase):
         checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: lines.append(level))
         checker.collector = IdleCollector()
         checker.collector.find_bad_gpu = lambda job: succeed("GPU 0 needs a reset")
-        checker._query_recovery = lambda selection: succeed("GPU 0 needs a reset")
-        self.failureResultOf(checker.check_spare(choice), health.UnhealthyError)
+        broken = DeviceSelection((Device(0, "0", "H100", "GPU 0 needs a reset"),), "sm90")
+        self.failureResultOf(checker.check_spare(broken), health.UnhealthyError)
         self.assertEqual(lines, [])
-        checker._query_recovery = lambda selection: succeed(None)
         self.assertEqual((self.successResultOf(checker.check_spare(choice)), lines), ("GPU 0 needs a reset", ["warn"]))
 
     def test_assigned_gpu_is_refused_only_if_it_cannot_work(self):
         for action, is_refused in (("Reset", True), ("Reboot", True), ("Drain and Reset", False), ("None", False)):
-            self.patch(status, "_query", lambda *args, action=action: [[["0", "GPU-0", action]]])
-            self.assertEqual(status.find_recovery_action([Device(0, "0", "H100")], {}) is not None, is_refused, action)
+            rows = f"0, GPU-a, H100, 81559, 9.0, Disabled, None\n1, GPU-b, H100, 81559, 9.0, Disabled, {action}"
+            inventory = Inventory("NVIDIA", tuple(parse_nvidia(rows)))
+            both = select_devices(None, inventory, {})
+            merged = DeviceSelection(distribute_devices(both.devices, 1), "sm90")
+            for choice in (both, merged, select_devices("GPU-b", inventory, {}), select_by_index([1], inventory)):
+                self.assertEqual(self.check_first_join(choice) is not None, is_refused, action)
+            self.assertIsNone(self.check_first_join(select_devices("0", inventory, {})))
+            self.assertEqual(both.devices[1].fault.endswith("--gpu-reset -i GPU-b"), action == "Reset")
+
+    def check_first_join(self, choice):
+        """Return the reason for a refusal. The check must not wait for another detection."""
+        self.patch(health, "find_tool", lambda *args: None)
+        self.patch(health, "defer_to_daemon_thread", lambda *args: Deferred())
+        settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=lambda: choice)
+        checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: None)
+        check = Deferred.fromCoroutine(checker.check_before_join(choice))
+        return self.successResultOf(
+            check.addCallbacks(lambda _: None, lambda failure: failure.check(health.UnhealthyError))
+        )
+
+    def test_restart_waits_for_a_slow_driver_only_if_a_gpu_is_suspect(self):
+        for is_suspect in (False, True):
+            clock, detection, choice = Clock(), Deferred(), DeviceSelection((Device(0, "0", "H100"),), "sm90")
+            self.patch(health, "defer_to_daemon_thread", lambda *args, detection=detection: detection)
+            settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=list)
+            checker = health.HealthChecker(clock, settings, {}, None, lambda line, level: None)
+            checker.collector = IdleCollector()
+            checker.collector.suspects_gpus = lambda is_suspect=is_suspect: is_suspect
+            check = Deferred.fromCoroutine(checker.check_between_rounds(choice))
+            clock.advance(health.BRIEF_CHECK_SECS)
+            if is_suspect:
+                detection.callback(DeviceSelection((Device(0, "0", "H100", "GPU 0 needs a reset"),), "sm90"))
+                self.failureResultOf(check, health.UnhealthyError)
+            else:
+                self.successResultOf(check)
 
     def test_hung_detection_is_only_a_warning(self):
         clock, lines, choice = Clock(), [], select_cpu_devices(1)

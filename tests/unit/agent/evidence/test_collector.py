@@ -71,6 +71,49 @@ class CollectorTestCase(SynchronousTestCase):
 
 
 class GpuTests(CollectorTestCase):
+    def test_advice_has_the_uuid(self):
+        self.start(ASSIGNED)
+        self.rows[1][gpus.REMAP_FAILURE] = "Yes"
+        self.assertEqual([change.uuid for change in self.collect().changes], ["GPU-1"])
+        self.assertIn("UUID is GPU-1", self.find_fault())
+
+    def test_missing_sources_are_listed_only_on_a_gpu_host(self):
+        def read(*args):
+            raise FileNotFoundError
+
+        self.patch(KernelLog, "read", read)
+        rows, self.rows, self.status = self.rows, [], None
+        self.start(numbered())
+        self.assertEqual(self.collect().unread, ())
+        self.fail_rank(0)
+        self.assertEqual(self.collect().unread, ("nvidia-smi", "kernel log"))
+        self.rows, self.status = rows, 0
+        self.start(numbered())
+        self.assertEqual(self.collect().unread, ("kernel log",))
+
+    def test_gpus_are_suspect_after_a_cuda_error_but_not_after_a_script_error(self):
+        self.start(ASSIGNED)
+        self.assertTrue(self.collector.suspects_gpus())
+        self.fail_rank(0, RankError("ValueError", "bad batch", "train.py:5"))
+        self.assertFalse(self.collector.suspects_gpus())
+        self.fail_rank(0)
+        self.successResultOf(self.collector.handle_request(None))
+        self.assertTrue(self.collector.suspects_gpus())
+
+    def test_host_without_an_error_suspects_gpus_unless_they_answered_well_or_nobody_waited(self):
+        self.start(ASSIGNED)
+        self.successResultOf(self.collector.handle_request(None))
+        self.assertFalse(self.collector.suspects_gpus())
+        self.rows[1][gpus.RECOVERY] = "Reset"
+        self.successResultOf(self.collector.handle_request(None))
+        self.assertTrue(self.collector.suspects_gpus())
+        self.patch(collector, "defer_to_daemon_thread", lambda *args: Deferred())
+        reply = Deferred.fromCoroutine(self.collector.handle_request(None))
+        self.assertFalse(self.collector.suspects_gpus())
+        self.clock.advance(COLLECT_SECS)
+        self.successResultOf(reply)
+        self.assertTrue(self.collector.suspects_gpus())
+
     def test_fix_is_left_out_once_the_controller_has_the_fault(self):
         self.start(ASSIGNED)
         self.rows[1][gpus.RECOVERY] = "Reset"

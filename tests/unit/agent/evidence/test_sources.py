@@ -115,6 +115,11 @@ class DiskTests(FileTestCase):
         self.assertEqual(self.check(Space(4096, 256, 200, 200, 0, 0)), [])
         self.assertEqual(self.check(Space(0, 0, 0, 0, 0, 0)), [])
 
+    def test_fuse_server_that_never_reports_free_inodes_is_not_full(self):
+        self.mount("0:1 / /data rw - fuse.ceph-fuse ceph-fuse rw")
+        found = [self.check(ROOMY._replace(free_inodes=count)) for count in (0, 50, 0)]
+        self.assertEqual(found, [[], [], [(Kind.INODES_FULL, False)]])
+
     def test_only_the_machines_root_may_use_reserved_blocks(self):
         self.patch(os, "geteuid", lambda: 0)
         for uid_map, count in (("0 0 4294967295", 0), ("0 1000 1", 1)):
@@ -314,5 +319,6 @@ class KernelLogTests(FileTestCase):
         self.patch(kernel_log, "os", Mock(read=Mock(side_effect=results)))
         self.assertEqual(log.find_changes(log.read(JOB), JOB), [KernelEvent(Kind.XID, GPU, 79)])
 
-    def test_missing_log_is_empty(self):
-        self.assertEqual(self.compare(KernelLog(str(self.root / "kmsg")), {}), [])
+    def test_missing_or_masked_log_is_an_error(self):
+        for path in (str(self.root / "kmsg"), os.devnull):
+            self.assertRaises(FileNotFoundError, KernelLog(path).read, JOB)

@@ -62,9 +62,6 @@ class Masks(unittest.TestCase):
             ("GPU-8932F937", None, [opaque(0, "GPU-8932F937")]),
             (f"{UUIDS[5]},{UUIDS[2]}", None, [opaque(0, UUIDS[5]), opaque(1, UUIDS[2])]),
             (f"{MIG_A},{MIG_B}", None, [opaque(0, MIG_A), opaque(1, MIG_B)]),
-            # Ambiguous and unknown UUIDs are left to the driver.
-            ("GPU-89", None, [opaque(0, "GPU-89")]),
-            ("GPU-ffffffff", None, [opaque(0, "GPU-ffffffff")]),
             # If a UUID's position collides with an index, it gets the next free number.
             (f"{UUIDS[3]},0", None, [opaque(1, UUIDS[3]), *plain(0)]),
             (f"1,{UUIDS[3]}", None, [*plain(1), opaque(0, UUIDS[3])]),
@@ -110,6 +107,22 @@ class Masks(unittest.TestCase):
                 (note,) = choice.notes
                 self.assertRegex(note, f"{CUDA}={mask!r} .*after {last}")
 
+    def test_mask_ends_at_its_first_invalid_entry_as_for_cuda(self) -> None:
+        for mask, expected in (
+            ("6,7,8,9", ["6", "7"]),
+            ("1,9,2", ["1"]),
+            ("1gpu2,+2ampere", ["1", "2"]),
+            ("0 1", ["0"]),
+            ("3,x,4", ["3"]),
+            (f"{UUIDS[2]},GPU-ffffffff,{UUIDS[3]}", [UUIDS[2]]),
+            (f"{UUIDS[2]},GPU-89", [UUIDS[2]]),
+        ):
+            with self.subTest(mask=mask):
+                self.assertEqual(
+                    [device.mask for device in select_devices(None, EIGHT, {CUDA: mask}).devices], expected
+                )
+        self.assertIn("there is no GPU 8", refusal(None, CUDA_VISIBLE_DEVICES="8,0"))
+
     def test_invalid_selection_is_refused(self) -> None:
         malformed = ("1gpu", "gpu-8932f937", "GPU-", "0 1", "٣", "1234567890", "0\n1")
         cases: list[tuple[str | None, str | None, str, str]] = [
@@ -122,10 +135,10 @@ class Masks(unittest.TestCase):
             ("MIG-aa/1/0,MIG-AA/1/0", None, "MIG-AA/1/0", "duplicate"),
             (None, "1,1", "1", "duplicate"),
             ("4,5", f"1,{UUIDS[5]}", UUIDS[5], "duplicate"),
-            ("8", None, "8", "0-7"),
+            (None, "8", "8", "0-7"),
             ("4,5", "4", "4", f"0-1.*{CUDA}='4,5'"),
             ("6", "1", "1", f" 0,.*{CUDA}='6'"),
-            *((mask, None, repr(mask), "number") for mask in malformed),
+            *((None, option, repr(option), "number") for option in malformed),
             (None, "", "''", "number"),
             (None, "-1", "'-1'", "number"),
             (None, "all,1", "'all'", "number"),
@@ -144,7 +157,7 @@ class Masks(unittest.TestCase):
     def test_long_mask_is_truncated_in_error(self) -> None:
         output = refusal(None, EIGHT, CUDA_VISIBLE_DEVICES="x" * 100_000)
         self.assertLess(len(output), 320)
-        output = refusal(None, EIGHT, CUDA_VISIBLE_DEVICES=",".join(f"GPU-{entry:x}" for entry in range(20_000)))
+        output = refusal(None, EIGHT, CUDA_VISIBLE_DEVICES=",".join(f"MIG-{entry:x}" for entry in range(20_000)))
         self.assertRegex(output, "20000 entries.* 256")
 
     def test_hip_and_rocr_masks_do_not_touch_nvidia_gpus(self) -> None:
@@ -184,7 +197,7 @@ class AmdMasks(unittest.TestCase):
     def test_error_identifies_offending_mask(self) -> None:
         first = "GPU-0000000000000001"
         cases = [
-            ({ROCR: "2,3", HIP: "2"}, f"{HIP} '2': 2 .*0-1.*{ROCR}='2,3'; "),
+            ({ROCR: "2,3", HIP: "2"}, f"{HIP}='2' hides every GPU, because there is no GPU 2; "),
             ({ROCR: "2,3", HIP: first}, f"{HIP} '{first}': {first} .*hidden.*{ROCR}='2,3'; "),
             ({ROCR: "-1", HIP: "0"}, f"--devices 'all': .*{ROCR}='-1' hides"),
             ({ROCR: "0,0"}, f"{ROCR} '0,0': 0 .*duplicate"),
@@ -306,7 +319,7 @@ class WithoutTools(unittest.TestCase):
         self.assertIn("no tools; CUDA_VISIBLE_DEVICES='-1'", refusal(None, NO_TOOLS, **{CUDA: "-1"}))
 
     def test_invalid_selection_is_refused(self) -> None:
-        self.assertIn("'nonsense' is neither", refusal(None, NO_TOOLS, **{CUDA: "nonsense"}))
+        self.assertIn("'nonsense' hides every GPU", refusal(None, NO_TOOLS, **{CUDA: "nonsense"}))
         self.assertIn("0-1", refusal("5", NO_TOOLS, **{CUDA: "0,1"}))
         self.assertIn("0 is a duplicate", refusal("0,0", NO_TOOLS))
 

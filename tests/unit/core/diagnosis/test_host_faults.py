@@ -14,7 +14,7 @@ from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
 from flodl_tw.core.wire.rank_errors import RankError
 from tests.support.restarts import BUG, TIMEOUT
 
-RESET = Change(ChangeKind.GPU_RESET, "3")
+RESET = Change(ChangeKind.GPU_RESET, "3", uuid="GPU-d")
 DOWN = Change(ChangeKind.LINK_DOWN, "data0")
 PORT = Change(ChangeKind.PORT_DOWN, "mlx5_0:1")
 FULL = Change(ChangeKind.DISK_FULL, "/ckpt")
@@ -57,7 +57,7 @@ class CauseTests(SynchronousTestCase):
                 "GPU 3 on b needs a reset:",
                 "  as a result, the job hung: no collective for 40 s (--hang-timeout)",
                 "  ranks 0-1 wait at   train.py:5 in step",
-                "  run nvidia-smi --gpu-reset -i 3",
+                "  run nvidia-smi --gpu-reset -i GPU-d",
             ],
         )
 
@@ -86,13 +86,35 @@ class CauseTests(SynchronousTestCase):
             self.assertEqual(cause.notes, ("interface data0 on b went down; check its cable and switch port",))
         own = diagnose(crash(BUG, "b"), b=[RESET])
         self.assertEqual((own.kind, own.effect, own.needs_repair), (FailureKind.RANK_EXIT, "", True))
-        self.assertEqual(own.notes, ("GPU 3 on b needs a reset; run nvidia-smi --gpu-reset -i 3",))
+        self.assertEqual(own.notes, ("GPU 3 on b needs a reset; run nvidia-smi --gpu-reset -i GPU-d",))
 
     def test_fix_precedes_the_other_notes(self):
-        self.assertEqual(diagnose(crash(CUDA), a=[FULL, RESET]).notes[0], "run nvidia-smi --gpu-reset -i 3")
+        self.assertEqual(diagnose(crash(CUDA), a=[FULL, RESET]).notes[0], "run nvidia-smi --gpu-reset -i GPU-d")
+
+    def test_advice_never_selects_a_gpu_by_index(self):
+        self.assertEqual(diagnose(HANG, a=[Change(ChangeKind.GPU_RESET, "3")]).notes, ("reset the GPU",))
+        lost = Change(ChangeKind.GPU_LOST, "3", uuid="GPU-d")
+        self.assertEqual(diagnose(HANG, a=[lost]).notes, ("reboot the host; the GPU's UUID is GPU-d",))
+
+    def test_slow_driver_is_not_noted_after_a_script_error(self):
+        slow, failure = Change(ChangeKind.GPU_QUERY_TIMEOUT), crash(RankError("ValueError", "bad batch", "train.py:5"))
+        self.assertEqual(diagnose(failure, a=[slow]).notes, ())
+        self.assertIn("did not answer", str(diagnose(HANG, a=[slow])))
+
+    def test_any_form_of_a_cuda_error_is_explained_by_a_gpu(self):
+        for text in (
+            "Triton Error [CUDA]: unspecified launch failure",
+            "Triton Error [HIP]:  Code: 719",
+            "cudaErrorLaunchFailure",
+            "kernel failed: an illegal memory access was encountered",
+            "Failed: Cuda error all_reduce.cuh:364 'uncorrectable ECC error encountered'",
+            "No CUDA GPUs are available",
+        ):
+            failure = diagnose(crash(RankError("RuntimeError", text, "train.py:5")), a=[RESET])
+            self.assertIs(failure.kind, FailureKind.HOST_FAULT, text)
 
     def test_shared_gpu_fault_keeps_its_fix(self):
-        self.assertRegex(str(diagnose(HANG, a=[RESET], b=[RESET])), "none is blamed; run nvidia-smi --gpu-reset -i 3$")
+        self.assertRegex(str(diagnose(HANG, a=[RESET], b=[RESET])), "; reset the GPUs; .* are GPU-d, GPU-d$")
         self.assertIn("such as a switch", str(diagnose(HANG, a=[DOWN], b=[DOWN])))
 
     def test_fault_of_most_hosts_blames_none(self):

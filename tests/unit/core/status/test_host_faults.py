@@ -37,7 +37,7 @@ class HostFaultTests(DisplayTestCase, ExaminerTestCase):
         self.changes.update(a=(FULL,), b=(RESET,))
         self.crash(CUDA)
         effect = "as a result, rank 0 on a raised an exception (exit code 1)"
-        self.assert_shown("GPU 0 on b needs a reset", "/ckpt on a is full", "--gpu-reset", effect)
+        self.assert_shown("GPU 0 on b needs a reset", "/ckpt on a is full", "reset the GPU", effect)
         run = self.fetch()
         self.assertEqual(run["failure_cause"]["effect"], effect)
         self.assertEqual(
