@@ -72,13 +72,14 @@ class ControllerClient:
         self._port = port
         self._token = token
         self._tls = tls
-        self._job_id: str | None = None
+        self.job_id: str | None = None
+        """The ID of the user's ``launch`` or ``run`` job, if that is what the client is bound to."""
         self.may_be_job = False
         """Whether the user may mean a ``launch`` or ``run`` job, whose controller exits when it ends."""
 
     def bind_to_job(self, job_id: str, token: bytes) -> None:
         """Use a job's operator token, and send each POST only if that job still has the port."""
-        self._job_id, self._token, self.may_be_job = job_id, token, True
+        self.job_id, self._token, self.may_be_job = job_id, token, True
 
     async def fetch_job_id(self, secs: float = REQUEST_TIMEOUT_SECS) -> str | None:
         """Return the ID of the ``launch`` or ``run`` job at this address, or None for any other HTTP server."""
@@ -123,10 +124,10 @@ class ControllerClient:
         headers = Headers({"Accept": ["application/json"]})
         if method == "POST" and self._token is not None:
             headers.addRawHeader("Authorization", f"Bearer {self._token.hex()}")
-        if method == "POST" and self._job_id is not None:
-            if await self.fetch_job_id() != self._job_id:
-                raise RequestError(f"job {self._job_id} has ended, and another server now listens at {self.address}")
-            headers.addRawHeader(JOB_HEADER, self._job_id)
+        if method == "POST" and self.job_id is not None:
+            if await self.fetch_job_id() != self.job_id:
+                raise RequestError(f"job {self.job_id} has ended, and another server now listens at {self.address}")
+            headers.addRawHeader(JOB_HEADER, self.job_id)
         payload = None
         if body is not None:
             headers.addRawHeader("Content-Type", "application/json")

@@ -6,10 +6,14 @@ import re
 import shlex
 from collections.abc import Iterator
 
+from flodl_tw.config.command_options import JOB
 from flodl_tw.config.help import ALL_COMMANDS
 from flodl_tw.config.option import AnyOption, Command
 from flodl_tw.config.value_types import Flag, OneOf, Repeated
+from flodl_tw.storage.job_dir import ID_BYTES
 
+# Listing the job directory is much faster than starting Python.
+_JOBS = '"${XDG_STATE_HOME:-$HOME/.local/state}"/flodl-tw/jobs/' + "[0-9a-f]" * (2 * ID_BYTES)
 # With -o default, bash completes file names if there is no other match. It splits --flag=value into three words.
 _BASH = """\
 _flodl_tw() {
@@ -35,7 +39,11 @@ _flodl_tw() {
             fi
         done
         [[ ${typed[-1]} == -*=* ]] && pending=${typed[-1]%%%%=*}
-        if [[ $pending ]]; then
+        if [[ $pending == --job ]]; then
+            for word in %(jobs)s; do
+                [[ -d $word ]] && words+=" ${word##*/}"
+            done
+        elif [[ $pending ]]; then
             words=${choices[${pending//_/-}]-}
         elif [[ $current == -* ]]; then
             words="$switches $valued"
@@ -46,6 +54,9 @@ _flodl_tw() {
 complete -o default -F _flodl_tw flodl-tw"""
 _ZSH = """\
 #compdef flodl-tw
+_flodl_tw_jobs() {
+    compadd -V jobs -- %(jobs)s(N/om:t)
+}
 _flodl_tw() {
     if ((CURRENT == 2)); then
         local -a subcommands=(%(commands)s)
@@ -70,7 +81,7 @@ def format_script(shell: str) -> str:
         template, format_case = _ZSH, _format_zsh_case
         commands = [f"{name}:{command.summary}" for name, command in ALL_COMMANDS.items()]
     cases = "\n".join(f"        {name}) {format_case(command)} ;;" for name, command in ALL_COMMANDS.items())
-    return template % {"cases": cases, "commands": shlex.join(commands)}
+    return template % {"cases": cases, "commands": shlex.join(commands), "jobs": _JOBS}
 
 
 def _format_bash_case(command: Command) -> str:
@@ -94,6 +105,8 @@ def _list_zsh_specs(option: AnyOption) -> Iterator[str]:
     action = "_files" if kind.metavar in ("FILE", "DIR", "PATH", "COMMAND") else " "
     if isinstance(kind, OneOf):
         action = f"({' '.join(kind.choices)})"
+    elif option is JOB:
+        action = "_flodl_tw_jobs"
     for flag in option.flags:
         repeat = "*" if isinstance(kind, Repeated) else ""
         yield f"{flag}[{text}]" if isinstance(kind, Flag) else f"{repeat}{flag}=[{text}]:value:{action}"

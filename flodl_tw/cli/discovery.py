@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -12,16 +13,21 @@ from twisted.internet.error import ConnectionRefusedError as RefusedError
 
 from flodl_tw.agent.settings import read_trust
 from flodl_tw.cli.client import REPORT_HINT, ControllerClient, RequestError, create_client
-from flodl_tw.cli.terminal import read_controller_address
+from flodl_tw.cli.report import find_report
+from flodl_tw.cli.terminal import log_stored, read_controller_address
 from flodl_tw.config.command_options import JOB
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import classify, format_endpoint
 from flodl_tw.core.errors import PERMANENT, SettingError
 from flodl_tw.core.sanitize import format_value, make_printable
+from flodl_tw.core.status.report import RUNNING, Report
+from flodl_tw.core.status.report_text import format_report
+from flodl_tw.core.status.timeline import UNKNOWN
 from flodl_tw.launch.rendezvous import C10D_PORT
 from flodl_tw.net.connector import create_tls_wrapper
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.latest_attempt import read_attempt
+from flodl_tw.storage.report_reader import read_job_report
 from flodl_tw.util.reactor import IReactor
 
 PROBE_SECS: Final = 3.0
@@ -45,6 +51,41 @@ def _is_loopback(host: str) -> bool:
     return not _LOOPBACK_LABELS.isdisjoint(host.lower().split("."))
 
 
+def _has_result(report: Report) -> bool:
+    return report.result not in (RUNNING, UNKNOWN)
+
+
+def _read_result(directory: JobDirectory, job: JobRecord) -> Report | None:
+    """Return the job's report if it shows that the job has ended."""
+    with suppress(LookupError, OSError, ValueError):
+        report = read_job_report(directory, job, log_stored)
+        return report if _has_result(report) else None
+    return None
+
+
+def find_stored_result(options: OptionReader) -> Report | None:
+    """Return the report of the ended job whose generated ID is in ``--job``. Any other name may be an older job's."""
+    name, directory = options[JOB], JobDirectory(options.environ)
+    if name is None or options.get_endpoint("address") or read_trust(options):
+        return None
+    matches = [job for job in directory.read_records(lambda line: None) if name in (job.job_id, *job.aliases)]
+    return _read_result(directory, matches[0]) if [job.job_id for job in matches] == [name] else None
+
+
+def format_last_round(report: Report) -> list[str]:
+    """Format a report without its earlier rounds."""
+    return format_report(replace(report, rounds=report.rounds[-1:]))
+
+
+class JobEndedError(RequestError):
+    """The job has no controller any more. ``report`` has its result."""
+
+    def __init__(self, text: str, report: Report) -> None:
+        selection = f" --job {report.job_id}" if report.job_id else ""
+        super().__init__(make_printable(f"{text}; flodl-tw report{selection} shows its full report"))
+        self.report = report
+
+
 class ControllerFinder:
     """Chooses the controller. An operator token goes only to a recorded address that reports its job's ID."""
 
@@ -64,16 +105,36 @@ class ControllerFinder:
         self._default = create_client(
             reactor, self._host, self._port, token, create_tls_wrapper(self._trust, self._host)
         )
-        self._directory = JobDirectory(options.environ)
+        self._environ, self._directory = options.environ, JobDirectory(options.environ)
 
     async def find(self) -> ControllerClient:
         """Return a client, or raise RequestError. If nothing is found, return one for the default address."""
+        client = await self._search()
+        if client is self._default and client.may_be_job and not self._has_host:
+            try:
+                await client.fetch_job_id(PROBE_SECS)
+            except RequestError as error:
+                if isinstance(error.cause, RefusedError):
+                    self._raise_if_latest_ended()
+        return client
+
+    def _raise_if_latest_ended(self) -> None:
+        with suppress(LookupError, OSError, ValueError):
+            report = find_report(self._environ, None, None)
+            if _has_result(report):
+                raise JobEndedError(
+                    f"your latest job has ended, and nothing listens at {self._default.address}", report
+                )
+
+    async def _search(self) -> ControllerClient:
         if self._trust is not None:
             return self._default
         problems: list[str] = []
         records = self._directory.read_records(problems.append)
         if self._job is not None:
             return await self._find_named(records, problems)
+        if any(job.job_id == self._host for job in records):
+            raise RequestError(f"{self._host} is a job ID, not a host name; use --job {self._host}")
         has_history = bool(records or read_attempt(self._directory))
         self._default.may_be_job = any(job.port == self._port for job in records) if self._has_port else has_history
         records = [job for job in records if not self._directory.has_ended(job.job_id)]
@@ -126,14 +187,18 @@ class ControllerFinder:
         label = f"--job {format_value(self._job)}"
         matches = [job for job in records if self._job in (job.job_id, *job.aliases)]
         if not matches:
-            hint = "use the job ID that launch or run printed, that of launch --rdzv-id, or the Slurm job ID"
+            hint = "use a job ID from flodl-tw jobs, the value of launch --rdzv-id, or the Slurm job ID"
             text = "; ".join((f"{label}: no such job in {self._directory.path}", hint, *problems[:3]))
             raise RequestError(make_printable(text))
-        matches = [job for job in matches if not self._directory.has_ended(job.job_id)]
-        if not matches:
-            raise RequestError(f"{label}: the job has ended; flodl-tw report shows its result")
+        latest, matches = matches[0], [job for job in matches if not self._directory.has_ended(job.job_id)]
         if client := await self._choose(matches):
             return client
+        # A killed launcher cannot mark its job as ended, so only the report shows that.
+        is_over = all(_read_result(self._directory, job) for job in matches)
+        if is_over and (report := _read_result(self._directory, latest)):
+            raise JobEndedError(f"{label}: the job has ended", report)
+        if not matches:
+            raise RequestError(f"{label}: the job has ended; see flodl-tw report --job {latest.job_id}")
         if matches[0].remote_hosts or matches[0].hostname == socket.gethostname():
             raise RequestError(f"{label}: no response from {_describe(matches)}; {REPORT_HINT}")
         raise RequestError(

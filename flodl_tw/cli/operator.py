@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import succeed
 
+from flodl_tw.agent.console import print_to_stderr
 from flodl_tw.cli import terminal
 from flodl_tw.cli.client import MAX_CHARS, REFUSED, ControllerClient, RequestError, create_client
-from flodl_tw.cli.discovery import ControllerFinder
+from flodl_tw.cli.discovery import ControllerFinder, JobEndedError, format_last_round
 from flodl_tw.cli.screen import choose_colorizer
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
@@ -106,6 +107,10 @@ def _run(
             client = await find()
         except RequestError as error:
             terminal.log(str(error))
+            if isinstance(error, JobEndedError):
+                # Scripts take anything on stdout for the answer of a running job.
+                for line in format_last_round(error.report):
+                    print_to_stderr(line)
             return error.status
         return await call_and_report(client, operation, printer.show, terminal.log)
 

@@ -8,8 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from flodl_tw.cli.report_html import format_html
-from flodl_tw.cli.terminal import Printer, log
+from flodl_tw.cli.terminal import Printer, log_stored
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import format_endpoint
@@ -21,12 +20,8 @@ from flodl_tw.core.status.timeline import UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.latest_attempt import read_attempt
 from flodl_tw.storage.liveness import STALE_SECS
-from flodl_tw.storage.report_reader import list_runs, read_report
+from flodl_tw.storage.report_reader import list_runs, read_job_report, read_report
 from flodl_tw.util.files import unwritable_error
-
-
-def _warn(line: str) -> None:
-    log(make_printable(line), "warn")
 
 
 def report(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -40,6 +35,9 @@ def report(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         raise TemporaryError(make_printable(f"cannot read the job's history ({error}); see its output")) from None
     printer = Printer()
     if page:
+        # Imported here, because other commands use this module to find a report.
+        from flodl_tw.cli.report_html import format_html
+
         try:
             Path(page).write_text(format_html(found), encoding="utf-8")
         except OSError as error:
@@ -54,13 +52,13 @@ def report(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | None) -> Report:
     """Return the report of the latest job or run, optionally by ``name``. Raise LookupError if there is none."""
     directory = JobDirectory(environ, state_dir)
-    jobs = [job for job in directory.read_records(_warn) if name in (None, job.job_id, *job.aliases)]
-    joined = directory.read_joined(_warn)
+    jobs = [job for job in directory.read_records(log_stored) if name in (None, job.job_id, *job.aliases)]
+    joined = directory.read_joined(log_stored)
     attempt = _find_attempt(directory, name)
     if attempt and any(job and job.started_at > attempt.began_at for job in (*jobs, joined)):
         attempt = None
     if jobs and name != jobs[0].job_id and not os.access(directory.path, os.W_OK):
-        _warn(f"{directory.path} is read-only here, so a later job may be missing from it")
+        log_stored(f"{directory.path} is read-only here, so a later job may be missing from it")
     runs: dict[Path, float] = {}
     # A separate controller's runs are in HOST-PORT/runs.
     for path in (*state_dir.glob("*/runs"), state_dir / "runs") if state_dir else ():
@@ -68,7 +66,7 @@ def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | 
     for run in sorted(runs, key=runs.__getitem__, reverse=True):
         if (jobs and jobs[0].started_at > runs[run]) or (attempt and attempt.began_at > runs[run]):
             break
-        found = read_report(run, _warn)
+        found = read_report(run, log_stored)
         # Skip the join window that opens after each run.
         if found.rounds or found.result != UNKNOWN or len(runs) + len(jobs) == 1:
             return found
@@ -82,7 +80,7 @@ def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | 
     if attempt:
         return attempt
     if jobs:
-        return _read_job(directory, jobs[0])
+        return read_job_report(directory, jobs[0], log_stored)
     problem = f"--job {format_value(name)}: no such job" if name else "no job is recorded"
     hint = "run this command on the host that ran the controller, or pass its --state-dir"
     raise LookupError(f"{problem} in {state_dir or directory.path}; {hint}")
@@ -104,7 +102,7 @@ def _find_joined(directory: JobDirectory, jobs: list[JobRecord], joined: JobReco
         local = (job.local_address, "localhost", "::1") if job.hostname == joined.hostname else ()
         is_endpoint = joined.local_address in (*local, *job.remote_hosts)
         if is_endpoint and job.port == joined.port and job.aliases[:1] == joined.aliases[:1]:
-            found = _read_job(directory, job)
+            found = read_job_report(directory, job, log_stored)
             slack = 0 if directory.has_ended(job.job_id) or found.result == CUT_OFF else STALE_SECS
             if found.began_at + found.secs + slack >= joined.started_at:
                 return found
@@ -114,18 +112,4 @@ def _find_joined(directory: JobDirectory, jobs: list[JobRecord], joined: JobReco
     raise LookupError(
         f"the job launched on {joined.hostname} has its controller at {endpoint}, "
         f"which keeps the report; run this command there, with its --state-dir if it has one{earlier}"
-    )
-
-
-def _read_job(directory: JobDirectory, job: JobRecord) -> Report:
-    history = directory.get_history(job.job_id)
-    if job.history and not list_runs(history):
-        history = Path(job.history)
-    for run in list_runs(history):
-        found = read_report(run, _warn)
-        found.job_id = job.job_id
-        return found
-    raise LookupError(
-        f"job {job.job_id} has no history in {history}: an earlier release started it, it could not write there, "
-        f"or the files are only on {job.hostname}; see its output for the result"
     )

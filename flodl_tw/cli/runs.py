@@ -38,12 +38,15 @@ async def show_runs(client: ControllerClient, write: LineWriter, *, as_json: boo
     if as_json:
         write(escape_json(body.decode("utf-8"), sys.stdout))
         return OK
-    for line in format_table([HEADER, *map(_format_row, past)], [run.values.get("phase") for run in past]):
+    # A job has only one run, and users know it by the job's ID.
+    header = tuple("JOB" if title == "RUN" and client.job_id else title for title in HEADER)
+    rows = [_format_row(run, client.job_id) for run in past]
+    for line in format_table([header, *rows], [run.values.get("phase") for run in past]):
         write(line)
     return OK
 
 
-def _format_row(run: Fields) -> tuple[str, ...]:
+def _format_row(run: Fields, job_id: str | None) -> tuple[str, ...]:
     began, ended = run.get_number("began_at"), run.get_optional("ended_at", run.get_number)
     rounds = run.get_objects("rounds")
     last = rounds[-1] if rounds else None
@@ -57,7 +60,7 @@ def _format_row(run: Fields) -> tuple[str, ...]:
     return (
         time.strftime("%Y-%m-%d %H:%M", time.localtime(began)),
         "-" if ended is None else format_duration(max(0, int(ended - began))),
-        make_printable(run.get_str("run_id"), 40),
+        job_id or make_printable(run.get_str("run_id"), 40),
         str(len(rounds)),
         *(make_printable(cell, 40) for cell in world),
         make_printable(result if reason is None else f"{result}: {reason}", MAX_CHARS),

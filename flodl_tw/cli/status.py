@@ -23,6 +23,7 @@ from flodl_tw.cli.client import (
     RequestError,
     UnreachableError,
 )
+from flodl_tw.cli.discovery import find_stored_result, format_last_round
 from flodl_tw.cli.operator import OK, LineWriter, run_operation, run_with_color
 from flodl_tw.cli.run_text import (
     format_coordinator,
@@ -43,10 +44,13 @@ from flodl_tw.cli.status_text import (
     format_state,
     strip_countdowns,
 )
+from flodl_tw.cli.terminal import Printer
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.report import DONE
+from flodl_tw.core.status.report_text import format_headline
 
 MAX_MISSES: Final = 3
 """Consecutive failed requests after which the controller is considered unreachable."""
@@ -69,7 +73,16 @@ def status(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 
 def wait(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
-    return run_operation(options, wait_for_end)
+    report = find_stored_result(options)
+    if report is None:
+        exit_status = run_operation(options, wait_for_end)
+        # A job that succeeds just as this command connects has no controller left to say so.
+        report = find_stored_result(options) if exit_status else None
+        if report is None or report.result != DONE:
+            return exit_status
+    printer = Printer()
+    printer.show(format_headline(report) if report.result == DONE else "\n".join(format_last_round(report)))
+    return OK if report.result == DONE and not printer.failed else REFUSED
 
 
 async def show_status(client: ControllerClient, write: LineWriter, *, as_json: bool) -> int:
@@ -236,13 +249,17 @@ async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) ->
             lines[:1] = format_result(client.address, run)
         for format_section in (format_coordinator, format_progress, format_policy, format_failover, format_refusals):
             lines += format_section(run)
-        return StatusSnapshot(run_id, state, lines + _format_details(run.values))
+        return StatusSnapshot(run_id, state, lines + _format_details(run.values) + _format_job(client))
     _, state = await fetch_state(client)
     phase = state.get_str("phase")
     lines = format_state(client.address, state, run.get_optional("failure", run.get_str))
     if (detailed or phase in FINAL_PHASES) and "rank_errors" in run:
         lines += _format_details({**await _fetch_store(client, phase), **run.values})
     return StatusSnapshot(run.get_str("run_id"), state, lines)
+
+
+def _format_job(client: ControllerClient) -> list[str]:
+    return [f"job ID: {client.job_id}"] if client.job_id else []
 
 
 def _format_details(run: Mapping[str, object]) -> list[str]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, cast
 from flodl_tw.agent.console import format_plain_line, print_to_stderr
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import DEFAULT_PORT
+from flodl_tw.core.sanitize import make_printable
 from flodl_tw.util.stdio import discard_output
 
 if TYPE_CHECKING:
@@ -27,6 +28,11 @@ SIGNAL_DEBOUNCE_SECS: Final = 0.05
 def log(line: str, level: str = "info") -> None:
     """Log a line to stderr, whatever its level. Commands that run ranks use a ``Console`` instead."""
     print_to_stderr(format_plain_line(line))
+
+
+def log_stored(line: str) -> None:
+    """Log a line that quotes stored text, which may contain control characters."""
+    log(make_printable(line))
 
 
 def install_pid1_handlers() -> None:

@@ -181,7 +181,10 @@ TUNNEL = Group("Options")
 PORT = TUNNEL.add("port", Integer(0, 65535), DEFAULT_PORT, "Port to listen on at 127.0.0.1; 0 picks a free one.")
 
 JOBS = Group("Options")
-JOB = JOBS.add("job", Text("ID"), None, "Your launch or run job, by its job ID, --rdzv-id or Slurm job ID.")
+JOB = JOBS.add("job", Text("ID"), None, "The job ID from flodl-tw jobs, or the job's --rdzv-id or Slurm job ID.")
+
+JOB_LIST = Group("Options")
+JOBS_JSON = JOB_LIST.add("json", Flag(), False, "Print the list as JSON.")
 
 HISTORY = Group("Logging")
 HISTORY.add(
@@ -227,6 +230,7 @@ COMMANDS = {
         (CERTIFICATE,),
         Argument("file", "FILE", "File to create (default: run.token)."),
     ),
+    "jobs": Command("List your running and recent jobs, newest first.", "--json", (JOB_LIST,)),
     "status": Command("Show the status of the current run.", "node-a --watch", (STATUS, OUTPUT, JOBS, TLS), _ADDRESS),
     "events": Command(
         "Show the last 4000 events, one per line.", "node-a --follow", (EVENTS, OUTPUT, JOBS, TLS), _ADDRESS

@@ -13,7 +13,7 @@ from flodl_tw.config.value_types import Flag, Repeated
 ALL_COMMANDS = {**COMMANDS, "controller": CONTROLLER}
 COMMAND_GROUPS = {
     "Run a job": ("launch", "run"),
-    "Inspect a job": ("status", "report", "stacks", "logs", "events", "runs", "wait"),
+    "Inspect a job": ("jobs", "status", "report", "stacks", "logs", "events", "runs", "wait"),
     "Control a job": ("restart", "abort", "exclude", "include", "start"),
     "Use a separate controller": ("controller", "join", "token", "tunnel", "rehearse", "replay"),
 }

@@ -20,6 +20,7 @@ from flodl_tw.config.token_file import read_token_file
 from flodl_tw.core.addresses import MAX_PORT
 from flodl_tw.core.encoding import detect_encoding
 from flodl_tw.core.json_fields import Fields, decode_object
+from flodl_tw.core.status.report import read_secs
 from flodl_tw.util.files import find_user_state_dir, write_atomically
 
 FORMAT: Final = 1
@@ -56,7 +57,7 @@ def read_record(path: Path) -> JobRecord:
     return JobRecord(
         fields.get_hex("job_id", ID_BYTES).hex(),
         fields.get_strs("aliases"),
-        fields.get_number("started_at"),
+        read_secs(fields, "started_at"),
         fields.get_str("hostname"),
         fields.get_int("port", 1, MAX_PORT),
         fields.get_str("local_address"),

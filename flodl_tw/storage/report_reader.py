@@ -13,6 +13,7 @@ from flodl_tw.core.status.report import CUT_OFF, RUNNING, Report, infer_kind, re
 from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.report_update import apply_update
 from flodl_tw.core.status.timeline import UNKNOWN
+from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.liveness import check_writer
 from flodl_tw.util.files import read_object, read_text
 
@@ -63,6 +64,21 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
         if entry.result == RUNNING:
             entry.result = result if entry is report.rounds[-1] and result in (RUNNING, CUT_OFF) else UNKNOWN
     return report
+
+
+def read_job_report(directory: JobDirectory, job: JobRecord, warn: Callable[[str], None]) -> Report:
+    """Return a job's report. Raise LookupError if it has none here, and OSError or ValueError if it is unreadable."""
+    history = directory.get_history(job.job_id)
+    if job.history and not list_runs(history):
+        history = Path(job.history)
+    for run in list_runs(history):
+        found = read_report(run, warn)
+        found.job_id = job.job_id
+        return found
+    raise LookupError(
+        f"job {job.job_id} has no history in {history}: an earlier release started it, it could not write there, "
+        f"or the files are only on {job.hostname}; see its output for the result"
+    )
 
 
 def _replay_events(path: Path, warn: Callable[[str], None]) -> Report:

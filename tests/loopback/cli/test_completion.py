@@ -25,6 +25,8 @@ CASES = (
     ("join node-a --pers", "--persist"),
     ("join node-a --token-file tra", "train.py"),
     ("join node-a -- python --pers", "--pers"),
+    ("status --job 01", "0123456789ab"),
+    ("report --job=01", "--job=0123456789ab"),
     ("controller --after-run re", "rearm"),
 )
 """The arguments before Tab, and the last one after it."""
@@ -40,7 +42,8 @@ class CompletionTests(AgentTestCase):
         terminal, child = pty.openpty()
         self.addCleanup(os.close, terminal)
         streams = dict.fromkeys(("stdin", "stdout", "stderr"), child)
-        environ = BASE | {"TERM": "xterm"}
+        environ = BASE | {"TERM": "xterm", "XDG_STATE_HOME": str(directory / "my state")}
+        (directory / "my state/flodl-tw/jobs/0123456789ab").mkdir(parents=True)
         process = subprocess.Popen([shell, option, "-i"], cwd=directory, env=environ, start_new_session=True, **streams)
         self.addCleanup(os.close, child)
         self.addCleanup(process.wait)

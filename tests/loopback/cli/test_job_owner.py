@@ -69,9 +69,12 @@ class OwnerTests(JobTestCase):
                 self.assertEqual(post(job.port, "abort", header), 403)
             self.assertIn("started", self.cli("logs --rank 0 --job 77"))
             self.assertIn("quarantined 'gpu7'", self.cli("exclude --job 77 gpu7"))
+            self.assertIn(f"job ID: {job.job_id}", self.cli("status --job 77"))
+            self.assertRegex(self.cli("runs --job 77"), f"JOB .*\n.* {job.job_id} ")
+            self.assertRegex(self.cli("jobs"), f"CAUSE\n{job.job_id} .* running ")
             self.cli(f"abort --job {job.job_id}")
             self.assertEqual(self.job.wait(), 1)
-            self.assertIn("has ended", self.cli("status --job 77", 1))
+            self.assertRegex(self.cli("status --job 77", 1), f"has ended.*\njob {job.job_id}: failed")
 
     def test_invalid_selections(self):
         self.assertIn("no such job", self.cli("status --job ../x", 1))

@@ -1,0 +1,158 @@
+"""Past jobs: the list, and what other commands say about a job that has ended."""
+
+import json
+import os
+import shutil
+import tempfile
+import time
+from contextlib import redirect_stderr
+from io import StringIO
+from pathlib import Path
+from unittest.mock import patch
+
+from twisted.internet.defer import Deferred
+from twisted.internet.error import ConnectionRefusedError as RefusedError
+from twisted.internet.testing import MemoryReactorClock
+from twisted.trial.unittest import SynchronousTestCase
+
+from flodl_tw.cli.client import ControllerClient, RequestError
+from flodl_tw.cli.discovery import ControllerFinder, JobEndedError, find_stored_result
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.core.status.report import Report, RoundReport
+from flodl_tw.storage.job_dir import JobDirectory, JobRecord
+from flodl_tw.storage.liveness import describe_writer
+from tests.compat.api import run_cli
+from tests.support.repository import ROOT
+
+A, B, C = "a" * 12, "b" * 12, "c" * 12
+
+
+class StoredJobTestCase(SynchronousTestCase):
+    def setUp(self):
+        temp_dir = tempfile.TemporaryDirectory()
+        self.addCleanup(temp_dir.cleanup)
+        self.environ = {"XDG_STATE_HOME": temp_dir.name}
+        self.directory = JobDirectory(self.environ)
+        self.began_at = time.time() - 1000
+
+    def add(self, job_id, result, *, aliases=("7",), writer=None, **fields):
+        """Store a job that started after the previous one, and return its report's path."""
+        self.began_at += 1
+        self.directory.add(JobRecord(job_id, aliases, self.began_at, "far", 1, "::1", ()), bytes(16))
+        if result != "running":
+            self.directory.mark_ended(job_id)
+        report = Report("0" * 16, job_id, began_at=self.began_at, secs=5, result=result, **fields)
+        path = self.directory.get_history(job_id) / f"{report.run_id}.report"
+        path.write_text(json.dumps({**report.as_json(), "writer": describe_writer(time.time()) | (writer or {})}))
+        return path
+
+    def cli(self, line):
+        with patch.dict(os.environ, self.environ), redirect_stderr(StringIO()) as err:
+            return *run_cli(*line.split()), err.getvalue()
+
+    def list_jobs(self):
+        return json.loads(self.cli("jobs --json")[1])["jobs"]
+
+
+class JobListTests(StoredJobTestCase):
+    def test_no_jobs(self):
+        status, out, err = self.cli("jobs")
+        self.assertEqual((status, out, self.list_jobs()), (0, "", []))
+        self.assertIn("no job is recorded", err)
+
+    def test_running_job_differs_from_a_killed_one(self):
+        self.add(A, "running")
+        self.add(B, "running", writer={"start_ticks": -1})
+        self.add(C, "running", writer={"machine": "another"})
+        remote, killed, running = jobs = self.list_jobs()
+        self.assertEqual([job["result"] for job in jobs], ["unknown", "cut-off", "running"])
+        self.assertEqual((remote["secs"], killed["secs"], running["cause"]), (5, 5, None))
+        self.assertGreater(running["secs"], 900)
+
+    def test_cause_has_the_exception_without_its_frame(self):
+        lines = ("rank 0 raised an exception", "a.py:1 in f", "ValueError: bad")
+        self.add(A, "failed", reason="long", reason_lines=lines, rounds=[RoundReport(2, 0, stack=lines[1:2])])
+        self.assertRegex(
+            self.cli("jobs")[1], rf"\n{A} .* 5 s .* failed +2 +rank 0 raised an exception; ValueError: bad\n"
+        )
+
+    def test_stored_text_is_escaped(self):
+        text = "x\x1b]0;title\x07\n\x9b\u202e" * 50
+        self.add(A, text, script=text, reason=text)
+        for line, count in (("jobs", 2), ("jobs --json", 1)):
+            lines = self.cli(line)[1].splitlines()
+            self.assertEqual([line.isprintable() for line in lines], [True] * count)
+        self.assertLess(len(self.cli("jobs")[1]), 500)
+
+    def test_damaged_entries_are_skipped_with_a_warning(self):
+        self.add(A, "done")
+        self.add(B, "done").write_text("{")
+        self.add(C, "done")
+        record = self.directory.path / C / "job.json"
+        record.write_text(json.dumps(json.loads(record.read_text()) | {"started_at": 1e300}))
+        status, out, err = self.cli("jobs")
+        self.assertEqual((status, [line[:12] for line in out.splitlines()[1:]]), (0, [A]))
+        for job_id in (B, C):
+            self.assertIn(f"ignoring {self.directory.path / job_id}", err)
+
+    def test_job_without_history_is_listed(self):
+        self.add(A, "done").unlink()
+        (job,) = self.list_jobs()
+        self.assertEqual((job["result"], job["secs"], job["restarts"]), ("unknown", None, None))
+        self.assertIn("has no history", self.cli("jobs")[1])
+
+    def test_jobs_of_earlier_releases(self):
+        for release in ("39431cf", "c26de51e"):
+            shutil.copytree(ROOT / "tests/compat/data" / release / "jobs", self.directory.path, dirs_exist_ok=True)
+        Path(self.directory.path).chmod(0o700)
+        found = [(job["job_id"], job["script"], job["result"], job["restarts"]) for job in self.list_jobs()]
+        self.assertEqual(found, [("069bb7ee7149", "train.py", "done", 1), ("d9a588d22a85", "train.py", "done", 1)])
+
+
+class EndedJobTests(StoredJobTestCase):
+    def find(self, **args):
+        """Search for the controller, with every connection refused."""
+
+        async def refuse(client, secs):
+            error = RequestError("refused")
+            error.cause = RefusedError()
+            raise error
+
+        self.patch(ControllerClient, "fetch_job_id", refuse)
+        finder = ControllerFinder(MemoryReactorClock(), OptionReader(args, self.environ), None)
+        return Deferred.fromCoroutine(finder.find())
+
+    def test_wait_returns_the_stored_result(self):
+        self.add(A, "done")
+        self.add(B, "failed", reason="bad batch")
+        self.add(C, "running", writer={"start_ticks": -1})
+        for job_id, expected, text in ((A, 0, "succeeded"), (B, 1, "bad batch"), (C, 1, "killed")):
+            status, out, _ = self.cli(f"wait --job {job_id}")
+            self.assertEqual(status, expected)
+            self.assertIn(text, out)
+
+    def test_only_a_generated_id_has_a_stored_result(self):
+        self.add(A, "done")
+        self.add(B, "running", aliases=(A,))
+        self.add(C, "done", aliases=())
+        for args in ({}, {"job": "7"}, {"job": A}, {"job": B}, {"job": C, "address": "node-a"}):
+            self.assertIsNone(find_stored_result(OptionReader(args, self.environ)), args)
+
+    def test_error_has_the_latest_report_and_names_its_job(self):
+        self.add(A, "failed")
+        self.add(B, "running", writer={"start_ticks": -1})
+        for args in ({}, {"job": "7"}, {"job": B}):
+            error = self.failureResultOf(self.find(**args), JobEndedError).value
+            self.assertEqual((error.status, error.report.result), (1, "cut-off"))
+            self.assertRegex(str(error), f"has ended.* --job {B}")
+
+    def test_unreachable_job_is_not_called_ended(self):
+        self.add(A, "running", writer={"machine": "another"})
+        self.successResultOf(self.find())
+        self.add(B, "done")
+        self.assertIn("only on loopback", str(self.failureResultOf(self.find(job="7"), RequestError).value))
+        self.successResultOf(self.find(address="node-a"))
+
+    def test_job_id_in_place_of_an_address(self):
+        self.add(A, "done")
+        self.assertIn(f"use --job {A}", str(self.failureResultOf(self.find(address=A), RequestError).value))
