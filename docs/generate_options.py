@@ -26,7 +26,7 @@ that mean something else to other commands: use `FLODL_TW_CONTROLLER_PORT`, `FLO
 `SECONDS` accepts units (`90s`, `10m`, `1h30m`, `2d`), as does `BYTES` (`512M`, `1G`; powers of 1024). Choices ignore
 letter case, and flags may be spelled with underscores. `python -m flodl_tw` is the same as `flodl-tw`.
 Unless a range is given, a numeric `N` is {Integer().limits} and `SECONDS` is {Duration().limits}.
-A command in bold often needs the option.
+If a command is in bold, its help lists the option first, as a common one.
 """
 
 

@@ -29,7 +29,7 @@ from flodl_tw.core.tokens import (
     reject_token_argument,
 )
 from flodl_tw.daemon.startup import StartupBanner, build_services, refuse_start
-from flodl_tw.daemon.twistd_options import check_twistd_options, find_pidfile, is_twistd
+from flodl_tw.daemon.twistd_options import TWISTD_FLAGS, check_twistd_options, find_pidfile, is_twistd
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.platform import require_linux
 from flodl_tw.util.stdio import open_standard_descriptors
@@ -91,6 +91,8 @@ class Options(usage.Options):
         except usage.UsageError as error:
             unknown = re.findall(r"option (\S+) not recognized", str(error))
             hint = suggest_option(unknown, CONTROLLER) or "--help lists the options"
+            if unknown and unknown[0] in TWISTD_FLAGS:
+                hint = f"it is an option of twistd, and goes before the plugin's name, as in {Options.command}"
             raise refuse_start(f"{error}; {hint}") from None
         if self.parent is not None:
             open_standard_descriptors()

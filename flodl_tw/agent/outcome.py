@@ -76,7 +76,8 @@ def signal_name(number: int) -> str:
 
 def closed_silently(endpoint: str, *, has_token: bool, awaits_token: bool = False) -> Outcome:
     """Return the outcome of repeated unanswered hellos. ``awaits_token`` means that the token file may change."""
-    causes = explain_silent_close("--token-file FILE", has_token=has_token)
+    option = "--token-file to a copy of the file that the controller names at startup, by default"
+    causes = explain_silent_close(f"{option} ~/.local/state/flodl-tw/HOST-PORT/token", has_token=has_token)
     text = f"{endpoint} closed {MAX_SILENT_CLOSES} connections in a row during the handshake: {causes}"
     if not awaits_token:
         return permanent(text)

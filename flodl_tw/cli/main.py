@@ -155,6 +155,8 @@ def _dispatch(argv: list[str], environ: Mapping[str, str], console: Console | No
         lacks_separator = COMMANDS[parsed.command].has_program and split == len(argv) and not unknown[0].startswith("-")
         hint = " (put PROGRAM and its arguments after --)" if lacks_separator else ""
         suggestion = "" if lacks_separator else suggest_option(unknown, COMMANDS[parsed.command])
+        if parsed.command == "report" and not unknown[0].startswith("-"):
+            suggestion = "to choose a job, use flodl-tw report --job ID"
         parser.error(f"unrecognized arguments: {' '.join(redact_command(unknown))}{hint}", suggestion)
     if program and not COMMANDS[parsed.command].has_program:
         parser.error(f"{parsed.command} does not run a program; remove the arguments after --")

@@ -103,7 +103,7 @@ NCCL_VERSION = BUILD.add(
     "NCCL version of the ranks.",
     default_help="that of the program's torch, if known",
 )
-RUN_ID = BUILD.add("run-id", Utf8("ID"), None, "Run ID that hosts must share.")
+RUN_ID = BUILD.add("run-id", Utf8("ID"), None, "Rendezvous ID that hosts must share, like launch --rdzv-id.")
 
 FLODL = Group("flodl programs")
 FDL_YML = FLODL.add("fdl-yml", Text("FILE"), None, "Read defaults from the join: block of this fdl.yml.")
@@ -213,7 +213,7 @@ COMMANDS = {
         "Run PROGRAM on this machine with a built-in controller.",
         "-n 4 -- python train.py",
         (STANDALONE, shared.RESTARTS, *_WORKERS, HISTORY),
-        common=(TOTAL_NPROC, DEVICES, shared.MAX_RESTARTS),
+        common=(TOTAL_NPROC, DEVICES, shared.MAX_RESTARTS, shared.HANG_TIMEOUT, WARM_RESTART),
         has_program=True,
     ),
     "join": Command(
@@ -238,7 +238,9 @@ COMMANDS = {
     "stacks": Command("Show ranks' Python stacks, grouping identical ones.", "node-a", (STACKS, *_OPERATOR), _ADDRESS),
     "logs": Command("Show a rank's recent output.", "node-a --rank 0 --follow", (LOGS, *_OPERATOR), _ADDRESS),
     "report": Command("Show a job's result, failures and lost time.", "--html report.html", (JOBS, REPORT)),
-    "runs": Command("List recent runs and their results.", "node-a --json", (OUTPUT, JOBS, TLS), _ADDRESS),
+    "runs": Command(
+        "List a controller's recent runs and their results.", "node-a --json", (OUTPUT, JOBS, TLS), _ADDRESS
+    ),
     "wait": Command("Wait for the run; exit with 0 if it succeeds or 1 if it fails.", "node-a", (JOBS, TLS), _ADDRESS),
     "start": Command("Close the join window and start training.", "node-a --token-file run.token", _OPERATOR, _ADDRESS),
     "abort": Command("Stop the run on every host.", "--reason 'wrong dataset'", (INTERRUPTION, *_OPERATOR), _ADDRESS),
@@ -268,7 +270,7 @@ COMMANDS = {
         Argument("address", "HOST[:PORT]", f"Controller address (default: 127.0.0.1:{DEFAULT_PORT})."),
     ),
     "replay": Command(
-        "List the logged join window decisions that this version makes differently.",
+        "Check an event log against this version's rules for forming a world.",
         "events.jsonl",
         argument=Argument("file", "FILE", "Log from --event-log or GET /runs/RUN_ID.", is_required=True),
     ),

@@ -7,15 +7,17 @@ import textwrap
 
 from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.controller_options import CONTROLLER
+from flodl_tw.config.launch_options import UNUSED
 from flodl_tw.config.option import AnyOption, Command
 from flodl_tw.config.value_types import Flag, Repeated
 
 ALL_COMMANDS = {**COMMANDS, "controller": CONTROLLER}
 COMMAND_GROUPS = {
     "Run a job": ("launch", "run"),
-    "Inspect a job": ("jobs", "status", "report", "stacks", "logs", "events", "runs", "wait"),
-    "Control a job": ("restart", "abort", "exclude", "include", "start"),
-    "Use a separate controller": ("controller", "join", "token", "tunnel", "rehearse", "replay"),
+    "Inspect a job": ("jobs", "status", "report", "stacks", "logs", "events", "wait"),
+    "Control a job": ("restart", "abort", "exclude", "include"),
+    "Use a separate controller": ("controller", "join", "token", "start", "runs"),
+    "Rarely needed": ("tunnel", "rehearse", "replay"),
 }
 _OVERVIEW = """\
 usage: flodl-tw COMMAND [options]
@@ -23,7 +25,7 @@ usage: flodl-tw COMMAND [options]
 Launch and manage distributed training.
 
 Example:
-  flodl-tw launch --nproc-per-node 8 train.py
+  flodl-tw launch {example}
 {commands}
 
 Options:
@@ -42,14 +44,16 @@ def format_overview() -> str:
     for title, names in COMMAND_GROUPS.items():
         lines += ["", f"{title}:"]
         lines += [_format_row(name, ALL_COMMANDS[name].summary, indent=14) for name in names]
-    return _OVERVIEW.format(commands="\n".join(lines))
+    return _OVERVIEW.format(example=COMMANDS["launch"].example, commands="\n".join(lines))
 
 
 def list_sections(command: Command) -> dict[str, list[AnyOption]]:
-    """Return the command's options by section title, the common ones first."""
-    sections = {"Common options": list(command.common)}
+    """Return the command's options by section title, the common ones first, and the rare and ignored ones last."""
+    sections, moved = {"Common options": list(command.common)}, (*command.common, *command.rare)
     for group in command.groups:
-        sections.setdefault(group.title, []).extend(item for item in group.options if item not in command.common)
+        sections.setdefault(group.title, []).extend(item for item in group.options if item not in moved)
+    sections["Rarely needed"] = list(command.rare)
+    sections[UNUSED.title] = sections.pop(UNUSED.title, [])
     return {title: options for title, options in sections.items() if options}
 
 

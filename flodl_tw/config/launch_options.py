@@ -1,6 +1,7 @@
 """torchrun's options, as accepted by ``flodl-tw launch``."""
 
 from flodl_tw.config.option import Argument, Command, Group
+from flodl_tw.config.shared_options import RESTARTS
 from flodl_tw.config.value_types import Flag, Integer, OneOf, Text, Utf8
 
 NODES = Group("Rendezvous")
@@ -11,7 +12,7 @@ NPROC_PER_NODE = NODES.add(
 RDZV_ENDPOINT = NODES.add(
     "rdzv-endpoint", Text("HOST[:PORT]"), None, "Node that runs the controller (default port: 29400)."
 )
-RDZV_ID = NODES.add("rdzv-id", Utf8("ID"), "none", "Job ID, which all nodes must share.")
+RDZV_ID = NODES.add("rdzv-id", Utf8("ID"), "none", "Rendezvous ID, which all nodes must share.")
 RDZV_BACKEND = NODES.add(
     "rdzv-backend", Text("NAME"), "static", "With static, --node-rank 0 also tries to start the controller."
 )
@@ -75,7 +76,7 @@ PREFIX_TEMPLATE = CONSOLE.add(
     "log-line-prefix-template", Text("TEXT"), "[${role_name}${local_rank}]:", "Line prefix for --tee."
 )
 
-UNUSED = Group("Accepted with a warning")
+UNUSED = Group("Ignored, with a warning")
 for _name, _equivalent in {
     "monitor-interval": "Rank exits are detected immediately.",
     "start-method": "Every rank is a new process.",
@@ -98,6 +99,16 @@ NOT_INHERITED = frozenset({"nproc", "hosts", "master-addr", "run-id", "persist",
 """Options of ``run`` and ``join`` that ``launch`` omits: torchrun has an equivalent, or they do not apply."""
 
 
+_COMMON = (
+    *("nproc-per-node", "max-restarts", "hang-timeout", "warm-restart", "hostfile", "log-dir"),
+    *("nnodes", "rdzv-endpoint", "rdzv-id"),
+)
+_RARE = (
+    *("rdzv-backend", "rdzv-conf", "run-path", "role", "shutdown-timeout", "stdin", "virtual-local-rank"),
+    *("log-line-prefix-template", "advertise", "libtorch", "nccl-version", "dataset-sig", "model-sig"),
+)
+
+
 def build_launch_command(*parents: Command) -> Command:
     """Return the command that accepts torchrun's options and those of ``parents``."""
     inherited, seen = [], set(NOT_INHERITED)
@@ -106,12 +117,17 @@ def build_launch_command(*parents: Command) -> Command:
         subset.options = [option for option in group.options if option.name not in seen]
         seen.update(option.name for option in subset.options)
         inherited.append(subset)
+    restarts = [group for group in inherited if group.title == RESTARTS.title]
+    others = [group for group in inherited if group not in restarts]
+    groups = (*restarts, NODES, SSH, SCRIPT, CONSOLE, *others, UNUSED)
+    options = {option.name: option for group in groups for option in group.options}
     return Command(
         "Run a torchrun command line, the same on every host.",
-        "--nnodes 2 --nproc-per-node 8 --rdzv-endpoint node-a --rdzv-id 7 train.py",
-        (NODES, SSH, SCRIPT, CONSOLE, *inherited, UNUSED),
-        Argument("script", "SCRIPT", "Training script. Everything after it is passed to the script.", is_required=True),
-        common=(NNODES, NPROC_PER_NODE, RDZV_ENDPOINT, RDZV_ID),
+        "--nproc-per-node 8 --max-restarts 3 --hang-timeout 5m train.py",
+        groups,
+        Argument("script", "SCRIPT", "Training script, followed by its own arguments.", is_required=True),
+        common=tuple(options[name] for name in _COMMON),
         has_program=True,
         usage="[options] SCRIPT [ARGS...]",
+        rare=tuple(options[name] for name in _RARE),
     )

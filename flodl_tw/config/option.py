@@ -69,6 +69,8 @@ class Command(NamedTuple):
     """A required argument that follows ``argument``."""
     usage: str = ""
     """Replaces the generated synopsis."""
+    rare: tuple[AnyOption, ...] = ()
+    """Options that the help lists after the others."""
 
     @property
     def options(self) -> list[AnyOption]:

@@ -16,7 +16,11 @@ MODEL_SIG = SIGNATURES.add("model-sig", Signature(), None, "Model signature that
 
 RESTARTS = Group("Restarts")
 MAX_RESTARTS = RESTARTS.add(
-    "max-restarts", Integer(0), None, "Maximum number of restarts after failures, for the whole run.", default_help="0"
+    "max-restarts",
+    Integer(0),
+    None,
+    "Restart all ranks after a failure, up to N times in the whole run.",
+    default_help="0",
 )
 RESTART_BACKOFF = RESTARTS.add(
     "restart-backoff",
@@ -34,7 +38,11 @@ RANK_MULTIPLE = RESTARTS.add(
     "rank-multiple", Integer(1, 4096), 1, "Keep the world size a multiple of N; surplus hosts become spares."
 )
 HANG_TIMEOUT = RESTARTS.add(
-    "hang-timeout", Duration(0), 0, "Fail the round if no rank issues a collective for this long.", default_help="off"
+    "hang-timeout",
+    Duration(0),
+    0,
+    "Treat this long without a collective as a hang, which is a failure.",
+    default_help="off",
 )
 HANG_STARTUP_TIMEOUT = RESTARTS.add(
     "hang-startup-timeout",

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import Final
 
 from flodl_tw.config.option import Command
+
+_SYNONYMS: Final = {
+    **dict.fromkeys(("stop", "kill", "cancel"), "abort"),
+    **dict.fromkeys(("list", "ls", "ps", "history"), "jobs"),
+}
 
 
 def find_nearest(word: str, names: Collection[str]) -> str | None:
@@ -24,7 +30,7 @@ def suggest_command(word: str, flags: Iterable[str]) -> str:
         word.partition("=")[0].replace("_", "-") in option.flags for option in ALL_COMMANDS["launch"].options
     ):
         return "put a command first, such as flodl-tw launch"
-    nearest = find_nearest(word, [*ALL_COMMANDS, *flags])
+    nearest = _SYNONYMS.get(word) or find_nearest(word, [*ALL_COMMANDS, *flags])
     return f"did you mean {nearest}?" if nearest else "flodl-tw --help lists the commands"
 
 

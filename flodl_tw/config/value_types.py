@@ -123,7 +123,7 @@ class Integer(ValueType[int]):
     """An integer within inclusive limits."""
 
     metavar = "N"
-    hint = "use a value in that range"
+    hint = "correct the value"
 
     def __init__(self, minimum: int = 1, maximum: int = 1 << 31) -> None:
         self.minimum, self.maximum = minimum, maximum
@@ -177,7 +177,7 @@ class Number(ValueType[float]):
     """A non-negative decimal number."""
 
     metavar = "NUMBER"
-    hint = "use a value in that range"
+    hint = Integer.hint
 
     def __init__(self, maximum: float) -> None:
         self.maximum = maximum

@@ -177,7 +177,7 @@ class YamlValue:
         for item in self.items():
             number = item.as_int()
             if not 0 <= number <= maximum:
-                raise item.error(f"expected an integer from 0 to {maximum}", "use a value in that range")
+                raise item.error(f"expected an integer from 0 to {maximum}", "correct the value")
             if number in numbers:
                 raise item.error("duplicate value", "remove one of them")
             numbers[number] = None

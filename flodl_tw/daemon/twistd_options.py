@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Final
 
 from twisted.python.usage import Options
 
@@ -11,6 +12,9 @@ from flodl_tw.core.errors import SettingError
 from flodl_tw.core.tokens import format_path
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.files import check_writable
+
+TWISTD_FLAGS: Final = ("-n", "--nodaemon", "-l", "--logfile", "--pidfile", "--syslog", "--uid", "--gid")
+"""The options of twistd that users often put after ``flodl-controller``."""
 
 
 def is_twistd(runner: Options) -> bool:

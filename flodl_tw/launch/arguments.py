@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import string
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
@@ -29,6 +30,15 @@ _UNUSED_VARIABLES: Final = {
     "TORCHELASTIC_HEALTH_CHECK_PORT": "Probe /state.json on the controller's port.",
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "Set FLODL_TW_MASTER_ADDR=rank0.",
 }
+_EQUIVALENTS: Final = {
+    **dict.fromkeys(("-n", "--gpus", "--num-gpus"), "use --nproc-per-node for the number of ranks on each host"),
+    "--num-processes": "use --nproc-per-node, which counts the ranks on each host, not in total",
+    **dict.fromkeys(("--num-nodes", "--num-machines"), "use --nnodes"),
+    "--include": "list only those hosts in --hostfile, and choose their GPUs with --devices",
+    "--exclude": "remove those hosts from --hostfile, or choose GPUs with --devices",
+    "--ssh-port": "set Port for those hosts in ~/.ssh/config",
+}
+"""What to use in place of the options of DeepSpeed, Accelerate and mpirun."""
 
 
 def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -65,7 +75,10 @@ def _find_option(flag: str, argument: str) -> AnyOption:
     if len(matches) == 1:
         return _FLAGS[matches[0]]
     problem = f"it could be {' or '.join(matches)}" if matches else "unknown option"
-    hint = "write it in full" if matches else suggest_option([argument], COMMANDS["launch"])
+    suggestion = suggest_option([argument], COMMANDS["launch"])
+    # A single dash before a long name, as in -nnodes, also has -n as its flag.
+    equivalent = _EQUIVALENTS.get(argument.partition("=")[0].replace("_", "-").rstrip(string.digits))
+    hint = "write it in full" if matches else equivalent or suggestion
     shown = format_value(redact_token_like(argument.partition("=")[0]))
     raise SettingError(shown, "", problem, hint or "flodl-tw launch --help lists the options")
 

@@ -1,9 +1,11 @@
-"""Detects a missing script or module before any rank starts, because a restart cannot help."""
+"""Detects a missing script or module, or a shell script, before any rank starts, because a restart cannot help."""
 
 from __future__ import annotations
 
 import os
+import shlex
 import sys
+import warnings
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib.machinery import PathFinder
@@ -12,11 +14,11 @@ from importlib.util import find_spec
 from flodl_tw.agent.warm.program import find_program_error
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.core.python_command import PythonCommand
-from flodl_tw.core.sanitize import format_value
+from flodl_tw.core.sanitize import format_value, make_printable
 
 
 def check_script(argv: Sequence[str]) -> None:
-    """Raise an error if Python is certain not to find its program. The error's exit status is the same as Python's."""
+    """Raise an error if Python is certain not to run its program. The error's exit status is the same as Python's."""
     # A wrapper may run Python in a container or in another directory.
     if find_program_error(argv):
         return
@@ -34,6 +36,24 @@ def check_script(argv: Sequence[str]) -> None:
                 problem = "there is no such file" + ("" if os.path.isabs(name) else f" in {os.getcwd()}")
                 hint = "check the path on every host" + ("" if name.endswith(".py") else ", or use -m for a module")
                 raise SettingError("script", format_value(name), problem, hint) from None
+            if _is_shell_script(name):
+                hint = (
+                    f"run it with a shell, as in flodl-tw launch --no-python bash {make_printable(shlex.quote(name))}"
+                )
+                raise TemporaryError(f"script {format_value(name)}: it is a shell script, not Python; {hint}")
+
+
+def _is_shell_script(name: str) -> bool:
+    """Return whether the file has a shell script's suffix and is not valid Python, which may have any suffix."""
+    if not (name.endswith((".sh", ".bash")) and os.path.isfile(name)):
+        return False
+    try:
+        with open(name, "rb") as file, warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            compile(file.read(), name, "exec", dont_inherit=True)
+    except (SyntaxError, ValueError):
+        return True
+    return False
 
 
 def _is_this_python(python: str) -> bool:
