@@ -8,6 +8,7 @@ import shutil
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from typing import Final
 
@@ -16,6 +17,8 @@ from flodl_tw.agent.gpu.accelerators import ANY_TYPE, count_masked_devices, quer
 from flodl_tw.agent.gpu.advice import check_device_order, check_other_vendors
 from flodl_tw.agent.gpu.detection import GpuProbe
 from flodl_tw.agent.gpu.devices import HIDES_ALL, Device, DeviceSelection, Inventory, select_devices
+from flodl_tw.agent.gpu.interpreter import query_interpreter
+from flodl_tw.agent.gpu.nccl import QUERY_SECS
 from flodl_tw.agent.gpu.numa import find_local_cpus, get_usable_cpus
 from flodl_tw.agent.gpu.visibility import distribute_devices, list_visible_gpus
 from flodl_tw.agent.workers.rank_setup import RankSetup
@@ -77,9 +80,13 @@ def _choose_python(options: OptionReader, log: Log) -> str:
             f"flodl-tw's own environment has no torch, and there is no python on PATH; ranks run in {sys.executable}. "
             "Activate your training environment, or set PYTHON_EXEC."
         )
-    else:
+        log(text, "warn")
+    elif PathFinder.find_spec("torch", query_interpreter([python], options.environ, QUERY_SECS)[1]):
         text = f"flodl-tw's own environment has no torch; ranks run in {python}. Set PYTHON_EXEC to use another Python."
-    log(text, ROUTINE if python else "warn")
+        log(text, ROUTINE)
+    else:
+        hint = "If they need it, activate your training environment, or set PYTHON_EXEC."
+        log(f"ranks run in {python}, where flodl-tw finds no torch. {hint}", "warn")
     return python or sys.executable
 
 

@@ -14,15 +14,17 @@ from flodl_tw.launch import ranks
 
 
 class InterpreterTests(TestCase):
-    def choose(self, marker, *, has_torch=False, **environ):
+    def choose(self, marker, *, has_torch=False, active_module="torch", **environ):
         """Return the interpreter and the log, with the active environment's directory replaced by ACTIVE."""
         with (
             tempfile.TemporaryDirectory() as directory,
             mock.patch.object(sys, "prefix", directory),
             mock.patch.object(ranks, "find_spec", return_value=has_torch),
+            mock.patch.object(ranks, "query_interpreter", return_value=("3", [directory])),
             redirect_stderr(io.StringIO()) as log,
         ):
             Path(directory, marker).touch()
+            Path(directory, f"{active_module}.py").touch()
             Path(directory, "python").symlink_to(sys.executable)
             python = ranks.build_program(
                 OptionReader({}, {"PATH": directory, **environ}), ["train.py"], Console({}).show
@@ -34,6 +36,11 @@ class InterpreterTests(TestCase):
             python, log = self.choose(marker)
             self.assertEqual(python, "ACTIVE/python")
             self.assertIn("ranks run in ACTIVE/python", log)
+
+    def test_tool_warns_if_the_active_python_has_no_torch_either(self):
+        python, log = self.choose("uv-receipt.toml", active_module="other")
+        self.assertEqual(python, "ACTIVE/python")
+        self.assertRegex(log, "ACTIVE/python, where flodl-tw finds no torch.*PYTHON_EXEC")
 
     def test_other_installations_use_their_own_python(self):
         self.assertEqual(self.choose("pyvenv.cfg"), (sys.executable, ""))
