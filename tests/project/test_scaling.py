@@ -13,6 +13,7 @@ import sys
 import tempfile
 import unittest
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -100,6 +101,10 @@ class ScalingTests(unittest.TestCase):
 
     def test_all_ranks_fail_to_save_a_checkpoint(self) -> None:
         self.assert_linear_if_all_raise(RankError("CheckpointException on ranks 8-15", "disk full", "a.py:1 in f"))
+
+    def test_restart_beside_idle_spares(self) -> None:
+        with mock.patch.dict(FAULTS, custom=replace(FAULTS["raise"], has_spares=True)):
+            self.assert_linear("custom")
 
     def test_final_failure(self) -> None:
         self.assert_linear("final")

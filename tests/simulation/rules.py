@@ -107,10 +107,11 @@ def check_size(job):
     run = job.current
     eligible = run.window.select_eligible(member for member, _ in run.ledger.roster())
     size, hosts = run.round.world.world_size, list(run.round.members)
-    # With --nnodes, the first host keeps its place even if a spare is larger.
-    keeps_first = job.plan.nnodes and any(member.size > hosts[0].size for member in run.window.find_eligible_spares())
+    # With --nnodes, a host that has a place keeps it even if a spare is larger.
+    kept = [member.size for member in hosts if member in run.rounds.previous_members]
+    keeps_smaller = job.plan.nnodes and any(member.size > min(kept, default=9) for member in run.ledger.spares)
     most = job.plan.count_most_ranks([member.size for member in eligible], len(hosts))
-    return [f"size: {size} ranks, but {most} were possible"] if size < most and not keeps_first else []
+    return [f"size: {size} ranks, but {most} were possible"] if size < most and not keeps_smaller else []
 
 
 def find_violations(job):

@@ -11,7 +11,6 @@ from flodl_tw.agent.checks.backend_addresses import read_nccl_files
 from flodl_tw.agent.evidence.files import read_number, read_text
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.agent.evidence.links import LinkState
-from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.wire.host_changes import Change, ChangeKind
 from flodl_tw.core.wire.startup import NCCL
 from flodl_tw.net.interfaces import list_open_files
@@ -59,7 +58,7 @@ class InfiniBand:
         has_device = any(path.startswith(VERBS_DEVICE) for path in list_open_files(job.pids))
         before.is_used |= has_device or job.has_failed_in(NCCL)
         # Collectives within the host can continue for a while without a port that the job does need.
-        has_network_error = any(Symptom.NCCL_CONNECT in classify(error) for error in job.errors.values())
+        has_network_error = job.has_failed_to_connect()
         for port, old in before.states.items():
             now = self._read_state(*port)
             downs = now.count_downs(old)

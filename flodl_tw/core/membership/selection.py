@@ -47,8 +47,8 @@ def select_hosts(
 ) -> list[Member]:
     """Return ``world`` with the spares that fit. If ``can_swap``, exchange hosts if that gives a larger world.
 
-    ``max_hosts``, if set, replaces ``max_ranks`` as the limit and as the measure of size. Of two worlds with equally
-    many hosts, the one with more ranks wins. The first host keeps its place in a full world, because it has rank 0.
+    ``max_hosts``, if set, replaces ``max_ranks`` as the limit and as the measure of size. A free place then goes to
+    the largest spare.
     """
 
     def measure(members: Iterable[Member]) -> int:
@@ -66,11 +66,9 @@ def select_hosts(
             others.append(spare)
     surplus = find_surplus(chosen, multiple)
     usable = total - measure(surplus), _count_ranks(chosen) - _count_ranks(surplus)
-    is_full = usable[0] >= limit
-    has_larger = bool(max_hosts and others) and others[0].size > min(member.size for member in chosen)
-    if (is_full and not has_larger) or not ((others or max_hosts) and can_swap):
+    if usable[0] >= limit or not ((others or max_hosts) and can_swap):
         return chosen
-    leaving = _sample_sizes(reversed(chosen[1:] if is_full else chosen))
+    leaving = _sample_sizes(reversed(chosen))
     kept = [member for member in chosen if member not in leaving]
     # Subset sum: the first of the largest selections for each size and residue, so that earlier hosts are preferred.
     reached: dict[tuple[int, int], tuple[Member, ...]] = {(measure(kept), _count_ranks(kept) % multiple): ()}

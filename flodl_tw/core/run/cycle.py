@@ -86,7 +86,8 @@ class RoundCycle:
 
     def secs_to_deadline(self) -> float | None:
         if self.state.closed_phase is OPEN:
-            return self.window.secs_to_deadline()
+            waits = self.window.secs_to_deadline(), self.quarantine.secs_to_release()
+            return min((secs for secs in waits if secs is not None), default=None)
         round_ = self.current
         if round_ is None or self.state.closed_phase is not Phase.TRAINING:
             return None
@@ -101,9 +102,8 @@ class RoundCycle:
         if self.window.barrier.has_hosts:
             self._evict_overdue_hosts()
         window.refresh()
-        # The first window waits for its hosts before it falls back on a suspect from an earlier run.
-        last, is_overdue = self.previous, window.elapsed >= window.settings.window_secs
-        if (last or is_overdue) and self.quarantine.release_needed(last.world.world_size if last else 0):
+        world_size = self.previous.world.world_size if self.previous else 0
+        if not window.barrier.has_hosts and self.quarantine.release_needed(world_size):
             self._refill_window()
         self.spare_checks.update()
         decision = window.decide()

@@ -218,9 +218,7 @@ class JoinWindow:
     def promote_spares(self) -> None:
         """Move spares into the world, preferring those that fit its size limit."""
         ledger, target = self.ledger, self.settings.target_ranks or 0
-        # With --nnodes, a full world can still grow if a larger host takes a smaller one's place.
-        can_swap = self.torchrun.max_hosts is not None and self._goal.restart_target is not None
-        if can_swap or self._has_room(1, self._max_ranks) or ledger.world_ranks % self.rounds.rank_multiple:
+        if self._has_room(1, self._max_ranks) or ledger.world_ranks % self.rounds.rank_multiple:
             chosen = dict.fromkeys(self._select(ledger.world(), self._max_ranks))
             for member in [member for member in ledger.world() if member not in chosen]:
                 ledger.demote(member)

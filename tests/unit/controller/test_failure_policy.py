@@ -26,9 +26,10 @@ WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
     (SPARES, "crash:a", "ab", ""),
     (SPARES, "crash:a crash:a", "sb", "a"),
     # A suspect returns if no world can form without it, but not merely to keep the world's size.
-    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s", "ab", ""),
-    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a depart:s drop:s", "ab", ""),
-    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s join:t crash:a crash:a", "tb", "a"),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s wait:10", "ab", ""),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:b wait:5 join:b", "sb", "a"),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a depart:s drop:s wait:10", "ab", ""),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s wait:10 join:t crash:a", "tb", "a"),
     # A later run first waits for other hosts.
     ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:100", "", "a"),
     ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:300", "ab", ""),

@@ -41,6 +41,12 @@ class FailureTests(ExaminerTestCase):
         self.crash(TIMEOUT)
         self.assertEqual(self.world, "asc")
 
+    def test_only_peer_with_an_older_agent_may_have_lost_power(self):
+        self.form(rounds(2, spare_ranks=1), older="b")
+        self.changes["a"] = (DOWN,)
+        self.crash(TIMEOUT)
+        self.assertEqual(self.job.window.quarantine, {})
+
     def test_failures_do_not_count_while_another_host_has_a_fault(self):
         self.form(rounds(2, spare_ranks=1))
         self.changes["b"] = (DOWN,)
@@ -190,6 +196,16 @@ class FailureTests(ExaminerTestCase):
         self.assertIs(self.job.state.ended_rounds[0].reason.kind, FailureKind.RANK_EXIT)
         self.assertEqual(self.job.window.quarantine["a"].reason, "GPU 0 on a needs a reset")
         self.assertEqual((list(self.job.window.quarantine), "".join(self.lines).count("needs a reset")), (["a"], 1))
+
+    def test_late_proof_keeps_a_suspect_out(self):
+        self.form(rounds(2, spare_ranks=1))
+        self.crash(BUG)
+        self.silent, self.changes["a"] = "a", (RESET,)
+        self.crash(BUG, is_ready=False)
+        self.assertTrue(self.job.window.quarantine["a"].is_guess)
+        self.silent = ""
+        self.exchange()
+        self.assertFalse(self.job.window.quarantine["a"].is_guess)
 
     def test_run_that_continues_keeps_the_fault_for_its_result(self):
         self.form(replace(rounds(2), on_loss=OnLoss.CONTINUE), "ab")

@@ -290,7 +290,9 @@ class PortTests(CollectorTestCase):
         self.is_up = False
         self.train(2 * collector.PORT_CHECK_REPORTS)
         self.assert_changes((Kind.PORT_DOWN, "mlx5_0:1", False))
-        self.fail_rank(0, RankError("DistBackendError", "ncclRemoteError: there was a network error", ""))
+        self.fail_rank(0, RankError("DistBackendError", "ncclRemoteError: remote process exited", ""))
+        self.assert_changes((Kind.PORT_DOWN, "mlx5_0:1", False))
+        self.fail_rank(0, RankError("DistBackendError", "ncclSystemError", ""))
         self.assert_changes((Kind.PORT_DOWN, "mlx5_0:1", True))
 
     def test_collectives_that_were_already_queued_do_not_clear_a_port(self):

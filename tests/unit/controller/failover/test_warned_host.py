@@ -1,3 +1,5 @@
+"""A host that was replaced for a GPU warning returns when its spare is gone."""
+
 from signal import SIGTERM
 
 from flodl_tw.core.wire.extensions import GpuWarning
@@ -23,17 +25,6 @@ class WarnedHostTests(ClusterTestCase):
             spare.is_partitioned = True
             self.reset_link(spare)
         self.advance(700)
-        print(
-            "\nRESULT",
-            has_failover,
-            is_preempted,
-            self.current.phase,
-            self.current.failure,
-            a.rounds,
-            b.rounds,
-            a.status,
-            b.status,
-        )
         self.assertEqual((a.rounds, b.rounds), ([0, 2], [0, 1, 2]))
 
     def test_host_returns_if_its_replacement_is_lost(self):

@@ -50,8 +50,7 @@ class SelectionTests(TestCase):
     def test_larger_spare_is_preferred_within_a_host_limit(self):
         for world, spares, expected in (
             ((2,), (1, 2), [2, 2]),
-            ((2, 1), (1, 2), [2, 2]),
-            ((1, 2), (2,), [1, 2]),
+            ((2, 1), (1, 2), [2, 1]),
         ):
             hosts = create_hosts((*world, *spares))
             chosen = select_hosts(hosts[: len(world)], hosts[len(world) :], 1, None, 2, can_swap=True)
