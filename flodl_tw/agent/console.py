@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import stat
 import sys
-import textwrap
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Final, Protocol, TextIO
@@ -21,7 +20,8 @@ ROUTINE: Final = "routine"
 """The level of a line about a normal step, which needs ``LOGLEVEL=INFO``. In JSON, it is ``info``."""
 REPEATED: Final = "repeated"
 """The level of a line whose facts a notice also states. It needs ``LOGLEVEL=DEBUG``. In JSON, it is ``info``."""
-MAX_COLUMNS: Final = 119
+HEADLINE_STYLES: Final = {"error": "1;31", "warn": "1;33", "info": "1"}
+"""The SGR parameters for each level: bold red, bold yellow and bold."""
 LONG_WAIT_SECS: Final = 60.0
 """Delay before a quiet console reports that it is waiting for other ranks."""
 
@@ -41,6 +41,7 @@ class Console:
         self._level = (environ.get("LOGLEVEL") or default_level).upper()
         self._has_timestamps = _is_logging_to_file(environ)
         self._is_terminal = is_terminal(sys.stderr, environ)
+        self._has_color = not environ.get("NO_COLOR")
         self._is_json = False
         self._topics: set[Hashable] = set()
         self._progress = ""
@@ -67,21 +68,15 @@ class Console:
         self._print(self.format(text, "info" if level in (ROUTINE, REPEATED) else level, host=host))
 
     def show_block(self, lines: Sequence[str], level: str = "info") -> None:
-        """Print lines about the whole job, wrapped. On a terminal, indented lines have no prefix."""
+        """Print lines about the whole job. On a terminal, several lines are set apart from the ranks' output."""
         if self._is_json:
             for line in lines:
                 self.show(line, level)
-            return
-        width = MAX_COLUMNS - len(self.format(""))
-        wrapper = textwrap.TextWrapper(width, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False)
-        rows = []
-        for line in map(redact_known_tokens, lines):
-            # As part of the text, the indentation would be dropped before a path that fills the row.
-            wrapper.initial_indent = "  " if line.startswith(" ") else ""
-            rows += wrapper.wrap(line.lstrip())
-        if rows:
+        elif self._is_terminal and len(lines) > 1:
+            self._print("".join(f"\n{self._highlight(line, level)}" for line in lines))
+        elif lines:
             # One write keeps other output out of the block.
-            self._print("\n".join(row if self._is_terminal and row[0] == " " else self.format(row) for row in rows))
+            self._print("\n".join(map(self.format, lines)))
 
     def show_progress(self, text: str) -> None:
         """Overwrite the terminal's progress line. An empty string clears it."""
@@ -94,6 +89,13 @@ class Console:
             return format_json_line(time.time(), level, "flodl-tw", text, **({"host": host} if host else {}))
         timestamp = time.strftime("%Y-%m-%d %H:%M:%S ") if self._has_timestamps else ""
         return timestamp + format_plain_line(f"{host}: {text}" if host else text)
+
+    def _highlight(self, line: str, level: str) -> str:
+        """Return a headline in the level's color, or an indented line without the prefix."""
+        if line.startswith(" "):
+            return redact_known_tokens(line)
+        text = self.format(line)
+        return f"\x1b[0;{HEADLINE_STYLES[level]}m{text}\x1b[0m" if self._has_color else text
 
     def _print(self, line: str) -> None:
         if self.write is None:

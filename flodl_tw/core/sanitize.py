@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Final
 
 MAX_TEXT_BYTES: Final = 255  # UTF-8 size of a host name, GPU label, libtorch label or run ID.
 MAX_VALUE_CHARS: Final = 100
+MAX_KEPT_LINES: Final = 6
+FIRST_LINE_SHARES: Final = 8
+ERROR_LINE_SHARES: Final = 4
+"""The room for these lines of a shortened message. Any other line gets one share."""
+MAX_WORD_CHARS: Final = 20
+_ERROR_LINE: Final = re.compile(r"(error|exception):", re.IGNORECASE)
+# A control sequence such as a color, an operating system command such as a hyperlink, or a character set.
+_ESCAPE: Final = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\([0-B])")
 
 
 def is_too_long(text: str) -> bool:
@@ -39,3 +48,48 @@ def make_printable(text: str, max_chars: int | None = None) -> str:
 def truncate(text: str, max_chars: int) -> str:
     """Truncate to ``max_chars`` characters, including the ellipsis."""
     return text if len(text) <= max_chars else text[: max_chars - 1] + "…"
+
+
+def strip_escapes(text: str) -> str:
+    """Remove a terminal's escape sequences."""
+    return _ESCAPE.sub("", text)
+
+
+def shorten(text: str, max_chars: int) -> str:
+    """Collapse a message to one line of at most ``max_chars`` characters.
+
+    The reason often follows a long value or general advice. One line therefore loses its middle, and of several
+    lines, each loses its end.
+    """
+    lines = [" ".join(words) for line in text.splitlines() if (words := line.split())]
+    whole = " ".join(lines)
+    if len(whole) <= max_chars:
+        return whole
+    if len(lines) > 1:
+        return _shorten_lines(lines, max_chars)
+    end = whole[-(max_chars // 4) :]
+    end = end[end.find(" ", 0, MAX_WORD_CHARS) + 1 :]
+    return f"{_truncate_words(whole, max_chars - len(end) - 1)} {end}"
+
+
+def _shorten_lines(lines: list[str], max_chars: int) -> str:
+    last = len(lines) - 1
+    key_lines = [0, *(index for index, line in enumerate(lines) if _ERROR_LINE.search(line))][: MAX_KEPT_LINES // 2]
+    kept = list(dict.fromkeys([*key_lines, last, *range(min(last, MAX_KEPT_LINES))]))[:MAX_KEPT_LINES]
+    shares = {index: ERROR_LINE_SHARES if index in key_lines else 1 for index in kept} | {0: FIRST_LINE_SHARES}
+    parts = {index: lines[index] + ("" if index == last or index + 1 in kept else " …") for index in sorted(kept)}
+    room = max_chars + 1
+    # Short lines go first, and leave the rest of their room to the long ones.
+    for index in sorted(kept, key=lambda index: len(parts[index]) / shares[index]):
+        parts[index] = _truncate_words(parts[index], room * shares[index] // sum(shares.values()) - 1)
+        room -= len(parts[index]) + 1
+        del shares[index]
+    return " ".join(parts.values())
+
+
+def _truncate_words(text: str, max_chars: int) -> str:
+    """Truncate between words, unless that would drop a long one."""
+    if len(text) <= max_chars:
+        return text
+    space = text.rfind(" ", max(0, max_chars - MAX_WORD_CHARS), max_chars)
+    return text[: max_chars - 1 if space < 0 else space].rstrip("…") + "…"

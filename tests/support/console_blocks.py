@@ -15,8 +15,6 @@ class Block(NamedTuple):
 
     def find_missing_lines(self, output):
         """Return the lines that the page shows, but ``output`` lacks. Concurrent ranks may print in any order."""
-        # Wrapping depends on the length of the directory's path.
-        output = output.replace("\nflodl-tw:     ", " ")
         patterns = {line: ".*".join(map(re.escape, re.split(VARIABLE, line))) for line in self.shown}
         return [line for line, pattern in patterns.items() if not re.search(f"(?m)^{pattern}$", output)]
 

@@ -4,9 +4,8 @@ import re
 
 
 def list_own_lines(output):
-    """Return flodl-tw's lines without their timestamps and prefixes, with wrapped lines joined again."""
-    text = "\n".join(re.findall(r"^(?:[\d-]+ [\d:]+ )?flodl-tw: (.*)", output, re.MULTILINE))
-    return text.replace("\n    ", " ").splitlines()
+    """Return flodl-tw's lines without their timestamps and prefixes."""
+    return re.findall(r"^(?:[\d-]+ [\d:]+ )?flodl-tw: ([^\r\n]*)", output, re.MULTILINE)
 
 
 def read_cause(output):

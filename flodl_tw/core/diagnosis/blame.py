@@ -188,7 +188,7 @@ def find_odd_stack(stall: StallEvidence) -> Verdict | None:
     places = {rank: (location.function, location.line, location.call) for rank, location in stall.locations.items()}
     common, count = Counter(places.values()).most_common(1)[0]
     others = (rank for rank, place in places.items() if place != common and 2 * count > len(places))
-    return _accuse(others, "has a different stack than its peers")
+    return _accuse(others, "waits at a different line than the other ranks")
 
 
 def find_different_calls(stall: StallEvidence) -> Verdict | None:

@@ -56,10 +56,16 @@ class RankPlace:
     """Whether the ranks are in a call that waits for other ranks."""
     remark: str = ""
     """Their condition, or the worker or thread that they wait for."""
+    hosts: str = ""
+    """A short list of their hosts, or an empty string if the job has only one host or one place."""
+
+    @property
+    def subject(self) -> str:
+        return format_ranks(self.ranks) + (f" on {self.hosts}" if self.hosts else "")
 
     def __str__(self) -> str:
         position = "waiting at" if self.is_waiting else "at"
-        text = f"{format_ranks(self.ranks)} {position} {self.frame or 'an unknown line'}"
+        text = f"{self.subject} {position} {self.frame or 'an unknown line'}"
         return f"{text}, {self.remark}" if self.remark else text
 
 

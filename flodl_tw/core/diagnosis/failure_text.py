@@ -8,7 +8,7 @@ from typing import Final
 
 from flodl_tw.core.diagnosis.failure import MAX_LISTED_PLACES, RankPlace, RunFailure
 from flodl_tw.core.diagnosis.signatures import Symptom
-from flodl_tw.core.formatting import format_count, format_duration, format_ranks, format_signal
+from flodl_tw.core.formatting import format_count, format_duration, format_signal
 from flodl_tw.core.sanitize import truncate
 
 MAX_BRIEF_CHARS: Final = 86
@@ -76,9 +76,7 @@ def _format_pause(failure: RunFailure, verb: str) -> str:
     pause = failure.pause
     assert pause is not None
     subject = "the job" if failure.rank is None else _format_rank(failure)
-    # A world of one rank has no collectives to count.
-    has_peers = sum(len(place.ranks) for place in failure.locations) > 1
-    missing = "no progress during startup" if pause.is_startup else "no collective" if has_peers else "no progress"
+    missing = "no progress during startup" if pause.is_startup else "no progress"
     option = f" ({pause.option})" if pause.option else ""
     return f"{subject} {verb}: {missing} for {format_duration(pause.secs)}{option}"
 
@@ -109,4 +107,4 @@ def _format_places(places: Sequence[RankPlace]) -> Iterator[str]:
 
 def _format_label(place: RankPlace) -> str:
     singular, plural = ("waits", "wait") if place.is_waiting else ("is", "are")
-    return f"{format_ranks(place.ranks)} {singular if len(place.ranks) == 1 else plural} at"
+    return f"{place.subject} {singular if len(place.ranks) == 1 else plural} at"

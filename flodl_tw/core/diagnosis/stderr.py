@@ -12,6 +12,7 @@ from flodl_tw.core.diagnosis.stderr_tail import FAULT, MAX_THREADS
 from flodl_tw.core.diagnosis.traceback_text import (
     EXCEPTION,
     PrintedException,
+    add_missing_headers,
     find_headers,
     format_user_frame,
     parse_frames,
@@ -19,7 +20,8 @@ from flodl_tw.core.diagnosis.traceback_text import (
 )
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.json_fields import ShapeError, decode_object
-from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, CRASH, NO_EXCEPTION, RankError, sanitize_field
+from flodl_tw.core.sanitize import strip_escapes
+from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, CRASH, NO_EXCEPTION, RankError, add_remarks, sanitize_field
 
 MAX_ERROR_FILE: Final = 4 << 20  # Bytes to read; a typical traceback is a few KiB.
 _NATIVE_LINE: Final = re.compile(r"\[[EF][0-9]* [^\]]{0,200}\]| *what\(\):")
@@ -47,23 +49,23 @@ _EXIT_NOISE: Final = re.compile(
 _COMMAND_ERROR: Final = re.compile(r"(?:Error|ERROR|\S+: error): (\S.*)")
 """An error of click, fire or argparse, which a usage message or an exit handler's output can follow."""
 _MAX_TRAILING_LINES: Final = 12
-_ANSI_ESCAPE = re.compile(r"\x1b\[[0-9;?]*[ -/]*[@-~]")
 # torch's prefix, then the margin of an exception group.
 _LINE_PREFIX = re.compile(r"^(\[rank[0-9]+\]: ?)?( +\| | +\+-[-+ 0-9]*$)?")
 _PANIC = re.compile(r"^thread .{0,200} panicked at (?P<location>.*):\n(?P<message>.*)", re.MULTILINE)
 
 
-def _create_error(kind: str, message: str, line: str) -> RankError:
-    return RankError(sanitize_field("type", kind), sanitize_field("message", message), sanitize_field("line", line))
+def _create_error(kind: str, message: str, line: str, *remarks: str) -> RankError:
+    return RankError(sanitize_field("type", kind), add_remarks(message, *remarks), sanitize_field("line", line))
 
 
-def _summarize(raised: PrintedException) -> RankError:
+def _summarize(raised: PrintedException, last_remark: str = "") -> RankError:
     original, location = raised.unwrap()
-    error = _create_error(original.type, original.message, location)
-    if original is not raised:
+    if original is raised:
+        remark = f"while handling {raised.context}" if raised.context else ""
+    else:
         # A process pool raises a copy of its worker's exception.
-        return error.with_remark("" if str(original) == str(raised) else f"wrapped in {raised}")
-    return error.with_remark(f"while handling {raised.context}" if raised.context else "")
+        remark = "" if str(original) == str(raised) else f"wrapped in {raised}"
+    return _create_error(original.type, original.message, location, remark, last_remark)
 
 
 def _split_lines(text: str) -> list[str]:
@@ -139,12 +141,12 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
 
     ``has_crashed`` means that the process died of a signal for which faulthandler prints a stack.
     """
-    text, crash, location = _ANSI_ESCAPE.sub("", stderr.decode("utf-8", "replace")), None, ""
+    text, crash, location = strip_escapes(stderr.decode("utf-8", "replace")), None, ""
     if has_crashed and (faults := list(_FAULT.finditer(text))):
         text, location = text[: faults[-1].start()], _locate_fault(faults[-1])
         # The reason for an abort precedes the stacks.
         crash = None if faults[-1][1] == "Aborted" else _create_error(CRASH, faults[-1][1], location)
-    lines = convert_tracebacks(_split_lines(text))
+    lines = add_missing_headers(convert_tracebacks(_split_lines(text)))
     raised = parse_traceback(lines, has_other_output=True)
     native = _find_native_error(lines[max(find_headers(lines), default=0) :])
     if native is not None and (raised is None or native.message not in raised.message):
@@ -157,7 +159,7 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
         # The program may have survived this exception, and then exited with a message. Logs start with a bracket.
         is_final = "]: Traceback" in text or not last or last.startswith("[") or last.strip() in str(raised)
         if is_final or not location:
-            return _summarize(raised).with_remark("" if is_final else f"followed by: {last}")
+            return _summarize(raised, "" if is_final else f"followed by: {last}")
     if panic := _PANIC.search(text):
         # Rust prints a note or a backtrace after the message.
         return _create_error("panic", panic["message"], panic["location"])

@@ -12,6 +12,8 @@ from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR
 
 EXCEPTION: Final = re.compile(r"(?P<type>[A-Za-z_][\w.<>]*)(?:: ?(?P<message>.*))?", re.DOTALL)
 _FRAME: Final = re.compile(r'\s*File "(?P<file>[^"\n]*)", line (?P<number>[0-9]{1,9}),? in (?P<name>.*)')
+# The place of a SyntaxError has no function. For a string that was given to eval, the caller's line says more.
+_SYNTAX_FRAME: Final = re.compile(r'  File "(?P<file>[^"<][^"\n]*)", line (?P<number>[0-9]{1,9})')
 # An unfinished line, such as a progress bar, can precede the header.
 _HEADER: Final = re.compile(r"(?P<worker>^Original )?Traceback \(most recent call last\):(?P<rank> \(RANK [0-9]+\))?$")
 BOILERPLATE: Final = ("Exception raised from ", "Search for `cuda", "CUDA kernel errors might", "GPU device may be out")
@@ -49,11 +51,26 @@ def parse_frames(lines: Sequence[str]) -> list[StackFrame]:
     # If the source is unavailable, the next line is the exception or another frame.
     return [
         StackFrame(
-            found["name"], found["file"], int(found["number"]), code.strip() if code.startswith(_CODE_INDENT) else ""
+            found.groupdict().get("name", "<module>"),
+            found["file"],
+            int(found["number"]),
+            code.strip() if code.startswith(_CODE_INDENT) else "",
         )
         for line, code in zip(lines, [*lines[1:], ""], strict=False)
-        if (found := _FRAME.fullmatch(line))
+        if (found := _FRAME.fullmatch(line) or _SYNTAX_FRAME.fullmatch(line))
     ]
+
+
+def add_missing_headers(lines: Sequence[str]) -> list[str]:
+    """Add the header that Python omits if the script itself has a SyntaxError, because no code has run."""
+    completed: list[str] = []
+    has_header = False
+    for line in lines:
+        has_header = bool(_HEADER.search(line)) or (has_header and line.startswith(" "))
+        if not has_header and _SYNTAX_FRAME.fullmatch(line):
+            completed.append("Traceback (most recent call last):")
+        completed.append(line)
+    return completed
 
 
 def format_user_frame(frames: Sequence[StackFrame]) -> str:

@@ -195,7 +195,7 @@ class HangDetector:
             assert self._found is not None
             assert self._snapshot is not None
             locations = self._snapshot.locations | query.locations
-            self._found = _add_locations(self._found, self._snapshot.samples, locations)
+            self._found = self._add_locations(self._found, self._snapshot.samples, locations)
             return self.describe_stall()
         samples = self._get_unfinished_samples()
         if query.purpose is _Purpose.UNMONITORED:
@@ -326,7 +326,14 @@ class HangDetector:
             stall = replace(stall, rank=rank, host=progress.find_member(rank).host, evidence=evidence)
         elif verdict is not None:
             stall = replace(stall, evidence=verdict.evidence)
-        return _add_locations(_Diagnosis(stall, verdict), samples, locations)
+        return self._add_locations(_Diagnosis(stall, verdict), samples, locations)
+
+    def _add_locations(self, found: _Diagnosis, samples: Samples, locations: dict[int, RankLocation]) -> _Diagnosis:
+        places = group_places(samples, locations, found.stall.rank, self._round.members)
+        stall = replace(found.stall, locations=format_places(places) or None)
+        if stall.rank is not None and (own := locations.get(stall.rank)):
+            stall = replace(stall, function=own.function, file=own.file, line=own.line)
+        return found._replace(stall=stall, places=places)
 
     def _create_failure(self, found: _Diagnosis) -> RunFailure:
         stall = replace(found.stall, secs=max(found.stall.secs, round(self._progress.pause_secs)))
@@ -352,11 +359,3 @@ class HangDetector:
     def _broadcast(self, message: ControllerFrame) -> None:
         for member in self._round.members:
             self._links.send(member, message)
-
-
-def _add_locations(found: _Diagnosis, samples: Samples, locations: dict[int, RankLocation]) -> _Diagnosis:
-    places = group_places(samples, locations, found.stall.rank)
-    stall = replace(found.stall, locations=format_places(places) or None)
-    if stall.rank is not None and (own := locations.get(stall.rank)):
-        stall = replace(stall, function=own.function, file=own.file, line=own.line)
-    return found._replace(stall=stall, places=places)

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
 from flodl_tw.core.diagnosis.counters import MIN_SILENT_SECS, Samples
 from flodl_tw.core.diagnosis.failure import RankPlace, format_places
-from flodl_tw.core.formatting import format_ranks
+from flodl_tw.core.formatting import format_count, format_ranks
+from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.events import HangTimeoutInactive
 from flodl_tw.core.wire.extensions import RankLocation
 from flodl_tw.core.wire.progress import NO_SIGNAL, WAITING
 
 MAX_PLACES: Final = 32
+MAX_LISTED_HOSTS: Final = 3
+MAX_HOSTS_CHARS: Final = 48
 
 
-def group_places(samples: Samples, locations: Mapping[int, RankLocation], suspect: int | None) -> tuple[RankPlace, ...]:
+def group_places(
+    samples: Samples, locations: Mapping[int, RankLocation], suspect: int | None, members: Mapping[Member, range] = {}
+) -> tuple[RankPlace, ...]:
     """Group the ranks by source line: the suspect's group first, then from smallest to largest."""
     groups = defaultdict[RankPlace, list[int]](list)
     has_different_calls = len({location.call for location in locations.values() if location.call}) > 1
@@ -35,7 +40,22 @@ def group_places(samples: Samples, locations: Mapping[int, RankLocation], suspec
         frame, is_waiting = (str(found.frame), found.is_waiting) if found else ("", False)
         groups[RankPlace((), frame, is_waiting, ", ".join(remarks))].append(rank)
     ordered = sorted(groups.items(), key=lambda group: (suspect not in group[1], len(group[1])))
-    return tuple(replace(place, ranks=tuple(ranks)) for place, ranks in ordered[:MAX_PLACES])
+    names_hosts = len(groups) > 1 and len(members) > 1
+    hosts = {rank: member.host for member, ranks in members.items() for rank in ranks} if names_hosts else {}
+    return tuple(
+        replace(place, ranks=tuple(ranks), hosts=_format_hosts(hosts[rank] for rank in ranks if rank in hosts))
+        for place, ranks in ordered[:MAX_PLACES]
+    )
+
+
+def _format_hosts(hosts: Iterable[str]) -> str:
+    """Return a list such as ``a, b, c and 9 more hosts``. Of long names, it has only the first."""
+    names = list(dict.fromkeys(hosts))
+    listed = names[:MAX_LISTED_HOSTS]
+    if len(", ".join(listed)) > MAX_HOSTS_CHARS:
+        listed = names[:1]
+    more = len(names) - len(listed)
+    return ", ".join(listed) + (f" and {format_count(more, 'more host')}" if more else "")
 
 
 def explain_unread_ranks(samples: Samples, world_size: int) -> HangTimeoutInactive | None:

@@ -102,7 +102,8 @@ class ReportBuilder:
             self.report.reason, self.report.reason_lines = self._launcher_failure, ()
         elif self.report.result == FAILED:
             self.report.reason_lines = _describe(run.state.failure)
-        if type(event.payload) is events.ProgressStalled:
+        # By the end of the run, a stall has lasted longer than when it was reported.
+        if type(event.payload) in (events.ProgressStalled, events.RunEnded) and self.report.rounds:
             self._describe_stall(run)
         if type(event.payload) in (events.WorldForming, events.RunResumed) and run.round is not None:
             report, members = self.report, run.round.members

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from signal import SIGKILL, SIGTERM
 from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
@@ -31,11 +32,27 @@ def format_summary(report: Report, state: RunState, command: str = "", interrupt
         headline = f"{lines[0]}. Details: {command}"
         lines = [headline] if len(headline) <= MAX_HEADLINE_CHARS else [*lines, f"  Details: {command}"]
     lines += _list_earlier_rounds(state, failure)
+    if report.result == INTERRUPTED or (failure is not None and _is_stop(failure)):
+        lines += _list_last_stall(report, state)
     if failure is not None:
         lines += format_cause(failure)
     elif report.result == INTERRUPTED:
         lines.append(interruption or str(report.reason))
     return lines
+
+
+def _is_stop(failure: RunFailure) -> bool:
+    """Return whether the job was stopped from outside, so that its failure does not explain a stall."""
+    is_killed = failure.kind is FailureKind.RANK_EXIT and failure.exit_code in (-SIGTERM, -SIGKILL)
+    return is_killed or failure.kind in (FailureKind.STOPPED, FailureKind.ABORTED, FailureKind.PREEMPTED)
+
+
+def _list_last_stall(report: Report, state: RunState) -> Iterator[str]:
+    """Yield the stall during which the job ended, if any."""
+    for entry in report.rounds[-1:]:
+        if entry.stall and all(ended.round != entry.round for ended in state.ended_rounds):
+            headline, *details = entry.stall_lines or (entry.stall,)
+            yield from (headline, *(f"  {line}" for line in details))
 
 
 def _list_earlier_rounds(state: RunState, final: RunFailure | None) -> Iterator[str]:

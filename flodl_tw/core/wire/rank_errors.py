@@ -8,7 +8,7 @@ from typing import Final
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
 from flodl_tw.core.redaction import redact_secrets
-from flodl_tw.core.sanitize import truncate
+from flodl_tw.core.sanitize import shorten, strip_escapes, truncate
 
 MAX_FIELD_CHARS: Final = {"type": 120, "message": 580, "line": 300}
 """1,000 characters in total, which fit in a frame even at four bytes each."""
@@ -42,18 +42,20 @@ class RankError:
 
     def with_remark(self, remark: str) -> RankError:
         """Append a remark, if any, shortening the message to make room."""
-        if not remark:
-            return self
-        remark = f" ({truncate(sanitize_field('message', remark), MAX_REMARK_CHARS)})"
-        message = truncate(self.message, MAX_FIELD_CHARS["message"] - len(remark)) + remark
-        return replace(self, message=message.lstrip())
+        return replace(self, message=add_remarks(self.message, remark)) if remark else self
 
 
-def sanitize_field(name: str, text: str) -> str:
-    """Collapse text to one printable line without secrets, truncated to the limit for field ``name``."""
-    line = " ".join(redact_secrets(text).split())
-    line = line if line.isprintable() else "".join(char if char.isprintable() else "?" for char in line)
-    return truncate(line, MAX_FIELD_CHARS[name])
+def add_remarks(message: str, *remarks: str) -> str:
+    """Return a sanitized message and its remarks, if any. The message is shortened to make room for them."""
+    suffix = "".join(f" ({sanitize_field('message', remark, MAX_REMARK_CHARS)})" for remark in remarks if remark)
+    return (sanitize_field("message", message, MAX_FIELD_CHARS["message"] - len(suffix)) + suffix).lstrip()
+
+
+def sanitize_field(name: str, text: str, max_chars: int | None = None) -> str:
+    """Collapse text to one printable line without secrets, shortened to ``max_chars`` or the field's limit."""
+    text, limit = redact_secrets(strip_escapes(text)), max_chars or MAX_FIELD_CHARS[name]
+    line = shorten(text, limit) if name == "message" else truncate(" ".join(text.split()), limit)
+    return line if line.isprintable() else "".join(char if char.isprintable() else "?" for char in line)
 
 
 def encode_report(rank: int, error: RankError) -> bytes:

@@ -68,7 +68,7 @@ class TranscriptTests(AgentTestCase):
 
     def test_hang(self):
         lines = self.read(self.start_node("--host a --nproc-per-node 2 --hang-timeout 2", "hang"), 1)
-        headline = "the job hung: no collective for T (--hang-timeout)"
+        headline = "the job hung: no progress for T (--hang-timeout)"
         cause = [headline, "  ranks 0-1 are at   train.py:13 in <module>: time.sleep(600)"]
         self.assertEqual(lines, [*START, f"stopping the job: {headline}", f"job failed after T. {DETAILS}", *cause])
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import unittest
+from unittest import mock
 
-from flodl_tw.agent.console import ROUTINE
+from flodl_tw.agent.console import ROUTINE, Console
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.tokens import parse_token
@@ -25,9 +26,9 @@ class LogFormatTests(unittest.TestCase):
         self.console.show("next round", topic=("hang", 1))
         self.assertEqual(self.lines.output, ["flodl-tw: first", "flodl-tw: next round"])
 
-    def test_long_path_keeps_its_indentation(self):
-        self.console.show_block([f"  {'/a' * 80}:1 in f"])
-        self.assertEqual("\n".join(self.lines.output), f"flodl-tw:   {'/a' * 80}:1\nflodl-tw:     in f")
+    def test_long_line_is_not_wrapped(self):
+        self.console.show_block(["failed:", f"  {'word ' * 80}end"], "error")
+        self.assertEqual(self.lines.output, [f"flodl-tw: failed:\nflodl-tw:   {'word ' * 80}end"])
 
     def test_json_keeps_routine_lines(self):
         self.console.read_format(OptionReader({"log-format": "json"}, {}))
@@ -52,3 +53,28 @@ class LogFormatTests(unittest.TestCase):
         with self.assertRaises(SettingError) as caught:
             self.console.read_format(OptionReader({"log-format": "xml"}, {}))
         self.assertRegex(str(caught.exception), "--log-format 'xml'.*text.*json")
+
+
+class TerminalTests(unittest.TestCase):
+    def show(self, lines, level="error", **environ):
+        with mock.patch("sys.stderr", **{"isatty.return_value": True, "fileno.side_effect": OSError}):
+            console, output = Console({"TERM": "xterm", **environ}), []
+        console.write = output.append
+        console.show_block(lines, level)
+        return b"".join(output).decode()
+
+    def test_diagnosis_follows_a_blank_line_and_has_a_colored_headline(self):
+        for level, style in (("error", "1;31"), ("warn", "1;33"), ("info", "1")):
+            expected = f"\n\x1b[0;{style}mflodl-tw: failed:\x1b[0m\n  why\n"
+            self.assertEqual(self.show(["failed:", "  why"], level, NO_COLOR=""), expected)
+
+    def test_no_color_keeps_the_blank_line(self):
+        self.assertEqual(self.show(["failed:", "  why"], NO_COLOR="1"), "\nflodl-tw: failed:\n  why\n")
+
+    def test_single_line_and_dumb_terminal_are_plain(self):
+        self.assertEqual(self.show(["stopping"]), "flodl-tw: stopping\n")
+        self.assertEqual(self.show(["failed:", "  why"], TERM="dumb"), "flodl-tw: failed:\nflodl-tw:   why\n")
+
+    def test_details_are_redacted(self):
+        parse_token(TOKEN, "a test")
+        self.assertNotIn(TOKEN, self.show([f"failed: {TOKEN}", f"  {TOKEN}"]))

@@ -55,7 +55,7 @@ class CauseTests(SynchronousTestCase):
             format_cause(cause),
             [
                 "GPU 3 on b needs a reset:",
-                "  as a result, the job hung: no collective for 40 s (--hang-timeout)",
+                "  as a result, the job hung: no progress for 40 s (--hang-timeout)",
                 "  ranks 0-1 wait at   train.py:5 in step",
                 "  run nvidia-smi --gpu-reset -i GPU-d",
             ],

@@ -38,7 +38,7 @@ class HangTests(InMemoryTestCase):
         self.assertIsNone(world.fetch()["progress"]["stall"])
         document = world.report(4, 3, 4, secs=10).fetch()
         self.line("no progress for 60 s", FINDING)
-        self.assertEqual(document["headline"], "rank 1 on h1 has stalled: no collective for 1 min 9 s")
+        self.assertEqual(document["headline"], "rank 1 on h1 has stalled: no progress for 1 min 9 s")
         self.assertEqual(document["details"][0], "rank 1 is behind in collectives")
         self.assertEqual([row["rank"] for row in document["progress"]["ranks"]], [1, 0, 2])
         self.assertIn("flodl_progress_stalled 1.0", world.get("/metrics"))
@@ -217,7 +217,7 @@ class HangTests(InMemoryTestCase):
         idle, starting = sample(0, probe=IDLE), sample(0, probe=STARTING)
         world = ReportingWorld().report(idle, starting, starting, secs=8).report(idle, idle, idle, secs=3)
         self.assert_hang(self.time_out(world, 1), 0)
-        self.assertIn("has not called init_process_group; ranks 0, 2 at a.py:7 in step", world.run.failure)
+        self.assertIn("has not called init_process_group; ranks 0, 2 on h0, h2 at a.py:7 in step", world.run.failure)
 
     def test_rank_that_arrived_late_is_not_blamed_for_a_connection_timeout(self):
         idle, starting = sample(0, probe=IDLE), sample(0, probe=STARTING)

@@ -17,7 +17,7 @@ class CauseTests(DisplayTestCase):
     def test_stall(self):
         world = ReportingWorld().train().report(4, 3, 4, secs=65)
         for text in self.list_displays(world):
-            self.assertIn("rank 1 on h1 has stalled: no collective for 1 min", text)
+            self.assertIn("rank 1 on h1 has stalled: no progress for 1 min", text)
             self.assertEqual(text.count(LOCATION), 1, text)
             self.assertNotIn("of host", text)
 
@@ -36,7 +36,7 @@ class CauseTests(DisplayTestCase):
     def test_repeated_hang(self):
         world = hang_twice()
         status = self.format_status(world)
-        self.assertIn("has failed: rank 1 on h1 hung: no collective for", status)
+        self.assertIn("has failed: rank 1 on h1 hung: no progress for", status)
         self.assertRegex(status, "round 0 ended .*: rank 1 on h1 hung.*, as above")
         self.assertEqual(status.count(LOCATION), 1)
         report = self.build_report(world)

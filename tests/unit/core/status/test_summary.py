@@ -36,7 +36,7 @@ class FailureTextTests(TestCase):
 
     def test_hang_has_a_line_for_each_place(self):
         expected = [
-            "rank 0 on a hung: no collective for 10 s (--hang-timeout)",
+            "rank 0 on a hung: no progress for 10 s (--hang-timeout)",
             "  rank 0 is behind",
             "  rank 0 is at        train.py:37 in f",
             "  ranks 1-2 wait at   an unknown line, unresponsive",
@@ -49,7 +49,7 @@ class FailureTextTests(TestCase):
 
     def test_hang_does_not_repeat_the_places_of_its_stall(self):
         stall = replace(HANG, pause=Pause(5, evidence="is behind"))
-        self.assertEqual(failure_text.format_stall(stall)[0], "rank 0 on a has stalled: no collective for 5 s")
+        self.assertEqual(failure_text.format_stall(stall)[0], "rank 0 on a has stalled: no progress for 5 s")
         self.assertEqual(failure_text.format_update(HANG, stall), [failure_text.format_headline(HANG)])
 
     def test_revision_states_only_what_is_new(self):
@@ -82,6 +82,12 @@ class SummaryTests(TestCase):
     def test_long_message_of_an_earlier_round_is_shortened_but_not_its_location(self):
         _, _, location, message = summarize("done", None, EXIT.with_error(replace(CRASH.raised, message="x" * 500)))
         self.assertEqual((location, len(message), message[-1]), (CRASH_LINES[1], 88, "…"))
+
+    def test_stall_is_shown_only_if_the_job_was_stopped_in_its_round(self):
+        rounds = [RoundReport(0, 0, stall="no progress")]
+        self.assertIn("no progress", summarize("failed", replace(EXIT, exit_code=-15), rounds=rounds))
+        self.assertNotIn("no progress", summarize("failed", CRASH, rounds=rounds))
+        self.assertNotIn("no progress", summarize("interrupted", None, HANG, rounds=rounds))
 
     def test_interrupted_job_blames_no_rank(self):
         lines = summarize("interrupted", CRASH, reason="received SIGINT", command="x" * 80)

@@ -146,7 +146,7 @@ class TestErrorFile(unittest.TestCase):
     def test_text_is_one_printable_line(self) -> None:
         hostile = "E\u00e9: \x1b[31mred\x00\u202e\ud800 \u2028end\x85\nrank 0 exited"
         error = read_error_file(nested(hostile, {"py_callstack": 'File "\x1b", line 1, in \x07\n    \x7f'}))
-        self.assertEqual(error, RankError("E\u00e9", "?[31mred??? end rank 0 exited", "?:1 in ?: ?"))
+        self.assertEqual(error, RankError("E\u00e9", "red??? end rank 0 exited", "?:1 in ?: ?"))
         assert error is not None
         self.assertTrue(error.text.isprintable())
 
@@ -162,7 +162,7 @@ class TestLastLine(unittest.TestCase):
             ('  File "<string>", line 1, in <module>\nValueError: boom\n', "<string>:1 in <module>"),
             ('  File "<string>", line 1, in <module>\n  File "<string>", line 2, in f\nE', "<string>:2 in f"),
             ('  File "a b.py", line 3, in f\r\n    go()\r\nE', "a b.py:3 in f: go()"),
-            ('  File "bad.py", line 3\n    x = = 1\nSyntaxError: invalid syntax', ""),
+            ('  File "bad.py", line 3\n    x = = 1\nSyntaxError: invalid syntax', "bad.py:3 in <module>: x = = 1"),
             (STACK + "\nDuring handling …\n" + '  File "b.py", line 1, in g\n    h()\nE', "b.py:1 in g: h()"),
         ):
             with self.subTest(stack=stack[-60:]):
@@ -213,7 +213,7 @@ class TestReport(unittest.TestCase):
 
     def test_received_report_is_sanitized(self) -> None:
         payload = json.dumps({"rank": 0, "type": "E\n" * 200, "message": "\x1b[2J", "line": "\n"}).encode()
-        self.assertEqual(decode_report(payload), (0, RankError(("E " * 200)[:119] + "…", "?[2J", "")))
+        self.assertEqual(decode_report(payload), (0, RankError(("E " * 200)[:119] + "…", "", "")))
 
     def test_invalid_report_is_rejected(self) -> None:
         good = {"rank": 0, "type": "E", "message": "m", "line": "l"}
