@@ -34,6 +34,8 @@ MAX_EXAMINED_RANKS: Final = 4096
 MIN_TORCH_TIMEOUT_SECS: Final = 3
 MIN_UNMONITORED_SECS: Final = 20
 """Time for imports before the warning that the hang timeout does not apply."""
+SLOW_IMPORT_SECS: Final = 120
+"""The time of that warning if a rank was still importing at the first check."""
 EXIT_QUERY_SECS: Final = 10
 """The interval at which ranks that have left their process groups are checked for being unable to exit."""
 
@@ -88,6 +90,7 @@ class HangDetector:
         self._publish = publish
         self._query: _StackQuery | None = None
         self.is_hang_declared = self.is_exit_blocked = self._has_warned = False
+        self._unmonitored_secs = MIN_UNMONITORED_SECS
         self._early_query_secs: float = MIN_TORCH_TIMEOUT_SECS
         self._snapshot: _Snapshot | None = None
         self._previous_pause: _Snapshot | None = None
@@ -158,12 +161,19 @@ class HangDetector:
         progress, timeout, startup = self._progress, self._settings.timeout_secs, self._settings.startup_secs
         if self._has_warned or timeout is None or self._round.exits.count:
             return
-        if progress.elapsed_secs - progress.monitored_at >= min(max(timeout, MIN_UNMONITORED_SECS), startup or inf):
+        if progress.elapsed_secs - progress.monitored_at >= min(max(timeout, self._unmonitored_secs), startup or inf):
             self._has_warned = True
             if warning := explain_unread_ranks(progress.get_samples(), progress.world_size):
                 self._publish(warning)
             else:
                 self._locate(now, _Purpose.UNMONITORED)
+
+    def _warn_unless_importing(self, samples: Samples, locations: dict[int, RankLocation]) -> None:
+        is_importing = any(location.code.startswith(("import ", "from ")) for location in locations.values())
+        if is_importing and self._unmonitored_secs < SLOW_IMPORT_SECS:
+            self._has_warned, self._unmonitored_secs = False, SLOW_IMPORT_SECS
+        else:
+            self._publish(explain_missing_group(samples, locations))
 
     def _record_location(self, member: Member, location: RankLocation, now: float) -> bool:
         """Store a rank's reply to the pending stack query. Return whether it was the last reply outstanding."""
@@ -199,7 +209,7 @@ class HangDetector:
             return self.describe_stall()
         samples = self._get_unfinished_samples()
         if query.purpose is _Purpose.UNMONITORED:
-            self._publish(explain_missing_group(samples, query.locations))
+            self._warn_unless_importing(samples, query.locations)
         elif query.purpose is _Purpose.EXIT:
             self._check_exit(samples, query.locations)
         # Once the hosts are examined, the round has already failed.

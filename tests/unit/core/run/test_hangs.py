@@ -280,6 +280,16 @@ class HangTests(InMemoryTestCase):
         ReportingWorld(5, 600, old=[2]).report(1, sample(0, probe=NO_SIGNAL), secs=50)
         self.line("--hang-timeout does not apply: the progress of ranks 1-2 cannot be read")
 
+    def test_slow_imports_postpone_the_warning_once(self):
+        for next_sample, count in ((sample(0, probe=IDLE), 1), (sample(1, probe=STARTING), 0)):
+            world, events = ReportingWorld(5, 600, extra_features={Feature.STALL_EVIDENCE}), []
+            world.harness.controller.journal.listen(lambda event, events=events: events.append(event.payload.NAME))
+            world.details[1] = {"code": "from transformers import Trainer"}
+            world.report(*[sample(0, probe=IDLE)] * 3, secs=hangs.SLOW_IMPORT_SECS - 5)
+            self.assertNotIn("hang-timeout-inactive", events)
+            world.report(*[next_sample] * 3, secs=20)
+            self.assertEqual(events.count("hang-timeout-inactive"), count)
+
     def test_straggler_is_reported_once_and_clears(self):
         world = ReportingWorld(5).straggle(122)
         self.line("rank 1 of host 'h1' is a straggler", "50%")
