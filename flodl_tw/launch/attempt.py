@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,7 +18,7 @@ from flodl_tw.config.reader import environment_name, normalize_flags
 from flodl_tw.core.errors import SettingError, UsageError
 from flodl_tw.core.redaction import redact_command, redact_secrets, register_secrets
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.status.report import FAILED, MAX_CAUSE_CHARS, Report
+from flodl_tw.core.status.report import FAILED, INTERRUPTED, MAX_CAUSE_CHARS, Report
 from flodl_tw.core.tokens import redact_token_like
 from flodl_tw.launch.arguments import split_arguments
 from flodl_tw.launch.slurm import read_slurm_ids
@@ -40,10 +41,11 @@ class AttemptRecorder:
     def record_start(self) -> None:
         self._write(self._attempt)
 
-    def record_failure(self, reason: str) -> None:
+    def record_failure(self, reason: str, *, is_interrupted: bool = False) -> None:
         report, text = self._attempt.report, make_printable(redact_secrets(reason), MAX_CAUSE_CHARS)
         secs = max(0, round(time.time() - report.began_at, 3))
-        self._write(self._attempt._replace(report=replace(report, result=FAILED, reason=text, secs=secs)))
+        result = INTERRUPTED if is_interrupted else FAILED
+        self._write(self._attempt._replace(report=replace(report, result=result, reason=text, secs=secs)))
 
     def _write(self, attempt: Attempt) -> None:
         for state_dir in dict.fromkeys((None, self._state_dir)):
@@ -88,7 +90,7 @@ def format_command(argv: Sequence[str]) -> tuple[str, ...]:
 
 @contextmanager
 def record_attempt(argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[None]:
-    """Record the start of the command ``argv``, unless it asks for help, and any exception that ends it."""
+    """Record the start of the command ``argv``, unless it asks for help, and any exception or signal that ends it."""
     own = _find_own_arguments(argv)
     if "--help" in own or "-h" in own:
         yield
@@ -99,14 +101,34 @@ def record_attempt(argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[
     report = Report(command=tuple(map(redact_token_like, format_command(argv))), began_at=time.time())
     aliases = tuple(map(make_printable, filter(None, (rdzv_id, *read_slurm_ids(environ)))))
     recorder = AttemptRecorder(Attempt(report, aliases), environ, Path(state_dir) if state_dir else None)
-    recorder.record_start()
-    if log_dir:
-        _try_briefly(Path(log_dir, REPORT_NAME).unlink)
+    with _record_signal(recorder, signal.SIGINT), _record_signal(recorder, signal.SIGTERM):
+        recorder.record_start()
+        if log_dir:
+            _try_briefly(Path(log_dir, REPORT_NAME).unlink)
+        try:
+            yield
+        except (Exception, UsageError) as error:
+            recorder.record_failure(str(error) or type(error).__name__)
+            raise
+
+
+@contextmanager
+def _record_signal(recorder: AttemptRecorder, number: signal.Signals) -> Iterator[None]:
+    """Record the signal before it takes effect, until the reactor installs its own handler."""
+    previous = signal.getsignal(number)
+
+    def handle(received: int, frame: object) -> None:
+        signal.signal(number, previous)
+        recorder.record_failure(f"received {number.name}", is_interrupted=True)
+        signal.raise_signal(number)
+
+    if previous is not signal.SIG_IGN:
+        signal.signal(number, handle)
     try:
         yield
-    except (Exception, UsageError) as error:
-        recorder.record_failure(str(error) or type(error).__name__)
-        raise
+    finally:
+        if signal.getsignal(number) is handle:
+            signal.signal(number, previous)
 
 
 def _find_own_arguments(argv: Sequence[str]) -> list[str]:

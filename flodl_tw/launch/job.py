@@ -96,7 +96,7 @@ class Job:
         controller, reporter = self.controller, self.reporter
         reporter.start(controller.server)
         outcome = combine_outcomes(await self.agents.run())
-        controller.registration.record_outcome(outcome)
+        controller.registration.record_outcome(outcome, is_interrupted=bool(controller.stop_status))
         await controller.wait_for_result()
         failure, server = controller.failure, controller.server
         await controller.stop()

@@ -80,7 +80,7 @@ class Registration:
 
         return write
 
-    def record_outcome(self, outcome: Outcome) -> None:
+    def record_outcome(self, outcome: Outcome, *, is_interrupted: bool = False) -> None:
         """Record a failure of this node that no controller knows. Call this before stopping the controller."""
         if not outcome.status:
             return
@@ -90,7 +90,7 @@ class Registration:
             report = Report(command=self._command, script=self.script, began_at=self._joined.started_at)
             state_dir = self._directories[-1].path.parent if len(self._directories) > 1 else None
             recorder = AttemptRecorder(Attempt(report, self._joined.aliases), self._environ, state_dir)
-            recorder.record_failure(outcome.text)
+            recorder.record_failure(outcome.text, is_interrupted=is_interrupted)
 
     def close(self, server: ControllerServer) -> None:
         for directory in self._directories:

@@ -3,13 +3,14 @@
 import errno
 import json
 import shutil
+import signal
 import tempfile
 import threading
 import time
 from contextlib import suppress
 from pathlib import Path
 from unittest import TestCase
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from flodl_tw.agent.outcome import transient
 from flodl_tw.cli.report import find_report
@@ -73,6 +74,20 @@ class AttemptTests(TestCase):
             self.assertEqual(self.find().result, "running")
             with patch("flodl_tw.storage.liveness.read_start_ticks", return_value=None):
                 self.assertEqual(self.find().result, "cut-off")
+
+    def test_signal_during_startup_is_recorded_and_then_takes_effect(self):
+        for number in (signal.SIGINT, signal.SIGTERM):
+            handler = Mock()
+            self.addCleanup(signal.signal, number, signal.signal(number, handler))
+            with record_attempt(["launch", "a.py"], self.environ):
+                signal.raise_signal(number)
+            handler.assert_called_once()
+            self.assertEqual((self.find().result, self.find().reason), ("interrupted", f"received {number.name}"))
+
+    def test_ignored_signal_stays_ignored(self):
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.SIG_IGN))
+        with record_attempt(["launch", "a.py"], self.environ):
+            self.assertIs(signal.getsignal(signal.SIGINT), signal.SIG_IGN)
 
     def test_job_record_replaces_the_attempt(self):
         self.now = 1
@@ -141,15 +156,19 @@ class AttemptTests(TestCase):
             is_started = True
         self.assertTrue(is_started)
 
-    def give_up(self, endpoint, *, has_joined=False, rdzv_id=None):
+    def give_up(self, endpoint, *, has_joined=False, rdzv_id=None, is_interrupted=False):
         registration = Registration(self.environ, self.fail)
         registration.record_endpoint(endpoint, rdzv_id)()
         registration.has_joined = has_joined
-        registration.record_outcome(transient("cannot connect"))
+        registration.record_outcome(transient("cannot connect"), is_interrupted=is_interrupted)
 
     def test_node_that_reached_no_controller_gives_its_reason(self):
         self.give_up(("node-a", 29400))
         self.assertEqual(self.find().reason, "cannot connect")
+
+    def test_node_that_was_stopped_before_it_joined_is_interrupted(self):
+        self.give_up(("node-a", 29400), is_interrupted=True)
+        self.assertEqual(self.find().result, "interrupted")
 
     def test_node_that_joined_points_to_the_controller(self):
         self.give_up(("node-a", 29400), has_joined=True)
