@@ -24,7 +24,7 @@ from flodl_tw.config.shared_options import RANK_MULTIPLE
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError, TemporaryError
-from flodl_tw.launch.agent_settings import configure_ranks, read_options
+from flodl_tw.launch.agent_settings import configure_ranks, is_placeholder, read_options
 from flodl_tw.launch.arguments import describe_unused
 from flodl_tw.launch.job import Job, build_launch_settings
 from flodl_tw.launch.node import Node, find_controller_flags
@@ -32,6 +32,7 @@ from flodl_tw.launch.ranks import TorchrunDevices, build_program
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
+from flodl_tw.launch.shared_endpoint import EndpointClaim
 from flodl_tw.launch.slurm import read_step
 
 
@@ -40,6 +41,7 @@ def _raise(error: Exception) -> NoReturn:
 
 
 def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
+    args = {name: value for name, value in args.items() if not is_placeholder(name, value)}
     if args.get(opt.CLUSTER.name) is None:
         # These variables may be set for flodl-tw controller, which has the same options.
         ignored = {environment_name(option.name) for option in (opt.CLUSTER, opt.BACKEND)}
@@ -78,6 +80,7 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         controller=job.endpoint or settings.controller,
         run_id=job.run_id,
         nnodes=job.nnodes,
+        node_rank=None if job.ignores_node_rank else settings.node_rank,
         connect_timeout=settings.connect_timeout or job.join_secs,
     )
     if failure is not None:
@@ -107,6 +110,11 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 def _run_node(
     console: Console, options: OptionReader, job: Rendezvous, settings: AgentSettings, choice: DeviceSelection
 ) -> int:
+    claim, can_resume = EndpointClaim(), settings.own_store and settings.token is not None
+    # With failover, a closed port may belong to a separate controller that is restarting.
+    if job.is_host is not False and not can_resume and claim.needs_free_port(job):
+        console.show(f"another job uses {settings.endpoint}; this one takes a free port")
+        job = replace(job, endpoint=None)
     controller_settings = build_launch_settings(options, job, settings.token)
     reactor, environ = prepare_reactor(), options.environ
     agents = AgentRunner(reactor, environ, settings.stop_grace, console, shows_progress=console.can_show_progress)
@@ -119,7 +127,7 @@ def _run_node(
         environ,
         can_rename=can_rename,
         controller_flags=find_controller_flags(options),
-        can_resume=settings.own_store and settings.token is not None,
+        can_resume=can_resume,
         health_check_secs=settings.health_check_timeout if settings.health_check else 0,
     )
     if job.endpoint is None:

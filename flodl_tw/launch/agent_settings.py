@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -12,12 +14,19 @@ from flodl_tw.agent.gpu.devices import MIG, DeviceSelection
 from flodl_tw.agent.gpu.visibility import GpuView
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.config import launch_options as opt
-from flodl_tw.config.command_options import DEVICES, MASTER_ADDR
+from flodl_tw.config.command_options import DEVICES, LOG_DIR, MASTER_ADDR, NODE_RANK
 from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.launch.arguments import read_variables
 from flodl_tw.launch.ranks import read_rank_setups
 from flodl_tw.launch.slurm import divide_gpus, read_slurm_defaults
+
+
+def is_placeholder(name: str, value: object) -> bool:
+    """Return whether torchrun's command lines use ``value`` to leave the option ``name`` unset."""
+    if name == NODE_RANK.name:
+        return re.fullmatch("-[0-9]+", str(value)) is not None
+    return name == LOG_DIR.name and value in ("", os.devnull)
 
 
 def read_options(
@@ -30,6 +39,7 @@ def read_options(
     excluded = {environment_name(name) for name in opt.NOT_INHERITED}
     accepted = {name: text for name, text in environ.items() if name not in excluded}
     defaults = read_variables(args, accepted)
+    defaults = {name: value for name, value in defaults.items() if not is_placeholder(name, value.text)}
     defaults = read_slurm_defaults(OptionReader(args, accepted, defaults)) | defaults
     accepted |= divide_gpus(OptionReader(args, accepted, defaults))
     options = OptionReader(args, accepted, defaults)

@@ -37,6 +37,7 @@ from flodl_tw.launch.host_name import NameReservation, add_suffix
 from flodl_tw.launch.outage import detect_outage
 from flodl_tw.launch.registration import Registration
 from flodl_tw.launch.rendezvous import Rendezvous
+from flodl_tw.launch.shared_endpoint import HEALTH_REQUEST, HEALTH_SECS
 from flodl_tw.limits import SHUTDOWN_SECS
 from flodl_tw.logs.notices import log_notice
 from flodl_tw.net import sockets
@@ -44,11 +45,11 @@ from flodl_tw.net.connector import create_endpoint
 from flodl_tw.net.peer_uid import is_local_address
 from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings
-from flodl_tw.util.timers import after
+from flodl_tw.util.timers import PendingCall, after
 
 RETRY_SECS: Final = 2.0
 POLL_SECS: Final = 0.2
-HEALTH_SECS: Final = 5.0
+ADDRESS_HINT_SECS: Final = 5.0
 NO_TOKEN_WARNING: Final = "no token: any machine on a private network can join; pass --token-file on every host"  # noqa: S105
 OUTAGE_WARNING: Final = (
     "hosts of a running job are reconnecting to this port; waiting for their controller instead of starting one "
@@ -69,6 +70,10 @@ OTHER_USER_WARNING: Final = (
     "refused a rank connection from another user's process, which this job did not start; if it is a rank in a "
     "container, run it as this user, or set FLODL_TW_MASTER_ADDR=rank0 on every host"
 )
+ADDRESS_HINT: Final = (
+    "waiting for more nodes at 127.0.0.1; if they are on other machines, pass the same --rdzv-endpoint HOST on each"
+)
+DESCRIPTOR_HINT: Final = "raise this host's hard limit on file descriptors, which ulimit -Hn prints"
 _BUSY_CODES: Final = (RefusalCode.WINDOW_CLOSED.value, RefusalCode.RUN_MISMATCH.value)
 
 
@@ -141,6 +146,8 @@ class LocalController(AgentHooks, JobHooks):
     def _log_drop(self, address: str, code: DropReason, reason: str) -> None:
         if code is DropReason.OTHER_USER:
             self._console.show(OTHER_USER_WARNING, "warn", topic="other-user")
+        elif code is DropReason.CHANNEL_FULL:
+            self._console.show(f"refused a rank connection: {reason}; {DESCRIPTOR_HINT}", "warn", topic=code)
 
     async def wait_for_result(self) -> None:
         """Let the controller record the result, once the agents in this process have finished."""
@@ -193,6 +200,9 @@ class Node(LocalController):
         """Whether the endpoint is not a local address, and no host has reached this node's controller through it."""
         self._unused_stopped: Deferred[None] = defer.succeed(None)
         self._has_attempted = self._has_reply = self._has_joined = False
+        self._address_hint: PendingCall | None = None
+        if job.lacks_address:
+            self._address_hint = after(clock, ADDRESS_HINT_SECS, console.show, ADDRESS_HINT, "warn")
 
     @property
     def is_awaited(self) -> bool:
@@ -263,6 +273,11 @@ class Node(LocalController):
             self._log_first_refusal(
                 address, code.value, f"refused {address}: {reason.removeprefix('on the join channel: ')}"
             )
+        elif code is DropReason.STORE_REFUSED and self.server is not None:
+            run = self.server.controller.run
+            # Without a world, the store refuses everyone, and there is nothing to change.
+            if run.store is not None and not run.is_over:
+                self._console.show(f"refused {address} {reason}", "warn", topic=code)
 
     def _log_first_refusal(self, node: str, code: str, line: str) -> None:
         if (node, code) not in self._refused and len(self._refused) < MAX_LOGGED_REFUSALS:
@@ -285,10 +300,15 @@ class Node(LocalController):
         self._can_host = False
 
     def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
+        self._cancel_address_hint()
         if self.server is None and self._controller_flags:
             flags, self._controller_flags = self._controller_flags, ()
             Deferred.fromCoroutine(self._report_ignored_flags(flags, assignment, settings))
         self._check_master_addr(assignment, settings)
+
+    def _cancel_address_hint(self) -> None:
+        if self._address_hint is not None:
+            self._address_hint.cancel()
 
     async def _report_ignored_flags(self, flags: Sequence[str], assignment: Assignment, agent: AgentSettings) -> None:
         """Say that the controller's settings apply, unless another node started it and nothing is known to differ."""
@@ -300,8 +320,7 @@ class Node(LocalController):
 
     async def _is_controller_separate(self, address: tuple[str, int]) -> bool:
         endpoint = create_endpoint(self._clock, *address, HEALTH_SECS)
-        request = b"GET /healthz HTTP/1.0\r\n\r\n"
-        reply = await exchange(self._clock, endpoint, request, lambda data: b"}" in data, HEALTH_SECS)
+        reply = await exchange(self._clock, endpoint, HEALTH_REQUEST, lambda data: b"}" in data, HEALTH_SECS)
         return b'"alive"' in reply and b'"job_id"' not in reply
 
     def _check_master_addr(self, assignment: Assignment, settings: AgentSettings) -> None:
@@ -356,6 +375,7 @@ class Node(LocalController):
     async def wait_for_result(self) -> None:
         """Keep the controller running until the job ends or a signal stops this node."""
         self.reservation.release()
+        self._cancel_address_hint()
         if self.server is None or self.stop_status:
             return
         run = self.server.controller.run

@@ -11,7 +11,7 @@ from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import CONNECT_TIMEOUT, NODE_RANK
 from flodl_tw.config.reader import OptionReader, parse_value
 from flodl_tw.config.value_types import Duration, Flag, Integer
-from flodl_tw.core.addresses import parse_endpoint
+from flodl_tw.core.addresses import LOOPBACK, is_address, parse_endpoint
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value
 from flodl_tw.core.wire.extensions import MAX_NODES
@@ -20,8 +20,10 @@ from flodl_tw.launch.slurm import count_launchers, describe_misuse
 C10D_PORT: Final = 29400
 JOIN_SECS: Final = 600
 LAST_CALL_SECS: Final = 30
-_CONF_KEYS: Final = ("join_timeout", "timeout", "last_call_timeout", "is_host")
+_CONF_KEYS: Final = ("join_timeout", "timeout", "last_call_timeout", "is_host", "store_type")
 _SHORT_BOOLEANS: Final = {"t": "1", "y": "1", "f": "0", "n": "0"}
+_WILDCARDS: Final = ("0.0.0.0", "0", "::")  # noqa: S104
+"""Addresses that mean this machine to a client."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +42,11 @@ class Rendezvous:
     """The number of launchers, including spares, if one Slurm step started all of them; otherwise 0."""
     can_drop_node_rank: bool = False
     """Whether a node joins without its ``--node-rank`` if another node has the same one."""
+    ignores_node_rank: bool = False
+    can_move: bool = False
+    """Whether the job may take a free port if another job has the endpoint."""
+    lacks_address: bool = False
+    """Whether the job has several nodes, but no option says where they meet."""
 
 
 def read_rendezvous(
@@ -47,14 +54,28 @@ def read_rendezvous(
 ) -> Rendezvous:
     """Return the rendezvous options, or raise SettingError. Pass ``endpoint`` if this command starts every node."""
     nnodes, rank, backend = _read_nnodes(options, default_nodes), options[NODE_RANK], options[opt.RDZV_BACKEND]
-    if rank is not None and rank >= nnodes[1]:
-        raise options.error(NODE_RANK, f"it must be below --nnodes, {nnodes[1]}", "number the nodes from 0")
     if backend not in ("static", "c10d", "flodl"):
         warn(f"--rdzv-backend {format_value(backend)} has no effect. Point --rdzv-endpoint at a free port on a node.")
     starts_nodes = endpoint is not None
-    endpoint, conf = endpoint or _read_endpoint(options, nnodes[1], warn), _read_conf(options, warn)
-    source = options.source(opt.RDZV_CONF)
-    secs = {key: parse_value(Duration(0), f"{source} {key}", text) for key, text in conf.items() if key != "is_host"}
+    conf, source = _read_conf(options, warn), options.source(opt.RDZV_CONF)
+    uses_file = backend == "c10d" and conf.get("store_type", "").lower() == "file"
+    if uses_file and nnodes[1] > 1 and not (starts_nodes or options[opt.STANDALONE]):
+        hint = "remove store_type, and pass --rdzv-endpoint HOST:PORT"
+        raise options.error(opt.RDZV_CONF, "nodes cannot meet through a file", hint)
+    if not starts_nodes:
+        endpoint = None if uses_file and nnodes[1] == 1 else _read_endpoint(options, nnodes, warn)
+    if endpoint is None:
+        nnodes = 1, 1
+    ignores_node_rank = rank is not None and rank >= nnodes[1]
+    if ignores_node_rank:
+        if backend == "static" and endpoint is not None:
+            raise options.error(NODE_RANK, f"it must be below --nnodes, {nnodes[1]}", "number the nodes from 0")
+        warn(f"{options.source(NODE_RANK)} {rank} has no effect. It is not below --nnodes, {nnodes[1]}.")
+    default_secs = max(JOIN_SECS, options[CONNECT_TIMEOUT] or 0)
+    if backend in ("c10d", "etcd-v2") and "timeout" in conf and not _is_at_least(conf["timeout"], default_secs):
+        # These backends ignore the key, so it must not shorten the wait.
+        warn(f"{source} timeout={format_value(conf.pop('timeout'))} has no effect with {backend}. Use join_timeout.")
+    secs = {key: _parse_secs(f"{source} {key}", text) for key, text in conf.items() if key.endswith("timeout")}
     is_host = True if backend == "static" and rank == 0 else None
     if text := conf.get("is_host"):
         is_host = parse_value(Flag(), f"{source} is_host", _SHORT_BOOLEANS.get(text.lower(), text))
@@ -65,13 +86,30 @@ def read_rendezvous(
         endpoint,
         nnodes,
         options[opt.RDZV_ID] if endpoint or opt.RDZV_ID in options else str(uuid.uuid4()),
-        secs.get("join_timeout") or secs.get("timeout") or max(JOIN_SECS, options[CONNECT_TIMEOUT] or 0),
+        secs.get("join_timeout") or secs.get("timeout") or default_secs,
         max(1, secs.get("last_call_timeout", LAST_CALL_SECS)),
         is_host,
         is_host_explicit="is_host" in conf,
         launchers=launchers,
         can_drop_node_rank=backend != "static" or bool(launchers),
+        ignores_node_rank=ignores_node_rank,
+        can_move=backend == "c10d" and nnodes[1] == 1,
+        lacks_address=nnodes[1] > 1 and not (options[opt.RDZV_ENDPOINT] or opt.MASTER_ADDR in options),
     )
+
+
+def _parse_secs(source: str, text: str) -> int:
+    duration = Duration(0)
+    # Command lines use a huge number to mean "forever".
+    is_huge = text.isdecimal() and float(text) > duration.maximum
+    return duration.maximum if is_huge else parse_value(duration, source, text)
+
+
+def _is_at_least(text: str, secs: int) -> bool:
+    try:
+        return _parse_secs("", text) >= secs
+    except SettingError:
+        return False
 
 
 def _read_nnodes(options: OptionReader, default: int) -> tuple[int, int]:
@@ -82,11 +120,14 @@ def _read_nnodes(options: OptionReader, default: int) -> tuple[int, int]:
     return counts[0], counts[-1]
 
 
-def _read_endpoint(options: OptionReader, max_nodes: int, warn: Callable[[str], None]) -> tuple[str, int] | None:
+def _read_endpoint(
+    options: OptionReader, nnodes: tuple[int, int], warn: Callable[[str], None]
+) -> tuple[str, int] | None:
+    min_nodes, max_nodes = nnodes
     static = [option for option in (opt.MASTER_ADDR, opt.MASTER_PORT) if option in options]
     text = (options[opt.RDZV_ENDPOINT] or "").strip()
     if options[opt.STANDALONE]:
-        if max_nodes > 1:
+        if min_nodes > 1:
             raise options.error(opt.NNODES, "--standalone runs a single node", "use --rdzv-endpoint instead")
         for option in (opt.RDZV_ENDPOINT, *static):
             if option in options:
@@ -96,16 +137,21 @@ def _read_endpoint(options: OptionReader, max_nodes: int, warn: Callable[[str], 
         warn(f"{options.source(option)} has no effect. --rdzv-endpoint takes precedence.")
     source = opt.RDZV_ENDPOINT if text else opt.MASTER_ADDR
     is_any_port = text.endswith(":0") if text else options[opt.MASTER_PORT] == 0
-    if max_nodes == 1 and (is_any_port or not (text or opt.MASTER_PORT in options)):
+    if (is_any_port and min_nodes == 1) or (max_nodes == 1 and not (text or opt.MASTER_PORT in options)):
         if not text and opt.MASTER_ADDR in options:
             warn(f"{options.source(source)} has no effect. A single node uses loopback unless --master-port is set.")
         return None
     if is_any_port:
         raise options.error(source if text else opt.MASTER_PORT, "other nodes cannot find port 0", "choose a port")
+    host, _, number = text.rpartition(":")
+    if ":" in host and is_address(host) and not is_address(text):
+        # torchrun does not need brackets around an IPv6 address.
+        text = f"[{host}]:{number}"
     try:
-        return parse_endpoint(text or options[opt.MASTER_ADDR], C10D_PORT if text else options[opt.MASTER_PORT])
+        host, port = parse_endpoint(text or options[opt.MASTER_ADDR], C10D_PORT if text else options[opt.MASTER_PORT])
     except ValueError as error:
         raise SettingError(options.source(source), "", str(error), "use the address of one of the nodes") from None
+    return LOOPBACK if host in _WILDCARDS else host, port
 
 
 def _read_conf(options: OptionReader, warn: Callable[[str], None]) -> dict[str, str]:

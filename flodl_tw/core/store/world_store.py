@@ -15,7 +15,7 @@ from flodl_tw.core.store.wire import StoreLimits
 
 MAX_LISTED_WAITS = 20  # The longest waits are reported first.
 MAX_LISTED_HOSTS = 4  # Hosts named in a refusal.
-MEMBERS_ONLY = "only hosts of the current world may use the store"
+MEMBERS_ONLY = "only hosts of the current world may use the store (if you trust this address, add it with --advertise)"
 AGENTS_ONLY = "--store-admission agent forbids direct connections: do not override MASTER_ADDR or MASTER_PORT"
 MAX_KEY_CHARS = 200  # For display; a key can have thousands of characters.
 

@@ -6,7 +6,7 @@ import signal
 import sys
 
 from tests.loopback.agents import SH, TOKEN, AgentTestCase, Command
-from tests.loopback.process import free_port
+from tests.loopback.process import free_port, until
 
 
 class LaunchTests(AgentTestCase):
@@ -32,6 +32,19 @@ class LaunchTests(AgentTestCase):
         self.assertEqual(results, [(0, b"0\n", 1), (0, b"1\n", 0), (0, b"other\n", 0)])
         self.assertIn("as node 1; waiting", early.err)
         self.assertIn(f"dashboard: http://127.0.0.1:{self.port}/", early.err)
+
+    def test_one_node_c10d_jobs_share_an_endpoint(self) -> None:
+        directory = self.create_temp_dir()
+        script = f"cd {directory}; touch $TORCHELASTIC_RUN_ID; until [ -e c ]; do sleep 0.1; done"
+        jobs = [self.start_node(f"--rdzv-backend c10d --rdzv-id {name}", script) for name in "ab"]
+        until(lambda: len(list(directory.iterdir())) == 2, "both jobs to run")
+        jobs.append(self.start_node("--rdzv-backend c10d --rdzv-id c", script))
+        self.assertEqual([job.wait() for job in jobs], [0, 0, 0])
+        self.assertEqual(sum("takes a free port" in job.err for job in jobs), 2)
+
+    def test_placeholders_are_unset(self) -> None:
+        for options in ("--log-dir=/dev/null --node-rank=-1", "--log-dir= --node-rank=3"):
+            self.assertEqual(self.start_node(f"--rdzv-backend c10d {options}", "true").wait(), 0)
 
     def test_nodes_that_connect_during_the_outage_check_join(self) -> None:
         environ = {"FLODL_JOIN_TOKEN": TOKEN, "FLODL_TW_MASTER_ADDR": "rank0"}

@@ -13,8 +13,10 @@ from flodl_tw.agent.console import Console
 from flodl_tw.agent.hooks import UnusableEndpointError
 from flodl_tw.agent.outcome import ALL_CLEAN
 from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.run.events import HostJoined
+from flodl_tw.core.store.world_store import MEMBERS_ONLY
 from flodl_tw.core.wire.assignment import Assignment, Group
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY, FrameKind, encode_frame
 from flodl_tw.core.wire.join_client import JoinClient
@@ -54,9 +56,9 @@ class NodeTests(SynchronousTestCase):
         console.write = lambda data: self.lines.append(data.decode().partition("flodl-tw: ")[2].rstrip())
         return console
 
-    def create_node(self, is_host=None, launchers=0, can_rename=False, **options):
+    def create_node(self, is_host=None, launchers=0, can_rename=False, lacks_address=False, **options):
         job = Rendezvous(("head", self.port), (2, 2), "7", 600, 30, is_host, is_host_explicit=is_host is not None)
-        job = replace(job, launchers=launchers, can_drop_node_rank=bool(launchers))
+        job = replace(job, launchers=launchers, can_drop_node_rank=bool(launchers), lacks_address=lacks_address)
         console = self.create_console()
         return Node(self.clock, job, self.settings, console, self.environ, can_rename=can_rename, **options)
 
@@ -80,6 +82,33 @@ class NodeTests(SynchronousTestCase):
         self.failureResultOf(task.prepare_connection([REMOTE]), UnusableEndpointError)
         self.patch(node_module, "is_local_address", REMOTE.__eq__)
         self.failureResultOf(self.create_node().prepare_connection([REMOTE]), UnusableEndpointError)
+
+    def test_endpoint_option_is_suggested_only_while_the_node_waits(self):
+        settings = AgentSettings(("head", self.port), "a", ("true",))
+        node = self.create_node(lacks_address=True)
+        node.handle_assignment(Assignment("a", (0,), 2, 2, (LOCAL, 1), "", None), settings)
+        self.clock.advance(60)
+        self.assertEqual(self.lines, [])
+        self.create_node(lacks_address=True)
+        self.clock.advance(60)
+        self.assertEqual(["--rdzv-endpoint" in line for line in self.lines], [True])
+
+    def test_lack_of_descriptors_is_shown_once(self):
+        controller = LocalController(self.clock, self.settings, self.create_console(), self.environ)
+        front = controller.start_controller(LOCAL, 0).front
+        for address in (LOCAL, REMOTE):
+            front.on_drop(address, DropReason.CHANNEL_FULL, "full")
+        self.assertEqual(["ulimit -Hn" in line for line in self.lines], [True])
+
+    def test_store_refusal_is_shown_once_and_only_while_a_world_exists(self):
+        node = self.create_node()
+        self.prepare(node)
+        node.server.front.on_drop(REMOTE, DropReason.STORE_REFUSED, "no world has formed yet")
+        self.patch(node.server, "controller", Mock(run=Mock(is_over=False)))
+        for _ in range(2):
+            node.server.front.on_drop(REMOTE, DropReason.STORE_REFUSED, MEMBERS_ONLY)
+        (line,) = (line for line in self.lines if REMOTE in line)
+        self.assertIn("--advertise", line)
 
     def test_node_drops_a_duplicate_node_rank(self):
         settings = AgentSettings(("head", self.port), "a", ("true",), node_rank=0)

@@ -137,6 +137,75 @@ RESULTS = (
         "Programs expect rank 0 at `MASTER_ADDR`.",
     ),
 )
+RENDEZVOUS = (
+    Difference(
+        "A public address",
+        "An endpoint outside the private ranges needs [a token](../security.md), even if the job has one node.",
+        "Anyone who can reach the port could otherwise run code in the ranks.",
+    ),
+    Difference(
+        "`0.0.0.0`, `::`",
+        "As an endpoint or `--master-addr`, they mean 127.0.0.1. A job with one node then listens only on loopback.",
+        "No other machine can connect to these addresses.",
+    ),
+    Difference(
+        "An endpoint in use",
+        "A one-node c10d job takes a free port if a `launch` with another `--rdzv-id` has the endpoint on the same "
+        "machine. Other jobs wait until it is free. An endpoint cannot be shared with torchrun.",
+        "A controller serves one job at a time.",
+    ),
+    Difference(
+        "Other clients of the store",
+        "[Only the job's hosts](store.md#jobs-that-share-a-store) may connect, unless you pass `--advertise`.",
+        "The store has no authentication.",
+    ),
+    Difference(
+        "`etcd`, `etcd-v2` and other backends",
+        "They are not contacted, and their `--rdzv-conf` keys are ignored with a warning. "
+        "Point `--rdzv-endpoint` at a free port on one of the nodes.",
+        "The controller replaces the backend.",
+    ),
+    Difference(
+        "`store_type=file`",
+        "A job with one node uses a free port. A job that may have more is refused, and needs `HOST:PORT`.",
+        "Agents reach the controller over TCP.",
+    ),
+    Difference(
+        "`--rdzv-conf`",
+        "`join_timeout`, `last_call_timeout` and `is_host` also apply to the static backend, which ignores them under "
+        "torchrun, and `join_timeout` overrides `timeout`. With c10d, `timeout` can lengthen the wait for nodes, but "
+        "not shorten it. Keys such as `read_timeout` are ignored with a warning; `token_file` and `tls_*` are refused.",
+        "Every backend uses the same controller. Ignoring a credential would leave the job open.",
+    ),
+    Difference(
+        "`--nnodes MIN:MAX`",
+        "The job is elastic with the static backend too, with which torchrun waits for MAX nodes. With `--standalone` "
+        "or port 0, `1:MAX` starts one node at once, and a larger MIN is refused.",
+        "Every backend uses the same controller, and other nodes cannot find a random port.",
+    ),
+    Difference(
+        "c10d without `--rdzv-endpoint`",
+        "`--master-addr` and `--master-port` apply, as with the static backend. torchrun uses `localhost:29400`.",
+        "Nodes on other machines could not meet there.",
+    ),
+    Difference(
+        "`--rdzv-id`",
+        "It is kept with `--standalone` or without an endpoint, and if it is empty. torchrun 2.15 replaces it with a "
+        "random `TORCHELASTIC_RUN_ID`.",
+        "`--job` finds the job by this name.",
+    ),
+    Difference(
+        "IPv6 endpoints",
+        "Text that is a valid address, such as `fd00::1:80`, has no port. Write `[fd00::1]:80`.",
+        "torchrun reads the last group of a bare address as the port.",
+    ),
+    Difference(
+        "Ranges",
+        "A number outside [its option's range](options.md#flodl-tw-launch) is refused, such as more than 256 ranks on "
+        "a node, a `--shutdown-timeout` above a day, or a negative rank in `--local-ranks-filter`.",
+        "The error names the range.",
+    ),
+)
 SIGNALS = (
     Difference(
         "SIGHUP, SIGQUIT",
@@ -331,7 +400,7 @@ STREAMS = (
     Difference(
         "Log files",
         "The log directory always receives both streams, as `rank.NNN.out` and `.err`, and `report.txt`. There are no "
-        "`attempt_N` directories or `error.json` files.",
+        "`attempt_N` directories or `error.json` files. `--log-dir /dev/null` is the same as no `--log-dir`.",
         "Names by global rank let hosts share one directory.",
         Rule(r"file (logs/\*|tmp/torchelastic_\*)/attempt_\d/\d/(std(out|err)\.log|error\.json)", "exists", ABSENT),
         Rule(
@@ -354,7 +423,13 @@ STREAMS = (
         "They name the cause of a failure.",
     ),
 )
-SECTIONS = {"Result": RESULTS, "Signal or process": SIGNALS, "Rank setting": ENVIRONMENT, "Stream or file": STREAMS}
+SECTIONS = {
+    "Result": RESULTS,
+    "Rendezvous setting": RENDEZVOUS,
+    "Signal or process": SIGNALS,
+    "Rank setting": ENVIRONMENT,
+    "Stream or file": STREAMS,
+}
 """The rows of each table, by its first heading."""
 DIFFERENCES = [difference for section in SECTIONS.values() for difference in section]
 

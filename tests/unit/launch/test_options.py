@@ -12,7 +12,7 @@ from flodl_tw.agent.console import Console
 from flodl_tw.agent.gpu.devices import Gpu, Inventory
 from flodl_tw.agent.gpu.numa import find_local_cpus
 from flodl_tw.cli.main import build_parser
-from flodl_tw.config.command_options import NODE_RANK, STOP_GRACE
+from flodl_tw.config.command_options import LOG_DIR, NODE_RANK, STOP_GRACE
 from flodl_tw.config.launch_options import NPROC_PER_NODE
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.agent_settings import read_options
@@ -107,8 +107,60 @@ class OptionTests(unittest.TestCase):
         self.assertRegex(warning, "--hang-timeout.*--no-probe")
 
     def test_invalid_options_are_named(self) -> None:
-        for line in ("--node-rank 1", "--nnodes 2 --standalone", "--rdzv x", "--rdzv-conf token_file=x", "--token x"):
+        for line in (
+            "--node-rank 1 --master-port 9",
+            "--nnodes 2 --standalone",
+            "--rdzv x",
+            "--rdzv-conf token_file=x",
+            "--token x",
+        ):
             self.assertRaisesRegex(SettingError, line.split()[0], self.read, line)
+
+    def test_wildcard_address_is_this_machine(self) -> None:
+        for line in ("--master-addr 0.0.0.0 --master-port 9", "--rdzv-endpoint [::]:9", "--rdzv-endpoint 0:9"):
+            self.assertEqual(self.read(f"--nnodes 2 {line}").endpoint, ("127.0.0.1", 9), line)
+
+    def test_ipv6_endpoint_needs_brackets_only_if_it_is_ambiguous(self) -> None:
+        for text, endpoint in (("fd00::1:29500", ("fd00::1", 29500)), ("fd00::1:80", ("fd00::1:80", 29400))):
+            self.assertEqual(self.read(f"--rdzv-endpoint {text}").endpoint, endpoint)
+
+    def test_elastic_job_that_no_other_node_can_find_has_one_node(self) -> None:
+        for line in ("--standalone", "--rdzv-backend c10d --rdzv-endpoint localhost:0"):
+            job = self.read(f"--nnodes 1:4 {line}")
+            self.assertEqual((job.endpoint, job.nnodes), (None, (1, 1)))
+            self.assertRaises(SettingError, self.read, f"--nnodes 2:4 {line}")
+
+    def test_file_store_works_for_one_node(self) -> None:
+        line = "--rdzv-backend c10d --rdzv-endpoint /shared/store --rdzv-conf store_type=File"
+        self.assertIsNone(self.read(line).endpoint)
+        self.assertRaisesRegex(SettingError, "through a file", self.read, f"--nnodes 2 {line}")
+
+    def test_node_rank_is_ignored_where_torchrun_ignores_it(self) -> None:
+        for line in ("", "--standalone", "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint a"):
+            self.assertTrue(self.read(f"--node-rank 2 {line}").ignores_node_rank)
+            self.assertIn("--node-rank 2 has no effect", self.warnings[0])
+
+    def test_placeholders_in_variables_are_unset(self) -> None:
+        self.read("", PET_NODE_RANK="-1", PET_LOG_DIR=os.devnull)
+        self.assertEqual((self.options[NODE_RANK], self.options[LOG_DIR]), (None, None))
+
+    def test_timeout_cannot_shorten_the_wait_of_a_backend_that_ignores_it(self) -> None:
+        for backend, conf, secs, is_ignored in (
+            ("static", "timeout=5", 5, False),
+            ("c10d", "timeout=5", 600, True),
+            ("c10d", "timeout=-1", 600, True),
+            ("etcd-v2", "timeout=5", 600, True),
+            ("c10d", "timeout=900", 900, False),
+            ("c10d", "timeout=900,join_timeout=5", 5, False),
+            ("c10d", "join_timeout=9999999999,last_call_timeout=9999999999", 366 * 86400, False),
+        ):
+            job = self.read(f"--nnodes 2 --rdzv-endpoint a --rdzv-backend {backend} --rdzv-conf {conf}")
+            self.assertEqual(build_launch_settings(self.options, job, None).run.window.cap_secs, secs, conf)
+            self.assertEqual("Use join_timeout" in "".join(self.warnings), is_ignored, conf)
+
+    def test_only_several_nodes_need_an_address(self) -> None:
+        lines = ("--nnodes 2", "", "--nnodes 2 --master-addr a", "--nnodes 2 --rdzv-endpoint a")
+        self.assertEqual([self.read(line).lacks_address for line in lines], [True, False, False, False])
 
     def test_rendezvous_settings_may_be_quoted(self) -> None:
         for conf in ("'join_timeout=5,last_call_timeout=2,timeout=5'", "join_timeout='5',last_call_timeout=\"2.0\""):
