@@ -22,7 +22,7 @@ def train(args: argparse.Namespace) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     done = 0
     if args.checkpoint.exists():
-        state = torch.load(args.checkpoint)
+        state = torch.load(args.checkpoint, map_location="cpu")
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
         done = state["step"]
@@ -62,8 +62,18 @@ if __name__ == "__main__":
     parser.add_argument("--checkpoint", type=Path, default="checkpoint.pt", help="a path that all hosts share")
     parser.add_argument("--crash-at", type=int, metavar="STEP", help="raise an exception in rank 1")
     parser.add_argument("--hang-at", type=int, metavar="STEP", help="block rank 0")
+    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="cuda uses NCCL and a GPU per rank")
     arguments = parser.parse_args()
-    dist.init_process_group("gloo")
+    device = "cpu"
+    if arguments.device == "cuda":
+        if not torch.cuda.is_available():
+            parser.error("--device cuda: torch finds no GPU; check the driver and torch's build, or use --device cpu")
+        device = f"cuda:{os.environ['LOCAL_RANK']}"
+        torch.cuda.set_device(device)
+        torch.set_default_device(device)
+    dist.init_process_group("gloo" if device == "cpu" else "nccl")
+    if dist.get_rank() == 0:
+        print(f"training on {arguments.device} with {dist.get_backend()}, world size {dist.get_world_size()}")
     train(arguments)
     dist.barrier()
     dist.destroy_process_group()
