@@ -152,7 +152,8 @@ bench-smoke: framework-env flodl-build
 bench-smoke-%: $(VENV)/ready
 	timeout 600 $(BIN)/python -m benchmarks.$* --smoke </dev/null
 
-# Measure the tables of docs/performance.md, or only SECTIONS="joins store". Use an idle machine.
+# Measure the tables of docs/performance.md and benchmarks/README.md, or only SECTIONS="joins store".
+# Use an idle machine.
 figures: $(VENV)/ready
 	$(BIN)/python -m benchmarks.report $(SECTIONS)
 

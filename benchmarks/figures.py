@@ -9,6 +9,8 @@ from statistics import median
 from typing import NamedTuple
 
 OURS = "flodl-tw"
+NOISE = 0.2
+"""The chart shows a ratio this close to 1 as a tie, because the machines have shared cores."""
 
 
 class Row(NamedTuple):
@@ -35,12 +37,17 @@ def format_number(value: float) -> str:
     return f"{float(f'{value:.3g}'):,.12g}"
 
 
-def format_cell(row: Row, contender: str) -> str:
-    if contender not in row.samples:
+def format_value(row: Row, contender: str) -> str:
+    return row.format_median(contender) if contender in row.samples else ""
+
+
+def format_ratio(row: Row, baseline: str) -> str:
+    """Return flodl-tw's ratio to the baseline, with at least two significant digits. Scores have no ratio."""
+    ratio = row.compute_ratio(baseline)
+    if row.is_score or ratio is None:
         return ""
-    text = row.format_median(contender)
-    ratio = row.compute_ratio(contender)
-    return text if contender == OURS or row.is_score or ratio is None else f"{text} ({ratio:.2f})"
+    decimals = max(2, 1 - math.floor(math.log10(ratio)))
+    return f"{ratio:.{decimals}f}"
 
 
 def capitalize(text: str) -> str:
@@ -52,10 +59,18 @@ def format_markdown(header: list[str], lines: list[list[str]]) -> str:
 
 
 def format_table(rows: Sequence[Row]) -> str:
-    """Return a table of medians, with flodl-tw's ratio to each baseline in parentheses."""
-    columns = list(dict.fromkeys([OURS, *(name for row in rows for name in row.samples)]))
-    lines = [[capitalize(row.name), *(format_cell(row, name) for name in columns)] for row in rows]
-    return format_markdown(["Measurement", *columns], lines)
+    """Return a table of medians, in which each baseline is followed by flodl-tw's ratio to it."""
+    baselines = list(dict.fromkeys(name for row in rows for name in row.samples if name != OURS))
+    columns = {
+        "Measurement": [capitalize(row.name) for row in rows],
+        OURS: [format_value(row, OURS) for row in rows],
+    }
+    for baseline in baselines:
+        columns[baseline] = [format_value(row, baseline) for row in rows]
+        ratios = [format_ratio(row, baseline) for row in rows]
+        if any(ratios):
+            columns["Ratio" if len(baselines) == 1 else f"Ratio to {baseline}"] = ratios
+    return format_markdown(list(columns), [list(cells) for cells in zip(*columns.values(), strict=True)])
 
 
 def format_grid(rows: Sequence[Row]) -> str:
@@ -85,11 +100,14 @@ def draw_chart(title: str, bars: Sequence[tuple[str, Row]], baseline: str) -> st
     for index, (label, row, gain) in enumerate(gains):
         y, end = 50 + 26 * index, axis + round(gain * scale)
         color, anchor, gap = ("#0969da", "start", 6) if gain >= 0 else ("#bc4c00", "end", -6)
+        verdict = f"{math.exp(abs(gain)):.1f}&#215;"
+        if abs(math.exp(-gain) - 1) < NOISE:
+            color, verdict = "#8c959f", "within noise"
         values = " vs. ".join(row.format_median(name) for name in (OURS, baseline))
         parts += [
             f'<text x="12" y="{y}">{escape(label)}</text>',
             f'<text x="270" y="{y}" fill="#59636e">{escape(values)}</text>',
             f'<rect x="{min(axis, end)}" y="{y - 13}" width="{abs(end - axis)}" height="17" fill="{color}"/>',
-            f'<text x="{end + gap}" y="{y}" text-anchor="{anchor}">{math.exp(abs(gain)):.1f}&#215;</text>',
+            f'<text x="{end + gap}" y="{y}" text-anchor="{anchor}">{verdict}</text>',
         ]
     return "\n".join([*parts, f'<path d="M{axis} 10V{height - 10}" stroke="#59636e"/>', "</svg>\n"])

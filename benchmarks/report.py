@@ -1,4 +1,4 @@
-"""Run the benchmarks, then update the tables of docs/performance.md and the README's chart.
+"""Run the benchmarks, then update the tables of docs/performance.md and benchmarks/README.md, and the README's figures.
 
 Each section is saved to docs/performance.json when it finishes. A section that fails keeps its earlier results,
 and the others still run. Use an idle machine. The "diagnosis" and "machines" sections are copied there from
@@ -29,6 +29,7 @@ from benchmarks.shared import ROOT, ROWS_VARIABLE
 
 RESULTS = "docs/performance.json"
 CHART = "docs/performance.svg"
+PAGES = ("README.md", "docs/performance.md", "benchmarks/README.md")
 
 
 @dataclass(frozen=True)
@@ -66,11 +67,11 @@ SECTIONS = {
 CHART_TITLE = "launch --warm-restart against torchrun"
 BARS = (
     # Label, section, row. Every row uses the mode in the title, including the rows in which that mode costs more.
-    ("Time lost to four faults", "goodput", "total, warm"),
-    ("Of that, time lost to a power failure", "goodput", "lost node, warm"),
-    ("Trainer restart after SIGKILL", "restarts", "Trainer: SIGKILL to first step, warm"),
-    ("Startup to first step", "startup", "command to first step, warm"),
-    ("Trainer memory in the first round", "restarts", "Trainer: memory in the first round, warm"),
+    ("Time lost to one fault of each kind", "goodput", "total, warm"),
+    ("Of that, time lost to the power failure", "goodput", "lost node, warm"),
+    ("Restart after a rank is killed", "restarts", "Trainer: SIGKILL to first step, warm"),
+    ("Startup of a plain DDP script", "startup", "command to first step, warm"),
+    ("Memory before the first restart", "restarts", "Trainer: memory in the first round, warm"),
 )
 
 
@@ -145,6 +146,12 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
             blocks["score"] = (
                 f"On our corpus of faults, flodl-tw names the right rank in {ours} cases, and torchrun in {theirs}.\n"
             )
+    for row in rows.get("probe", ()):
+        if row.name == "time lost to monitoring":
+            blocks["cost"] = (
+                f"Monitoring the ranks, which is on by default, costs {row.format_median(OURS)} "
+                "of a CPU-bound job's training time.\n"
+            )
     bars = [(label, row) for label, key, name in BARS for row in rows.get(key, ()) if row.name == name]
     if bars:
         pages[ROOT / CHART] = draw_chart(CHART_TITLE, bars, "torchrun")
@@ -153,7 +160,7 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     def fill(match: re.Match[str]) -> str:
         return f"<!-- {match[1]} -->\n\n{blocks[match[1]]}\n<!-- end -->" if match[1] in blocks else match[0]
 
-    for page in (ROOT / "README.md", ROOT / "docs/performance.md"):
+    for page in (ROOT / name for name in PAGES):
         pages[page] = re.sub(r"<!-- (\w+) -->.*?<!-- end -->", fill, page.read_text(), flags=re.DOTALL)
     return pages
 

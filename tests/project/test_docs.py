@@ -37,7 +37,7 @@ class DocumentationTests(unittest.TestCase):
 
     def test_links_resolve(self) -> None:
         broken = []
-        for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("deploy/*.md")):
+        for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")):
             for link in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text()):
                 name, _, heading = link.partition("#")
                 target = page.parent / name if name else page

@@ -16,7 +16,8 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from benchmarks import goodput, probe
-from benchmarks.report import SECTIONS
+from benchmarks.figures import Row, draw_chart, format_table
+from benchmarks.report import PAGES, SECTIONS
 from tests.support.repository import ROOT
 
 CANNED = {
@@ -44,7 +45,8 @@ class CommandLineTests(unittest.TestCase):
     def test_benchmarks_have_help_and_accept_the_documented_commands(self) -> None:
         scripts = {path.stem for path in ROOT.glob("benchmarks/*.py") if '"__main__"' in path.read_text()}
         names = sorted(scripts - {"peer", "report"})
-        pages = "".join(path.read_text() for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
+        paths = (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "benchmarks/README.md")
+        pages = "".join(path.read_text() for path in paths)
         self.assertIsNone(re.search(r"python3? benchmarks/", pages))
         commands = re.findall(r"-m (benchmarks\.[a-z][^`\n]*)", pages)
         self.assertIn("benchmarks.join", commands)
@@ -84,12 +86,35 @@ class ArithmeticTests(unittest.TestCase):
         self.assertAlmostEqual(margin, 0)
 
 
+class FigureTests(unittest.TestCase):
+    def test_each_baseline_has_a_ratio_column_that_keeps_small_ratios(self) -> None:
+        table = format_table([Row("imports", "s", {"flodl-tw": [0.01], "cold": [5], "bare": [0.004]})])
+        header, _, line = table.splitlines()
+        self.assertEqual(header, "| Measurement | flodl-tw | cold | Ratio to cold | bare | Ratio to bare |")
+        self.assertEqual(line, "| Imports | 0.01 s | 5 s | 0.0020 | 0.004 s | 2.50 |")
+
+    def test_chart_claims_no_gain_within_the_noise(self) -> None:
+        chart = draw_chart("", [("Startup", Row("startup", "s", {"flodl-tw": [8.1], "torchrun": [10]}))], "torchrun")
+        self.assertIn("within noise", chart)
+        self.assertNotIn("&#215;", chart)
+
+
+class IndexTests(unittest.TestCase):
+    def test_every_section_has_one_table(self) -> None:
+        blocks = re.findall(r"<!-- (\w+) -->", "".join((ROOT / page).read_text() for page in PAGES))
+        self.assertEqual({name: blocks.count(name) for name in SECTIONS}, dict.fromkeys(SECTIONS, 1))
+
+    def test_index_lists_every_module(self) -> None:
+        listed = re.findall(r"(?m)^\| \[(\w+\.py)\]", (ROOT / "benchmarks/README.md").read_text())
+        self.assertCountEqual(listed, [path.name for path in ROOT.glob("benchmarks/*.py")])
+
+
 class ReportTests(unittest.TestCase):
     def setUp(self) -> None:
         self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
         shutil.copytree(ROOT / "benchmarks", self.root / "benchmarks")
         (self.root / "docs").mkdir()
-        self.pages = [path.relative_to(ROOT) for path in (ROOT / "README.md", *ROOT.glob("docs/performance.*"))]
+        self.pages = [*PAGES, "docs/performance.json", "docs/performance.svg"]
         for page in self.pages:
             shutil.copy(ROOT / page, self.root / page)
 
@@ -126,7 +151,7 @@ class ReportTests(unittest.TestCase):
         self.assertRegex(result.stderr, "results: tls$")
         self.assertEqual(json.loads(saved.read_text())["tls"], earlier)
         page = (self.root / "docs/performance.md").read_text()
-        self.assertIn("| Trainer: SIGKILL to first step, warm | 0.5 s | 5 s (0.10) |", page)
+        self.assertIn("| Trainer: SIGKILL to first step, warm | 0.5 s | 5 s | 0.10 |", page)
         self.assertIn("| Right rank | 8 of 9 | 4 of 9 |\n\nMeasured on a test machine.\n", page)
         self.assertIn("right rank in 8 of 9 cases, and torchrun in 4 of 9", (self.root / "README.md").read_text())
         self.assertIn("The chart lacks 'command to first step, warm'", result.stdout)
