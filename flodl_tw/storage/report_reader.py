@@ -9,6 +9,7 @@ from typing import Final
 
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.json_fields import Fields, decode_object
+from flodl_tw.core.run.events import RunEnded
 from flodl_tw.core.status.report import CUT_OFF, RUNNING, Report, infer_kind, read_secs
 from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.report_update import apply_update
@@ -55,9 +56,11 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
         if report.result == RUNNING and result != RUNNING:
             # A full disk may have had room for the last event, but not for a new report.
             with suppress(OSError, ValueError):
-                replayed = _replay_events(run.with_suffix(".jsonl"), warn)
-                if replayed.result != RUNNING:
-                    result, reason = replayed.result, replayed.reason
+                # Searching is much faster than replaying, which matters in a list of many killed jobs.
+                if RunEnded.NAME in read_text(run.with_suffix(".jsonl")):
+                    replayed = _replay_events(run.with_suffix(".jsonl"), warn)
+                    if replayed.result != RUNNING:
+                        result, reason = replayed.result, replayed.reason
     if report.result == RUNNING:
         report.result, report.reason = result, reason
     for entry in report.rounds:
