@@ -10,7 +10,6 @@ from tests.loopback.forking import ALWAYS_FRESH
 from tests.loopback.process import environment
 from tests.real.torch.cases import LONG, Newest
 from tests.support.repository import ROOT
-from tests.support.transcripts import list_own_lines
 
 
 @unittest.skipUnless(ALWAYS_FRESH, "imports torch six times; run `make torch`")
@@ -20,13 +19,15 @@ class DemoTests(Newest):
         crash, hang = (source.partition(text)[0].count("\n") + 1 for text in ("raise Runtime", "time.sleep"))
         argv, environ = [sys.executable, "-m", "tools.demo"], environment({"PYTHON_EXEC": self.python})
         output = subprocess.check_output(argv, cwd=ROOT, env=environ, stderr=subprocess.STDOUT, text=True, timeout=LONG)
-        summary = output.partition("learned weights 2.00, -3.00 and bias 1.00")[2]
-        self.assertRegex(summary, rf"round 0: failed.*\n.*rank 1 .*train.py:{crash}\b", output)
-        self.assertRegex(summary, rf"round 1: failed.*\n.*rank 0 .*train.py:{hang}\b", output)
-        lines = list_own_lines(output)
-        for number in (crash, hang):
-            # Each of the two hosts prints a location once, when it restarts.
-            self.assertEqual(sum(f"train.py:{number} " in line for line in lines if line.startswith(" ")), 2, output)
-        for text in ("restarting 2 ranks (restart 1 of 2)", "restarting 2 ranks (restart 2 of 2)"):
-            self.assertEqual(lines.count(text), 2, output)
-        self.assertNotIn("has ended", "\n".join(lines))
+        story = (
+            rf"Round 0 has failed.*\nrank 1 .*\n.*train.py:{crash}\b",
+            "resuming after step 25",
+            rf"Round 1 has failed.*\nrank 0 (.+\n)+.*train.py:{hang}\b",
+            "resuming after step 50",
+            "learned weights 2.00, -3.00 and bias 1.00",
+            "succeeded after .* and 2 restarts",
+        )
+        self.assertRegex(output, r"[\s\S]*".join(story))
+        for fact in (f"train.py:{crash} ", f"train.py:{hang} ", "learned weights", "step 25: loss"):
+            self.assertEqual(output.count(fact), 1, output)
+        self.assertLessEqual(len(output.splitlines()), 75, output)
