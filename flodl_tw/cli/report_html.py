@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import html
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from importlib.resources import files
 from typing import Final
 
+from flodl_tw.core.formatting import ACTIVITY_NAMES
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status import report_text as text
 from flodl_tw.core.status.report import DONE, Report
@@ -14,6 +16,7 @@ from flodl_tw.core.status.report_evidence import list_evidence
 
 MIN_LABEL_GAP: Final = 0.03
 """The share of the timeline that a round's number needs."""
+_BEFORE_FILE_NAME: Final = re.compile(r"/(?=[\w.-]{1,80}\.py\b)")
 _PALETTE: Final = (files("flodl_tw.web") / "static" / "palette.css").read_text(encoding="utf-8")
 _HEAD: Final = """<!DOCTYPE html>
 <html lang="en">
@@ -45,6 +48,11 @@ def _escape(value: str) -> str:
     return html.escape(make_printable(value))
 
 
+def _format_block(lines: Iterable[str]) -> str:
+    """Return preformatted lines. A path that is too long for the screen wraps before its file name, not inside it."""
+    return "<pre>" + _BEFORE_FILE_NAME.sub("/<wbr>", "\n".join(map(_escape, lines))) + "</pre>"
+
+
 def format_html(report: Report) -> str:
     headline = _escape(text.format_headline(report))
     parts = [f"{_HEAD}<style>\n{_PALETTE}{_STYLE}</style>"]
@@ -56,10 +64,12 @@ def format_html(report: Report) -> str:
         parts.append(f"<h2>{_escape(text.format_round(report, entry))}</h2>")
         for cause, *details in text.list_causes(entry):
             parts.append(f"<p>{_escape(cause)}</p>")
-            parts += ["<pre>" + "\n".join(map(_escape, details)) + "</pre>"] if details else []
+            parts += [_format_block(details)] if details else []
+        # If the cause shows the source line, the stack and the traceback would each repeat it.
+        is_located = bool(entry.stack) and len(entry.cause_lines) > 1
+        state = "" if entry.result == DONE or is_located else " open"
         for title, lines in list_evidence(entry):
-            block, state = "\n".join(map(_escape, lines)), "" if entry.result == DONE else " open"
-            parts.append(f"<details{state}><summary>{title}</summary><pre>{block}</pre></details>")
+            parts.append(f"<details{state}><summary>{title}</summary>{_format_block(lines)}</details>")
         parts.append("</section>")
     return "\n".join([*parts, "</html>\n"])
 
@@ -73,10 +83,10 @@ def _format_timeline(report: Report) -> Iterator[str]:
             yield f'<a href="#round-{entry.round}" style="left: min({position:.2%}, 100% - 1rem)">{entry.round}</a>'
     yield '</div><div class="strip" aria-hidden="true">'
     for kind, start, end in report.segments:
-        title = _escape(f"{kind} for {text.format_secs(end - start)}")
+        title = _escape(f"{ACTIVITY_NAMES.get(kind, kind)} for {text.format_secs(end - start)}")
         yield f'<span class="{_escape(kind)}" style="width: {(end - start) / total:.3%}" title="{title}"></span>'
     ticks = "".join(f"<span>{text.format_secs(report.secs * half / 2)}</span>" for half in range(3))
     yield f'</div><div class="axis">{ticks}</div><p class="keys">'
     for kind, label in text.format_totals(report).items():
-        yield f'<span><i class="{kind}"></i>{label}</span>'
+        yield f'<span><i class="{kind}"></i>{label.replace(kind, ACTIVITY_NAMES.get(kind, kind))}</span>'
     yield "</p>"

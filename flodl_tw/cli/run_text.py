@@ -7,6 +7,7 @@ from typing import Final
 from flodl_tw.core.formatting import describe_quarantine, format_duration, format_fraction
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.conditions import name_host_status
 from flodl_tw.core.status.report import read_secs
 
 MAX_REFUSALS: Final = 5
@@ -20,6 +21,7 @@ def includes_state(run: Fields) -> bool:
 def to_state(run: Fields) -> Fields:
     """Convert ``run.json`` to the format of ``state.json``, plus ``blocking_on``, ``more_members`` and host states."""
     window = run.get_object("window")
+    display_status = run.get_optional("display_status", run.get_str)
     members = [
         {
             **{key: member.values.get(key) for key in ("host", "ranks", "gpus")},
@@ -36,6 +38,8 @@ def to_state(run: Fields) -> Fields:
     for row in members:
         if row["state"] == "training" and row["host"] in away:
             row["state"] = "away"
+        elif isinstance(row["state"], str):
+            row["state"] = name_host_status(row["state"], display_status)
     keys = {
         "min_rank_start": "quorum",
         "target_ranks": "target",

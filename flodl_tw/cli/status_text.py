@@ -36,11 +36,11 @@ FAILED_STATES: Final = ("failed", "lost", "aborted", "suspected", "quarantined",
 COUNTDOWNS: Final = ("window_remaining_secs", "cap_remaining_secs")
 TIME_DEPENDENT_KEYS: Final = (*COUNTDOWNS, "blocking_on")
 MAX_ERRORS: Final = 8
+"""Maximum number of rank errors, and of awaited store keys, to show."""
 MAX_READ_ERRORS: Final = 64
 """The length of ``rank_errors`` at which the controller cuts it off."""
-"""Maximum number of rank errors, and of awaited store keys, to show."""
 
-_VERBS: Final = {"failed": "has", "interrupted": "was"}
+_VERBS: Final = {"failed": "has", "interrupted": "was", "aborted": "was"}
 _SPECIAL = re.compile(r"[^ -~\t\n]")
 
 
@@ -83,35 +83,46 @@ def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
         remaining = None if left is None else format_duration(left)
         yield "window", describe_window(remaining, manual=mode == "manual", quorum=quorum)
         if cap is not None:
-            yield "hard cap", describe_hard_cap(format_duration(cap))
+            yield "timeout", describe_hard_cap(format_duration(cap))
         if mode is not None and mode != "auto":
             request = "requested" if state.get_bool("start_armed") else "not requested yet (flodl-tw start)"
             yield "start", f"{make_printable(mode, 40)}, {request}"
 
 
-def format_headline(address: str, phase: str, failure: str | None = None) -> str:
+def format_headline(address: str, phase: str, failure: str | None = None, name: str = "The run") -> str:
     """Return the headline: the phase, followed by the failure or else a description of the phase."""
     meaning = make_printable(failure, 1000) if failure else PHASE_DESCRIPTIONS.get(phase)
-    subject = f"The run at {address} {_VERBS.get(phase, 'is')} "
+    subject = f"{name} at {address} {_VERBS.get(phase, 'is')} "
     text = subject + make_printable(phase, 40)
     span = slice(len(subject), len(text))
+    if phase == "aborted":
+        text += " by the operator"
     return StyledLine(f"{text}: {meaning}." if meaning else f"{text}.", PHASE_COLORS.get(phase, YELLOW), span)
+
+
+def _name_run(run: Fields) -> str:
+    """Name the run as its report does: by its job ID, or else by its run ID."""
+    if job_id := run.get_optional("job_id", run.get_str):
+        return f"Job {make_printable(job_id, 64)}"
+    run_id = run.get_optional("run_id", run.get_str)
+    return f"Run {make_printable(run_id, 64)}" if run_id else "The run"
 
 
 def format_result(address: str, run: Fields) -> list[str]:
     """Return a run's headline and any failure details. Older controllers provide only one combined message."""
-    status = run.get_optional("status", run.get_str)
-    details = run.get_optional("details", run.get_strs)
+    status = run.get_optional("display_status", run.get_str) or run.get_optional("status", run.get_str)
+    details, name = run.get_optional("details", run.get_strs), _name_run(run)
     if status and (details is not None or status not in FINAL_PHASES):
-        headline = format_headline(address, status, run.get_str("headline"))
-        return [headline, *format_failure_details(None, details or ())]
+        text = run.get_object("failure_cause").get_str("detail") if status == "aborted" else run.get_str("headline")
+        return [format_headline(address, status, text, name), *format_failure_details(None, details or ())]
     if lines := run.get_optional("lines", run.get_strs):
         # An item of ``previous``.
-        return [format_headline(address, run.get_str("phase"), lines[0]), *format_failure_details(None, lines[1:])]
+        headline = format_headline(address, run.get_str("phase"), lines[0], name)
+        return [headline, *format_failure_details(None, lines[1:])]
     cause = run.get_optional("failure_cause", run.get_object)
     if cause is None:
-        return [format_headline(address, run.get_str("phase"), run.get_optional("failure", run.get_str))]
-    headline = format_headline(address, run.get_str("phase"), cause.get_str("headline"))
+        return [format_headline(address, run.get_str("phase"), run.get_optional("failure", run.get_str), name)]
+    headline = format_headline(address, run.get_str("phase"), cause.get_str("headline"), name)
     return [headline, *format_failure_details(_get_error(run), cause.get_strs("notes"))]
 
 
@@ -168,7 +179,7 @@ def format_rank_errors(body: Mapping[str, object]) -> list[str]:
         error = ": ".join(filter(None, (entry.get_str("type"), entry.get_str("message"))))
         location = entry.get_str("line")
         text = f"{error}, at {location}" if location else error
-        key = "" if text == _get_error(fields) else f"{mask_numbers(error)}, at {location}"
+        key = "" if text in ("", _get_error(fields)) else f"{mask_numbers(error)}, at {location}"
         groups.setdefault(key, {})[entry.get_int("rank")] = text
     affected = list(groups.pop("", ()))
     lines = [f"{format_ranks(affected)}: same error"] if len(affected) > 1 else []

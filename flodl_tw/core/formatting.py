@@ -21,6 +21,8 @@ PHASE_DESCRIPTIONS: Final = {
     "done": "all ranks exited with status 0",
     "failed": "the run was aborted, quorum was not met, or a rank failed",
 }
+ACTIVITY_NAMES: Final = {"progressing": "training"}
+"""The words for the timeline's activities, where they differ from the JSON values."""
 
 
 def pluralize(noun: str, count: int) -> str:
@@ -73,6 +75,11 @@ def format_duration(secs: int) -> str:
     return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
 
 
+def format_timeout(secs: float) -> str:
+    """Format a timeout like the countdowns to it, keeping the fraction of a short one."""
+    return f"{secs:g} s" if secs < 60 else format_duration(round(secs))
+
+
 def format_ranges(numbers: Sequence[int]) -> str:
     """Format numbers as ranges, such as ``0-7, 12``, truncated after ``MAX_LISTED_RANGES`` ranges."""
     if not numbers:
@@ -115,7 +122,7 @@ def describe_window(remaining: str | None, *, manual: bool, quorum: bool) -> str
 
 
 def describe_hard_cap(remaining: str) -> str:
-    return f"the run fails in {remaining} if no world has formed"
+    return f"the run fails in {remaining}, at the maximum join timeout, if no world has formed"
 
 
 def describe_foreign_protocols(counts: Mapping[str, int], sources: Sequence[str]) -> str:

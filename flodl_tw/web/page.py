@@ -13,6 +13,7 @@ from pathlib import PurePath
 from typing import Any, Final
 
 from flodl_tw.core.formatting import (
+    ACTIVITY_NAMES,
     collapse_repeats,
     describe_foreign_protocols,
     describe_rounds,
@@ -24,6 +25,7 @@ from flodl_tw.core.formatting import (
     pluralize,
 )
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.conditions import name_host_status
 from flodl_tw.core.status.report_text import RESULT_NAMES
 from flodl_tw.web.run_json import RunJson
 
@@ -73,6 +75,12 @@ def _section(name: str, heading: str, body: str) -> str:
     return f'<section id="{name}"{hidden}><h2>{heading}</h2><div class="body">{body}</div></section>'
 
 
+def _folded_section(name: str, heading: str, body: str) -> str:
+    """Render a section like ``_section``, with only its heading visible until the user clicks it."""
+    content = f'<details><summary>{heading}</summary><div class="body">{body}</div></details>'
+    return f'<section id="{name}"{"" if body else " hidden"}>{content}</section>'
+
+
 def _diagnostics(run: Mapping[str, Any]) -> str:
     rows = [
         (", ".join(item["who"]) + (f" and {item['more']} more" if item["more"] else ""), item["what"], item["todo"])
@@ -92,7 +100,7 @@ def _stats(run: Mapping[str, Any]) -> str:
         left = window["window_secs_left"]
         if window["start"] != "manual":
             stats.append(("window closes in", format_duration(left)) if left else ("window closes", "with a quorum"))
-        stats.append(("max join timeout in", format_duration(window["cap_secs_left"] or 0)))
+        stats.append(("until the maximum join timeout", format_duration(window["cap_secs_left"] or 0)))
     return "".join(f"<div>{_tag('dt', name)}{_tag('dd', str(value))}</div>" for name, value in stats)
 
 
@@ -101,9 +109,9 @@ def _hosts(run: Mapping[str, Any]) -> str:
     rows = (
         (
             item["host"],
-            item["status"],
+            name_host_status(item["status"], run["display_status"]),
             item["link"],
-            format_ranks(item["ranks"]),
+            "" if item["state"] == "spare" else format_ranks(item["ranks"]),
             item["address"],
             "; ".join(collapse_repeats(item["gpus"])),
             "" if run["job_id"] else item["libtorch"],
@@ -164,12 +172,13 @@ def _header(run: Mapping[str, Any]) -> str:
     headline = _tag("p", run["headline"], ' id="headline"')
     headline += f'<div id="details">{"".join(_tag("div", line) for line in run["details"])}</div>'
     headline += _tag("p", "".join(item["todo"] for item in run["troubles"] if item["is_headline"]), ' id="hint"')
-    phase = _tag("h1", RESULT_NAMES.get(run["status"], run["status"]).capitalize())
+    status = run["display_status"]
+    phase = _tag("h1", RESULT_NAMES.get(status, status).capitalize())
     label = f"job {run['job_id']}" if run["job_id"] else f"run {run['run_id']}"
     name = _tag("span", " · ".join(filter(None, (run["report"]["script"], label))), ' id="run"')
     return (
         f'<header><p id="bar">{name} <span id="live" role="status">'
-        f'</span></p><div id="summary" class="{run["status"]}">'
+        f'</span></p><div id="summary" class="{status}">'
         f'<div id="top">{phase}<div id="operator"></div></div>{headline}</div>'
         f'<div id="figures"><dl class="body">{_stats(run)}</dl></div></header>'
     )
@@ -193,7 +202,7 @@ class Dashboard:
 
 
 def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
-    status = run["status"]
+    status = run["display_status"]
     wide = _section("troubles", "Needs attention", _diagnostics(run))
     wide += _section("phases", "Timeline by round", "") + _section("rounds", "Earlier rounds and spares", _rounds(run))
     left = (
@@ -204,15 +213,17 @@ def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
         + _section("join", "Join a host", _join(run, endpoint, pin))
     )
     right = (
-        _section("progress", "Progress", "")
-        + _section("window", "Ranks joined", "")
-        + _section("store", "Store", _store(run))
+        _section("output", "Output of rank 0", "")
+        + _section("progress", "Progress", "")
         + _section("events", "Events", "")
-        + _section("connections", "Connections", _connections(run))
+        + _section("window", "Ranks joined", "")
+        + _folded_section("store", "Store", _store(run))
+        + _folded_section("connections", "Connections", _connections(run))
     )
     return (
         f"{HEAD}<title>{RESULT_NAMES.get(status, status)} · flodl</title></head>"
-        f'<body data-status="{status}" data-result-names="{escape(json.dumps(RESULT_NAMES))}">{UNSTYLED}{_header(run)}'
+        f'<body data-status="{status}" data-result-names="{escape(json.dumps(RESULT_NAMES))}" '
+        f'data-activity-names="{escape(json.dumps(ACTIVITY_NAMES))}">{UNSTYLED}{_header(run)}'
         f'<main>{wide}<div class="columns"><div>{left}</div><div>{right}</div></div></main>'
         f"<footer><p>API: {', '.join(map(LINK.format, API_PATHS))}</p></footer></body></html>\n"
     )

@@ -8,11 +8,11 @@ from enum import Enum
 from typing import Final
 
 from flodl_tw.core.errors import SettingError
-from flodl_tw.core.formatting import format_count, format_fraction
+from flodl_tw.core.formatting import format_count, format_fraction, format_timeout
 from flodl_tw.core.json_fields import Fields
 
 DEFAULT_CAP: Final = 600
-"""The default hard cap (``--max-join-timeout``) in seconds, unless ``--join-timeout`` is longer."""
+"""The default ``--max-join-timeout`` in seconds, unless ``--join-timeout`` is longer."""
 
 
 class StartMode(Enum):
@@ -136,20 +136,21 @@ class DecisionInputs:
 
 
 def format_cap(settings: WindowSettings) -> str:
-    text = f"{settings.max_join_timeout} s"
-    return text if settings.cap_secs == settings.max_join_timeout else f"{text}, scaled to {settings.cap_secs:g} s"
+    text = format_timeout(settings.max_join_timeout)
+    is_scaled = settings.cap_secs != settings.max_join_timeout
+    return f"{text}, scaled to {format_timeout(settings.cap_secs)}" if is_scaled else text
 
 
 def describe_window(settings: WindowSettings) -> str:
-    """Describe how long the join window stays open, as in ``open for 300 s``."""
+    """Describe how long the join window stays open, as in ``open for 30 s``."""
     if settings.start_mode is StartMode.MANUAL:
         return "held for the operator's start"
-    return f"open for {settings.window_secs:g} s"
+    return f"open for {format_timeout(settings.window_secs)}"
 
 
 def describe_formation(settings: WindowSettings) -> str:
     """Describe when the world will form, and the option that changes this."""
-    quorum, target, secs = settings.min_rank_start, settings.target_ranks, f"{settings.window_secs:g} s"
+    quorum, target, secs = settings.min_rank_start, settings.target_ranks, format_timeout(settings.window_secs)
     mode = settings.start_mode
     conditions = []
     if target is not None and mode is not StartMode.MANUAL:
@@ -188,7 +189,7 @@ def decide_window(settings: WindowSettings, now: WindowStatus) -> WindowDecision
         return None
     if quorum:
         return Failed(
-            f"the run was not started within --max-join-timeout ({format_cap(settings)}), with "
+            f"the run was not started within the maximum join timeout ({format_cap(settings)}), with "
             f"{format_count(now.joined_ranks, 'rank')} waiting; start it sooner, "
             "or raise flodl-tw controller --max-join-timeout"
         )

@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 
 from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.diagnosis.failure import Pause
-from flodl_tw.core.formatting import format_count, format_exit_code, format_ranks
+from flodl_tw.core.formatting import format_count, format_exit_code, format_ranks, format_timeout
 from flodl_tw.core.membership.window_policy import DecisionInputs
 from flodl_tw.core.run.coordinator import CoordinatorState
 
@@ -75,8 +75,8 @@ class WindowOpened(RunEvent):
     def text(self) -> str:
         admission = "by token" if self.credentialed else "open"
         return (
-            f"the join window is {self.until}, with a hard cap of {self.cap_secs:g} s, start mode {self.start}, "
-            f"admission {admission}: {self.standing}; {self.forms}"
+            f"the join window is {self.until}, with a maximum join timeout of {format_timeout(self.cap_secs)}, "
+            f"start mode {self.start}, admission {admission}: {self.standing}; {self.forms}"
         )
 
 
@@ -95,7 +95,9 @@ class HostJoined(RunEvent):
     @property
     def host_summary(self) -> str:
         """The host's name, address, ranks and libtorch build, for a log line that may list several hosts."""
-        return f"{self.host!r} from {self.address} with {format_ranks(self.ranks)} ({self.libtorch!r})"
+        count = format_count(len(self.ranks), "rank")
+        role = f"as a spare with {count}" if self.waits else f"with {format_ranks(self.ranks)}"
+        return f"{self.host!r} from {self.address} {role} ({self.libtorch!r})"
 
     @property
     def text(self) -> str:

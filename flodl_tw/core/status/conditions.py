@@ -18,6 +18,10 @@ def is_interrupted(run: Document) -> bool:
     return bool(run["report"]["result"] == "interrupted")
 
 
+def is_aborted(run: Document) -> bool:
+    return (run["failure_cause"] or {}).get("kind") == FailureKind.ABORTED.value
+
+
 def is_refusal_current(code: str, refused_at: float, joined_at: float | None) -> bool:
     """Return whether a refusal still keeps a host out. ``joined_at`` is when a host of that name joined."""
     if joined_at is None:
@@ -39,6 +43,18 @@ def get_run_status(run: Document, *, is_stalled: bool) -> str:
         return "starting"
     # pause_secs would miss a suspended job, whose clock stops.
     return "paused" if progress["monitored"] and activity != "progressing" else phase
+
+
+def get_display_status(run: Document, status: str) -> str:
+    """Return the word that displays use for ``status``, whose released values do not tell these cases apart."""
+    if status == "failed" and is_aborted(run):
+        return "aborted"
+    return "restarting" if status == "starting" and run["report"]["activity"] == "restarting" else status
+
+
+def name_host_status(status: str, display_status: str | None) -> str:
+    """Return the word for a host's ``status``. While the run is restarting, so are the hosts that are starting."""
+    return "restarting" if (status, display_status) == ("starting", "restarting") else status
 
 
 def find_own_failures(run: Document, member: Document) -> list[Document]:

@@ -15,7 +15,9 @@ from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.status.conditions import (
     Document,
     find_own_failures,
+    get_display_status,
     get_run_status,
+    is_aborted,
     is_interrupted,
     is_refusal_current,
 )
@@ -57,6 +59,7 @@ def summarize_diagnostics(run: Document) -> dict[str, object]:
     headline, *details = lines or [_describe_activity(run, status, diagnostics)]
     return {
         "status": status,
+        "display_status": get_display_status(run, status),
         "headline": headline,
         "details": details,
         "troubles": [asdict(item) for item in diagnostics],
@@ -188,7 +191,7 @@ def _check_progress(run: Document) -> Iterator[Diagnostic]:
     if stall := _get_finding(run, "stall"):
         hint = "" if run["progress"]["hang_timeout_secs"] else "; --hang-timeout ends hangs automatically"
         problem, *details = stall["lines"]
-        hint = f"unless this pause is expected, inspect it with flodl-tw stacks{hint}"
+        hint = f"unless this pause is expected, inspect it with the All stacks button{hint}"
         yield Diagnostic((), problem, hint, details=details)
     if straggler := _get_finding(run, "straggler"):
         yield Diagnostic((), straggler["lines"][0], "check that rank's GPU, data loading and CPU load")
@@ -227,13 +230,15 @@ def _check_final_failure(run: Document) -> Iterator[Diagnostic]:
         return
     if run["job_id"]:
         hint = f"see what happened with flodl-tw report --job {run['job_id']}"
-        yield Diagnostic((), "the job has ended and will not restart", hint, harmless=is_interrupted(run))
+        yield Diagnostic(
+            (), "the job has ended and will not restart", hint, harmless=is_interrupted(run) or is_aborted(run)
+        )
         return
     hint = "start the job again; flodl-tw controller --after-run rearm and join --persist automate this"
     died = any(member["state"] in ("failed", "lost") for member in run["members"])
     if died and run["on_loss"] == "abort" and not run["restarts"]:
         hint += "; with --max-restarts, flodl-tw agents recover from such failures"
-    yield Diagnostic((), "the run has ended and will not restart", hint)
+    yield Diagnostic((), "the run has ended and will not restart", hint, harmless=is_aborted(run))
 
 
 def _check_previous_run(run: Document) -> Iterator[Diagnostic]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from flodl_tw.core.formatting import format_count
+from flodl_tw.core.formatting import format_count, format_duration
 from flodl_tw.core.membership.window_policy import StartMode, WindowSettings, WindowStatus, countdown
 from flodl_tw.core.run.round import Hold
 
@@ -29,14 +29,19 @@ class Obstacles:
 
 
 class WaitReason(NamedTuple):
-    """A sentence split around its countdown, so that the dashboard can update the number."""
+    """A sentence split around its countdown, so that the dashboard can update the number.
+
+    If there is a countdown, ``after`` starts with its unit, because clients of ``run.json`` join the three parts.
+    """
 
     before: str
     secs: int | None = None
     after: str = ""
 
     def __str__(self) -> str:
-        return f"{self.before}{'' if self.secs is None else self.secs}{self.after}"
+        if self.secs is None:
+            return self.before + self.after
+        return self.before + format_duration(self.secs) + self.after.removeprefix(" s")
 
 
 def explain_wait(settings: WindowSettings, now: WindowStatus, obstacles: Obstacles) -> WaitReason:

@@ -88,15 +88,10 @@ export function nameResult(result) {
   return RESULT_NAMES[result] ?? result;
 }
 
-/** Create one element per line of a cause's details. */
+/** Create one element per line of a cause's details. A long path wraps before its file name, not inside it. */
 export function createLines(lines) {
-  return lines.map((line) => create("div", {}, line));
-}
-
-/** Format a countdown: `3:07`. */
-export function clock(secs) {
-  const value = Math.max(0, Math.floor(secs));
-  return `${Math.floor(value / 60)}:${String(value % 60).padStart(2, "0")}`;
+  const split = (line) => sanitize(line).split(/(?<=\/)(?=[\w.-]+\.py\b)/);
+  return lines.map((line) => create("div", {}, ...split(line).flatMap((part) => [create("wbr"), new Text(part)]).slice(1)));
 }
 
 /** Format sorted numbers as ranges: `0-7, 12`. */

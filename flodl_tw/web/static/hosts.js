@@ -14,6 +14,7 @@ const STATES = {
   "getting-ready": "preparing",
   in: "joined",
   starting: "starting",
+  restarting: "restarting",
   paused: "paused",
   training: "training",
   finished: "finished",
@@ -31,7 +32,7 @@ export let selected = null; // A name, because indexes shift when hosts leave.
 let current = 0; // The cell that the Tab key reaches.
 
 export function showHosts(run) {
-  members = run.members.map((member) => ({ ...member, state: member.status }));
+  members = run.members.map((member) => ({ ...member, state: member.status === "starting" ? run.display_status : member.status }));
   const section = document.getElementById("hosts");
   section.hidden = !members.length;
   if (!grid.isConnected) section.querySelector(".body").replaceChildren(legend, grid);
@@ -62,11 +63,14 @@ function newCell() {
   return cell;
 }
 
+function isInWorld({ state, ranks }) {
+  return ranks.length > 0 && !["spare", "quarantined"].includes(state);
+}
+
 /** Update a host's cell only if it changed. */
 function paint({ host, state, ranks }, index) {
   const cell = cells[index];
-  const isInWorld = ranks.length && !["spare", "quarantined"].includes(state);
-  const label = isInWorld ? `${pluralize("rank", ranks.length)} ${formatRanges(ranks)}` : "";
+  const label = isInWorld({ state, ranks }) ? `${pluralize("rank", ranks.length)} ${formatRanges(ranks)}` : "";
   const signature = `${state} ${label} ${host === selected} ${grid.className} ${host}`;
   if (cell.signature === signature) return;
   cell.signature = signature;
@@ -108,7 +112,7 @@ function showDetail() {
   const fields = {
     Host: member.host,
     State: `${STATES[member.state] ?? member.state} (connection: ${member.link === "silent" ? "timed out" : member.link})`,
-    Ranks: formatRanges(member.ranks),
+    Ranks: isInWorld(member) ? formatRanges(member.ranks) : "",
     Address: member.address,
     Devices: formatRanges(member.devices),
     GPUs: repeats(member.gpus),

@@ -5,7 +5,7 @@ import { TokenPrompt } from "./token.js";
 
 const POLL_MS = 2000;
 const title = create("h2");
-const prompt = new TokenPrompt();
+export const prompt = new TokenPrompt();
 const form = create("form", {}, prompt.element);
 const content = create("div", { className: "content", tabIndex: 0 });
 const refresh = create("button", { onclick: load }, "Refresh");

@@ -36,7 +36,7 @@ const ACTIONS = {
   abort: {
     name: "Abort",
     isVisible: () => !hasEnded(run),
-    describe: () => `Stops every rank and marks the run as failed.${run.no_round === null ? " To start another round, use Restart." : ""}`,
+    describe: () => `Stops every rank and ends the run.${run.no_round === null ? " To start another round, use Restart." : ""}`,
     done: () => "Aborted.",
   },
 };

@@ -6,6 +6,7 @@ import { pollGpus } from "./gpus.js";
 import { showHosts } from "./hosts.js";
 import { follow } from "./live.js";
 import { updateButtons } from "./operator.js";
+import { pollOutput } from "./output.js";
 import { showProgress, showRanks } from "./ranks.js";
 import { showConnections, showCurve, showConstraints, showStats, showHeadline, showStore, showDiagnostics } from "./sections.js";
 import { showTimeline } from "./timeline.js";
@@ -43,11 +44,12 @@ function tick() {
   const isOver = run && hasEnded(run);
   if (lostAt === null && !isOver) age = (performance.now() - shownAt) / 1000;
   if (run) {
-    showStatus(lostAt === null || isOver ? run.status : "disconnected");
+    showStatus(lostAt === null || isOver ? run.display_status : "disconnected");
     showHeadline(run, age);
     showStats(run, age);
     showTimeline(run, age);
     pollGpus(run, lostAt === null && run.phase === "training");
+    pollOutput(run, lostAt === null);
   }
   if (lostAt !== null) {
     const lost = `No connection since ${new Date(lostAt).toLocaleTimeString("en-GB")}. Showing the last known state; reconnecting.`;

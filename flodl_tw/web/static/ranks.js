@@ -30,10 +30,10 @@ function describe({ rank, host, state, monitored, finished }, exits, hostStatus)
   if (hostStatus === "lost" || hostStatus === "away") return hostStatus;
   if (run.phase !== "training") return cause ? "stopped" : "–";
   if (stall?.rank === rank && stall.suspects.includes(host)) return "suspected";
-  if (run.status === "starting") return STATES[state] ?? "starting";
+  if (run.status === "starting") return STATES[state] ?? run.display_status;
   if (straggler?.rank === rank) return "straggler";
   if (monitored === undefined && omitted && run.progress.monitored) return "–";
-  return STATES[state] ?? (finished ? "finishing" : !monitored ? "not monitored" : stall ? "stalled" : "running");
+  return STATES[state] ?? (finished ? "finishing" : !monitored ? "not monitored" : stall ? "stalled" : run.status === "paused" ? "paused" : "training");
 }
 
 export function showRanks(latest) {

@@ -1,12 +1,12 @@
 // Dashboard sections, each rebuilt only when its data changes.
 
 import { selectHost } from "./hosts.js";
-import { clock, counted, createLines, createSvg, duration, formatSecs, pluralize, updateSection, create, protectOptions, sanitize, setSentence, hasEnded, hasSignature, table } from "./elements.js";
+import { counted, createLines, createSvg, duration, formatSecs, pluralize, updateSection, create, protectOptions, sanitize, setSentence, hasEnded, hasSignature, table } from "./elements.js";
 
 /** Show the headline, advancing its countdown by the document's `age` in seconds. */
 export function showHeadline(run, age) {
   const countdown = run.failure ? null : run.window.countdown;
-  const text = countdown ? countdown.before + Math.max(0, Math.floor(countdown.secs - age)) + countdown.after : run.headline;
+  const text = countdown ? countdown.before + duration(Math.max(0, countdown.secs - age)) + countdown.after.replace(/^ s/, "") : run.headline;
   const details = document.getElementById("details");
   setSentence(document.getElementById("headline"), text);
   // Replacing unchanged lines would clear the user's selection.
@@ -33,7 +33,7 @@ function hosts(who, more) {
 
 export function showStats(run, age) {
   const { window, report } = run;
-  const left = (secs) => clock((secs ?? 0) - age);
+  const left = (secs) => duration(Math.max(0, (secs ?? 0) - age));
   const count = (value, noun, suffix = "") => [pluralize(noun, value) + suffix, value.toLocaleString("en")];
   const figures = [count(run.joined_ranks, "rank", window.open ? " joined" : ""), count(run.joined_hosts, "host")];
   if (window.open || !report.rounds.length) figures.push(["quorum", window.quorum.toLocaleString("en")]);
@@ -41,7 +41,7 @@ export function showStats(run, age) {
     if (window.target !== null) figures.push(["target", window.target.toLocaleString("en")]);
     if (window.window_secs_left === null) figures.push(["window closes", "with a quorum"]);
     else if (window.start !== "manual") figures.push(["window closes in", left(window.window_secs_left)]);
-    figures.push(["max join timeout in", left(window.cap_secs_left)]);
+    figures.push(["until the maximum join timeout", left(window.cap_secs_left)]);
   } else {
     figures.push(["elapsed", formatSecs(report.secs + age)]);
     if (run.exited_ranks && !hasEnded(run)) figures.push(count(run.exited_ranks, "rank", " exited"));

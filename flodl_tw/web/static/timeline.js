@@ -3,6 +3,8 @@
 import { counted, create, createLines, duration, formatSecs, nameResult, updateSection } from "./elements.js";
 
 const MAX_LINES = 12;
+const ACTIVITY_NAMES = JSON.parse(document.body.dataset.activityNames);
+const nameActivity = (kind) => ACTIVITY_NAMES[kind] ?? kind;
 
 /** Show the segments and rounds, and the time left in the first join window. The document is `age` seconds old. */
 export function showTimeline(run, age) {
@@ -11,7 +13,7 @@ export function showTimeline(run, age) {
   if (activity) parts.at(-1)[1] += age;
   const sums = Object.entries(totals).map(([kind, total]) => [kind, total + (kind === activity ? age : 0)]);
   const whole = sums.reduce((sum, [, total]) => sum + total, 0);
-  const keys = sums.filter(([, total]) => total >= 0.05).map(([kind, total]) => [kind, `${kind} ${formatSecs(total)} (${Math.round((100 * total) / whole)}%)`]);
+  const keys = sums.filter(([, total]) => total >= 0.05).map(([kind, total]) => [kind, `${nameActivity(kind)} ${formatSecs(total)} (${Math.round((100 * total) / whole)}%)`]);
   if (parts[0]?.[0] === "mixed") keys.push(["mixed", "earlier time, merged"]);
   for (const [kind, left, label] of run.window.open && !rounds.length ? listCountdowns(run, age) : []) {
     parts.push([kind, left]);
@@ -21,7 +23,7 @@ export function showTimeline(run, age) {
   const strip = create("div", { className: "strip", ariaHidden: "true" });
   for (const [kind, length] of parts) {
     // Factors that add up to less than 1 would not fill the strip.
-    strip.appendChild(create("span", { className: kind, title: `${kind} for ${formatSecs(length)}` })).style.flexGrow = 1000 * length;
+    strip.appendChild(create("span", { className: kind, title: `${nameActivity(kind)} for ${formatSecs(length)}` })).style.flexGrow = 1000 * length;
   }
   for (const { end } of ended) strip.appendChild(create("i")).style.left = `${(100 * end) / (secs + age)}%`;
   const legend = keys.map(([kind, text]) => create("span", { className: `key ${kind}` }, text));

@@ -2,7 +2,14 @@
 
 import { create, setText } from "./elements.js";
 
+/** Send a request, with the token if there is one. Return null if the controller does not respond. */
+export function post(path, body, token) {
+  const headers = token ? { Authorization: `Bearer ${token}` } : {};
+  return fetch(path, { method: "POST", headers, body }).catch(() => null);
+}
+
 export class TokenPrompt {
+  acceptedToken = "";
   // Not a password field, because browsers would offer to save the token.
   #input = create("input", { className: "secret", autocomplete: "off", spellcheck: false });
   #help = create("div", { className: "help" });
@@ -12,8 +19,8 @@ export class TokenPrompt {
   /** Return the response, or show its error and return null. `command` does the same from a terminal. */
   async post(path, body, command) {
     const token = encodeURIComponent(this.#input.value.trim());
-    const headers = token ? { Authorization: `Bearer ${token}` } : {};
-    const reply = await fetch(path, { method: "POST", headers, body }).catch(() => null);
+    const reply = await post(path, body, token);
+    if (reply?.ok) this.acceptedToken = token;
     const result = (await reply?.json().catch(() => null)) ?? {};
     this.element.hidden = !result.needs_token;
     if (result.needs_token) {
@@ -26,7 +33,7 @@ export class TokenPrompt {
   }
 
   clear() {
-    this.#input.value = this.errorLine.textContent = "";
+    this.acceptedToken = this.#input.value = this.errorLine.textContent = "";
     this.element.hidden = true;
   }
 }

@@ -453,4 +453,4 @@ class AdmissionTests(ProcessTestCase):
     def test_invalid_timeout_scale_warns_and_falls_back_to_1(self) -> None:
         controller = self.start("--join-timeout", "100", "--min-rank-start", "8", scale=0.01)
         controller.wait_for_log("#warn] FLODL_NET_TIMEOUT_SCALE '0.01'")
-        controller.wait_for_log("open for 100 s")
+        controller.wait_for_log("open for 1 min 40 s")

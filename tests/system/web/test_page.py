@@ -13,6 +13,11 @@ from tests.loopback.process import LOOPBACK, Client, Twistd, free_port
 from tests.support.page import REMOTE_NAME, PageTestCase
 
 TOKEN = "00112233445566778899aabbccddeeff"
+RECORD_BODIES = """
+const original = fetch;
+window.bodies = [];
+window.fetch = (path, options) => (options?.body && bodies.push(options.body), original(path, options));
+"""
 
 
 class InterruptibleProxy:
@@ -90,10 +95,29 @@ class BrowserTests(PageTestCase):
         self.command("join", f"{LOOPBACK}:{controller.port}", "--nproc=1", f"--token-file={token}", "--", *program)
         self.show(f"{REMOTE_NAME}:{controller.port}")
         self.wait_for_text("not monitored", "#progress")
-        self.browser.run("document.getElementById('logs-0').click()")
+        self.wait_for_text("Enter the token", "#output")
+        self.assertNotIn("<img", self.text("body"))
+        self.click("#output button")
         self.wait_for_text("Token", "#inspector")
         self.browser.driver.find_element("css selector", "#inspector .secret").send_keys(TOKEN + "\n")
         self.wait_for_text("<img src=x>", "#inspector pre")
+        self.wait_for_text("<img src=x>", "#output pre")
+        self.assertEqual(self.browser.run("return document.images.length"), 0)
+
+    def test_page_follows_rank_0_and_asks_only_for_new_bytes(self) -> None:
+        port, flag = free_port(), self.create_temp_dir() / "more"
+        script = f"seq 20; echo up $RANK; until [ -e {flag} ]; do sleep 0.1; done; echo more $RANK; exec sleep 600"
+        argv = (f"--master-port={port}", "--nproc-per-node=2", "--no-python", "sh", "-c", script)
+        self.command("launch", *argv).wait_for_output(b"up 0")
+        self.show(f"{LOOPBACK}:{port}")
+        self.wait_for_text("up 0", "#output")
+        self.browser.run(RECORD_BODIES)
+        flag.touch()
+        self.wait_for_text("more 0", "#output")
+        self.assertEqual(self.text("#output pre").splitlines(), [*map(str, range(11, 21)), "up 0", "more 0"])
+        for body in self.browser.run("return bodies"):
+            self.assertRegex(body, r'^{"rank":0,"offsets":{"\w+/0":[1-9]\d*}}$')
+        self.assert_no_console_errors()
 
     def test_failed_job_leaves_its_final_state(self) -> None:
         port, flag = free_port(), self.create_temp_dir() / "fail"
@@ -154,6 +178,9 @@ class BrowserTests(PageTestCase):
         self.addCleanup(proxy.close)
         self.show(f"{LOOPBACK}:{proxy.port}")
         self.join_host(controller.port, "gpu-1")
+        self.wait_for_text("Show routine events", "#events")
+        self.assertNotIn("join window", self.text("#events"))
+        self.click("#events input")
         self.wait_for_text("'gpu-1'", "#events")
         self.assertIn(b"accept: text/event-stream\r\n", proxy.traffic.lower())  # jupyter-server-proxy needs it.
         proxy.cut()
@@ -188,6 +215,7 @@ class BrowserTests(PageTestCase):
         self.click("dialog [type=submit]")
         self.wait_for_text("Aborted", "#answer")
         self.wait_for_text("by the operator", "#headline")
+        self.assertEqual(self.text("h1"), "Aborted")
         kept = (
             "[location.href, document.cookie, localStorage.length, sessionStorage.length, document.forms[0][1].value]"
         )

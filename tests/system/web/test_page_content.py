@@ -53,7 +53,7 @@ class ContentTests(PageTestCase):
         self.addCleanup(self.browser.driver.get, "about:blank")
         self.browser.driver.get(f"http://{LOOPBACK}:{server.server_address[1]}/")
         self.wait_for_text("started", "#run")
-        self.wait_for_text(":", "#events")
+        self.wait_for_text("Show routine events", "#events")
 
     def test_stall_is_described_once(self) -> None:
         self.show_in_memory(ReportingWorld().train().report(4, 3, 4, secs=65).harness)
@@ -69,6 +69,16 @@ class ContentTests(PageTestCase):
         self.assertRegex(self.text("#figures"), r"\brestart\s+1\b")
         self.click("#rounds summary")
         self.assertIn(LOCATION, self.text("#rounds"))
+
+    def test_healthy_job_has_one_word_and_no_routine_details(self) -> None:
+        self.show_in_memory(ReportingWorld().train().harness)
+        self.assertEqual(self.text("h1"), "Training")
+        self.assertNotRegex(self.text("body"), r"progressing|running|quorum|digest|\d open")
+
+    def test_restart_has_one_word(self) -> None:
+        self.show_in_memory(restart(ReportingWorld(5, restarts=2).train().report(4, 3, 4, secs=8)).harness)
+        self.assertEqual((self.text("h1"), self.text("#legend")), ("Restarting", "3 restarting"))
+        self.assertNotRegex(self.text("#ranks"), r"\bstarting")
 
     def test_hang_stays_located_after_a_restart(self) -> None:
         self.show_in_memory(restart(ReportingWorld(5, restarts=2).train().report(4, 3, 4, secs=8)).train().harness)

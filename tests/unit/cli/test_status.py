@@ -42,7 +42,7 @@ class StatusTests(OperatorTestCase):
         self.assertEqual(self.status(self.http(server)), 0)
         self.assert_lines(
             self.output,
-            "127.0.0.1:29500.*staging.*8 ranks.*flodl-tw start.*592 s",
+            "127.0.0.1:29500.*staging.*8 ranks.*flodl-tw start.*9 min 52 s",
             "joined.*8 ranks.*2 hosts.*quorum 2",
             "window.*operator",
             "9 min 52 s",
@@ -100,7 +100,7 @@ class StatusTests(OperatorTestCase):
         server = self.create_server()
         server.clock.advance(600)
         self.assertEqual(self.status(self.http(server)), 0)
-        self.assertRegex(self.output[0], "failed.*quorum.*0 of 2 ranks.*600 s")
+        self.assertRegex(self.output[0], "failed.*quorum.*0 of 2 ranks.*10 min 0 s")
 
     def test_errors_that_differ_only_in_numbers_are_grouped(self) -> None:
         errors = [

@@ -74,7 +74,7 @@ class StateLinesTests(unittest.TestCase):
                 "The run at ctl:29500 is staging: quorum is met, and the operator can start the run.",
                 "  joined    9 ranks on 2 hosts; quorum 4 (met)",
                 "  window    open until the operator starts the run",
-                "  hard cap  the run fails in 9 min 52 s if no world has formed",
+                "  timeout   the run fails in 9 min 52 s, at the maximum join timeout, if no world has formed",
                 "  start     manual, not requested yet (flodl-tw start)",
                 "",
                 "HOST                   RANKS  DEVICES  GPUS                           LIBTORCH           JOINED AFTER",
@@ -221,7 +221,8 @@ class RankErrorTests(unittest.TestCase):
 
     def test_errors_are_escaped_truncated_and_limited(self) -> None:
         *lines, _more = self.format_errors(
-            "\x1b[2J" + "x" * 2000, *[make_error(n, message=str(n) + NUL * 500) for n in range(MAX_ERRORS + 5)]
+            "\x1b[2J" + "x" * 2000,
+            *[make_error(n, message=chr(ord("a") + n) + NUL * 500) for n in range(MAX_ERRORS + 5)],
         )
         self.assertEqual(len(lines), MAX_ERRORS)
         lines.append(format_headline("gpu-a:1", "failed", "\x1b[2J" + "x" * 2000))

@@ -56,6 +56,9 @@ class SentenceTests(unittest.TestCase):
         ):
             self.assertRegex(formatting.describe_window(remaining, manual=manual, quorum=quorum), pattern)
 
+    def test_timeout_has_the_format_of_its_countdown(self) -> None:
+        self.assertEqual([formatting.format_timeout(secs) for secs in (0.5, 30, 593)], ["0.5 s", "30 s", "9 min 53 s"])
+
     def test_goal_and_hard_cap_descriptions(self) -> None:
         self.assertEqual(formatting.format_goal(4, None), "quorum 4")
         self.assertEqual(formatting.format_goal(4, 8, " (met)"), "quorum 4 (met), target 8")

@@ -309,4 +309,5 @@ class RecordTests(RunJsonTestCase):
         document = self.fetch(harness)
         self.assertEqual([(each["value"], each["expected"]) for each in document["refusals"]], [("2.21", "2.23")])
         self.assertIn("'the operator'", document["troubles"][0]["todo"])
-        self.assertEqual("{before}{secs}{after}".format(**document["window"]["countdown"]), document["headline"])
+        sentence = "{before}{secs}{after}".format(**document["window"]["countdown"])
+        self.assertEqual(sentence.replace("600 s left", "10 min 0 s left"), document["headline"])

@@ -3,6 +3,7 @@
 import json
 
 from flodl_tw.cli.run_text import format_progress, to_state
+from flodl_tw.cli.screen import YELLOW
 from flodl_tw.cli.status_text import format_result, format_round_history
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.conditions import list_host_statuses
@@ -10,6 +11,7 @@ from flodl_tw.core.wire.extensions import Ready
 from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
+from flodl_tw.web.actions import abort_run
 from flodl_tw.web.run_json import RunJson
 from tests.support.in_memory import InMemoryTestCase
 from tests.unit.core.run.reporting import ReportingWorld, sample
@@ -24,11 +26,11 @@ def raise_errors(world, *messages):
 
 
 class StatusTests(InMemoryTestCase):
-    def assert_status(self, world, status, hosts=None):
-        run = world.fetch()
-        self.assertEqual(run["status"], status)
-        self.assertIn(f" {status}: ", format_result("a:1", Fields(run))[0])
-        self.assertEqual([row["state"] for row in to_state(Fields(run)).values["members"]], hosts or [status] * 3)
+    def assert_status(self, world, status, hosts=None, word=None):
+        run, word = world.fetch(), word or status
+        self.assertEqual((run["status"], run["display_status"]), (status, word))
+        self.assertRegex(format_result("a:1", Fields(run))[0], rf"^Run {run['run_id']} at a:1 \w+ {word}\b")
+        self.assertEqual([row["state"] for row in to_state(Fields(run)).values["members"]], hosts or [word] * 3)
         return run
 
     def test_status_follows_progress(self):
@@ -84,9 +86,18 @@ class StatusTests(InMemoryTestCase):
         for host in world.hosts:
             host.send(host.talk.encode_extension(Ready(0)))
         world.harness.turn()
-        run = self.assert_status(world, "starting")
+        run = self.assert_status(world, "starting", word="restarting")
+        self.assertEqual({member["status"] for member in run["members"]}, {"starting"})
         self.assertGreaterEqual(run["report"]["totals"]["stalled"], 110)
         self.assertIn("longest pause 1 min 50 s", format_progress(Fields(run | {"progress": progress}))[0])
+
+    def test_abort_is_not_shown_as_a_failure(self):
+        world = ReportingWorld().train()
+        abort_run(world.run, "10.0.0.9", b'{"reason": "wrong data"}')
+        run = self.assert_status(world, "failed", ["stopped"] * 3, word="aborted")
+        self.assertEqual([item["harmless"] for item in run["troubles"]], [True])
+        [line] = format_result("a:1", Fields(run | {"job_id": "0123abcd"}))
+        self.assertEqual((line, line.color), ("Job 0123abcd at a:1 was aborted by the operator: wrong data.", YELLOW))
 
     def test_only_the_hung_host_has_failed(self):
         self.assert_status(

@@ -20,12 +20,12 @@ class WaitReasonTests(unittest.TestCase):
     def test_layout(self) -> None:
         reason = explain(Obstacles(refused={"no-devices": ["'a'"]}))
         self.assertEqual(
-            str(reason), "2 ranks short of quorum 4: add more hosts, 500 s left; host 'a' refused: no-devices"
+            str(reason), "2 ranks short of quorum 4: add more hosts, 8 min 20 s left; host 'a' refused: no-devices"
         )
 
     def test_ranks_that_the_rank_multiple_leaves_out_are_explained(self) -> None:
         reason = explain_wait(AUTO, WindowStatus(0, 100), Obstacles(joined_ranks=6, rank_multiple=8))
-        self.assertRegex(str(reason), "^with 6 ranks, .*--rank-multiple 8: add more hosts, 500 s left$")
+        self.assertRegex(str(reason), "^with 6 ranks, .*--rank-multiple 8: add more hosts, 8 min 20 s left$")
 
     def test_reason_has_the_countdown_rank_counts_and_next_step(self) -> None:
         for settings, status, secs, pattern in (
@@ -33,7 +33,7 @@ class WaitReasonTests(unittest.TestCase):
             (AUTO, WindowStatus(2, 100), 500, "2 ranks short.*quorum 4"),
             (AUTO, WindowStatus(3, 601), 0, "1 rank short.* 0 s"),
             (MANUAL, WindowStatus(2, 100, armed=True), 500, "2 ranks short"),
-            (AUTO, WindowStatus(4, 86), 214, "4 ranks.* 214 s$"),
+            (AUTO, WindowStatus(4, 86), 214, "4 ranks.* 3 min 34 s$"),
             (WindowSettings(4, target_ranks=5), WindowStatus(4, 0), 300, "4 ranks.* 1 more rank$"),
             (MANUAL, WindowStatus(6, 400), 200, "6 ranks.*flodl-tw start"),
             (HYBRID, WindowStatus(6, 0), 300, "6 ranks.* 2 more ranks.*flodl-tw start"),
