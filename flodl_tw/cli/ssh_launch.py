@@ -15,7 +15,7 @@ from flodl_tw.cli.start.process import run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import LOG_DIR, STDIN
-from flodl_tw.config.reader import OptionReader
+from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.arguments import describe_unused, read_variables
@@ -25,7 +25,7 @@ from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.slurm import read_step
 from flodl_tw.net.sockets import raise_descriptor_limit
 from flodl_tw.ssh.fleet import Fleet
-from flodl_tw.ssh.plan import build_fleet_settings, build_logins, read_plan
+from flodl_tw.ssh.plan import build_fleet_settings, build_logins, read_plan, read_ssh_configs
 
 
 class FleetController(LocalController):
@@ -39,16 +39,19 @@ class FleetController(LocalController):
 
 
 def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
-    defaults = read_variables(args, environ)
+    # For example, FLODL_TW_MASTER_ADDR selects the ranks' store, and is not torchrun's --master-addr.
+    agent_variables = {name: environ[name] for name in map(environment_name, opt.NOT_INHERITED) if name in environ}
+    accepted = {name: text for name, text in environ.items() if name not in agent_variables}
+    defaults = read_variables(args, accepted)
     del defaults[STDIN.name]
-    options, warn = OptionReader(args, environ, defaults), partial(console.show, level="warn")
+    options, warn = OptionReader(args, accepted, defaults), partial(console.show, level="warn")
     console.read_format(options)
     if (step := read_step(options)) is not None and step.tasks > 1:
         flag = options.source(opt.CLUSTER if opt.CLUSTER in options else opt.HOSTFILE)
         problem = f"each of the {step.tasks} tasks of srun would start every host"
         raise SettingError(flag, "", problem, "remove it, or run the command without srun")
     program = [str(args["script"]), *program]
-    plan = read_plan(options, program, warn)
+    plan = read_ssh_configs(read_plan(options, program, warn), options)
     for line in describe_unused(options):
         warn(line)
     fleet_settings = build_fleet_settings(plan, options)
@@ -62,7 +65,7 @@ def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mappin
     controller = FleetController(reactor, plan.controller, console, environ)
     server = controller.start_controller(plan.controller.interface, plan.controller.port)
     endpoint = plan.controller.interface or plan.address or name, server.port
-    logins = build_logins(plan, options, args, program, server.port)
+    logins = build_logins(plan, options, args, program, server.port, agent_variables)
     python = [] if plan.nnodes is None or options[opt.NO_PYTHON] else ["python", *["-m"] * options[opt.MODULE]]
     settings = AgentSettings(endpoint, name, (*python, *program), log_dir=log_dir)
     console.show(f"dashboard: http://{format_endpoint(*endpoint)}/")

@@ -133,8 +133,18 @@ def _read_ssh_host(worker: Block, fields: WorkerFields, listed: ListedHost, *, h
     ssh_options = [word for flag, value in flags.items() if value not in (None, "") for word in (flag, str(value))]
     ssh_options += [f"-o{item.as_nonblank_str()}" for item in ssh.get("options", YamlValue.items) or ()]
     name, slots = worker.values["host"].as_str(), len(listed.devices or listed.ranks) or None
+    # As in flodl, the file's own LD_LIBRARY_PATH takes its place.
+    library = f"libtorch/{fields.arch}/lib" if fields.arch and "LD_LIBRARY_PATH" not in fields.environ else ""
     return SshHost(
-        name, target.as_str(), slots, tuple(ssh_options), fields.path, listed.devices, fields.environ, has_tunnel
+        name,
+        target.as_str(),
+        slots,
+        tuple(ssh_options),
+        fields.path,
+        listed.devices,
+        fields.environ,
+        has_tunnel,
+        library,
     )
 
 

@@ -1,10 +1,10 @@
-"""Reads DeepSpeed's and Open MPI's hostfile: one ``[USER@]HOST [slots=N]`` per line."""
+"""Reads the hostfiles of DeepSpeed, MPI and PBS: lines of ``[USER@]HOST``, ``HOST slots=N`` or ``HOST:N``."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from flodl_tw.config.reader import parse_value
@@ -18,6 +18,9 @@ from flodl_tw.core.tokens import format_path
 
 MAX_BYTES: Final = 1 << 20
 _TARGET: Final = re.compile(r"(?:\w[\w.@+\\-]{0,254}@)?([\w:][\w.:%+-]{0,254})", re.ASCII)
+_COUNTED: Final = re.compile(r"(.*@)?(?:\[(.*:.*)\]|([^:]+)):([0-9]+)")
+"""``HOST:N``. An IPv6 address needs brackets, because its last group may look like a number."""
+_SSH_PORT: Final = 22
 _KEYS: Final = ("slots", "max_slots")
 
 
@@ -33,6 +36,10 @@ class SshHost:
     devices: tuple[int, ...] | None = None
     environ: Mapping[str, str] = field(default_factory=dict)
     has_tunnel: bool = False
+    library: str = ""
+    """A directory to add to LD_LIBRARY_PATH, relative to ``directory``."""
+    ssh_config: str = field(default="", repr=False)
+    """The output of ``ssh -G`` for this host."""
 
 
 def parse_target(target: str, source: str) -> str:
@@ -59,7 +66,8 @@ def read_hostfile(path: str, option: str) -> list[SshHost]:
 
 def parse_hostfile(data: bytes, source: str) -> list[SshHost]:
     """Return the hosts in the file's order. Raise a SettingError that names the line of a mistake."""
-    hosts, lines = [], dict[str, int]()
+    hosts, first_lines = dict[str, SshHost](), dict[str, int]()
+    has_slots_key, has_repeats = set[str](), False
     # Comments may be in any encoding.
     for number, line in enumerate(re.split(r"\r\n?|\n", data.decode(detect_encoding(data), "replace")), 1):
         # Concatenated files have a byte order mark in the middle.
@@ -67,14 +75,36 @@ def parse_hostfile(data: bytes, source: str) -> list[SshHost]:
         if not words:
             continue
         location = f"{source}, line {number}:"
-        name = parse_target(words[0], location)
-        if (first := lines.setdefault(name.lower(), number)) != number:
-            hint = "list each host once, with slots=N for its number of ranks"
-            raise SettingError(location, format_value(name), f"it is also on line {first}", hint)
-        hosts.append(SshHost(name, words[0], _parse_slots(words[1:], location)))
+        host = _parse_line(words, location)
+        key = host.name.lower()
+        if words[1:]:
+            has_slots_key.add(key)
+        if (first := first_lines.setdefault(key, number)) != number:
+            earlier, has_repeats = hosts[key], True
+            host_slots = (earlier.slots or 1) + (host.slots or 1)
+            # DeepSpeed and Open MPI also refuse a second slots=N.
+            if key in has_slots_key or earlier.target.lower() != host.target.lower() or host_slots > MAX_DEVICES:
+                hint = f"list each host once, with slots=N for its number of ranks (at most {MAX_DEVICES})"
+                raise SettingError(location, format_value(host.name), f"it is also on line {first}", hint)
+            host = replace(earlier, slots=host_slots)
+        hosts[key] = host
     if not hosts:
         raise SettingError(source, "", "it lists no host", "add one line per host, such as node-a slots=8")
-    return hosts
+    # In a file with one line per rank, a host that is listed once has one rank.
+    return [replace(host, slots=host.slots or 1) if has_repeats else host for host in hosts.values()]
+
+
+def _parse_line(words: list[str], location: str) -> SshHost:
+    found = _COUNTED.fullmatch(words[0])
+    if found is None:
+        return SshHost(parse_target(words[0], location), words[0], _parse_slots(words[1:], location))
+    target, slots = (found[1] or "") + (found[2] or found[3]), parse_value(Integer(1), f"{location} slots", found[4])
+    hint = "write a number of ranks as HOST slots=N, and set a port in ~/.ssh/config"
+    if slots == _SSH_PORT or slots > MAX_DEVICES:
+        raise SettingError(location, format_value(words[0]), f"{slots} looks like a port, not a number of ranks", hint)
+    if words[1:]:
+        raise SettingError(location, format_value(" ".join(words)), "expected nothing after HOST:N", hint)
+    return SshHost(parse_target(target, location), target, slots)
 
 
 def _parse_slots(words: list[str], location: str) -> int | None:

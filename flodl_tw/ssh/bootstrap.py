@@ -6,6 +6,8 @@ import json
 import os
 import signal
 import sys
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from flodl_tw.agent.workers.exec_wrapper import read_environ
@@ -33,13 +35,31 @@ def greet(kind: str) -> dict[str, Any]:
     return reply
 
 
+def select_own_interfaces(own: Mapping[bytes, bytes], sent: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return the host's own interface variables for which the launcher's values match no interface here."""
+    kept = {}
+    for name in (b"GLOO_SOCKET_IFNAME", b"NCCL_SOCKET_IFNAME"):
+        if own.get(name) and sent[name] != own[name]:
+            # Imported late, because most logins do not need them.
+            from flodl_tw.agent.checks.backend_addresses import predict_gloo, predict_nccl
+            from flodl_tw.net.interfaces import list_interfaces
+
+            predict = predict_gloo if name.startswith(b"GLOO") else predict_nccl
+            with suppress(OSError):
+                if not predict(list_interfaces(), {name.decode(): os.fsdecode(sent[name])}).address:
+                    kept[name] = own[name]
+    return kept
+
+
 def main() -> NoReturn:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
         # The agent must act on the launcher's signals, even if the login shell has ignored them.
         signal.signal(number, signal.SIG_DFL)
     reply = greet(HELLO)
     directory = decode_text(reply["directory"])
-    environ = read_environ() | {name.encode("latin-1"): text.encode("latin-1") for name, text in reply["environ"]}
+    own = read_environ()
+    environ = own | {name.encode("latin-1"): text.encode("latin-1") for name, text in reply["environ"]}
+    environ |= select_own_interfaces(own, environ)
     try:
         os.chdir(directory)
     except OSError as error:
@@ -47,6 +67,9 @@ def main() -> NoReturn:
         print(format_record(LOG, text=text, level="error"), format_record(DONE), sep="\n", file=sys.stderr)
         sys.exit(PERMANENT)
     environ[b"PWD"] = os.getcwdb()
+    if library := reply.get("library"):
+        paths = os.fsencode(os.path.abspath(decode_text(library))), environ.get(b"LD_LIBRARY_PATH")
+        environ[b"LD_LIBRARY_PATH"] = b":".join(filter(None, paths))
     # PYTHONPATH and the locale take effect only when Python starts.
     argv = [sys.executable, *build_python_arguments("flodl_tw.cli.ssh_agent", "main")]
     os.execve(sys.executable, argv, environ)  # noqa: S606

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,7 @@ from flodl_tw.config.hostfile import SshHost
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.environ import SYSTEMD_VARIABLES, is_launcher_variable
 from flodl_tw.core.formatting import format_exit_code
+from flodl_tw.ssh.client_config import list_overrides
 from flodl_tw.ssh.records import build_python_arguments
 
 BOOTSTRAP: Final = build_python_arguments("flodl_tw.ssh.bootstrap", "main")
@@ -21,13 +23,20 @@ LOCAL_VARIABLES: Final = (
     *("HOME", "USER", "LOGNAME", "SHELL", "HOST", "HOSTNAME", "PWD", "OLDPWD", "SHLVL", "_", "MAIL", "TMPDIR"),
     *("DISPLAY", "XAUTHORITY", "DBUS_*", "KRB5CCNAME", "TMUX*", "SSH_*", "XDG_*", "BASH_FUNC_*", "SLURM_*", "SLURMD_*"),
     *("FLODL_HOST_NAME", "FLODL_JOIN_TOKEN", "FLODL_INTERNAL_*", "TORCHELASTIC_ERROR_FILE"),
+    *("TMP", "TEMP", "TEMPDIR", "PBS_*NODENUM", "PBS_TASKNUM", "POD_IP", "POD_NAME", "*HOST_IP"),
+    *("NCCL_HOSTID", "CUDA_MPS_*_DIRECTORY"),
     *GPU_MASKS,
     *SYSTEMD_VARIABLES,
 )
 """Patterns for the variables that describe this machine or this login, and so are not sent to other hosts."""
+PYTHON_PATHS: Final = ("PYTHONPATH", "PYTHONHOME", "PYTHONUSERBASE")
+MAX_SHOWN_LINES: Final = 3
 
 _INSTALL: Final = "install flodl-tw there at the same path, or pass --remote-python"
 _DROPPED: Final = r"(kex|ssh)_exchange_identification|Connection (closed|reset) by \S+ port"
+_CONSEQUENCE: Final = rf"{_DROPPED}|^Disconnected from|^stdio forwarding failed"
+_PROBLEM: Final = r"(?i)\b(error|failed|denied|refused|expired|not found|no such|not known|no route)\b"
+"""Words with which a ProxyCommand or a PAM module explains why the connection then closes."""
 _DENIED: Final = r"Permission denied|authentication failures|Host key verification failed"
 _DISCONNECTED: Final = re.compile(
     rb"^(client_loop: |packet_write_wait: |Timeout, server |Read from remote host |Connection to \S+ closed).*\r\n",
@@ -36,8 +45,12 @@ _DISCONNECTED: Final = re.compile(
 _SSH_ERRORS: Final = (
     (r"Host key for .* has changed", "confirm the new key with the host's administrator, and update known_hosts"),
     (r"Host key verification failed", "run ssh {target} once, to check and accept its key"),
-    (r"Permission denied", "ssh cannot ask for a password here; run ssh-copy-id {target}, or ssh-add your key"),
+    (r"authentication failures", "name the host's key in ~/.ssh/config, with IdentityFile and IdentitiesOnly yes"),
+    (r"^Load key |^no such identity", "check that key, and IdentityFile in ~/.ssh/config"),
+    (r"Bad owner or permissions|\bline \d+: Bad ", "correct that file"),
+    (r"Permission denied \(", "ssh cannot ask for a password here; run ssh-copy-id {target}, or ssh-add your key"),
     (r"Could not resolve hostname", "check the name, or give it a HostName in ~/.ssh/config"),
+    (r"open failed|Stdio forwarding request failed", "check the name, and that the jump host can and may reach it"),
     (r"remote port forwarding failed", "free that port on the host, and check that its sshd has AllowTcpForwarding"),
     (r"connect to host|timed out", "check that the host is up, and that ssh {target} reaches it"),
 )
@@ -58,25 +71,48 @@ def select_shared_variables(environ: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def build_ssh_arguments(host: SshHost, python: str, port: int, connect_secs: int) -> list[str]:
-    """Return the arguments of ssh. For each option, ssh uses the first value, and ``~/.ssh/config`` comes last."""
-    options = ["BatchMode=yes", "RemoteCommand=none", f"ConnectTimeout={connect_secs}"]
-    options += [f"ServerAliveInterval={connect_secs}", "ServerAliveCountMax=3"]
-    tunnel = []
-    if host.has_tunnel:
-        # A shared connection would keep the port open after the job.
-        tunnel = ["-oControlPath=none", "-oExitOnForwardFailure=yes", f"-R{LOOPBACK}:{port}:{LOOPBACK}:{port}"]
+def build_ssh_command(
+    ssh: str, host: SshHost, python: str, environ: Mapping[str, str], port: int, connect_secs: int
+) -> list[str]:
+    """Return the command line of ssh. For each option, ssh uses the first value, and ``~/.ssh/config`` comes last."""
+    overrides = [f"-o{option}" for option in list_overrides(ssh, host)]
+    tunnel = [f"-R{LOOPBACK}:{port}:{LOOPBACK}:{port}", "-oClearAllForwardings=no"] if host.has_tunnel else []
+    # With X11 forwarding, the hosts would compete for the lock of a shared ~/.Xauthority.
+    defaults = ["-oBatchMode=yes", "-oLogLevel=INFO", "-oForwardX11=no", f"-oConnectTimeout={connect_secs}"]
+    defaults += [f"-oServerAliveInterval={connect_secs}", "-oServerAliveCountMax=3"]
     # Only the host's shell knows its home directory.
     path = "~/" + shlex.quote(python[2:]) if python.startswith("~/") else shlex.quote(python)
+    # env would take a path that contains = for a variable.
+    if "=" not in python and (variables := _list_search_paths(environ)):
+        path = f"env {shlex.join(variables)} {path}"
     command = f"exec {path} {shlex.join(BOOTSTRAP)}"
-    return ["-T", *tunnel, *host.ssh_options, *(f"-o{option}" for option in options), "--", host.target, command]
+    return [ssh, "-T", *tunnel, *overrides, *host.ssh_options, *defaults, "--", host.target, command]
+
+
+def _list_search_paths(environ: Mapping[str, str]) -> list[str]:
+    """Return the assignments that Python may need to start and to find flodl-tw, before the environment arrives."""
+    assignments = [
+        f"{name}={':'.join(map(os.path.abspath, filter(None, environ[name].split(':'))))}"
+        for name in (*PYTHON_PATHS, "LD_LIBRARY_PATH")
+        if environ.get(name)
+    ]
+    # tcsh and fish interpret these characters even in single quotes.
+    return [text for text in assignments if not re.search(r"[!\\\n]", text)]
 
 
 def is_dropped(status: int, lines: Sequence[str]) -> bool:
     """Return whether sshd closed the connection before the login, as it does beyond ``MaxStartups``."""
-    text = "\n".join(lines)
-    is_explained = any(re.search(pattern, text) for pattern, _ in _SSH_ERRORS)
-    return status == SSH_FAILED and not is_explained and re.search(_DROPPED, text) is not None
+    is_explained = any(_is_known_error(line) or re.search(_PROBLEM, line) for line in _remove_consequences(lines))
+    return status == SSH_FAILED and not is_explained and re.search(_DROPPED, "\n".join(lines)) is not None
+
+
+def _is_known_error(line: str) -> bool:
+    return any(re.search(pattern, line) for pattern, _ in _SSH_ERRORS)
+
+
+def _remove_consequences(lines: Sequence[str]) -> list[str]:
+    """Return the lines other than those that only say that the connection has closed."""
+    return [line for line in lines if _is_known_error(line) or not re.search(_CONSEQUENCE, line)]
 
 
 def is_denied(status: int, lines: Sequence[str]) -> bool:
@@ -94,8 +130,7 @@ def explain_failure(host: SshHost, status: int, lines: Sequence[str]) -> str:
     last = lines[-1].rstrip(".") if lines else f"ssh exited with {format_exit_code(status)}"
     if status > 0 and status != SSH_FAILED:
         return f"cannot run flodl-tw ({last}); {_INSTALL}"
-    for pattern, fix in _SSH_ERRORS:
-        for line in lines:
-            if re.search(pattern, line):
-                return f"{line.rstrip('.')}; {fix.format(target=host.target)}"
-    return f"{last}; check that ssh {host.target} can run a command without a prompt"
+    causes = list(filter(_is_known_error, lines)) or _remove_consequences(lines) or [last]
+    fixes = (fix for pattern, fix in _SSH_ERRORS if any(re.search(pattern, line) for line in causes))
+    fix = next(fixes, "check that ssh {target} can run a command without a prompt")
+    return "; ".join([*(line.rstrip(".") for line in causes[-MAX_SHOWN_LINES:]), fix.format(target=host.target)])

@@ -20,6 +20,7 @@ from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, signal_name, stopped, tra
 from flodl_tw.agent.runner import STOP_SIGNALS
 from flodl_tw.config.hostfile import SshHost
 from flodl_tw.controller.controller import Controller
+from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.run import events
@@ -308,12 +309,20 @@ class Fleet:
         # The handlers publish events themselves, so they must not run inside the journal's dispatch.
         match event.payload:
             case events.HostJoined(host=name) if name in self._sessions:
-                self._sessions[name].has_joined = True
+                self._sessions[name].has_joined, self._sessions[name].is_silent = True, False
                 self._failures.pop(name, None)
                 self._unbroken[name] = self._candidates[name] = self._hosts[name]
                 self._awaited.discard(name)
                 if self._failures and self._run.latest_round is None:
                     after(self.reactor, 0, self._decide_start_if_settled)
+            case (
+                events.HostSilent(host=name)
+                | events.HostLost(host=name, end=LinkCloseReason.SILENT.value)
+                | events.HostLeft(host=name, end=LinkCloseReason.SILENT.value)
+            ) if name in self._sessions:
+                self._sessions[name].is_silent = self._sessions[name].has_joined
+            case events.HostResponding(host=name) | events.HostResumed(host=name) if name in self._sessions:
+                self._sessions[name].is_silent = False
             case events.HostRefused(host=quoted, code=RefusalCode.UNHEALTHY.value):
                 for name in self._names_by_quoted.get(quoted, ()):
                     if name in self._sessions:
@@ -351,9 +360,12 @@ class Fleet:
         self._ending.fire(None)
 
     def _watch_sessions(self) -> None:
-        """Send keepalives, and disconnect the hosts that should have exited by now."""
+        """Send keepalives, and disconnect the hosts that are frozen or should have exited by now."""
         now = self.reactor.seconds()
-        for session in self._sessions.values():
+        for name, session in self._sessions.items():
+            # A frozen agent stays in the ledger until its guardian has stopped its ranks.
+            if session.is_silent and self._run.ledger.member(name) is None:
+                session.kill("its agent stopped responding; disconnecting")
             if session.has_job:
                 session.send_signal(KEEPALIVE)
             if self.output.is_paused:

@@ -20,7 +20,7 @@ from flodl_tw.config.option import AnyOption
 from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, parse_value
 from flodl_tw.config.shared_options import RANK_MULTIPLE, TOKEN_FILE
 from flodl_tw.config.value_types import Integer
-from flodl_tw.core.addresses import LOOPBACK, parse_endpoint
+from flodl_tw.core.addresses import LOOPBACK, classify, is_address, parse_endpoint
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.formatting import format_count
@@ -31,7 +31,7 @@ from flodl_tw.launch.job import build_controller_settings, build_launch_settings
 from flodl_tw.launch.rendezvous import read_rendezvous
 from flodl_tw.limits import SCALE_VARIABLE, parse_scale, scaled
 from flodl_tw.settings import ControllerSettings
-from flodl_tw.ssh import command
+from flodl_tw.ssh import client_config, command
 from flodl_tw.ssh.fleet import FleetSettings
 from flodl_tw.ssh.records import encode_text
 from flodl_tw.ssh.session import Login
@@ -96,7 +96,25 @@ def read_plan(options: OptionReader, program: Sequence[str], warn: Callable[[str
             if command.matches_any(name, command.GPU_MASKS) and name != "NVIDIA_VISIBLE_DEVICES":
                 remedy = "local_devices" if mode is opt.CLUSTER else "--devices"
                 warn(f"{name} does not apply to other hosts. Select their GPUs with {remedy}.")
+        if plan.address.lower() == "localhost" or (is_address(plan.address) and classify(plan.address).loopback):
+            # Other hosts reach this address through a forwarded port, which all their users can connect to.
+            settings = replace(settings, loopback_needs_token=True)
     return replace(plan, controller=settings)
+
+
+def read_ssh_configs(plan: Plan, options: OptionReader) -> Plan:
+    """Return the plan with each remote host's ssh configuration. This runs ssh, but does not log in."""
+    remote = [host for host in plan.hosts if not is_local(host)]
+    texts = client_config.query_configs(_find_ssh(options), remote, options.environ)
+    configs = {host.name: text for host, text in zip(remote, texts, strict=True)}
+    hosts, settings = [replace(host, ssh_config=configs.get(host.name, "")) for host in plan.hosts], plan.controller
+    if any(client_config.forwards_to(host, settings.port) for host in hosts):
+        settings = replace(settings, loopback_needs_token=True)
+    return replace(plan, hosts=hosts, controller=settings)
+
+
+def _find_ssh(options: OptionReader) -> str:
+    return os.path.abspath(shutil.which("ssh", path=options.get_env("PATH")) or "ssh")
 
 
 def _read_hostfile_plan(options: OptionReader, warn: Callable[[str], None]) -> Plan:
@@ -114,6 +132,9 @@ def _read_hostfile_plan(options: OptionReader, warn: Callable[[str], None]) -> P
     settings = build_launch_settings(options, job, None)
     nproc = options.get(opt.NPROC_PER_NODE, "gpu" if options[cmd.DEVICES] else "1").strip()
     default = parse_value(Integer(1), options.source(opt.NPROC_PER_NODE), nproc) if nproc.isdecimal() else 0
+    if opt.NPROC_PER_NODE in options and all(host.slots for host in hosts):
+        source = options.source(opt.NPROC_PER_NODE)
+        warn(f"{source} has no effect, because the hostfile sets every host's number of ranks. Change it there.")
     _check_rank_multiple(options, [host.slots or default for host in hosts], min_hosts, max_hosts)
     spare_ranks = sum(host.slots or MAX_DEVICES for host in hosts[max_hosts:])
     run = replace(settings.run, rounds=replace(settings.run.rounds, spare_ranks=spare_ranks))
@@ -191,16 +212,27 @@ def build_fleet_settings(plan: Plan, options: OptionReader) -> FleetSettings:
 
 
 def build_logins(
-    plan: Plan, options: OptionReader, args: Mapping[str, object], program: Sequence[str], port: int
+    plan: Plan,
+    options: OptionReader,
+    args: Mapping[str, object],
+    program: Sequence[str],
+    port: int,
+    agent_variables: Mapping[str, str] | None = None,
 ) -> list[Login]:
-    """Return each host's login. ``args`` are the command line's options, and ``port`` is the controller's."""
+    """Return each host's login. ``args`` are the command line's options, and ``port`` is the controller's.
+
+    ``agent_variables`` are the environment variables that ``options`` lacks, because only the agents read them.
+    """
     # Under srun, the entry for this machine must not take itself for a task of the step.
     environ = {name: text for name, text in options.environ.items() if not name.startswith("SLURM_STEP")}
+    environ |= agent_variables or {}
     environ.pop(TOKEN_VARIABLE, None)
     shared = command.select_shared_variables(environ)
     if plan.nnodes is None:
         sent = (f"{ENVIRONMENT_PREFIX}*", SCALE_VARIABLE, "LOGLEVEL")
-        shared = {name: text for name, text in shared.items() if command.matches_any(name, sent)}
+        # Another installation has its own search paths.
+        paths = () if options[opt.REMOTE_PYTHON] else command.PYTHON_PATHS
+        shared = {name: text for name, text in shared.items() if command.matches_any(name, (*sent, *paths))}
     assert plan.controller.token is not None
     job = {
         "args": {name: encode_text(str(value)) for name, value in args.items() if value is not None},
@@ -211,12 +243,12 @@ def build_logins(
         "run_id": plan.controller.run.required_run_id,
         "connect_secs": read_connect_secs(options),
     }
-    ssh = os.path.abspath(shutil.which("ssh", path=options.get_env("PATH")) or "ssh")
-    python = options[opt.REMOTE_PYTHON] or sys.executable
+    ssh, python = _find_ssh(options), options[opt.REMOTE_PYTHON] or sys.executable
     # BatchMode does not reach the ssh that ProxyJump starts.
     ssh_environ = environ | {"SSH_ASKPASS_REQUIRE": "never"}
     logins = []
     for index, host in enumerate(plan.hosts):
+        variables = {**shared, **host.environ}
         if is_local(host):
             argv, own_environ = [sys.executable, *command.BOOTSTRAP], environ
             address = plan.controller.interface or plan.address or LOOPBACK
@@ -224,11 +256,12 @@ def build_logins(
             if plan.nnodes is None:
                 # As in flodl.
                 host = replace(host, ssh_options=(*host.ssh_options, "-oStrictHostKeyChecking=accept-new"))  # noqa: PLW2901
-            argv = [ssh, *command.build_ssh_arguments(host, python, port, read_connect_secs(options))]
+            argv = command.build_ssh_command(ssh, host, python, variables, port, read_connect_secs(options))
             own_environ, address = ssh_environ, LOOPBACK if host.has_tunnel else plan.address
         setup = {
             "directory": encode_text(host.directory or _find_directory(environ)),
-            "environ": [list(map(encode_text, item)) for item in {**shared, **host.environ}.items()],
+            "environ": [list(map(encode_text, item)) for item in variables.items()],
+            "library": encode_text(host.library),
         }
         place = {"host": host.name, "index": index, "address": address, "slots": host.slots, "devices": host.devices}
         logins.append(Login(host, argv, own_environ, setup, job | place | {"has_tunnel": host.has_tunnel}))

@@ -69,6 +69,8 @@ class Session(ProcessProtocol):
         """Whether the agent is in the latest world."""
         self.is_unhealthy = False
         """Whether the controller has refused the agent as unhealthy, and so has printed the reason."""
+        self.is_silent = False
+        """Whether the controller has stopped receiving the agent's heartbeats."""
         self.outcome: Outcome | None = None
         self.last_output_at = self.reactor.seconds()
         self._error = ""
@@ -182,11 +184,20 @@ class Session(ProcessProtocol):
             data, self._partial[number] = self._partial[number], b""
             self._handle_output(number, data)
 
+    def _list_tunnel_errors(self) -> list[str]:
+        """Return ssh's warnings about our tunnel. ExitOnForwardFailure would apply to the user's forwardings too."""
+        if not self.login.host.has_tunnel:
+            return []
+        ending = f"remote port forwarding failed for listen port {self.login.job['port']}"
+        return [line for line in self._login_lines if line.endswith(ending)]
+
     def _handle_record(self, record: dict[str, Any]) -> None:
         match record:
             case {"kind": records.HELLO | records.READY, "version": str(version)} if version != VERSION:
                 shown = make_printable(version, 32)
                 self.kill(f"it has flodl-tw {shown}, but this machine has {VERSION}; install the same version on both")
+            case {"kind": records.HELLO} if errors := self._list_tunnel_errors():
+                self.kill(explain_failure(self.login.host, SSH_FAILED, errors))
             case {"kind": records.HELLO} if not self.has_answered:
                 self.has_answered = True
                 self._reply(self.login.setup)

@@ -1,6 +1,7 @@
 """Ranks, hosts and connections that fail while a job runs."""
 
 import re
+import signal
 import time
 
 from tests.real.flodl.network import wait_until
@@ -79,6 +80,18 @@ class LostHostTests(SshTestCase):
         self.lab.kill(int(self.lab.read_status(rank, "PPid")))
         self.assert_ends(launcher, 1)
         self.assertEqual(self.list_hosts("signal", signal="SIGTERM"), ["alder", "birch"])
+
+    @slow
+    def test_host_of_a_frozen_agent_rejoins_after_its_ranks_have_saved(self):
+        launcher = self.start_training("--max-restarts=1", environ={"SAVE_SECS": "4"})
+        rank = next(pid for pid, argv in self.lab.list_processes().items() if argv[1:] == ["-u", "rank.py"])
+        agent = int(self.lab.read_status(rank, "PPid"))
+        self.lab.kill(agent, signal.SIGSTOP)
+        self.wait_for_start(launcher, 4)
+        self.lab.kill(agent, signal.SIGCONT)
+        self.assert_completes(launcher, "alder", "birch")
+        order = re.findall(r'"name": "(start|saved)"', (self.work / "events").read_text())
+        self.assertEqual(order, ["start", "start", "saved", "saved", "start", "start"])
 
     def test_spare_replaces_a_lost_host(self):
         self.boot("alder", "birch", "cedar")

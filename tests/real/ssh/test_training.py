@@ -45,7 +45,7 @@ class HostfileTests(SshTestCase):
 
     def test_invalid_line_is_named_before_any_login(self):
         self.boot("alder")
-        for line in ("birch slots=two", "alder", "-V"):
+        for line in ("birch slots=two", "alder slots=2", "-V"):
             with self.subTest(line):
                 launcher = self.launch("rank.py", hosts="alder\n" + "\n" * 35 + line)
                 self.assert_ends(launcher, 2)
@@ -57,11 +57,6 @@ class HostfileTests(SshTestCase):
         self.boot("birch")
         self.lab.configure_ssh("Host first", "HostName alder", "HostKeyAlias alder", "Port 2222", "User fish-user")
         self.assert_completes(self.launch("rank.py", hosts="first\nbirch\n"), "alder", "birch")
-
-    def test_ssh_config_for_interactive_logins_does_not_break_the_job(self):
-        self.boot("alder", "birch")
-        self.lab.configure_ssh("RequestTTY force", "Host birch", "RemoteCommand cd /; exec bash")
-        self.assert_completes(self.launch("rank.py"), "alder", "birch")
 
 
 class TransferTests(SshTestCase):

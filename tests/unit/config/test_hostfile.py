@@ -43,6 +43,17 @@ class HostfileTests(unittest.TestCase):
         for target, name in (("me@fd00::7", "fd00::7"), ("::1", "::1"), ("me@corp.example@gpu_1", "gpu_1")):
             self.assertEqual(parse(target.encode()), [(name, target, None)])
 
+    def test_count_after_a_colon(self):
+        hosts = [("a", "a", 2), ("10.0.0.3", "me@10.0.0.3", 4), ("fd00::7", "me@fd00::7", 8), ("b", "b", None)]
+        self.assertEqual(parse(b"a:2\nme@10.0.0.3:4\nme@[fd00::7]:8\nb"), hosts)
+
+    def test_last_group_of_an_ipv6_address_is_not_a_count(self):
+        for address in ("fd00::7:8", "fd00::8", "1:2:3:4:5:6:7:8", "fe80::1%eth0:1"):
+            self.assertEqual(parse(address.encode()), [(address, address, None)])
+
+    def test_repeated_lines_add_up_in_the_order_of_their_first_lines(self):
+        self.assertEqual(parse(b"a\nb\nA\nc:2\na\nc:3"), [("a", "a", 3), ("b", "b", 1), ("c", "c", 5)])
+
     def test_error_names_the_line(self):
         for line, problem in (
             ("b slots=two", "slots 'two'"),
@@ -52,7 +63,14 @@ class HostfileTests(unittest.TestCase):
             ("b slots=1 slots=2", "single slots=N"),
             ("b 8", "single slots=N"),
             ("b c", "one host per line"),
-            ("b:8", "HOST slots=N"),
+            ("b:22", "looks like a port.*HOST slots=N"),
+            ("b:2222", "looks like a port"),
+            ("b:0", "slots '0'"),
+            ("b:two", "HOST slots=N"),
+            ("b:2 slots=2", "nothing after HOST:N"),
+            ("-V:2", "expected HOST or USER@HOST"),
+            ("a slots=2", "also on line 1"),
+            ("a:256", "at most 256"),
             ("me@A", "also on line 1"),
             ("-V", "expected HOST or USER@HOST"),
             ("me@-V", "expected HOST or USER@HOST"),

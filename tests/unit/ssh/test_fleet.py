@@ -14,6 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from flodl_tw.agent.console import Console
 from flodl_tw.config.hostfile import SshHost
 from flodl_tw.core.membership.window_policy import WindowSettings
+from flodl_tw.core.run import events
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.version import VERSION
 from flodl_tw.core.wire.extensions import CanRestart
@@ -282,6 +283,35 @@ class FleetTests(SynchronousTestCase):
             self.assertEqual(len(self.sessions), count)
             self.sessions[-1].exit(255, UNREACHABLE)
         self.assertEqual(self.text.count(UNREACHABLE), 1)
+
+    def publish(self, event):
+        self.harness.controller.journal.publish(self.harness.controller.run.run_id, event)
+
+    def test_frozen_agent_is_replaced_once_its_guardian_has_disconnected(self):
+        a, b = self.start_training(restarts=1)
+        self.publish(events.HostSilent("b", 9))
+        self.advance(5)
+        self.assertFalse(b.has_exited)
+        self.dials[1].hang_up()
+        self.advance(5)
+        self.assertEqual((a.has_exited, b.has_exited, len(self.sessions)), (False, True, 3))
+        self.assertIn("b: its agent stopped responding", self.text)
+
+    def test_agent_that_has_responded_again_may_exit_by_itself(self):
+        _, b = self.start_training(restarts=1)
+        self.publish(events.HostSilent("b", 9))
+        self.publish(events.HostResponding("b", 10))
+        self.dials[1].hang_up()
+        self.advance(5)
+        self.assertFalse(b.has_exited)
+
+    def test_only_the_failure_of_our_own_tunnel_ends_a_login(self):
+        for port, session in zip((1337, 13370), self.start("ab"), strict=True):
+            session.login = replace(session.login, host=SshHost("a", "a", has_tunnel=True), job={"port": 1337})
+            session.childDataReceived(2, b"Warning: remote port forwarding failed for listen port %d\r\n" % port)
+            session.say(HELLO, version=VERSION)
+        self.assertEqual([session.has_answered for session in self.sessions], [False, True])
+        self.assertIn("AllowTcpForwarding", self.sessions[0].failure.text)
 
     def test_lost_spare_is_started_again_during_training_with_a_backoff(self):
         *_, spare = self.start_training("abc", restarts=1)

@@ -1,12 +1,13 @@
 """The controller's settings and the logins that follow from a command line."""
 
 import json
+import os
 import socket
 import sys
 import tempfile
 import unittest
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from flodl_tw.agent.console import Console
 from flodl_tw.cli.launch import launch
@@ -16,7 +17,7 @@ from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.arguments import split_arguments
 from flodl_tw.ssh.command import explain_failure, is_dropped
-from flodl_tw.ssh.plan import build_logins, read_plan
+from flodl_tw.ssh.plan import build_logins, read_plan, read_ssh_configs
 
 STEP = {"SLURM_STEP_ID": "0", "SLURM_STEP_NODELIST": "a,b", "SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_NUM_NODES": "2"}
 
@@ -28,6 +29,8 @@ def parse(line):
 
 
 class PlanTestCase(unittest.TestCase):
+    ssh_config = ""
+
     def setUp(self):
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
@@ -40,6 +43,8 @@ class PlanTestCase(unittest.TestCase):
         args, program = parse(line.replace("FILE", str(self.file)))
         options, program, self.warnings = OptionReader(args, self.environ | environ), [args["script"], *program], []
         plan = read_plan(options, program, self.warnings.append)
+        with patch("subprocess.run", return_value=Mock(stdout=self.ssh_config.encode())):
+            plan = read_ssh_configs(plan, options)
         self.logins = build_logins(plan, options, args, program, 4321)
         return plan
 
@@ -108,6 +113,7 @@ class HostfilePlanTests(PlanTestCase):
     def test_only_variables_that_describe_this_machine_stay_here(self):
         sent = {"NCCL_DEBUG": "INFO", "HF_TOKEN": "x", "FLODL_TW_STOP_GRACE": "5", "OMPI_MCA_btl": "tcp"}
         kept = dict.fromkeys(("HOME", "SSH_AUTH_SOCK", "SLURM_JOB_ID", "RANK", "PMI_RANK", "CUDA_VISIBLE_DEVICES"), "1")
+        kept |= dict.fromkeys(("PBS_NODENUM", "POD_IP", "NCCL_HOSTID", "CUDA_MPS_PIPE_DIRECTORY", "TMP", "TEMP"), "1")
         self.plan(**sent, **kept)
         self.assertEqual(dict(self.logins[0].setup["environ"]), self.environ | sent)
         self.assertRegex("".join(self.warnings), "^CUDA_VISIBLE_DEVICES does not apply to other hosts.*--devices")
@@ -126,6 +132,36 @@ class HostfilePlanTests(PlanTestCase):
         for path, expected in (("~/v$1/python", "~/'v$1/python'"), ("/v$1/python", "'/v$1/python'")):
             self.plan(f"--remote-python {path}")
             self.assertTrue(self.logins[0].argv[-1].startswith(f"exec {expected} -c "))
+
+    def test_search_paths_are_in_the_command_unless_a_shell_could_misread_them(self):
+        self.plan("--remote-python python", PYTHONPATH="/a b::src", LD_LIBRARY_PATH="/lib", PYTHONHOME="/a!b")
+        expected = f"exec env 'PYTHONPATH=/a b:{os.getcwd()}/src' LD_LIBRARY_PATH=/lib python -c "
+        self.assertEqual(self.logins[0].argv[-1][: len(expected)], expected)
+
+    def test_warning_if_nproc_per_node_applies_to_no_host(self):
+        for options, hosts, count in (
+            ("", "a:2", 0),
+            ("--nproc-per-node 1", "a:2\nb", 0),
+            ("--nproc-per-node 1", "a:2", 1),
+        ):
+            self.plan(options, hosts)
+            self.assertEqual("".join(self.warnings).count("--nproc-per-node has no effect"), count)
+
+    def test_loopback_endpoint_of_remote_hosts_needs_the_token(self):
+        for endpoint, hosts, expected in (
+            ("127.0.0.1", "a", True),
+            ("localhost", "a", True),
+            ("[::1]", "a", True),
+            ("head", "a", False),
+            ("localhost", "localhost", False),
+        ):
+            settings = self.plan(f"--rdzv-endpoint {endpoint}:7", hosts).controller
+            self.assertEqual(settings.loopback_needs_token, expected, (endpoint, hosts))
+
+    def test_remote_forward_to_the_controller_needs_the_token(self):
+        for destination, expected in (("[127.0.0.1]:7", True), ("[socks]:0", True), ("[127.0.0.1]:70", False)):
+            self.ssh_config = f"remoteforward 9 {destination}\nremoteforward 8 [db]:8\n"
+            self.assertEqual(self.plan("--rdzv-endpoint head:7").controller.loopback_needs_token, expected)
 
     def test_conflicting_options(self):
         for option in ("--standalone", "--node-rank 0", "--host a", "--token-file t", "--tls-ca c", "--stdin any"):
@@ -151,6 +187,11 @@ class ClusterPlanTests(PlanTestCase):
         self.plan(ssh={"target": "jump", "port": 2222, "user": "me", "identity_file": "k", "options": ["BatchMode=no"]})
         self.assertRegex(" ".join(self.logins[1].argv), "-p 2222 -l me -i k -oBatchMode=no .*=accept-new .* -- jump ")
         self.assertEqual(self.warnings, [])
+
+    def test_arch_selects_a_libtorch_unless_the_file_sets_the_library_path(self):
+        for env, expected in (({}, "libtorch/cu128/lib"), ({"LD_LIBRARY_PATH": "/lib"}, "")):
+            self.plan(arch="cu128", env=env)
+            self.assertEqual([login.setup["library"] for login in self.logins], ["", expected])
 
     def test_tunnel_gets_no_loopback_rights(self):
         settings = self.plan(tunnel=True).controller
@@ -229,6 +270,27 @@ class SshErrorTests(unittest.TestCase):
         ):
             message = explain_failure(SshHost("a", "me@a"), status, ["Welcome", text])
             self.assertTrue(message.count(text.rstrip(".")) == 1 and fix in message, message)
+
+    def test_cause_is_shown_instead_of_the_closed_connection_and_is_not_retried(self):
+        closed = [
+            "kex_exchange_identification: Connection closed by remote host",
+            "Connection closed by UNKNOWN port 65535",
+        ]
+        for cause in (
+            "channel 0: open failed: connect failed: Name or service not known",
+            "Received disconnect from 10.0.0.2 port 22:2: Too many authentication failures",
+            "/bin/bash: line 1: exec: corkscrew: not found",
+            "An error occurred (TargetNotConnected) when calling the StartSession operation",
+            "Access denied by pam_slurm_adopt: you have no active jobs on this node",
+        ):
+            message = explain_failure(SshHost("a", "a"), 255, [cause, *closed])
+            self.assertEqual(message.rpartition("; ")[0], cause)
+            self.assertFalse(is_dropped(255, [cause, *closed]), cause)
+        self.assertTrue(is_dropped(255, ["Welcome to the jump host", *closed]))
+
+    def test_unusable_key_is_shown_with_the_denial(self):
+        lines = ['Load key "/k": bad permissions', "me@a: Permission denied (publickey)."]
+        self.assertRegex(explain_failure(SshHost("a", "a"), 255, lines), "bad permissions; .*denied.*; check that key")
 
     def test_only_a_connection_dropped_before_the_login_is_retried(self):
         dropped = "kex_exchange_identification: Connection closed by remote host"
