@@ -73,7 +73,10 @@ def list_overrides(ssh: str, host: SshHost) -> list[str]:
         if "controlpath" in config:
             options.append(f'ControlPath="{config["controlpath"]}"')
     elif found := re.fullmatch(r"((?:\S*/)?ssh) +(.*)", config.get("proxycommand", "")):
-        options.append(f"ProxyCommand={found[1]} {shlex.join(_JUMP_OPTIONS)} {found[2]}")
+        # -q would override LogLevel. Without -W, it may be an option of a remote nc.
+        arguments = f" {found[2]} ".replace(" -qW", " -W")
+        arguments = arguments.replace(" -q ", " ") if " -W" in arguments else arguments
+        options.append(f"ProxyCommand={found[1]} {shlex.join(_JUMP_OPTIONS)} {arguments.strip()}")
     return options
 
 

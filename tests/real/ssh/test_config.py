@@ -32,11 +32,12 @@ class ConfigTests(SshTestCase):
         self.boot("alder", "cedar")
         self.lab.trust("cedar")
         self.lab.configure_ssh(
-            *("LogLevel QUIET", "Host adler", "ProxyJump cedar", "Host birch", "ProxyCommand corkscrew %h %p")
+            *("LogLevel QUIET", "Host adler", "ProxyJump cedar", "Host birch", "ProxyCommand corkscrew %h %p"),
+            *("Host brich", "ProxyCommand ssh -q -W %h:%p cedar"),
         )
-        launcher = self.launch("rank.py", hosts="alder\nadler\nbirch\n")
+        launcher = self.launch("rank.py", hosts="alder\nadler\nbirch\nbrich\n")
         self.assert_start_fails(launcher, "adler", "verification failed", "open failed", "corkscrew")
-        self.assertEqual(self.lab.format_logs().count("Accepted publickey"), 1)
+        self.assertEqual(self.lab.format_logs().count("Accepted publickey"), 2)
 
     def test_end_of_a_job_leaves_another_jobs_connections_open(self):
         self.boot("alder", "birch", "cedar")
@@ -51,7 +52,7 @@ class ConfigTests(SshTestCase):
 
     @slow
     def test_existing_master_is_used_and_survives(self):
-        self.boot("alder", "cedar")
+        self.boot("alder")
         self.lab.configure_ssh("ControlMaster auto", "ControlPath /run/shared-%C")
         master = self.lab.spawn(*self.lab.on("head"), "ssh", "alder", "echo ready; until [ -e end ]; do sleep .1; done")
         master.wait_for("ready")

@@ -46,6 +46,14 @@ class OverrideTests(unittest.TestCase):
         self.assertRegex(command, "^/bin/ssh -oControlMaster=no .* jump -W %h:%p$")
         self.assertNotIn("ProxyCommand", build_options("proxycommand cloudflared access ssh --hostname %h\n"))
 
+    def test_proxy_command_is_not_quiet(self):
+        for given, expected in (
+            ("-q -W %h:%p j", "-W %h:%p j"),
+            ("-qW %h:%p j", "-W %h:%p j"),
+            ("j nc -q 0", "j nc -q 0"),
+        ):
+            self.assertRegex(build_options(f"proxycommand ssh {given}\n")["ProxyCommand"], f"=no {expected}$")
+
     def test_failed_query_leaves_the_error_to_the_login(self):
         for error in (OSError(), subprocess.TimeoutExpired("ssh", 5), subprocess.CalledProcessError(255, "ssh")):
             with patch("subprocess.run", side_effect=error):
