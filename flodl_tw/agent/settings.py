@@ -139,18 +139,22 @@ def find_program(argv: list[str]) -> tuple[str, ...]:
         raise SettingError("PROGRAM", "", "it is missing", "give it after --, with its arguments")
     found = shutil.which(argv[0])
     if found is None:
-        hint = "give the path of an executable file"
-        if os.path.dirname(argv[0]) and argv[0].endswith(".py") and os.path.isfile(argv[0]):
-            hint += f", or run the script with Python: -- python {shlex.quote(argv[0])}"
-        raise SettingError("PROGRAM", format_value(argv[0]), _diagnose_program(argv[0]), hint)
+        raise SettingError("PROGRAM", format_value(argv[0]), *_diagnose_program(argv[0]))
     return (os.path.abspath(found), *argv[1:])
 
 
-def _diagnose_program(program: str) -> str:
-    if not os.path.dirname(program):
-        here = " but is in this directory (prefix it with ./ or run it with python)"
-        return "it is not on PATH" + (here if os.path.exists(program) else "")
-    return "it cannot be executed" if os.path.exists(program) else "there is no such file"
+def _diagnose_program(program: str) -> tuple[str, str]:
+    """Return the problem of a program that cannot be run, and the fix."""
+    has_directory = bool(os.path.dirname(program))
+    if not os.path.isfile(program):
+        problem = "it cannot be executed" if os.path.exists(program) else "there is no such file"
+        return problem if has_directory else "it is not on PATH", "give the path of an executable file"
+    path = shlex.quote(program if has_directory else f"./{program}")
+    fixes = [] if os.access(program, os.X_OK) else [f"run chmod +x {path}"]
+    if not has_directory:
+        fixes.append(f"give it as {path}")
+    hint = f"run it with Python: -- python {shlex.quote(program)}" if program.endswith(".py") else " and ".join(fixes)
+    return "it cannot be executed" if has_directory else "it is in this directory, but not on PATH", hint
 
 
 def is_flodl_program(program: str, marker: bytes = FLODL_MARKER) -> bool:

@@ -160,6 +160,12 @@ class TestInvalidValues(SettingsTestCase):
         with chdir(self.directory):
             self.assert_contains(self.refused(program=["train.py"]), "PROGRAM 'train.py'", "PATH", "./")
 
+    def test_unexecutable_script_in_this_directory_gets_one_fix(self) -> None:
+        (self.directory / "train.sh").touch()
+        self.addCleanup(os.chdir, os.getcwd())
+        os.chdir(self.directory)
+        self.assertRegex(self.refused(program=["train.sh"]), "; run chmod [+]x ./train.sh and give it as ./train.sh$")
+
     def test_unexecutable_script_gets_python_hint(self) -> None:
         script = self.directory / "my train.py"
         script.write_text("")

@@ -73,6 +73,12 @@ class ExitRecordTests(TestCase):
     def test_traceback_of_a_subprocess_is_preferred_to_its_status(self):
         self.assertEqual(explain(1, "subprocess.CalledProcessError: status 1", PRINTED), PRINTED)
 
+    def test_exit_message_that_ends_with_the_exception_is_not_repeated(self):
+        self.assertEqual(
+            explain("python: No module named a.b", "ImportError: No module named a.b", None).message,
+            "No module named a.b",
+        )
+
     def test_remark_adds_no_symptom(self):
         self.assertEqual(classify(explain("bad config", "KeyError: lr", None)), set())
 
