@@ -153,8 +153,10 @@ def _diagnose_program(program: str) -> tuple[str, str]:
     fixes = [] if os.access(program, os.X_OK) else [f"run chmod +x {path}"]
     if not has_directory:
         fixes.append(f"give it as {path}")
-    hint = f"run it with Python: -- python {shlex.quote(program)}" if program.endswith(".py") else " and ".join(fixes)
-    return "it cannot be executed" if has_directory else "it is in this directory, but not on PATH", hint
+    hint = " and ".join(fixes)
+    if program.endswith(".py"):
+        hint += f", or run it with Python: -- python {shlex.quote(program)}"
+    return "it is not executable" if has_directory else "it is in this directory, but not on PATH", hint
 
 
 def is_flodl_program(program: str, marker: bytes = FLODL_MARKER) -> bool:

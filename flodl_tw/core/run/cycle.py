@@ -86,8 +86,9 @@ class RoundCycle:
 
     def secs_to_deadline(self) -> float | None:
         if self.state.closed_phase is OPEN:
-            waits = self.window.secs_to_deadline(), self.quarantine.secs_to_release()
-            return min((secs for secs in waits if secs is not None), default=None)
+            secs = self.window.secs_to_deadline()
+            release_secs = self.quarantine.secs_to_release() if self.window.quarantine else None
+            return secs if release_secs is None else release_secs if secs is None else min(secs, release_secs)
         round_ = self.current
         if round_ is None or self.state.closed_phase is not Phase.TRAINING:
             return None
@@ -103,7 +104,7 @@ class RoundCycle:
             self._evict_overdue_hosts()
         window.refresh()
         world_size = self.previous.world.world_size if self.previous else 0
-        if not window.barrier.has_hosts and self.quarantine.release_needed(world_size):
+        if window.quarantine and not window.barrier.has_hosts and self.quarantine.release_needed(world_size):
             self._refill_window()
         self.spare_checks.update()
         decision = window.decide()

@@ -95,8 +95,8 @@ class HostJoined(RunEvent):
     @property
     def host_summary(self) -> str:
         """The host's name, address, ranks and libtorch build, for a log line that may list several hosts."""
-        count = format_count(len(self.ranks), "rank")
-        role = f"as a spare with {count}" if self.waits else f"with {format_ranks(self.ranks)}"
+        ranks = self.ranks
+        role = f"as a spare with {format_count(len(ranks), 'rank')}" if self.waits else f"with {format_ranks(ranks)}"
         return f"{self.host!r} from {self.address} {role} ({self.libtorch!r})"
 
     @property

@@ -148,7 +148,7 @@ class TestInvalidValues(SettingsTestCase):
             ("no-such-program", "not on PATH;"),
             ("", "not on PATH;"),
             ("/nonexistent/x", "no such file"),
-            (str(plain), "cannot be executed"),
+            (str(plain), "not executable"),
             (str(self.directory), "cannot be executed"),
         ):
             error = self.refused(program=[program])
