@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import re
+from itertools import pairwise
 from typing import Final
+
+from flodl_tw.util.output_writer import STDERR, STDOUT
 
 MAX_LINE: Final = 1 << 16
 """Longer lines are split after this many bytes."""
@@ -12,6 +16,10 @@ MAX_LINE: Final = 1 << 16
 _RETURNS = re.compile(rb"\r\r+")
 _LEADING_RETURN = re.compile(rb"^\r(?!\n)", re.MULTILINE)
 _LONE_RETURN = re.compile(rb"\r(?!\n)")
+_LINE = re.compile(rb"[^\n]*\n|[^\n]+")
+_CLEARED_BAR = re.compile(rb"\r(?:\x1b\[A)*(?=\r *[^\r\n ]|\Z)| \r(?:\x1b\[A)*(?=\n+\r *[^\r\n ])")
+"""The return after clearing a bar, unless another bar is cleared next. Nested bars also move the cursor up and down."""
+_CONTEXT_BYTES: Final = 64
 
 
 def _incomplete_utf8_length(text: bytes | bytearray) -> int:
@@ -130,3 +138,33 @@ class PlainBuffer:
         return partial
 
     finish = flush_partial
+
+
+class BarInterleaver:
+    """Restores the order of ``tqdm.write``, which clears a bar on stderr, prints on stdout and redraws the bar.
+
+    One pseudo-terminal for both streams would keep every order, but logs and diagnosis could not tell them apart.
+    """
+
+    def __init__(self) -> None:
+        self._context = b""
+        """The end of stderr, unless a line of stdout has followed it."""
+
+    def interleave(self, output: dict[int, bytes]) -> list[tuple[int, bytes]]:
+        """Split what was read together from both streams, so that stdout's lines fall where a bar was cleared."""
+        stderr, lines = output.get(STDERR, b""), _LINE.findall(output.get(STDOUT, b""))
+        ends = (found.end() - len(self._context) for found in _CLEARED_BAR.finditer(self._context + stderr))
+        gaps = [end for end in ends if end >= 0] if lines else []
+        pieces = [] if gaps else list(output.items())
+        for index, (start, end) in enumerate(pairwise([0, *gaps])):
+            # Round up, because only the last gap's line can still be unwritten.
+            first, last = (math.ceil(number * len(lines) / len(gaps)) for number in (index, index + 1))
+            pieces += [(STDERR, stderr[start:end]), (STDOUT, b"".join(lines[first:last]))]
+        if gaps:
+            pieces.append((STDERR, stderr[gaps[-1] :]))
+        for stream, data in pieces:
+            if stream == STDERR:
+                self._context = (self._context + data)[-_CONTEXT_BYTES:]
+            elif data.endswith(b"\n"):
+                self._context = b""
+        return [(stream, data) for stream, data in pieces if data]

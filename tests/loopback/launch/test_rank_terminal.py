@@ -60,6 +60,22 @@ class RankTerminalTests(AgentTestCase):
         found = [path.read_bytes() for path in sorted(logs.glob("*.out"))]
         self.assertEqual(found, [b"True True True\n", b"True False True\n"])
 
+    def test_lines_keep_their_order_with_a_bar_and_stay_out_of_the_diagnosis(self):
+        program = r"""
+for n in range(40):
+    for stream, text in ((2, b"\r   \r"), (1, b"line %d\n" % n), (2, b"\rbar %d" % n)):
+        os.write(stream, text)
+input()
+os.write(2, b"\nno such dataset\n")
+os.write(1, b"goodbye\n")
+os._exit(3)
+"""
+        self.start_job(program)
+        self.expect(b"bar 39")
+        os.write(self.console, b"\n")
+        self.expect(b"stderr's last line: no such dataset")
+        self.assertIn(b"".join(b"\r   \rline %d\r\n\rbar %d" % (n, n) for n in range(40)), self.screen)
+
     def test_rank_1_reads_keys_and_follows_the_window_size(self):
         program = "while os.environ['RANK'] == '1': print('width', os.get_terminal_size().columns, input())"
         self.start_job(program, "--nproc-per-node=2")
