@@ -13,7 +13,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from flodl_tw.core.diagnosis.counters import Samples, differ_with_subgroups, select_responsive
-from flodl_tw.core.formatting import format_ranks
+from flodl_tw.core.formatting import format_count, format_ranks
+from flodl_tw.core.store.key_owners import find_key_owner
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.wire.extensions import RankLocation
 from flodl_tw.core.wire.progress import ASYNC_WAIT, IDLE, WAITING
@@ -32,6 +33,7 @@ SAME_NAME_HINT: Final = (
     "every rank must make the same new_group calls in the same order, even for groups that it is not in, "
     "and initialize torch.distributed only once"
 )
+LARGER_WORLD_HINT: Final = "omit world_size from init_process_group, so that it reads WORLD_SIZE, or start more ranks"
 
 
 class Verdict(NamedTuple):
@@ -54,6 +56,7 @@ class StallEvidence:
     locations: Mapping[int, RankLocation] = field(default_factory=dict)
     store: WorldStore | None = None
     has_finished_ranks: bool = False
+    world_size: int = 0
 
     @cached_property
     def silent(self) -> set[int]:
@@ -106,6 +109,19 @@ def find_replaced_store(stall: StallEvidence) -> Verdict | None:
     first, is_used = stall.locations[ranks[0]], stall.store is None or stall.store.clients
     problem = f"{format_ranks(ranks)} cannot connect" if is_used else "no rank has connected"
     return Verdict([], f"{problem} to the store, because the program set {first.store_override}", hint=first.store_hint)
+
+
+def find_larger_world(stall: StallEvidence) -> Verdict | None:
+    """Find a program that waits for the address of a rank that does not exist."""
+    if stall.store is None:
+        return None
+    size = stall.world_size
+    owners = filter(None, (find_key_owner(awaited.key) for awaited in stall.store.keys.list_awaited()))
+    missing = [owner.rank for owner in owners if owner.group is None and owner.rank >= size > 0]
+    if not missing:
+        return None
+    evidence = f"the program waits for rank {min(missing)}, but the job has only {format_count(size, 'rank')}"
+    return Verdict([], evidence, hint=LARGER_WORLD_HINT)
 
 
 def find_absent(stall: StallEvidence) -> Verdict | None:
@@ -215,6 +231,7 @@ RULES: Final = (
     Rule(find_stopped),
     Rule(find_blocked),
     Rule(find_replaced_store),
+    Rule(find_larger_world),
     Rule(find_absent),
     Rule(find_reused_address),
     Rule(find_mismatched_collective),

@@ -111,6 +111,8 @@ class RunFailure:
     """The failure that a host fault led to, and to which ``exit_code``, ``raised`` and ``locations`` belong."""
     needs_repair: bool = False
     """Whether the host has a proven hardware fault, so that one failure suffices for its quarantine."""
+    early_exit_ranks: tuple[int, ...] = ()
+    """The first of the ranks that had exited with code 0 when a peer failed because it still needed them."""
 
     @property
     def remarks(self) -> tuple[str, ...]:

@@ -329,7 +329,8 @@ class HangDetector:
         behind = [rank for rank in progress.groups.find_behind(select_responsive(samples), locations) if rank != waiter]
         located = {rank: locations[rank] for rank in samples if rank in locations}
         has_finished_ranks = bool(self._round.exits.successful_ranks())
-        verdict = find_verdict(StallEvidence(samples, behind, located, self._round.store, has_finished_ranks))
+        store, world_size = self._round.store, progress.world_size
+        verdict = find_verdict(StallEvidence(samples, behind, located, store, has_finished_ranks, world_size))
         if verdict is not None and verdict.ranks:
             rank, *others = verdict.ranks
             evidence = verdict.evidence + (f", like {format_count(len(others), 'other rank')}" if others else "")

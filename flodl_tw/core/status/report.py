@@ -59,6 +59,8 @@ class RoundReport:
     """The faults that hosts reported only after the next round had formed, and that the cause therefore lacks."""
     unread_sources: dict[str, int] = field(default_factory=dict)
     """The number of hosts that could not read each source of faults, such as the kernel log."""
+    early_exit_ranks: tuple[int, ...] = ()
+    """The first of the ranks that exited with code 0 while a peer still needed them."""
 
 
 @dataclass(slots=True)
@@ -164,6 +166,7 @@ def _read_round(body: Fields) -> RoundReport:
         body.get_optional("stall_lines", body.get_strs) or (),
         body.get_optional("late_faults", body.get_strs) or (),
         {name: unread.get_int(name) for name in unread.values},
+        body.get_optional("early_exit_ranks", body.get_ints) or (),
     )
 
 

@@ -184,7 +184,7 @@ class ReportBuilder:
             self._failure = failure
             entry.cause, entry.host, entry.rank = _clean(str(failure)), failure.host, failure.rank
             entry.kind, self.errors[entry.round] = failure.kind.value, failure.raised
-            entry.cause_lines = _describe(failure)
+            entry.cause_lines, entry.early_exit_ranks = _describe(failure), failure.early_exit_ranks
             if report.result == FAILED:
                 report.reason, report.reason_lines = _clean(str(run.failure)), _describe(run.state.failure)
             # torch's own timeout can end a hang before it is reported as a stall.

@@ -1,8 +1,11 @@
 """Blame and quarantine for errors that several ranks report, on an in-memory controller."""
 
+import json
 from dataclasses import replace
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.status.report import Report
 from tests.support.in_memory import InMemoryTestCase
 from tests.support.restarts import BUG, TIMEOUT, Cluster
 
@@ -83,6 +86,20 @@ class AttributionTests(InMemoryTestCase):
         for steps in ("finish:a throw:b:closed+crash:b", "throw:b:closed finish:a crash:b"):
             failure = ErrorCluster(restarts=0).play(f"{steps} wait:30").run.state.failure
             self.assertEqual((failure.headline, failure.notes), (cause, ()), steps)
+
+    def test_report_names_an_early_exit_only_if_a_peer_needed_the_rank(self):
+        for steps, ranks in (
+            ("finish:a throw:b:closed+crash:b", (0,)),
+            ("throw:b:closed finish:a crash:b", (0,)),
+            ("finish:a throw:b:peer+crash:b", (0,)),
+            ("finish:a throw:b+crash:b", ()),
+        ):
+            cluster = ErrorCluster(restarts=0)
+            report = cluster.harness.controller.reporter.report
+            cluster.play(f"{steps} wait:30")
+            stored = json.loads(json.dumps(report.as_json()))
+            entry = Report.from_json(Fields(stored)).rounds[0]
+            self.assertEqual((entry.rank, entry.early_exit_ranks), (1, ranks), steps)
 
     def test_handled_exception_does_not_imply_exit_code_1(self):
         cluster = ErrorCluster(fatal_exit_codes=frozenset({1}))

@@ -88,6 +88,14 @@ class StoreTests(TestCase):
         store = make_store(*[b"/default_pg/0//cuda//0", b"/default_pg/0//1//cuda//0"] * 2)
         self.assertEqual(decide(replace(BARRIER, call="new_group"), BARRIER, store=store), ([], SECOND_INIT))
 
+    def test_wait_for_a_rank_beyond_the_world_names_no_suspect(self):
+        store = make_store()
+        evidence = replace(gather(BARRIER, BARRIER, store=store), world_size=2)
+        store.keys.wait(object(), [b"/default_pg/0//cpu//0/1", b"/default_pg/0//a//cpu//0/2", b"/shards/7"])
+        self.assertIsNone(find_verdict(evidence))
+        store.keys.wait(object(), [b"/default_pg/0//cpu//0/3", b"/default_pg/0//cpu//0/2"])
+        self.assertEqual(find_verdict(evidence)[:2], ([], "the program waits for rank 2, but the job has only 2 ranks"))
+
     def test_program_may_overwrite_its_own_keys(self):
         self.assertFalse(make_store(*[b"/epoch", b"/default_pg/0//step"] * 2).keys.has_reused_address)
 
