@@ -97,6 +97,8 @@ def format_headline(address: str, phase: str, failure: str | None = None, name: 
     span = slice(len(subject), len(text))
     if phase == "aborted":
         text += " by the operator"
+    if phase == "stalled" and meaning:
+        meaning = meaning.removeprefix("the job has stalled: ").replace(" has stalled: ", " is the suspect; ", 1)
     return StyledLine(f"{text}: {meaning}." if meaning else f"{text}.", PHASE_COLORS.get(phase, YELLOW), span)
 
 

@@ -17,7 +17,8 @@ class CauseTests(DisplayTestCase):
     def test_stall(self):
         world = ReportingWorld().train().report(4, 3, 4, secs=65)
         for text in self.list_displays(world):
-            self.assertIn("rank 1 on h1 has stalled: no progress for 1 min", text)
+            self.assertRegex(text, "rank 1 on h1 (has stalled:|is the suspect;) no progress for 1 min")
+            self.assertNotRegex(text, "is stalled.*has stalled")
             self.assertEqual(text.count(LOCATION), 1, text)
             self.assertNotIn("of host", text)
 

@@ -68,7 +68,7 @@ class HostFaultTests(DisplayTestCase, ExaminerTestCase):
 
     def test_fault_is_shown_with_a_stall_until_progress_resumes(self):
         self.stall({"b": (DOWN,)})
-        self.assert_shown("the job has stalled", "interface data0 on b went down")
+        self.assert_shown("no progress for", "interface data0 on b went down")
         self.assertEqual((self.list_statuses(), len(self.fetch()["host_faults"])), (["stalled", "suspected"], 1))
         self.wait(2, has_progress=True)
         self.assert_shown("data0", times=0)
