@@ -85,7 +85,7 @@ class Hardware(IdleCollector):
         await deferLater(self.node.clock, self.reply_secs)
         return HostChanges(tuple(self.changes)).to_json()
 
-    async def find_gpu_fault(self):
+    async def find_gpu_fault(self, secs):
         if Change(ChangeKind.GPU_RESET, "0") in self.changes:
             self.node.lost_at = self.node.now()
             return "GPU 0 needs a reset"
