@@ -27,7 +27,7 @@ from flodl_tw.agent.settings import FORK_SERVER_SECS, AgentSettings
 from flodl_tw.agent.workers.environment import predict_rank_environ
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.environ import is_slurm_job
-from flodl_tw.core.formatting import format_count, format_ranks
+from flodl_tw.core.formatting import format_count, format_duration, format_ranks
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, Checked, CheckHost, GpuWarning
 from flodl_tw.core.wire.imports import Imports
@@ -263,7 +263,7 @@ class Agent:
         detail = (
             f"as a spare with {format_count(len(accept.ranks), 'rank')}; waiting until needed"
             if wait >= SPARE_WAIT_SECS
-            else f"{position}; waiting for the world (up to {wait} s)"
+            else f"{position}; waiting for the world (up to {format_duration(wait)})"
         )
         line = f"joined {self.settings.endpoint} {detail}"
         self.log(line, "info" if wait >= SPARE_WAIT_SECS else ROUTINE)

@@ -88,5 +88,5 @@ def _format_timeline(report: Report) -> Iterator[str]:
     ticks = "".join(f"<span>{text.format_secs(report.secs * half / 2)}</span>" for half in range(3))
     yield f'</div><div class="axis">{ticks}</div><p class="keys">'
     for kind, label in text.format_totals(report).items():
-        yield f'<span><i class="{kind}"></i>{label.replace(kind, ACTIVITY_NAMES.get(kind, kind))}</span>'
+        yield f'<span><i class="{kind}"></i>{label}</span>'
     yield "</p>"

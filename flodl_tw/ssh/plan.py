@@ -163,9 +163,11 @@ def _read_endpoint(options: OptionReader) -> tuple[str, int]:
     source = opt.RDZV_ENDPOINT if options[opt.RDZV_ENDPOINT] else opt.MASTER_ADDR
     text, port = (options.get_text(source) or "").strip(), options.get(opt.MASTER_PORT, 0)
     try:
-        return parse_endpoint(text.removesuffix(":0"), port) if text else ("", port)
+        host, port = parse_endpoint(text.removesuffix(":0"), port) if text else ("", port)
     except ValueError as error:
         raise SettingError(options.source(source), "", str(error), "use the address of this machine") from None
+    # A wildcard is not an address that other hosts can connect to.
+    return "" if host in ("0.0.0.0", "::") else host, port  # noqa: S104
 
 
 def _read_cluster_plan(options: OptionReader, program: Sequence[str], warn: Callable[[str], None]) -> Plan:

@@ -19,7 +19,7 @@ from twisted.internet.task import deferLater
 from flodl_tw.agent.control.exchange import exchange
 from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.core.addresses import format_endpoint
-from flodl_tw.core.formatting import format_fraction
+from flodl_tw.core.formatting import format_duration, format_fraction
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.wire.framing import HEARTBEAT_HEADER
 from flodl_tw.net.connector import EndpointWrapper, create_endpoint, plaintext
@@ -60,7 +60,7 @@ class WindowState:
             if missing > 0:
                 status += f", {missing} missing"
         left = self.cap_secs if self.window_secs is None else self.window_secs
-        return status + ("" if left is None else f", {left} s left")
+        return status + ("" if left is None else f", {format_duration(left)} left")
 
 
 def read_state(data: bytes) -> WindowState | None:

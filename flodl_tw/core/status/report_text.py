@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind
-from flodl_tw.core.formatting import format_count, format_duration
+from flodl_tw.core.formatting import ACTIVITY_NAMES, format_count, format_duration
 from flodl_tw.core.sanitize import make_printable, truncate
 from flodl_tw.core.status.report import DONE, FAILED, Report, RoundReport
 from flodl_tw.core.status.report_evidence import describe_signal, list_evidence
@@ -40,7 +40,9 @@ def format_totals(report: Report) -> dict[str, str]:
     """Describe the time and share of each activity that took any."""
     total = sum(report.totals.values())
     return {
-        kind: f"{kind} {format_secs(secs)} ({secs / total:.0%})" for kind, secs in report.totals.items() if secs >= 0.05
+        kind: f"{ACTIVITY_NAMES.get(kind, kind)} {format_secs(secs)} ({secs / total:.0%})"
+        for kind, secs in report.totals.items()
+        if secs >= 0.05
     }
 
 

@@ -491,7 +491,7 @@ class ExitStatusTests(AgentTestCase):
             "token": (one, ("true",), {"FLODL_JOIN_TOKEN": TOKEN[:-1]}, "FLODL_JOIN_TOKEN"),
             "argument": ((*one, "--token", TOKEN), ("true",), {}, "visible to all users"),
             "absent": (one, ("no-such-program",), {}, "'no-such-program': it is not on PATH"),
-            "plain": (one, (str(plain),), {}, "be executed"),
+            "plain": (one, (str(plain),), {}, "not executable"),
             "none": (one, (), {}, "PROGRAM"),
         }
         address = f"{LOOPBACK}:{launcher.port}"

@@ -227,7 +227,7 @@ class OperatorCommandTests(AgentTestCase):
         self.assertEqual(agent.wait(), 1, agent.err)
         self.assertIn("operator: enough", agent.err)
         self.assertEqual(watch.wait(), 1)
-        self.assertIn(b"failed", watch.out)
+        self.assertIn(b"aborted", watch.out)
 
     def test_watch_exits_quietly_on_a_signal(self) -> None:
         controller = self.start("--min-rank-start", "9")

@@ -273,8 +273,8 @@ class TestJoinReplies(InMemoryAgentTestCase):
             self.respond(state)
         still = "still waiting for the world:"
         lines = [
-            f"{still} 6 of 8 ranks joined, 2 missing, 239 s left",
-            f"{still} 7 of 8 ranks joined, 1 missing, 239 s left",
+            f"{still} 6 of 8 ranks joined, 2 missing, 3 min 59 s left",
+            f"{still} 7 of 8 ranks joined, 1 missing, 3 min 59 s left",
         ]
         self.assertEqual(self.sink.output[1:], [overwrite_line(line) for line in lines])
         self.send(transport, Abort("x"))
@@ -288,7 +288,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
         for secs in (FIRST_POLL_SECS, REDRAW_INTERVAL_SECS):
             self.reactor.advance(secs)
             self.respond(STATE.replace(b'"joined_ranks":6', b'"joined_ranks":9'))
-        self.assertIn("ranks joined: 9, target: 8, 239 s left", self.sink.output[-1])
+        self.assertIn("ranks joined: 9, target: 8, 3 min 59 s left", self.sink.output[-1])
         self.send(transport, Abort("x"))
         self.assert_outcome(1, "aborted: x")
 

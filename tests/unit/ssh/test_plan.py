@@ -96,6 +96,7 @@ class HostfilePlanTests(PlanTestCase):
             ("--rdzv-endpoint head", ("head", 0)),
             ("--rdzv-endpoint head:0", ("head", 0)),
             ("--rdzv-endpoint head:7", ("head", 7)),
+            ("--rdzv-endpoint 0.0.0.0:7", ("", 7)),
             ("--master_port 7", ("", 7)),
             ("--master_addr head --master_port 7", ("head", 7)),
         ):
