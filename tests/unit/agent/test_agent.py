@@ -313,7 +313,7 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
 
     def test_wait_uses_timeout_from_accept(self) -> None:
         (line,) = self.sink.output
-        self.assertRegex(line, f"{ENDPOINT} .*ranks 4-5.*600 s")
+        self.assertRegex(line, f"{ENDPOINT} .*ranks 4-5.*10 min")
         self.assertEqual(self.guardian.starts, 1)
         self.assertEqual(self.timers(), [FIRST_POLL_SECS, 600 + REPLY_SECS])
         self.reactor.advance(600 + REPLY_SECS)
@@ -359,7 +359,7 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
         self.assertEqual(self.transport.value(), b"")
         without_state, with_state = self.sink.output[1:]
         self.assertNotRegex(without_state, "[0-9]")
-        self.assertRegex(with_state, "joined.* 6.*needed.* 4.* 539 s")
+        self.assertRegex(with_state, "joined.* 6.*needed.* 4.* 8 min 59 s")
 
     def test_abort_cancels_status_request(self) -> None:
         self.reactor.advance(FIRST_POLL_SECS)
