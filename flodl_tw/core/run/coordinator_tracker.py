@@ -32,7 +32,7 @@ class CoordinatorTracker:
 
     def record_exit(self, round_: Round, exit_code: int | None, error: str | None) -> RunFailure | None:
         """Record the exit, and return the round's failure if there is an ``error``."""
-        if error is not None and round_.first_failure is not None:
+        if error is not None and self.state.failure is not None and round_.first_failure is not None:
             # The launcher exits only after its links close, so the root cause can arrive after a rank's failure.
             self.ending.add_note(error)
         state = CoordinatorState.EXITED if error is None else CoordinatorState.FAILED

@@ -108,12 +108,12 @@ class Ending:
         self.state.failure = self._add_history(cause)
 
     def revise(self, round_: Round) -> None:
-        if self.state.failure is not None:
-            self.state.failure = round_.cause.reconsider(self.state.failure)
+        assert self.state.failure is not None
+        self.state.failure = round_.cause.reconsider(self.state.failure)
 
     def add_note(self, note: str) -> None:
-        if self.state.failure is not None:
-            self.state.failure = self.state.failure.with_notes(note)
+        assert self.state.failure is not None
+        self.state.failure = self.state.failure.with_notes(note)
 
     def _add_history(self, failure: RunFailure) -> RunFailure:
         restarts, has_left = self.state.restarts, bool(self.policy.restarts_left)

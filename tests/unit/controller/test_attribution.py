@@ -123,3 +123,13 @@ class AttributionTests(InMemoryTestCase):
         round_ = ErrorCluster().play("throw:b").run.round
         for rank, kind in ((None, FailureKind.RANK_ERROR), (1, FailureKind.RANK_ERROR), (0, FailureKind.HANG)):
             self.assertIs(round_.cause.explain(RunFailure(FailureKind.HANG, rank=rank)).kind, kind)
+
+
+class MismatchTests(InMemoryTestCase):
+    def test_only_the_first_lines_of_other_ranks_are_listed(self):
+        cluster = Cluster("abcdef", 6)
+        cluster.throw("a", ERRORS["mismatch"])
+        for number, host in enumerate("bcdef"):
+            cluster.throw(host, replace(TIMEOUT, line=f"train.py:{number} in step"))
+        notes = cluster.play("crash:a").run.state.ended_rounds[0].reason.notes
+        self.assertEqual(notes[1:], tuple(f"rank {rank} was at train.py:{rank - 1} in step" for rank in (1, 2, 3)))

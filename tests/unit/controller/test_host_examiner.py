@@ -113,6 +113,7 @@ class FailureTests(ExaminerTestCase):
         for hosts, wait_secs, note in (("a", 0, " on a$"), ("ab", 100, r": no other host replaced a \(quorum")):
             self.form(rounds(len(hosts), quorum=len(hosts)), hosts)
             self.leave("a", BUG)
+            self.dial("stranger", JoinOptions(unhealthy="its own problem"))
             self.dial("a", JoinOptions(unhealthy="scratch is not mounted"))
             self.harness.clock.pump([wait_secs] * 20)
             self.harness.controller.stop()
@@ -329,6 +330,19 @@ class GpuWarningTests(ExaminerTestCase):
     def test_host_trains_if_there_is_no_spare(self):
         self.start("ab", "a")
         self.assertEqual((self.world, self.job.window.quarantine), ("ab", {}))
+
+    def test_warned_spare_replaces_nobody(self):
+        self.start("abs", "a")
+        self.job.include("a", "10.0.0.1")
+        self.send("a", GpuWarning("GPU 0 needs a reset"))
+        self.crash(BUG, "b")
+        self.assertEqual((sorted(self.world), self.job.window.quarantine), (["b", "s"], {}))
+
+    def test_host_that_joins_again_has_no_warning(self):
+        self.form(rounds(2, spare_ranks=1), "ab")
+        self.job.state.gpu_warnings["s"] = "a late reply of its predecessor"
+        self.harness.dial().join(host="s", devices=1)
+        self.assertEqual(self.job.state.gpu_warnings, {})
 
     def test_warning_does_not_end_a_round(self):
         self.form(rounds(2, spare_ranks=1))
