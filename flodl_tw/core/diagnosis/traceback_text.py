@@ -14,6 +14,7 @@ EXCEPTION: Final = re.compile(r"(?P<type>[A-Za-z_][\w.<>]*)(?:: ?(?P<message>.*)
 _FRAME: Final = re.compile(r'\s*File "(?P<file>[^"\n]*)", line (?P<number>[0-9]{1,9}),? in (?P<name>.*)')
 # The place of a SyntaxError has no function. For a string that was given to eval, the caller's line says more.
 _SYNTAX_FRAME: Final = re.compile(r'  File "(?P<file>[^"<][^"\n]*)", line (?P<number>[0-9]{1,9})')
+_SYNTAX_ERROR: Final = re.compile(r"(Syntax|Indentation|Tab)Error: ")
 # An unfinished line, such as a progress bar, can precede the header.
 _HEADER: Final = re.compile(r"(?P<worker>^Original )?Traceback \(most recent call last\):(?P<rank> \(RANK [0-9]+\))?$")
 BOILERPLATE: Final = ("Exception raised from ", "Search for `cuda", "CUDA kernel errors might", "GPU device may be out")
@@ -65,9 +66,10 @@ def add_missing_headers(lines: Sequence[str]) -> list[str]:
     """Add the header that Python omits if the script itself has a SyntaxError, because no code has run."""
     completed: list[str] = []
     has_header = False
-    for line in lines:
+    for index, line in enumerate(lines):
         has_header = bool(_HEADER.search(line)) or (has_header and line.startswith(" "))
-        if not has_header and _SYNTAX_FRAME.fullmatch(line):
+        # TorchScript's messages have such lines too. A SyntaxError's has only the source line and a caret after it.
+        if not has_header and _SYNTAX_FRAME.fullmatch(line) and any(map(_SYNTAX_ERROR.match, lines[index : index + 4])):
             completed.append("Traceback (most recent call last):")
         completed.append(line)
     return completed

@@ -32,6 +32,11 @@ class SyntaxErrorTests(TestCase):
         for earlier in ("", "broken.py:1: SyntaxWarning: invalid escape\n  x = 1\n", f"{CALLER}OSError: survived\n"):
             self.assertEqual(parse_stderr_tail((earlier + SYNTAX).encode()), SYNTAX_ERROR)
 
+    def test_place_in_a_torchscript_message_does_not_hide_the_exception(self):
+        message = 'RuntimeError: \nundefined value y:\n  File "net.py", line 8\n    return y\n           ~ <--- HERE\n'
+        error = parse_stderr_tail((CALLER + message).encode())
+        self.assertEqual((error.type, error.line), ("RuntimeError", "train.py:1 in <module>: load()"))
+
     def test_evaluated_string_is_located_at_its_caller(self):
         for error in read_both(CALLER + SYNTAX.replace("broken.py", "<string>")):
             self.assertEqual(error.line, "train.py:1 in <module>: load()")
