@@ -281,7 +281,8 @@ class RoundCycle:
         self.schedule_evaluation()
 
     def _reopen_window(self, last: Round) -> None:
-        self.quarantine.release_needed(last.world.world_size)
+        # Other suspects are left to evaluate_window(), because their wait counts from the reopening.
+        self.quarantine.release_precautions(last.world.world_size)
         self.spare_checks.reset(self.policy.number, self.window.ledger.spares)
         self.window.reopen(last.world.world_size, after_failure=last.first_failure is not None)
 

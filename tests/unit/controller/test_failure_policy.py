@@ -28,8 +28,11 @@ WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
     # A suspect returns if no world can form without it, but not merely to keep the world's size.
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s wait:10", "ab", ""),
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:b wait:5 join:b", "sb", "a"),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a wait:60 drop:b wait:5 join:b", "sb", "a"),
+    ({"hosts": "abs", "quorum": 2}, "crash:a crash:a wait:60 drop:b wait:10", "sa", ""),
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a depart:s drop:s wait:10", "ab", ""),
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s wait:10 join:t crash:a", "tb", "a"),
+    ({"hosts": "abs", "quorum": 2, "rejoin_secs": 300}, "crash:a crash:a drop:b wait:200 join:b", "sb", "a"),
     # A later run first waits for other hosts.
     ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:100", "", "a"),
     ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:300", "ab", ""),
