@@ -114,7 +114,8 @@ class HostfilePlanTests(PlanTestCase):
     def test_only_variables_that_describe_this_machine_stay_here(self):
         sent = {"NCCL_DEBUG": "INFO", "HF_TOKEN": "x", "FLODL_TW_STOP_GRACE": "5", "OMPI_MCA_btl": "tcp"}
         kept = dict.fromkeys(("HOME", "SSH_AUTH_SOCK", "SLURM_JOB_ID", "RANK", "PMI_RANK", "CUDA_VISIBLE_DEVICES"), "1")
-        kept |= dict.fromkeys(("PBS_NODENUM", "POD_IP", "NCCL_HOSTID", "CUDA_MPS_PIPE_DIRECTORY", "TMP", "TEMP"), "1")
+        kept |= dict.fromkeys(("PBS_NODENUM", "POD_IP", "NCCL_HOSTID", "CUDA_MPS_PIPE_DIRECTORY", "TMP"), "1")
+        sent |= {"TEMP": "0.7", "REDIS_HOST_IP": "10.0.0.7", "HOST_IP": "10.0.0.1"}
         self.plan(**sent, **kept)
         self.assertEqual(dict(self.logins[0].setup["environ"]), self.environ | sent)
         self.assertRegex("".join(self.warnings), "^CUDA_VISIBLE_DEVICES does not apply to other hosts.*--devices")
