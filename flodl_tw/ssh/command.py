@@ -35,8 +35,8 @@ MAX_SHOWN_LINES: Final = 3
 _INSTALL: Final = "install flodl-tw there at the same path, or pass --remote-python"
 _DROPPED: Final = r"(kex|ssh)_exchange_identification|Connection (closed|reset) by \S+ port"
 _CONSEQUENCE: Final = rf"{_DROPPED}|^Disconnected from|^stdio forwarding failed"
-_PROBLEM: Final = r"(?i)\b(error|failed|denied|refused|expired|not found|no such|not known|no route)\b"
-"""Words with which a ProxyCommand or a PAM module explains why the connection then closes."""
+_ACCOUNT_REFUSED: Final = r"Access denied (by|for) |Your account has expired"
+"""PAM's reasons for closing the connection. Other text may be a jump host's banner or a harmless warning."""
 _DENIED: Final = r"Permission denied|authentication failures|Host key verification failed"
 _DISCONNECTED: Final = re.compile(
     rb"^(client_loop: |packet_write_wait: |Timeout, server |Read from remote host |Connection to \S+ closed).*\r\n",
@@ -102,7 +102,7 @@ def _list_search_paths(environ: Mapping[str, str]) -> list[str]:
 
 def is_dropped(status: int, lines: Sequence[str]) -> bool:
     """Return whether sshd closed the connection before the login, as it does beyond ``MaxStartups``."""
-    is_explained = any(_is_known_error(line) or re.search(_PROBLEM, line) for line in _remove_consequences(lines))
+    is_explained = any(_is_known_error(line) or re.match(_ACCOUNT_REFUSED, line) for line in lines)
     return status == SSH_FAILED and not is_explained and re.search(_DROPPED, "\n".join(lines)) is not None
 
 

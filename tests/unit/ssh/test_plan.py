@@ -273,7 +273,7 @@ class SshErrorTests(unittest.TestCase):
             message = explain_failure(SshHost("a", "me@a"), status, ["Welcome", text])
             self.assertTrue(message.count(text.rstrip(".")) == 1 and fix in message, message)
 
-    def test_cause_is_shown_instead_of_the_closed_connection_and_is_not_retried(self):
+    def test_cause_is_shown_instead_of_the_closed_connection(self):
         closed = [
             "kex_exchange_identification: Connection closed by remote host",
             "Connection closed by UNKNOWN port 65535",
@@ -287,8 +287,17 @@ class SshErrorTests(unittest.TestCase):
         ):
             message = explain_failure(SshHost("a", "a"), 255, [cause, *closed])
             self.assertEqual(message.rpartition("; ")[0], cause)
-            self.assertFalse(is_dropped(255, [cause, *closed]), cause)
-        self.assertTrue(is_dropped(255, ["Welcome to the jump host", *closed]))
+
+    def test_drop_is_retried_after_a_banner_or_a_warning_but_not_after_a_refusal(self):
+        for line, is_retried in (
+            ("Failed login attempts are logged.", True),
+            ("Control socket connect(/home/me/.ssh/jump): Connection refused", True),
+            ("Warning: Identity file /k not accessible: No such file or directory.", True),
+            ("channel 0: open failed: connect failed: Name or service not known", False),
+            ("Received disconnect from 10.0.0.2 port 22:2: Too many authentication failures", False),
+            ("Access denied by pam_slurm_adopt: you have no active jobs on this node", False),
+        ):
+            self.assertEqual(is_dropped(255, [line, "Connection closed by UNKNOWN port 65535"]), is_retried, line)
 
     def test_unusable_key_is_shown_with_the_denial(self):
         lines = ['Load key "/k": bad permissions', "me@a: Permission denied (publickey)."]
