@@ -18,13 +18,12 @@ _ALWAYS: Final = (
     "ControlMaster=no",
     # Only one login can listen on the port of a LocalForward or DynamicForward.
     "ExitOnForwardFailure=no",
-    "PermitLocalCommand=no",
     "RemoteCommand=none",
     "VisualHostKey=no",
 )
 _IF_KNOWN: Final = ("StdinNull=no", "SessionType=default", "ForkAfterAuthentication=no")
 """Clients before OpenSSH 8.7 refuse these options."""
-_JUMP_OPTIONS: Final = ("-oControlMaster=no", "-oLogLevel=INFO", "-oPermitLocalCommand=no", "-oVisualHostKey=no")
+_JUMP_OPTIONS: Final = ("-oControlMaster=no", "-oLogLevel=INFO", "-oVisualHostKey=no")
 """A jump host's failure to reach the next host is logged at the level INFO."""
 _HOP: Final = re.compile(r"(?:ssh://)?(?:(.*)@)?\[?(.*?)\]?(?::(\d+))?")
 

@@ -12,7 +12,7 @@ UNHELPFUL = (
     *("IgnoreUnknown UseKeychain", "UseKeychain yes", "LogLevel QUIET", "VisualHostKey yes", "IdentitiesOnly yes"),
     *("RequestTTY force", "EscapeChar 0", "ForwardAgent yes", "ForwardX11 yes", "SendEnv *", "Compression yes"),
     *("LocalForward 6006 localhost:6006", "DynamicForward 1080", "RemoteForward 22 localhost:22"),
-    *("ExitOnForwardFailure yes", "PermitLocalCommand yes", "LocalCommand cat", "StdinNull yes"),
+    *("ExitOnForwardFailure yes", "PermitLocalCommand yes", "LocalCommand true", "StdinNull yes"),
     *("ControlMaster auto", "ControlPath /run/shared-%C", "ControlPersist 600"),
 )
 

@@ -24,6 +24,9 @@ class OverrideTests(unittest.TestCase):
         options = build_options(ssh_options=("-oControlMaster=auto",))
         self.assertEqual((options["ControlMaster"], options.get("ControlPath")), ("no", None))
 
+    def test_local_command_still_runs_because_it_may_copy_the_program(self):
+        self.assertNotIn("PermitLocalCommand", str(build_options("proxyjump jump\n")))
+
     def test_new_options_go_only_to_a_client_that_knows_them(self):
         names = ("StdinNull", "SessionType", "ForkAfterAuthentication")
         options = build_options("stdinnull yes\nsessiontype none\nforkafterauthentication yes\n")
