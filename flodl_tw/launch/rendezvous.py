@@ -58,7 +58,7 @@ def read_rendezvous(
         warn(f"--rdzv-backend {format_value(backend)} has no effect. Point --rdzv-endpoint at a free port on a node.")
     starts_nodes = endpoint is not None
     conf, source = _read_conf(options, warn), options.source(opt.RDZV_CONF)
-    uses_file = backend == "c10d" and conf.get("store_type", "").lower() == "file"
+    uses_file = backend == "c10d" and conf.get("store_type", "").lower() == "file" and _names_file(options, nnodes[1])
     if uses_file and nnodes[1] > 1 and not (starts_nodes or options[opt.STANDALONE]):
         hint = "remove store_type, and pass --rdzv-endpoint HOST:PORT"
         raise options.error(opt.RDZV_CONF, "nodes cannot meet through a file", hint)
@@ -96,6 +96,12 @@ def read_rendezvous(
         can_move=backend == "c10d" and nnodes[1] == 1,
         lacks_address=nnodes[1] > 1 and not (options[opt.RDZV_ENDPOINT] or opt.MASTER_ADDR in options),
     )
+
+
+def _names_file(options: OptionReader, max_nodes: int) -> bool:
+    """Return whether the endpoint is a file. A command line may keep ``store_type=file`` beside an address."""
+    text = options[opt.RDZV_ENDPOINT] or ""
+    return ("/" in text and "://" not in text) or (max_nodes == 1 and ":" not in text)
 
 
 def _parse_secs(source: str, text: str) -> int:

@@ -135,6 +135,11 @@ class OptionTests(unittest.TestCase):
         self.assertIsNone(self.read(line).endpoint)
         self.assertRaisesRegex(SettingError, "through a file", self.read, f"--nnodes 2 {line}")
 
+    def test_file_store_does_not_override_an_address(self) -> None:
+        for line in ("--rdzv-endpoint a:29400", "--nnodes 2 --rdzv-endpoint a:29400", "--nnodes 2 --rdzv-endpoint a"):
+            job = self.read(f"--rdzv-backend c10d --rdzv-conf store_type=file {line}")
+            self.assertEqual(job.endpoint, ("a", 29400), line)
+
     def test_node_rank_is_ignored_where_torchrun_ignores_it(self) -> None:
         for line in ("", "--standalone", "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint a"):
             self.assertTrue(self.read(f"--node-rank 2 {line}").ignores_node_rank)
