@@ -10,10 +10,12 @@ from typing import Final
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import CONNECT_TIMEOUT, NODE_RANK
 from flodl_tw.config.reader import OptionReader, parse_value
+from flodl_tw.config.shared_options import TOKEN_FILE
 from flodl_tw.config.value_types import Duration, Flag, Integer
 from flodl_tw.core.addresses import LOOPBACK, is_address, parse_endpoint
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value
+from flodl_tw.core.tokens import TOKEN_VARIABLE
 from flodl_tw.core.wire.extensions import MAX_NODES
 from flodl_tw.launch.slurm import count_launchers, describe_misuse
 
@@ -157,7 +159,9 @@ def _read_endpoint(
         host, port = parse_endpoint(text or options[opt.MASTER_ADDR], C10D_PORT if text else options[opt.MASTER_PORT])
     except ValueError as error:
         raise SettingError(options.source(source), "", str(error), "use the address of one of the nodes") from None
-    return LOOPBACK if host in _WILDCARDS else host, port
+    # With a token, a wildcard works as it is, and also opens a single node's dashboard to other machines.
+    has_token = TOKEN_FILE in options or bool(options.get_env(TOKEN_VARIABLE))
+    return LOOPBACK if host in _WILDCARDS and not (has_token and max_nodes == 1) else host, port
 
 
 def _read_conf(options: OptionReader, warn: Callable[[str], None]) -> dict[str, str]:

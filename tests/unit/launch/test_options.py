@@ -120,6 +120,10 @@ class OptionTests(unittest.TestCase):
         for line in ("--master-addr 0.0.0.0 --master-port 9", "--rdzv-endpoint [::]:9", "--rdzv-endpoint 0:9"):
             self.assertEqual(self.read(f"--nnodes 2 {line}").endpoint, ("127.0.0.1", 9), line)
 
+    def test_single_node_with_a_token_keeps_its_wildcard(self) -> None:
+        self.assertEqual(self.read("--rdzv-endpoint 0.0.0.0:9 --token-file t").endpoint, ("0.0.0.0", 9))
+        self.assertEqual(self.read("--rdzv-endpoint 0.0.0.0:9").endpoint, ("127.0.0.1", 9))
+
     def test_ipv6_endpoint_needs_brackets_only_if_it_is_ambiguous(self) -> None:
         for text, endpoint in (("fd00::1:29500", ("fd00::1", 29500)), ("fd00::1:80", ("fd00::1:80", 29400))):
             self.assertEqual(self.read(f"--rdzv-endpoint {text}").endpoint, endpoint)
