@@ -24,10 +24,12 @@ class EndpointClaim:
 
     def needs_free_port(self, job: Rendezvous) -> bool:
         """Return whether the launcher of another job on this machine has the endpoint. This call blocks."""
-        # A second launcher of the same job is a spare or a replacement.
-        if job.endpoint is None or not self._job.reserve(job.endpoint, job.run_id, os.geteuid()) or not job.can_move:
+        if job.endpoint is None:
             return False
         host, port = job.endpoint
+        # A second launcher of the same job is a spare or a replacement, and may use another name for this machine.
+        if not self._job.reserve(port, job.run_id, os.geteuid()) or not job.can_move:
+            return False
         with suppress(OSError, UnicodeError):
             addresses = (str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
             if address := next(filter(is_local_address, addresses), None):

@@ -19,6 +19,7 @@ class EndpointClaimTests(ProcessTestCase):
         port = free_port()
         self.assertEqual([self.needs_free_port(port, run_id) for run_id in "aab"], [False, False, True])
         self.assertFalse(self.needs_free_port(port, "c", can_move=False))
+        self.assertFalse(self.needs_free_port(port, "a", endpoint=("localhost", port)))
 
     def test_jobs_stay_with_a_separate_controller(self):
         port = self.start().port
