@@ -232,9 +232,7 @@ def build_logins(
     shared = command.select_shared_variables(environ)
     if plan.nnodes is None:
         sent = (f"{ENVIRONMENT_PREFIX}*", SCALE_VARIABLE, "LOGLEVEL")
-        # Another installation has its own search paths.
-        paths = () if options[opt.REMOTE_PYTHON] else command.PYTHON_PATHS
-        shared = {name: text for name, text in shared.items() if command.matches_any(name, (*sent, *paths))}
+        shared = {name: text for name, text in shared.items() if command.matches_any(name, sent)}
     assert plan.controller.token is not None
     job = {
         "args": {name: encode_text(str(value)) for name, value in args.items() if value is not None},

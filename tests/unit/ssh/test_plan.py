@@ -175,7 +175,8 @@ class ClusterPlanTests(PlanTestCase):
     def plan(self, options="--backend cpu", join=None, program=sys.executable, **second):
         workers = [{"host": "a", "local_devices": [0, 2], "path": "/a"}, {"host": "b", "local_devices": [1], **second}]
         cluster = {"controller": {"host": "head", "join": join}, "workers": workers, "env": {"A": "1"}}
-        return self.read(json.dumps({"cluster": cluster}), f"--cluster FILE {options} {program} --lr 1", SECRET="x")
+        line = f"--cluster FILE {options} {program} --lr 1"
+        return self.read(json.dumps({"cluster": cluster}), line, SECRET="x", PYTHONPATH="/launcher")
 
     def test_program_is_the_coordinator_and_hosts_get_only_the_files_variables(self):
         plan = self.plan(env={"B": "2"})
