@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from flodl_tw.agent.console import ROUTINE
 from flodl_tw.agent.gpu.detection import NVIDIA, find_tool
-from flodl_tw.agent.gpu.devices import DeviceSelection
+from flodl_tw.agent.gpu.devices import DeviceSelection, ToolError
 from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
 from flodl_tw.agent.gpu.visibility import find_rank_gpus
 from flodl_tw.agent.settings import AgentSettings
@@ -86,7 +86,9 @@ class HealthChecker:
     async def check_between_rounds(self, offered: DeviceSelection) -> None:
         """Check the host, which must still have the devices that it joined with."""
         secs = RECOVERY_TIMEOUT_SECS if self.collector.suspects_gpus() else BRIEF_CHECK_SECS
-        await self._check_again(offered, Deferred.fromCoroutine(self.collector.find_gpu_fault(secs)), secs)
+        await self._check_again(
+            offered, Deferred.fromCoroutine(self.collector.find_gpu_fault(secs)), secs, has_trained=True
+        )
 
     async def check_spare(self, offered: DeviceSelection) -> str | None:
         """Check a host that has waited without ranks. Describe a bad GPU that the job may not use, if there is one."""
@@ -97,7 +99,9 @@ class HealthChecker:
             self._log_warning(problem)
         return problem
 
-    async def _check_again(self, offered: DeviceSelection, fault: Deferred[str | None], secs: float) -> None:
+    async def _check_again(
+        self, offered: DeviceSelection, fault: Deferred[str | None], secs: float, *, has_trained: bool = False
+    ) -> None:
         try:
             # The controller's deadline for a restart is shorter than the time that a first detection may take.
             detection = Deferred.fromCoroutine(self._detect_devices(offered))
@@ -111,6 +115,10 @@ class HealthChecker:
             change = None
         except UnhealthyError as error:
             change = str(error)
+            # The ranks have just used the GPUs, so a failure of the tool alone does not show that they are broken.
+            if has_trained and isinstance(error.__cause__, ToolError) and not self.collector.has_cuda_error():
+                self.log("GPU detection failed; keeping the same GPUs", "warn")
+                change = None
         # A fault names the GPU, which a failed detection does not.
         if problem := await fault or change:
             raise UnhealthyError(problem)
@@ -142,7 +150,7 @@ class HealthChecker:
         try:
             return await defer_to_daemon_thread(self.reactor, "gpus", detect)
         except (SettingError, TemporaryError, OSError) as error:
-            raise UnhealthyError(str(error)) from None
+            raise UnhealthyError(str(error)) from error
 
     async def _run_command(self) -> None:
         command, timeout = self.settings.health_check, self.settings.health_check_timeout

@@ -31,6 +31,10 @@ _MASK_NUMBER = re.compile(r"\+?([0-9]{1,9})(?![0-9])")
 """The driver reads a mask's entry with ``strtoul``, which ignores any text after the number."""
 
 
+class ToolError(TemporaryError):
+    """A vendor's tool has failed or timed out, and has listed no GPU."""
+
+
 @dataclass(frozen=True, slots=True)
 class Gpu:
     """A physical GPU, indexed in PCI bus order. ``uuid`` and ``arch`` (such as ``sm90``) are empty if unknown."""
@@ -218,7 +222,7 @@ def select_devices(
     if not view.gpus or (inventory.has_no_tool and not is_unverified):
         reason = "; ".join([*inventory.notes, *view.notes]) or "the GPU tools found none"
         if inventory.timed_out or inventory.has_failed:
-            raise TemporaryError(f"no GPU is available: {reason}; try again, or use {cpu_option} for CPU-only ranks")
+            raise ToolError(f"no GPU is available: {reason}; try again, or use {cpu_option} for CPU-only ranks")
         raise requested.error(f"no GPU is available: {reason}", f"use {cpu_option} for CPU-only ranks")
     chosen = list(view.gpus.values()) if requested.text == "all" else view.select(requested, requested.entries)
     if inventory.lost:
