@@ -1,6 +1,6 @@
 """The health checks of the GPUs, on a fake clock."""
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -9,6 +9,7 @@ from flodl_tw.agent.gpu.devices import (
     Device,
     DeviceSelection,
     Inventory,
+    ToolError,
     select_by_index,
     select_cpu_devices,
     select_devices,
@@ -79,6 +80,16 @@ class GpuCheckTests(SynchronousTestCase):
                 self.failureResultOf(check, health.UnhealthyError)
             else:
                 self.successResultOf(check)
+
+    def test_failed_tool_keeps_a_host_out_between_rounds_only_after_a_cuda_error(self):
+        self.patch(health, "defer_to_daemon_thread", lambda *args: fail(ToolError("no GPU is available")))
+        choice = select_cpu_devices(1)
+        settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=lambda: choice)
+        checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: None)
+        checker.collector = IdleCollector()
+        self.successResultOf(checker.check_between_rounds(choice))
+        checker.collector.has_cuda_error = lambda: True
+        self.failureResultOf(checker.check_between_rounds(choice), health.UnhealthyError)
 
     def test_hung_detection_is_only_a_warning(self):
         clock, lines, choice = Clock(), [], select_cpu_devices(1)
