@@ -154,6 +154,7 @@ class ExitCodes(ValueType[frozenset[int]]):
 
     metavar = "CODES"
     limits = "1 to 255"
+    hint = "separate the codes with commas, as in 2,42"
 
     def parse(self, text: str) -> frozenset[int]:
         return frozenset(Integer(1, 255).parse(code.strip()) for code in text.split(","))

@@ -68,7 +68,8 @@ def _format_exit(failure: RunFailure) -> str:
         return "raised an exception"
     if code < 0:
         return f"was killed by {format_signal(-code)}"
-    is_exception = error is not None and error.line and not failure.symptoms & {Symptom.NO_EXCEPTION, Symptom.CRASH}
+    has_raised = error is not None and error.line and error.type != "SystemExit"
+    is_exception = has_raised and not failure.symptoms & {Symptom.NO_EXCEPTION, Symptom.CRASH}
     return f"raised an exception (exit code {code})" if is_exception else f"exited with code {code}"
 
 

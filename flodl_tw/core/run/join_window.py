@@ -437,7 +437,7 @@ def create_closed_refusal(phase: Phase, *, has_nnodes: bool = False) -> Refusal:
     hint = "wait for the next run"
     if phase not in (Phase.DONE, Phase.FAILED):
         hint += "; to admit late hosts, " + (
-            "start the job with --nnodes MIN:MAX and --max-restarts"
+            "start the job with --max-restarts, and a larger MAX in --nnodes MIN:MAX"
             if has_nnodes
             else "use flodl-tw controller with --max-ranks or --spare-ranks"
         )

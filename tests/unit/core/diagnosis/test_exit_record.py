@@ -4,6 +4,8 @@ from textwrap import indent
 from unittest import TestCase
 
 from flodl_tw.core.diagnosis.exit_record import read_exit_file
+from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.failure_text import format_headline
 from flodl_tw.core.diagnosis.signatures import classify
 from flodl_tw.core.diagnosis.stderr import explain_crashed_subprocess, locate_last_fault, parse_stderr_tail
 from flodl_tw.core.wire.rank_errors import NO_EXCEPTION, RankError
@@ -133,3 +135,9 @@ class StderrTests(TestCase):
         expected = RankError(broken.type, "a subprocess crashed: Segmentation fault", "own.py:2 in f")
         self.assertEqual(explain_crashed_subprocess(broken, stderr), expected)
         self.assertEqual(explain_crashed_subprocess(PRINTED, stderr), PRINTED)
+
+    def test_call_of_sys_exit_is_not_called_an_exception(self):
+        failure = RunFailure(FailureKind.RANK_EXIT, "", "a", 0, 42).with_error(
+            RankError("SystemExit", "42", "a.py:1 in f")
+        )
+        self.assertEqual(format_headline(failure), "rank 0 on a exited with code 42")
