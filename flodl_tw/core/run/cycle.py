@@ -115,7 +115,7 @@ class RoundCycle:
             return
         # The clock has advanced slightly, but these inputs yield the same decision.
         inputs = DecisionInputs(window.settings, window.snapshot())
-        if isinstance(decision, Formed) and self.quarantine.replace_warned_host():
+        if isinstance(decision, Formed) and self._improve_world():
             self.schedule_evaluation()
         elif isinstance(decision, Formed):
             self._form(decision.why, inputs)
@@ -126,6 +126,12 @@ class RoundCycle:
                 history = f"round {ended.round} ended earlier: {ended.reason}"
                 failure = failure.with_history(history)
             self.ending.fail(None, failure, expects_world=self.expects_world(), inputs=inputs)
+
+    def _improve_world(self) -> bool:
+        """Exchange one host of the world that is about to form for a better spare. Return whether there was one."""
+        if self.previous is not None and self.window.prefer_larger_spare(self.previous.members):
+            return True
+        return self.quarantine.replace_warned_host()
 
     def _refill_window(self) -> None:
         if self.previous is not None:

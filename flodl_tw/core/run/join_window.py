@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -230,6 +230,22 @@ class JoinWindow:
             # An oversized host is better than none, unless the world size must be exact.
             if ledger.world_ranks < target and self._initial_settings.most_ranks is None and self._has_room(0, None):
                 ledger.promote_spare(member)
+
+    def prefer_larger_spare(self, previous: Container[Member]) -> bool:
+        """Give a place that a small host has just filled to a larger one that came later. Return whether it did.
+
+        This applies only to ``--nnodes``, which limits the number of hosts. The ``previous`` world's hosts stay.
+        """
+        if self.torchrun.max_hosts is None or not self.ledger.spares:
+            return False
+        world = list(self.ledger.world())
+        smallest = min((member for member in world if member not in previous), key=lambda each: each.size, default=None)
+        others = [member for member in world if member is not smallest]
+        if smallest is None or self.count_with_spares(others, self._max_ranks) <= self.usable_ranks:
+            return False
+        self.ledger.demote(smallest)
+        self.refill()
+        return True
 
     @property
     def elapsed(self) -> float:
