@@ -37,6 +37,7 @@ _DROPPED: Final = r"(kex|ssh)_exchange_identification|Connection (closed|reset) 
 _CONSEQUENCE: Final = rf"{_DROPPED}|^Disconnected from|^stdio forwarding failed"
 _ACCOUNT_REFUSED: Final = r"Access denied (by|for) |Your account has expired"
 """PAM's reasons for closing the connection. Other text may be a jump host's banner or a harmless warning."""
+_SKIPPED_KEY: Final = r"^Load key |^no such identity"
 _DENIED: Final = r"Permission denied|authentication failures|Host key verification failed"
 _DISCONNECTED: Final = re.compile(
     rb"^(client_loop: |packet_write_wait: |Timeout, server |Read from remote host |Connection to \S+ closed).*\r\n",
@@ -46,7 +47,7 @@ _SSH_ERRORS: Final = (
     (r"Host key for .* has changed", "confirm the new key with the host's administrator, and update known_hosts"),
     (r"Host key verification failed", "run ssh {target} once, to check and accept its key"),
     (r"authentication failures", "name the host's key in ~/.ssh/config, with IdentityFile and IdentitiesOnly yes"),
-    (r"^Load key |^no such identity", "check that key, and IdentityFile in ~/.ssh/config"),
+    (_SKIPPED_KEY, "check that key, and IdentityFile in ~/.ssh/config"),
     (r"Bad owner or permissions|\bline \d+: Bad ", "correct that file"),
     (r"Permission denied \(", "ssh cannot ask for a password here; run ssh-copy-id {target}, or ssh-add your key"),
     (r"Could not resolve hostname", "check the name, or give it a HostName in ~/.ssh/config"),
@@ -102,7 +103,9 @@ def _list_search_paths(environ: Mapping[str, str]) -> list[str]:
 
 def is_dropped(status: int, lines: Sequence[str]) -> bool:
     """Return whether sshd closed the connection before the login, as it does beyond ``MaxStartups``."""
-    is_explained = any(_is_known_error(line) or re.match(_ACCOUNT_REFUSED, line) for line in lines)
+    # ssh tries the next key, and reports a denial if none works.
+    reasons = (line for line in lines if not re.match(_SKIPPED_KEY, line))
+    is_explained = any(_is_known_error(line) or re.match(_ACCOUNT_REFUSED, line) for line in reasons)
     return status == SSH_FAILED and not is_explained and re.search(_DROPPED, "\n".join(lines)) is not None
 
 
