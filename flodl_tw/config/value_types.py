@@ -157,7 +157,9 @@ class ExitCodes(ValueType[frozenset[int]]):
     hint = "separate the codes with commas, as in 2,42"
 
     def parse(self, text: str) -> frozenset[int]:
-        return frozenset(Integer(1, 255).parse(code.strip()) for code in text.split(","))
+        integer = Integer(1, 255)
+        integer.hint = self.hint
+        return frozenset(integer.parse(code.strip()) for code in text.split(","))
 
 
 class Size(Integer):
