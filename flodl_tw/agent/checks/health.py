@@ -83,10 +83,10 @@ class HealthChecker:
         await self._run_command()
         return current
 
-    async def check_between_rounds(self, offered: DeviceSelection) -> None:
-        """Check the host, which must still have the devices that it joined with."""
+    async def check_between_rounds(self, offered: DeviceSelection) -> str | None:
+        """Check that the host still has the devices that it joined with. Return a reason to prefer a spare, if any."""
         secs = RECOVERY_TIMEOUT_SECS if self.collector.suspects_gpus() else BRIEF_CHECK_SECS
-        await self._check_again(
+        return await self._check_again(
             offered, Deferred.fromCoroutine(self.collector.find_gpu_fault(secs)), secs, has_trained=True
         )
 
@@ -101,7 +101,8 @@ class HealthChecker:
 
     async def _check_again(
         self, offered: DeviceSelection, fault: Deferred[str | None], secs: float, *, has_trained: bool = False
-    ) -> None:
+    ) -> str | None:
+        warning = None
         try:
             # The controller's deadline for a restart is shorter than the time that a first detection may take.
             detection = Deferred.fromCoroutine(self._detect_devices(offered))
@@ -116,13 +117,16 @@ class HealthChecker:
         except UnhealthyError as error:
             change = str(error)
             # The ranks have just used the GPUs, so a failure of the tool alone does not show that they are broken.
-            if has_trained and isinstance(error.__cause__, ToolError) and not self.collector.has_cuda_error():
+            # A host of a larger world leaves all the same, which lets another take its place.
+            is_tool_error = has_trained and isinstance(error.__cause__, ToolError)
+            if is_tool_error and not (self.collector.has_cuda_error() or self.collector.has_peers()):
                 self.log("GPU detection failed; keeping the same GPUs", "warn")
-                change = None
+                warning, change = change, None
         # A fault names the GPU, which a failed detection does not.
         if problem := await fault or change:
             raise UnhealthyError(problem)
         await self._run_command()
+        return warning
 
     async def _warn_of_bad_gpu(self, selection: DeviceSelection, warning: OneShot[str]) -> None:
         if problem := await self._find_bad_gpu(selection):

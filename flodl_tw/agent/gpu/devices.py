@@ -222,7 +222,9 @@ def select_devices(
     if not view.gpus or (inventory.has_no_tool and not is_unverified):
         reason = "; ".join([*inventory.notes, *view.notes]) or "the GPU tools found none"
         if inventory.timed_out or inventory.has_failed:
-            raise ToolError(f"no GPU is available: {reason}; try again, or use {cpu_option} for CPU-only ranks")
+            # With this message, the tool has worked, and the driver has no GPU.
+            error = TemporaryError if "No devices were found" in reason else ToolError
+            raise error(f"no GPU is available: {reason}; try again, or use {cpu_option} for CPU-only ranks")
         raise requested.error(f"no GPU is available: {reason}", f"use {cpu_option} for CPU-only ranks")
     chosen = list(view.gpus.values()) if requested.text == "all" else view.select(requested, requested.entries)
     if inventory.lost:

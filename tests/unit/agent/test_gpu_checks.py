@@ -17,6 +17,7 @@ from flodl_tw.agent.gpu.devices import (
 from flodl_tw.agent.gpu.smi_parsers import parse_nvidia
 from flodl_tw.agent.gpu.visibility import distribute_devices
 from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.core.errors import TemporaryError
 from flodl_tw.core.run.settings import RoundSettings
 from tests.support.evidence import IdleCollector
 
@@ -81,15 +82,23 @@ class GpuCheckTests(SynchronousTestCase):
             else:
                 self.successResultOf(check)
 
-    def test_failed_tool_keeps_a_host_out_between_rounds_only_after_a_cuda_error(self):
+    def test_failed_tool_does_not_end_a_job_on_one_host_without_a_cuda_error(self):
         self.patch(health, "defer_to_daemon_thread", lambda *args: fail(ToolError("no GPU is available")))
         choice = select_cpu_devices(1)
         settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=lambda: choice)
         checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: None)
         checker.collector = IdleCollector()
-        self.successResultOf(checker.check_between_rounds(choice))
-        checker.collector.has_cuda_error = lambda: True
-        self.failureResultOf(checker.check_between_rounds(choice), health.UnhealthyError)
+        self.assertEqual(self.successResultOf(checker.check_between_rounds(choice)), "no GPU is available")
+        for name in ("has_cuda_error", "has_peers"):
+            checker.collector = IdleCollector()
+            setattr(checker.collector, name, lambda: True)
+            self.failureResultOf(checker.check_between_rounds(choice), health.UnhealthyError)
+
+    def test_driver_without_devices_is_not_a_failure_of_the_tool(self):
+        for text, is_tool_error in (("No devices were found", False), ("Failed to initialize NVML", True)):
+            inventory = Inventory(None, (), (f"nvidia-smi failed: {text}",), has_failed=True)
+            error = self.assertRaises(TemporaryError, select_devices, None, inventory, {})
+            self.assertEqual(isinstance(error, ToolError), is_tool_error, text)
 
     def test_hung_detection_is_only_a_warning(self):
         clock, lines, choice = Clock(), [], select_cpu_devices(1)
