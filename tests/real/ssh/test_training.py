@@ -31,7 +31,7 @@ class HostfileTests(SshTestCase):
         self.assert_ends(launcher, 0)
         self.assertEqual([(self.work / f"sum.{rank}").read_text() for rank in (0, 1)], ["3 in round 2"] * 2)
         self.assert_says_once(launcher, "RuntimeError: simulated bad batch")
-        self.assert_says_once(launcher, "rank 0 on alder")
+        self.assert_says_once(launcher, "rank 0 on alder hung")
 
     def test_file_order_and_slots_set_the_ranks(self):
         self.boot("alder", "birch", "cedar")
