@@ -64,7 +64,7 @@ class Benchmark:
         for case, (_, output, ended_at) in self.run_cases("sleep", "gil", "stop", "skip"):
             found = re.search(rf"(?s)job failed after .*rank {case[1]} on \S+ hung: .*", output)
             named += bool(found)
-            if found and re.search(rf"rank {case[1]} (is|waits) at .* in inject\b", found[0]):
+            if found and re.search(rf"rank {case[1]}( on \S+)? (is|waits) at .* in inject\b", found[0]):
                 located += 1
                 delays.append(ended_at - float(re.search(r"injected at (\S+)", output)[1]) - HANG_TIMEOUT_SECS)
             else:

@@ -52,7 +52,7 @@ NOT_MESSAGES = re.compile(
 )
 """Help text, descriptions for the reference pages, CSS, and parts of shell commands."""
 IN_USE = re.compile(
-    r"start the job with --nnodes MIN:MAX|"
+    r"a larger MAX in --nnodes MIN:MAX|"
     r"\(--persist\)|refused with --tls-required|ignores --node-rank and --nnodes|\S+ \(or --nproc\)"
 )
 """Phrases that are printed only if the user has set the option, or that give each command's spelling."""

@@ -35,9 +35,12 @@ class Plan:
     def has_failover(self):
         return bool(self.options.get("resume-timeout"))
 
-    def can_form_world(self, sizes):
+    def can_form_world(self, sizes, *, is_first=False):
         """Return whether some of the hosts with these rank counts make up a world that the options allow."""
         choices = (choice for count in range(1, len(sizes) + 1) for choice in combinations(sizes, count))
+        if is_first and not self.nnodes and self.options["min-rank-start"] == self.options["target-ranks"]:
+            # --max-ranks applies only once a world is running.
+            choices = (choice for choice in choices if sum(choice) <= self.options["target-ranks"])
         return any(map(self._is_allowed, choices))
 
     def count_most_ranks(self, sizes, host_count):

@@ -141,7 +141,7 @@ def _is_justified(job, ending):
     if kind is FailureKind.STOPPED:
         return is_stopped
     if kind in (FailureKind.JOIN_WINDOW, FailureKind.NO_HOSTS):
-        return not job.plan.can_form_world(ending.available)
+        return not job.plan.can_form_world(ending.available, is_first=not job.current.state.ended_rounds)
     if "already finished" in str(ending.failure):
         return ending.has_released_host and not job.plan.can_form_world(ending.connected)
     return kind is FailureKind.ABORTED or not ending.has_budget

@@ -69,7 +69,7 @@ class LaunchTests(AgentTestCase):
         late = self.start_node("--nnodes 2 --max-restarts 1 --host c", "true")
         late.wait_for_log("is full; waiting")
         self.assertNotIn("another host has this name", late.err)
-        owner.wait_for_log("with --nnodes MIN:MAX")
+        owner.wait_for_log("in --nnodes MIN:MAX")
 
     def test_late_launcher_on_the_same_machine_joins_without_waiting_for_the_name(self) -> None:
         options = "--nnodes 1:2 --max-restarts 1 --rdzv-conf last_call_timeout=1"
