@@ -145,7 +145,8 @@ RENDEZVOUS = (
     ),
     Difference(
         "`0.0.0.0`, `::`",
-        "As an endpoint or `--master-addr`, they mean 127.0.0.1. A job with one node then listens only on loopback.",
+        "As an endpoint or `--master-addr`, they mean 127.0.0.1. A job with one node then listens only on "
+        "loopback, unless it has a token.",
         "No other machine can connect to these addresses.",
     ),
     Difference(
