@@ -111,7 +111,8 @@ class CallMeter(Meter):
         calls = Counter[str]()
         for entry in self._profile.getstats():
             code = entry.code
-            if code.co_filename.startswith(PACKAGE):
+            # Python 3.14 lists some built-in functions by name.
+            if not isinstance(code, str) and code.co_filename.startswith(PACKAGE):
                 name = getattr(code, "co_qualname", code.co_name)
                 calls[f"{code.co_filename.removeprefix(PACKAGE)}:{code.co_firstlineno} {name}"] += entry.callcount
         return calls
