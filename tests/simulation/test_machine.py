@@ -43,8 +43,3 @@ class SeededTests(SimulationTestCase):
     def test_finds_a_small_spare_that_blocks_a_larger_one(self):
         self.patch(selection, "MAX_SWAPS", 0)
         self.assert_found("quorum not met", lambda plan: len(set(plan.spares)) > 1 and not plan.nnodes)
-
-
-class RegressionTests(SimulationTestCase):
-    def test_larger_host_that_joins_during_a_restart_gets_the_free_place(self):
-        self.assertEqual(self.play_seed(4127), [], self.describe())

@@ -117,8 +117,8 @@ class HealthChecker:
         except UnhealthyError as error:
             change = str(error)
             # The ranks have just used the GPUs, so a failure of the tool alone does not show that they are broken.
-            # A host of a larger world leaves all the same, which lets another take its place.
-            is_tool_error = has_trained and isinstance(error.__cause__, ToolError)
+            # A host leaves all the same if that does not end the job: it has peers, or returns with --persist.
+            is_tool_error = has_trained and isinstance(error.__cause__, ToolError) and not self.settings.persist
             if is_tool_error and not (self.collector.has_cuda_error() or self.collector.has_peers()):
                 self.log("GPU detection failed; keeping the same GPUs", "warn")
                 warning, change = change, None
