@@ -1,4 +1,4 @@
-"""What a controller needs from a launcher in the same process."""
+"""The interface between a controller and a launcher in the same process."""
 
 from __future__ import annotations
 

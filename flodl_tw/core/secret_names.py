@@ -38,7 +38,7 @@ _DATA_NAME: Final = rf"(?:^|_)(?:(?:{_DATA_KINDS})_(?:key|token|pass)|(?:{_INDEX
 _AMBIGUOUS_NAME: Final = r"(?:(?:^|_)(?:key|pat)|token)$"
 _ABBREVIATION: Final = r"(?:^|_)(?:pw|pat)$"
 _WEIGHT_OR_PATTERN: Final = r".{0,5}|\d*\.\d+|[\w./-]*(?:\*|\{\w*\})[\w.*/-]*"
-"""What ``pw`` and ``pat`` hold if they stand for a weight, patience or a file pattern."""
+"""The values of ``pw`` and ``pat`` if they stand for a weight, patience or a file pattern."""
 _ORDINARY_VALUE: Final = r"(?i)true|false|none|null|\$\{?[a-z_]+\}?|[\w./~-]+\.(?:json|ya?ml|txt|pem|key|py)"
 """Switches, references to variables, and file names."""
 _SYMBOL: Final = r"[<\[].*[>\]]|.{0,5}"
@@ -54,7 +54,7 @@ _GENERATED: Final = (
 
 
 class Source(Enum):
-    """Where a named value appears."""
+    """The kind of text that contains a named value."""
 
     TEXT = auto()
     ARGUMENT = auto()

@@ -38,7 +38,7 @@ _EQUIVALENTS: Final = {
     "--exclude": "remove those hosts from --hostfile, or choose GPUs with --devices",
     "--ssh-port": "set Port for those hosts in ~/.ssh/config",
 }
-"""What to use in place of the options of DeepSpeed, Accelerate and mpirun."""
+"""The equivalents of the options of DeepSpeed, Accelerate and mpirun."""
 
 
 def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:

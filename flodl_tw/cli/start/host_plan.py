@@ -14,7 +14,7 @@ from flodl_tw.core.errors import TemporaryError
 
 
 class DeviceSource(Protocol):
-    """Where a command's devices come from. Both methods block, and raise SettingError or TemporaryError."""
+    """The source of a command's devices. Both methods block, and raise SettingError or TemporaryError."""
 
     def select(self, log: Callable[[str], None]) -> DeviceSelection:
         """Return the devices at startup."""
@@ -24,7 +24,7 @@ class DeviceSource(Protocol):
 
 
 class HostPlan(NamedTuple):
-    """What an agent starts with."""
+    """The configuration with which an agent starts."""
 
     settings: AgentSettings
     choice: DeviceSelection
