@@ -234,14 +234,15 @@ class JoinWindow:
     def prefer_larger_spare(self, previous: Container[Member]) -> bool:
         """Give a place that a small host has just filled to a larger one that came later. Return whether it did.
 
-        This applies only to ``--nnodes``, which limits the number of hosts. The ``previous`` world's hosts stay.
+        This applies only to ``--nnodes``, which limits the number of hosts, and only to hosts not in ``previous``.
         """
         if self.torchrun.max_hosts is None or not self.ledger.spares:
             return False
         world = list(self.ledger.world())
         smallest = min((member for member in world if member not in previous), key=lambda each: each.size, default=None)
         others = [member for member in world if member is not smallest]
-        if smallest is None or self.count_with_spares(others, self._max_ranks) <= self.usable_ranks:
+        # refill() can select that host again. The count must include it, or this method could be called forever.
+        if smallest is None or self.count_with_spares(others, self._max_ranks, smallest) <= self.usable_ranks:
             return False
         self.ledger.demote(smallest)
         self.refill()

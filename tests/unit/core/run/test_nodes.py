@@ -45,6 +45,21 @@ class NodeTests(NodeTestCase):
         self.assertIn("window-closed", self.join("d").reason)
         self.assertEqual(self.advance(), "abbbbcc")
 
+    def test_restart_forms_if_the_smallest_new_host_is_needed_for_the_rank_multiple(self) -> None:
+        self.start(1, 4, rounds=RoundSettings(max_restarts=1, rank_multiple=4, max_backoff_secs=0, spare_ranks=8))
+        *survivors, lost = (self.join(host, size) for host, size in zip("abcd", (8, 2, 8, 2), strict=True))
+        self.advance()
+        for member in (*survivors, lost):
+            self.job.handle_extension(member, CanRestart(1))
+        self.join("e", 8)
+        self.job.link_closed(lost, LinkCloseReason.CLOSED)
+        self.advance()
+        self.join("d", 2)
+        for member in survivors:
+            self.job.handle_extension(member, Ready(0))
+        self.advance(60)
+        self.assertEqual(len(self.advance()), 20)
+
     def test_controllers_host_has_rank_0_unless_another_has_node_rank_0(self) -> None:
         for options, order in (({}, "cab"), ({"node_rank": 1}, "cba"), ({"node_rank": 0}, "bca")):
             self.start(3, 3, first_host="c")
