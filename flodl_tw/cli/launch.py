@@ -34,6 +34,7 @@ from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
 from flodl_tw.launch.shared_endpoint import EndpointClaim
 from flodl_tw.launch.slurm import read_step
+from flodl_tw.storage.job_dir import JobDirectory
 
 
 def _raise(error: Exception) -> NoReturn:
@@ -110,7 +111,8 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 def _run_node(
     console: Console, options: OptionReader, job: Rendezvous, settings: AgentSettings, choice: DeviceSelection
 ) -> int:
-    claim, can_resume = EndpointClaim(), settings.own_store and settings.token is not None
+    claim = EndpointClaim(JobDirectory(options.environ))
+    can_resume = settings.own_store and settings.token is not None
     # With failover, a closed port may belong to a separate controller that is restarting.
     if job.is_host is not False and not can_resume and claim.needs_free_port(job):
         console.show(f"another job uses {settings.endpoint}; this one takes a free port")

@@ -1,15 +1,23 @@
 """When a one-node job leaves its endpoint to another job."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
+from flodl_tw.launch.host_name import Reservation
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.shared_endpoint import EndpointClaim
-from tests.loopback.process import ProcessTestCase, free_port
+from flodl_tw.storage.job_dir import JobDirectory
+from tests.loopback.agents import SH, AgentTestCase
+from tests.loopback.process import free_port, until
 
 
-class EndpointClaimTests(ProcessTestCase):
+class EndpointClaimTests(AgentTestCase):
+    def setUp(self):
+        super().setUp()
+        self.environ = {"HOME": str(self.create_temp_dir())}
+
     def needs_free_port(self, port, run_id, **fields):
-        claim = EndpointClaim()
+        claim = EndpointClaim(JobDirectory(self.environ))
         self.addCleanup(claim._job.release)
         self.addCleanup(claim._port.release)
         job = Rendezvous(("127.0.0.1", port), (1, 1), run_id, 600, 30, None, can_move=True)
@@ -24,3 +32,13 @@ class EndpointClaimTests(ProcessTestCase):
     def test_jobs_stay_with_a_separate_controller(self):
         port = self.start().port
         self.assertEqual([self.needs_free_port(port, run_id) for run_id in "ab"], [False, False])
+
+    def test_launcher_stays_with_its_own_job_although_that_holds_no_reservation(self):
+        port, done = free_port(), self.create_temp_dir() / "done"
+        argv = (f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=a", "--no-python", *SH)
+        first = self.command("launch", *argv, f"until [ -e {done} ]; do sleep 0.1; done", environ=self.environ)
+        until(lambda: JobDirectory(self.environ).read_records(lambda line: None), "the job's record")
+        with patch.object(Reservation, "reserve", return_value=True):
+            self.assertEqual([self.needs_free_port(port, run_id) for run_id in "ab"], [False, True])
+        done.touch()
+        self.assertEqual(first.wait(), 0)
