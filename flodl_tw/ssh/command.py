@@ -46,7 +46,10 @@ _DISCONNECTED: Final = re.compile(
 _SSH_ERRORS: Final = (
     (r"Host key for .* has changed", "confirm the new key with the host's administrator, and update known_hosts"),
     (r"Host key verification failed", "run ssh {target} once, to check and accept its key"),
-    (r"authentication failures", "name the host's key in ~/.ssh/config, with IdentityFile and IdentitiesOnly yes"),
+    (
+        r"Too many authentication failures",
+        "name the host's key in ~/.ssh/config, with IdentityFile and IdentitiesOnly yes",
+    ),
     (_SKIPPED_KEY, "check that key, and IdentityFile in ~/.ssh/config"),
     (r"Bad owner or permissions|\bline \d+: Bad ", "correct that file"),
     (r"Permission denied \(", "ssh cannot ask for a password here; run ssh-copy-id {target}, or ssh-add your key"),
