@@ -154,7 +154,7 @@ class ExitCodes(ValueType[frozenset[int]]):
 
     metavar = "CODES"
     limits = "1 to 255"
-    hint = "separate the codes with commas, as in 2,42"
+    hint = "list such codes with commas, as in 2,42"
 
     def parse(self, text: str) -> frozenset[int]:
         integer = Integer(1, 255)
