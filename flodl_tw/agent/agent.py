@@ -197,15 +197,11 @@ class Agent:
                 if outcome == passed or await self._prepare_round(link, notices, self._check_spare(link)):
                     passed = outcome
                     link.send_extension(Checked(outcome.round))
-            elif await self._prepare_round(link, notices, self._check_between_rounds(link)):
+            elif await self._prepare_round(link, notices, self._health.check_between_rounds(self.choice)):
                 link.send_ready(outcome.round)
                 self.log(f"ready for round {outcome.round + 1}; waiting for its world", ROUTINE)
             # The controller times out restarts, and the link reports a dead controller.
             wait = MAX_WAIT
-
-    async def _check_between_rounds(self, link: JoinLink) -> None:
-        if warning := await self._health.check_between_rounds(self.choice):
-            link.send_extension(GpuWarning(warning))
 
     async def _check_spare(self, link: JoinLink) -> None:
         self.log("the next world needs this host; checking it", ROUTINE)

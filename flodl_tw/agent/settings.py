@@ -91,6 +91,8 @@ class AgentSettings:
     health_check_timeout: float = opt.HEALTH_CHECK_TIMEOUT.default
     detect_devices: Callable[[], DeviceSelection] | None = field(default=None, repr=False, compare=False)
     """Repeats GPU detection. It blocks, and raises SettingError or TemporaryError."""
+    keeps_gpus: bool = False
+    """Whether the host stays if that detection fails without naming a GPU. Otherwise, it leaves to be replaced."""
     preload: tuple[str, ...] = ()
     """The modules that the fork server imports, in order. Empty without warm restarts."""
     startup_failure: Outcome | None = None

@@ -103,7 +103,9 @@ def join_from_launcher(
         settings, choice = _plan_from_options(settings, options, environ, probe, console)
     else:
         source = FlodlDevices(spec.local_devices, environ, probe or GpuProbe(environ))
-        settings, choice = plan_host(settings, source, console.show, can_wait=settings.persist)
+        settings, choice = plan_host(
+            replace(settings, keeps_gpus=True), source, console.show, can_wait=settings.persist
+        )
     for note in (*warnings, *choice.notes):
         console.show(note)
     return _run_agent(settings, choice, environ, console)

@@ -73,7 +73,7 @@ def run(args: Mapping[str, object], program: list[str], environ: Mapping[str, st
     server = controller.start_controller(LOOPBACK, 0)
     console.show(f"dashboard: http://{LOOPBACK}:{server.port}/")
     # The token never leaves this process.
-    settings = replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token)
+    settings = replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token, keeps_gpus=True)
     for plan in divide_host(HostPlan(settings, choice), hosts):
         agents.add(plan.settings, plan.choice, controller)
     return run_job(job)

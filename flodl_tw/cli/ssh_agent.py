@@ -74,7 +74,7 @@ def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Map
         settings = replace(settings, nnodes=tuple(job["nnodes"]))
     else:
         source = FlodlDevices(job["devices"] or None, environ, GpuProbe(environ))
-        settings, choice = plan_host(settings, source, warn)
+        settings, choice = plan_host(replace(settings, keeps_gpus=True), source, warn)
     for line in (*warnings, *choice.notes):
         warn(line)
     if settings.log_dir is not None:

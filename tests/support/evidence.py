@@ -15,9 +15,6 @@ class IdleCollector:
     async def handle_request(self, request):
         return HostChanges().to_json()
 
-    def has_peers(self):
-        return False
-
     def has_cuda_error(self):
         return False
 

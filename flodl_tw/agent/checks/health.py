@@ -56,6 +56,7 @@ class HealthChecker:
 
     def __post_init__(self) -> None:
         self._is_first_join = True
+        self._has_cuda_error = False
         self._logged_warning: str | None = None
         self.gpu_warning = OneShot[str]()
         """Fires if the check before the latest join finds a bad GPU, which the job might not use."""
@@ -83,12 +84,11 @@ class HealthChecker:
         await self._run_command()
         return current
 
-    async def check_between_rounds(self, offered: DeviceSelection) -> str | None:
-        """Check that the host still has the devices that it joined with. Return a reason to prefer a spare, if any."""
+    async def check_between_rounds(self, offered: DeviceSelection) -> None:
+        """Check the host, which must still have the devices that it joined with."""
+        self._has_cuda_error = self.collector.has_cuda_error()
         secs = RECOVERY_TIMEOUT_SECS if self.collector.suspects_gpus() else BRIEF_CHECK_SECS
-        return await self._check_again(
-            offered, Deferred.fromCoroutine(self.collector.find_gpu_fault(secs)), secs, has_trained=True
-        )
+        await self._check_again(offered, Deferred.fromCoroutine(self.collector.find_gpu_fault(secs)), secs)
 
     async def check_spare(self, offered: DeviceSelection) -> str | None:
         """Check a host that has waited without ranks. Describe a bad GPU that the job may not use, if there is one."""
@@ -99,10 +99,7 @@ class HealthChecker:
             self._log_warning(problem)
         return problem
 
-    async def _check_again(
-        self, offered: DeviceSelection, fault: Deferred[str | None], secs: float, *, has_trained: bool = False
-    ) -> str | None:
-        warning = None
+    async def _check_again(self, offered: DeviceSelection, fault: Deferred[str | None], secs: float) -> None:
         try:
             # The controller's deadline for a restart is shorter than the time that a first detection may take.
             detection = Deferred.fromCoroutine(self._detect_devices(offered))
@@ -116,17 +113,10 @@ class HealthChecker:
             change = None
         except UnhealthyError as error:
             change = str(error)
-            # The ranks have just used the GPUs, so a failure of the tool alone does not show that they are broken.
-            # A host leaves all the same if that does not end the job: it has peers, or returns with --persist.
-            is_tool_error = has_trained and isinstance(error.__cause__, ToolError) and not self.settings.persist
-            if is_tool_error and not (self.collector.has_cuda_error() or self.collector.has_peers()):
-                self.log("GPU detection failed; keeping the same GPUs", "warn")
-                warning, change = change, None
         # A fault names the GPU, which a failed detection does not.
         if problem := await fault or change:
             raise UnhealthyError(problem)
         await self._run_command()
-        return warning
 
     async def _warn_of_bad_gpu(self, selection: DeviceSelection, warning: OneShot[str]) -> None:
         if problem := await self._find_bad_gpu(selection):
@@ -154,7 +144,12 @@ class HealthChecker:
         try:
             return await defer_to_daemon_thread(self.reactor, "gpus", detect)
         except (SettingError, TemporaryError, OSError) as error:
-            raise UnhealthyError(str(error)) from error
+            # A failure of the tool alone does not show that the GPUs are broken.
+            is_harmless = isinstance(error, ToolError) and not self._has_cuda_error
+            if not (is_harmless and self.settings.keeps_gpus and previous.devices):
+                raise UnhealthyError(str(error)) from None
+            self.log("GPU detection failed; keeping the same GPUs", "warn")
+            return previous
 
     async def _run_command(self) -> None:
         command, timeout = self.settings.health_check, self.settings.health_check_timeout

@@ -151,9 +151,6 @@ class Collector:
         unread += [f"mount {path}" for path in self._disks.unread[:MAX_REPORTED]]
         return HostChanges(_merge(changes), tuple(unread))
 
-    def has_peers(self) -> bool:
-        return self._round.describe_job().has_peers
-
     def has_cuda_error(self) -> bool:
         return bool(list_cuda_failures(self._round.describe_job()))
 

@@ -66,6 +66,11 @@ class Inventory:
     lost: tuple[str, ...] = ()
     """The index or PCI address of each GPU that the driver has lost. These are not in ``gpus``."""
 
+    @property
+    def has_tool_error(self) -> bool:
+        """Whether a tool failed or timed out. If nvidia-smi finds no devices, it has worked despite its exit status."""
+        return (self.timed_out or self.has_failed) and not any("No devices were found" in note for note in self.notes)
+
 
 @dataclass(frozen=True, slots=True)
 class Device:
@@ -222,8 +227,7 @@ def select_devices(
     if not view.gpus or (inventory.has_no_tool and not is_unverified):
         reason = "; ".join([*inventory.notes, *view.notes]) or "the GPU tools found none"
         if inventory.timed_out or inventory.has_failed:
-            # With this message, the tool has worked, and the driver has no GPU.
-            error = TemporaryError if "No devices were found" in reason else ToolError
+            error = ToolError if inventory.has_tool_error else TemporaryError
             raise error(f"no GPU is available: {reason}; try again, or use {cpu_option} for CPU-only ranks")
         raise requested.error(f"no GPU is available: {reason}", f"use {cpu_option} for CPU-only ranks")
     chosen = list(view.gpus.values()) if requested.text == "all" else view.select(requested, requested.entries)

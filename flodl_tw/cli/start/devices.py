@@ -6,7 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from flodl_tw.agent.gpu.detection import GpuProbe
-from flodl_tw.agent.gpu.devices import DeviceSelection, Inventory, select_by_index, select_cpu_devices, select_devices
+from flodl_tw.agent.gpu.devices import (
+    DeviceSelection,
+    Inventory,
+    ToolError,
+    select_by_index,
+    select_cpu_devices,
+    select_devices,
+)
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.errors import TemporaryError
@@ -75,5 +82,6 @@ class FlodlDevices:
             select_devices(",".join(map(str, gpus)), inventory, {}, source="local_devices")
         if missing := self._detected - {gpu.index for gpu in inventory.gpus}:
             reason = "; ".join(inventory.notes) or "the GPU tools do not list it"
-            raise TemporaryError(f"GPU {min(missing)} is no longer available: {reason}; check the driver")
+            error = ToolError if inventory.has_tool_error else TemporaryError
+            raise error(f"GPU {min(missing)} is no longer available: {reason}; check the driver")
         return select_by_index(self._numbers, inventory)

@@ -3,6 +3,7 @@
 import os
 
 from tests.loopback.agents import SH, AgentTestCase
+from tests.support.gpu_driver import GpuDriver
 
 NVIDIA_SMI = """#!/bin/sh
 case "$*" in *compute-apps*) exit;; esac
@@ -40,3 +41,17 @@ class GpuFaultTests(AgentTestCase):
         node = self.launch(f"until [ -s {pids} ]; do sleep 0.05; done; [ $TORCHELASTIC_RESTART_COUNT = 2 ]")
         self.assertEqual(node.wait(), 0, node.err)
         self.wait_for_exits(list(map(int, pids.read_text().split())))
+
+
+class FailedToolTests(AgentTestCase):
+    def test_job_that_no_other_host_can_join_restarts(self):
+        for command in (("run", "--hosts=2", "--"), ("launch", "--nproc-per-node=gpu", "--no-python")):
+            directory = self.create_temp_dir() / "driver"
+            driver = GpuDriver(directory, 2)
+            (directory / "broken").write_text("#!/bin/sh\necho Failed to initialize NVML; exit 255\n")
+            (directory / "broken").chmod(0o755)
+            script = f"mv {directory}/broken {directory}/nvidia-smi; [ $TORCHELASTIC_RESTART_COUNT = 1 ]"
+            argv = (command[0], "--max-restarts=1", *command[1:], *SH, script)
+            node = self.command(*argv, environ={"PATH": driver.path})
+            self.assertEqual(node.wait(), 0, node.err)
+            self.assertIn("keeping the same GPUs", node.err)

@@ -82,17 +82,25 @@ class GpuCheckTests(SynchronousTestCase):
             else:
                 self.successResultOf(check)
 
-    def test_failed_tool_does_not_end_a_job_on_one_host_without_a_cuda_error(self):
+    def test_failed_tool_is_ignored_only_by_a_host_that_keeps_its_gpus_and_had_no_cuda_error(self):
         self.patch(health, "defer_to_daemon_thread", lambda *args: fail(ToolError("no GPU is available")))
         choice = select_cpu_devices(1)
-        settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=lambda: choice)
-        checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: None)
-        checker.collector = IdleCollector()
-        self.assertEqual(self.successResultOf(checker.check_between_rounds(choice)), "no GPU is available")
-        for name in ("has_cuda_error", "has_peers"):
+        for keeps_gpus, has_cuda_error in ((True, False), (True, True), (False, False)):
+            settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=list, keeps_gpus=keeps_gpus)
+            checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: None)
             checker.collector = IdleCollector()
-            setattr(checker.collector, name, lambda: True)
-            self.failureResultOf(checker.check_between_rounds(choice), health.UnhealthyError)
+            checker.collector.has_cuda_error = lambda has_cuda_error=has_cuda_error: has_cuda_error
+            check = Deferred.fromCoroutine(checker.check_between_rounds(choice))
+            if keeps_gpus and not has_cuda_error:
+                self.successResultOf(check)
+            else:
+                self.failureResultOf(check, health.UnhealthyError)
+
+    def test_spare_that_keeps_its_gpus_passes_although_the_tool_fails(self):
+        self.patch(health, "defer_to_daemon_thread", lambda *args: fail(ToolError("no GPU is available")))
+        settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=list, keeps_gpus=True)
+        checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: None)
+        self.assertIsNone(self.successResultOf(checker.check_spare(select_cpu_devices(1))))
 
     def test_driver_without_devices_is_not_a_failure_of_the_tool(self):
         for text, is_tool_error in (("No devices were found", False), ("Failed to initialize NVML", True)):

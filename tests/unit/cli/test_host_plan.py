@@ -4,7 +4,7 @@ import unittest
 from dataclasses import replace
 from unittest.mock import Mock, patch
 
-from flodl_tw.agent.gpu.devices import Gpu, Inventory, select_by_index, select_cpu_devices
+from flodl_tw.agent.gpu.devices import Gpu, Inventory, ToolError, select_by_index, select_cpu_devices
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.cli.start.devices import FlodlDevices
 from flodl_tw.cli.start.host_plan import divide_host, plan_host
@@ -51,3 +51,13 @@ class FlodlDevicesTests(unittest.TestCase):
         source.select(self.fail)
         with patch("flodl_tw.cli.start.devices.GpuProbe", return_value=create_probe(replace(GPUS, gpus=GPUS.gpus[:2]))):
             self.assertRaisesRegex(TemporaryError, "GPU 2 is no longer available", source.select_again)
+
+    def test_failed_detection_is_a_failure_of_the_tool_unless_it_finds_no_devices(self):
+        source = FlodlDevices([0], {}, create_probe(GPUS))
+        source.select(self.fail)
+        for text, is_tool_error in (("No devices were found", False), ("Failed to initialize NVML", True)):
+            probe = create_probe(Inventory(None, (), (text,), has_failed=True))
+            with patch("flodl_tw.cli.start.devices.GpuProbe", return_value=probe):
+                with self.assertRaises(TemporaryError) as caught:
+                    source.select_again()
+                self.assertEqual(isinstance(caught.exception, ToolError), is_tool_error, text)
