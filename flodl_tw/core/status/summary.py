@@ -8,7 +8,7 @@ from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.failure_text import format_cause
-from flodl_tw.core.run.state import RunState
+from flodl_tw.core.run.state import RoundResult, RunState
 from flodl_tw.core.status.report import FAILED, INTERRUPTED, Report
 from flodl_tw.core.status.report_text import format_result
 
@@ -31,9 +31,12 @@ def format_summary(report: Report, state: RunState, command: str = "", interrupt
     if command:
         headline = f"{lines[0]}. Details: {command}"
         lines = [headline] if len(headline) <= MAX_HEADLINE_CHARS else [*lines, f"  Details: {command}"]
-    lines += _list_earlier_rounds(state, failure)
+    # If a restart is left, the signal ends the round as a departure of whichever host reports it first.
+    interrupted = {entry.round for entry in report.rounds if entry.result == report.result == INTERRUPTED}
+    earlier = [ended for ended in state.ended_rounds if ended.round not in interrupted]
+    lines += _list_earlier_rounds(earlier[-MAX_EARLIER_ROUNDS:], failure)
     if report.result == INTERRUPTED or (failure is not None and _is_stop(failure)):
-        lines += _list_last_stall(report, state)
+        lines += _list_last_stall(report, earlier)
     if failure is not None:
         lines += format_cause(failure)
     elif report.result == INTERRUPTED:
@@ -47,17 +50,16 @@ def _is_stop(failure: RunFailure) -> bool:
     return is_killed or failure.kind in (FailureKind.STOPPED, FailureKind.ABORTED, FailureKind.PREEMPTED)
 
 
-def _list_last_stall(report: Report, state: RunState) -> Iterator[str]:
+def _list_last_stall(report: Report, earlier: list[RoundResult]) -> Iterator[str]:
     """Yield the stall during which the job ended, if any."""
     for entry in report.rounds[-1:]:
-        if entry.stall and all(ended.round != entry.round for ended in state.ended_rounds):
+        if entry.stall and all(ended.round != entry.round for ended in earlier):
             headline, *details = entry.stall_lines or (entry.stall,)
             yield from (headline, *(f"  {line}" for line in details))
 
 
-def _list_earlier_rounds(state: RunState, final: RunFailure | None) -> Iterator[str]:
+def _list_earlier_rounds(rounds: list[RoundResult], final: RunFailure | None) -> Iterator[str]:
     """Yield the causes of the last few restarts. Details that a later failure repeats are left to it."""
-    rounds = list(state.ended_rounds)[-MAX_EARLIER_ROUNDS:]
     reasons = [*(ended.reason for ended in rounds), final]
     for ended, later in zip(rounds, reasons[1:], strict=True):
         cause = ended.reason

@@ -89,6 +89,12 @@ class SummaryTests(TestCase):
         self.assertNotIn("no progress", summarize("failed", CRASH, rounds=rounds))
         self.assertNotIn("no progress", summarize("interrupted", None, HANG, rounds=rounds))
 
+    def test_round_that_the_signal_ended_shows_its_stall_and_blames_no_host(self):
+        departure = RunFailure(FailureKind.PREEMPTED, "its agent received SIGTERM", "b")
+        rounds = [RoundReport(0, 0, result="failed"), RoundReport(1, 0, result="interrupted", stall="no progress")]
+        lines = summarize("interrupted", None, EXIT, departure, rounds=rounds, reason="received SIGTERM")
+        self.assertEqual(lines[1:], ["round 0: rank 1 on b exited with code 1", "no progress", "received SIGTERM"])
+
     def test_interrupted_job_blames_no_rank(self):
         lines = summarize("interrupted", CRASH, reason="received SIGINT", command="x" * 80)
         self.assertEqual(lines, ["job interrupted after 27 s", f"  Details: {'x' * 80}", "received SIGINT"])
