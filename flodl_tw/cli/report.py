@@ -82,7 +82,7 @@ def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | 
     if jobs:
         return read_job_report(directory, jobs[0], log_stored)
     problem = f"--job {format_value(name)}: no such job" if name else "no job is recorded"
-    hint = "run this command on the host that ran the controller, or pass its --state-dir"
+    hint = "run this command on the controller's host; a separate controller needs --state-dir, here and at its start"
     raise LookupError(f"{problem} in {state_dir or directory.path}; {hint}")
 
 
