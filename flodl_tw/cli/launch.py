@@ -113,10 +113,10 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 def _run_node(
     console: Console, options: OptionReader, job: Rendezvous, settings: AgentSettings, choice: DeviceSelection
 ) -> int:
-    claim = EndpointClaim(JobDirectory(options.environ))
+    claim = EndpointClaim(job, JobDirectory(options.environ))
     can_resume = settings.own_store and settings.token is not None
     # With failover, a closed port may belong to a separate controller that is restarting.
-    if job.is_host is not False and not can_resume and claim.needs_free_port(job):
+    if job.is_host is not False and not can_resume and claim.needs_free_port():
         console.show(f"another job uses {settings.endpoint}; this one takes a free port")
         job = replace(job, endpoint=None)
     controller_settings = build_launch_settings(options, job, settings.token)
@@ -132,6 +132,7 @@ def _run_node(
         can_rename=can_rename,
         controller_flags=find_controller_flags(options),
         can_resume=can_resume,
+        can_host=claim.can_host,
         health_check_secs=settings.health_check_timeout if settings.health_check else 0,
     )
     if job.endpoint is None:

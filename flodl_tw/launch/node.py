@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -181,6 +181,7 @@ class Node(LocalController):
         can_rename: bool,
         controller_flags: Sequence[str] = (),
         can_resume: bool = False,
+        can_host: Callable[[], bool] = lambda: True,
         health_check_secs: float = 0,
     ) -> None:
         super().__init__(clock, settings, console, environ)
@@ -194,7 +195,7 @@ class Node(LocalController):
         self._started_at = clock.seconds()
         self._refused: set[tuple[str, str]] = set()
         self._waiting: Deferred[object] | None = None
-        self._can_host = job.is_host is not False
+        self._can_host, self._can_host_now = job.is_host is not False, can_host
         self._checks_outage = can_resume and not job.is_host_explicit
         self._is_unconfirmed = False
         """Whether the endpoint is not a local address, and no host has reached this node's controller through it."""
@@ -220,7 +221,7 @@ class Node(LocalController):
                 raise UnusableEndpointError(PUBLIC_ENDPOINT)
             self._console.show(f"{job.endpoint[0]} {PUBLIC_ENDPOINT}", "warn", topic="public-endpoint")
         is_retry, self._has_attempted = self._has_attempted and not self._has_reply, True
-        if not (job.is_host or local):
+        if not (job.is_host or local) or not self._can_host_now():
             return
         # With several nodes, listen on all interfaces: the name may resolve to loopback only on this machine.
         interface = local if local and job.nnodes[1] == 1 and classify(local).loopback else ""

@@ -20,32 +20,45 @@ MAX_REPLY_BYTES: Final = 4096
 class EndpointClaim:
     """Tells the launchers on one machine apart, even if none has bound the port yet. Keep it until the job ends."""
 
-    def __init__(self, directory: JobDirectory) -> None:
-        self._directory = directory
-        self._job, self._port = Reservation(), Reservation()
-
-    def needs_free_port(self, job: Rendezvous) -> bool:
-        """Return whether the launcher of another job on this machine has the endpoint. This call blocks."""
-        if job.endpoint is None:
-            return False
-        host, port = job.endpoint
+    def __init__(self, job: Rendezvous, directory: JobDirectory) -> None:
+        self._job, self._directory = job, directory
         # A second launcher of the same job is a spare or a replacement, and may use another name for this machine.
-        if not self._job.reserve(port, job.run_id, os.geteuid()) or not job.can_move:
+        self._key = job.endpoint and job.endpoint[1], job.run_id, os.geteuid()
+        self._lead, self._move, self._port = Reservation(), Reservation(), Reservation()
+        self._is_leader = False
+
+    def needs_free_port(self) -> bool:
+        """Return whether the launcher of another job on this machine has the endpoint. This call blocks."""
+        if self._job.endpoint is None or not self._try_to_lead() or not self._job.can_move:
             return False
+        host, port = self._job.endpoint
         with suppress(OSError, UnicodeError):
             addresses = (str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-            if address := next(filter(is_local_address, addresses), None):
-                return self._is_taken(address, port, job.run_id)
+            if (address := next(filter(is_local_address, addresses), None)) and self._is_taken(address, port):
+                return self._move.reserve("moved", *self._key)
         return False
 
-    def _is_taken(self, address: str, port: int, run_id: str) -> bool:
+    def can_host(self) -> bool:
+        """Return False while another launcher runs this job on a free port. Call before binding the endpoint."""
+        self._try_to_lead()
+        is_free = self._move.reserve("moved", *self._key)
+        self._move.release()
+        return is_free
+
+    def _try_to_lead(self) -> bool:
+        self._is_leader = self._is_leader or self._lead.reserve(*self._key)
+        return self._is_leader
+
+    def _is_taken(self, address: str, port: int) -> bool:
         try:
             with socket.create_connection((address, port), HEALTH_SECS) as sock, sock.makefile("rb") as reply:
                 sock.sendall(HEALTH_REQUEST)
                 health = reply.read(MAX_REPLY_BYTES)
         except ConnectionRefusedError:
             return not self._port.reserve(port)
-        # This job's own launcher holds no reservation if it has replaced the first one, or is from an older release.
-        own = (job.job_id for job in self._directory.read_records(lambda line: None) if job.aliases[:1] == (run_id,))
-        # A separate controller has no job ID.
-        return b'"job_id"' in health and not any(job_id.encode() in health for job_id in own)
+        if b'"job_id"' not in health:
+            # This is a separate controller.
+            return False
+        # This job's own launcher holds no reservation if it is from an older release.
+        own = (job for job in self._directory.read_records(lambda line: None) if job.aliases[:1] == (self._job.run_id,))
+        return not any(job.job_id.encode() in health for job in own)

@@ -11,17 +11,33 @@ from tests.loopback.agents import SH, AgentTestCase
 from tests.loopback.process import free_port, until
 
 
+def release(claim):
+    for reservation in (claim._lead, claim._move, claim._port):
+        reservation.release()
+
+
 class EndpointClaimTests(AgentTestCase):
     def setUp(self):
         super().setUp()
         self.environ = {"HOME": str(self.create_temp_dir())}
 
-    def needs_free_port(self, port, run_id, **fields):
-        claim = EndpointClaim(JobDirectory(self.environ))
-        self.addCleanup(claim._job.release)
-        self.addCleanup(claim._port.release)
+    def claim(self, port, run_id, **fields):
         job = Rendezvous(("127.0.0.1", port), (1, 1), run_id, 600, 30, None, can_move=True)
-        return claim.needs_free_port(replace(job, **fields))
+        claim = EndpointClaim(replace(job, **fields), JobDirectory(self.environ))
+        self.addCleanup(release, claim)
+        return claim
+
+    def needs_free_port(self, port, run_id, **fields):
+        return self.claim(port, run_id, **fields).needs_free_port()
+
+    def test_spare_of_a_job_that_has_moved_hosts_only_after_its_end_and_then_leads(self):
+        port = free_port()
+        other, first, spare = claims = [self.claim(port, run_id) for run_id in "abb"]
+        self.assertEqual([claim.needs_free_port() for claim in claims], [False, True, False])
+        self.assertEqual([other.can_host(), spare.can_host()], [True, False])
+        release(first)
+        self.assertTrue(spare.can_host())
+        self.assertFalse(self.needs_free_port(port, "b"))
 
     def test_only_another_job_moves_before_the_first_has_bound_the_port(self):
         port = free_port()
