@@ -15,9 +15,6 @@ class IdleCollector:
     async def handle_request(self, request):
         return HostChanges().to_json()
 
-    def has_cuda_error(self):
-        return False
-
     def suspects_gpus(self):
         return True
 

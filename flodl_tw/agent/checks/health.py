@@ -56,7 +56,6 @@ class HealthChecker:
 
     def __post_init__(self) -> None:
         self._is_first_join = True
-        self._has_cuda_error = False
         self._logged_warning: str | None = None
         self.gpu_warning = OneShot[str]()
         """Fires if the check before the latest join finds a bad GPU, which the job might not use."""
@@ -86,7 +85,6 @@ class HealthChecker:
 
     async def check_between_rounds(self, offered: DeviceSelection) -> None:
         """Check the host, which must still have the devices that it joined with."""
-        self._has_cuda_error = self.collector.has_cuda_error()
         secs = RECOVERY_TIMEOUT_SECS if self.collector.suspects_gpus() else BRIEF_CHECK_SECS
         await self._check_again(offered, Deferred.fromCoroutine(self.collector.find_gpu_fault(secs)), secs)
 
@@ -145,8 +143,7 @@ class HealthChecker:
             return await defer_to_daemon_thread(self.reactor, "gpus", detect)
         except (SettingError, TemporaryError, OSError) as error:
             # A failure of the tool alone does not show that the GPUs are broken.
-            is_harmless = isinstance(error, ToolError) and not self._has_cuda_error
-            if not (is_harmless and self.settings.keeps_gpus and previous.devices):
+            if not (isinstance(error, ToolError) and self.settings.keeps_gpus and previous.devices):
                 raise UnhealthyError(str(error)) from None
             self.log("GPU detection failed; keeping the same GPUs", "warn")
             return previous

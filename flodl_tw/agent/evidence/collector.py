@@ -151,14 +151,11 @@ class Collector:
         unread += [f"mount {path}" for path in self._disks.unread[:MAX_REPORTED]]
         return HostChanges(_merge(changes), tuple(unread))
 
-    def has_cuda_error(self) -> bool:
-        return bool(list_cuda_failures(self._round.describe_job()))
-
     def suspects_gpus(self) -> bool:
         """Return whether a GPU fault may have ended the last round, so that a slow driver is worth waiting for."""
         job = self._round.describe_job()
         has_script_error = any(error.line and not classify(error) for error in job.errors.values())
-        return self.has_cuda_error() or (self._round.are_gpus_suspect and not has_script_error)
+        return bool(list_cuda_failures(job)) or (self._round.are_gpus_suspect and not has_script_error)
 
     async def find_gpu_fault(self, secs: float = RECOVERY_TIMEOUT_SECS) -> str | None:
         """Describe a lasting fault of a GPU that the last round used. Ask the driver only if it is known to use one."""

@@ -50,7 +50,10 @@ class FailedToolTests(AgentTestCase):
             driver = GpuDriver(directory, 2)
             (directory / "broken").write_text("#!/bin/sh\necho Failed to initialize NVML; exit 255\n")
             (directory / "broken").chmod(0o755)
-            script = f"mv {directory}/broken {directory}/nvidia-smi; [ $TORCHELASTIC_RESTART_COUNT = 1 ]"
+            script = (
+                f"[ $TORCHELASTIC_RESTART_COUNT = 1 ] && exit; mv {directory}/broken {directory}/nvidia-smi; "
+                "echo 'RuntimeError: CUDA error: device-side assert triggered' >&2; exit 1"
+            )
             argv = (command[0], "--max-restarts=1", *command[1:], *SH, script)
             node = self.command(*argv, environ={"PATH": driver.path})
             self.assertEqual(node.wait(), 0, node.err)

@@ -82,16 +82,15 @@ class GpuCheckTests(SynchronousTestCase):
             else:
                 self.successResultOf(check)
 
-    def test_failed_tool_is_ignored_only_by_a_host_that_keeps_its_gpus_and_had_no_cuda_error(self):
+    def test_failed_tool_is_ignored_only_by_a_host_that_keeps_its_gpus(self):
         self.patch(health, "defer_to_daemon_thread", lambda *args: fail(ToolError("no GPU is available")))
         choice = select_cpu_devices(1)
-        for keeps_gpus, has_cuda_error in ((True, False), (True, True), (False, False)):
+        for keeps_gpus in (True, False):
             settings = AgentSettings(("head", 29500), "a", ("/bin/true",), detect_devices=list, keeps_gpus=keeps_gpus)
             checker = health.HealthChecker(Clock(), settings, {}, None, lambda line, level: None)
             checker.collector = IdleCollector()
-            checker.collector.has_cuda_error = lambda has_cuda_error=has_cuda_error: has_cuda_error
             check = Deferred.fromCoroutine(checker.check_between_rounds(choice))
-            if keeps_gpus and not has_cuda_error:
+            if keeps_gpus:
                 self.successResultOf(check)
             else:
                 self.failureResultOf(check, health.UnhealthyError)
