@@ -165,7 +165,12 @@ def hello(index: int) -> bytes:
 
 
 def connect_many(
-    port: int, greetings: Sequence[bytes], expected: int, measure: Callable[[bytes], int] = len
+    port: int,
+    greetings: Sequence[bytes],
+    expected: int,
+    measure: Callable[[bytes], int] = len,
+    *,
+    ports_per_address: int = PORTS_PER_ADDRESS,
 ) -> tuple[float, list[socket.socket]]:
     """Send each greeting on its own connection, concurrently. Return the elapsed seconds and the sockets.
 
@@ -179,7 +184,7 @@ def connect_many(
     while remaining or len(sockets) < len(greetings):
         while len(sockets) < len(greetings) and len(unanswered) < MAX_UNANSWERED:
             sock = socket.socket()
-            if subnet_host := len(sockets) // PORTS_PER_ADDRESS:
+            if subnet_host := len(sockets) // ports_per_address:
                 sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
                 sock.bind((f"127.0.0.{1 + subnet_host}", 0))
             sock.connect(("127.0.0.1", port))

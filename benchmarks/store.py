@@ -216,6 +216,12 @@ def connect(port: int) -> socket.socket:
     return sock
 
 
+def connect_ranks(server: Server, count: int) -> tuple[float, list[socket.socket]]:
+    """Complete ``count`` handshakes at once. Return the elapsed seconds and the sockets."""
+    # torch's server looks up each client's name. For any address but 127.0.0.1, it would wait for a DNS server.
+    return connect_many(server.port, [GREETING] * count, ECHO_BYTES, ports_per_address=count)
+
+
 Step = tuple[tuple[bytes, ...], int]
 """Queries, sent separately as torch does, and the response size."""
 
@@ -339,7 +345,7 @@ def wakeups(server: Server, results: Results, first: int) -> None:
 
 def measure_burst(server: Server, results: Results, count: int) -> None:
     """Measure ``count`` concurrent handshakes."""
-    elapsed, sockets = connect_many(server.port, [GREETING] * count, ECHO_BYTES)
+    elapsed, sockets = connect_ranks(server, count)
     close_all(sockets)
     results.record(f"{count} concurrent handshakes", elapsed)
 
@@ -390,7 +396,7 @@ def poll_key(server: Server, ranks: list[socket.socket], seconds: float) -> floa
 def measure_job(server: Server, results: Results, count: int, seconds: float, attempt: int | None) -> None:
     """Measure the startup and the polling of an NCCL job. Without an ``attempt`` number, measure only the polling."""
     label, cpu = f"{count:,} NCCL ranks", server.cpu_secs()
-    _, ranks = connect_many(server.port, [GREETING] * count, ECHO_BYTES)
+    _, ranks = connect_ranks(server, count)
     for sock in ranks:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # Close with RST, or sockets in TIME_WAIT would use up the ephemeral ports.
@@ -408,7 +414,7 @@ def measure_job(server: Server, results: Results, count: int, seconds: float, at
 def memory(server: Server, results: Results, count: int) -> None:
     """Measure memory when idle and with ``count`` connections. Call once, before any other load."""
     results.record("memory at startup", server.rss_kib() / 1024)
-    _, sockets = connect_many(server.port, [GREETING] * count, ECHO_BYTES)
+    _, sockets = connect_ranks(server, count)
     results.record(f"memory with {count} connections", server.rss_kib() / 1024)
     close_all(sockets)
 
