@@ -73,14 +73,14 @@ differential: torch-env
 
 # Crashes and planned stops of the examples, with real FSDP2, Trainer and Lightning.
 frameworks: framework-env
-	FRAMEWORK_TESTS=1 $(PYTEST) -n 2 tests/real/frameworks
+	FRAMEWORK_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks
 
 # Score the final message of each job in the corpus beside torchrun's, or only the launcher's on a subset.
 diagnosis: $(VENV)/ready
 	$(BIN)/python -m tests.real.diagnosis --torchrun --jobs 2
 
 diagnosis-ci: $(VENV)/ready
-	$(BIN)/python -m tests.real.diagnosis --ci --jobs 2
+	$(BIN)/python -m tests.real.diagnosis --ci --jobs 3
 
 # Train through a crash and a hang. Unless the development tools are already there, install only what the job needs.
 demo: $(or $(wildcard $(VENV)/ready),$(VENV)/runtime)
