@@ -73,6 +73,10 @@ OTHER_USER_WARNING: Final = (
 ADDRESS_HINT: Final = (
     "waiting for more nodes at 127.0.0.1; if they are on other machines, pass the same --rdzv-endpoint HOST on each"
 )
+MOVED_JOB_WARNING: Final = (
+    "another launcher on this machine runs a job with this --rdzv-id on a free port; waiting for it to end "
+    "(another job needs another --rdzv-id)"
+)
 DESCRIPTOR_HINT: Final = "raise this host's hard limit on file descriptors, which ulimit -Hn prints"
 _BUSY_CODES: Final = (RefusalCode.WINDOW_CLOSED.value, RefusalCode.RUN_MISMATCH.value)
 
@@ -221,7 +225,10 @@ class Node(LocalController):
                 raise UnusableEndpointError(PUBLIC_ENDPOINT)
             self._console.show(f"{job.endpoint[0]} {PUBLIC_ENDPOINT}", "warn", topic="public-endpoint")
         is_retry, self._has_attempted = self._has_attempted and not self._has_reply, True
-        if not (job.is_host or local) or not self._can_host_now():
+        if not (job.is_host or local):
+            return
+        if not self._can_host_now():
+            self._console.show(MOVED_JOB_WARNING, "warn", topic="moved-job")
             return
         # With several nodes, listen on all interfaces: the name may resolve to loopback only on this machine.
         interface = local if local and job.nnodes[1] == 1 and classify(local).loopback else ""

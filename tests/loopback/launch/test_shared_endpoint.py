@@ -58,3 +58,14 @@ class EndpointClaimTests(AgentTestCase):
             self.assertEqual([self.needs_free_port(port, run_id) for run_id in "ab"], [False, True])
         done.touch()
         self.assertEqual(first.wait(), 0)
+
+    def test_launcher_says_that_it_waits_for_its_moved_job(self):
+        port = free_port()
+        other, first = claims = [self.claim(port, run_id) for run_id in "ab"]
+        self.assertEqual([claim.needs_free_port() for claim in claims], [False, True])
+        release(other)
+        argv = (f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-backend=c10d", "--rdzv-id=b", "--no-python", "true")
+        spare = self.command("launch", *argv, environ=self.environ)
+        spare.wait_for_log("waiting for it to end")
+        release(first)
+        self.assertEqual(spare.wait(), 0, spare.err)
