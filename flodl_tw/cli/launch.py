@@ -83,8 +83,6 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         nnodes=job.nnodes,
         node_rank=None if job.ignores_node_rank else settings.node_rank,
         connect_timeout=settings.connect_timeout or job.join_secs,
-        # Without an endpoint, no other host can take this one's place.
-        keeps_gpus=job.endpoint is None,
     )
     if failure is not None:
         settings = replace(settings, program=tuple(script), startup_failure=failure)

@@ -145,7 +145,7 @@ class HealthChecker:
             # A failure of the tool alone does not show that the GPUs are broken.
             if not (isinstance(error, ToolError) and self.settings.keeps_gpus and previous.devices):
                 raise UnhealthyError(str(error)) from None
-            self.log("GPU detection failed; keeping the same GPUs", "warn")
+            self.log(f"keeping the same GPUs, although their detection failed: {error}", "warn")
             return previous
 
     async def _run_command(self) -> None:

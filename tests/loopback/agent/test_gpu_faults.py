@@ -44,8 +44,11 @@ class GpuFaultTests(AgentTestCase):
 
 
 class FailedToolTests(AgentTestCase):
-    def test_job_that_no_other_host_can_join_restarts(self):
-        for command in (("run", "--hosts=2", "--"), ("launch", "--nproc-per-node=gpu", "--no-python")):
+    def test_run_restarts_but_launch_stops_and_both_quote_the_tool(self):
+        for status, command, *options in (
+            (0, "run", "--hosts=2", "--"),
+            (1, "launch", "--nproc-per-node=gpu", "--no-python"),
+        ):
             directory = self.create_temp_dir() / "driver"
             driver = GpuDriver(directory, 2)
             (directory / "broken").write_text("#!/bin/sh\necho Failed to initialize NVML; exit 255\n")
@@ -54,7 +57,6 @@ class FailedToolTests(AgentTestCase):
                 f"[ $TORCHELASTIC_RESTART_COUNT = 1 ] && exit; mv {directory}/broken {directory}/nvidia-smi; "
                 "echo 'RuntimeError: CUDA error: device-side assert triggered' >&2; exit 1"
             )
-            argv = (command[0], "--max-restarts=1", *command[1:], *SH, script)
-            node = self.command(*argv, environ={"PATH": driver.path})
-            self.assertEqual(node.wait(), 0, node.err)
-            self.assertIn("keeping the same GPUs", node.err)
+            node = self.command(command, "--max-restarts=1", *options, *SH, script, environ={"PATH": driver.path})
+            self.assertEqual(node.wait(), status, node.err)
+            self.assertIn("Failed to initialize NVML", node.err)
