@@ -8,6 +8,7 @@ from tests.support.gpu_driver import GpuDriver
 NVIDIA_SMI = """#!/bin/sh
 case "$*" in *compute-apps*) exit;; esac
 if [ -e "$0.broken" ]; then action=Reset; else action=None; fi
+echo query >> "$0.log"
 echo "0, GPU-a, 00000000:9B:00.0, 0, Not Active, No, $action"
 """
 
@@ -24,7 +25,12 @@ class GpuFaultTests(AgentTestCase):
         return self.command("launch", *argv, environ={"PATH": f"{self.tool.parent}:{os.environ['PATH']}"})
 
     def test_broken_gpu_ends_the_job_without_using_its_restarts(self):
-        node = self.launch(f"echo runs; touch {self.tool}.broken; echo 'Error: CUDA error: launch failure' >&2; exit 1")
+        # The agent asks once before it joins and once for the round's baseline. An earlier fault would count as old.
+        self.tool.with_suffix(".log").touch()
+        node = self.launch(
+            f"until [ $(wc -l < {self.tool}.log) -ge 2 ]; do sleep 0.05; done; "
+            f"echo runs; touch {self.tool}.broken; echo 'Error: CUDA error: launch failure' >&2; exit 1"
+        )
         self.assertEqual((node.wait(), node.out.split()), (1, [b"runs"]), node.err)
         self.assertRegex(node.err, "GPU 0 .*needs a reset")
 
