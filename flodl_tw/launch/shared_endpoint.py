@@ -24,7 +24,12 @@ class EndpointClaim:
         self._job, self._directory = job, directory
         # A second launcher of the same job is a spare or a replacement, and may use another name for this machine.
         self._key = job.endpoint and job.endpoint[1], job.run_id, os.geteuid()
-        self._lead, self._move, self._port = Reservation(), Reservation(), Reservation()
+        self._lead = Reservation()
+        """Held by the job's first launcher, which alone may take a free port."""
+        self._move = Reservation()
+        """Held while the job runs on a free port."""
+        self._port = Reservation()
+        """Held by the job that is about to bind the endpoint."""
         self._is_leader = False
 
     def needs_free_port(self) -> bool:
