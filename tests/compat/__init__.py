@@ -1,7 +1,8 @@
 """Compatibility with the releases 19d3281, b9d6d33, f0aff18, 39431cf and c26de51e.
 
 The files in ``data/RELEASE`` were written by that release (see ``record.py``). If a test here fails, fix the package,
-not the data. Additions pass, and prose is pinned only if a released program parses it.
+not the data. Additions pass, and prose is pinned only if a released program parses it. A test of stored data sets up
+the machine that reads it with ``machine.py``.
 
 These modules never import ``flodl_tw`` with an import statement. They name released paths as strings, so that a
 refactoring tool cannot update them.

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import shutil
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +14,15 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.compat import DATA
 from tests.compat.api import load, run_cli
+from tests.compat.machine import OTHER_MACHINE, Machine, copy_fixture, imitate, read_last_writer
 from tests.compat.scenarios import TOKEN, flatten, observe
 
 
 class RecordedTests(SynchronousTestCase):
     release = DATA / "b9d6d33"
+
+    def setUp(self) -> None:
+        self.enterContext(imitate(OTHER_MACHINE))
 
     def create_directory(self) -> Path:
         directory = tempfile.TemporaryDirectory()
@@ -51,7 +55,7 @@ class RecordedTests(SynchronousTestCase):
         self.assertEqual(caught.exception.code, 2)
 
     def test_released_history_and_replay_cache_open(self) -> None:
-        state = shutil.copytree(self.release / "state" / "old-host-29517", self.create_directory() / "state")
+        state = copy_fixture(self.release / "state" / "old-host-29517", self.create_directory() / "state")
         (summary,) = (json.loads(path.read_text()) for path in state.glob("runs/*.json"))
         (events,) = (path.read_bytes() for path in state.glob("runs/*.jsonl"))
         token = bytes.fromhex((state / "token").read_text())
@@ -77,17 +81,24 @@ class Version020Tests(RecordedTests):
 class Version030Tests(RecordedTests):
     release = DATA / "39431cf"
 
-    def check_report(self, source: Path, *selection: str, ignored: tuple[str, ...] = ()) -> None:
-        """Check that ``report --json`` shows every value that the release showed for the jobs in ``source``."""
+    def read_report(self, source: Path, machine: Machine, *selection: str) -> Any:
+        """Return what ``report --json`` shows on ``machine`` for the jobs in ``source``."""
         state = self.create_directory()
-        # Git does not store this mode.
-        shutil.copytree(source / "jobs", state / "jobs").chmod(0o700)
-        stored = json.loads((source / "report.json").read_text())
-        released = {key: value for key, value in stored.items() if key not in ignored}
-        status, output = run_cli("report", "--json", "--state-dir", str(state), *selection)
+        copy_fixture(source / "jobs", state / "jobs")
+        with imitate(machine):
+            status, output = run_cli("report", "--json", "--state-dir", str(state), *selection)
         self.assertEqual(status, 0)
-        current = set(flatten(json.loads(output), exact=True))
-        self.assertEqual(set(flatten(released, exact=True)) - current, set())
+        return json.loads(output)
+
+    def assert_keeps_values(self, released: Any, current: Any) -> None:
+        self.assertEqual(set(flatten(released, exact=True)) - set(flatten(current, exact=True)), set())
+
+    def check_report(self, source: Path, *selection: str) -> None:
+        """Check that the writer's machine and another one show every value that the release showed."""
+        released = json.loads((source / "report.json").read_text())
+        writer = read_last_writer(source / "jobs")
+        for machine in (Machine.from_writer(writer), OTHER_MACHINE):
+            self.assert_keeps_values(released, self.read_report(source, machine, *selection))
 
     def test_released_job_directory_and_report_open_whole(self) -> None:
         job_id = json.loads((self.release / "report.json").read_text())["job_id"]
@@ -102,8 +113,33 @@ class Version040Tests(Version030Tests):
         self.check_report(self.release / "failed-command")
 
     def test_released_report_update_is_applied(self) -> None:
-        # Only the writer's own host can tell that the job was killed.
-        self.check_report(self.release / "updated-job", ignored=("result", "reason", "reason_lines"))
+        source = self.release / "updated-job"
+        released = json.loads((source / "report.json").read_text())
+        machine = Machine.from_writer(read_last_writer(source / "jobs"))
+        self.assert_keeps_values(released, self.read_report(source, machine))
+
+    def test_unfinished_job_is_running_only_while_its_writer_is_alive(self) -> None:
+        source = self.release / "updated-job"
+        writer = read_last_writer(source / "jobs")
+        for ticks, result in ((writer["start_ticks"], "running"), (writer["start_ticks"] + 1, "cut-off")):
+            machine = replace(Machine.from_writer(writer), start_ticks={writer["pid"]: ticks})
+            self.assertEqual(self.read_report(source, machine)["result"], result)
+
+    def test_unfinished_job_has_an_unknown_result_on_another_machine(self) -> None:
+        source = self.release / "updated-job"
+        writer = read_last_writer(source / "jobs")
+        expected = json.loads((source / "report.json").read_text())
+        expected["result"] = "unknown"
+        expected["rounds"][-1]["result"] = "unknown"
+        del expected["reason"]
+        # Only the boot ID and the PID namespace distinguish this machine from the writer's.
+        twin = Machine(
+            writer["hostname"], OTHER_MACHINE.identity, writer["time"], {writer["pid"]: writer["start_ticks"]}
+        )
+        for machine, guess in ((twin, "probably still running"), (OTHER_MACHINE, "probably ended")):
+            report = self.read_report(source, machine)
+            self.assert_keeps_values(expected, report)
+            self.assertIn(guess, report["reason"])
 
     def test_released_run_records_keep_every_value(self) -> None:
         for name in ("hang", "final-failure"):

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.compat import DATA
+from tests.compat.machine import copy_fixture
 from tests.loopback.forking import spawn, start_server
 from tests.loopback.process import TWISTD_MODULES, WAIT, environment, free_port, until
 from tests.support.gpu_driver import NEEDS_RESET
@@ -332,9 +333,7 @@ class StateDirectoryTests(ReleaseTestCase):
     def open_state(self, release: str, hostname: str) -> None:
         """Start a controller on a release's state directory, and check that it has the stored token and runs."""
         (source,) = (DATA / release / "state").iterdir()
-        state = shutil.copytree(source, self.directory / "state" / source.name.replace("29517", str(self.port)))
-        # Git does not store this mode.
-        (state / "token").chmod(0o600)
+        copy_fixture(source, self.directory / "state" / source.name.replace("29517", str(self.port)))
         self.environ = {}
         self.start_controller(CURRENT, "--state-dir state --loopback-needs-token --after-run hold", hostname)
         self.environ = {"FLODL_JOIN_TOKEN": (source / "token").read_text().strip()}

@@ -2,12 +2,10 @@
 
 import json
 import os
-import shutil
 import tempfile
 import time
 from contextlib import redirect_stderr
 from io import StringIO
-from pathlib import Path
 from unittest.mock import patch
 
 from twisted.internet.defer import Deferred
@@ -21,8 +19,9 @@ from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.status.report import Report, RoundReport
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.liveness import describe_writer
+from tests.compat import DATA
 from tests.compat.api import run_cli
-from tests.support.repository import ROOT
+from tests.compat.machine import OTHER_MACHINE, copy_fixture, imitate
 
 A, B, C = "a" * 12, "b" * 12, "c" * 12
 
@@ -103,8 +102,8 @@ class JobListTests(StoredJobTestCase):
 
     def test_jobs_of_earlier_releases(self):
         for release in ("39431cf", "c26de51e"):
-            shutil.copytree(ROOT / "tests/compat/data" / release / "jobs", self.directory.path, dirs_exist_ok=True)
-        Path(self.directory.path).chmod(0o700)
+            copy_fixture(DATA / release / "jobs", self.directory.path)
+        self.enterContext(imitate(OTHER_MACHINE))
         found = [(job["job_id"], job["script"], job["result"], job["restarts"]) for job in self.list_jobs()]
         self.assertEqual(found, [("069bb7ee7149", "train.py", "done", 1), ("d9a588d22a85", "train.py", "done", 1)])
 
