@@ -8,6 +8,7 @@ import unittest
 from collections.abc import Iterator
 from pathlib import Path
 from pkgutil import resolve_name
+from types import ModuleType
 from typing import Any
 
 from tests.compat import DATA, RELEASES
@@ -89,6 +90,17 @@ class ApiTests(unittest.TestCase):
     def test_alternative_paths_name_the_same_class(self) -> None:
         self.assertIs(load("server:ControllerServer"), load(":ControllerServer"))
         self.assertIs(load("settings:ControllerSettings"), load(":ControllerSettings"))
+
+    def test_moved_modules_stay_importable(self) -> None:
+        for module in (
+            "agent.workers.oom",
+            "cli.standalone",
+            "cli.worker",
+            "core.run.root_cause",
+            "core.wire.delivery",
+        ):
+            self.assertIsInstance(load(f"{module}:"), ModuleType)
+        self.assertIs(load("cli.worker:run"), load("cli.run:run"))
 
     def test_classes_named_by_the_design(self) -> None:
         for path in ("channels.join:JoinProtocol", "web.resource:StatusResource"):
