@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -12,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from tests.compat.api import load
+from tests.compat.api import load, run_cli
 
 
 @dataclass(frozen=True)
@@ -66,3 +68,10 @@ def copy_fixture(source: Path, target: Path) -> Path:
     for path in (target, *target.rglob("*")):
         path.chmod(0o700 if path.is_dir() else 0o600)
     return target
+
+
+def run_with_jobs(jobs: Path, machine: Machine, *argv: str) -> tuple[int, str]:
+    """Run ``flodl-tw`` on ``machine``, with a copy of ``jobs`` as the user's job directory."""
+    with tempfile.TemporaryDirectory() as state, mock.patch.dict(os.environ, XDG_STATE_HOME=state), imitate(machine):
+        copy_fixture(jobs, Path(state, "flodl-tw", "jobs"))
+        return run_cli(*argv)

@@ -2,6 +2,9 @@
 
 git archive --prefix=release/ RELEASE flodl_tw twisted | tar -x -C DIRECTORY
 PYTHONPATH=DIRECTORY/release:. python -P -m tests.compat.record RELEASE
+
+The release sees an invented host name and boot ID. It uses a fixed port and directory, so run one recorder at a time,
+preferably in a new network namespace.
 """
 
 from __future__ import annotations
@@ -16,16 +19,17 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from enum import Enum
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from tests.compat import DATA, RELEASES
 from tests.compat.api import create_instances, describe_parameters, list_flags, load, to_json
+from tests.compat.machine import Machine, read_last_writer, run_with_jobs
 from tests.compat.redaction_cases import list_rows
 from tests.compat.scenarios import observe
 
@@ -72,6 +76,7 @@ NAMES["39431cf"] = NAMES["f0aff18"] | {
 NAMES["c26de51e"] = NAMES["39431cf"] | {
     "core.wire.extensions": NAMES["39431cf"]["core.wire.extensions"] + " GpuWarning CheckHost Checked"
 }
+NAMES["ee51c976"] = NAMES["c26de51e"]
 COMMANDS = {
     "19d3281": "join run status start abort rehearse token",
     "b9d6d33": "join run status events runs wait start abort restart rehearse replay token tunnel",
@@ -80,18 +85,28 @@ COMMANDS = {
 }
 COMMANDS["39431cf"] = COMMANDS["f0aff18"] + " report"
 COMMANDS["c26de51e"] = COMMANDS["39431cf"] + " controller"
+COMMANDS["ee51c976"] = COMMANDS["c26de51e"] + " jobs"
 ENUMS = {
     "b9d6d33": "core.refusals:RefusalCode core.ends:ConnectionEnd core.ends:ForwardEnd core.ends:LinkEnd",
     "f0aff18": "core.wire.refusals:RefusalCode core.close_reasons:DropReason :FailureKind",
 }
 ENUMS["39431cf"] = ENUMS["f0aff18"]
 ENUMS["c26de51e"] = ENUMS["39431cf"] + " core.wire.features:Feature core.wire.host_changes:ChangeKind"
+ENUMS["ee51c976"] = ENUMS["c26de51e"]
 STATE_PORT = 29517
-CLI = (
-    sys.executable,
-    "-c",
-    "import socket; socket.gethostname = lambda: 'old-host';import sys, flodl_tw.cli.main as cli; sys.exit(cli.main())",
-)
+TOKEN = "0f" * 16
+HOSTNAME = "old-host"
+WORK_DIR = Path("/tmp/old-job")
+"""Tracebacks and job records contain this path, so it does not follow ``TMPDIR``."""
+# Releases before 39431cf do not identify the machine.
+SET_IDENTITY = f"""\
+import contextlib, socket
+socket.gethostname = lambda: {HOSTNAME!r}
+with contextlib.suppress(ModuleNotFoundError):
+    import flodl_tw.storage.liveness as liveness
+    liveness.identify_machine = lambda: "11111111-1111-4111-8111-111111111111 pid:[1]"
+"""
+CLI = (sys.executable, "-c", f"{SET_IDENTITY}import sys, flodl_tw.cli.main as cli; sys.exit(cli.main())")
 LAUNCH = f"launch --rdzv-endpoint 127.0.0.1:{STATE_PORT} --rdzv-id old-job"
 JOB_SCRIPT = """\
 import os
@@ -105,9 +120,25 @@ if int(os.environ["TORCHELASTIC_RESTART_COUNT"]) < 4:
     raise ValueError("bad batch")
 time.sleep(60)
 """
+EARLY_EXIT_SCRIPT = """\
+import os, time
+if os.environ["RANK"] == "0":
+    time.sleep(2)
+    raise RuntimeError("[gloo/transport/tcp/pair.cc:534] Connection closed by peer [127.0.0.1]:1")
+"""
+BAD_HOST_SCRIPT = """\
+import os, sys, time
+while not (sys.argv[1] == "node-0" and os.path.exists("fail")): time.sleep(0.1)
+raise ValueError("bad host")
+"""
 # Counts collectives as torch does, until it hangs. Rank 0 fails when the file `fail` appears.
+# The ranks stop slowly, because the run record has the failure only until the next round starts.
 HANGING_SCRIPT = """\
-import os, pathlib, sys, time, types
+import os, pathlib, signal, sys, time, types
+def stop(*args):
+    time.sleep(3)
+    sys.exit(1)
+signal.signal(signal.SIGTERM, stop)
 class Group:
     _device_types = ()
     def _get_sequence_number_for_group(self):
@@ -115,7 +146,9 @@ class Group:
 world = types.SimpleNamespace(pg_names={Group(): "0"}, pg_group_ranks={})
 sys.modules["torch.distributed.distributed_c10d"] = types.SimpleNamespace(_world=world)
 pathlib.Path("started" + os.environ["RANK"]).touch()
-while not (os.environ["RANK"] == "0" and os.path.exists("fail")): time.sleep(0.1)
+if os.environ["RANK"] != "0":
+    time.sleep(60)
+while not os.path.exists("fail"): time.sleep(0.1)
 raise RuntimeError("CUDA error: unspecified launch failure")
 """
 
@@ -149,18 +182,26 @@ def describe_api(release: str) -> Iterator[tuple[str, dict[str, Any]]]:
             yield from describe(f"{module}:{name}")
 
 
+@contextmanager
+def create_work_dir() -> Iterator[Path]:
+    WORK_DIR.mkdir(mode=0o700)
+    try:
+        yield WORK_DIR
+    finally:
+        shutil.rmtree(WORK_DIR)
+
+
 def record_state(target: Path) -> None:
     """Complete one run on a controller that generates its token, and copy its state directory."""
     # The bind stays on loopback, but is treated as public so that 19d3281 generates a token too.
-    program = (
-        "import socket; socket.gethostname = lambda: 'old-host';"
+    program = SET_IDENTITY + (
         "import sys, flodl_tw.sockets as s; f = s.bound_to_loopback;"
         "setattr(sys.modules[f.__module__], f.__name__, lambda bound: False);"
         "from twisted.scripts.twistd import run; run()"
     )
     options = f"--interface 127.0.0.1 --port {STATE_PORT} --port-file port --state-dir state --target-ranks 1"
     argv = [sys.executable, "-c", program, "-n", "flodl-controller", *options.split()]
-    with tempfile.TemporaryDirectory() as directory, subprocess.Popen(argv, cwd=directory) as process:
+    with create_work_dir() as directory, subprocess.Popen(argv, cwd=directory) as process:
         try:
             while not Path(directory, "port").exists() and process.poll() is None:
                 time.sleep(0.05)
@@ -196,26 +237,29 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 
 def copy_jobs(directory: Path, target: Path) -> None:
-    """Copy the job directory and the output of ``report --json``."""
-    shutil.copytree(directory / "flodl-tw" / "jobs", target / "jobs")
-    argv = [*CLI, "report", "--json", "--state-dir", str(directory / "flodl-tw")]
-    (target / "report.json").write_bytes(subprocess.check_output(argv))
+    """Copy the job directory, and record what the release shows for it just after the last write."""
+    jobs = shutil.copytree(directory / "flodl-tw" / "jobs", target / "jobs")
+    machine = Machine.from_writer(read_last_writer(jobs))
+    for command in ("report", "jobs"):
+        if command in load("config.command_options:COMMANDS"):
+            status, output = run_with_jobs(jobs, machine, command, "--json")
+            if status != 0:
+                sys.exit(f"flodl-tw {command} exited with {status} for {jobs}")
+            (target / f"{command}.json").write_text(output)
 
 
-def record_job(target: Path, program: str = "train.py") -> None:
-    """Record a job that crashes once, or a command that fails because ``program`` is something else."""
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        (directory / "train.py").write_text(JOB_SCRIPT)
-        with start_command(directory, f"{LAUNCH} --max-restarts 1 {program}") as process:
+def record_job(target: Path, options: str = "--max-restarts 1", script: str = JOB_SCRIPT) -> None:
+    """Record a ``launch`` command that ends by itself. By default, its job crashes once and then succeeds."""
+    with create_work_dir() as directory:
+        (directory / "train.py").write_text(script)
+        with start_command(directory, f"{LAUNCH} {options} train.py") as process:
             process.wait(60)
         copy_jobs(directory, target)
 
 
 def record_updated_job(target: Path) -> None:
     """Record a job that is killed after it has saved an update of its report."""
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
+    with create_work_dir() as directory:
         (directory / "train.py").write_text(LONG_JOB_SCRIPT)
 
         def has_update() -> bool:
@@ -227,31 +271,55 @@ def record_updated_job(target: Path) -> None:
         copy_jobs(directory, target)
 
 
+@contextmanager
+def start_controller(script: str, options: str) -> Iterator[Path]:
+    """Start a controller for two ranks in the work directory, and yield the path of its run record."""
+    controller = (
+        f"controller --interface 127.0.0.1 --port {STATE_PORT} --port-file port --state-dir state "
+        f"--min-rank-start 2 --target-ranks 2 --resume-timeout 10m {options}"
+    )
+    with create_work_dir() as directory, start_command(directory, controller, FLODL_JOIN_TOKEN=TOKEN):
+        (directory / "train.py").write_text(script)
+        wait_until((directory / "port").exists)
+        yield directory / "state" / f"{STATE_PORT}.failover" / "record.jsonl"
+
+
+def start_agent(host: str, options: str = "") -> AbstractContextManager[subprocess.Popen[bytes]]:
+    join = f"join 127.0.0.1:{STATE_PORT} --host {host} --nproc 1 --master-addr rank0 {options}"
+    return start_command(WORK_DIR, f"{join} -- {sys.executable} train.py {host}", FLODL_JOIN_TOKEN=TOKEN)
+
+
+def wait_for_text(path: Path, text: str) -> None:
+    wait_until(lambda: path.exists() and text in path.read_text())
+
+
 def record_run(target: Path, *, is_hang: bool) -> None:
     """Copy the run record of a hung round, or of a run that waits for a frozen host's check before it fails."""
-    options = "--hang-timeout 3 --hang-startup-timeout 5 --max-restarts 1 --restart-backoff 60" if is_hang else ""
-    token = {"FLODL_JOIN_TOKEN": "0f" * 16}
-    key = '"first_failure":{' if is_hang else '"final_failure":{'
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        directory = Path(name)
-        (directory / "train.py").write_text(HANGING_SCRIPT)
-        controller = (
-            f"controller --interface 127.0.0.1 --port {STATE_PORT} --port-file port --state-dir state "
-            f"--min-rank-start 2 --target-ranks 2 --resume-timeout 10m {options}"
-        )
-        stack.enter_context(start_command(directory, controller, **token))
-        wait_until((directory / "port").exists)
-        for rank in range(2):
-            join = f"join 127.0.0.1:{STATE_PORT} --host node-{rank} --node-rank {rank} --nproc 1 --master-addr rank0"
-            agent = stack.enter_context(start_command(directory, f"{join} -- {sys.executable} train.py", **token))
-        wait_until(lambda: len(list(directory.glob("started*"))) == 2)
+    options = "--hang-timeout 3 --hang-startup-timeout 5 --max-restarts 1" if is_hang else ""
+    with (
+        start_controller(HANGING_SCRIPT, options) as record,
+        start_agent("node-0", "--node-rank 0"),
+        start_agent("node-1", "--node-rank 1") as agent,
+    ):
+        wait_until(lambda: len(list(WORK_DIR.glob("started*"))) == 2)
         if not is_hang:
             agent.send_signal(signal.SIGSTOP)
-            (directory / "fail").touch()
-        (record,) = directory.glob("state/*/record.jsonl")
-        wait_until(lambda: key in record.read_text())
+            (WORK_DIR / "fail").touch()
+        wait_for_text(record, '"first_failure":{' if is_hang else '"final_failure":{')
         target.parent.mkdir(exist_ok=True)
         shutil.copyfile(record, target)
+
+
+def record_quarantine(target: Path) -> None:
+    """Copy the record of a run in which a spare replaces a host that has failed twice."""
+    options = "--max-restarts 2 --restart-backoff 0 --spare-ranks 1"
+    with start_controller(BAD_HOST_SCRIPT, options) as record, start_agent("node-0"), start_agent("node-1"):
+        wait_for_text(record, '"members":[{')
+        with start_agent("node-spare"):
+            wait_for_text(record, "node-spare")
+            (WORK_DIR / "fail").touch()
+            wait_for_text(record, '"is_guess":true')
+            shutil.copyfile(record, target)
 
 
 def write_entries(path: Path, entries: dict[str, Any]) -> None:
@@ -280,12 +348,16 @@ def main(release: str) -> None:
     if release in RELEASES[RELEASES.index("39431cf") :]:
         write_entries(target / "secrets.json", dict(list_rows()))
     if release in RELEASES[RELEASES.index("c26de51e") :] and not (target / "records").exists():
-        record_job(target / "failed-command", "--nnodes many train.py")
+        record_job(target / "failed-command", "--max-restarts 1 --nnodes many")
         record_updated_job(target / "updated-job")
         record_run(target / "records" / "hang.jsonl", is_hang=True)
         record_run(target / "records" / "final-failure.jsonl", is_hang=False)
+    if release in RELEASES[RELEASES.index("ee51c976") :] and not (target / "failed-job").exists():
+        record_job(target / "failed-job", "--nproc-per-node 2", EARLY_EXIT_SCRIPT)
+        record_quarantine(target / "records" / "quarantine.jsonl")
     if release != "19d3281":
-        topics, log = observe(release)
+        with mock.patch("socket.gethostname", return_value=HOSTNAME):
+            topics, log = observe(release)
         (target / "observations.json").write_text(json.dumps(topics, default=sorted, indent=1) + "\n")
         (target / "events.jsonl").write_text(log)
         codes = {path.partition(":")[2]: to_json(list(load(path))) for path in ENUMS[release].split()}

@@ -22,6 +22,7 @@ TOKEN = bytes(range(16))
 CODE_KEYS = {
     *("phase", "event", "level", "logger", "code", "state", "link", "end", "cause", "action", "start", "start_mode"),
     *("on_loss", "vendor", "fact", "round", "restarts", "restarts_left", "rank", "ranks", "quorum", "target"),
+    *("display_status", "early_exit_ranks"),
 }
 GET_PATHS = ("/state.json", "/run.json", "/store.json", "/healthz", "/readyz", "/runs")
 POST_PATHS = ("/start", "/abort", "/restart", "/check")
@@ -431,6 +432,58 @@ def host_check_and_notice_frames(observer: Observer) -> None:
         observer.add("frames", client.encode_extension(load(f"core.wire.{path}")(*values)).hex(), path, exact=True)
 
 
+def early_exit(observer: Observer) -> None:
+    observer.start(PAIR)
+    a = observer.join("a")
+    b = observer.join("b")
+    observer.finish([b])
+    message = "[gloo/transport/tcp/pair.cc:534] Connection closed by peer [127.0.0.1]:1"
+    report = json.dumps({"rank": a.talk.ranks[0], "type": "RuntimeError", "message": message, "line": "train.py:1"})
+    a.send(load("core.wire:encode_frame")(a.talk.salt, 4, load("core.wire:FrameKind")(64), report.encode()))
+    observer.finish([a], code=1)
+    observer.advance(10)
+    observer.stop()
+
+
+def import_conflict(observer: Observer) -> None:
+    observer.start({**PAIR, "max-restarts": 1})
+    negotiation = load("core.wire.negotiation:")
+    options = negotiation.JoinOptions(frozenset(map(negotiation.Feature, ("imports", "progress"))))
+    clients = [observer.controller.dial() for _ in range(2)]
+    for host, client in zip("ab", clients, strict=True):
+        client.send(client.talk.hello(load("testing:make_hello")(host), options))
+    observer.advance()
+    observer.send(clients, "CanRestart")
+    conflict = load("core.wire.imports:Imports")(":conflict")
+    clients[0].send(clients[0].talk.encode_extension(conflict))
+    observer.advance()
+    observer.add("frames", to_json(observer.receive(clients[1])), "after an import conflict ")
+    observer.send(clients, "Ready", 0)
+    # The ranks of the new round have not issued a collective yet.
+    progress = load("core.wire.progress:")
+    sample = progress.RankSample("s", "S", {})
+    for tick in range(1, 4):
+        for client in clients:
+            observer.receive(client)
+            client.send(client.talk.encode_progress(progress.encode_progress(1, tick, 0, 0, [sample])))
+        observer.advance(1)
+    run = json.loads(observer.request("GET", "/run.json")[2])
+    statuses = {key: run[key] for key in ("status", "display_status")}
+    observer.add("/run.json", statuses, "after an import conflict ", exact=True)
+    observer.stop()
+
+
+def gpu_drain_reply(observer: Observer) -> None:
+    """Decode and encode an agent's list of changes. The decoder drops the kinds and keys that it does not know."""
+    change = {
+        **{"kind": "gpu-drain", "subject": "0", "uuid": "GPU-1", "value": 0, "peak_bytes": 0, "limit_bytes": 0},
+        **{"may_be_unrelated": True, "is_old": False},
+    }
+    body = load("core.json_fields:Fields")({"changes": [change], "unread": ["nvidia-smi"]})
+    reply = load("core.wire.host_changes:HostChanges").from_json(body)
+    observer.add("frames", to_json(reply.to_json()), "host changes ", exact=True)
+
+
 SCENARIOS = (
     *(operator_requests, refused_hosts, restart_with_spares, rank_failure, growth_and_eviction, torchrun_restart),
     *(window_timeout, failed_windows, forwarded_channels, parsed_options, encoded_frames),
@@ -438,6 +491,7 @@ SCENARIOS = (
 ADDED_SCENARIOS = {"b9d6d33": (), "f0aff18": (quarantine_and_departure, negotiated_frames)}
 ADDED_SCENARIOS["39431cf"] = (*ADDED_SCENARIOS["f0aff18"], roll_call_frames)
 ADDED_SCENARIOS["c26de51e"] = (*ADDED_SCENARIOS["39431cf"], host_check_and_notice_frames)
+ADDED_SCENARIOS["ee51c976"] = (*ADDED_SCENARIOS["c26de51e"], early_exit, import_conflict, gpu_drain_reply)
 
 
 def observe(release: str) -> tuple[dict[str, set[str]], str]:

@@ -14,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.compat import DATA
 from tests.compat.api import load, run_cli
-from tests.compat.machine import OTHER_MACHINE, Machine, copy_fixture, imitate, read_last_writer
+from tests.compat.machine import OTHER_MACHINE, Machine, copy_fixture, imitate, read_last_writer, run_with_jobs
 from tests.compat.scenarios import TOKEN, flatten, observe
 
 
@@ -108,6 +108,7 @@ class Version030Tests(RecordedTests):
 
 class Version040Tests(Version030Tests):
     release = DATA / "c26de51e"
+    run_records: tuple[str, ...] = ("hang", "final-failure")
 
     def test_released_record_of_a_failed_command_opens_whole(self) -> None:
         self.check_report(self.release / "failed-command")
@@ -142,11 +143,33 @@ class Version040Tests(Version030Tests):
             self.assertIn(guess, report["reason"])
 
     def test_released_run_records_keep_every_value(self) -> None:
-        for name in ("hang", "final-failure"):
+        for name in self.run_records:
             stored = (self.release / "records" / f"{name}.jsonl").read_bytes()
             saved = load("core.failover.record:encode_record")(load("core.failover.record:decode_record")(stored))
             released, current = (set(flatten(json.loads(data.splitlines()[1]), exact=True)) for data in (stored, saved))
             self.assertEqual(released - current, set())
+
+
+class Version050Tests(Version040Tests):
+    release = DATA / "ee51c976"
+    run_records = (*Version040Tests.run_records, "quarantine")
+
+    def test_released_report_of_an_early_exit_opens_whole(self) -> None:
+        self.check_report(self.release / "failed-job")
+
+    def test_job_list_keeps_every_value(self) -> None:
+        for name in (".", "failed-command", "failed-job", "updated-job"):
+            source = self.release / name
+            machine = Machine.from_writer(read_last_writer(source / "jobs"))
+            status, output = run_with_jobs(source / "jobs", machine, "jobs", "--json")
+            self.assertEqual(status, 0)
+            self.assert_keeps_values(json.loads((source / "jobs.json").read_text()), json.loads(output))
+
+    def test_wait_returns_the_stored_result(self) -> None:
+        for source, expected in ((self.release, 0), (self.release / "failed-job", 1)):
+            job_id = json.loads((source / "report.json").read_text())["job_id"]
+            status, _ = run_with_jobs(source / "jobs", OTHER_MACHINE, "wait", "--job", job_id)
+            self.assertEqual(status, expected)
 
 
 class ProgramTests(SynchronousTestCase):

@@ -101,11 +101,12 @@ class JobListTests(StoredJobTestCase):
         self.assertIn("has no history", self.cli("jobs")[1])
 
     def test_jobs_of_earlier_releases(self):
-        for release in ("39431cf", "c26de51e"):
+        for release in ("39431cf", "c26de51e", "ee51c976"):
             copy_fixture(DATA / release / "jobs", self.directory.path)
         self.enterContext(imitate(OTHER_MACHINE))
         found = [(job["job_id"], job["script"], job["result"], job["restarts"]) for job in self.list_jobs()]
-        self.assertEqual(found, [("069bb7ee7149", "train.py", "done", 1), ("d9a588d22a85", "train.py", "done", 1)])
+        job_ids = ("375768297232", "069bb7ee7149", "d9a588d22a85")
+        self.assertEqual(found, [(job_id, "train.py", "done", 1) for job_id in job_ids])
 
 
 class EndedJobTests(StoredJobTestCase):
