@@ -1,12 +1,14 @@
 """Build stub CUDA libraries so that torch's wheel can be imported on a CPU-only machine.
 
-Every stub function returns cudaErrorNoDevice. The stubs contain no CUDA code. Requires gcc, readelf and nm.
+Every stub function returns cudaErrorNoDevice, and every variable is zero. The stubs contain no CUDA code.
+Requires gcc, readelf and nm.
 
 usage: torch_stubs.py SITE_PACKAGES
 """
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -16,13 +18,17 @@ from pathlib import Path
 
 NO_DEVICE = 100
 """cudaErrorNoDevice."""
+VARIABLE_BYTES = 4096
+"""The size of every stub variable. An undefined symbol does not record its real size."""
 IGNORED_SYMBOLS = re.compile(r"_?Py|_ITM|__gmon|__cxa_finalize")
 """Symbols that are optional, or provided by the interpreter or loader."""
 
 
 def output(*command: str) -> str:
     """Return a command's stdout, discarding its warnings about third-party files."""
-    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, check=False).stdout
+    # In other locales, readelf translates the labels that this module searches for.
+    environ = os.environ | {"LC_ALL": "C"}
+    return subprocess.run(command, env=environ, capture_output=True, text=True, check=False).stdout
 
 
 def symbols(library: str | Path) -> tuple[set[str], dict[str, str]]:
@@ -39,10 +45,17 @@ def symbols(library: str | Path) -> tuple[set[str], dict[str, str]]:
     return defined, undefined
 
 
+def find_variables(library: Path) -> set[str]:
+    """Return a library's undefined symbols that refer to data."""
+    table = output("readelf", "--wide", "--dyn-syms", str(library))
+    return set(re.findall(r" OBJECT .* UND ([^@\s]+)", table))
+
+
 def build_missing(site: Path) -> list[str]:
     """Build stubs for the missing libraries in ``torch/lib`` and return their names."""
     lib = site / "torch" / "lib"
-    found = [*lib.glob("*.so*"), *(site / "torch").glob("_C*.so")]
+    # Some Arm wheels keep OpenBLAS and other real libraries in torch.libs. A stub would hide them.
+    found = [*lib.glob("*.so*"), *(site / "torch.libs").glob("*.so*"), *(site / "torch").glob("_C*.so")]
     libraries = [path for path in found if "caffe2_nvrtc" not in path.name and not path.is_symlink()]
     needed = {
         name for path in libraries for name in re.findall(r"NEEDED.*\[(.*?)\]", output("readelf", "-d", str(path)))
@@ -63,8 +76,9 @@ def build_missing(site: Path) -> list[str]:
             if symbol not in defined and not IGNORED_SYMBOLS.match(symbol):
                 known = version if version in providers else ""
                 stubs[providers.get(version, missing[0])][known].add(symbol)
+    variables = set().union(*map(find_variables, libraries))
     for name, by_version in stubs.items():
-        build(lib / name, by_version)
+        build(lib / name, by_version, variables)
     return missing
 
 
@@ -79,20 +93,30 @@ def versions(library: Path) -> list[tuple[str, str]]:
     return found
 
 
-def build(path: Path, by_version: dict[str, set[str]]) -> None:
-    """Build a library whose functions all return ``NO_DEVICE``."""
+def format_stub(identifier: str, symbol: str, *, is_variable: bool) -> str:
+    """Return the C source that defines ``identifier`` and exports it as ``symbol``."""
+    # The label only names the symbol. As an identifier, that name could be invalid, a macro or a compiler builtin.
+    label = f'__asm__("{symbol}")'
+    if is_variable:
+        return f"_Alignas(16) char {identifier}[{VARIABLE_BYTES}] {label};\n"
+    return f"int {identifier}(void) {label};\nint {identifier}(void) {{ return {NO_DEVICE}; }}\n"
+
+
+def build(path: Path, by_version: dict[str, set[str]], variables: set[str]) -> None:
+    """Build a library of stubs. The symbols that are not in ``variables`` are functions."""
     names = sorted(set().union(*by_version.values()))
-    code = [f".globl {name}\n.type {name},@function\n{name}:\nmov ${NO_DEVICE},%eax\nret" for name in names]
+    code = [format_stub(f"stub_{index}", name, is_variable=name in variables) for index, name in enumerate(names)]
     exports = [
         f"{version} {{ global: {''.join(f'{name}; ' for name in sorted(of))}}};"
         for version, of in sorted(by_version.items())
         if version
     ]
     with tempfile.TemporaryDirectory() as directory:
-        source, script = Path(directory, "stubs.s"), Path(directory, "versions")
-        source.write_text("\n".join([".text", *code, '.section .note.GNU-stack,"",@progbits', ""]))
+        source = Path(directory, "stubs.c")
+        script = Path(directory, "versions")
+        source.write_text("".join(code))
         script.write_text("\n".join(exports))
-        command = ["gcc", "-shared", "-nostdlib", "-o", str(path), str(source), f"-Wl,-soname,{path.name}"]
+        command = ["gcc", "-shared", "-fPIC", "-nostdlib", "-o", str(path), str(source), f"-Wl,-soname,{path.name}"]
         subprocess.run([*command, *([f"-Wl,--version-script={script}"] if exports else [])], check=True)
 
 
