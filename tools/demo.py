@@ -178,7 +178,7 @@ def choose_job() -> tuple[str, list[str]]:
     except (torch_env.BuildError, OSError) as error:
         print(f"Cannot install torch: {error}")
         print("Running a job without torch. For the full demo, set PYTHON_EXEC to a Python that has torch.")
-        return "The ranks will print their assignments.", [sys.executable, "examples/meet.py"]
+        return "Rank 1 will crash at step 30.", [sys.executable, "examples/count.py", "--crash-at", "30"]
     description = "Rank 1 will crash at step 30, and rank 0 will hang at step 60."
     return description, [python, "examples/train.py", "--crash-at", "30", "--hang-at", "60"]
 

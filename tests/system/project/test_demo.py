@@ -12,7 +12,7 @@ from tests.support.repository import ROOT
 
 
 class DemoTests(AgentTestCase):
-    def test_demo_runs_a_controller_and_a_job_without_torch(self) -> None:
+    def test_demo_shows_a_crash_and_a_restart_without_torch(self) -> None:
         directory, temp_dir = self.create_temp_dir(), self.create_temp_dir()
         self.addCleanup(kill_processes_in, temp_dir)
         (directory / "torch.py").write_text("raise ImportError")
@@ -27,6 +27,8 @@ class DemoTests(AgentTestCase):
             timeout=COMMAND_TIMEOUT,
         )
         self.assertEqual(result.returncode, 0, result.stdout)
+        source = (ROOT / "examples" / "count.py").read_text()
+        crash_line = source.partition("raise RuntimeError")[0].count("\n") + 1
         steps = (
             "Cannot install torch: gcc was not found",
             "$ twistd flodl-controller",
@@ -34,10 +36,15 @@ class DemoTests(AgentTestCase):
             "node-c: the controller refused this host: run-mismatch",
             '"staging"',
             "$ flodl-tw start",
-            "rank 1 of 2, local rank 0 of 1 on host node-b",
+            "Round 0 has failed",
+            "rank 1 on node-b raised an exception",
+            f"count.py:{crash_line} ",
+            "RuntimeError: simulated bad batch",
             "$ flodl-tw report",
             "succeeded",
+            "1 restart",
         )
         self.assertRegex(result.stdout, "(?s)" + ".*".join(map(re.escape, steps)))
+        self.assertRegex(result.stdout, "(?s)resuming after step 25.*step 100: checkpoint saved")
         self.assertNotRegex(result.stdout, r"\b[0-9a-f]{32}\b")
         self.assertEqual(list(temp_dir.iterdir()), [])
