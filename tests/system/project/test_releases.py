@@ -44,7 +44,8 @@ def extract(release: str) -> Path:
     """Return the directory that contains a release's source."""
     if release == CURRENT:
         return ROOT
-    if sys.version_info < (3, 11) or not hasattr(socket, "TCP_NOTSENT_LOWAT"):
+    can_run_early_releases = sys.version_info >= (3, 11) and hasattr(socket, "TCP_NOTSENT_LOWAT")
+    if release in ("19d3281", "b9d6d33", "f0aff18") and not can_run_early_releases:
         raise unittest.SkipTest(f"release {release} does not run on Python 3.10 or on conda's builds")
     git = ["git", "-C", str(ROOT)]
     if (
