@@ -28,8 +28,8 @@ CHECK = f"import sys, torch; sys.exit(torch.__version__ < {OLDEST} or not torch.
 LOOPBACK = "127.0.0.1"
 HOSTS = ("node-a", "node-b")
 TOKEN = ("--token-file", "run.token")
-JOB = "$JOB"
-"""Stands for the job's command line in the commands that the demo prints."""
+JOB = '"${JOB[@]}"'
+"""Stands for the job's command line in the commands that the demo prints. An array allows spaces in a path."""
 MAX_LOG_LINES = 20
 POLL_SECS = 0.05
 TIMEOUT_SECS = 600
@@ -224,7 +224,7 @@ def join_hosts(shell: Shell, address: str, program: list[str]) -> list[subproces
         return fetch_run(address)["joined_hosts"] == len(agents)
 
     explain("Join two hosts with one rank each. Both run on this machine, and their stderr goes to a file.")
-    print(f"$ JOB={shlex.quote(' '.join(program))}", flush=True)
+    print(f"$ JOB=({shlex.join(program)})", flush=True)
     for host in HOSTS:
         agents.append(shell.start(*build_join_command(address, host, "tuesday"), log=f"{host}.log"))
         shell.wait_until(have_joined, f"{host} to join")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 import sys
 
@@ -33,6 +34,8 @@ class DemoTests(AgentTestCase):
             "Cannot install torch: gcc was not found",
             "$ twistd flodl-controller",
             "hosts need the token in run.token",
+            f"$ JOB=({shlex.quote(sys.executable)} examples/count.py --crash-at 30)",
+            '-- "${JOB[@]}"',
             "node-c: the controller refused this host: run-mismatch",
             '"staging"',
             "$ flodl-tw start",
