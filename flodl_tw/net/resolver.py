@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -23,13 +24,40 @@ from zope.interface import implementer
 from flodl_tw.core.addresses import is_address
 from flodl_tw.util.threads import defer_to_daemon_thread
 
-GetAddrInfo = Callable[..., Sequence[tuple[object, object, object, object, tuple[object, ...]]]]
+AddressInfo = tuple[object, object, object, object, tuple[object, ...]]
+GetAddrInfo = Callable[..., Sequence[AddressInfo]]
 MAX_ADDRESSES: Final = 8
 """Addresses returned per name. Trying more would delay the client for little benefit."""
+_NO_IPV6_ERRORS: Final = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.ENETUNREACH)
+"""The errors of a machine that has no IPv6 support, no IPv6 address or no IPv6 route."""
 
 
 def use_thread_resolver(reactor: object) -> None:
-    IReactorPluggableNameResolver(reactor).installNameResolver(ThreadResolver(IReactorFromThreads(reactor)))
+    resolver = ThreadResolver(IReactorFromThreads(reactor), find_usable_addresses)
+    IReactorPluggableNameResolver(reactor).installNameResolver(resolver)
+
+
+def find_usable_addresses(host: str, port: int | None, **options: int) -> Sequence[AddressInfo]:
+    """Call ``getaddrinfo``, and omit the IPv6 addresses that this machine cannot use, unless there are no others.
+
+    HostnameEndpoint reports only its last error, so such an address would hide that another refused the connection.
+    AI_ADDRCONFIG is no substitute, because it ignores routes and the loopback interface.
+    """
+    entries = socket.getaddrinfo(host, port, **options)
+    return [entry for entry in entries if _is_usable(entry)] or entries
+
+
+def _is_usable(entry: AddressInfo) -> bool:
+    family, *_, address = entry
+    if family != socket.AF_INET6:
+        return True
+    try:
+        # Connecting a UDP socket selects a route and a source address, but sends nothing.
+        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+            probe.connect(address)
+    except OSError as error:
+        return error.errno not in _NO_IPV6_ERRORS
+    return True
 
 
 @implementer(IHostnameResolver)

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 import threading
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import MagicMock, patch
 
 from twisted.internet.address import IPv4Address, IPv6Address
 from twisted.internet.defer import CancelledError
 from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import DNSLookupError
-from twisted.internet.interfaces import IHostnameResolver, IHostResolution
+from twisted.internet.interfaces import IHostnameResolver, IHostResolution, IReactorFromThreads
 from twisted.internet.protocol import Factory, Protocol
 from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import alsoProvides
 from zope.interface.verify import verifyObject
 
-from flodl_tw.net.resolver import MAX_ADDRESSES, ThreadResolver
+from flodl_tw.net.resolver import MAX_ADDRESSES, ThreadResolver, use_thread_resolver
 from tests.unit.agent.links import ManualReactor, entries
 
 UNKNOWN = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -41,6 +44,35 @@ class ResolverTestCase(SynchronousTestCase):
             raise error
 
         self.response = response
+
+
+class UsableAddressTests(SynchronousTestCase):
+    def resolve(self, code, *hosts):
+        """Return the addresses that the installed resolver finds if IPv6 sockets fail with the error ``code``."""
+        create_socket = MagicMock()
+        connect = create_socket.return_value.__enter__.return_value.connect
+        if code is not None:
+            failing_call = create_socket if code == errno.EAFNOSUPPORT else connect
+            failing_call.side_effect = OSError(code, "failed")
+        infos = [(socket.AF_INET6 if ":" in host else socket.AF_INET, 0, 0, "", (host, 0)) for host in hosts]
+        reactor = ManualReactor()
+        alsoProvides(reactor, IReactorFromThreads)
+        use_thread_resolver(reactor)
+        with patch("socket.socket", create_socket), patch("socket.getaddrinfo", return_value=infos):
+            found = reactor.nameResolver.look_up("localhost")
+            reactor.run_thread_callback()
+        return self.successResultOf(found)
+
+    def test_ipv6_address_is_omitted_without_ipv6(self):
+        for code in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.ENETUNREACH):
+            self.assertEqual(self.resolve(code, "127.0.0.2", "::1"), ["127.0.0.2"])
+
+    def test_ipv6_address_is_kept_if_it_may_work(self):
+        for code in (None, errno.EPERM, errno.EMFILE):
+            self.assertEqual(self.resolve(code, "::1", "127.0.0.2"), ["::1", "127.0.0.2"])
+
+    def test_only_address_is_kept_so_that_its_error_is_reported(self):
+        self.assertEqual(self.resolve(errno.EADDRNOTAVAIL, "::1"), ["::1"])
 
 
 class LookUpTests(ResolverTestCase):
