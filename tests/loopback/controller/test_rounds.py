@@ -17,10 +17,10 @@ echo "$RANK of $WORLD_SIZE in $TORCHELASTIC_RESTART_COUNT"
 """,
 )
 
-# Fails immediately, except in the two rounds in which resources are measured.
+# Fails immediately, except in the rounds in which resources are measured.
 FAILING_RANK = """
 echo "round $TORCHELASTIC_RESTART_COUNT"
-case $TORCHELASTIC_RESTART_COUNT in 9 | 99) exec sleep 600 ;; esac
+case $TORCHELASTIC_RESTART_COUNT in 9 | 49 | 139) exec sleep 600 ;; esac
 exit 1
 """
 
@@ -58,8 +58,8 @@ class RoundsTests(AgentTestCase):
         self.assertEqual(second.wait(), 128 + signal.SIGTERM)
         until(lambda: controller.state()["joined_hosts"] == 0, "an empty window")
 
-    def test_100_rounds_leak_no_processes_descriptors_files_or_memory(self) -> None:
-        controller = self.start("--target-ranks", "1", "--max-restarts", "99", "--restart-backoff", "0")
+    def test_140_rounds_leak_no_processes_descriptors_files_or_memory(self) -> None:
+        controller = self.start("--target-ranks", "1", "--max-restarts", "139", "--restart-backoff", "0")
         temporary = self.create_temp_dir()
         agent = self.join(
             controller.port, "a", program=(*SH, FAILING_RANK), environ={"TMPDIR": str(temporary)}, fresh=True
@@ -70,12 +70,14 @@ class RoundsTests(AgentTestCase):
             return [len(agent.children()), len(os.listdir(temporary)), *descriptors]
 
         seen = []
-        for number in (9, 99):
+        for number in (9, 49, 139):
             agent.wait_for_output(f"round {number}\n".encode())
             seen.append((count_resources(), agent.resident_mib() + controller.resident_kib() / 1024))
             (rank,) = {*agent.children()} - {agent.guardian()}
             os.kill(rank, signal.SIGKILL)
         self.assertEqual((agent.wait(), controller.wait(COMMAND_TIMEOUT)), (128 + signal.SIGKILL, 1))
-        (early, memory), (late, more) = seen
+        # The agent's heap takes about 50 rounds to reach its working size. The limit allows for the controller's
+        # history, which grows by 15 KiB per round until it is full.
+        (early, _), (_, memory), (late, more) = seen
         self.assertEqual(late, early)
         self.assertLess(more - memory, 2)
