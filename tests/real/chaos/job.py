@@ -13,9 +13,10 @@ from pathlib import Path
 
 from tests.loopback.agents import script
 from tests.loopback.forking import spawn, start_server
-from tests.loopback.process import LOOPBACK, TWISTD_MODULES, WAIT, free_port, until
+from tests.loopback.process import LOOPBACK, TWISTD_MODULES, WAIT, until
 from tests.real.chaos import rank
 from tests.support.fake_packages import PACKAGES
+from tests.support.ports import free_port
 
 Record = namedtuple("Record", "time node world event rank size pid")
 

@@ -17,8 +17,9 @@ from collections import defaultdict
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from tests.loopback.process import alive, free_port, until
+from tests.loopback.process import alive, until
 from tests.real.differential import cases
+from tests.support.ports import free_port
 
 TIMEOUT_SECS = 300
 IGNORED_SECS = 0.5

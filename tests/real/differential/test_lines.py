@@ -9,8 +9,8 @@ import unittest
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.loopback.process import free_port
 from tests.real.differential.jobs import TIMEOUT_SECS, TORCHRUN
+from tests.support.ports import free_port
 from tools.torch_env import NEWEST, python_with
 
 C10D = "--rdzv-backend=c10d --rdzv-endpoint=localhost:{port}"

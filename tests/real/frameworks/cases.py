@@ -13,8 +13,9 @@ from typing import Any
 from flodl_tw.agent.warm.starter import POLL_SECS
 from tests.loopback.agents import BASE, Command
 from tests.loopback.forking import start_server
-from tests.loopback.process import free_port, until
+from tests.loopback.process import until
 from tests.real.torch import cases
+from tests.support.ports import free_port
 from tools import framework_env
 
 PROGRAMS = Path(__file__).parent / "programs"

@@ -3,8 +3,8 @@
 import re
 import shlex
 
-from tests.loopback.process import free_port
 from tests.real.frameworks.cases import PROGRAMS, ExtendedTestCase
+from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
 

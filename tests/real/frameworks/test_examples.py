@@ -4,9 +4,10 @@ import json
 import re
 import signal
 
-from tests.loopback.process import free_port, until
+from tests.loopback.process import until
 from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
 from tests.real.torch.cases import LONG
+from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
 # Trainer's epochs have 16 steps, and every example saves after 20.

@@ -6,9 +6,9 @@ import subprocess
 from pathlib import Path
 
 from tests.loopback.agents import BASE
-from tests.loopback.process import free_port
 from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
 from tests.real.torch.cases import LONG
+from tests.support.ports import free_port
 
 SLURM = {"SLURM_NTASKS": "1", "SLURM_PROCID": "0", "SLURM_NTASKS_PER_NODE": "1", "SLURM_JOB_NAME": "train"}
 FABRIC = {"LT_CLI_USED": "1", "LT_DEVICES": "2", "LT_NUM_NODES": "1", "LT_ACCELERATOR": "cpu"}

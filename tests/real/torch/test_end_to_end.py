@@ -12,9 +12,10 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from flodl_tw.web.resource import StatusResource
 from tests.loopback.agents import COMMAND_TIMEOUT, AgentTestCase
 from tests.loopback.forking import ALWAYS_FRESH
-from tests.loopback.process import LOOPBACK, free_port, until
+from tests.loopback.process import LOOPBACK, until
 from tests.real.torch import cases
 from tests.support.certificates import self_signed, write_pair
+from tests.support.ports import free_port
 from tests.support.repository import EXAMPLE
 from tools.torch_env import LEGACY, VERSIONS
 

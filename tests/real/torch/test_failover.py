@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from tests.loopback.process import LOOPBACK, free_port, until
+from tests.loopback.process import LOOPBACK, until
 from tests.real.torch.cases import ENVIRON, LONG, Newest
 from tests.support.failover import ENVIRON as TOKEN_ENVIRON
 from tests.support.failover import FailoverTestCase
+from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
 PROGRAM = ROOT / "benchmarks" / "programs" / "failover_train.py"

@@ -11,8 +11,8 @@ from itertools import takewhile
 from flodl_tw.cli.main import build_parser
 from flodl_tw.launch.arguments import split_arguments
 from tests.loopback.agents import BASE
-from tests.loopback.process import free_port
 from tests.real.torch.cases import ENVIRON, LONG, Newest
+from tests.support.ports import free_port
 
 SCRIPT = """
 import os, sys

@@ -2,8 +2,8 @@
 
 import signal
 
-from tests.loopback.process import free_port
 from tests.real.torch.cases import ENVIRON, LONG, Oldest
+from tests.support.ports import free_port
 
 VARIABLES = "os.environ.update(MASTER_ADDR='localhost', MASTER_PORT='{port}'); dist.init_process_group('gloo')"
 INIT_METHOD = "dist.init_process_group('gloo', 'tcp://localhost:{port}', rank=0, world_size=1)"

@@ -3,9 +3,10 @@
 import json
 import re
 
-from tests.loopback.process import body_of, free_port, until
+from tests.loopback.process import body_of, until
 from tests.support.gpu_driver import LOST, NEEDS_RESET
 from tests.support.gpu_faults import RESET, GpuFaultTestCase
+from tests.support.ports import free_port
 
 PAIR = ("--min-rank-start=2", "--target-ranks=2", "--after-run=hold")
 

@@ -6,7 +6,8 @@ import signal
 from collections.abc import Callable
 
 from tests.loopback.agents import COMMAND_TIMEOUT, SH, AgentTestCase
-from tests.loopback.process import free_port, until
+from tests.loopback.process import until
+from tests.support.ports import free_port
 
 
 class NoWorldTests(AgentTestCase):

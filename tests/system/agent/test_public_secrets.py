@@ -6,7 +6,8 @@ from http.client import HTTPConnection
 
 from flodl_tw.web.resource import ENDPOINTS
 from tests.loopback.agents import AgentTestCase
-from tests.loopback.process import WAIT, free_port
+from tests.loopback.process import WAIT
+from tests.support.ports import free_port
 
 PROGRAM = """
 import os, sys, time, types

@@ -6,7 +6,8 @@ import os
 import signal
 
 from tests.loopback.agents import COMMAND_TIMEOUT, Command
-from tests.loopback.process import LOOPBACK, free_port, until
+from tests.loopback.process import LOOPBACK, until
+from tests.support.ports import free_port
 from tests.support.warm_restarts import SpareTestCase
 
 

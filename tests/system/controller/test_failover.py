@@ -6,8 +6,9 @@ import os
 import signal
 
 from tests.loopback.agents import COMMAND_TIMEOUT
-from tests.loopback.process import alive, free_port
+from tests.loopback.process import alive
 from tests.support.failover import ENVIRON, RANK, FailoverTestCase
+from tests.support.ports import free_port
 
 
 class FailoverTests(FailoverTestCase):

@@ -23,9 +23,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from tests.compat import DATA
 from tests.compat.machine import copy_fixture
 from tests.loopback.forking import spawn, start_server
-from tests.loopback.process import TWISTD_MODULES, WAIT, environment, free_port, until
+from tests.loopback.process import TWISTD_MODULES, WAIT, environment, until
 from tests.support.gpu_driver import NEEDS_RESET
 from tests.support.gpu_faults import RESET, GpuJob
+from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
 CURRENT = "current"

@@ -9,8 +9,9 @@ from threading import Thread
 from typing import Any
 
 from flodl_tw.core.wire.messages import Accept, Reject
-from tests.loopback.process import LOOPBACK, Client, Twistd, free_port
+from tests.loopback.process import LOOPBACK, Client, Twistd
 from tests.support.page import REMOTE_NAME, PageTestCase
+from tests.support.ports import free_port
 
 TOKEN = "00112233445566778899aabbccddeeff"
 RECORD_BODIES = """

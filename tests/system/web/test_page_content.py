@@ -8,11 +8,12 @@ from threading import Lock, Thread
 
 from flodl_tw.cli.report_html import format_html
 from flodl_tw.testing import ClockedController
-from tests.loopback.process import LOOPBACK, free_port
+from tests.loopback.process import LOOPBACK
 from tests.support.displays import hang_twice, restart
 from tests.support.examiner import CUDA, FULL, RESET, ExaminerTestCase
 from tests.support.in_memory import MANUAL, window
 from tests.support.page import PageTestCase
+from tests.support.ports import free_port
 from tests.support.restarts import rounds
 from tests.unit.core.run.reporting import ReportingWorld
 

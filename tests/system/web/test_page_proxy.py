@@ -9,8 +9,9 @@ from contextlib import closing
 from http.client import HTTPConnection
 
 from tests.loopback.agents import BASE, SH
-from tests.loopback.process import LOOPBACK, WAIT, free_port, until
+from tests.loopback.process import LOOPBACK, WAIT, until
 from tests.support.page import REMOTE_NAME, PageTestCase
+from tests.support.ports import free_port
 from tests.support.repository import DEPLOY
 
 NGINX = shutil.which("nginx", path=os.pathsep.join((BASE["PATH"], "/usr/sbin")))
