@@ -20,7 +20,7 @@ from twisted.logger import Logger
 
 from flodl_tw.controller.token_watcher import TokenFile, load_file_token
 from flodl_tw.core.formatting import format_join_commands
-from flodl_tw.core.membership.window_policy import Phase
+from flodl_tw.core.membership.window_policy import Phase, describe_start_conditions
 from flodl_tw.core.run.run import RunEnd
 from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.tokens import format_path
@@ -83,16 +83,27 @@ class StartupBanner(Service):
 
     name = "banner"
 
-    def __init__(self, settings: ControllerSettings, bound: socket.socket, server: ControllerServer) -> None:
+    def __init__(
+        self,
+        settings: ControllerSettings,
+        bound: socket.socket,
+        server: ControllerServer,
+        token_file: TokenFile | None = None,
+    ) -> None:
         self._settings = settings
         self._bound = bound
         self._server = server
+        self._token_file = token_file
 
     def print_summary(self, log_destination: str, pidfile: str | None) -> None:
-        """Print where to find a daemon, before it forks. Standard output stays empty for scripts that capture it."""
+        """Print how to use a daemon, before it forks. Standard output stays empty for scripts that capture it."""
         source = self._settings.token_source
         _print_to_stderr(f"listening on {sockets.format_binding(self._bound)}")
         _print_to_stderr("hosts need no token" if source is None else f"hosts need the token in {source}")
+        _print_to_stderr(f"join with: {self._format_join_commands()[0]}")
+        # A restored run has already started.
+        if not self._server.controller.run.is_resumable:
+            _print_to_stderr(f"training starts {describe_start_conditions(self._settings.run.window)}")
         _print_to_stderr(f"logging to {log_destination}")
         if pidfile is not None:
             _print_to_stderr(f"stop with: kill $(cat {format_path(shlex.quote(pidfile))})")
@@ -109,13 +120,29 @@ class StartupBanner(Service):
                 "--open-admission: anyone who can reach {where} can join or disrupt the run; use a trusted network",
                 where=address,
             )
-        host, port = self._bound.getsockname()[:2]
         needs = "" if source is None else f"admission needs the token in {source}; "
-        tls = self._server.front.tls
-        pin = "" if tls is None else tls.identity.pin
-        command, *others = format_join_commands(self._settings.join_endpoint(host, port), source is not None, pin=pin)
+        command, *others = self._format_join_commands()
         more = "".join(f" (or: {other})" for other in others)
         _log.info("{needs}join with: {command}{more}", needs=needs, command=command, more=more)
+
+    def _format_join_commands(self) -> tuple[str, ...]:
+        host, port = self._bound.getsockname()[:2]
+        endpoint = self._settings.join_endpoint(host, port)
+        needs_token = self._settings.token_source is not None
+        tls = self._server.front.tls
+        pin = "" if tls is None else tls.identity.pin
+        return format_join_commands(endpoint, needs_token, self._format_token_path(), pin)
+
+    def _format_token_path(self) -> str:
+        """Return the value for ``--token-file``, or a placeholder if the token is in a variable or a cluster file."""
+        if self._token_file is not None:
+            path, load = self._token_file
+            name = os.path.basename(path)
+            # An agent cannot read this process's pipe, and a file that is named like a token is redacted.
+            can_show = os.path.isfile(path) and path.isprintable() and format_path(name) == name
+            if load is load_file_token and can_show:
+                return shlex.quote(path)
+        return "FILE"
 
 
 def build_services(settings: ControllerSettings, log: LogOutput | None, token_file: TokenFile | None) -> MultiService:
@@ -157,7 +184,7 @@ def build_services(settings: ControllerSettings, log: LogOutput | None, token_fi
     services = MultiService()
     if settings.drain:
         _create_handover(server, settings, predecessor).setServiceParent(services)
-    for part in (StartupBanner(settings, bound, server), server):
+    for part in (StartupBanner(settings, bound, server, token_file), server):
         part.setServiceParent(services)
     server.when_listening().addCallback(lambda _: notifier.notify_ready(IReactorTime(reactor)))
     if path is not None:

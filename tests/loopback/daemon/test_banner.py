@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import shlex
+import signal
 import subprocess
 
-from tests.loopback.agents import TOKEN
-from tests.loopback.process import TWISTD, WAIT, ProcessTestCase, Twistd
+from tests.loopback.agents import SH, TOKEN, AgentTestCase
+from tests.loopback.process import TWISTD, WAIT, Twistd
+from tests.support.ports import free_port
 
 
-class BannerTests(ProcessTestCase):
+class BannerTests(AgentTestCase):
     def start_daemon(self, *options: str, twistd: tuple[str, ...] = (), **kwargs) -> Twistd:
         # The tests of other log destinations have no twistd.log to check for tracebacks.
         controller = Twistd(*options, daemonize=True, **{"command": (*TWISTD, *twistd), **kwargs})
@@ -23,7 +26,7 @@ class BannerTests(ProcessTestCase):
     def test_banner_names_the_address_token_log_and_stop_command(self) -> None:
         controller = self.start_daemon("--loopback-needs-token", "--log-format", "json")
         (token_file,) = controller.directory.glob("state/*/token")
-        address, token, log, stop = self.read_banner(controller)
+        address, token, _, _, log, stop = self.read_banner(controller)
         self.assertEqual(address, f"listening on 127.0.0.1:{controller.port}")
         self.assertTrue((controller.directory / token.removeprefix("hosts need the token in ")).samefile(token_file))
         self.assertNotIn(token_file.read_text().strip(), controller.stderr)
@@ -35,6 +38,9 @@ class BannerTests(ProcessTestCase):
         controller = self.start_daemon(twistd=("--rundir", "/", "--logfile", "other.log"))
         expected = [
             "hosts need no token",
+            f"join with: flodl-tw join 127.0.0.1:{controller.port} -- PROGRAM",
+            "training starts after 5 min 0 s with 1 or more ranks; "
+            "use flodl-tw controller --target-ranks N to start as soon as N ranks have joined",
             f"logging to {controller.directory}/other.log",
             f"stop with: kill $(cat {controller.pidfile})",
         ]
@@ -44,10 +50,33 @@ class BannerTests(ProcessTestCase):
     def test_token_from_the_environment_is_named_by_its_variable(self) -> None:
         controller = self.start_daemon(environ={"FLODL_JOIN_TOKEN": TOKEN})
         self.assertEqual(self.read_banner(controller)[1], "hosts need the token in FLODL_JOIN_TOKEN")
+        self.assertIn("--token-file FILE --", self.read_banner(controller)[2])
+
+    def test_printed_command_joins_a_host(self) -> None:
+        controller = self.start_daemon("--loopback-needs-token", "--target-ranks", "1", state_dir="Ann's state")
+        join, start = self.read_banner(controller)[2:4]
+        self.assertEqual(start, "training starts as soon as it has 1 rank")
+        argv = shlex.split(join.removeprefix("join with: flodl-tw ").replace("-- PROGRAM", "--nproc 1 -- true"))
+        agent = self.command(*argv)
+        self.assertEqual(agent.wait(), 0, agent.err)
+
+    def test_restored_run_is_not_said_to_start(self) -> None:
+        options = ("--target-ranks", "1", "--resume-timeout", "600")
+        environ = {"FLODL_JOIN_TOKEN": TOKEN}
+        place = {"port": free_port(), "directory": self.create_temp_dir(), "environ": environ}
+        first = self.start_daemon(*options, **place)
+        self.assertIn("training starts", first.stderr)
+        program = (*SH, "echo started; exec sleep 600")
+        self.join(first.port, "a", "--master-addr=rank0", program=program, environ=environ).wait_for_output(b"started")
+        first.send_signal(signal.SIGTERM)
+        first.wait_for_server_exit()
+        second = self.start_daemon(*options, **place)
+        self.assertEqual(second.state()["phase"], "training")
+        self.assertNotIn("training starts", second.stderr)
 
     def test_custom_logger_is_named_instead_of_a_file(self) -> None:
         controller = self.start_daemon(twistd=("--logger", "twisted.logger.LimitedHistoryLogObserver"))
-        self.assertEqual(self.read_banner(controller)[2], "logging to the observer given by --logger")
+        self.assertEqual(self.read_banner(controller)[-2], "logging to the observer given by --logger")
         self.assertFalse((controller.directory / "twistd.log").exists())
 
     def test_daemon_starts_if_the_banner_cannot_be_written(self) -> None:
@@ -58,6 +87,8 @@ class BannerTests(ProcessTestCase):
 
     def test_foreground_controller_only_logs_its_address(self) -> None:
         controller = self.start()
+        # The port file appears before the reactor handles SIGTERM, and a thread writes the log.
+        controller.wait_for_log("the world forms")
         controller.stop()
         self.assertEqual((controller.log.count("listening on"), controller.stderr), (1, ""))
 

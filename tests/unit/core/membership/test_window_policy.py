@@ -238,23 +238,23 @@ COUNTDOWNS = (
 
 # mode, quorum, target, the log's line
 FORMING = (
-    (AUTO, 1, None, "after 5 min 0 s with 1 or more; use flodl-tw controller --target-ranks N"),
+    (AUTO, 1, None, "after 5 min 0 s with 1 or more ranks; use flodl-tw controller --target-ranks N"),
     (AUTO, 4, 4, "4 ranks"),
     (AUTO, 1, 1, "1 rank"),
-    (HYBRID, 4, 4, "4 ranks, or at the operator's start with 4 or more"),
+    (HYBRID, 4, 4, "4 ranks, or at the operator's start with 4 or more ranks"),
     (
         AUTO,
         1,
         16,
-        "16 ranks, or after 5 min 0 s with 1 or more; use flodl-tw controller --min-rank-start 16",
+        "16 ranks, or after 5 min 0 s with 1 or more ranks; use flodl-tw controller --min-rank-start 16",
     ),
-    (MANUAL, 2, None, "at the operator's start with 2 or more"),
-    (HYBRID, 2, None, "at the operator's start with 2 or more, or after 5 min 0 s with 2 or more"),
+    (MANUAL, 2, None, "at the operator's start with 2 or more ranks"),
+    (HYBRID, 2, None, "at the operator's start with 2 or more ranks, or after 5 min 0 s with 2 or more ranks"),
     (
         HYBRID,
         1,
         2,
-        "2 ranks, or at the operator's start with 1 or more, or after 5 min 0 s with 1 or more",
+        "2 ranks, or at the operator's start with 1 or more ranks, or after 5 min 0 s with 1 or more ranks",
     ),
 )
 
