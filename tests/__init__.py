@@ -1,16 +1,12 @@
-"""Test suite setup: configure Hypothesis, protect the home, and restore signals that ``&`` or nohup has ignored."""
+"""Test suite setup for both pytest and trial: replace the machine's settings, and configure Hypothesis."""
 
-import atexit
 import os
-import shutil
-import signal
-import tempfile
-import uuid
 from unittest import TestCase
 
 from hypothesis import HealthCheck, settings
 
 from tests.support.backports import enter_context
+from tests.support.machine import prepare_process
 
 if not hasattr(TestCase, "enterContext"):
     TestCase.enterContext = enter_context
@@ -18,9 +14,7 @@ if not hasattr(TestCase, "enterContext"):
 SCALE = int(os.environ.get("HOSTILE", "1"))
 """Multiplier for generated input. At 1 the examples are the same on every run; ``make fuzz`` raises it."""
 
-# Jobs that inherit this environment must not record themselves in the real home. The first one creates the directory.
-os.environ["XDG_STATE_HOME"] = os.path.join(tempfile.gettempdir(), f"flodl-tw-state-{uuid.uuid4()}")
-atexit.register(shutil.rmtree, os.environ["XDG_STATE_HOME"], ignore_errors=True)
+prepare_process()
 
 settings.register_profile(
     "any machine",
@@ -31,12 +25,3 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("any machine")
-
-for number, handler in (
-    (signal.SIGHUP, signal.SIG_DFL),
-    (signal.SIGINT, signal.default_int_handler),
-    (signal.SIGQUIT, signal.SIG_DFL),
-):
-    if signal.getsignal(number) is signal.SIG_IGN:
-        # Ignored signals are inherited by every child.
-        signal.signal(number, handler)

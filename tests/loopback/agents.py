@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import select
+import shlex
 import signal
 import socket
 import subprocess
@@ -33,9 +34,13 @@ TOKEN = "0123456789abcdef" * 2
 SALT = bytes(range(16))
 PYTHON = (sys.executable, "-I", "-S", "-c")
 """The argv prefix for an inline Python program."""
+QUOTED_PYTHON = shlex.quote(sys.executable)
+"""The interpreter as a word of a shell command."""
 SH = ("sh", "-c")
 BASE = {"PATH": os.environ.get("PATH", os.defpath), "HOME": "/nonexistent", "LANG": "C.UTF-8"}
 """The base environment of every command. Nothing else is inherited."""
+CPU_ONLY = {"CUDA_VISIBLE_DEVICES": ""}
+"""For a test that reads all of stderr. On a machine with GPUs, ``--nproc`` would otherwise warn that it hides them."""
 AGENT_MODULES = (
     "-OpenSSL",
     "flodl_tw.cli.main",
@@ -133,7 +138,8 @@ class Command:
         out = self._out if stdout is None else stdout
         self._out.touch()
         self.process = spawn(
-            [*wrapper, script(name), *argv],
+            # If the interpreter's path is long or has a space, the script's first line starts a shell, which sets PWD.
+            [*(wrapper or [sys.executable]), script(name), *argv],
             server,
             cwd=self.directory,
             env=env,

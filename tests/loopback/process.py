@@ -6,7 +6,6 @@ Each process runs in a temporary directory and is killed by PID during cleanup. 
 from __future__ import annotations
 
 import atexit
-import itertools
 import json
 import os
 import signal
@@ -65,24 +64,6 @@ def until(condition: Callable[[], Value], description: str, seconds: float = WAI
         # Many conditions make an HTTP request or scan /proc, so long waits poll less often.
         delay = min(delay * 1.2, 0.1)
     return value
-
-
-_ports = itertools.count(os.getpid() * 16)
-
-
-def free_port() -> int:
-    """Return an unused port below the ephemeral range, so that the kernel cannot assign it to another test."""
-    lowest = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-    dual = socket.has_dualstack_ipv6()
-    for number in _ports:
-        port = lowest - 1 - number % 16384
-        try:
-            family = socket.AF_INET6 if dual else socket.AF_INET
-            socket.create_server(("", port), family=family, dualstack_ipv6=dual).close()
-        except OSError:
-            continue
-        break
-    return port
 
 
 def alive(pid: int) -> bool:
@@ -169,7 +150,8 @@ class Twistd:
 
     @property
     def log(self) -> str:
-        return (self.directory / "twistd.log" if self.is_daemon else self._out).read_text()
+        path = self.directory / "twistd.log" if self.is_daemon else self._out
+        return path.read_text(errors="backslashreplace")
 
     @property
     def stderr(self) -> str:

@@ -20,10 +20,10 @@ class ProbeTestCase(unittest.TestCase):
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         self.directory = Path(directory.name)
-        self.environ = {"PATH": directory.name, "SYSTEM": os.defpath}
+        self.environ = {"PATH": directory.name, "SYSTEM": os.environ["PATH"]}
         self.logged: list[str] = []
-        # Ignore any real tools on this machine.
-        patcher = mock.patch.object(detection, "TOOL_DIRS", ())
+        # Ignore any real tools and driver on this machine.
+        patcher = mock.patch.multiple(detection, TOOL_DIRS=(), DRIVER_VERSION=self.directory / "no-driver")
         patcher.start()
         self.addCleanup(patcher.stop)
 

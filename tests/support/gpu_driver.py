@@ -8,6 +8,7 @@ import zlib
 from contextlib import suppress
 from pathlib import Path
 
+from flodl_tw.agent.gpu.detection import DRIVER_VERSION
 from tests.loopback.process import until
 
 NEEDS_RESET = {"gpu_recovery_action": "Reset", "ecc.errors.uncorrected.volatile.total": "1"}
@@ -17,19 +18,32 @@ OMITTED = {"lost": "omits"}
 """An error line replaces the GPU's row, and the query succeeds. Newer drivers report a lost GPU in this way."""
 UNREADABLE = dict.fromkeys((*NEEDS_RESET, "remapped_rows.failure", "memory.used", "utilization.gpu"), "[GPU is lost]")
 """The GPU is lost during a query, which prints its row with this text in place of each reading."""
+HIDE_VERSION = f"""
+import sys
+def hide_version(event, arguments):
+    if event == "open" and str(arguments[0]) == "{DRIVER_VERSION}":
+        raise FileNotFoundError
+sys.addaudithook(hide_version)
+"""
+"""If the machine's real driver is old, an agent that sees its version omits fields from its first query."""
 
 
 class GpuDriver:
-    """Installs nvidia-smi in a new ``directory``. ``path`` is a value of PATH that finds it."""
+    """Installs nvidia-smi in a new ``directory``. With ``environ``, a command sees this driver and not a real one."""
 
     def __init__(self, directory, count=1):
         directory.mkdir(parents=True)
+        (directory / "sitecustomize.py").write_text(HIDE_VERSION)
         self.path = os.pathsep.join([str(directory), os.environ.get("PATH", os.defpath)])
+        self.environ = {"PATH": self.path, "PYTHONPATH": str(directory)}
         self._file = directory / "nvidia-smi.json"
         self._state = {"is_hung": False, "gpus": [_describe(index, directory) for index in range(count)]}
         self._save()
         tool = directory / "nvidia-smi"
-        tool.write_text(f"#!{sys.executable} -IS\n{Path(__file__).with_name('nvidia_smi.py').read_text()}")
+        # A "#!" line cannot hold a path that is long or has a space.
+        python = directory / "interpreter"
+        python.symlink_to(os.path.realpath(sys.executable))
+        tool.write_text(f"#!{python} -IS\n{Path(__file__).with_name('nvidia_smi.py').read_text()}")
         tool.chmod(0o755)
 
     def update(self, fields, index=0):

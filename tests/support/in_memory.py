@@ -10,6 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.core.membership.window_policy import StartMode, WindowSettings
 from flodl_tw.core.run.settings import OnLoss, RunSettings
+from flodl_tw.net import sockets
 from flodl_tw.testing import ClockedController, FakeDial, make_hello
 
 FIRST_ROUND = {
@@ -45,6 +46,8 @@ class InMemoryTestCase(SynchronousTestCase):
     """A test case that captures log events."""
 
     def setUp(self) -> None:
+        # A controller derives its capacity from this limit.
+        self.patch(sockets, "get_descriptor_limit", lambda: 65536)
         self.events: list[dict[str, Any]] = []
         observer = self.events.append
         globalLogPublisher.addObserver(observer)

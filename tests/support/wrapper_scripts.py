@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import sys
+import unittest
 from collections.abc import Mapping
 
 from tests.loopback.agents import COMMAND_TIMEOUT, AgentTestCase
@@ -77,6 +79,7 @@ sys.exit(child.wait())
 }
 
 
+@unittest.skipUnless(shutil.which("bash"), "bash is not installed")
 class WrapperTestCase(AgentTestCase):
     def assert_saved(self, wrappers: Mapping[str, str], number: signal.Signals, save_secs: float) -> None:
         """Run each bash script as one rank of a job, signal the launcher once, and check that every trainer saves."""

@@ -25,6 +25,7 @@ from flodl_tw.agent.workers.guardian import (
 )
 from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, AgentTestCase, is_stopped
 from tests.loopback.process import WAIT, alive, until
+from tests.support.capabilities import can_change_user
 
 SLEEP = ("sleep", "60")
 IGNORES_SIGTERM = ("sh", "-c", "trap '' TERM; echo ready; sleep 60; sleep 60")
@@ -288,7 +289,7 @@ class RemoveErrorDirsTests(ErrorDirTestCase):
         self.assertEqual([path.name for path in elsewhere.iterdir()], ["kept"])
 
     def test_other_users_directory_is_kept(self) -> None:
-        if os.geteuid():
+        if not can_change_user():
             self.skipTest("chown needs root")
         os.chown(self.first, 65534, 65534)
         remove_error_dirs(self.prefix)

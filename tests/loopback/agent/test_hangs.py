@@ -5,6 +5,7 @@ import re
 import sys
 
 from tests.loopback.agents import AgentTestCase
+from tests.support.machine import hide_gpus
 
 PRELUDE = """
 import ctypes, os, signal, sys, time, types
@@ -88,7 +89,7 @@ class ProbeTests(AgentTestCase):
         runs = {
             r"is unresponsive\n.* at +<string>:\d+ in hang": self.start(*options, program=(HANGING, "gil")),
             r"or debugger\n.* at .*:\d+ in hang": self.start(
-                *options, program=(HANGING, "stop"), environ={"PATH": str(py_spy.parent)}
+                *options, program=(HANGING, "stop"), environ={"PATH": hide_gpus(str(py_spy.parent))}
             ),
         }
         for finding, run in runs.items():

@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import os
 import resource
-import shutil
 import signal
+import sys
 from pathlib import Path
 
-from tests.loopback.agents import COMMAND_TIMEOUT, SH, AgentTestCase
-from tests.loopback.process import Twistd, free_port, until
+from tests.loopback.agents import BASE, COMMAND_TIMEOUT, CPU_ONLY, PYTHON, SH, AgentTestCase
+from tests.loopback.process import Twistd, until
+from tests.support.capabilities import can_run
+from tests.support.ports import free_port
 
 RUN_JSON = b"GET /run.json HTTP/1.0\r\n\r\n"
 
 
 def wait_for_status(controller: Twistd, text: str) -> None:
     until(lambda: text in controller.http(RUN_JSON).decode(), text, COMMAND_TIMEOUT)
+
+
+LIMIT_PROCESSES = """
+import os, resource, sys
+resource.setrlimit(resource.RLIMIT_NPROC, (int(sys.argv[1]),) * 2)
+os.execv(sys.argv[2], sys.argv[2:])
+"""
 
 
 class HealthCheckTests(AgentTestCase):
@@ -67,7 +76,7 @@ class HealthCheckTests(AgentTestCase):
         listing = tool.with_suffix(".out")
         listing.write_text("".join(f"{index}, GPU-{index}, H100, 81559, 9.0\n" for index in range(4)))
         script = 'case $RANK/$WORLD_SIZE in 0/4) sed -i 4d "$0";; 0/3) rm "$0";; *) exec sleep 600;; esac; exit 1'
-        environ, program = {"PATH": f"{tool.parent}:{os.defpath}"}, (*SH, script, str(listing))
+        environ, program = {"PATH": f"{tool.parent}:{BASE['PATH']}"}, (*SH, script, str(listing))
         agent = self.join(controller.port, "gpu-a", "--devices", "all", "--persist", program=program, environ=environ)
         for text in ("found 3 GPUs, previously 4", "nvidia-smi failed with status 15"):
             self.assertIn("(status 1)", agent.wait_for_log(text))
@@ -97,12 +106,13 @@ class ResourceTests(AgentTestCase):
         self.assertEqual(agent.wait(), 143)
 
     def test_low_process_limit_is_named_in_one_line(self) -> None:
-        if not (shutil.which("prlimit") and shutil.which("setpriv")):
-            self.skipTest("needs util-linux")
         # The limit applies to the real user ID, and never to root or to a process with its capabilities.
         unprivileged = () if os.getuid() else ("setpriv", "--ruid=54321", "--bounding-set=-all", "--inh-caps=-all")
+        if not can_run(*unprivileged, "true"):
+            self.skipTest("the process limit does not apply to root, and setpriv cannot change the user")
         for limit in (1, 4):
-            agent = self.join(free_port(), "gpu-a", wrapper=(*unprivileged, "prlimit", f"--nproc={limit}"))
+            wrapper = (*unprivileged, *PYTHON, LIMIT_PROCESSES, str(limit), sys.executable)
+            agent = self.join(free_port(), "gpu-a", wrapper=wrapper, environ=CPU_ONLY)
             self.assertEqual(agent.wait(), 1, agent.err)
             (line,) = agent.err.splitlines()
             self.assertIn(f"RLIMIT_NPROC is {limit}", line)

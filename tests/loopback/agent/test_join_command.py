@@ -18,6 +18,7 @@ from flodl_tw.core.wire.messages import RankExited
 from tests.loopback.agents import (
     BASE,
     COMMAND_TIMEOUT,
+    CPU_ONLY,
     PYTHON,
     SALT,
     SH,
@@ -28,7 +29,9 @@ from tests.loopback.agents import (
     decode_hex_json,
     encode_hex_json,
 )
-from tests.loopback.process import LOOPBACK, alive, free_port, shared, until
+from tests.loopback.process import LOOPBACK, alive, shared, until
+from tests.support.machine import hide_gpus
+from tests.support.ports import free_port
 
 # Atomically copies the rank's initial environment to a file.
 DUMP_ENVIRON = (
@@ -337,9 +340,8 @@ class SlowScenarios:
         self.persistent = Command("join", address, *one, "--persist", "--", *SH, "exit 2")
         self.link = self.launcher.accept_host()
         self.link.run()
-        self.unreachable = Command(
-            "join", f"{LOOPBACK}:{free_port()}", *one, "--", "true", environ={"FLODL_NET_TIMEOUT_SCALE": "0.1"}
-        )
+        environ = {**CPU_ONLY, "FLODL_NET_TIMEOUT_SCALE": "0.1"}
+        self.unreachable = Command("join", f"{LOOPBACK}:{free_port()}", *one, "--", "true", environ=environ)
 
     def close(self) -> None:
         for each in (self.unreachable, self.persistent, self.relayed, self.launcher):
@@ -481,10 +483,10 @@ class ExitStatusTests(AgentTestCase):
         open_file = directory / "open"
         open_file.write_text(TOKEN)
         open_file.chmod(0o644)
-        empty_path = {"PATH": str(directory)}
+        empty_path = {"PATH": hide_gpus(str(directory))}
         one = ("--nproc", "1")
         table: dict[str, tuple[tuple[str, ...], tuple[str, ...], dict[str, str], str]] = {
-            "no-devices": ((), ("/bin/true",), empty_path, "--nproc N"),
+            "no-devices": ((), (sys.executable,), empty_path, "--nproc N"),
             "grace": ((*one, "--stop-grace", "soon"), ("true",), {}, "--stop-grace 'soon'"),
             "signature": ((*one, "--dataset-sig", "ab"), ("true",), {}, "--dataset-sig 'ab'"),
             "readable": ((*one, "--token-file", str(open_file)), ("true",), {}, "--token-file"),

@@ -1,9 +1,7 @@
 """What the probe's setup leaves unchanged in a rank."""
 
-import sys
-
 from flodl_tw.agent.rank_site.flodl_torch_state import BUFFER_VARIABLE
-from tests.loopback.agents import SH, AgentTestCase
+from tests.loopback.agents import QUOTED_PYTHON, SH, AgentTestCase
 
 PRINT_BUFFER = f"import os; os.system('echo ${{{BUFFER_VARIABLE}-unset}}')"
 """The variable is set with putenv(), so only native code and subprocesses see it."""
@@ -17,7 +15,7 @@ class ProbeSetupTests(AgentTestCase):
 
     def test_wrapper_that_does_not_extend_an_empty_pythonpath_does_not_add_the_working_directory(self):
         files = "mkdir scripts; echo 'import os, sys; print(os.getcwd() in sys.path)' > scripts/train.py"
-        run = f"{sys.executable} scripts/train.py"
+        run = f"{QUOTED_PYTHON} scripts/train.py"
         self.assertEqual(self.run_script(f"{files}; {run}"), ["False"])
         self.assertEqual(self.run_script(f"{files}; PYTHONPATH=$PYTHONPATH:/src {run}", PYTHONPATH="/lib"), ["False"])
 
@@ -26,7 +24,7 @@ class ProbeSetupTests(AgentTestCase):
         for name, version in (("old", "2.6.0"), ("new", "2.15.0")):
             (root / name / "torch").mkdir(parents=True)
             (root / name / "torch/version.py").write_text(f"__version__ = '{version}'")
-        run = f'{sys.executable} -c "$PROGRAM"'
+        run = f'{QUOTED_PYTHON} -c "$PROGRAM"'
         path = f"PYTHONPATH=$PYTHONPATH:{root}"
         script = f"{path}/old {run}; {path}/new:{root}/old {run}; {BUFFER_VARIABLE}=0 {path}/old {run}"
         self.assertEqual(self.run_script(script, PROGRAM=PRINT_BUFFER), ["2000", "unset", "0"])

@@ -85,7 +85,9 @@ class RankExitTests(RankTestCase):
             (HANDLER + "\n try: raise SystemExit\n except SystemExit: sys.exit(1)", "ZeroDivisionError"),
         ):
             error = self.explain(code)
-            self.assertEqual((error.type, error.line), (kind, "<string>:3 in <module>"))
+            # Since Python 3.13, tracebacks show the source of a -c command.
+            source = ": try: 1 / 0" if sys.version_info >= (3, 13) else ""
+            self.assertEqual((error.type, error.line), (kind, f"<string>:3 in <module>{source}"))
 
     def test_message_is_kept_despite_later_output(self):
         error = self.explain("import atexit; atexit.register(os.write, 2, b'closed'); sys.exit('no data')")

@@ -163,7 +163,7 @@ class SignalTests(RunningAgentTestCase):
         # A signal is forwarded if only the agent gets it, or if its sender is not an ancestor.
         agent.send_signal(signal.SIGUSR1)
         until(lambda: [self.wait_for_file(directory / name) for name in "01"] == ["uuu"] * 2, "the third signal")
-        subprocess.run(["kill", "-USR1", str(agent.pid), str(agent.guardian())], check=True)
+        subprocess.run([*SH, f"kill -USR1 {agent.pid} {agent.guardian()}"], check=True)
         until(lambda: [self.wait_for_file(directory / name) for name in "01"] == ["uuuu"] * 2, "the fourth signal")
         for pid in job:
             os.kill(pid, signal.SIGTERM)

@@ -3,12 +3,13 @@
 import json
 
 from tests.loopback.agents import SH, AgentTestCase, encode_hex_json
-from tests.loopback.process import LOOPBACK, free_port
+from tests.loopback.process import LOOPBACK
 from tests.support.gpu_driver import NEEDS_RESET, GpuDriver
+from tests.support.ports import free_port
 
 SSH = """#!/bin/sh
 while [ "$1" != -- ]; do shift; done
-exec env -i PATH="$PATH" SSH_CONNECTION="127.0.0.1 1 127.0.0.1 22" sh -c "$3"
+exec env -i PATH="$PATH" PYTHONPATH="$PYTHONPATH" SSH_CONNECTION="127.0.0.1 1 127.0.0.1 22" sh -c "$3"
 """
 TRAIN = (*SH, "echo trains")
 
@@ -20,7 +21,7 @@ class StartCommandTests(AgentTestCase):
         self.driver = GpuDriver(self.home / "bin", count=2)
         (self.home / "bin/ssh").write_text(SSH)
         (self.home / "bin/ssh").chmod(0o755)
-        self.environ = {"HOME": str(self.home), "PATH": self.driver.path}
+        self.environ = {"HOME": str(self.home), **self.driver.environ}
 
     def start_command(self, *argv):
         return self.command(*argv, environ=self.environ)

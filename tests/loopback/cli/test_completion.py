@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pty
 import select
+import shlex
 import shutil
 import subprocess
 
@@ -54,7 +55,8 @@ class CompletionTests(AgentTestCase):
                 os.read(terminal, 65536)
             return (directory / "lines").read_text().splitlines()
 
-        setup += f'; eval "$({script("flodl-tw")} --completion {shell})"; flodl-tw() {{ echo "$*" >>lines; }}\n'
+        program = shlex.quote(script("flodl-tw"))
+        setup += f'; eval "$({program} --completion {shell})"; flodl-tw() {{ echo "$*" >>lines; }}\n'
         os.write(terminal, (setup + "".join(f"flodl-tw {typed}\t\n" for typed, _ in CASES)).encode())
         until(lambda: len(read_lines()) == len(CASES), "the completed lines")
         self.assertEqual([line.split()[-1].rstrip("=") for line in read_lines()], [last for _, last in CASES])

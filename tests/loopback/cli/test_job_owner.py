@@ -14,23 +14,21 @@ from twisted.internet.task import deferLater
 from flodl_tw.cli.client import RequestError, create_client
 from flodl_tw.cli.discovery import ControllerFinder
 from flodl_tw.config.reader import OptionReader
+from flodl_tw.net.resolver import use_thread_resolver
 from flodl_tw.storage.job_dir import JobDirectory
 from flodl_tw.testing import SimulatedClient, make_hello
 from tests.loopback.agents import SH, TOKEN, AgentTestCase
-from tests.loopback.process import LOOPBACK, WAIT, free_port, until
-from tests.loopback.users import AS_OTHER_USER, NOBODY
+from tests.loopback.process import LOOPBACK, WAIT, until
+from tests.loopback.users import NOBODY, create_socket_as, require_other_user
+from tests.support.capabilities import can_change_user
+from tests.support.ports import free_port
 from tests.support.store_client import PING, PONG
 from tests.support.waiting import ReactorTestCase, waits
 from tests.unit.core.store.queries import HELLO
 
 
 def send(port, data, user=None):
-    original = os.geteuid()
-    os.seteuid(original if user is None else user)
-    try:
-        client = socket.socket()
-    finally:
-        os.seteuid(original)
+    client = socket.socket() if user is None else create_socket_as(user)
     with client, contextlib.suppress(ConnectionResetError):
         client.settimeout(WAIT)
         client.connect((LOOPBACK, port))
@@ -99,7 +97,7 @@ class OwnerTests(JobTestCase):
         job.wait_for_log("cannot record the job")
         self.cli(f"abort {job.wait_for_log('dashboard: ').split()[-1]}")
 
-    @unittest.skipIf(os.geteuid(), "only root can connect as another user")
+    @unittest.skipUnless(can_change_user(), "only root can connect as another user")
     def test_other_users_are_refused_on_a_fixed_port(self):
         for token in ("", TOKEN):
             job = self.start_job(f"launch --master-port {free_port()} --no-python", FLODL_JOIN_TOKEN=token)
@@ -113,14 +111,13 @@ class OwnerTests(JobTestCase):
         self.assertEqual(post(job.port, "check", operator), 403)
         self.assertEqual(post(job.port, "stacks", f"Authorization: Bearer {TOKEN}", user=NOBODY), 200)
 
-    @unittest.skipIf(os.geteuid(), "only root can start ranks as another user")
     def test_ranks_of_another_user_are_admitted_but_not_other_processes(self):
         program = (
             "import os, socket, sys, time\n"
             "store = socket.create_connection((os.environ['MASTER_ADDR'], int(os.environ['MASTER_PORT'])))\n"
             f"store.sendall({HELLO + PING!r}); print('started', store.recv(64) == {PONG!r}); time.sleep(600)"
         )
-        script = shlex.join((*AS_OTHER_USER, sys.executable, "-c", program)) + "; exit"
+        script = shlex.join((*require_other_user(), sys.executable, "-c", program)) + "; exit"
         for options, nodes in (((), 1), (("--nnodes=2", f"--rdzv-endpoint={LOOPBACK}:{free_port()}"), 2)):
             jobs = [
                 self.command("launch", *options, "--no-python", *SH, script, environ=self.environ) for _ in range(nodes)
@@ -138,6 +135,9 @@ class DiscoveryTests(JobTestCase, ReactorTestCase):
 
         super().setUp()
         self.reactor = reactor
+        # Resolve names as the commands do.
+        self.addCleanup(reactor.installNameResolver, reactor.nameResolver)
+        use_thread_resolver(reactor)
 
     @waits
     async def tearDown(self):

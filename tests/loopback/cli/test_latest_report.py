@@ -5,7 +5,7 @@ import signal
 
 from flodl_tw.storage.job_dir import JobDirectory
 from tests.loopback.agents import SH, AgentTestCase
-from tests.loopback.process import free_port
+from tests.support.ports import free_port
 
 
 class LatestReportTests(AgentTestCase):

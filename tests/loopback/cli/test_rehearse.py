@@ -8,6 +8,7 @@ import subprocess
 
 from tests.loopback.agents import BASE, COMMAND_TIMEOUT, TOKEN, AgentTestCase, is_stopped, script
 from tests.loopback.process import LOOPBACK, until
+from tests.support.ports import free_port
 
 
 class RehearseTests(AgentTestCase):
@@ -62,7 +63,7 @@ class RehearseTests(AgentTestCase):
         self.assertEqual(controller.wait(COMMAND_TIMEOUT), 1)
 
     def test_exits_if_output_is_unwritable(self) -> None:
-        argv = [script("flodl-tw"), "rehearse", f"{LOOPBACK}:1", "--hosts", "1"]
+        argv = [script("flodl-tw"), "rehearse", f"{LOOPBACK}:{free_port()}", "--hosts", "1"]
         with open("/dev/full", "wb") as full:
             done = subprocess.run(
                 argv,

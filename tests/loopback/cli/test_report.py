@@ -5,8 +5,9 @@ import signal
 import sys
 
 from tests.loopback.agents import SH
-from tests.loopback.process import free_port, until
+from tests.loopback.process import until
 from tests.support.failover import ENVIRON, RANK, FailoverTestCase
+from tests.support.ports import free_port
 
 SLEEP = (*SH, "echo ready; exec sleep 600")
 HUNG_HOME = """

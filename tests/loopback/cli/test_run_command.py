@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import sys
 import unittest
 
@@ -13,7 +12,9 @@ from flodl_tw.core.formatting import format_join_commands
 from flodl_tw.core.wire.messages import WorldFormed
 from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, SH, TOKEN, AgentTestCase, Command, in_sessions
 from tests.loopback.process import LOOPBACK, Twistd, body_of, until
-from tests.loopback.users import NOBODY
+from tests.loopback.users import NOBODY, create_socket_as
+from tests.support.capabilities import can_change_user
+from tests.support.ports import free_port
 from tests.support.repository import ROOT
 from tests.support.store_client import PING, PONG
 from tests.unit.core.store.queries import HELLO
@@ -99,7 +100,7 @@ class RunTests(AgentTestCase):
             self.assertEqual(command.wait(), 128 + number, command.err)
             until(lambda children=children: not in_sessions(children), "its processes to exit")
 
-    @unittest.skipIf(os.geteuid(), "only root can connect as another user")
+    @unittest.skipUnless(can_change_user(), "only root can connect as another user")
     def test_another_user_cannot_abort_the_run_or_use_its_store(self) -> None:
         # The run belongs to root, so NOBODY is the other user.
         command = self.run_world("-n", "1", "--", *SH, "echo started; exec sleep 600")
@@ -107,11 +108,7 @@ class RunTests(AgentTestCase):
         port = int(command.wait_for_log("dashboard: ").rstrip("/").rpartition(":")[2])
 
         def request_as(query: bytes, user: int) -> bytes:
-            os.seteuid(user)
-            try:
-                client = socket.socket()
-            finally:
-                os.seteuid(0)
+            client = create_socket_as(user)
             with client:
                 client.settimeout(COMMAND_TIMEOUT)
                 client.connect((LOOPBACK, port))
@@ -175,14 +172,15 @@ class OperatorCommandTests(AgentTestCase):
         fits = self.operator(controller, "join", *good, "--host", "gpu-b")
         taken = self.operator(controller, "join", *good, "--host", "gpu-a")
         wrong = self.operator(controller, "join", "--check", "--nproc", "2", "--host", "gpu-b")
-        unreachable = self.operator(1, "status", "--json")
+        closed_port = free_port()
+        unreachable = self.operator(closed_port, "status", "--json")
         self.assert_exits(status, 0, "gpu-a", "0-1")
         self.assert_exits(as_json, 0)
         self.assertEqual({**json.loads(as_json.out), **COUNTDOWNS}, {**before, **COUNTDOWNS})
         self.assert_exits(fits, 0, "admit", "ranks 2-3")
         self.assert_exits(taken, 1, "refuse", "duplicate-host: ")
         self.assert_exits(wrong, 2, "refuse", "dataset-mismatch: ")
-        self.assert_exits(unreachable, 1, "cannot reach 127.0.0.1:1")
+        self.assert_exits(unreachable, 1, f"cannot reach 127.0.0.1:{closed_port}")
         self.assertEqual(unreachable.out, b"", "errors belong on stderr")
         self.assertEqual({**controller.state(), **COUNTDOWNS}, {**before, **COUNTDOWNS})
         self.assertNotIn("gpu-b", controller.log)

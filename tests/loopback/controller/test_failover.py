@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import signal
 
-from tests.loopback.process import alive, free_port, until
+from tests.loopback.process import alive, until
 from tests.support.certificates import issue_certificate, write_pair
 from tests.support.failover import ENVIRON, RANK, FailoverTestCase
+from tests.support.ports import free_port
 
 
 class FailoverTests(FailoverTestCase):

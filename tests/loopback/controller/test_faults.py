@@ -12,7 +12,9 @@ from pathlib import Path
 
 from flodl_tw.core.wire.messages import Accept, WorldFormed
 from tests.loopback.agents import SH
-from tests.loopback.process import TWISTD, WAIT, ProcessTestCase, Twistd, free_port, until
+from tests.loopback.process import TWISTD, WAIT, ProcessTestCase, Twistd, until
+from tests.support.capabilities import can_run
+from tests.support.ports import free_port
 
 TOKEN = "0f" * 16
 
@@ -21,7 +23,7 @@ class DiskTests(ProcessTestCase):
     """Uses a 256 KiB tmpfs in a private mount namespace."""
 
     def setUp(self) -> None:
-        if subprocess.run(["unshare", "-m", "true"], capture_output=True, check=False).returncode:
+        if not can_run("unshare", "-m", "mount", "-t", "tmpfs", "none", tempfile.gettempdir()):
             self.skipTest("this user cannot create a mount namespace")
 
     def launch_on_tmpfs(self, mode: str, *options: str) -> Twistd:
@@ -69,7 +71,7 @@ class BrokenDiskTests(ProcessTestCase):
         )
         with tempfile.TemporaryDirectory() as directory:
             command = ("unshare", "-m", *SH, mounted)
-            if subprocess.run(command, cwd=directory, capture_output=True, check=False).returncode:
+            if not can_run(*command, cwd=directory):
                 self.skipTest("mounting a disk image needs root, loop devices and mkfs.ext4")
         self.controller = self.launch(
             *("--target-ranks=2", "--after-run=rearm", "--event-log=disk/events"),

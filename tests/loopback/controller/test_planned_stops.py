@@ -3,7 +3,7 @@
 import signal
 
 from tests.loopback.agents import SH, AgentTestCase
-from tests.loopback.process import free_port
+from tests.support.ports import free_port
 
 SAVES = """
 trap 'sleep 0.3; echo saved $TORCHELASTIC_RESTART_COUNT; exit $STATUS' TERM

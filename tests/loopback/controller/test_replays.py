@@ -6,7 +6,8 @@ import tempfile
 from pathlib import Path
 
 from flodl_tw.core.wire.messages import Accept, Reject
-from tests.loopback.process import ProcessTestCase, free_port
+from tests.loopback.process import ProcessTestCase
+from tests.support.ports import free_port
 
 TOKEN = bytes(range(16))
 OTHER_ADDRESS = "127.0.0.66"

@@ -20,18 +20,9 @@ from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.daemon.handover import ACTIVE_SOCKET, YES, Handover, PredecessorClient, find_predecessor
 from flodl_tw.storage.state_dir import get_lock, lock_state_dir, state_dir_path
 from tests.loopback.agents import PYTHON, AgentTestCase
-from tests.loopback.process import (
-    LOOPBACK,
-    TWISTD,
-    WAIT,
-    Twistd,
-    body_of,
-    free_port,
-    is_closed_by_peer,
-    read_all,
-    reset,
-)
+from tests.loopback.process import LOOPBACK, TWISTD, WAIT, Twistd, body_of, is_closed_by_peer, read_all, reset, until
 from tests.support.certificates import issue_certificate, read_pin, write_pair
+from tests.support.ports import free_port
 from tests.support.store_client import PING, PONG, BlockingClient
 from tests.unit.core.store.queries import HELLO, q
 
@@ -360,6 +351,9 @@ class PlaintextDrainTests(DrainTestCase):
                 self.assertIn(reason, new.log)
                 # A daemon also reports the reason on stderr.
                 self.assertEqual(reason in new.stderr, daemonize)
+                if daemonize:
+                    # The daemon reports the error to its parent before it removes the file.
+                    until(lambda new=new: not new.pidfile.exists(), "the daemon to remove its pidfile")
                 self.assertFalse(new.pidfile.exists())
 
     def test_drain_with_uid_option_is_rejected(self) -> None:

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.loopback.agents import SH, AgentTestCase, Command, children_of
-from tests.loopback.process import LOOPBACK, Twistd, body_of, free_port, until
+from tests.loopback.process import LOOPBACK, Twistd, body_of, until
+from tests.support.ports import free_port
 
 TOKEN = "5ec4e75ec4e75ec4e75ec4e75ec4e75e"
 COMMON_KEYS = ["time", "level", "logger", "text"]

@@ -6,7 +6,6 @@ import errno
 import fcntl
 import os
 import re
-import shutil
 import signal
 import socket
 import stat
@@ -29,10 +28,11 @@ from tests.loopback.process import (
     Twistd,
     body_of,
     environment,
-    free_port,
     is_closed_by_peer,
 )
-from tests.loopback.users import AS_OTHER_USER
+from tests.loopback.users import require_other_user
+from tests.support.capabilities import needs_ipv6
+from tests.support.ports import free_port
 
 TOKEN = "00112233445566778899aabbccddeeff"
 OTHER_TOKEN = "ffeeddccbbaa99887766554433221100"
@@ -224,12 +224,14 @@ class BusyPortTests(RefusalTestCase):
         return int(holder.getsockname()[1])
 
     def test_busy_port_error_shows_how_to_find_its_owner(self) -> None:
-        for family, address in (
-            (socket.AF_INET, "0.0.0.0"),
-            (socket.AF_INET6, "::"),
-            (socket.AF_INET, LOOPBACK),
-            (socket.AF_INET6, "::1"),
-        ):
+        self.check_busy_port(socket.AF_INET, "0.0.0.0", LOOPBACK)
+
+    @needs_ipv6
+    def test_busy_ipv6_port_error_shows_how_to_find_its_owner(self) -> None:
+        self.check_busy_port(socket.AF_INET6, "::", "::1")
+
+    def check_busy_port(self, family: socket.AddressFamily, *addresses: str) -> None:
+        for address in addresses:
             for daemonize in (False, True):
                 with self.subTest(address=address, daemonize=daemonize):
                     port = self.occupy(family, address)
@@ -299,7 +301,13 @@ class RestartTests(ProcessTestCase):
 
 class AdmissionTests(ProcessTestCase):
     def test_loopback_bind_uses_open_admission(self) -> None:
-        interfaces = (LOOPBACK, "127.0.0.2", "::1", "::ffff:127.0.0.1")
+        self.check_open_admission(LOOPBACK, "127.0.0.2")
+
+    @needs_ipv6
+    def test_ipv6_loopback_bind_uses_open_admission(self) -> None:
+        self.check_open_admission("::1", "::ffff:127.0.0.1")
+
+    def check_open_admission(self, *interfaces: str) -> None:
         for interface, controller in [
             (interface, self.launch("--min-rank-start", "8", interface=interface)) for interface in interfaces
         ]:
@@ -327,7 +335,14 @@ class AdmissionTests(ProcessTestCase):
         controller = self.start("--min-rank-start", "8", port=port, directory=Path(temp_dir.name))
         self.assertIsInstance(self.connect_client(controller).join("gpu-a"), Accept)
 
-    def test_default_bind_is_dual_stack_and_stores_a_generated_token(self) -> None:
+    def test_default_bind_stores_a_generated_token(self) -> None:
+        self.check_default_bind(LOOPBACK)
+
+    @needs_ipv6
+    def test_default_bind_is_dual_stack(self) -> None:
+        self.check_default_bind(LOOPBACK, "::1")
+
+    def check_default_bind(self, *addresses: str) -> None:
         port = free_port()
         temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(temp_dir.cleanup)
@@ -340,7 +355,7 @@ class AdmissionTests(ProcessTestCase):
             text = file.read_text().strip()
             self.assertRegex(text, r"\A[0-9a-f]{32}\Z")
             tokens.append(text)
-            for number, address in enumerate((LOOPBACK, "::1")):
+            for number, address in enumerate(addresses):
                 response = self.connect_client(controller, address, token=bytes.fromhex(text)).join(f"gpu-{number}")
                 self.assertEqual(response, Accept((number,), None, response.formation_wait_secs))  # type: ignore[union-attr]
             tokenless = Client(port)
@@ -363,6 +378,10 @@ class AdmissionTests(ProcessTestCase):
         controller = self.start("--min-rank-start", "8", interface="0.0.0.0")
         with self.assertRaises(EOFError):
             self.connect_client(controller).join("gpu-a")
+
+    @needs_ipv6
+    def test_ipv4_wildcard_bind_refuses_ipv6(self) -> None:
+        controller = self.start(interface="0.0.0.0", port=free_port())
         with self.assertRaises(ConnectionRefusedError):
             socket.create_connection(("::1", controller.port), 2)
 
@@ -432,12 +451,10 @@ class AdmissionTests(ProcessTestCase):
         self.assertFalse((controller.directory / "state").exists())
 
     def test_user_without_a_home_can_start_unless_a_token_must_be_stored(self) -> None:
-        if os.geteuid() or shutil.which("setpriv") is None:
-            self.skipTest("needs root and setpriv")
         temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(temp_dir.cleanup)
         Path(temp_dir.name).chmod(0o777)
-        command = (*AS_OTHER_USER, *TWISTD)
+        command = (*require_other_user(), *TWISTD)
         for home in ("", "/"):
             with self.subTest(home=home):
                 options = {"state_dir": None, "directory": Path(temp_dir.name), "environ": {"HOME": home}}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -13,7 +12,8 @@ from pathlib import Path
 from flodl_tw.core.wire.messages import Accept, WorldFormed
 from tests.loopback.agents import Command
 from tests.loopback.process import LOOPBACK, TWISTD, ProcessTestCase, Twistd, until
-from tests.loopback.users import AS_OTHER_USER
+from tests.loopback.users import require_other_user
+from tests.support.capabilities import can_run
 
 TOKEN = "0f" * 16
 NEW_TOKEN = "1e" * 16
@@ -137,14 +137,14 @@ class EnvironmentTests(ServiceTestCase):
         controller.wait_for_log("gpu-\\u03b1")
 
     def test_unwritable_directory_is_a_one_line_error(self) -> None:
-        if os.geteuid() or shutil.which("setpriv") is None:
-            self.skipTest("needs root and setpriv")
-        self.directory.chmod(0o755)
-        other = (*AS_OTHER_USER, *TWISTD)
+        other = TWISTD if os.geteuid() else (*require_other_user(), *TWISTD)
+        self.directory.chmod(0o555)
+        writable = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        writable.chmod(0o777)
         argv = ("flodl-controller", "--interface", LOOPBACK, "--port", "0", "--port-file")
         for twistd_options, port, named in (
             (("-n",), "/proc/port", f"--pidfile {self.directory}/twistd.pid"),
-            (("--pidfile=",), "/tmp/flodl-tw-port", f"--logfile {self.directory}/twistd.log"),
+            (("--pidfile=",), f"{writable}/port", f"--logfile {self.directory}/twistd.log"),
             (("-n", "--pidfile="), "/proc/port", "--port-file /proc/port"),
         ):
             with self.subTest(options=twistd_options):
@@ -162,8 +162,8 @@ class Pid1Tests(ServiceTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        if os.geteuid() or subprocess.run([*self.CONTAINER, "true"], capture_output=True, check=False).returncode:
-            self.skipTest("needs root and unshare")
+        if not can_run(*self.CONTAINER, "true"):
+            self.skipTest("this user cannot create a PID namespace")
 
     def signal_pid_1(self, pid: int, number: int) -> None:
         """Signal the child of the ``unshare`` process ``pid``."""

@@ -38,7 +38,6 @@ from tests.loopback.process import (
     WAIT,
     ProcessTestCase,
     Twistd,
-    free_port,
     is_closed_by_peer,
     read_all,
     reset,
@@ -63,6 +62,7 @@ from tests.support.forwarding import (
     push,
     read_digest,
 )
+from tests.support.ports import free_port
 from tests.support.waiting import ReactorTestCase, waits
 
 CLOSE_WAIT = "08"

@@ -17,11 +17,11 @@ from tests.loopback.process import (
     WAIT,
     ProcessTestCase,
     Twistd,
-    free_port,
     read_all,
     until,
 )
 from tests.support.blocking_sockets import endpoint, listener, read_exactly, run_in_threads, was_reset
+from tests.support.ports import free_port
 
 
 class SpliceOptionTests(ProcessTestCase):

@@ -7,8 +7,8 @@ import signal
 import subprocess
 import sys
 
-from tests.loopback.agents import BASE, COMMAND_TIMEOUT, SH, AgentTestCase, Command, script
-from tests.loopback.process import free_port
+from tests.loopback.agents import BASE, COMMAND_TIMEOUT, QUOTED_PYTHON, SH, AgentTestCase, Command, script
+from tests.support.ports import free_port
 
 TIMESTAMP = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d "
 
@@ -75,7 +75,7 @@ class MissingScriptTests(ConsoleTestCase):
         directory = self.create_temp_dir()
         (directory / "rank0.py").write_text("print('ran')")
         wrapper = directory / "python"
-        wrapper.write_text(f'#!/bin/sh\ncd {directory} && exec {sys.executable} "$@"')
+        wrapper.write_text(f'#!/bin/sh\ncd {directory} && exec {QUOTED_PYTHON} "$@"')
         wrapper.chmod(0o755)
         for node in (
             self.start_node(f"{directory}/rank${{local_rank}}.py"),

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import signal
-import sys
 
-from tests.loopback.agents import SH, TOKEN, AgentTestCase, Command
-from tests.loopback.process import free_port, until
+from tests.loopback.agents import QUOTED_PYTHON, SH, TOKEN, AgentTestCase, Command
+from tests.loopback.process import until
+from tests.support.ports import free_port
 
 
 class LaunchTests(AgentTestCase):
@@ -84,7 +84,7 @@ class LaunchTests(AgentTestCase):
 
     def test_wrapper_that_extends_an_unset_pythonpath_can_import_from_the_working_directory(self) -> None:
         files = "mkdir scripts; echo 'print(7)' > local.py; echo 'import local' > scripts/train.py"
-        script = f"{files}; PYTHONPATH=$PYTHONPATH:/src {sys.executable} scripts/train.py"
+        script = f"{files}; PYTHONPATH=$PYTHONPATH:/src {QUOTED_PYTHON} scripts/train.py"
         node = self.command("launch", "--no-python", *SH, script, environ={"PYTHONPATH": ""})
         self.assertEqual((node.wait(), node.out), (0, b"7\n"))
 

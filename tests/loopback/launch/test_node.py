@@ -31,7 +31,7 @@ from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.storage.job_dir import JobDirectory
-from tests.loopback.process import free_port
+from tests.support.ports import free_port
 
 LOCAL, REMOTE = "127.0.0.1", "192.0.2.1"
 

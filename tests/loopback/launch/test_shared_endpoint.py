@@ -8,7 +8,8 @@ from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.shared_endpoint import EndpointClaim
 from flodl_tw.storage.job_dir import JobDirectory
 from tests.loopback.agents import SH, AgentTestCase
-from tests.loopback.process import free_port, until
+from tests.loopback.process import until
+from tests.support.ports import free_port
 
 
 def release(claim):

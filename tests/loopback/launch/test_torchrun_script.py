@@ -27,7 +27,7 @@ class TorchrunScriptTests(unittest.TestCase):
             Path(directory, "train.py").write_text(RANK)
             Path(directory, "torchrun").write_text(text)
             Path(directory, "torchrun").chmod(0o755)
-            path = os.pathsep.join((directory, os.path.dirname(sys.executable), os.defpath))
+            path = os.pathsep.join((directory, os.path.dirname(sys.executable), os.environ["PATH"]))
             result = subprocess.run(
                 ["torchrun", "--nnodes", "1", "--nproc_per_node", "1", "train.py", "a b", "", "--help"],
                 cwd=directory,

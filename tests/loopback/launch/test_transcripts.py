@@ -1,11 +1,12 @@
 """Every line that a job prints by default, on every host."""
 
 import re
+import shlex
 import signal
 import sys
 
-from tests.loopback.agents import AgentTestCase
-from tests.loopback.process import free_port
+from tests.loopback.agents import QUOTED_PYTHON, AgentTestCase
+from tests.support.ports import free_port
 from tests.support.transcripts import list_own_lines
 
 PROGRAM = """\
@@ -47,7 +48,7 @@ class TranscriptTests(AgentTestCase):
 
     def start_node(self, options, *faults):
         environ = {"LOGLEVEL": "", "HOME": str(self.home)}
-        return self.command("launch", *options.split(), str(self.script), *faults, environ=environ)
+        return self.command("launch", *shlex.split(options), str(self.script), *faults, environ=environ)
 
     def read(self, node, status):
         self.assertEqual(node.wait(), status, node.err)
@@ -104,7 +105,7 @@ class TranscriptTests(AgentTestCase):
 
     def test_python_before_the_script(self):
         for python in ("python", sys.executable):
-            node = self.start_node(python)
+            node = self.start_node(shlex.quote(python))
             self.assertEqual(node.wait(), 2)
             self.assertIn(f"script {python!r}: launch runs the script with Python itself; remove it", node.err)
 
@@ -122,7 +123,7 @@ class TranscriptTests(AgentTestCase):
         for name in ("head", "a", "spare"):
             argv = (f"127.0.0.1:{controller.port}", f"--host={name}", "--nproc=1", f"--token-file={token}")
             waiting = (
-                f"until [ -e {self.home}/go ]; do sleep 0.05; done; exec {sys.executable} {self.script} crash crash"
+                f"until [ -e {self.home}/go ]; do sleep 0.05; done; exec {QUOTED_PYTHON} {self.script} crash crash"
             )
             store = ("--master-addr=rank0",) if options else ()
             hosts.append(self.command("join", *argv, *store, "--", "sh", "-c", waiting))

@@ -28,8 +28,9 @@ from flodl_tw.net.certificates import hash_public_key
 from flodl_tw.net.tls_context import ClientTlsContext, ServerIdentity
 from flodl_tw.net.tunnel import Tunnel
 from flodl_tw.testing import HostEndedError, SimulatedHost, make_hello
-from tests.loopback.process import NO_TIMEOUT_SCALE, free_port
+from tests.loopback.process import NO_TIMEOUT_SCALE
 from tests.support.certificates import Pair, issue_certificate, write_pair
+from tests.support.ports import free_port
 from tests.support.waiting import ReactorTestCase, waits
 
 LOOPBACK = "127.0.0.1"

@@ -9,13 +9,12 @@ import sysconfig
 import unittest
 
 from tests.loopback.agents import BASE, COMMAND_TIMEOUT, AgentTestCase
-from tests.loopback.process import free_port
 from tests.support.console_blocks import read_blocks
 from tests.support.leftovers import kill_processes_in, list_processes_in
+from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
 
-@unittest.skipUnless(shutil.which("bash"), "needs bash")
 class GuideTests(AgentTestCase):
     def run_page(self, page: str) -> None:
         directory, port = self.create_temp_dir(), free_port()
@@ -25,7 +24,7 @@ class GuideTests(AgentTestCase):
         path = f"{sysconfig.get_path('scripts')}:{BASE['PATH']}"
         for block in read_blocks(page, port):
             result = subprocess.run(
-                ["bash", "-ec", "\n".join(["exec 2>&1", *block.commands])],
+                ["sh", "-ec", "\n".join(["exec 2>&1", *block.commands])],
                 cwd=directory,
                 env=BASE | {"PATH": path, "HOME": str(directory), "FLODL_HOST_NAME": "node-a"},
                 stdin=subprocess.DEVNULL,

@@ -11,8 +11,8 @@ import unittest
 from pathlib import Path
 
 from tests.loopback.agents import BASE, COMMAND_TIMEOUT, AgentTestCase, script
-from tests.loopback.process import free_port
 from tests.support.leftovers import kill_processes_in, list_processes_in
+from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
 FIRST_SCREEN = "".join((ROOT / "README.md").read_text().splitlines(keepends=True)[:50])

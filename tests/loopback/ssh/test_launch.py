@@ -7,7 +7,8 @@ import socket
 import sys
 
 from tests.loopback.agents import BASE, AgentTestCase
-from tests.loopback.process import LOOPBACK, free_port, read_all
+from tests.loopback.process import LOOPBACK, read_all
+from tests.support.ports import free_port
 from tests.support.transcripts import list_own_lines
 
 SSH = """#!/bin/sh
@@ -115,6 +116,7 @@ class SshLaunchTests(AgentTestCase):
         with socket.create_connection((LOOPBACK, port)) as client:
             client.sendall(b"POST /abort HTTP/1.0\r\n\r\n")
             self.assertIn(b" 403 ", read_all(client))
-        self.assertEqual(self.command("abort", environ=self.environ).wait(), 0)
+        job_id = job.wait_for_log("job ID: ").split()[-1]
+        self.assertEqual(self.command("abort", "--job", job_id, environ=self.environ).wait(), 0)
         self.assertEqual(job.wait(), 1, job.err)
         self.assertIn("aborted by the operator", job.err)

@@ -5,7 +5,8 @@ import sys
 
 from flodl_tw.web.resource import ENDPOINTS
 from tests.loopback.agents import AgentTestCase
-from tests.loopback.process import LOOPBACK, WAIT, free_port, read_all, until
+from tests.loopback.process import LOOPBACK, WAIT, read_all, until
+from tests.support.ports import free_port
 
 MARK = "PLANTED"
 FORMS = f"https://bucket.invalid/a?X-Amz-Signature={MARK}1 Bearer {MARK}2 hf_{MARK * 5} password='{MARK}3'"

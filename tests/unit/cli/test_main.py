@@ -55,6 +55,8 @@ class CommandTestCase(unittest.TestCase):
         patched = mock.patch.dict(os.environ, kept, clear=True)
         patched.start()
         self.addCleanup(patched.stop)
+        # A command starts nvidia-smi before it has read all its options.
+        self.enterContext(mock.patch("flodl_tw.agent.gpu.detection.find_tool", return_value=None))
         for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
             # Commands install signal handlers.
             self.addCleanup(signal.signal, number, signal.getsignal(number))

@@ -180,13 +180,14 @@ class KeyPairTests(TokenTestCase):
         self.assertEqual(stat.S_IMODE(os.stat(files.key).st_mode), 0o600)
 
     def test_certificate_includes_local_and_extra_names(self) -> None:
+        self.enterContext(mock.patch("socket.gethostname", return_value="node-a"))
         status, _, err = self.run_main("--pki", "keys", "--names", "gpu-head.example.org, 10.0.0.7,fd00::7,localhost")
         self.assertEqual((status, err), (0, ""))
         (certificate,) = x509.load_pem_x509_certificates(Path("keys/controller.pem").read_bytes())
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         self.assertEqual(
             [str(name.value) for name in names],
-            [socket.gethostname(), *["gpu-head.example.org", "10.0.0.7", "fd00::7", "localhost", "127.0.0.1", "::1"]],
+            ["node-a", "gpu-head.example.org", "10.0.0.7", "fd00::7", "localhost", "127.0.0.1", "::1"],
         )
 
     def test_invalid_name_creates_no_files(self) -> None:

@@ -1,7 +1,7 @@
 """The controller's settings and the logins that follow from a command line."""
 
 import json
-import os
+import shlex
 import socket
 import sys
 import tempfile
@@ -23,7 +23,7 @@ STEP = {"SLURM_STEP_ID": "0", "SLURM_STEP_NODELIST": "a,b", "SLURM_STEP_NUM_TASK
 
 
 def parse(line):
-    own, program = split_arguments(line.split())
+    own, program = split_arguments(shlex.split(line))
     args = vars(build_parser("launch").parse_args(["launch", *own]))
     return {name.replace("_", "-"): value for name, value in args.items()}, program
 
@@ -36,6 +36,7 @@ class PlanTestCase(unittest.TestCase):
         self.addCleanup(directory.cleanup)
         self.file, ssh = Path(directory.name, "hosts"), Path(directory.name, "ssh")
         ssh.touch(0o755)
+        self.enterContext(patch("socket.gethostname", return_value="launcher"))
         self.environ = {"PATH": directory.name}
 
     def read(self, text, line, **environ):
@@ -136,8 +137,9 @@ class HostfilePlanTests(PlanTestCase):
             self.assertTrue(self.logins[0].argv[-1].startswith(f"exec {expected} -c "))
 
     def test_search_paths_are_in_the_command_unless_a_shell_could_misread_them(self):
+        self.enterContext(patch("os.getcwd", return_value="/project"))
         self.plan("--remote-python python", PYTHONPATH="/a b::src", LD_LIBRARY_PATH="/lib", PYTHONHOME="/a!b")
-        expected = f"exec env 'PYTHONPATH=/a b:{os.getcwd()}/src' LD_LIBRARY_PATH=/lib python -c "
+        expected = "exec env 'PYTHONPATH=/a b:/project/src' LD_LIBRARY_PATH=/lib python -c "
         self.assertEqual(self.logins[0].argv[-1][: len(expected)], expected)
 
     def test_warning_if_nproc_per_node_applies_to_no_host(self):
@@ -175,7 +177,7 @@ class ClusterPlanTests(PlanTestCase):
     def plan(self, options="--backend cpu", join=None, program=sys.executable, **second):
         workers = [{"host": "a", "local_devices": [0, 2], "path": "/a"}, {"host": "b", "local_devices": [1], **second}]
         cluster = {"controller": {"host": "head", "join": join}, "workers": workers, "env": {"A": "1"}}
-        line = f"--cluster FILE {options} {program} --lr 1"
+        line = f"--cluster FILE {options} {shlex.quote(program)} --lr 1"
         return self.read(json.dumps({"cluster": cluster}), line, SECRET="x", PYTHONPATH="/launcher")
 
     def test_program_is_the_coordinator_and_hosts_get_only_the_files_variables(self):

@@ -19,6 +19,7 @@ from flodl_tw.core.errors import SettingError
 from flodl_tw.storage.state_dir import adopt_state_dir, load_or_create_token, load_state_token, lock_state_dir
 from flodl_tw.util.files import check_writable, write_atomically
 from tests.support.backports import chdir
+from tests.support.capabilities import can_change_user
 
 TOKEN = "0f" * 16
 
@@ -223,7 +224,7 @@ class TokenTests(StateTestCase):
                     self.load_warnings(path, CREDENTIALS_DIRECTORY=str(self.directory / "other"))
 
     def test_foreign_file_is_accepted_unless_group_writable(self) -> None:
-        if os.geteuid():
+        if not can_change_user():
             self.skipTest("only root can give a file away")
         for mode, count in ((0o444, 1), (0o400, 0)):
             path = self.token_file(mode)

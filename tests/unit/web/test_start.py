@@ -17,7 +17,7 @@ from tests.support.in_memory import HYBRID, MANUAL, TOKEN, InMemoryTestCase, win
 from tests.support.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
 
 AUTO = StartMode.AUTO
-HOSTNAME = socket.gethostname()
+HOSTNAME = "node-a"
 
 
 def post(host: str | None = "localhost:29500", token: str | None = None, **headers: str) -> bytes:
@@ -233,6 +233,7 @@ class CrossSiteTests(StartTestCase):
 
 class ProxyTests(StartTestCase):
     def test_proxied_request_needs_token(self) -> None:
+        self.patch(socket, "gethostname", lambda: HOSTNAME)
         token = TOKEN.hex()
         table = (
             *((name, post(**{name.replace("-", "_"): "10.0.0.9"})) for name in PROXY_HEADERS),

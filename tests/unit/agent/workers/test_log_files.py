@@ -16,6 +16,7 @@ from flodl_tw.agent.workers.log_files import ErrorFiles, LogFiles, error_path_pr
 from flodl_tw.core.diagnosis.stderr import MAX_ERROR_FILE
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.util.output_writer import STDERR, STDOUT
+from tests.support.capabilities import can_change_user
 
 BOOM = RankError("ValueError", "boom", "")
 DATA = b'{"message":{"message":"ValueError: boom","extraInfo":{"py_callstack":"","timestamp":"1"}}}'
@@ -112,7 +113,7 @@ class TestLogFiles(unittest.TestCase):
 
     def test_file_of_directory_owner_is_accepted(self) -> None:
         """Cover NFS with root_squash, where root's files have another owner."""
-        if os.geteuid():
+        if not can_change_user():
             self.skipTest("chown needs root")
         path = self.directory / "rank.000.out"
         path.touch()

@@ -1,0 +1,28 @@
+"""The support code that keeps the tests away from this machine's GPUs and ports."""
+
+import itertools
+import unittest
+from unittest import mock
+
+from flodl_tw.agent.gpu import detection
+from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT
+from flodl_tw.launch.rendezvous import C10D_PORT
+from tests.support import machine, ports
+
+
+class MachineTests(unittest.TestCase):
+    def test_every_gpu_tool_is_hidden_wherever_the_agent_looks(self):
+        self.assertEqual(machine.TOOL_DIRS, detection.TOOL_DIRS)
+        names = {argv[0] for argv in (detection.NVIDIA, detection.AMD, detection.AMD_SMI)}
+        self.assertEqual({path.name for path in machine.NO_GPUS.iterdir()}, names)
+
+    def test_default_ports_are_never_chosen(self):
+        for port in (DEFAULT_PORT, DEFAULT_PORT + 1, FDL_PORT, C10D_PORT):
+            self.assertNotIn(port, ports.PORTS)
+
+    def test_workers_that_start_at_the_same_number_get_different_ports(self):
+        chosen = []
+        for _ in range(2):
+            with mock.patch.object(ports, "_numbers", itertools.count()):
+                chosen.append(ports.free_port())
+        self.assertNotEqual(*chosen)

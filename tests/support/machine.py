@@ -1,0 +1,69 @@
+"""Replaces the settings that the tests would otherwise inherit from the machine and the user's shell."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import re
+import shutil
+import signal
+import tempfile
+import uuid
+from pathlib import Path
+
+NO_GPUS = Path(__file__).with_name("no_gpus")
+"""Stand-ins for the GPU vendors' tools, which find no devices."""
+TOOL_DIRS = ("/usr/bin", "/usr/local/bin", "/usr/lib/wsl/lib", "/usr/local/nvidia/bin", "/opt/rocm/bin")
+"""A copy of the agent's list. This module cannot import it, because it also runs with earlier releases."""
+PLAIN_DIRECTORY = re.compile(r"[/\w.-]{1,12}", re.ASCII)
+
+
+def prepare_process() -> None:
+    """Give this process, and so its children, the settings that the tests expect."""
+    os.umask(0o022)
+    restore_signals()
+    choose_temp_directory()
+    protect_home()
+    os.environ["PATH"] = hide_gpus(os.environ.get("PATH", os.defpath))
+
+
+def restore_signals() -> None:
+    """Restore the signals that ``&`` or nohup has ignored, because every child would ignore them too."""
+    for number, handler in (
+        (signal.SIGHUP, signal.SIG_DFL),
+        (signal.SIGINT, signal.default_int_handler),
+        (signal.SIGQUIT, signal.SIG_DFL),
+    ):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, handler)
+
+
+def choose_temp_directory() -> None:
+    """Replace a temporary directory that is long, needs quoting, is a symbolic link or is mounted with ``noexec``.
+
+    The path of a Unix socket has at most 107 bytes. Tests also put paths in shell scripts and in expected messages.
+    """
+    for path in map(os.path.realpath, (tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm")):
+        is_usable = os.access(path, os.W_OK) and not os.statvfs(path).f_flag & os.ST_NOEXEC
+        if is_usable and PLAIN_DIRECTORY.fullmatch(path):
+            os.environ["TMPDIR"] = path
+            tempfile.tempdir = path
+            return
+
+
+def protect_home() -> None:
+    """Keep jobs from recording themselves in the real home. The first job creates the directory."""
+    directory = os.path.join(tempfile.gettempdir(), f"flodl-tw-state-{uuid.uuid4()}")
+    os.environ["XDG_STATE_HOME"] = directory
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+
+
+def hide_gpus(path: str) -> str:
+    """Return a value of PATH with which an agent never runs this machine's GPU tools.
+
+    Removing them from PATH is not enough, because the agent also searches directories such as ``/usr/bin``.
+    """
+    searched = os.pathsep.join((path, *TOOL_DIRS))
+    if any(shutil.which(tool.name, path=searched) for tool in NO_GPUS.iterdir()):
+        return os.pathsep.join(filter(None, (str(NO_GPUS), path)))
+    return path
