@@ -5,7 +5,15 @@ BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 PINNED := --require-hashes --constraint constraints.txt
 # Print the runtime dependencies, one per line.
-NEEDS := $(PYTHON) tools/requirements.py
+NEEDS := $(BIN)/python tools/requirements.py
+# Expand to "yes" if the argument is a supported Python.
+is_supported = $(shell $(1) -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null && echo yes)
+CHECK_PYTHON = $(if $(call is_supported,$(PYTHON)),,$(error $(PYTHON) is not Python 3.10 or later; \
+	name one that is, as in: $(strip make $(MAKECMDGOALS)) PYTHON=python3.12))
+# venv never replaces the links to an earlier Python. Unlike --clear, removing them keeps what the user has installed.
+CREATE_VENV = rm -f $(BIN)/python $(BIN)/python3 $(BIN)/python3.* && $(PYTHON) -m venv $(VENV)
+# An environment that uv has created has no pip.
+REUSE_VENV = ($(BIN)/python -m pip --version || $(BIN)/python -m ensurepip) >/dev/null 2>&1
 
 # Without bytecode caches, every worker and every child process compiles the project again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -19,15 +27,15 @@ TRACED := $(shell find $(addprefix tests/unit/,core channels controller coordina
 	-name 'test_*.py' ! -name 'test_*machine.py' | sort)
 BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
 
-.PHONY: unit test test-full test-system test-coverage test-torch test-fresh fuzz simulation chaos network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: unit test test-full test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 unit: $(VENV)/ready
 	$(PYTEST) -n auto $(UNIT)
 
-# The unit and loopback tests. The loopback tests mostly wait, so four workers keep two cores busy.
+# The unit and loopback tests, which are what pytest runs by default; see pyproject.toml and tests/conftest.py.
 # `make test test-full` runs each test once: it leaves the traced files to test-coverage.
 test: $(VENV)/ready
-	$(PYTEST) -n 4 $(UNIT) tests/loopback $(addprefix --ignore=,$(if $(filter test-full,$(MAKECMDGOALS)),$(TRACED)))
+	$(PYTEST) $(addprefix --ignore=,$(if $(filter test-full,$(MAKECMDGOALS)),$(TRACED)))
 
 # The rest of the suite.
 test-full: $(VENV)/ready
@@ -47,6 +55,10 @@ test-fresh: $(VENV)/ready
 	FRESH_PROCESSES=1 $(PYTEST) -n 2 \
 		$(wildcard $(foreach place,loopback/* system/* real/torch,$(patsubst %,tests/$(place)/test_%.py,launch hangs failover))) \
 		tests/loopback/launch/test_console.py tests/loopback/launch/test_node.py
+
+# `make test` from the sdist, on an imitation of someone else's machine. Needs root, micromamba and nftables.
+test-stranger: $(VENV)/ready
+	tools/stranger.sh
 
 # Flood and property tests with 100 times the input and a random seed. Takes over an hour; HOSTILE=10 is faster.
 fuzz: $(VENV)/ready
@@ -115,6 +127,7 @@ environments:
 	$(MAKE) --jobs=2 --keep-going --output-sync=target --no-print-directory environment-lowest environment-newest
 
 environment-lowest environment-newest: environment-%:
+	$(CHECK_PYTHON)
 	$(PYTHON) -m tools.environments $* $(TESTS)
 
 # Build fdl and examples/flodl into the cache. The first build takes several minutes.
@@ -161,7 +174,7 @@ figures: $(VENV)/ready
 dist: $(VENV)/ready
 	$(PIP) --group release
 	$(BIN)/python -m build
-	$(PYTHON) -m venv --clear --without-pip dist/installed
+	$(BIN)/python -m venv --clear --without-pip dist/installed
 	$(NEEDS) >$(VENV)/needs
 	$(BIN)/python -m pip --python dist/installed/bin/python install --quiet $(PINNED) --requirement $(VENV)/needs
 	$(BIN)/cyclonedx-py environment --pyproject pyproject.toml --output-reproducible \
@@ -172,7 +185,7 @@ dist: $(VENV)/ready
 $(VENV)/ready: TOOLS := --group test --group check
 $(VENV)/runtime: TOOLS := hatchling editables
 $(VENV)/ready $(VENV)/runtime: pyproject.toml constraints.txt
-	$(PYTHON) -m venv $(VENV)
+	@$(if $(call is_supported,$(BIN)/python),$(REUSE_VENV) ||,$(CHECK_PYTHON)) ($(CREATE_VENV))
 	$(PIP) --upgrade "$$(grep -o '^pip==[0-9.]*' constraints.txt)"
 	$(NEEDS) >$(VENV)/needs
 	$(PIP) $(PINNED) --requirement $(VENV)/needs $(TOOLS)

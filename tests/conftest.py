@@ -1,4 +1,4 @@
-"""Garbage collector settings, and a check that unit tests use no subprocesses or network sockets."""
+"""Settings for workers and the garbage collector, and a check that unit tests use no subprocesses or sockets."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ import pytest
 
 INTEGRATION = ("loopback", "real", "system")
 """Directories of integration tests."""
+WORKERS = 4
+"""The loopback tests mostly wait, so four workers keep two cores busy."""
 PROCESS_EVENTS = {"os.exec", "os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"}
 SOCKET_EVENTS = {"socket.bind", "socket.connect", "socket.sendto"}
 
@@ -32,6 +34,22 @@ def _watch(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 sys.addaudithook(_watch)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_cmdline_main(config: pytest.Config) -> Generator[None, object, object]:
+    """Run the default tests in parallel, unless the user has passed ``-n``, ``-s`` or a debugger's option."""
+    option = config.option
+    is_default_suite = config.args_source is pytest.Config.ArgsSource.TESTPATHS
+    is_debugging = option.usepdb or option.trace or option.capture == "no"
+    can_start_workers = config.pluginmanager.has_plugin("xdist") and not hasattr(config, "workerinput")
+    if is_default_suite and can_start_workers and not is_debugging:
+        if option.numprocesses is None:
+            option.numprocesses = WORKERS
+        if option.dist == "no":
+            # The tests of a class may share a process.
+            option.dist = "loadscope"
+    return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -62,7 +62,7 @@ class Environment:
             self._run(*pytest, *arguments, **environ)
         else:
             self._run(*pytest, "-rsf", "tests/real/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
-            self._run(*pytest, *(f"--ignore=tests/{name}" for name in INTEGRATION), **environ)
+            self._run(*pytest, "tests", *(f"--ignore=tests/{name}" for name in INTEGRATION), **environ)
 
     def _run(self, *command: str | Path, **variables: str) -> None:
         environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}

@@ -85,6 +85,12 @@ class ConstraintsTests(unittest.TestCase):
             named = Requirement(text)
             self.assertIn(pins.get(canonicalize_name(named.name), "none"), named.specifier, f"{text}: make constraints")
 
+    def test_pip_and_uv_install_the_same_test_tools_as_make(self) -> None:
+        project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+        groups = project["dependency-groups"]
+        self.assertEqual(project["project"]["optional-dependencies"]["test"], groups["test"])
+        self.assertIn({"include-group": "test"}, groups["dev"])
+
     def test_no_registry_is_named(self) -> None:
         self.assertNotIn("://", (ROOT / "constraints.txt").read_text())
 
@@ -103,6 +109,7 @@ class SdistTests(unittest.TestCase):
         self.assertIn("tests/support/vectors/join-v4.json", self.files)
         self.assertIn("tests/unit/config/cluster/fdl.yml", self.files)
         self.assertIn("deploy/alerts.yml", self.files)
+        self.assertIn("docs/screenshots/hang-light.png", self.files)
 
     def test_excludes_build_artifacts(self) -> None:
         artifacts = [name for name in self.files if set(PurePath(name).parts) & {".venv", "__pycache__", "dist", ".ci"}]

@@ -1,0 +1,75 @@
+"""What ``make`` and ``pytest`` do for someone who has read nothing."""
+
+import shutil
+import subprocess
+import sys
+import unittest
+
+from tests.loopback.agents import BASE, COMMAND_TIMEOUT, QUOTED_PYTHON, AgentTestCase
+from tests.support.repository import ROOT
+
+PYTHON = """#!/bin/sh
+case "$1 $2" in
+"-m venv") mkdir -p "$3/bin" && {{ [ -e "$3/bin/python" ] || ln -s "$0" "$3/bin/python"; }} ;;
+-c*) exec {python} -S -c "import sys; sys.version_info = (3, {minor}); $2" ;;
+*) echo "3.{minor} $*" ;;
+esac
+"""
+"""Reports a version, installs nothing and, like the real venv module, keeps an existing link."""
+
+
+class CheckoutTestCase(AgentTestCase):
+    def setUp(self):
+        self.directory = self.create_temp_dir()
+        for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+            shutil.copyfile(ROOT / name, self.directory / name)
+
+    def run_command(self, *argv):
+        environ = BASE | {"PATH": f"{self.directory}:{BASE['PATH']}"}
+        return subprocess.run(
+            argv, cwd=self.directory, env=environ, capture_output=True, text=True, timeout=COMMAND_TIMEOUT
+        )
+
+
+@unittest.skipUnless(shutil.which("make"), "make is not installed")
+class MakeTests(CheckoutTestCase):
+    def setUp(self):
+        super().setUp()
+        for name in ("tests", "benchmarks"):
+            (self.directory / name).symlink_to(ROOT / name)
+        for name, minor in (("python3", 9), ("python3.10", 10)):
+            (self.directory / name).write_text(PYTHON.format(python=QUOTED_PYTHON, minor=minor))
+            (self.directory / name).chmod(0o755)
+
+    def test_old_or_missing_python_is_a_one_line_error(self):
+        for arguments in ((), ("test",), ("demo",), ("test", "PYTHON=missing")):
+            result = self.run_command("make", *arguments)
+            self.assertEqual((result.returncode, result.stdout), (2, ""))
+            self.assertRegex(result.stderr, r"\A.*3\.10.* PYTHON=.*\n\Z")
+            self.assertFalse((self.directory / ".venv").exists())
+
+    def test_python_needs_to_be_named_only_once(self):
+        self.assertIn("3.10 -m tools.demo", self.run_command("make", "demo", "PYTHON=python3.10").stdout)
+        self.assertIn("3.10 -m pytest", self.run_command("make", "test").stdout)
+
+    def test_retry_replaces_an_old_python_and_keeps_other_files(self):
+        self.run_command("python3", "-m", "venv", ".venv")
+        installed = self.directory / ".venv/bin/torchrun"
+        installed.touch()
+        self.assertIn("3.10 -m pytest", self.run_command("make", "test", "PYTHON=python3.10").stdout)
+        self.assertTrue(installed.exists())
+
+
+class PytestTests(CheckoutTestCase):
+    def test_plain_pytest_runs_the_quick_suites_in_parallel(self):
+        quick = {"unit", "project", "compat", "simulation", "loopback"}
+        for name in (*quick, "system", "real"):
+            path = self.directory / "tests" / name / f"test_{name}.py"
+            path.parent.mkdir(parents=True)
+            path.write_text(f"def test(worker_id): assert worker_id != 'master'; open('{name}.ran', 'x').close()")
+        shutil.copyfile(ROOT / "tests/conftest.py", self.directory / "tests/conftest.py")
+        # The other plugins would only make each worker start more slowly.
+        plugins = ("--disable-plugin-autoload", "-p", "xdist")
+        result = self.run_command(sys.executable, "-m", "pytest", "--basetemp=temp", *plugins)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        self.assertEqual({path.stem for path in self.directory.glob("*.ran")}, quick)
