@@ -69,7 +69,8 @@ chown -R 4242:4242 "$project" home "$temp"
 cd "$project"
 ulimit -n 1024
 umask 077
-environment=(env -i HOME="$scratch/home" TMPDIR="$temp" TZ=Asia/Kathmandu COLUMNS=60 PYTEST_ADDOPTS=-rsfE)
+environment=(env -i HOME="$scratch/home" TMPDIR="$temp" TZ=Asia/Kathmandu COLUMNS=60 PYTEST_ADDOPTS=-rsfE
+    FLODL_TW_JOB=7 PET_NNODES=4 SLURM_JOB_ID=7 CUDA_VISIBLE_DEVICES=0 http_proxy=http://127.0.0.1:3128)
 setpriv --reuid 4242 --regid 4242 --clear-groups "${environment[@]}" PATH=/usr/local/bin make test
 
 # Repeat the tests that check for a privilege, as root with Docker's default capabilities.

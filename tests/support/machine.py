@@ -15,6 +15,12 @@ NO_GPUS = Path(__file__).with_name("no_gpus")
 """Stand-ins for the GPU vendors' tools, which find no devices."""
 TOOL_DIRS = ("/usr/bin", "/usr/local/bin", "/usr/lib/wsl/lib", "/usr/local/nvidia/bin", "/opt/rocm/bin")
 """A copy of the agent's list. This module cannot import it, because it also runs with earlier releases."""
+JOB_VARIABLE = re.compile(
+    r"(FLODL|PET|SLURMD?|TORCHELASTIC)_.*|.*_VISIBLE_DEVICES|LOGLEVEL|PYTHON_EXEC|PYTHONWARNINGS|STATE_DIRECTORY"
+)
+"""Variables with which a user or a scheduler changes what the commands do or print."""
+SUITE_VARIABLES = ("FLODL_TESTS", "SLURM_FULL", "SLURM_TESTS")
+"""The Makefile selects tests with these."""
 PLAIN_DIRECTORY = re.compile(r"[/\w.-]{1,12}", re.ASCII)
 
 
@@ -22,6 +28,7 @@ def prepare_process() -> None:
     """Give this process, and so its children, the settings that the tests expect."""
     os.umask(0o022)
     restore_signals()
+    remove_job_variables()
     choose_temp_directory()
     protect_home()
     os.environ["PATH"] = hide_gpus(os.environ.get("PATH", os.defpath))
@@ -36,6 +43,12 @@ def restore_signals() -> None:
     ):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, handler)
+
+
+def remove_job_variables() -> None:
+    for name in list(os.environ):
+        if JOB_VARIABLE.fullmatch(name) and name not in SUITE_VARIABLES:
+            del os.environ[name]
 
 
 def choose_temp_directory() -> None:

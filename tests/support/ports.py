@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import os
 import socket
@@ -48,6 +49,12 @@ def _reserve(port: int) -> bool:
     if len(_reservations) > MAX_RESERVATIONS:
         _reservations.popleft().close()
     return True
+
+
+@atexit.register
+def _release_ports() -> None:
+    while _reservations:
+        _reservations.pop().close()
 
 
 def _is_unused(port: int) -> bool:

@@ -61,7 +61,8 @@ BAD_OPTIONS: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("--max-pending-per-host", "many"), ("--max-pending-per-host", "'many'", "integer")),
     (("--dataset-sig", "abc"), ("--dataset-sig", "'abc'", "64 hex digits", "copy")),
     (("--model-sig", "g" * 64), ("--model-sig", "ggg", "64 hex digits", "copy")),
-    (("--interface", "no.such.host.invalid"), ("--interface no.such.host.invalid", "resolve", "addresses")),
+    # glibc rejects this name without asking a DNS server, which could be slow or answer for any name.
+    (("--interface", "no!such.invalid"), ("--interface no!such.invalid", "resolve", "addresses")),
     (("--interface", LONG_LABEL), (f"--interface {LONG_LABEL}", "resolve", "addresses")),
     (("--interface", "203.0.113.9"), ("--interface 203.0.113.9", "bound", "addresses")),
     (("--token-file", "no-such-file"), ("--token-file no-such-file", "No such file", "check")),

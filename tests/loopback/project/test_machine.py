@@ -1,6 +1,8 @@
-"""The support code that keeps the tests away from this machine's GPUs and ports."""
+"""The support code that keeps the tests away from this machine's GPUs, ports and variables."""
 
 import itertools
+import os
+import re
 import unittest
 from unittest import mock
 
@@ -8,6 +10,7 @@ from flodl_tw.agent.gpu import detection
 from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT
 from flodl_tw.launch.rendezvous import C10D_PORT
 from tests.support import machine, ports
+from tests.support.repository import ROOT
 
 
 class MachineTests(unittest.TestCase):
@@ -15,6 +18,13 @@ class MachineTests(unittest.TestCase):
         self.assertEqual(machine.TOOL_DIRS, detection.TOOL_DIRS)
         names = {argv[0] for argv in (detection.NVIDIA, detection.AMD, detection.AMD_SMI)}
         self.assertEqual({path.name for path in machine.NO_GPUS.iterdir()}, names)
+
+    def test_job_variables_are_removed_but_those_that_select_a_suite_are_kept(self):
+        selectors = dict.fromkeys(re.findall(r"\b([A-Z_]+)=", (ROOT / "Makefile").read_text()), "1")
+        self.assertIn("SLURM_TESTS", selectors)
+        with mock.patch.dict(os.environ, selectors, clear=True, FLODL_TW_JOB="7", SLURM_JOB_ID="7"):
+            machine.remove_job_variables()
+            self.assertEqual(dict(os.environ), selectors)
 
     def test_default_ports_are_never_chosen(self):
         for port in (DEFAULT_PORT, DEFAULT_PORT + 1, FDL_PORT, C10D_PORT):
