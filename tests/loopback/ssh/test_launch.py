@@ -107,12 +107,14 @@ class SshLaunchTests(AgentTestCase):
 
     def test_tunneled_job_needs_a_token_even_from_its_owners_processes(self):
         port = free_port()
-        workers = [{"host": "a", "local_devices": [0, 1], "tunnel": True}]
+        # A host that has this machine's name would need no tunnel.
+        host = "b" if socket.gethostname().lower().startswith("a") else "a"
+        workers = [{"host": host, "local_devices": [0, 1], "tunnel": True}]
         cluster = {"controller": {"host": "head", "port": port, "join": {"start": "manual"}}, "workers": workers}
         (self.home / "cluster.yml").write_text(json.dumps({"cluster": cluster}))
         argv = (f"--cluster={self.home}/cluster.yml", "--backend=cpu", sys.executable, "-c", "")
         job = self.command("launch", *argv, environ=self.environ | {"LOGLEVEL": "INFO"})
-        job.wait_for_log(f"a: joined 127.0.0.1:{port}")
+        job.wait_for_log(f"{host}: joined 127.0.0.1:{port}")
         with socket.create_connection((LOOPBACK, port)) as client:
             client.sendall(b"POST /abort HTTP/1.0\r\n\r\n")
             self.assertIn(b" 403 ", read_all(client))
