@@ -20,7 +20,7 @@ from twisted.logger import Logger
 
 from flodl_tw.controller.token_watcher import TokenFile, load_file_token
 from flodl_tw.core.formatting import format_join_commands
-from flodl_tw.core.membership.window_policy import Phase, describe_start_conditions
+from flodl_tw.core.membership.window_policy import Phase, StartMode, describe_start_conditions
 from flodl_tw.core.run.run import RunEnd
 from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.tokens import format_path
@@ -103,7 +103,7 @@ class StartupBanner(Service):
         _print_to_stderr(f"join with: {self._format_join_commands()[0]}")
         # A restored run has already started.
         if not self._server.controller.run.is_resumable:
-            _print_to_stderr(f"training starts {describe_start_conditions(self._settings.run.window)}")
+            self._print_start_conditions()
         _print_to_stderr(f"logging to {log_destination}")
         if pidfile is not None:
             _print_to_stderr(f"stop with: kill $(cat {format_path(shlex.quote(pidfile))})")
@@ -125,6 +125,14 @@ class StartupBanner(Service):
         more = "".join(f" (or: {other})" for other in others)
         _log.info("{needs}join with: {command}{more}", needs=needs, command=command, more=more)
 
+    def _print_start_conditions(self) -> None:
+        window = self._settings.run.window
+        _print_to_stderr(f"training starts when the world forms: {describe_start_conditions(window)}")
+        if window.start_mode is not StartMode.AUTO:
+            _print_to_stderr("the operator starts it with flodl-tw start or POST /start")
+        elif window.target_ranks is None:
+            _print_to_stderr("to start as soon as N ranks have joined, restart this controller with --target-ranks N")
+
     def _format_join_commands(self) -> tuple[str, ...]:
         host, port = self._bound.getsockname()[:2]
         endpoint = self._settings.join_endpoint(host, port)
@@ -138,9 +146,10 @@ class StartupBanner(Service):
         if self._token_file is not None:
             path, load = self._token_file
             name = os.path.basename(path)
-            # An agent cannot read this process's pipe, and a file that is named like a token is redacted.
-            can_show = os.path.isfile(path) and path.isprintable() and format_path(name) == name
-            if load is load_file_token and can_show:
+            can_agent_read = os.path.isfile(path) and not path.startswith(("/dev/fd/", "/dev/stdin", "/proc/"))
+            # A file that is named like a token is redacted.
+            can_show = path.isprintable() and format_path(name) == name
+            if load is load_file_token and can_agent_read and can_show:
                 return shlex.quote(path)
         return "FILE"
 

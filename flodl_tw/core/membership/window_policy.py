@@ -150,11 +150,18 @@ def describe_window(settings: WindowSettings) -> str:
 
 def describe_formation(settings: WindowSettings) -> str:
     """Describe when the world will form, and the option that changes this."""
-    return f"the world forms {describe_start_conditions(settings)}"
+    mode = settings.start_mode
+    target = settings.target_ranks
+    hint = ""
+    if mode is StartMode.AUTO and target is None:
+        hint = "; use flodl-tw controller --target-ranks N to start as soon as N ranks have joined"
+    elif mode is StartMode.AUTO and target is not None and settings.min_rank_start < target:
+        hint = f"; use flodl-tw controller --min-rank-start {target} to wait for all {target} ranks"
+    return f"the world forms {describe_start_conditions(settings)}{hint}"
 
 
 def describe_start_conditions(settings: WindowSettings) -> str:
-    """Describe when the join window closes, and the option that changes this."""
+    """Describe when the join window closes, as in ``after 30 s with 1 or more ranks``."""
     quorum, target, secs = settings.min_rank_start, settings.target_ranks, format_timeout(settings.window_secs)
     mode = settings.start_mode
     conditions = []
@@ -164,12 +171,7 @@ def describe_start_conditions(settings: WindowSettings) -> str:
         conditions.append(f"at the operator's start with {quorum} or more ranks")
     if mode is not StartMode.MANUAL and quorum != target:
         conditions.append(f"after {secs} with {quorum} or more ranks")
-    hint = ""
-    if mode is StartMode.AUTO and target is None:
-        hint = "; use flodl-tw controller --target-ranks N to start as soon as N ranks have joined"
-    elif mode is StartMode.AUTO and target is not None and quorum < target:
-        hint = f"; use flodl-tw controller --min-rank-start {target} to wait for all {target} ranks"
-    return ", or ".join(conditions) + hint
+    return ", or ".join(conditions)
 
 
 def decide_window(settings: WindowSettings, now: WindowStatus) -> WindowDecision:

@@ -26,7 +26,7 @@ class BannerTests(AgentTestCase):
     def test_banner_names_the_address_token_log_and_stop_command(self) -> None:
         controller = self.start_daemon("--loopback-needs-token", "--log-format", "json")
         (token_file,) = controller.directory.glob("state/*/token")
-        address, token, _, _, log, stop = self.read_banner(controller)
+        address, token, _, _, _, log, stop = self.read_banner(controller)
         self.assertEqual(address, f"listening on 127.0.0.1:{controller.port}")
         self.assertTrue((controller.directory / token.removeprefix("hosts need the token in ")).samefile(token_file))
         self.assertNotIn(token_file.read_text().strip(), controller.stderr)
@@ -39,8 +39,8 @@ class BannerTests(AgentTestCase):
         expected = [
             "hosts need no token",
             f"join with: flodl-tw join 127.0.0.1:{controller.port} -- PROGRAM",
-            "training starts after 5 min 0 s with 1 or more ranks; "
-            "use flodl-tw controller --target-ranks N to start as soon as N ranks have joined",
+            "training starts when the world forms: after 5 min 0 s with 1 or more ranks",
+            "to start as soon as N ranks have joined, restart this controller with --target-ranks N",
             f"logging to {controller.directory}/other.log",
             f"stop with: kill $(cat {controller.pidfile})",
         ]
@@ -52,10 +52,15 @@ class BannerTests(AgentTestCase):
         self.assertEqual(self.read_banner(controller)[1], "hosts need the token in FLODL_JOIN_TOKEN")
         self.assertIn("--token-file FILE --", self.read_banner(controller)[2])
 
+    def test_join_command_omits_a_path_that_only_the_controller_can_read(self) -> None:
+        script = f'umask 077; echo {TOKEN} >token; exec "$@" 7<token'
+        controller = self.start_daemon("--token-file", "/dev/fd/7", command=(*SH, script, "sh", *TWISTD))
+        self.assertIn("--token-file FILE --", self.read_banner(controller)[2])
+
     def test_printed_command_joins_a_host(self) -> None:
         controller = self.start_daemon("--loopback-needs-token", "--target-ranks", "1", state_dir="Ann's state")
         join, start = self.read_banner(controller)[2:4]
-        self.assertEqual(start, "training starts as soon as it has 1 rank")
+        self.assertEqual(start, "training starts when the world forms: as soon as it has 1 rank")
         argv = shlex.split(join.removeprefix("join with: flodl-tw ").replace("-- PROGRAM", "--nproc 1 -- true"))
         agent = self.command(*argv)
         self.assertEqual(agent.wait(), 0, agent.err)
