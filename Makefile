@@ -8,8 +8,8 @@ PINNED := --require-hashes --constraint constraints.txt
 NEEDS := $(BIN)/python tools/requirements.py
 # Expand to "yes" if the argument is a supported Python.
 is_supported = $(shell $(1) -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null && echo yes)
-CHECK_PYTHON = $(if $(call is_supported,$(PYTHON)),,$(error $(PYTHON) is not Python 3.10 or later; \
-	name one that is, as in: $(strip make $(MAKECMDGOALS)) PYTHON=python3.12))
+CHECK_PYTHON = $(if $(call is_supported,$(PYTHON)),,$(error $(PYTHON) is missing or older than Python 3.10; \
+	name another, as in: $(strip make $(MAKECMDGOALS)) PYTHON=python3.12))
 # venv never replaces the links to an earlier Python. Unlike --clear, removing them keeps what the user has installed.
 CREATE_VENV = rm -f $(BIN)/python $(BIN)/python3 $(BIN)/python3.* && $(PYTHON) -m venv $(VENV)
 # An environment that uv has created has no pip.
