@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import sys
 import tempfile
 import uuid
 from pathlib import Path
@@ -26,12 +27,14 @@ PLAIN_DIRECTORY = re.compile(r"[/\w.-]{1,12}", re.ASCII)
 
 def prepare_process() -> None:
     """Give this process, and so its children, the settings that the tests expect."""
-    os.umask(0o022)
+    # The benchmarks also import this package, and must measure the user's own disk and GPU tools.
+    if "PYTEST_VERSION" in os.environ or "twisted.trial.runner" in sys.modules:
+        os.umask(0o022)
+        remove_job_variables()
+        choose_temp_directory()
+        os.environ["PATH"] = hide_gpus(os.environ.get("PATH", os.defpath))
     restore_signals()
-    remove_job_variables()
-    choose_temp_directory()
     protect_home()
-    os.environ["PATH"] = hide_gpus(os.environ.get("PATH", os.defpath))
 
 
 def restore_signals() -> None:
@@ -54,7 +57,7 @@ def remove_job_variables() -> None:
 def choose_temp_directory() -> None:
     """Replace a temporary directory that is long, needs quoting, is a symbolic link or is mounted with ``noexec``.
 
-    The path of a Unix socket has at most 107 bytes. Tests also put paths in shell scripts and in expected messages.
+    Tests put its path in shell scripts, in the addresses of Unix sockets, and in messages that must fit on one line.
     """
     for path in map(os.path.realpath, (tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm")):
         is_usable = os.access(path, os.W_OK) and not os.statvfs(path).f_flag & os.ST_NOEXEC

@@ -76,8 +76,9 @@ class RoundsTests(AgentTestCase):
             (rank,) = {*agent.children()} - {agent.guardian()}
             os.kill(rank, signal.SIGKILL)
         self.assertEqual((agent.wait(), controller.wait(COMMAND_TIMEOUT)), (128 + signal.SIGKILL, 1))
-        # The agent's heap takes about 50 rounds to reach its working size. The limit allows for the controller's
+        # The agent's heap takes about 50 rounds to reach its working size. The limits allow for the controller's
         # history, which grows by 15 KiB per round until it is full.
-        (early, _), (_, memory), (late, more) = seen
+        (early, cold), (_, warm), (late, final) = seen
         self.assertEqual(late, early)
-        self.assertLess(more - memory, 2)
+        self.assertLess(warm - cold, 3)
+        self.assertLess(final - warm, 2)

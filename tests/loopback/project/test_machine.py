@@ -3,12 +3,16 @@
 import itertools
 import os
 import re
+import subprocess
+import sys
+import tempfile
 import unittest
 from unittest import mock
 
 from flodl_tw.agent.gpu import detection
 from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT
 from flodl_tw.launch.rendezvous import C10D_PORT
+from tests.loopback.agents import BASE
 from tests.support import machine, ports
 from tests.support.repository import ROOT
 
@@ -25,6 +29,14 @@ class MachineTests(unittest.TestCase):
         with mock.patch.dict(os.environ, selectors, clear=True, FLODL_TW_JOB="7", SLURM_JOB_ID="7"):
             machine.remove_job_variables()
             self.assertEqual(dict(os.environ), selectors)
+
+    def test_settings_are_replaced_under_trial_but_not_for_benchmarks(self):
+        directory = self.enterContext(tempfile.TemporaryDirectory(prefix="a long name "))
+        environ = BASE | {"TMPDIR": directory}
+        for module, is_kept in (("twisted.scripts.trial", False), ("benchmarks.startup", True)):
+            program = f"import {module}, tests, tempfile; print(tempfile.gettempdir())"
+            output = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=environ, text=True)
+            self.assertEqual(output.strip() == directory, is_kept, module)
 
     def test_default_ports_are_never_chosen(self):
         for port in (DEFAULT_PORT, DEFAULT_PORT + 1, FDL_PORT, C10D_PORT):
