@@ -115,7 +115,8 @@ class OwnerTests(JobTestCase):
         program = (
             "import os, socket, sys, time\n"
             "store = socket.create_connection((os.environ['MASTER_ADDR'], int(os.environ['MASTER_PORT'])))\n"
-            f"store.sendall({HELLO + PING!r}); print('started', store.recv(64) == {PONG!r}); time.sleep(600)"
+            f"store.sendall({HELLO + PING!r}); print(os.getpid(), 'started', store.recv(64) == {PONG!r})\n"
+            "time.sleep(600)"
         )
         script = shlex.join((*require_other_user(), sys.executable, "-c", program)) + "; exit"
         for options, nodes in (((), 1), (("--nnodes=2", f"--rdzv-endpoint={LOOPBACK}:{free_port()}"), 2)):
@@ -124,6 +125,8 @@ class OwnerTests(JobTestCase):
             ]
             for job in jobs:
                 job.wait_for_output(b"started True")
+                # Once one node is killed, the other may stop its wrapper, and then be killed before it stops the rank.
+                self.kill_on_cleanup(int(job.out.split()[0]))
             port = int(jobs[0].wait_for_log("dashboard: ").rstrip("/").rpartition(":")[2])
             self.assertEqual(send(port, HELLO + PING, NOBODY), b"")
             until(lambda jobs=jobs: any(job.lines("another user's process") for job in jobs), "the warning")
