@@ -41,7 +41,7 @@ DISK_BYTES = 4 << 30
 UNUSED = ("include", "share", "test", "bin/test_*", "lib/*.a", "testing/_internal/distributed/rpc")
 """Parts of torch that no rank reads."""
 PROBE = """
-import torch, torch.distributed as dist
+import os, torch, torch.distributed as dist
 from torch.distributed.elastic.multiprocessing.errors import record
 store = dist.TCPStore("127.0.0.1", 0, 1, True, wait_for_workers=False)
 dist.init_process_group("gloo", store=store, rank=0, world_size=1)
@@ -50,8 +50,10 @@ model(torch.ones(1, 2)).sum().backward()
 torch.optim.SGD(model.parameters(), 0.1).step()
 gathered = [None]
 dist.all_gather_object(gathered, torch.__version__)
-print(*gathered)
+print(*gathered, flush=True)
 dist.destroy_process_group()
+# On a busy machine, a Gloo thread can still be running when the interpreter shuts down, which aborts the process.
+os._exit(0)
 """
 
 
