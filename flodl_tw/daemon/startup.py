@@ -18,6 +18,7 @@ from twisted.internet.error import ReactorNotRunning
 from twisted.internet.interfaces import IReactorCore, IReactorFDSet, IReactorTime
 from twisted.logger import Logger
 
+from flodl_tw.config.failover import STORE_WARNING
 from flodl_tw.controller.token_watcher import TokenFile, load_file_token
 from flodl_tw.core.formatting import format_join_commands
 from flodl_tw.core.membership.window_policy import Phase, StartMode, describe_start_conditions
@@ -101,6 +102,8 @@ class StartupBanner(Service):
         _print_to_stderr(f"listening on {sockets.format_binding(self._bound)}")
         _print_to_stderr("hosts need no token" if source is None else f"hosts need the token in {source}")
         _print_to_stderr(f"join with: {self._format_join_commands()[0]}")
+        if self._settings.run.rounds.resume_secs:
+            _print_to_stderr(STORE_WARNING)
         # A restored run has already started.
         if not self._server.controller.run.is_resumable:
             self._print_start_conditions()

@@ -65,6 +65,10 @@ class BannerTests(AgentTestCase):
         agent = self.command(*argv)
         self.assertEqual(agent.wait(), 0, agent.err)
 
+    def test_join_command_is_followed_by_the_option_that_failover_needs(self) -> None:
+        controller = self.start_daemon("--resume-timeout", "600", port=free_port())
+        self.assertRegex(controller.stderr, r"join with: .*\n.*hosts need --master-addr rank0")
+
     def test_restored_run_is_not_said_to_start(self) -> None:
         options = ("--target-ranks", "1", "--resume-timeout", "600")
         environ = {"FLODL_JOIN_TOKEN": TOKEN}
