@@ -12,6 +12,8 @@ from flodl_tw.core.sanitize import make_printable
 
 MAX_NAME_CHARS: Final = 300
 MAX_CODE_CHARS: Final = 200
+MAX_INNER_FRAMES: Final = 64
+MAX_OUTER_FRAMES: Final = 32
 
 _INSTALLED: Final = r"/(?:site|dist)-packages/"
 _INFRASTRUCTURE: Final = "|".join(
@@ -38,12 +40,49 @@ class StackFrame(NamedTuple):
         return cls(function, file, int(line) & MAX_U32, make_printable(redact_secrets(code.strip()), MAX_CODE_CHARS))
 
     def __str__(self) -> str:
+        if self.file == GAP.file:
+            return GAP.file
         return f"{self.file}:{self.line} in {self.function}" + (f": {self.code}" if self.code else "")
 
 
+GAP: Final = StackFrame("", "<frames omitted>", 0)
+"""Replaces the middle of a deep stack."""
+
+
+def limit_frames(frames: Sequence[StackFrame]) -> tuple[StackFrame, ...]:
+    """Return both ends of a stack. ``frames`` starts with the innermost one."""
+    if len(frames) <= MAX_INNER_FRAMES + 1 + MAX_OUTER_FRAMES:
+        return tuple(frames)
+    return (*frames[:MAX_INNER_FRAMES], GAP, *frames[-MAX_OUTER_FRAMES:])
+
+
 def cut_at_quote(code: str) -> str:
-    """Return a source line up to its first string literal, which could be a password that no rule recognizes."""
+    """Return a source line up to its first string literal, which could be a password that no rule recognizes.
+
+    A simple quoted subscript becomes ``[…]``, and does not end the line.
+    """
+    code = re.sub(r"""(?<=[\w)\]])\[(['"])[\w ./@:-]*\1\]""", "[…]", code)
     return re.sub(r"""(?s)['"].*""", "…", code)
+
+
+def redact_frame(frame: StackFrame) -> StackFrame:
+    """Return a frame without its directory and string literals, for routes that need no token."""
+    return frame._replace(file=frame.file.rpartition("/")[2], code=cut_at_quote(frame.code))
+
+
+def shorten_file(file: str) -> str:
+    """Return an installed file's path from its package on, or any other file's base name."""
+    *directories, name = re.split(_INSTALLED, file)
+    return name if directories else name.rpartition("/")[2]
+
+
+def is_installed(frame: StackFrame) -> bool:
+    return bool(re.search(_INSTALLED, frame.file))
+
+
+def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
+    """Return the frames outside torch, the standard library and generated code."""
+    return [frame for frame in frames if not re.search(_INFRASTRUCTURE, frame.file)]
 
 
 def select_frame(frames: Sequence[StackFrame]) -> StackFrame | None:
@@ -52,6 +91,6 @@ def select_frame(frames: Sequence[StackFrame]) -> StackFrame | None:
     That is the innermost frame of the user's own code. If the trainer is an installed package, it is the innermost one
     outside torch and the standard library.
     """
-    relevant = [frame for frame in frames if not re.search(_INFRASTRUCTURE, frame.file)]
-    own = [frame for frame in relevant if not re.search(_INSTALLED, frame.file)]
+    relevant = omit_infrastructure(frames)
+    own = [frame for frame in relevant if not is_installed(frame)]
     return next(iter(own or relevant or frames), None)

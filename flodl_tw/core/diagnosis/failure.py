@@ -43,6 +43,26 @@ _TEMPLATES: Final = {
 
 
 MAX_LISTED_PLACES: Final = 5
+CALLED_FROM: Final = "called from"
+INSIDE: Final = "inside"
+"""The label of a frame in an installed package that the program's line has called."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlaceDetail:
+    """A line under a place, such as one of its callers."""
+
+    label: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class PlaceBranch:
+    """Those of a place's ranks that got there in the same way."""
+
+    subject: str
+    rank_count: int
+    details: tuple[PlaceDetail, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +78,8 @@ class RankPlace:
     """Their condition, or the worker or thread that they wait for."""
     hosts: str = ""
     """A short list of their hosts, or an empty string if the job has only one host or one place."""
+    branches: tuple[PlaceBranch, ...] = ()
+    """How the ranks got there, if there is evidence of that. The one-line form omits it."""
 
     @property
     def subject(self) -> str:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from flodl_tw.core.diagnosis.failure import MAX_LISTED_PLACES, RankPlace, RunFailure
+from flodl_tw.core.diagnosis.failure import MAX_LISTED_PLACES, PlaceBranch, RankPlace, RunFailure
 from flodl_tw.core.diagnosis.signatures import Symptom
 from flodl_tw.core.formatting import format_count, format_duration, format_signal
 from flodl_tw.core.sanitize import truncate
@@ -25,7 +25,7 @@ def format_headline(failure: RunFailure) -> str:
 
 
 def format_cause(failure: RunFailure, *, is_brief: bool = False) -> list[str]:
-    """Return the headline and its details. ``is_brief`` shortens the message and omits notes, but keeps locations."""
+    """Return the headline and its details. ``is_brief`` shortens the message and omits notes and callers."""
     return _attach(format_headline(failure), list(_list_details(failure, is_brief=is_brief)))
 
 
@@ -36,8 +36,9 @@ def format_stall(stall: RunFailure) -> list[str]:
 
 def format_update(failure: RunFailure, shown: RunFailure | None) -> list[str]:
     """Return the headline, and the details that were not printed with the failure or stall ``shown``."""
-    known = set() if shown is None else set(_list_details(shown))
-    return _attach(format_headline(failure), [line for line in _list_details(failure) if line not in known])
+    known = set() if shown is None else set(_group_lines(_list_details(shown)))
+    blocks = [block for block in _group_lines(_list_details(failure)) if block not in known]
+    return _attach(format_headline(failure), [line for block in blocks for line in block])
 
 
 def format_revision(number: int, failure: RunFailure, shown: RunFailure) -> list[str]:
@@ -52,6 +53,17 @@ def format_restart(ranks: int | None, used: int, limit: int | None) -> str:
     """Announce a restart after a failure. ``ranks`` is None if the next world's size is unknown."""
     subject = "" if ranks is None else f" {format_count(ranks, 'rank')}"
     return f"restarting{subject} (restart {used}{'' if limit is None else f' of {limit}'})"
+
+
+def _group_lines(lines: Iterable[str]) -> list[tuple[str, ...]]:
+    """Group each line with the indented lines under it, which mean nothing alone."""
+    blocks: list[tuple[str, ...]] = []
+    for line in lines:
+        if blocks and line.startswith(" "):
+            blocks[-1] += (line,)
+        else:
+            blocks.append((line,))
+    return blocks
 
 
 def _attach(headline: str, details: Sequence[str]) -> list[str]:
@@ -87,7 +99,7 @@ def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[st
         yield failure.effect
     if failure.pause is not None and failure.pause.evidence and not is_brief:
         yield ("" if failure.rank is None else f"rank {failure.rank} ") + failure.pause.evidence
-    yield from _format_places(failure.locations)
+    yield from _format_places(failure.locations, is_brief=is_brief)
     if failure.raised is not None and failure.raised.line:
         yield failure.raised.line
     if message := failure.error if failure.raised is None else replace(failure.raised, line="").text:
@@ -96,16 +108,22 @@ def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[st
         yield from (note for note in failure.notes if note not in failure.history)
 
 
-def _format_places(places: Sequence[RankPlace]) -> Iterator[str]:
-    listed, others = places[:MAX_LISTED_PLACES], places[MAX_LISTED_PLACES:]
-    labels = list(map(_format_label, listed))
-    for label, place in zip(labels, listed, strict=True):
-        remark = f", {place.remark}" if place.remark else ""
-        yield f"{label:<{max(map(len, labels))}}   {place.frame or 'an unknown line'}{remark}"
-    if others:
+def _format_places(places: Sequence[RankPlace], *, is_brief: bool) -> Iterator[str]:
+    yield from _align([row for place in places[:MAX_LISTED_PLACES] for row in _list_rows(place, is_brief=is_brief)])
+    if others := places[MAX_LISTED_PLACES:]:
         yield f"and {format_count(sum(len(place.ranks) for place in others), 'more rank')} at other lines"
 
 
-def _format_label(place: RankPlace) -> str:
+def _list_rows(place: RankPlace, *, is_brief: bool) -> Iterator[tuple[str, str]]:
     singular, plural = ("waits", "wait") if place.is_waiting else ("is", "are")
-    return f"{place.subject} {singular if len(place.ranks) == 1 else plural} at"
+    text = (place.frame or "an unknown line") + (f", {place.remark}" if place.remark else "")
+    branches = () if is_brief else place.branches
+    for branch in branches or [PlaceBranch(place.subject, len(place.ranks))]:
+        yield f"{branch.subject} {singular if branch.rank_count == 1 else plural} at", text
+        yield from ((f"  {detail.label}", detail.text) for detail in branch.details)
+
+
+def _align(rows: Sequence[tuple[str, str]]) -> list[str]:
+    """Format pairs of a label and a text as two columns."""
+    width = max((len(label) for label, _ in rows), default=0)
+    return [f"{label:<{width}}   {text}" for label, text in rows]

@@ -1,0 +1,94 @@
+"""Divides the ranks at each place of a stall by how they got there, within the space of one screen."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from flodl_tw.core.diagnosis.call_paths import CallPath, describe_path
+from flodl_tw.core.diagnosis.failure import MAX_LISTED_PLACES, PlaceBranch, PlaceDetail, RankPlace
+from flodl_tw.core.formatting import join_truncated
+
+MAX_BRANCHES: Final = 6
+MAX_LINES: Final = 18
+"""These two limits apply to all places together."""
+MAX_SHOWN_FRAMES: Final = 3
+MAX_LISTED_GROUPS: Final = 3
+
+
+class RankContext(NamedTuple):
+    """What is known about a rank besides its line."""
+
+    path: CallPath = ()
+    handled: str = ""
+    group: str = ""
+    is_collective: bool = False
+    """Whether its line calls torch.distributed directly."""
+
+
+Contexts = Mapping[int, RankContext]
+
+
+def add_branches(
+    places: Sequence[RankPlace], contexts: Contexts, suspect: int | None, name_ranks: Callable[[Sequence[int]], str]
+) -> tuple[RankPlace, ...]:
+    """Return the places, with branches for those that are listed and have any details."""
+    divisions = _divide(places[:MAX_LISTED_PLACES], contexts, suspect)
+    # The last part of a place can have many paths. That of its last rank is the most common one.
+    paths = [contexts[ranks[-1]].path for parts in divisions for ranks in parts]
+    result = list(places)
+    for index, parts in enumerate(divisions):
+        branches = []
+        for ranks in parts:
+            distinct = list(dict.fromkeys(contexts[rank] for rank in ranks))
+            details = _list_details(distinct, places[index].frame, paths, MAX_LINES // len(paths) - 1)
+            branches.append(PlaceBranch(name_ranks(sorted(ranks)), len(ranks), details))
+        if any(branch.details for branch in branches):
+            result[index] = replace(places[index], branches=tuple(branches))
+    return tuple(result)
+
+
+def _divide(places: Sequence[RankPlace], contexts: Contexts, suspect: int | None) -> list[list[list[int]]]:
+    """Divide each place's ranks into parts. The parts for which there is no room become one."""
+    divisions = [_split(place.ranks, contexts, suspect, uses_groups=True) for place in places]
+    if sum(map(len, divisions)) > MAX_BRANCHES:
+        divisions = [_split(place.ranks, contexts, suspect, uses_groups=False) for place in places]
+    spare = MAX_BRANCHES - len(places)
+    for parts in divisions:
+        kept = min(spare, len(parts) - 1)
+        parts[kept:] = [[rank for ranks in parts[kept:] for rank in ranks]]
+        spare -= kept
+    return divisions
+
+
+def _split(ranks: Sequence[int], contexts: Contexts, suspect: int | None, *, uses_groups: bool) -> list[list[int]]:
+    """Group ranks by context: first the suspect, then those with an exception, and then from fewest to most."""
+    parts = defaultdict[object, list[int]](list)
+    for rank in ranks:
+        context = contexts[rank]
+        parts[context.path, context.handled, context.group if uses_groups else ""].append(rank)
+    return sorted(parts.values(), key=lambda part: (suspect not in part, not contexts[part[0]].handled, len(part)))
+
+
+def _list_details(
+    contexts: Sequence[RankContext], frame: str, paths: Sequence[CallPath], max_lines: int
+) -> tuple[PlaceDetail, ...]:
+    """Return what is true of all the ranks that have these contexts."""
+    first = contexts[0]
+    facts = []
+    if first.handled and all(context.handled == first.handled for context in contexts):
+        facts.append(PlaceDetail("while handling", first.handled))
+    groups = list(dict.fromkeys(context.group for context in contexts))
+    if all(groups):
+        label = "in the group of" if len(groups) == 1 else "in the groups of"
+        facts.append(PlaceDetail(label, join_truncated(groups, MAX_LISTED_GROUPS, "; ")))
+    distinct = {context.path for context in contexts}
+    if len(distinct) == 1:
+        max_frames = min(MAX_SHOWN_FRAMES, max(1, max_lines - len(facts)))
+        frames = describe_path(first.path, frame, paths, max_frames, is_collective=first.is_collective)
+    else:
+        count = len(distinct - {()})
+        frames = [PlaceDetail("on", f"{count} different paths")] if count > 1 else []
+    return (*frames, *facts)[:max_lines]

@@ -1,0 +1,78 @@
+"""The lines under each place of a stall."""
+
+import json
+import unittest
+from dataclasses import replace
+
+from flodl_tw.core.diagnosis.branches import MAX_LINES, RankContext, add_branches
+from flodl_tw.core.diagnosis.failure import FailureKind, RankPlace, RunFailure
+from flodl_tw.core.diagnosis.failure_text import format_cause, format_update
+from flodl_tw.core.failover.codec import build_reader, to_json
+from flodl_tw.core.formatting import format_ranks
+
+HELPER = "utils.py:9 in reduce"
+ERROR = "OutOfMemoryError from losses.py:7"
+
+
+def called_from(line, **fields):
+    return RankContext((f"train.py:{line} in fit", HELPER), **fields)
+
+
+def make_hang(*contexts, places=1, suspect=None):
+    found = [RankPlace(tuple(range(first, len(contexts), places)), HELPER, True) for first in range(places)]
+    locations = add_branches(found, dict(enumerate(contexts)), suspect, format_ranks)
+    return RunFailure(FailureKind.HANG, "hang", locations=locations)
+
+
+def list_lines(*contexts, **options):
+    return [" ".join(line.split()) for line in format_cause(make_hang(*contexts, **options))[1:]]
+
+
+class BranchTests(unittest.TestCase):
+    def test_ranks_at_one_line_are_shown_apart(self):
+        hang = make_hang(called_from(1), called_from(2, handled=ERROR, group="ranks 1-2"), called_from(1))
+        expected = [
+            "  rank 1 waits at      utils.py:9 in reduce",
+            "    called from        train.py:2 in fit",
+            "    while handling     OutOfMemoryError from losses.py:7",
+            "    in the group of    ranks 1-2",
+            "  ranks 0, 2 wait at   utils.py:9 in reduce",
+            "    called from        train.py:1 in fit",
+        ]
+        self.assertEqual(format_cause(hang)[1:], expected)
+        self.assertEqual(build_reader(RunFailure)(json.loads(json.dumps(hang, default=to_json))), hang)
+
+    def test_short_forms_have_no_branches(self):
+        hang = make_hang(called_from(1), called_from(2))
+        self.assertEqual(str(hang), f"hang; ranks 0-1 waiting at {HELPER}")
+        self.assertEqual(format_cause(hang, is_brief=True)[1:], [f"  ranks 0-1 wait at   {HELPER}"])
+
+    def test_place_without_evidence_is_one_line(self):
+        self.assertEqual(list_lines(called_from(1), called_from(1), RankContext()), [f"ranks 0-2 wait at {HELPER}"])
+
+    def test_suspect_and_exception_are_kept_among_many_paths(self):
+        lines = list_lines(*map(called_from, range(50)), called_from(50, handled=ERROR), suspect=30)
+        self.assertEqual(lines[0], f"rank 30 waits at {HELPER}")
+        self.assertEqual(lines[4], f"while handling {ERROR}")
+        self.assertEqual(lines[-2:], [f"ranks 3-29, 31-49 wait at {HELPER}", "on 46 different paths"])
+
+    def test_merged_ranks_show_only_what_they_share(self):
+        contexts = [called_from(1, handled=f"Error{rank}", group="ranks 0-5" * (rank < 6)) for rank in range(8)]
+        self.assertEqual(list_lines(*contexts)[-1], f"ranks 5-7 wait at {HELPER}")
+
+    def test_few_groups_are_shown_apart_and_many_together(self):
+        contexts = [called_from(1, group=f"ranks {rank & ~1}-{rank | 1}") for rank in range(20)]
+        self.assertEqual(list_lines(*contexts[:4])[1::2], ["in the group of ranks 0-1", "in the group of ranks 2-3"])
+        self.assertEqual(list_lines(*contexts)[1:], ["in the groups of ranks 0-1; ranks 2-3; ranks 4-5 and 7 more"])
+
+    def test_any_number_of_places_fits_on_a_screen(self):
+        contexts = [RankContext((*[f"a.py:{n} in f"] * 9, HELPER), ERROR, "ranks 0-1") for n in range(12)]
+        for ranks in range(1, 13):
+            for places in range(1, ranks + 1):
+                self.assertLessEqual(len(list_lines(*contexts[:ranks], places=places)), MAX_LINES + 1)
+
+    def test_update_repeats_a_place_whose_details_have_changed(self):
+        shown = make_hang(called_from(1), called_from(2))
+        hang = make_hang(called_from(1), called_from(3))
+        self.assertEqual(format_update(hang, shown)[1:], format_cause(hang)[3:])
+        self.assertEqual(format_update(replace(shown, notes=("a hint",)), shown)[1:], ["  a hint"])

@@ -1,0 +1,99 @@
+"""Call paths, and the frames that are chosen from them."""
+
+import json
+import unittest
+
+from flodl_tw.core.diagnosis.call_paths import MAX_PATH_BYTES, build_path, describe_path
+from flodl_tw.core.frames import GAP, StackFrame, cut_at_quote, limit_frames, select_frame
+
+PACKAGES = "/env/lib/python3.11/site-packages"
+
+
+def make_path(names):
+    return tuple(f"{name}.py:1 in f: g()" for name in names.split())
+
+
+def describe(names, location, *others, max_frames=3, **options):
+    path = make_path(names)
+    details = describe_path(path, *make_path(location), [path, *map(make_path, others)], max_frames, **options)
+    return [f"{detail.label} {detail.text.partition('.')[0]}" for detail in details]
+
+
+class FrameTests(unittest.TestCase):
+    def test_deep_stack_keeps_both_ends(self):
+        frames = [StackFrame("f", f"{PACKAGES}/a.py", line) for line in range(500)] + [StackFrame("main", "a.py", 1)]
+        kept = limit_frames(frames)
+        self.assertEqual(kept, (*frames[:64], GAP, *frames[-32:]))
+        self.assertEqual(limit_frames(kept), kept)
+        self.assertEqual(select_frame(kept), frames[-1])
+        self.assertEqual(str(GAP), "<frames omitted>")
+
+    def test_only_simple_subscripts_do_not_end_a_line(self):
+        for code, expected in {
+            'metrics["loss"] = dist.barrier()': "metrics[…] = dist.barrier()",
+            "a['x']['val/y'] = login('hunter2', 3)": "a[…][…] = login(…",
+            """login('a["b"] hunter2')""": "login(…",
+            'a["] hunter2 b["]': "a[…",
+            'a["x\\"] hunter2"]': "a[…",
+        }.items():
+            self.assertEqual(cut_at_quote(code), expected)
+            self.assertEqual(cut_at_quote(expected), expected)
+
+
+class BuildPathTests(unittest.TestCase):
+    def test_path_omits_torch_directories_and_literals(self):
+        frames = [
+            StackFrame("barrier", f"{PACKAGES}/torch/distributed/distributed_c10d.py", 9),
+            StackFrame("train", f"{PACKAGES}/transformers/trainer.py", 5, "sync()"),
+            StackFrame("main", "/home/ann/cli.py", 2, "train('hunter2')"),
+        ]
+        expected = ("cli.py:2 in main: train(…", "transformers/trainer.py:5 in train: sync()")
+        self.assertEqual(build_path(frames), expected)
+        self.assertEqual(build_path(frames[:1]), ())
+
+    def test_long_path_loses_source_lines_before_frames(self):
+        path = build_path([StackFrame("f", "a.py", line, "x" * 200) for line in range(60)])
+        self.assertEqual(len(path), 60)
+        self.assertEqual([": x" in path[index] for index in (0, 30, -1)], [True, False, True])
+
+    def test_longest_path_keeps_its_ends_and_location(self):
+        frames = [StackFrame("é" * 200, f"{PACKAGES}/a.py", line) for line in range(97)]
+        frames[48] = StackFrame("step", "train.py", 1)
+        path = build_path(frames)
+        self.assertLessEqual(len(json.dumps(path, ensure_ascii=False).encode()), MAX_PATH_BYTES)
+        self.assertLessEqual({"a.py:0", "train.py:1", "a.py:96"}, {line.split()[0] for line in path})
+
+
+class DescribePathTests(unittest.TestCase):
+    def test_paths_that_part_at_their_locations_need_no_callers(self):
+        self.assertEqual(describe("main fit a", "a", "main fit b"), [])
+
+    def test_fork_and_nearest_callers_are_shown(self):
+        found = describe("main train a b c reduce", "reduce", "main validate reduce")
+        self.assertEqual(found, ["called from c", "called from b", "called from train"])
+
+    def test_innermost_fork_is_preferred(self):
+        found = describe("main a b c reduce", "reduce", "main x reduce", "main a y c reduce", max_frames=1)
+        self.assertEqual(found, ["called from b"])
+
+    def test_fork_in_installed_package_is_shown(self):
+        found = describe("main p/loop p/evaluate p/a p/b p/gather", "main", "main p/loop p/step")
+        self.assertEqual(found, ["inside p/evaluate", "inside p/a", "inside p/gather"])
+
+    def test_location_may_be_installed(self):
+        self.assertEqual(describe("p/a p/reduce", "reduce", "p/b p/reduce"), ["called from p/a"])
+
+    def test_path_may_extend_another(self):
+        self.assertEqual(describe("main a b", "b", "main"), ["called from a"])
+        self.assertEqual(describe("main", "main", "main a b"), [])
+
+    def test_unknown_paths_and_source_lines_make_no_fork(self):
+        path = make_path("main step")
+        self.assertEqual(describe_path(path, path[1], [(), ("main.py:1 in f", "step.py:1 in f")], 3), [])
+        self.assertEqual(describe("", "step", "main step"), [])
+
+    def test_shared_path_has_context_only_in_a_helper_or_package(self):
+        self.assertEqual(describe("main step", "step"), [])
+        self.assertEqual(describe("main main", "main", is_collective=True), [])
+        self.assertEqual(describe("main step utils utils", "utils", is_collective=True), ["called from step"])
+        self.assertEqual(describe("main p/loop p/step", "main"), ["inside p/step"])
