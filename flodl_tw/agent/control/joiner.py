@@ -28,7 +28,7 @@ from flodl_tw.core.tokens import ReloadableToken
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_SECS, REPLY_SECS
 from flodl_tw.core.wire.messages import Accept, Hello, Reject
 from flodl_tw.core.wire.negotiation import JoinOptions
-from flodl_tw.core.wire.refusals import read_refusal_code
+from flodl_tw.core.wire.refusals import RefusalCode, read_refusal_code
 from flodl_tw.limits import Limits, scaled
 from flodl_tw.net.connector import (
     ATTEMPTS,
@@ -66,6 +66,15 @@ class Admission(NamedTuple):
 
 def no_reply(endpoint: str) -> Outcome:
     return transient(f"{endpoint} is connected but did not reply in time")
+
+
+def _describe_wait(code: str, secs: int) -> str:
+    if code == RefusalCode.DUPLICATE_HOST.value:
+        return f"another host has this name; waiting up to {secs} s in case it is leaving"
+    # The controller ends the other waits as soon as every member has answered its roll call.
+    if code == RefusalCode.DUPLICATE_NODE_RANK.value:
+        return "another host has this node rank; waiting while the controller checks whether it is leaving"
+    return "the run has no place for this host; waiting while the controller checks whether a member is leaving"
 
 
 @dataclass(eq=False)
@@ -157,8 +166,9 @@ class Joiner:
                 deadline = self.reactor.seconds() + secs
             if isinstance(reply, Reject) and not self._has_logged_occupied:
                 self._has_logged_occupied = True
-                if not self.hooks.explain_wait(read_refusal_code(reply.reason), secs, self.settings):
-                    self.log(f"another host has this name or place; waiting up to {secs} s in case it is leaving")
+                code = read_refusal_code(reply.reason)
+                if not self.hooks.explain_wait(code, secs, self.settings):
+                    self.log(_describe_wait(code, secs))
             await deferLater(self.reactor, REPLACEMENT_RETRY_SECS)
 
     async def _send_hello(self, choice: DeviceSelection, max_hellos: int) -> tuple[JoinLink, LinkEvent]:

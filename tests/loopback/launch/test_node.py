@@ -190,6 +190,7 @@ class NodeTests(SynchronousTestCase):
         node._console = console = Console({})
         console.write = Mock()
         self.assertFalse(node.explain_wait(RefusalCode.DUPLICATE_HOST.value, 90, settings))
+        self.assertFalse(node.explain_wait(RefusalCode.WINDOW_CLOSED.value, 90, Mock(connect_timeout=10)))
         self.assertTrue(node.explain_wait(RefusalCode.WINDOW_CLOSED.value, 90, settings))
         Deferred.fromCoroutine(node.handle_refusal(f"{RefusalCode.WINDOW_CLOSED.value}: closed", settings))
         (call,) = console.write.call_args_list

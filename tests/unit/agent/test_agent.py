@@ -22,8 +22,18 @@ from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS
 from flodl_tw.core.wire.framing import FrameKind, encode_frame
 from flodl_tw.core.wire.join_policy import REPLY_SECS
-from flodl_tw.core.wire.messages import Abort, Accept, Hello, JoinMessage, RankExited, Reject, WorldFormed, encode_join
-from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
+from flodl_tw.core.wire.messages import (
+    Abort,
+    Accept,
+    Hello,
+    JoinMessage,
+    RankExited,
+    Reject,
+    WorldFormed,
+    encode_join,
+    join_payload,
+)
+from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, JoinOptions, encode_options
 from flodl_tw.limits import CLOSE_GRACE
 from flodl_tw.net.resolver import ThreadResolver
 from tests.support.agent_doubles import Lines, NoProcess
@@ -130,6 +140,23 @@ class TestQuietConsole(InMemoryAgentTestCase):
             self.respond(STATE)
         (line,) = self.sink.output
         self.assertIn("still waiting for the world: 6 of 8 ranks joined", line)
+
+
+class TestWaitForPlace(InMemoryAgentTestCase):
+    def refuse(self, code: str) -> str:
+        """Refuse the hello with a retry period, and return the agent's explanation."""
+        payload = join_payload(Reject(f"{code}: no"), 4) + encode_options(JoinOptions(retry_secs=90))
+        self.accept_hello().protocol.dataReceived(encode_frame(TOKEN, 4, FrameKind.JOIN, payload))
+        return str(self.sink.output[-1])
+
+    def test_late_host_is_told_of_no_duplicate_and_no_duration(self) -> None:
+        self.assertRegex(self.refuse("window-closed"), r"^the run has no place for this host\D*$")
+
+    def test_duplicate_node_rank(self) -> None:
+        self.assertIn("has this node rank", self.refuse("duplicate-node-rank"))
+
+    def test_duplicate_name(self) -> None:
+        self.assertIn("has this name; waiting up to 90 s", self.refuse("duplicate-host"))
 
 
 class TestJoinReplies(InMemoryAgentTestCase):
