@@ -57,19 +57,24 @@ def format_signal(number: int) -> str:
         return f"signal {number}"
 
 
+def format_kill(code: int) -> str:
+    """Describe a negative exit code. flodl's agent reports -1 for every signal, so that need not be SIGHUP."""
+    return f"killed by {'a signal' if code == -1 else format_signal(-code)}"
+
+
 def format_exit_code(code: int) -> str:
     """Format an exit code as ``code N``, followed by the signal, if any."""
-    if code == -1:
-        return "code -1 (killed by a signal)"
     if code < 0:
-        return f"code {code} (killed by {format_signal(-code)})"
+        return f"code {code} ({format_kill(code)})"
     return f"code {code}"
 
 
 def format_duration(secs: int) -> str:
-    """Format seconds as ``52 s``, ``4 min 52 s`` or ``2 h 3 min``."""
+    """Format seconds as ``52 s``, ``4 min 52 s``, ``2 h 3 min`` or ``54 days 2 h``."""
     minutes, seconds = divmod(secs, 60)
     hours, minutes = divmod(minutes, 60)
+    if hours >= 48:
+        return f"{hours // 24} days {hours % 24} h"
     if hours:
         return f"{hours} h {minutes} min"
     return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"

@@ -128,7 +128,9 @@ def _hosts(run: Mapping[str, Any]) -> str:
 
 def _exits(member: Mapping[str, Any]) -> str:
     ended = member["exits"]
-    failed = [f"rank {item['rank']} with {item['text']}" for item in ended if item["code"]]
+    failed = [
+        f"rank {item['rank']} {'was' if item['code'] < 0 else 'with'} {item['text']}" for item in ended if item["code"]
+    ]
     return ", ".join([f"{len(ended)} of {len(member['ranks'])}", *failed]) if ended else ""
 
 

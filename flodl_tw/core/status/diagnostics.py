@@ -160,13 +160,28 @@ def _create_diagnostic(hosts: Sequence[str], problem: str, hint: str) -> Diagnos
 
 
 def _check_failed_ranks(run: Document) -> Iterator[Diagnostic]:
-    groups: dict[tuple[int, str], tuple[str, list[str]]] = {}
+    cause = run["failure_cause"] or {}
+    groups: dict[tuple[int, str], dict[str, Document]] = {}
     for member in run["members"]:
         if failed := find_own_failures(run, member):
-            code, text = failed[0]["code"], failed[0]["text"]
-            groups.setdefault((code, mask_numbers(text)), (text, []))[1].append(member["host"])
-    for text, names in groups.values():
-        yield _create_diagnostic(names, f"a rank exited with {text}", "check its agent's output")
+            shown = next((item for item in failed if _is_cause(item, cause)), failed[0])
+            groups.setdefault((shown["code"], mask_numbers(shown["text"])), {})[member["host"]] = shown
+    for exits in groups.values():
+        first = next(iter(exits.values()))
+        problem = f"a rank {'was' if first['code'] < 0 else 'exited with'} {first['text']}"
+        diagnostic = _create_diagnostic(list(exits), problem, "check its agent's output")
+        if not any(_is_cause(item, cause) for item in exits.values()):
+            yield diagnostic
+        elif len(exits) == 1:
+            yield replace(diagnostic, is_headline=True)
+        else:
+            yield replace(diagnostic, what=f"a rank on each host failed as rank {cause['rank']} did")
+
+
+def _is_cause(rank_exit: Document, cause: Document) -> bool:
+    """Return whether the run's cause, and therefore its headline, describes this exit."""
+    has_same_status = cause.get("exit_code") == rank_exit["code"]
+    return rank_exit["rank"] == cause.get("rank") and (has_same_status or bool(cause.get("error")))
 
 
 def _check_lost_hosts(run: Document) -> Iterator[Diagnostic]:

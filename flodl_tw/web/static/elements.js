@@ -68,10 +68,11 @@ export function counted(count, noun) {
   return `${count.toLocaleString("en")} ${pluralize(noun, count)}`;
 }
 
-/** `52 s`, `4 min 52 s`, `2 h 3 min`. */
+/** `52 s`, `4 min 52 s`, `2 h 3 min`, `54 days 2 h`. */
 export function duration(secs) {
   const value = Math.floor(secs);
   const [hours, minutes] = [Math.floor(value / 3600), Math.floor(value / 60) % 60];
+  if (hours >= 48) return `${Math.floor(hours / 24)} days ${hours % 24} h`;
   if (hours) return `${hours} h ${minutes} min`;
   return minutes ? `${minutes} min ${value % 60} s` : `${value} s`;
 }

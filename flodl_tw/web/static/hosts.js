@@ -127,7 +127,7 @@ function showDetail() {
 }
 
 function exits({ exits: ended, ranks }) {
-  const failed = ended.filter(({ code }) => code).map(({ rank, text }) => `rank ${rank} with ${text}`);
+  const failed = ended.filter(({ code }) => code).map(({ rank, code, text }) => `rank ${rank} ${code < 0 ? "was" : "with"} ${text}`);
   return ended.length ? [`${ended.length} of ${ranks.length}`, ...failed].join(", ") : "";
 }
 

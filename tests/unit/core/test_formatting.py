@@ -37,6 +37,10 @@ class ListTests(unittest.TestCase):
         )
         self.assertEqual(formatting.collapse_repeats(["H100", "A100", "A100"]), ["H100", "2 x A100"])
 
+    def test_long_durations_have_days(self) -> None:
+        for hours, text in ((47, "47 h 27 min"), (48, "2 days 0 h"), (1301, "54 days 5 h")):
+            self.assertEqual(formatting.format_duration(hours * 3600 + 27 * 60), text)
+
     def test_durations(self) -> None:
         for secs, text in ((0, "0 s"), (59, "59 s"), (60, "1 min 0 s"), (3599, "59 min 59 s"), (3600, "1 h 0 min")):
             self.assertEqual(formatting.format_duration(secs), text)

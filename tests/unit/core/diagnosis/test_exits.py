@@ -34,7 +34,7 @@ class TestExits(unittest.TestCase):
         self.assertEqual(self.exits.record_exit(self.second, 3, 1), 2)
         self.assertEqual(self.exits.errors, {2: BOOM})
         self.assertEqual(self.exits.format_exit(2, 1), "code 1 (ValueError: boom, at a.py:1 in f)")
-        self.assertEqual(self.exits.format_exit(3, -9), "code -9 (killed by SIGKILL)")
+        self.assertEqual(self.exits.format_exit(3, -9), "killed by SIGKILL")
         self.assertEqual(self.exits.exit_codes(self.second), [(2, 1)])
 
     def test_error_report_does_not_count_as_an_exit(self) -> None:

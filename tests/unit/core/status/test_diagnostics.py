@@ -104,6 +104,18 @@ class HeadlineTests(unittest.TestCase):
         self.assertRegex(summary["headline"], "^2 ranks wait")
         self.assertEqual([row["is_headline"] for row in summary["troubles"]], [False, True])
 
+    def test_exception_in_the_headline_is_not_repeated(self) -> None:
+        cause = {"lines": ["rank 1 raised an exception", "ValueError"], "rank": 1, "exit_code": 1}
+        first = host("a", state="failed", exits=[exited(0, 2), exited(1, 1, "code 1 (ValueError)")])
+        same = host("b", state="failed", exits=[exited(2, 1, "code 1 (ValueError)")])
+        killed = host("c", state="failed", exits=[exited(3, -1, "killed by a signal")])
+        for other, expected in (
+            (killed, (["c"], "a rank was killed by a signal")),
+            (same, (["a", "b"], "a rank on each host failed as rank 1 did")),
+        ):
+            troubles = summarize(failure_cause=cause, members=[first, other])["troubles"]
+            self.assertEqual([(row["who"], row["what"]) for row in troubles if not row["is_headline"]], [expected])
+
     def test_headline_counts_the_unlisted_hosts(self) -> None:
         lost = [host(f"h{number}", (number,), "lost") for number in range(MAX_LISTED_HOSTS + 3)]
         self.assertIn("h7 and 3 more: lost", summarize(members=lost)["headline"])

@@ -31,9 +31,7 @@ class HostTests(RunJsonTestCase):
         )
         actual = {each["host"]: each["exits"] for each in self.fetch(harness)["members"]}
         self.assertEqual(actual["h0"][1], {"rank": 1, "code": 0, "text": "code 0", "has_lost_peer": False})
-        self.assertEqual(
-            actual["h1"], [{"rank": 2, "code": -9, "text": "code -9 (killed by SIGKILL)", "has_lost_peer": False}]
-        )
+        self.assertEqual(actual["h1"], [{"rank": 2, "code": -9, "text": "killed by SIGKILL", "has_lost_peer": False}])
         harness.controller.run.abort("enough", "10.0.0.1")
         harness.turn()
         self.assertEqual(self.state_of(harness, "h3"), ("aborted", "aborted"))
