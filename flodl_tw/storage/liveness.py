@@ -45,10 +45,24 @@ def describe_writer(now: float) -> dict[str, object]:
     }
 
 
+def _has_rebooted(writer: Fields) -> bool:
+    """Return whether this machine saved the record during an earlier boot."""
+    machine = writer.values.get("machine")
+    current = identify_machine()
+    if not isinstance(machine, str) or current is None or writer.get_str("hostname") != socket.gethostname():
+        return False
+    has_new_boot_id = machine.partition(" ")[0] != current.partition(" ")[0]
+    # Containers on different machines can share a host name, but a live job keeps saving its record.
+    booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    return has_new_boot_id and read_secs(writer, "time") < booted_at
+
+
 def check_writer(writer: Fields) -> tuple[str, str | None]:
     """Return the result and reason for a run that has recorded none."""
     age = max(0, int(time.time() - read_secs(writer, "time")))
     last = f"last recorded {format_duration(age)} ago on {writer.get_str('hostname')}"
+    if _has_rebooted(writer):
+        return CUT_OFF, f"the job ended without a result; {last}, which has rebooted since then"
     machine, ticks = writer.values.get("machine"), writer.values.get("start_ticks")
     if machine is None or ticks is None or machine != identify_machine():
         guess = "is probably still running" if age < STALE_SECS else "probably ended without a result"

@@ -27,6 +27,7 @@ class Machine:
     now: float
     start_ticks: Mapping[int, int] = field(default_factory=dict)
     """The start time of each live process, by PID."""
+    uptime: float = 86400
 
     @classmethod
     def from_writer(cls, writer: Mapping[str, Any]) -> Machine:
@@ -48,7 +49,9 @@ def imitate(machine: Machine) -> Iterator[None]:
             identify_machine=lambda: machine.identity,
             read_start_ticks=machine.start_ticks.get,
             # If time.time itself were patched, a module imported meanwhile could keep it as a default argument.
-            time=SimpleNamespace(time=lambda: machine.now),
+            time=SimpleNamespace(
+                time=lambda: machine.now, clock_gettime=lambda clock: machine.uptime, CLOCK_BOOTTIME=None
+            ),
         ),
     ):
         yield

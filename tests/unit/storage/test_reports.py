@@ -63,8 +63,8 @@ class StoredReportTests(InMemoryTestCase):
         for change, result, text in (
             ({}, "running", "last recorded"),
             ({"start_ticks": -1}, "cut-off", "without a result"),
-            ({"machine": "other"}, "unknown", "probably still running"),
-            ({"machine": "other", "time": time.time() - 3600}, "unknown", "probably ended"),
+            ({"machine": "other", "hostname": "far"}, "unknown", "probably still running"),
+            ({"machine": "other", "hostname": "far", "time": time.time() - 3600}, "unknown", "probably ended"),
         ):
             self.path.write_text(json.dumps(stored | {"writer": stored["writer"] | change}))
             report = read_report(self.path, self.fail)
