@@ -89,6 +89,19 @@ class ControllerClient:
         except ShapeError:
             return None
 
+    async def is_unrelated_server(self, secs: float = REQUEST_TIMEOUT_SECS) -> bool:
+        """Return whether the server certainly lacks ``state.json``, which every controller serves, even flodl's."""
+        try:
+            status, body = await self.request("GET", "/state.json", secs=secs)
+            if status == 200:
+                return "phase" not in decode_object(body, "its response")
+        except RequestError:
+            return False
+        except ShapeError:
+            return True
+        # A busy controller, or its proxy, may answer with any other error.
+        return status == 404 or 300 <= status < 400
+
     def request(
         self, method: str, path: str, body: object = None, *, secs: float = REQUEST_TIMEOUT_SECS
     ) -> Deferred[tuple[int, bytes]]:

@@ -13,7 +13,7 @@ from twisted.internet.error import ConnectionRefusedError as RefusedError
 
 from flodl_tw.agent.settings import read_trust
 from flodl_tw.cli.client import REPORT_HINT, ControllerClient, RequestError, create_client
-from flodl_tw.cli.report import find_report
+from flodl_tw.cli.report import RemoteReportError, find_report
 from flodl_tw.cli.terminal import log_stored, read_controller_address
 from flodl_tw.config.command_options import JOB
 from flodl_tw.config.reader import OptionReader
@@ -38,6 +38,14 @@ _LOOPBACK_LABELS: Final = frozenset({"localhost", "localhost4", "localhost6", "i
 def _describe(records: list[JobRecord]) -> str:
     names = [f"{job.job_id} at {format_endpoint(job.hostname, job.port)}" for job in records[:MAX_LISTED_JOBS]]
     return make_printable(", ".join(names)) + (", ..." if len(records) > MAX_LISTED_JOBS else "")
+
+
+def _describe_joined(joined: JobRecord) -> str:
+    endpoint = format_endpoint(joined.local_address, joined.port)
+    return make_printable(
+        f"the job launched on {joined.hostname} has its controller at {endpoint}; "
+        f"if it is still running, pass that address, as in flodl-tw status {endpoint}"
+    )
 
 
 def _is_loopback(host: str) -> bool:
@@ -72,9 +80,14 @@ def find_stored_result(options: OptionReader) -> Report | None:
     return _read_result(directory, matches[0]) if [job.job_id for job in matches] == [name] else None
 
 
-def format_last_round(report: Report) -> list[str]:
-    """Format a report without its earlier rounds."""
-    return format_report(replace(report, rounds=report.rounds[-1:]))
+def format_last_round(report: Report, output_rank: int | None = None) -> list[str]:
+    """Format a report without its earlier rounds. Given ``output_rank``, omit the output of any other rank."""
+    rounds = report.rounds[-1:]
+    notes = []
+    if rounds and output_rank not in (None, rounds[0].output_rank):
+        rounds = [replace(rounds[0], output=())]
+        notes = [f"  the output of rank {output_rank} is not in the report; see the job's own output or log files"]
+    return format_report(replace(report, rounds=rounds)) + notes
 
 
 class JobEndedError(RequestError):
@@ -115,16 +128,23 @@ class ControllerFinder:
                 await client.fetch_job_id(PROBE_SECS)
             except RequestError as error:
                 if isinstance(error.cause, RefusedError):
-                    self._raise_if_latest_ended()
+                    self._explain_absence()
         return client
 
-    def _raise_if_latest_ended(self) -> None:
-        with suppress(LookupError, OSError, ValueError):
+    def _explain_absence(self) -> None:
+        """Raise RequestError if the user's latest job has ended, or has its controller at another address."""
+        absence = f"nothing listens at {self._default.address}"
+        try:
             report = find_report(self._environ, None, None)
+        except RemoteReportError as error:
+            is_default = _is_loopback(error.joined.local_address) and error.joined.port == self._port
+            if not is_default:
+                raise RequestError(f"{absence}, but {_describe_joined(error.joined)}") from None
+        except (LookupError, OSError, ValueError):
+            return
+        else:
             if _has_result(report):
-                raise JobEndedError(
-                    f"your latest job has ended, and nothing listens at {self._default.address}", report
-                )
+                raise JobEndedError(f"your latest job has ended, and {absence}", report)
 
     async def _search(self) -> ControllerClient:
         if self._trust is not None:
@@ -181,12 +201,22 @@ class ControllerFinder:
             # A slow controller, or a remote one that requires TLS, must not redirect an abort to another job.
             is_absent = isinstance(error.cause, RefusedError) if self._has_host else error.cause is not None
             return None if is_absent else client
-        return await self._choose(job for job in records if (job.job_id, job.port) == (job_id, port)) or client
+        if job_id is None and not self._has_host and await client.is_unrelated_server(PROBE_SECS):
+            return None
+        matches = [job for job in records if (job.job_id, job.port) == (job_id, port)]
+        local = [job for job in records if job.hostname == socket.gethostname()]
+        if self._changes_run and not self._has_host and any(job in local for job in matches):
+            # Having the default port does not make a job the intended one, so raise if another responds too.
+            await self._choose(replace(job, remote_hosts=()) for job in local)
+        return await self._choose(matches) or client
 
     async def _find_named(self, records: list[JobRecord], problems: list[str]) -> ControllerClient:
         label = f"--job {format_value(self._job)}"
         matches = [job for job in records if self._job in (job.job_id, *job.aliases)]
         if not matches:
+            joined = self._directory.read_joined(problems.append)
+            if joined is not None and self._job in joined.aliases:
+                raise RequestError(f"{label}: {_describe_joined(joined)}")
             hint = "use a job ID from flodl-tw jobs, the value of launch --rdzv-id, or the Slurm job ID"
             text = "; ".join((f"{label}: no such job in {self._directory.path}", hint, *problems[:3]))
             raise RequestError(make_printable(text))

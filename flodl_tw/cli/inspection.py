@@ -33,7 +33,8 @@ def logs(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
     rank = options[opt.LOG_RANK]
     if rank is None:
         raise SettingError("--rank", "", "this option is required", "pass a global rank, such as --rank 0")
-    return run_with_token(options, partial(print_logs, warn=terminal.log, rank=rank, follow=options[opt.FOLLOW_LOGS]))
+    show = partial(print_logs, warn=terminal.log, rank=rank, follow=options[opt.FOLLOW_LOGS])
+    return run_with_token(options, show, output_rank=rank)
 
 
 async def print_stacks(client: ControllerClient, write: LineWriter, *, rank: int | None) -> int:

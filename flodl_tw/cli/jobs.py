@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Final
 
+from flodl_tw.cli.job_labels import label_commands
 from flodl_tw.cli.screen import choose_colorizer
 from flodl_tw.cli.status_text import format_table
 from flodl_tw.cli.terminal import Printer, log_stored
@@ -41,6 +42,7 @@ class JobSummary:
     result: str = UNKNOWN
     restarts: int | None = None
     cause: str | None = None
+    command: tuple[str, ...] = ()
 
 
 def jobs(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -50,7 +52,8 @@ def jobs(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
     if as_json:
         printer.show(json.dumps({"jobs": list(map(asdict, found))}))
     elif found:
-        for line in format_table([HEADER, *map(_format_row, found)], [job.result for job in found]):
+        labels = label_commands([(job.script, job.command) for job in found])
+        for line in format_table([HEADER, *map(_format_row, found, labels)], [job.result for job in found]):
             printer.show(line)
     else:
         log_stored(f"no job is recorded in {directory.path}; start one with flodl-tw launch")
@@ -81,6 +84,7 @@ def _summarize(job: JobRecord, report: Report) -> JobSummary:
         result=report.result,
         restarts=report.restarts,
         cause=None if report.result in (RUNNING, DONE) else _describe_cause(report),
+        command=report.command,
     )
 
 
@@ -91,13 +95,19 @@ def _describe_cause(report: Report) -> str | None:
     return "; ".join(lines) or report.reason
 
 
-def _format_row(job: JobSummary) -> tuple[str, ...]:
+def _format_row(job: JobSummary, label: str) -> tuple[str, ...]:
+    result = RESULT_NAMES[DONE] if job.result == DONE else job.result
+    cause = job.cause or "-"
+    if job.result == UNKNOWN and job.secs is not None:
+        age = max(0, int(time.time() - job.began_at - job.secs))
+        result = f"running {format_duration(age)} ago"
+        cause = f"last seen on {job.hostname}; its process cannot be checked from here"
     return (
         job.job_id,
         time.strftime("%Y-%m-%d %H:%M", time.localtime(job.began_at)),
         "-" if job.secs is None else format_duration(round(job.secs)),
-        make_printable(job.script or "-", MAX_NAME_CHARS),
-        RESULT_NAMES[DONE] if job.result == DONE else make_printable(job.result, MAX_NAME_CHARS),
+        label,
+        make_printable(result, MAX_NAME_CHARS),
         "-" if job.restarts is None else str(job.restarts),
-        make_printable(job.cause or "-", MAX_CAUSE_CHARS),
+        make_printable(cause, MAX_CAUSE_CHARS),
     )

@@ -63,8 +63,8 @@ def _change_run(options: OptionReader, send: ClientOperation) -> int:
     return run_operation(options, send, load_token(options, terminal.log)[0], changes_run=True)
 
 
-def run_with_token(options: OptionReader, send: ClientOperation) -> int:
-    return run_operation(options, send, load_token(options, terminal.log)[0])
+def run_with_token(options: OptionReader, send: ClientOperation, *, output_rank: int | None = None) -> int:
+    return run_operation(options, send, load_token(options, terminal.log)[0], output_rank=output_rank)
 
 
 def run_with_color(options: OptionReader, show: ClientOperation) -> int:
@@ -88,10 +88,15 @@ def run_operation(
     paint: Callable[[str], str] = str,
     *,
     changes_run: bool = False,
+    output_rank: int | None = None,
 ) -> int:
-    """Run ``operation`` on the controller that ``options`` select, and return its exit status."""
+    """Run ``operation`` on the controller that ``options`` select, and return its exit status.
+
+    If the job has ended, print its report instead, with the output of no other rank than ``output_rank``, if given.
+    """
     reactor = terminal.prepare_reactor()
-    return _run(reactor, ControllerFinder(reactor, options, token, changes_run=changes_run).find, operation, paint)
+    finder = ControllerFinder(reactor, options, token, changes_run=changes_run)
+    return _run(reactor, finder.find, operation, paint, output_rank)
 
 
 def _run(
@@ -99,6 +104,7 @@ def _run(
     find: Callable[[], Awaitable[ControllerClient]],
     operation: ClientOperation,
     paint: Callable[[str], str],
+    output_rank: int | None = None,
 ) -> int:
     printer = terminal.Printer(paint)
 
@@ -109,7 +115,7 @@ def _run(
             terminal.log(str(error))
             if isinstance(error, JobEndedError):
                 # Scripts take anything on stdout for the answer of a running job.
-                for line in format_last_round(error.report):
+                for line in format_last_round(error.report, output_rank):
                     print_to_stderr(line)
             return error.status
         return await call_and_report(client, operation, printer.show, terminal.log)

@@ -24,6 +24,14 @@ from flodl_tw.storage.report_reader import list_runs, read_job_report, read_repo
 from flodl_tw.util.files import unwritable_error
 
 
+class RemoteReportError(LookupError):
+    """The job's report is with a controller elsewhere. ``joined`` records its endpoint."""
+
+    def __init__(self, text: str, joined: JobRecord) -> None:
+        super().__init__(text)
+        self.joined = joined
+
+
 def report(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
     state_dir, page = options[opt.REPORT_STATE_DIR], options[opt.HTML]
@@ -109,7 +117,8 @@ def _find_joined(directory: JobDirectory, jobs: list[JobRecord], joined: JobReco
             break
     endpoint = format_endpoint(joined.local_address, joined.port)
     earlier = f", or pass --job {jobs[0].job_id} for the last job recorded here" if jobs else ""
-    raise LookupError(
+    raise RemoteReportError(
         f"the job launched on {joined.hostname} has its controller at {endpoint}, "
-        f"which keeps the report; run this command there, with its --state-dir if it has one{earlier}"
+        f"which keeps the report; run this command there, with its --state-dir if it has one{earlier}",
+        joined,
     )

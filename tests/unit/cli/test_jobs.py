@@ -5,6 +5,7 @@ import os
 import tempfile
 import time
 from contextlib import redirect_stderr
+from dataclasses import replace
 from io import StringIO
 from unittest.mock import patch
 
@@ -21,7 +22,7 @@ from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.liveness import describe_writer
 from tests.compat import DATA
 from tests.compat.api import run_cli
-from tests.compat.machine import OTHER_MACHINE, copy_fixture, imitate
+from tests.compat.machine import OTHER_MACHINE, Machine, copy_fixture, imitate
 
 A, B, C = "a" * 12, "b" * 12, "c" * 12
 
@@ -67,6 +68,30 @@ class JobListTests(StoredJobTestCase):
         self.assertEqual([job["result"] for job in jobs], ["unknown", "cut-off", "running"])
         self.assertEqual((remote["secs"], killed["secs"], running["cause"]), (5, 5, None))
         self.assertGreater(running["secs"], 900)
+
+    def test_job_on_another_machine_shows_when_it_was_last_running(self):
+        self.began_at = 10_000
+        self.add(A, "running", writer={"machine": "another", "hostname": "far"})
+        with patch("flodl_tw.cli.jobs.time", wraps=time) as clock:
+            clock.time.return_value = self.began_at + 5 + 12
+            self.assertRegex(self.cli("jobs")[1], "running 12 s ago +0 +last seen on far;")
+
+    def test_only_a_reboot_of_its_own_machine_ends_a_job(self):
+        self.add(A, "running", writer={"hostname": "a", "machine": "boot-1 pid:[1]", "time": 1000})
+        rebooted = Machine("a", "boot-2 pid:[1]", now=1060, uptime=10)
+        with imitate(rebooted):
+            (job,) = self.list_jobs()
+        self.assertEqual(job["result"], "cut-off")
+        self.assertIn("1 min 0 s ago on a, which has rebooted", job["cause"])
+        for change in ({"hostname": "b"}, {"uptime": 61}, {"identity": "boot-1 pid:[2]"}, {"identity": None}):
+            with imitate(replace(rebooted, **change)):
+                self.assertEqual(self.list_jobs()[0]["result"], "unknown", change)
+
+    def test_arguments_are_listed(self):
+        command = ["flodl-tw", "launch", "train.py", "--lr", "0.1"]
+        self.add(A, "done", script="train.py", command=command)
+        self.assertIn("  train.py --lr 0.1  ", self.cli("jobs")[1])
+        self.assertEqual(self.list_jobs()[0]["command"], command)
 
     def test_cause_has_the_exception_without_its_frame(self):
         lines = ("rank 0 raised an exception", "a.py:1 in f", "ValueError: bad")
@@ -152,6 +177,30 @@ class EndedJobTests(StoredJobTestCase):
         self.add(B, "done")
         self.assertIn("only on loopback", str(self.failureResultOf(self.find(job="7"), RequestError).value))
         self.successResultOf(self.find(address="node-a"))
+
+    def test_second_host_names_the_controller(self):
+        self.add(A, "done")
+        joined = JobRecord(B, ("8",), time.time(), "node-b", 29400, "node-a", ())
+        self.directory.write_joined(joined)
+        for args in ({}, {"job": "8"}):
+            error = self.failureResultOf(self.find(**args), RequestError).value
+            self.assertIn("as in flodl-tw status node-a:29400", str(error))
+        self.directory.write_joined(replace(joined, local_address="localhost", port=29500))
+        self.successResultOf(self.find())
+        self.directory.write_joined(replace(joined, started_at=0))
+        self.failureResultOf(self.find(), JobEndedError)
+
+    def test_logs_shows_no_other_rank(self):
+        self.add(A, "done", rounds=[RoundReport(0, 0, output_rank=0, output=("loss 0.5",))])
+        with patch.multiple(
+            "flodl_tw.cli.terminal",
+            prepare_reactor=MemoryReactorClock,
+            run_reactor=lambda reactor, main: self.successResultOf(main()),
+        ):
+            self.assertIn("loss 0.5", self.cli(f"logs --job {A} --rank 0")[2])
+            text = self.cli(f"logs --job {A} --rank 1")[2]
+        self.assertNotIn("loss 0.5", text)
+        self.assertIn("the output of rank 1 is not in the report", text)
 
     def test_job_id_in_place_of_an_address(self):
         self.add(A, "done")

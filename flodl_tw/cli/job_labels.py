@@ -1,0 +1,78 @@
+"""Short forms of command lines that still tell the runs of one script apart."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from flodl_tw.core.sanitize import make_printable
+
+MAX_SCRIPT_CHARS: Final = 32
+EXCERPT_CHARS: Final = 32
+MAX_CONTEXT_CHARS: Final = 24
+"""The longest text that an excerpt shows before a difference."""
+MAX_EXCERPTS: Final = 4
+
+
+def label_commands(jobs: Sequence[tuple[str | None, Sequence[str]]]) -> list[str]:
+    """Return a label for each pair of a script's name and a redacted command line.
+
+    A label has the script and its arguments. The launcher's options follow only if nothing else differs.
+    """
+    parts = [(script, *_split_command(script, command)) for script, command in jobs]
+    runs: dict[str | None, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+    for script, arguments, options in parts:
+        runs[script][arguments].add(options)
+    labels = {}
+    for script, variants in runs.items():
+        name = make_printable(script or "-", MAX_SCRIPT_CHARS)
+        for arguments, short_arguments in _abbreviate(variants).items():
+            label = f"{name} {short_arguments}".rstrip()
+            for options, short_options in _abbreviate(variants[arguments]).items():
+                needs_options = bool(options) and len(variants[arguments]) > 1
+                labels[script, arguments, options] = f"{label} ({short_options})" if needs_options else label
+    return [labels[part] for part in parts]
+
+
+def _split_command(script: str | None, command: Sequence[str]) -> tuple[str, str]:
+    """Return the text after the script, and the text between the subcommand and the script's base name."""
+    words = command[2:]
+    for index, word in enumerate(words):
+        if os.path.basename(word) == script:
+            before = words[:index] if word == script else words[: index + 1]
+            return _join(words[index + 1 :]), _join(before)
+    return "", _join(words)
+
+
+def _join(words: Sequence[str]) -> str:
+    return shlex.join(map(make_printable, words))
+
+
+def _abbreviate(texts: Collection[str], start: int = 0, max_excerpts: int = MAX_EXCERPTS) -> dict[str, str]:
+    """Map each text to an excerpt from ``start``. Where excerpts are equal, add one from the next difference."""
+    end = start + EXCERPT_CHARS
+    groups: dict[str, list[str]] = defaultdict(list)
+    for text in texts:
+        groups[text[start:end]].append(text)
+    labels: dict[str, str] = {}
+    for excerpt, group in groups.items():
+        if len(group) == 1 or max_excerpts == 1:
+            labels |= {text: excerpt + ("…" if len(text) > end else "") for text in group}
+            continue
+        resume = max(end, _find_difference(group))
+        gap = "…" if resume > end else ""
+        labels |= {text: excerpt + gap + rest for text, rest in _abbreviate(group, resume, max_excerpts - 1).items()}
+    return labels
+
+
+def _find_difference(texts: list[str]) -> int:
+    """Return the position of the option, word or path component in which the texts first differ."""
+    common = os.path.commonprefix(texts)  # noqa: RUF071  These are not paths.
+    earliest = max(0, len(common) - MAX_CONTEXT_CHARS)
+    for separator in (" -", " ", "/"):
+        if (position := common.rfind(separator, earliest)) >= 0:
+            return position
+    return earliest

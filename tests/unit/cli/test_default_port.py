@@ -1,0 +1,83 @@
+"""The choice between the server on the default port and the user's jobs."""
+
+import json
+import socket
+import tempfile
+
+from twisted.internet.defer import fail, succeed
+from twisted.internet.testing import MemoryReactorClock
+from twisted.trial.unittest import SynchronousTestCase
+
+from flodl_tw.cli.client import ControllerClient, RequestError
+from flodl_tw.cli.discovery import ControllerFinder
+from flodl_tw.config.reader import OptionReader
+from flodl_tw.storage.job_dir import JobDirectory, JobRecord
+
+A, B = "a" * 12, "b" * 12
+DEFAULT = "127.0.0.1:29500"
+
+
+class DefaultPortTests(SynchronousTestCase):
+    def setUp(self):
+        temp_dir = tempfile.TemporaryDirectory()
+        self.addCleanup(temp_dir.cleanup)
+        self.environ = {"XDG_STATE_HOME": temp_dir.name}
+        self.responses = {}
+
+        def request(client, method, path, secs):
+            response = self.responses.get((client.address, path))
+            return succeed(response) if response else fail(RequestError("timed out"))
+
+        self.patch(ControllerClient, "request", request)
+        self.patch(socket, "gethostname", lambda: "near")
+
+    def start_job(self, job_id, port, host="near"):
+        JobDirectory(self.environ).add(JobRecord(job_id, (), port, host, port, "127.0.0.1", (host,)), bytes(16))
+        for name in (host, "127.0.0.1") if host == "near" else (host,):
+            self.responses[f"{name}:{port}", "/healthz"] = 200, json.dumps({"job_id": job_id}).encode()
+
+    def find(self, token=None, changes_run=True, **args):
+        options = OptionReader(args, self.environ)
+        return ControllerFinder(MemoryReactorClock(), options, token, changes_run=changes_run).find()
+
+    def assert_finds(self, expected, **args):
+        self.assertEqual(self.successResultOf(self.find(**args)).address, expected)
+
+    def test_changing_one_of_two_jobs_needs_a_choice(self):
+        self.start_job(A, 29500)
+        self.start_job(B, 4000)
+        error = self.failureResultOf(self.find(), RequestError).value
+        self.assertRegex(str(error), f"2 jobs are running: {A} .*{B} .*--job")
+        self.assertEqual(error.status, 2)
+        for args in ({"address": "127.0.0.1"}, {"address": "near"}, {"token": bytes(16)}, {"job": A}):
+            self.assert_finds(DEFAULT, **args)
+        self.assert_finds(DEFAULT, changes_run=False)
+
+    def test_job_on_another_machine_does_not_count(self):
+        self.start_job(A, 29500)
+        self.start_job(B, 4000, "far")
+        self.assert_finds(DEFAULT)
+
+    def test_killed_job_does_not_count(self):
+        self.start_job(B, 4000)
+        self.responses.clear()
+        self.start_job(A, 29500)
+        self.assert_finds(DEFAULT)
+
+    def test_separate_controller_comes_first_even_if_it_is_slow_or_busy(self):
+        self.start_job(A, 4000)
+        self.start_job(B, 4001)
+        for health in ((200, b'{"alive": true}'), (404, b"")):
+            for state in ((200, b'{"phase": "waiting"}'), (503, b""), (403, b""), None):
+                self.responses[DEFAULT, "/healthz"] = health
+                self.responses[DEFAULT, "/state.json"] = state
+                self.assert_finds(DEFAULT)
+
+    def test_unrelated_server_does_not_hide_the_job(self):
+        self.start_job(A, 4000)
+        for response in ((404, b""), (302, b""), (200, b"<html>\xff"), (200, b"{}")):
+            self.responses[DEFAULT, "/healthz"] = self.responses[DEFAULT, "/state.json"] = response
+            self.assert_finds("127.0.0.1:4000")
+            self.assert_finds("127.0.0.1:4000", changes_run=False)
+            self.assert_finds(DEFAULT, address="127.0.0.1")
+            self.assert_finds(DEFAULT, token=bytes(16))
