@@ -12,7 +12,14 @@ MAX_KEPT_LINES: Final = 6
 FIRST_LINE_SHARES: Final = 8
 ERROR_LINE_SHARES: Final = 4
 """The room for these lines of a shortened message. Any other line gets one share."""
+TOTAL_SHARES: Final = 16
+"""A line that is cut keeps at least its shares of this total."""
+MAX_WHOLE_LINE_CHARS: Final = 360
+"""A longer line is usually a list or general advice, of which the start is enough."""
+MAX_SENTENCE_CHARS: Final = 320
 MAX_WORD_CHARS: Final = 20
+_NEGATION: Final = re.compile(r" ((?:no|not|never|without|cannot|\w+n't) (?:\w+ ){0,3})$", re.IGNORECASE)
+_SENTENCE_END: Final = re.compile(r"(?<=[.!?]) (?=[A-Z(])|(?<=\)\.) ")
 _ERROR_LINE: Final = re.compile(r"(error|exception):", re.IGNORECASE)
 # A control sequence such as a color, an operating system command such as a hyperlink, or a character set.
 _ESCAPE: Final = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\([0-B])")
@@ -59,7 +66,7 @@ def shorten(text: str, max_chars: int) -> str:
     """Collapse a message to one line of at most ``max_chars`` characters.
 
     The reason often follows a long value or general advice. One line therefore loses its middle, and of several
-    lines, each loses its end.
+    lines, some are dropped and the long ones lose their ends.
     """
     lines = [" ".join(words) for line in text.splitlines() if (words := line.split())]
     whole = " ".join(lines)
@@ -67,24 +74,66 @@ def shorten(text: str, max_chars: int) -> str:
         return whole
     if len(lines) > 1:
         return _shorten_lines(lines, max_chars)
-    end = whole[-(max_chars // 4) :]
-    end = end[end.find(" ", 0, MAX_WORD_CHARS) + 1 :]
+    end = _keep_end(whole, max_chars // 4)
     return f"{_truncate_words(whole, max_chars - len(end) - 1)} {end}"
+
+
+def abbreviate(line: str, max_chars: int) -> str:
+    """Return the sentences that fit in ``max_chars``, but at least one, because half a sentence can mislead."""
+    if len(line) <= max_chars:
+        return line
+    ends = [*(found.start() for found in _SENTENCE_END.finditer(line)), len(line)]
+    end = max((end for end in ends if end + len(" …") <= max_chars), default=ends[0])
+    return shorten(line[:end], MAX_SENTENCE_CHARS) + (" …" if end < len(line) else "")
+
+
+def _keep_end(text: str, chars: int) -> str:
+    """Return the words in the last ``chars`` characters, together with a negation just before them."""
+    end = text[-chars:]
+    end = end[end.find(" ", 0, MAX_WORD_CHARS) + 1 :]
+    negation = _NEGATION.search(text.removesuffix(end)[-chars:])
+    return negation[1] + end if negation else end
 
 
 def _shorten_lines(lines: list[str], max_chars: int) -> str:
     last = len(lines) - 1
     key_lines = [0, *(index for index, line in enumerate(lines) if _ERROR_LINE.search(line))][: MAX_KEPT_LINES // 2]
-    kept = list(dict.fromkeys([*key_lines, last, *range(min(last, MAX_KEPT_LINES))]))[:MAX_KEPT_LINES]
-    shares = {index: ERROR_LINE_SHARES if index in key_lines else 1 for index in kept} | {0: FIRST_LINE_SHARES}
-    parts = {index: lines[index] + ("" if index == last or index + 1 in kept else " …") for index in sorted(kept)}
-    room = max_chars + 1
+    wanted = list(dict.fromkeys([*key_lines, last, *range(min(last, MAX_KEPT_LINES))]))[:MAX_KEPT_LINES]
+    shares = {index: ERROR_LINE_SHARES if index in key_lines else 1 for index in wanted} | {0: FIRST_LINE_SHARES}
+    whole, cut = _choose_lines(lines, shares, max_chars)
+    kept = sorted(whole + cut)
+    parts = {index: lines[index] + ("" if index == last or index + 1 in kept else " …") for index in kept}
+    room = max_chars + 1 - sum(len(parts[index]) + 1 for index in whole)
+    shares = {index: shares[index] for index in cut}
     # Short lines go first, and leave the rest of their room to the long ones.
-    for index in sorted(kept, key=lambda index: len(parts[index]) / shares[index]):
+    for index in sorted(cut, key=lambda index: len(parts[index]) / shares[index]):
         parts[index] = _truncate_words(parts[index], room * shares[index] // sum(shares.values()) - 1)
         room -= len(parts[index]) + 1
         del shares[index]
     return " ".join(parts.values())
+
+
+def _choose_lines(lines: list[str], shares: dict[int, int], max_chars: int) -> tuple[list[int], list[int]]:
+    """Return the indexes of the lines to keep whole, and of those that share the remaining room.
+
+    A line that does not fit is dropped if a whole one starts with the same words, as in a list of size mismatches.
+    """
+    sizes = {index: len(lines[index]) + len(" … ") for index in shares}
+    reserved = {index: min(sizes[index], max_chars * share // TOTAL_SHARES) for index, share in shares.items()}
+    whole: list[int] = []
+    cut: list[int] = []
+    for index in sorted(shares, key=lambda index: (-shares[index], sizes[index])):
+        start = lines[index].split()[:2]
+        similar = {other for other in reserved if lines[other].split()[:2] == start}
+        taken = sum(size for other, size in reserved.items() if other in whole + cut or other not in similar)
+        if sizes[index] <= min(MAX_WHOLE_LINE_CHARS, max_chars - taken):
+            reserved[index] = sizes[index]
+            whole.append(index)
+        elif similar.intersection(whole):
+            del reserved[index]
+        else:
+            cut.append(index)
+    return whole, cut
 
 
 def _truncate_words(text: str, max_chars: int) -> str:

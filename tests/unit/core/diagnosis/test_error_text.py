@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail, read_traceback_file
-from flodl_tw.core.sanitize import shorten
+from flodl_tw.core.sanitize import abbreviate, shorten
 from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, sanitize_field
 
 CALLER = 'Traceback (most recent call last):\n  File "train.py", line 1, in <module>\n    load()\n'
@@ -18,6 +18,12 @@ WEIGHTS_ONLY = (
     "_pickle.UnpicklingError: Weights only load failed. \x1b[1mDo those steps only if you trust the source\x1b[0m.\n"
     f"\t(1) {ADVICE}\n\t(2) {ADVICE}\n\tWeightsUnpickler error: {REFUSAL}. {ADVICE}\n\nCheck the docs. {ADVICE[:150]}\n"
 )
+HEADING = "Error(s) in loading state_dict for Net:"
+MISMATCHES = [
+    f"size mismatch for encoder.layers.{number}.weight: copying a param with shape torch.Size([555, 8]) "
+    "from checkpoint, the shape in current model is torch.Size([777, 8])."
+    for number in range(9)
+]
 
 
 def read_both(text):
@@ -57,6 +63,33 @@ class LongMessageTests(TestCase):
         keys = ", ".join(f"layer{number}.weight" for number in range(99))
         message = sanitize_field("message", f"Error(s) in loading:\n\tMissing: {keys}\n\tUnexpected: {keys}")
         self.assertRegex(message, r"^Error\(s\) in loading: Missing: layer0.*,… Unexpected: layer0.*,…$")
+
+    def test_size_mismatch_keeps_both_shapes(self):
+        lists = [f"{kind} key(s): {'layer.weight, ' * 99}" for kind in ("Missing", "Unexpected")]
+        for lines in (MISMATCHES, [*lists, *MISMATCHES], [*lists, MISMATCHES[0]]):
+            for limit in (337, 580):
+                message = shorten("\n\t".join([HEADING, *lines]), limit)
+                self.assertIn(lines[0][:14], message)
+                self.assertIn("[777, 8]", message)
+                self.assertEqual(message.count("size mismatch"), message.count("[777, 8]"))
+
+    def test_short_fact_between_lines_of_advice_stays_whole(self):
+        fact = "Parameter indices which did not receive grad for rank 0: 2 3"
+        self.assertIn(fact, shorten("\n".join([ADVICE * 2, f"If {ADVICE[:300]}", fact, f"Also {ADVICE[:200]}"]), 580))
+
+    def test_end_keeps_its_negation(self):
+        message = shorten(f"{list(range(99))} is not in the list of supported shapes", 100)
+        self.assertRegex(message, "… not in the list of supported shapes$")
+
+    def test_abbreviation_keeps_whole_sentences(self):
+        denial = "SIGKILL often means a lack of host memory, but the kernel counted no OOM kill"
+        for line, expected in (
+            ("It failed. Try again.", "It failed. Try again."),
+            (f"It failed. Try again. {ADVICE}", "It failed. Try again. …"),
+            (denial, denial),
+            (" ".join([HEADING, *MISMATCHES]), f"{HEADING} {MISMATCHES[0]} …"),
+        ):
+            self.assertEqual(abbreviate(line, 40), expected)
 
     def test_log_keeps_its_ends_and_its_error(self):
         lines = [f"step {number}" for number in range(999)]
