@@ -6,6 +6,7 @@ import ast
 import re
 from collections.abc import Iterator
 from dataclasses import fields
+from itertools import groupby
 from pathlib import Path
 
 from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
@@ -33,8 +34,9 @@ def list_rows() -> Iterator[tuple[str, ...]]:
         yield "Drop reason", code(drop.value), drop.meaning
     for close in ForwardCloseReason:
         yield "Close reason", code(close.value), close.meaning
-    for number, xid in sorted(XIDS.items()):
-        yield "Xid", str(number), xid.meaning, code(xid.severity.value)
+    for xid, group in groupby(sorted(XIDS), XIDS.__getitem__):
+        first, *others = group
+        yield "Xid", f"{first} to {others[-1]}" if others else str(first), xid.meaning, code(xid.severity.value)
     for metric in everything().values():
         labels = code(*(label for sample in metric.samples for label in sample.labels))
         # A gauge whose value is unknown has no samples.
