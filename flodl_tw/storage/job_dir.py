@@ -9,10 +9,12 @@ import os
 import re
 import shutil
 import stat
+import time
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -20,14 +22,16 @@ from flodl_tw.config.token_file import read_token_file
 from flodl_tw.core.addresses import MAX_PORT
 from flodl_tw.core.encoding import detect_encoding
 from flodl_tw.core.json_fields import Fields, decode_object
-from flodl_tw.core.status.report import read_secs
-from flodl_tw.util.files import find_user_state_dir, write_atomically
+from flodl_tw.core.status.report import CUT_OFF, RUNNING, read_secs
+from flodl_tw.core.status.timeline import UNKNOWN
+from flodl_tw.storage.liveness import STALE_SECS, check_writer
+from flodl_tw.util.files import find_user_state_dir, read_object, write_atomically
 
 FORMAT: Final = 1
 ID_BYTES: Final = 6
 MAX_ENDED_JOBS: Final = 100
 MAX_OPEN_JOBS: Final = 500
-"""Limit on jobs that are running or were killed. The files alone cannot distinguish the two."""
+"""Limit on jobs that are running or were killed. Jobs that are known to be running may exceed it."""
 MAX_RECORD_BYTES: Final = 1 << 16
 FALLBACK_ROOT: Final = Path("/tmp")  # noqa: S108  A job's TMPDIR often differs from that of its owner's shell.
 _ID: Final = re.compile(f"[0-9a-f]{{{2 * ID_BYTES}}}")
@@ -174,12 +178,41 @@ class JobDirectory:
 
     def _prune(self) -> None:
         """Leave room for one more job. Ended jobs never displace running ones."""
-        ended: list[tuple[int, str]] = []
-        others: list[tuple[int, str]] = []
+        ended: list[tuple[float, str]] = []
+        others: list[tuple[float, str]] = []
         for job_id in self._list_ids():
             # Another launcher may be pruning too.
             with suppress(OSError):
-                (ended if self.has_ended(job_id) else others).append(((self.path / job_id).stat().st_mtime_ns, job_id))
-        for jobs, limit in ((ended, MAX_ENDED_JOBS), (others, MAX_OPEN_JOBS)):
-            for _, job_id in sorted(jobs, reverse=True)[limit - 1 :]:
-                self.remove(job_id)
+                (ended if self.has_ended(job_id) else others).append(((self.path / job_id).stat().st_mtime, job_id))
+        for _, job_id in sorted(ended, reverse=True)[MAX_ENDED_JOBS - 1 :]:
+            self.remove(job_id)
+        excess = max(0, len(others) + 1 - MAX_OPEN_JOBS)
+        for job_id in islice(self._find_dead_jobs(sorted(others)), excess):
+            self.remove(job_id)
+
+    def _find_dead_jobs(self, jobs: list[tuple[float, str]]) -> Iterator[str]:
+        """Yield the jobs whose process is gone, then those that cannot be checked and have been silent the longest."""
+        silent = []
+        for created_at, job_id in jobs:
+            result, saved_at = self._check_job(job_id)
+            seen_at = max(created_at, saved_at)
+            if result == CUT_OFF:
+                yield job_id
+            elif result != RUNNING and time.time() - seen_at > STALE_SECS:
+                silent.append((seen_at, job_id))
+        for _, job_id in sorted(silent):
+            yield job_id
+
+    def _check_job(self, job_id: str) -> tuple[str, float]:
+        """Return the result that the job's process implies, and the time of its last save, or 0 without one."""
+        with suppress(OSError, ValueError):
+            reports = list(self.get_history(job_id).glob("*.report"))
+            if not reports and (history := read_record(self.path / job_id / "job.json").history):
+                reports = list(Path(history).glob("*.report"))
+            for path in reports:
+                # Every save renames a file in this directory, even one that leaves the report itself unchanged.
+                saved_at = path.parent.stat().st_mtime
+                writer = read_object(path).get_object("writer")
+                result, _ = check_writer(Fields({**writer.values, "time": saved_at}))
+                return result, saved_at
+        return UNKNOWN, 0

@@ -1,13 +1,16 @@
 """The job directory's format, permissions and bounds."""
 
+import json
 import os
 import tempfile
+import time
 import unittest
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord, read_record
+from flodl_tw.storage.liveness import describe_writer
 
 FIXTURE = Path(__file__).parent / "data/job-format-1.json"
 RECORD = JobRecord(
@@ -62,3 +65,24 @@ class JobDirectoryTests(unittest.TestCase):
                     self.jobs.mark_ended(job_id)
                 os.utime(self.jobs.path / job_id, (number, number))
         self.assertEqual([name.lstrip("0") for name in sorted(os.listdir(self.jobs.path))], [*"3489", RECORD.job_id])
+
+    def test_dead_jobs_go_first_and_running_ones_stay(self):
+        remote = {"hostname": "far", "machine": "another"}
+        writers = {
+            "a": describe_writer(1),  # Suspended on this machine, with its history in a --state-dir.
+            "b": describe_writer(time.time()) | remote,
+            "c": describe_writer(200) | remote,
+            "d": describe_writer(100) | remote,
+            "e": describe_writer(time.time()) | {"start_ticks": -1},
+        }
+        for number, (letter, writer) in enumerate(writers.items()):
+            job_id = letter * 12
+            history = self.jobs.path.parent if letter == "a" else self.jobs.get_history(job_id)
+            self.jobs.add(replace(RECORD, job_id=job_id, history=str(history)), TOKEN)
+            (history / "run.report").write_text(json.dumps({"writer": writer | {"time": 1}}))
+            os.utime(history, (writer["time"], writer["time"]))
+            os.utime(self.jobs.path / job_id, (number, number))
+        with patch("flodl_tw.storage.job_dir.MAX_OPEN_JOBS", 6):
+            for number, expected in enumerate(("abcd", "abc", "ab", "ab")):
+                self.jobs.add(replace(RECORD, job_id=f"{number:012}"), TOKEN)
+                self.assertEqual("".join(key for key in writers if (self.jobs.path / (key * 12)).exists()), expected)
