@@ -37,6 +37,7 @@ from flodl_tw.core.status.report import CUT_OFF
 from flodl_tw.core.status.run_json import constraints_view, host_view
 from flodl_tw.core.version import VERSION
 from flodl_tw.logs.event_log import LineFile
+from flodl_tw.storage.restart_log import describe_restart, write_restart
 from flodl_tw.util.files import write_atomically
 from flodl_tw.util.io_thread import FileIoExecutor
 
@@ -53,7 +54,7 @@ _log = Logger()
 
 
 class RunArchive(Service):
-    """Records each run as ``ID.json`` (summary), ``ID.jsonl`` (events and memberships) and ``ID.report``.
+    """Records each run as ``ID.json`` (summary), ``ID.jsonl`` (events), ``ID.restarts`` and ``ID.report``.
 
     Write errors are only logged. ``drained`` is the ID of a run that the previous controller is still recording.
     With ``is_job``, the directory does not exist yet, and nothing touches the disk before ``start_recording``.
@@ -179,6 +180,8 @@ class RunArchive(Service):
             return
         self._write(event.run_id, *map(_format_line, events), max_bytes=_size_limit(payload))
         self._reports.record(payload)
+        if isinstance(payload, RoundOver | CauseRevised):
+            self._record_restart(event, payload.round)
         match payload:
             case WorldForming():
                 self._record_world(event, payload, summary)
@@ -221,6 +224,21 @@ class RunArchive(Service):
         assert run.round is not None
         line = format_membership_line(event, run.round.world, constraints_view(run.ledger))
         self._write(event.run_id, line, max_bytes=MAX_WORLD_BYTES)
+
+    def _record_restart(self, event: Event, number: int) -> None:
+        rounds = self._controller.run.state.ended_rounds
+        is_restart = bool(rounds) and rounds[-1].round == number
+        # The ranks that fail while a signal stops the job are not to blame.
+        if is_restart and not self._controller.announcer.interruption:
+            path = self._path(event.run_id, "restarts")
+            entry = describe_restart(rounds[-1], event.at)
+            self._submit_essential(path, lambda: self._write_restart(path, entry))
+
+    def _write_restart(self, path: Path, entry: dict[str, object]) -> None:
+        try:
+            write_restart(path, entry)
+        except OSError as error:
+            self._report_error(path, error)
 
     def _write(self, run_id: str, *lines: str, max_bytes: float) -> None:
         if self._written * (JOB_SIZE_DIVISOR if self._is_job else 1) < max_bytes:
@@ -274,7 +292,7 @@ class RunArchive(Service):
 
     def _unlink(self, run_id: str) -> None:
         self._unsaved.pop(self._path(run_id, "json"), None)
-        for suffix in ("json", "jsonl", "report", "update"):
+        for suffix in ("json", "jsonl", "report", "update", "restarts"):
             with suppress(OSError):
                 os.unlink(self._path(run_id, suffix))
 
