@@ -8,18 +8,10 @@ import sys
 
 from tests.loopback.agents import BASE, AgentTestCase
 from tests.loopback.process import LOOPBACK, read_all
+from tests.support.fake_ssh import SSH
 from tests.support.ports import free_port
 from tests.support.transcripts import list_own_lines
 
-SSH = """#!/bin/sh
-while [ "$1" != -- ]; do shift; done
-[ "$2" != down ] || { echo "ssh: connect to host down port 22: No route to host" >&2; exit 255; }
-cd /
-# As under sshd, the command is not a child that ends with this process.
-exec 3<&0
-env -i PATH="$PATH" SSH_CONNECTION="127.0.0.1 1 127.0.0.1 22" sh -c "$3" <&3 3<&- &
-wait $!
-"""
 RANK = """\
 import os, signal, sys, time
 from pathlib import Path
@@ -93,9 +85,6 @@ class SshLaunchTests(AgentTestCase):
         self.assertEqual(status, 130)
         # A host that is slow to act on the signal may first learn that its peer has stopped.
         self.assertIn(signal.SIGINT, signals)
-
-    def test_sighup_lets_the_ranks_save(self):
-        self.assertEqual(self.stop_job(signal.SIGHUP), (129, [signal.SIGTERM] * 2))
 
     def test_hint_for_missing_gpus_names_an_option_of_launch(self):
         job = self.start_job("localhost\n", "finish", options=["--devices=all"], CUDA_VISIBLE_DEVICES="")

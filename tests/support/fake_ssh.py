@@ -1,0 +1,11 @@
+"""A stand-in for ssh that runs the command on this machine. The host ``down`` is unreachable."""
+
+SSH = """#!/bin/sh
+while [ "$1" != -- ]; do shift; done
+[ "$2" != down ] || { echo "ssh: connect to host down port 22: No route to host" >&2; exit 255; }
+cd /
+# As under sshd, the command is not a child that ends with this process.
+exec 3<&0
+env -i PATH="$PATH" SSH_CONNECTION="127.0.0.1 1 127.0.0.1 22" sh -c "$3" <&3 3<&- &
+wait $!
+"""

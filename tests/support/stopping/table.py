@@ -1,0 +1,113 @@
+"""What each command does when it is told to stop. Each row is a test, and ``make test`` runs those with a star.
+
+The command leads a session on a terminal, and has ``--max-restarts 3``. Each host's rank is a shell script that traps
+SIGTERM and SIGINT, and keeps training or saving until the test releases it. It then exits with status 0.
+
+The inputs:
+
+command   ``join`` has a separate controller, and ``launch`` runs its own. ``head`` and ``worker`` are ``launch`` with
+          and without the controller, beside a second launcher. ``hostfile`` is ``launch --hostfile``.
+variant   The rank dies of SIGHUP, unless it ``handles`` or ``ignores`` it. One that ``reraises`` it has a handler, but
+          dies anyway. ``once`` allows no restarts, and a ``slow`` save outlasts ``--stop-grace``. ``nohup`` and
+          ``setsid`` start the command as those programs do.
+moment    The command waits for a missing host, ``alone`` or ``with peer``; is ``training``; is ``saving`` after
+          SIGTERM; or is ``between`` rounds, in the health check that follows a crash.
+event     A signal to the command, ``close`` for its terminal, or ``flodl-tw abort``. KILL also reaches its children,
+          as at a scheduler's time limit.
+
+The results before the ranks are released:
+
+ranks     The signals that each host's rank has trapped, and ``again`` for a restart. The command's own rank is first.
+status    The state in ``flodl-tw status``. ``+1`` stands for "1 restart after a failure".
+
+The results afterward:
+
+then      What else the command's own rank does. ``end`` means that it lived to finish its training or its save.
+exit      The command's exit status, unless it still ``runs``.
+peer      The same for the second host's command.
+port      Whether the controller's port is ``free`` or ``held``.
+console   The result in the command's summary.
+jobs      The result in ``flodl-tw jobs``.
+report    The first word of the result in ``flodl-tw report``, and a part of the reason.
+"""
+
+from typing import NamedTuple
+
+TABLE = """\
+  | command  | variant  | moment    | event | ranks      | status         | then      | exit | peer | port | console     | jobs        | report
+  | join     |          | alone     | HUP   | -          | waiting        | -         | 129  | -    | held | -           | -           | unknown
+  | join     |          | with peer | INT   | -          | waiting        | -         | 130  | runs | held | -           | -           | unknown
+  | join     |          | training  | TERM  | TERM       | restarting +1  | end       | 143  | -    | held | -           | -           | running
+* | join     |          | training  | close | again      | running +1     | end       | 0    | -    | free | -           | -           | succeeded
+  | join     | handles  | training  | close | HUP        | running        | end       | 0    | -    | free | -           | -           | succeeded
+  | join     |          | training  | abort | TERM       | -              | end       | 1    | -    | free | failed      | -           | failed: operator
+  | join     |          | saving    | KILL  | TERM       | restarting +1  | -         | -9   | -    | held | -           | -           | running
+  | join     |          | between   | close | -          | restarting +1  | -         | 129  | -    | held | -           | -           | running
+
+  | run      |          | training  | TERM  | TERM       | waiting +1     | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | run      | once     | training  | INT   | INT        | running        | end       | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
+  | run      |          | training  | HUP   | again      | running +1     | end       | 0    | -    | free | succeeded   | succeeded   | succeeded
+  | run      |          | training  | close | again      | running +1     | end       | 0    | -    | free | -           | succeeded   | succeeded
+* | run      |          | training  | abort | TERM       | aborted        | end       | 1    | -    | free | failed      | failed      | failed: operator
+
+  | launch   |          | alone     | TERM  | -          | ended          | -         | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   |          | alone     | HUP   | -          | waiting        | -         | runs | -    | held | -           | running     | running
+  | launch   |          | alone     | close | -          | waiting        | -         | runs | -    | held | -           | running     | running
+  | launch   |          | alone     | abort | -          | ended          | -         | 1    | -    | free | failed      | failed      | failed: operator
+* | launch   |          | training  | TERM  | TERM       | waiting +1     | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   | slow     | training  | TERM  | TERM       | ended          | -         | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   |          | training  | INT   | INT        | waiting +1     | end       | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
+  | launch   |          | training  | HUP   | again      | running +1     | end       | 0    | -    | free | succeeded   | succeeded   | succeeded
+  | launch   | handles  | training  | HUP   | HUP        | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
+* | launch   |          | training  | close | again      | running +1     | end       | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   | once     | training  | close | -          | ended          | -         | 129  | -    | free | -           | failed      | failed: rank 0
+  | launch   | handles  | training  | close | HUP        | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   | ignores  | training  | close | -          | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   | reraises | training  | close | HUP again  | running +1     | end       | 0    | -    | free | -           | succeeded   | succeeded
+* | launch   | nohup    | training  | close | -          | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   | setsid   | training  | close | -          | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   |          | saving    | TERM  | TERM       | ended          | -         | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   |          | saving    | close | TERM       | ended          | -         | 143  | -    | free | -           | interrupted | interrupted: SIGTERM
+  | launch   |          | saving    | abort | TERM       | interrupted +1 | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   |          | saving    | KILL  | TERM       | ended          | -         | -9   | -    | free | -           | cut-off     | ended: it was killed
+  | launch   |          | between   | INT   | -          | ended          | -         | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
+  | launch   |          | between   | close | -          | restarting +1  | -         | runs | -    | held | -           | running     | running
+
+  | head     |          | with peer | TERM  | -          | ended          | -         | 143  | 1    | free | interrupted | interrupted | interrupted: SIGTERM
+  | head     |          | with peer | HUP   | -          | waiting        | -         | runs | runs | held | -           | running     | running
+  | head     |          | with peer | close | -          | waiting        | -         | runs | runs | held | -           | running     | running
+  | head     |          | training  | TERM  | TERM, TERM | waiting +1     | end       | 143  | 1    | free | interrupted | interrupted | interrupted: SIGTERM
+  | head     |          | training  | close | -, TERM    | restarting +1  | again end | 0    | 0    | free | -           | succeeded   | succeeded
+
+  | worker   |          | with peer | close | -          | waiting        | -         | 129  | runs | held | -           | running     | running
+  | worker   |          | training  | TERM  | TERM, TERM | restarting +1  | end       | 143  | runs | held | -           | running     | running
+  | worker   | once     | training  | INT   | INT, -     | running        | end       | 130  | 1    | free | -           | interrupted | interrupted: SIGINT
+  | worker   |          | training  | close | -, TERM    | restarting +1  | again end | 0    | 0    | free | -           | succeeded   | succeeded
+  | worker   |          | training  | abort | TERM, TERM | aborted        | end       | 1    | 1    | free | failed      | failed      | failed: operator
+
+* | hostfile | once     | training  | HUP   | TERM, TERM | running        | end       | 129  | -    | free | interrupted | interrupted | interrupted: SIGHUP
+  | hostfile |          | training  | close | TERM, TERM | waiting +1     | end       | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
+  | hostfile |          | training  | abort | TERM, TERM | aborted        | end       | 1    | -    | free | failed      | failed      | failed: operator
+  | hostfile |          | saving    | HUP   | TERM, TERM | waiting +1     | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | hostfile |          | between   | INT   | -          | ended          | -         | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
+"""  # noqa: E501  One line per row keeps the rows comparable.
+
+
+class Row(NamedTuple):
+    quick: str
+    command: str
+    variant: str
+    moment: str
+    event: str
+    ranks: str
+    status: str
+    then: str
+    exit: str
+    peer: str
+    port: str
+    console: str
+    jobs: str
+    report: str
+
+
+ROWS = [Row(*map(str.strip, line.split("|"))) for line in TABLE.splitlines()[1:] if line]

@@ -1,0 +1,10 @@
+"""The rows of tests/support/stopping/table.py that have no star."""
+
+from tests.support.stopping.checks import StoppingTestCase, add_rows
+
+
+class StoppingTests(StoppingTestCase):
+    pass
+
+
+add_rows(StoppingTests, is_quick=False)
