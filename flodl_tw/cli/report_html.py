@@ -56,11 +56,11 @@ def _format_block(lines: Iterable[str]) -> str:
 def format_html(report: Report) -> str:
     headline = _escape(text.format_headline(report))
     parts = [f"{_HEAD}<style>\n{_PALETTE}{_STYLE}</style>"]
-    parts += [f'<title>{headline}</title><header class="{_escape(report.result)}"><h1>{headline}</h1><dl>']
+    parts += [f'<title>{headline}</title><header class="{_escape(report.display_result)}"><h1>{headline}</h1><dl>']
     parts += [f"<dt>{label}</dt><dd>{_escape(value)}</dd>" for label, value in text.list_properties(report)]
     parts += ["</dl></header>", *_format_timeline(report)]
     for entry in report.rounds:
-        parts.append(f'<section id="round-{entry.round}" class="{_escape(entry.result)}">')
+        parts.append(f'<section id="round-{entry.round}" class="{_escape(entry.display_result)}">')
         parts.append(f"<h2>{_escape(text.format_round(report, entry))}</h2>")
         for cause, *details in text.list_causes(entry):
             parts.append(f"<p>{_escape(cause)}</p>")

@@ -57,11 +57,14 @@ def _format_row(run: Fields, job_id: str | None) -> tuple[str, ...]:
     )
     result = run.get_optional("phase", run.get_str) or "running"
     reason = run.get_optional("failure", run.get_str)
+    if reason is not None:
+        # The reason for an abort starts with its result.
+        result = reason if run.get_optional("is_aborted", run.get_bool) else f"{result}: {reason}"
     return (
         time.strftime("%Y-%m-%d %H:%M", time.localtime(began)),
         "-" if ended is None else format_duration(max(0, int(ended - began))),
         job_id or make_printable(run.get_str("run_id"), 40),
         str(len(rounds)),
         *(make_printable(cell, 40) for cell in world),
-        make_printable(result if reason is None else f"{result}: {reason}", MAX_CHARS),
+        make_printable(result, MAX_CHARS),
     )

@@ -119,6 +119,8 @@ def format_result(address: str, run: Fields) -> list[str]:
         return [format_headline(address, status, text, name), *format_failure_details(None, details or ())]
     if lines := run.get_optional("lines", run.get_strs):
         # An item of ``previous``.
+        if run.values.get("failure_kind") == "aborted":
+            return [StyledLine(f"{name} at {address} was {make_printable(lines[0], 1000)}.", YELLOW)]
         headline = format_headline(address, run.get_str("phase"), lines[0], name)
         return [headline, *format_failure_details(None, lines[1:])]
     cause = run.get_optional("failure_cause", run.get_object)

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.json_fields import Fields, decode_object
 from flodl_tw.core.run.events import RunEnded
@@ -61,6 +62,7 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
                     replayed = _replay_events(run.with_suffix(".jsonl"), warn)
                     if replayed.result != RUNNING:
                         result, reason = replayed.result, replayed.reason
+                        report.is_aborted = replayed.is_aborted
     if report.result == RUNNING:
         report.result, report.reason = result, reason
     for entry in report.rounds:
@@ -99,5 +101,6 @@ def _replay_events(path: Path, warn: Callable[[str], None]) -> Report:
     if damaged:
         warn(f"{path}: skipped {format_count(damaged, 'damaged line')}; the report may be incomplete")
     for entry in builder.report.rounds:
-        entry.kind = infer_kind(entry.cause)
+        is_aborted = builder.report.is_aborted and entry.cause == builder.report.reason
+        entry.kind = FailureKind.ABORTED.value if is_aborted else infer_kind(entry.cause)
     return builder.build(now)

@@ -189,6 +189,8 @@ class RunArchive(Service):
                 summary["rounds"][-1]["why"] = payload.why
             case RunEnded() if self._is_job or payload.lost or payload.phase == Phase.DONE.value:
                 summary.update(phase=payload.phase, failure=payload.why, ended_at=round(event.at, 3))
+                if payload.is_aborted:
+                    summary["is_aborted"] = True
             case RunEnded():
                 # Empty join windows would evict real runs from the history.
                 self._delete_run(event.run_id)

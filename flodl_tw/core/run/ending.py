@@ -69,11 +69,12 @@ class Ending:
             return
         is_open = self.state.closed_phase is None
         lost = expects_world or not is_open or bool(self.window.ledger.joined_hosts)
-        if failure.kind is not FailureKind.ABORTED:
+        is_aborted = failure.kind is FailureKind.ABORTED
+        if not is_aborted:
             failure = self._add_history(self._blame_missing_host(failure) if is_open else failure)
         self.state.finish(failure)
         self._is_abort_due = True
-        self.publish(events.RunEnded(Phase.FAILED.value, str(failure), lost, inputs))
+        self.publish(events.RunEnded(Phase.FAILED.value, str(failure), lost, inputs, is_aborted))
         if round_ is not None:
             round_.unsent.clear()
             round_.close()

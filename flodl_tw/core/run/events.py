@@ -722,11 +722,14 @@ class RunEnded(RunEvent):
     why: str | None
     lost: bool
     judged: DecisionInputs | None = None
+    is_aborted: bool = False
 
     @property
     def text(self) -> str:
         if self.why is None:
             return "the run is done: every rank exited with code 0"
+        if self.is_aborted:
+            return f"the run was {self.why}"
         return f"the run has failed: {self.why}" if self.lost else f"the join window closed empty: {self.why}"
 
     @property

@@ -259,9 +259,11 @@ def _check_final_failure(run: Document) -> Iterator[Diagnostic]:
 def _check_previous_run(run: Document) -> Iterator[Diagnostic]:
     if run["window"]["open"] and run["previous"] and run["previous"][-1]["lines"]:
         reason, *details = run["previous"][-1]["lines"]
+        kind = run["previous"][-1]["failure_kind"]
         # Empty join windows are normal for an idle controller.
-        idle = run["previous"][-1]["failure_kind"] == FailureKind.NO_HOSTS.value
-        problem = f"the previous run failed: {reason}"
+        idle = kind == FailureKind.NO_HOSTS.value
+        verb = "was" if kind == FailureKind.ABORTED.value else "failed:"
+        problem = f"the previous run {verb} {reason}"
         yield Diagnostic((), problem, "fix this before the world forms", harmless=idle, details=details)
 
 

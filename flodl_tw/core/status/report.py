@@ -15,6 +15,8 @@ MAX_CAUSE_CHARS: Final = 4000
 RUNNING, DONE, FAILED, INTERRUPTED, RESTARTED = "running", "done", "failed", "interrupted", "restarted"
 CUT_OFF: Final = "cut-off"
 """The result of a run whose controller exited without recording one."""
+ABORTED: Final = "aborted"
+"""The word for a run that the operator has aborted. In JSON, its result is ``FAILED``."""
 
 
 @dataclass(slots=True)
@@ -62,6 +64,10 @@ class RoundReport:
     early_exit_ranks: tuple[int, ...] = ()
     """The first of the ranks that exited with code 0 while a peer still needed them."""
 
+    @property
+    def display_result(self) -> str:
+        return ABORTED if self.result == FAILED and self.kind == FailureKind.ABORTED.value else self.result
+
 
 @dataclass(slots=True)
 class Report:
@@ -85,6 +91,13 @@ class Report:
     rounds: list[RoundReport] = field(default_factory=list)
     reason_lines: tuple[str, ...] = ()
     """The reason for a failure in the console's words, if they are known."""
+    is_aborted: bool = False
+
+    @property
+    def display_result(self) -> str:
+        # Earlier releases recorded an abort only as the cause of the last round.
+        is_aborted = self.is_aborted or any(entry.display_result == ABORTED for entry in self.rounds[-1:])
+        return ABORTED if self.result == FAILED and is_aborted else self.result
 
     @property
     def restarts(self) -> int:
@@ -128,6 +141,7 @@ class Report:
             ],
             list(map(_read_round, body.get_objects("rounds"))),
             body.get_optional("reason_lines", body.get_strs) or (),
+            bool(body.get_optional("is_aborted", body.get_bool)),
         )
 
 

@@ -156,6 +156,8 @@ class ReportBuilder:
                 for entry in report.rounds[:-1]:
                     if entry.round == event.get_int("round"):
                         entry.late_faults = (*entry.late_faults, _clean(event.get_str("description")))[:MAX_NOTES]
+            case events.OperatorActed.NAME if event.get_str("action") == "abort":
+                report.is_aborted = True
             case events.RunEnded.NAME:
                 if event.get_str("phase") == DONE:
                     report.result, self._signal = DONE, None

@@ -26,9 +26,13 @@ def _format_time(at: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(at))
 
 
+def _name_result(result: str) -> str:
+    return RESULT_NAMES.get(result, result)
+
+
 def format_result(report: Report) -> str:
     restarts = f" and {format_count(report.restarts, 'restart')}" if report.restarts else ""
-    return f"{RESULT_NAMES.get(report.result, report.result)} after {format_secs(report.secs)}{restarts}"
+    return f"{_name_result(report.display_result)} after {format_secs(report.secs)}{restarts}"
 
 
 def format_headline(report: Report) -> str:
@@ -71,7 +75,7 @@ def list_properties(report: Report) -> Iterator[tuple[str, str]]:
 
 
 def format_round(report: Report, entry: RoundReport) -> str:
-    title = f"round {entry.round}: {RESULT_NAMES.get(entry.result, entry.result)}"
+    title = f"round {entry.round}: {_name_result(entry.display_result)}"
     if entry.end is None:
         return f"{title}, started at {_format_time(report.began_at + entry.start)}"
     return f"{title} at {_format_time(report.began_at + entry.end)}, after {format_secs(entry.end - entry.start)}"
