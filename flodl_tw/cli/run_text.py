@@ -53,6 +53,7 @@ def to_state(run: Fields) -> Fields:
         **{key: run.values.get(key) for key in ("phase", "status", "joined_ranks", "joined_hosts", "more_members")},
         **{key: window.values.get(name) for key, name in keys.items()},
         "members": members,
+        "display_status": display_status,
     }
     return Fields(state, "run.json's ")
 

@@ -144,7 +144,8 @@ def format_state(address: str, state: Fields, failure: str | None = None) -> lis
     lines = [
         format_headline(address, state.get_str("phase"), failure or state.get_optional("blocking_on", state.get_str))
     ]
-    lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in _summarize_window(state)]
+    if state.values.get("display_status") != "stopping":
+        lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in _summarize_window(state)]
     members = state.get_objects("members")
     if members:
         rows = list(map(_format_row, members[:MAX_HOSTS]))

@@ -128,6 +128,7 @@ class Controller:
         self.reporter.record_signal(name, self.clock.seconds())
         if is_stop:
             self.reporter.interrupt(name)
+            self.reporter.begin_stop(self.run, self.clock.seconds(), name)
             self.announcer.interruption = self.announcer.interruption or f"the launcher on {host} received {name}"
 
     def record_launcher_failure(self, reason: str) -> None:
@@ -209,6 +210,7 @@ class Controller:
     def stop(self, reason: str = "the controller was stopped") -> None:
         """Abort the run on every host, unless it is resumable. The multiplexer closes the remaining connections."""
         self._stopped = True
+        self.reporter.finish_stop(self.clock.seconds())
         if self._checks is not None:
             self._checks.stop()
         if self._examiner is not None:

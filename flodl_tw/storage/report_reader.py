@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -54,6 +55,8 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
         report = _replay_events(run.with_suffix(".jsonl"), warn)
         result, reason = UNKNOWN, "no result is recorded: the run is still active, or its controller was killed"
     else:
+        if report.stop is not None and report.is_stopping and result == CUT_OFF:
+            report.stop = replace(report.stop, state=CUT_OFF)
         if report.result == RUNNING and result != RUNNING:
             # A full disk may have had room for the last event, but not for a new report.
             with suppress(OSError, ValueError):

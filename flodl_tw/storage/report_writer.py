@@ -121,6 +121,11 @@ class ReportWriter:
             entry.stack_rank, entry.stack, entry.stacks, entry.omitted_stacks = None, (), [], 0
             self._save_change()
 
+    def save(self) -> None:
+        """Save a change that no event announces, unless the report is final or not yet being recorded."""
+        if self._loop.running:
+            self._save_change()
+
     def stop(self) -> None:
         if self._loop.running:
             self._loop.stop()
@@ -136,7 +141,7 @@ class ReportWriter:
         return self._controller.clock.seconds() >= self._changed_at + STEADY_AFTER_SECS
 
     def _refresh(self) -> None:
-        if self._controller.run.is_over:
+        if self._controller.run.is_over and not self._builder.report.is_stopping:
             self.stop()
             return
         if not self._is_steady or round(self._controller.clock.seconds() - self._saved_at) >= STEADY_SAVE_SECS:

@@ -98,6 +98,9 @@ class RunArchive(Service):
             self._record([event])
         journal.listen_to_batches(self._record)
 
+    def save_report(self) -> None:
+        self._reports.save()
+
     def stopService(self) -> None:
         super().stopService()
         self._reports.stop()

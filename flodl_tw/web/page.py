@@ -91,6 +91,8 @@ def _diagnostics(run: Mapping[str, Any]) -> str:
 
 
 def _stats(run: Mapping[str, Any]) -> str:
+    if run["display_status"] == "stopping":
+        return ""
     window = run["window"]
     stats = [(pluralize(noun, run[f"joined_{noun}s"]), run[f"joined_{noun}s"]) for noun in ("rank", "host")]
     stats.append(("quorum", window["quorum"]))

@@ -20,6 +20,7 @@ from flodl_tw.core.status.cause_lines import list_cause_lines
 from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.status.diagnostics import summarize_diagnostics
 from flodl_tw.core.status.progress_json import progress_view
+from flodl_tw.core.status.report import INTERRUPTED
 from flodl_tw.core.version import VERSION
 from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.mux.factory import MuxFactory
@@ -74,7 +75,8 @@ class RunJson:
         failover = f"-{len(sessions.awaited)}-{bool(sessions.save_error)}" if sessions else ""
         activity = "" if current_round is None else self._controller.report_view()["activity"]
         parts = (run.run_id, seq, links, reported, rejected, unreachable, wait_steps, idle, progress, activity)
-        return "-".join(map(str, parts)) + failover
+        stop = "-stopping" if self._controller.reporter.report.is_stopping else ""
+        return "-".join(map(str, parts)) + failover + stop
 
     def body(self) -> bytes:
         started = self._controller.clock.seconds()
@@ -142,9 +144,7 @@ class RunJson:
         return {
             "seq": controller.journal.seq,
             "version": VERSION,
-            **run_json.run_summary(
-                run, {entry.round: entry.late_faults for entry in controller.reporter.report.rounds}
-            ),
+            **self._summarize(),
             "job_id": self._job_id,
             "report": controller.report_view(),
             "on_loss": run.failure_action,
@@ -172,6 +172,14 @@ class RunJson:
                 for view, end in zip(controller.previous_runs(), controller.results, strict=True)
             ],
         }
+
+    def _summarize(self) -> dict[str, object]:
+        run = self._controller.run
+        rounds = self._controller.reporter.report.rounds
+        summary = run_json.run_summary(run, {entry.round: entry.late_faults for entry in rounds})
+        if run.round is None and rounds and rounds[-1].result == INTERRUPTED:
+            return run_json.omit_last_restart(summary)
+        return summary
 
     def _connections(self) -> dict[str, object]:
         mux = self._mux

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from flodl_tw.core.diagnosis.failure import FailureKind
+from flodl_tw.core.status.report import RUNNING, STOPPING
 from flodl_tw.core.wire.refusals import RefusalCode
 
 Document = Mapping[str, Any]
@@ -20,6 +21,11 @@ def is_interrupted(run: Document) -> bool:
 
 def is_aborted(run: Document) -> bool:
     return (run["failure_cause"] or {}).get("kind") == FailureKind.ABORTED.value
+
+
+def is_stopping(run: Document) -> bool:
+    """Return whether the job's launcher is waiting for its ranks to exit. The run may already have a result."""
+    return (run["report"].get("stop") or {}).get("state") == STOPPING
 
 
 def is_refusal_current(code: str, refused_at: float, joined_at: float | None) -> bool:
@@ -47,13 +53,17 @@ def get_run_status(run: Document, *, is_stalled: bool) -> str:
 
 def get_display_status(run: Document, status: str) -> str:
     """Return the word that displays use for ``status``, whose released values do not tell these cases apart."""
+    if is_stopping(run) and run["report"]["result"] == RUNNING:
+        return STOPPING
     if status == "failed" and is_aborted(run):
         return "aborted"
     return "restarting" if status == "starting" and run["report"]["activity"] == "restarting" else status
 
 
 def name_host_status(status: str, display_status: str | None) -> str:
-    """Return the word for a host's ``status``. While the run is restarting, so are the hosts that are starting."""
+    """Return the word for a host's ``status``. While the run is stopping or restarting, so are its hosts."""
+    if display_status == STOPPING and status not in ("finished", "lost", "quarantined"):
+        return STOPPING
     return "restarting" if (status, display_status) == ("starting", "restarting") else status
 
 

@@ -20,6 +20,7 @@ from flodl_tw.core.status.conditions import (
     is_aborted,
     is_interrupted,
     is_refusal_current,
+    is_stopping,
 )
 from flodl_tw.core.store.key_owners import find_key_owner
 from flodl_tw.core.store.keyspace import WARNING_SHARE
@@ -79,10 +80,15 @@ def stalled_secs(run: Document) -> int | None:
 
 
 def _explain_end_or_wait(run: Document, status: str) -> Sequence[str]:
+    stop = run["report"].get("stop")
+    grace = f"its ranks have up to {stop['grace']:g} s to exit" if is_stopping(run) else ""
+    pending = [f"the job is stopping; {grace}"] if grace else []
     if status == "interrupted":
-        return ["a signal, such as Ctrl-C, stopped the job"]
+        return ["a signal, such as Ctrl-C, stopped the job", *pending]
     if run["failure_cause"]:
-        return list(run["failure_cause"]["lines"])
+        return [*run["failure_cause"]["lines"], *pending]
+    if grace and status != "done":
+        return [f"the launcher received {stop['signal']}, and {grace}"]
     return [run["window"]["blocking_on"]] if run["window"]["blocking_on"] else []
 
 

@@ -17,6 +17,8 @@ CUT_OFF: Final = "cut-off"
 """The result of a run whose controller exited without recording one."""
 ABORTED: Final = "aborted"
 """The word for a run that the operator has aborted. In JSON, its result is ``FAILED``."""
+STOPPING: Final = "stopping"
+STOPPED: Final = "stopped"
 
 
 @dataclass(slots=True)
@@ -26,6 +28,23 @@ class SharedStack:
     ranks: tuple[int, ...]
     rank_count: int
     frames: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """The end of a ``launch`` or ``run`` job that did not succeed. From ``at``, its ranks have ``grace`` to save."""
+
+    at: float
+    grace: float
+    signal: str | None = None
+    """The first stop signal that the launcher received."""
+    state: str = STOPPING
+    """``STOPPED`` once the launcher's ranks have exited, or ``CUT_OFF`` if the launcher was killed before that."""
+
+    @classmethod
+    def from_json(cls, body: Fields) -> Stop:
+        signal = body.get_optional("signal", body.get_str)
+        return cls(read_secs(body, "at"), read_secs(body, "grace"), signal, body.get_str("state"))
 
 
 @dataclass(slots=True)
@@ -92,6 +111,11 @@ class Report:
     reason_lines: tuple[str, ...] = ()
     """The reason for a failure in the console's words, if they are known."""
     is_aborted: bool = False
+    stop: Stop | None = None
+
+    @property
+    def is_stopping(self) -> bool:
+        return self.stop is not None and self.stop.state == STOPPING
 
     @property
     def display_result(self) -> str:
@@ -114,6 +138,7 @@ class Report:
             "activity": self.segments[-1].kind if self.segments and self.result == RUNNING else None,
             "segments": [segment._asdict() for segment in self.segments],
             "rounds": [{key: getattr(entry, key) for key in keys} for entry in self.rounds],
+            "stop": self.stop and asdict(self.stop),
         }
 
     @classmethod
@@ -142,6 +167,7 @@ class Report:
             list(map(_read_round, body.get_objects("rounds"))),
             body.get_optional("reason_lines", body.get_strs) or (),
             bool(body.get_optional("is_aborted", body.get_bool)),
+            body.get_optional("stop", lambda key: Stop.from_json(body.get_object(key))),
         )
 
 

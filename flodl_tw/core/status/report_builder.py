@@ -23,11 +23,14 @@ from flodl_tw.core.status.report import (
     MAX_CAUSE_CHARS,
     RESTARTED,
     RUNNING,
+    STOPPED,
     Report,
     RoundReport,
+    Stop,
 )
 from flodl_tw.core.status.timeline import PROGRESSING, RESTARTING, STALLED, STARTING, UNKNOWN, Timeline
 from flodl_tw.core.wire.departure import decode_departure
+from flodl_tw.core.wire.extensions import STOP_GRACE
 from flodl_tw.core.wire.progress import NO_SIGNAL
 from flodl_tw.core.wire.rank_errors import RankError
 
@@ -46,6 +49,12 @@ def _clean(text: str) -> str:
 
 def _describe(failure: RunFailure | None) -> tuple[str, ...]:
     return () if failure is None else tuple(map(_clean, list_cause_lines(failure)))
+
+
+def _find_longest_grace(run: Run) -> float:
+    members = () if run.latest_round is None else run.latest_round.members
+    graces = (member.offer.options.stop_grace for member in members)
+    return max((STOP_GRACE if grace is None else grace for grace in graces), default=0.0)
 
 
 class ReportBuilder:
@@ -76,6 +85,7 @@ class ReportBuilder:
             patience = MAX_IMPORT_SECS if self._has_probe else MAX_REPORT_GAP_SECS
             is_importing = self._activity == _LOADING and not self._is_stalled and at - timeline.end < patience
             timeline.extend(self._startup_kind if is_importing else self._classify(at), at)
+        self._add_stopping_time(timeline, now)
         return replace(self.report, secs=timeline.end, totals=timeline.totals, segments=timeline.segments)
 
     def interrupt(self, signal_name: str) -> None:
@@ -88,6 +98,23 @@ class ReportBuilder:
         for entry in self.report.rounds[-1:]:
             if entry.end is None:
                 entry.signal, entry.signal_at = signal_name, round(now - self.timeline.started_at, 3)
+
+    def begin_stop(self, run: Run, now: float, signal_name: str | None = None) -> None:
+        """Record that a launcher is stopping its job. The first time and the first signal count."""
+        stop = self.report.stop or Stop(round(now - self.timeline.started_at, 3), _find_longest_grace(run))
+        self.report.stop = replace(stop, signal=stop.signal or signal_name)
+
+    def finish_stop(self, now: float) -> None:
+        """Record that the launcher no longer waits for any rank."""
+        self._add_stopping_time(self.timeline, now)
+        if self.report.stop is not None:
+            self.report.stop = replace(self.report.stop, state=STOPPED)
+
+    def _add_stopping_time(self, timeline: Timeline, now: float) -> None:
+        """Extend a job that was asked to stop past its result, because its ranks are still saving."""
+        is_requested = self.report.is_aborted or self.report.result == INTERRUPTED
+        if is_requested and self.report.is_stopping:
+            timeline.extend(UNKNOWN, now - self.timeline.started_at)
 
     def record_launcher_failure(self, reason: str) -> None:
         """Record why the launcher is giving up. This is the run's reason if it fails only because it is stopped."""
@@ -102,6 +129,9 @@ class ReportBuilder:
             self.report.reason, self.report.reason_lines = self._launcher_failure, ()
         elif self.report.result == FAILED:
             self.report.reason_lines = _describe(run.state.failure)
+        has_failed = run.state.failure is not None and not is_stopped
+        if has_failed and self.report.job_id and self.report.rounds:
+            self.begin_stop(run, now)
         # By the end of the run, a stall has lasted longer than when it was reported.
         if type(event.payload) in (events.ProgressStalled, events.RunEnded) and self.report.rounds:
             self._describe_stall(run)

@@ -6,17 +6,30 @@ import math
 from collections.abc import Iterator
 
 from flodl_tw.core.formatting import format_count, format_duration, format_ranks
-from flodl_tw.core.status.report import INTERRUPTED, Report, RoundReport
+from flodl_tw.core.status.report import CUT_OFF, DONE, INTERRUPTED, STOPPED, Report, RoundReport
 
 
 def describe_signal(report: Report) -> str | None:
     """Describe the last round that ended after a forwarded signal, unless the signal is the report's reason."""
     for entry in reversed(report.rounds):
+        if entry.signal and entry.result == CUT_OFF and report.stop is None:
+            return f"the last signal that the launcher recorded was {entry.signal}"
         if entry.signal_at is not None and entry.end is not None and entry.result != INTERRUPTED:
             ranks = f"the ranks of round {entry.round}" if report.restarts else "the ranks"
             delay = format_duration(max(1, math.ceil(entry.end - entry.signal_at)))
             return f"{ranks} exited within {delay} of receiving {entry.signal} from the launcher"
     return None
+
+
+def describe_stop(report: Report) -> str | None:
+    """Describe a stop that had not finished when the report was saved."""
+    stop = report.stop
+    if stop is None or stop.state == STOPPED or report.result == DONE:
+        return None
+    cause = f" after {stop.signal}" if stop.signal else ""
+    if stop.state == CUT_OFF:
+        return f"the launcher was killed while it was stopping{cause}; a checkpoint may be incomplete"
+    return f"when last recorded, the job was stopping{cause}, and its ranks had up to {stop.grace:g} s to exit"
 
 
 def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:

@@ -11,7 +11,7 @@ from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.formatting import ACTIVITY_NAMES, format_count, format_duration
 from flodl_tw.core.sanitize import make_printable, truncate
 from flodl_tw.core.status.report import DONE, FAILED, Report, RoundReport
-from flodl_tw.core.status.report_evidence import describe_signal, list_evidence
+from flodl_tw.core.status.report_evidence import describe_signal, describe_stop, list_evidence
 
 MAX_LISTED_HOSTS: Final = 16
 MAX_BRIEF_CHARS: Final = 240
@@ -63,6 +63,8 @@ def list_properties(report: Report) -> Iterator[tuple[str, str]]:
         yield "reason", _format_reason(report, report.reason)
     if signal := describe_signal(report):
         yield "signal", signal
+    if stop := describe_stop(report):
+        yield "stop", stop
     if report.command:
         yield "command", shlex.join(report.command)
     yield "started", _format_time(report.began_at)

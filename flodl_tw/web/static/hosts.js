@@ -18,6 +18,7 @@ const STATES = {
   paused: "paused",
   training: "training",
   finished: "finished",
+  stopping: "stopping",
   stopped: "stopped",
   aborted: "aborted",
   spare: "spare",
@@ -31,8 +32,13 @@ let members = [];
 export let selected = null; // A name, because indexes shift when hosts leave.
 let current = 0; // The cell that the Tab key reaches.
 
+function nameStatus(status, runStatus) {
+  if (runStatus === "stopping" && !["finished", "lost", "quarantined"].includes(status)) return runStatus;
+  return status === "starting" ? runStatus : status;
+}
+
 export function showHosts(run) {
-  members = run.members.map((member) => ({ ...member, state: member.status === "starting" ? run.display_status : member.status }));
+  members = run.members.map((member) => ({ ...member, state: nameStatus(member.status, run.display_status) }));
   const section = document.getElementById("hosts");
   section.hidden = !members.length;
   if (!grid.isConnected) section.querySelector(".body").replaceChildren(legend, grid);

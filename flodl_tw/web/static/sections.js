@@ -5,7 +5,7 @@ import { counted, createLines, createSvg, duration, formatSecs, pluralize, updat
 
 /** Show the headline, advancing its countdown by the document's `age` in seconds. */
 export function showHeadline(run, age) {
-  const countdown = run.failure ? null : run.window.countdown;
+  const countdown = run.failure || run.report.stop ? null : run.window.countdown;
   const text = countdown ? countdown.before + duration(Math.max(0, countdown.secs - age)) + countdown.after.replace(/^ s/, "") : run.headline;
   const details = document.getElementById("details");
   setSentence(document.getElementById("headline"), text);
@@ -35,9 +35,11 @@ export function showStats(run, age) {
   const { window, report } = run;
   const left = (secs) => duration(Math.max(0, (secs ?? 0) - age));
   const count = (value, noun, suffix = "") => [pluralize(noun, value) + suffix, value.toLocaleString("en")];
-  const figures = [count(run.joined_ranks, "rank", window.open ? " joined" : ""), count(run.joined_hosts, "host")];
-  if (window.open || !report.rounds.length) figures.push(["quorum", window.quorum.toLocaleString("en")]);
-  if (window.open) {
+  const isStopping = run.display_status === "stopping";
+  const isJoining = window.open && !isStopping;
+  const figures = isStopping ? [] : [count(run.joined_ranks, "rank", isJoining ? " joined" : ""), count(run.joined_hosts, "host")];
+  if (isJoining || !report.rounds.length) figures.push(["quorum", window.quorum.toLocaleString("en")]);
+  if (isJoining) {
     if (window.target !== null) figures.push(["target", window.target.toLocaleString("en")]);
     if (window.window_secs_left === null) figures.push(["window closes", "with a quorum"]);
     else if (window.start !== "manual") figures.push(["window closes in", left(window.window_secs_left)]);
@@ -61,7 +63,7 @@ export function showCurve(run) {
   const { curve, window } = run;
   updateSection("window", [curve, window.quorum, window.target, window.open], () => {
     const [first, last] = [curve[1]?.[0], curve.at(-1)[0]];
-    if (!(last > first) || (run.job_id && !window.open)) return [];
+    if (!(last > first) || (run.job_id && !window.open) || run.report.stop) return [];
     const maxRanks = 1.2 * Math.max(window.quorum, window.target ?? 0, ...curve.map(([, ranks]) => ranks));
     const x = (secs) => (WIDTH * (MARGIN + ((1 - 2 * MARGIN) * (secs - first)) / (last - first))).toFixed(1);
     const y = (ranks) => (HEIGHT - (HEIGHT * ranks) / maxRanks).toFixed(1);
