@@ -8,6 +8,7 @@ from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.core.wire.departure import encode_departure
+from flodl_tw.core.wire.kills import RanksKilled
 
 
 class UnusableEndpointError(Exception):
@@ -38,6 +39,9 @@ class AgentHooks:
 
     def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
         """Receive the last output of each of this host's ranks, once they have all exited."""
+
+    def handle_kill(self, killed: RanksKilled) -> None:
+        """Receive the ranks that outlasted the grace period. After an Abort, no control connection can report them."""
 
     def describe_stop(self, signal_name: str) -> str:
         """Return the reason that the controller receives when a signal stops this host's ranks."""

@@ -35,6 +35,7 @@ from flodl_tw.core.wire.extensions import (
 )
 from flodl_tw.core.wire.framing import ZERO_KEY, Frame, FrameKind, encode_frame
 from flodl_tw.core.wire.imports import Imports
+from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.messages import (
     Abort,
     Accept,
@@ -335,6 +336,8 @@ class JoinProtocol(FramedProtocol):
             self._factory.controller.output.record(member, message)
         elif isinstance(message, Imports):
             self._factory.controller.imports.record(member, message)
+        elif isinstance(message, RanksKilled):
+            self._factory.controller.record_kill(member, message)
         elif message == SUMMARY_REQUEST:
             self._factory.controller.announcer.handle_request(member)
         else:

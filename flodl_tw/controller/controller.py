@@ -18,6 +18,7 @@ from flodl_tw.controller.announcer import Announcer
 from flodl_tw.controller.import_relay import ImportRelay
 from flodl_tw.controller.job_hooks import JobHooks
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.quarantine import Quarantine
 from flodl_tw.core.membership.window_policy import Phase, describe_formation, describe_window
 from flodl_tw.core.membership.world import World
@@ -33,6 +34,7 @@ from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.state_json import StateJson
 from flodl_tw.core.status.timeline import Timeline
 from flodl_tw.core.tokens import SALT_BYTES
+from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.notices import Notice
 from flodl_tw.logs.journal import Journal
 from flodl_tw.util.one_shot import OneShot
@@ -140,6 +142,13 @@ class Controller:
         latest = self.output.latest
         if latest is not None and latest.number == round_number:
             latest.tails[rank] = tail
+
+    def record_kill(self, member: Member, killed: RanksKilled) -> None:
+        """Add a host's killed ranks to the report. Ignore them unless they are its own."""
+        round_ = self.run.latest_round
+        own = () if round_ is None else round_.members.get(member, ())
+        if all(rank in own for rank in killed.ranks):
+            self.reporter.record_kill(killed)
 
     def _report_event(self, events: Sequence[Event]) -> None:
         # Only joins are batched. The report needs neither them nor the exits, which are the most frequent events.

@@ -144,6 +144,12 @@ def format_join_commands(endpoint: str, credentialed: bool, file: str = "FILE", 
     return f"flodl-tw join {endpoint}{token_file} -- PROGRAM", f"fdl join {endpoint} --bin PROGRAM{token}"
 
 
+def describe_kill(ranks: str, grace: float, *, has_shell: bool) -> str:
+    """Say that ``ranks``, such as "ranks 0-3", outlasted the grace period."""
+    text = f"killed the remaining processes of {ranks} after --stop-grace ({grace:g} s); raise it if they were saving"
+    return f"{text}, and end a wrapper script with exec python so that the signal arrives" if has_shell else text
+
+
 def describe_quarantine(reason: str, number: int | None) -> str:
     """Return the reason for a quarantine, unless the cause of round ``number`` states it."""
     return reason if number is None else f"its fault ended round {number}"

@@ -209,6 +209,7 @@ class Fleet:
             log = partial(self.output.log, name)
             session = self.create_session(self.reactor, login, self.output.write, log, partial(self._send_job, name))
             self._sessions[name] = session
+            session.on_kill = self.controller.reporter.record_kill
             session.start()
             problem = (
                 f"no answer within {secs:g} s; check that ssh {login.host.target} true finishes without a prompt, "

@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Final
 
 from flodl_tw.agent.console import ROUTINE, Console
@@ -15,9 +16,10 @@ from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.wire.assignment import Assignment
+from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.limits import scaled
-from flodl_tw.ssh.records import KEEPALIVE, LOG, format_record
+from flodl_tw.ssh.records import KEEPALIVE, KILLED, LOG, format_record
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 
 if TYPE_CHECKING:
@@ -35,6 +37,7 @@ class LauncherLink(AgentHooks):
         self._has_tunnel, self._seconds = has_tunnel, seconds
         self._heard_at = seconds()
         self.log: Callable[[str], None] = lambda line: None
+        self.send_record: Callable[[str], None] = lambda record: None
         self._has_raised_stop = self._is_dropping = self._is_cut_off = False
 
     def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
@@ -42,6 +45,9 @@ class LauncherLink(AgentHooks):
 
     def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
         self.has_ranks = False
+
+    def handle_kill(self, killed: RanksKilled) -> None:
+        self.send_record(format_record(KILLED, **asdict(killed)))
 
     def describe_stop(self, signal_name: str) -> str:
         if self._is_cut_off:
@@ -113,6 +119,7 @@ class ForwardingConsole(Console):
     def __init__(self, link: LauncherLink) -> None:
         super().__init__(os.environ, "WARNING")
         self._link = link
+        link.send_record = self._print
 
     def show(self, text: str, level: str = "info", *, topic: Hashable = None, host: str = "") -> None:
         has_stopped = self._link.is_stopping and not self._link.has_ranks

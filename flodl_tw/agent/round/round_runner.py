@@ -192,6 +192,7 @@ class RoundRunner:
             self.console.is_quiet,
         )
         self.workers.describe_stop = self.hooks.describe_stop
+        self.workers.on_kill = self.hooks.handle_kill
         try:
             self.workers.start(self.warm)
             self._serve_checks(assignment, self.workers)

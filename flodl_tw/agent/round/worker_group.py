@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -35,7 +36,7 @@ from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
 from flodl_tw.core.environ import is_slurm_job
-from flodl_tw.core.formatting import format_count, format_exit_code
+from flodl_tw.core.formatting import describe_kill, format_count, format_exit_code, format_ranks
 from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.core.wire.departure import encode_departure
@@ -50,6 +51,7 @@ from flodl_tw.core.wire.extensions import (
     RoundEnded,
     StallReported,
 )
+from flodl_tw.core.wire.kills import MAX_KILLED_RANKS, RanksKilled
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.notices import DRAFT, ROUND_END, SUMMARY, Notice
@@ -127,6 +129,8 @@ class WorkerGroup:
         self.children = self.create_children(
             exited=self._on_exit, all_gone=lambda: self._reporter.call_in_order(self._on_all_exited)
         )
+        self.children.on_overdue = self._report_kill
+        self.on_kill: Callable[[RanksKilled], None] = lambda killed: None
         self.monitor = RankMonitor(self.clock, self.children, self.environ)
         self._reporter: ErrorReporter = ErrorReporter(
             self.clock, self._errors, self.environ, self._send_error, self.monitor.get_pid, self._await_exit
@@ -252,6 +256,20 @@ class WorkerGroup:
             else:
                 self.log(f"{reason}: stopping {processes}" + ("" if self.is_quiet else f" {signals}"))
             self.children.stop(number=self._stop_signal, is_forwarded=self._stop_signal_count > 0)
+
+    def _report_kill(self, overdue: list[Child]) -> None:
+        """Name the ranks that outlasted the grace period, because their checkpoint may be incomplete."""
+        ranks = tuple(self.assignment.ranks[index] for child, index in self._ranks.items() if child in overdue)
+        grace = self.settings.stop_grace
+        # Hung ranks cannot save, and --stop-grace does not extend their grace period.
+        is_hung = self.progress.max_grace < math.inf
+        if not ranks or is_hung or not self._state.is_stopping:
+            return
+        has_shell = any(child.is_shell for child in overdue)
+        self.log(describe_kill(format_ranks(ranks), grace, has_shell=has_shell), "warn")
+        killed = RanksKilled(self._round, ranks[:MAX_KILLED_RANKS], grace, has_shell)
+        self.link.send_extension(killed)
+        self.on_kill(killed)
 
     def signal(self, number: int) -> None:
         """Forward a signal to every rank, but not to flodl's relay process."""

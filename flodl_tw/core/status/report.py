@@ -47,6 +47,21 @@ class Stop:
         return cls(read_secs(body, "at"), read_secs(body, "grace"), signal, body.get_str("state"))
 
 
+@dataclass(frozen=True, slots=True)
+class KilledRanks:
+    """The ``rank_count`` ranks that outlasted ``grace`` seconds. ``ranks`` lists the first of them."""
+
+    ranks: tuple[int, ...] = ()
+    rank_count: int = 0
+    grace: float = 0.0
+    has_shell: bool = False
+
+    @classmethod
+    def from_json(cls, body: Fields) -> KilledRanks:
+        grace = read_secs(body, "grace")
+        return cls(body.get_ints("ranks"), body.get_int("rank_count"), grace, body.get_bool("has_shell"))
+
+
 @dataclass(slots=True)
 class RoundReport:
     """One round. ``host`` and ``rank`` are to blame for its failure, if the evidence names them."""
@@ -82,6 +97,7 @@ class RoundReport:
     """The number of hosts that could not read each source of faults, such as the kernel log."""
     early_exit_ranks: tuple[int, ...] = ()
     """The first of the ranks that exited with code 0 while a peer still needed them."""
+    killed: KilledRanks | None = None
 
     @property
     def display_result(self) -> str:
@@ -207,6 +223,7 @@ def _read_round(body: Fields) -> RoundReport:
         body.get_optional("late_faults", body.get_strs) or (),
         {name: unread.get_int(name) for name in unread.values},
         body.get_optional("early_exit_ranks", body.get_ints) or (),
+        body.get_optional("killed", lambda key: KilledRanks.from_json(body.get_object(key))),
     )
 
 

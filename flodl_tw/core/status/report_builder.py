@@ -24,6 +24,7 @@ from flodl_tw.core.status.report import (
     RESTARTED,
     RUNNING,
     STOPPED,
+    KilledRanks,
     Report,
     RoundReport,
     Stop,
@@ -31,6 +32,7 @@ from flodl_tw.core.status.report import (
 from flodl_tw.core.status.timeline import PROGRESSING, RESTARTING, STALLED, STARTING, UNKNOWN, Timeline
 from flodl_tw.core.wire.departure import decode_departure
 from flodl_tw.core.wire.extensions import STOP_GRACE
+from flodl_tw.core.wire.kills import MAX_KILLED_RANKS, RanksKilled
 from flodl_tw.core.wire.progress import NO_SIGNAL
 from flodl_tw.core.wire.rank_errors import RankError
 
@@ -76,6 +78,7 @@ class ReportBuilder:
         self._launcher_failure: str | None = None
         self._failure: RunFailure | None = None
         self._faults: list[HostFault] = []
+        self._killed: set[int] = set()
         self._sampled_at = self._elapsed_secs = self._pause_start = 0.0
 
     def build(self, now: float) -> Report:
@@ -115,6 +118,21 @@ class ReportBuilder:
         is_requested = self.report.is_aborted or self.report.result == INTERRUPTED
         if is_requested and self.report.is_stopping:
             timeline.extend(UNKNOWN, now - self.timeline.started_at)
+
+    def record_kill(self, killed: RanksKilled) -> None:
+        """Record ranks of the latest round that outlasted the grace period. A repeated report has no effect."""
+        added = set(killed.ranks) - self._killed
+        if not added or not self.report.rounds or killed.round != self.report.restarts:
+            return
+        self._killed |= added
+        entry = self.report.rounds[-1]
+        earlier = entry.killed or KilledRanks()
+        entry.killed = KilledRanks(
+            tuple(sorted((*earlier.ranks, *added))[:MAX_KILLED_RANKS]),
+            earlier.rank_count + len(added),
+            killed.grace,
+            earlier.has_shell or killed.has_shell,
+        )
 
     def record_launcher_failure(self, reason: str) -> None:
         """Record why the launcher is giving up. This is the run's reason if it fails only because it is stopped."""
@@ -285,6 +303,7 @@ class ReportBuilder:
             is_last_failure = rounds[1].result == FAILED and all(entry.result != FAILED for entry in rounds[2:])
             self.errors.pop(rounds.pop(2 if is_last_failure else 1).round, None)
         rounds.append(RoundReport(number, at))
+        self._killed = set()
         self._failure = self._remote_signal = None
         self._elapsed_secs = self._pause_start = 0.0
 

@@ -6,7 +6,16 @@ import math
 from collections.abc import Iterator
 
 from flodl_tw.core.formatting import format_count, format_duration, format_ranks
-from flodl_tw.core.status.report import CUT_OFF, DONE, INTERRUPTED, STOPPED, Report, RoundReport
+from flodl_tw.core.status.report import (
+    CUT_OFF,
+    DONE,
+    INTERRUPTED,
+    STOPPED,
+    KilledRanks,
+    Report,
+    RoundReport,
+    SharedStack,
+)
 
 
 def describe_signal(report: Report) -> str | None:
@@ -32,13 +41,16 @@ def describe_stop(report: Report) -> str | None:
     return f"when last recorded, the job was stopping{cause}, and its ranks had up to {stop.grace:g} s to exit"
 
 
+def format_group(group: SharedStack | KilledRanks) -> str:
+    unlisted = group.rank_count - len(group.ranks)
+    return format_ranks(group.ranks) + (f" and {unlisted} more" if unlisted > 0 else "")
+
+
 def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:
     if entry.stack and all(entry.stack != group.frames for group in entry.stacks):
         yield f"stack of rank {entry.stack_rank}, innermost call last", entry.stack
     for group in entry.stacks:
-        unlisted = group.rank_count - len(group.ranks)
-        ranks = format_ranks(group.ranks) + (f" and {unlisted} more" if unlisted > 0 else "")
-        yield f"stack of {ranks}, innermost call last", group.frames
+        yield f"stack of {format_group(group)}, innermost call last", group.frames
     if entry.omitted_stacks:
         yield "not kept", (format_count(entry.omitted_stacks, "other stack"),)
     if entry.output:

@@ -27,5 +27,7 @@ class Feature(str, Enum):
     """The controller applies ``reports_changes``, and accepts GpuWarning."""
     IMPORTS = "imports"
     """The peer accepts Imports."""
+    KILLS = "kills"
+    """The controller accepts RanksKilled."""
 
     __str__ = str.__str__

@@ -74,6 +74,7 @@ class FrameKind(IntEnum):
     GPU_WARNING = 0x5C
     CHECK_HOST = 0x5D
     CHECKED = 0x5E
+    RANKS_KILLED = 0x5F  # See kills.py.
     IMPORTS = 0x60  # See imports.py.
     RESUME = 0x68  # This and the following kinds are in resume.py.
     RENEW = 0x69
