@@ -24,6 +24,7 @@ from flodl_tw.cli.client import (
     UnreachableError,
 )
 from flodl_tw.cli.discovery import find_stored_result, format_last_round
+from flodl_tw.cli.job_end import wait_for_controller_exit, wait_for_launcher_exit
 from flodl_tw.cli.operator import OK, LineWriter, run_operation, run_with_color
 from flodl_tw.cli.run_text import (
     format_coordinator,
@@ -51,6 +52,7 @@ from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status.report import DONE
 from flodl_tw.core.status.report_text import format_headline
+from flodl_tw.storage.job_dir import JobDirectory
 
 MAX_MISSES: Final = 3
 """Consecutive failed requests after which the controller is considered unreachable."""
@@ -74,8 +76,12 @@ def status(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 def wait(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
     report = find_stored_result(options)
-    if report is None:
-        exit_status = run_operation(options, wait_for_end)
+    directory = JobDirectory(environ)
+    if report is not None:
+        wait_for_launcher_exit(directory, report.job_id or "")
+        report = find_stored_result(options) or report
+    else:
+        exit_status = run_operation(options, partial(_wait_for_job, directory))
         # A job that succeeds just as this command connects has no controller left to say so.
         report = find_stored_result(options) if exit_status else None
         if report is None or report.result != DONE:
@@ -83,6 +89,14 @@ def wait(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
     printer = Printer()
     printer.show(format_headline(report) if report.result == DONE else "\n".join(format_last_round(report)))
     return OK if report.result == DONE and not printer.failed else REFUSED
+
+
+async def _wait_for_job(directory: JobDirectory, client: ControllerClient, write: LineWriter) -> int:
+    exit_status = await wait_for_end(client, write)
+    if client.job_id:
+        # The launcher saves its last report after it has closed the port. The reactor has nothing else to do.
+        wait_for_launcher_exit(directory, client.job_id)
+    return exit_status
 
 
 async def show_status(client: ControllerClient, write: LineWriter, *, as_json: bool) -> int:
@@ -139,6 +153,7 @@ async def wait_for_end(client: ControllerClient, write: LineWriter) -> int:
     history = status_text.format_round_history(result.values) if _exit_status(result) else []
     for line in (*format_result(client.address, result), *history):
         write(line)
+    await wait_for_controller_exit(client, result)
     return _exit_status(result)
 
 

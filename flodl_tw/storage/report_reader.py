@@ -74,11 +74,23 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
     return report
 
 
+def _find_history(directory: JobDirectory, job: JobRecord) -> Path:
+    history = directory.get_history(job.job_id)
+    return Path(job.history) if job.history and not list_runs(history) else history
+
+
+def is_launcher_alive(directory: JobDirectory, job: JobRecord) -> bool:
+    """Return whether a job's launcher may still be running. Raise OSError or ValueError if its report is unreadable."""
+    for run in list_runs(_find_history(directory, job)):
+        result, _ = check_writer(read_saved(run).get_object("writer"))
+        if result != UNKNOWN:
+            return result == RUNNING
+    return not directory.has_ended(job.job_id)
+
+
 def read_job_report(directory: JobDirectory, job: JobRecord, warn: Callable[[str], None]) -> Report:
     """Return a job's report. Raise LookupError if it has none here, and OSError or ValueError if it is unreadable."""
-    history = directory.get_history(job.job_id)
-    if job.history and not list_runs(history):
-        history = Path(job.history)
+    history = _find_history(directory, job)
     for run in list_runs(history):
         found = read_report(run, warn)
         found.job_id = job.job_id

@@ -1,0 +1,54 @@
+"""Waits for a job's launcher to exit. A job has its result before its ranks have finished saving."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Final
+
+from twisted.internet.task import deferLater
+
+from flodl_tw.cli.client import ControllerClient, RequestError
+from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.status.report import STOPPING, Stop
+from flodl_tw.storage.job_dir import JobDirectory
+from flodl_tw.storage.report_reader import is_launcher_alive, read_job_report
+
+EXIT_SECS: Final = 10.0
+"""Time for the launcher to exit after the grace period. It may stay longer, for example while a pager is open."""
+POLL_SECS: Final = 0.2
+
+
+def _get_secs_left(stop: Stop, job_secs: float) -> float:
+    """Return the time limit for the wait, ``job_secs`` into the job."""
+    return stop.grace + EXIT_SECS - max(0.0, job_secs - stop.at)
+
+
+async def wait_for_controller_exit(client: ControllerClient, run: Fields) -> None:
+    """If ``run.json`` shows a job that is stopping, wait until that job has left the port."""
+    report = run.get_optional("report", run.get_object) or Fields({})
+    stop = report.get_optional("stop", lambda key: Stop.from_json(report.get_object(key)))
+    if stop is None or stop.state != STOPPING:
+        return
+    clock = client.clock
+    deadline = clock.seconds() + _get_secs_left(stop, run.get_number("now") - run.get_number("began_at"))
+    while clock.seconds() < deadline:
+        try:
+            if await client.fetch_job_id() != run.get_str("job_id"):
+                return
+        except RequestError as error:
+            # A timeout has no cause, and means only that the launcher is busy.
+            if error.cause is not None:
+                return
+        await deferLater(clock, POLL_SECS)
+
+
+def wait_for_launcher_exit(directory: JobDirectory, job_id: str) -> None:
+    """Block until the records of a job that has a result show that its launcher has exited."""
+    jobs = {job.job_id: job for job in directory.read_records(lambda line: None)}
+    with suppress(LookupError, OSError, ValueError):
+        report = read_job_report(directory, jobs[job_id], lambda line: None)
+        stop = report.stop or Stop(at=report.secs, grace=0)
+        deadline = time.monotonic() + _get_secs_left(stop, time.time() - report.began_at)
+        while time.monotonic() < deadline and is_launcher_alive(directory, jobs[job_id]):
+            time.sleep(POLL_SECS)
