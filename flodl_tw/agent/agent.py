@@ -88,7 +88,7 @@ class Agent:
         """The controller's summary of the run that the last attempt joined, if that run has ended."""
 
     @property
-    def _workers(self) -> WorkerGroup | None:
+    def workers(self) -> WorkerGroup | None:
         return self._rounds.workers
 
     def _replace_settings(self, settings: AgentSettings) -> None:
@@ -296,31 +296,36 @@ class Agent:
 
     def handle_signal(self, number: int) -> None:
         """Stop on SIGTERM or SIGINT. Forward other signals to the ranks; without ranks, SIGHUP and SIGQUIT stop too."""
-        if number not in (SIGTERM, SIGINT) and self._workers is not None:
-            self._workers.signal(number)
+        if number not in (SIGTERM, SIGINT) and self.workers is not None:
+            self.workers.signal(number)
             return
         if number in (SIGUSR1, SIGUSR2):
             return
         if number == SIGTERM and self._stop == stopped(SIGTERM) and is_slurm_job(self.environ):
             # Slurm repeats SIGTERM when GraceTime ends, and sends SIGKILL itself after KillWait.
             return
-        first, self._stop = self._stop, self._stop or stopped(number)
-        if self._workers is not None:
-            self._workers.stop(self._stop, signalled=number)
+        self.stop(number)
+
+    def stop(self, number: int) -> None:
+        """Stop the ranks and leave, because of a signal."""
+        first = self._stop
+        self._stop = first or stopped(number)
+        if self.workers is not None:
+            self.workers.stop(self._stop, signalled=number)
         elif first is None and self._interrupt is not None:
             self._interrupt()
 
     def pause(self) -> None:
-        if self._workers is not None:
-            self._workers.children.pause_output()
+        if self.workers is not None:
+            self.workers.children.pause_output()
 
     def resume(self) -> None:
-        if self._workers is not None:
-            self._workers.children.resume_output()
+        if self.workers is not None:
+            self.workers.children.resume_output()
 
     def restore_files(self) -> None:
-        if self._workers is not None:
-            self._workers.restore_files()
+        if self.workers is not None:
+            self.workers.restore_files()
 
     async def _interruptible(self, step: Deferred[Result]) -> Result | Outcome:
         """Return the result of ``step``. If a signal stops the agent, cancel ``step`` and return the exit Outcome."""

@@ -29,6 +29,7 @@ from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.outcome import Outcome, transient
 from flodl_tw.agent.output_recovery import OutputRecovery
+from flodl_tw.agent.round.worker_group import WorkerGroup
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.net import sockets
@@ -90,7 +91,8 @@ class AgentRunner:
         sockets.raise_descriptor_limit()
         self._guardian = Guardian(reactor, stop_grace, environ, console.show, before)
         self._agents: list[Agent] = []
-        self._is_stopping = False
+        self.is_stopping = False
+        self.has_finished = False
 
     def add(self, settings: AgentSettings, choice: DeviceSelection, hooks: AgentHooks | None = None) -> Agent:
         agent = Agent(
@@ -131,11 +133,36 @@ class AgentRunner:
         if os.getpid() == 1:
             reaper = create_loop(self._reactor, _reap_orphans)
             reaper.start(REAP_INTERVAL_SECS)
-        return await gatherResults([Deferred.fromCoroutine(agent.run()) for agent in self._agents], consumeErrors=True)
+        runs = [Deferred.fromCoroutine(agent.run()) for agent in self._agents]
+        outcomes = await gatherResults(runs, consumeErrors=True)
+        self.has_finished = True
+        return outcomes
 
     def handle_signal(self, number: int) -> None:
-        self._is_stopping |= number in STOP_SIGNALS
+        self.is_stopping |= number in STOP_SIGNALS
         self._for_each_agent(lambda agent: agent.handle_signal(number))
+
+    @property
+    def _groups(self) -> list[WorkerGroup]:
+        return [agent.workers for agent in self._agents if agent.workers is not None]
+
+    @property
+    def has_ranks(self) -> bool:
+        return bool(self._groups)
+
+    @property
+    def can_survive_hangup(self) -> bool:
+        return self.has_ranks and all(group.can_survive_hangup for group in self._groups)
+
+    def call_on_fatal_hangup(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` if a current rank dies of SIGHUP, before that counts as its failure."""
+        for group in self._groups:
+            group.on_fatal_hangup = callback
+
+    def hang_up(self) -> None:
+        """Stop as after SIGTERM, because the terminal has closed."""
+        self.is_stopping = True
+        self._for_each_agent(lambda agent: agent.stop(signal.SIGHUP))
 
     def close(self) -> None:
         """Let the guardian (watchdog) process exit, and flush the output. This blocks while its reader pauses."""
@@ -144,7 +171,7 @@ class AgentRunner:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 # Let another signal interrupt the flush.
                 signal.signal(number, signal.SIG_DFL)
-        if self._is_stopping:
+        if self.is_stopping:
             left = self.sink.close(FLUSH_SECS, FLUSH_SECS)
         else:
             for descriptor in (STDOUT, STDERR):

@@ -26,7 +26,8 @@ from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.launch.agent_settings import configure_ranks, is_placeholder, read_options
 from flodl_tw.launch.arguments import describe_unused
-from flodl_tw.launch.job import Job, build_launch_settings
+from flodl_tw.launch.hangup import TerminalJob
+from flodl_tw.launch.job import build_launch_settings
 from flodl_tw.launch.node import Node, find_controller_flags
 from flodl_tw.launch.ranks import TorchrunDevices, build_program
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
@@ -148,4 +149,4 @@ def _run_node(
     if settings.startup_failure is None:
         saved = f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err; " if settings.log_dir else ""
         console.show(f"{saved}dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")
-    return run_job(Job(agents, node, JobReporter(reactor, node.registration, settings, console)))
+    return run_job(TerminalJob(agents, node, JobReporter(reactor, node.registration, settings, console)))

@@ -20,7 +20,8 @@ from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import TOKEN_VARIABLE
-from flodl_tw.launch.job import Job, build_run_settings
+from flodl_tw.launch.hangup import TerminalJob
+from flodl_tw.launch.job import build_run_settings
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
@@ -69,7 +70,7 @@ def run(args: Mapping[str, object], program: list[str], environ: Mapping[str, st
         )
 
     controller = LocalController(reactor, controller_settings, console, environ)
-    job = Job(agents, controller, JobReporter(reactor, controller.registration, settings, console))
+    job = TerminalJob(agents, controller, JobReporter(reactor, controller.registration, settings, console))
     server = controller.start_controller(LOOPBACK, 0)
     console.show(f"dashboard: http://{LOOPBACK}:{server.port}/")
     # The token never leaves this process.

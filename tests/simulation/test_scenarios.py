@@ -338,7 +338,7 @@ class Scenarios:
     def test_rank_that_has_left_its_group_gets_time_to_exit(self):
         for secs, host in ((3, "a"), (60, "b")):
             a, b = self.start(options={"max-restarts": 0})
-            self.patch(a.agent._workers.monitor, "has_left_groups", lambda rank: True)
+            self.patch(a.agent.workers.monitor, "has_left_groups", lambda rank: True)
             self.worlds[b.ranks[0].world].end(b.ranks[0], 0, 1, b"Connection closed by peer")
             self.later(secs, faults.crash_rank, self, a)
             self.run_for(12)
@@ -372,7 +372,7 @@ class Scenarios:
         hosts = self.start(options={"hang-timeout": 5})
         for tick in range(15):
             for node in hosts:
-                node.agent._workers.link.send_progress(encode_progress(0, tick, 0, tick < 3, [sample(1)]))
+                node.agent.workers.link.send_progress(encode_progress(0, tick, 0, tick < 3, [sample(1)]))
             self.run_for(1)
         self.assertIs(self.current.state.first_restart_cause.kind, FailureKind.HANG)
         self.assert_statuses(0, 0)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from signal import SIGINT, SIGKILL, SIGTERM
+from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
@@ -32,6 +32,7 @@ from flodl_tw.agent.workers.exit_watcher import ExitWatcher
 from flodl_tw.agent.workers.log_files import ErrorFiles, LogFiles, Uncaught
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.processes import Child, Children
+from flodl_tw.agent.workers.shells import is_fatal
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
@@ -131,6 +132,7 @@ class WorkerGroup:
         )
         self.children.on_overdue = self._report_kill
         self.on_kill: Callable[[RanksKilled], None] = lambda killed: None
+        self.on_fatal_hangup: Callable[[], None] = lambda: None
         self.monitor = RankMonitor(self.clock, self.children, self.environ)
         self._reporter: ErrorReporter = ErrorReporter(
             self.clock, self._errors, self.environ, self._send_error, self.monitor.get_pid, self._await_exit
@@ -274,6 +276,13 @@ class WorkerGroup:
     def signal(self, number: int) -> None:
         """Forward a signal to every rank, but not to flodl's relay process."""
         self.children.signal(number, self._ranks)
+
+    @property
+    def can_survive_hangup(self) -> bool:
+        """Whether this host can carry on after SIGHUP. A rank that appears to handle the signal may yet die of it."""
+        if self._state in (GroupState.STOPPING, GroupState.AWAITING_DECISION):
+            return False
+        return not any(child.running and is_fatal(child.session, SIGHUP) for child in self._ranks)
 
     def restore_files(self) -> None:
         """Recreate the round's log files and error directory if they were removed."""
@@ -427,6 +436,8 @@ class WorkerGroup:
         if child is self._relay:
             self._relay_exited(code)
             return
+        if code in (-SIGHUP, SIGNAL_BASE + SIGHUP):
+            self.on_fatal_hangup()
         index = self._ranks.get(child)
         # A child has no index if its startup failed partway.
         if index is None or self._state is GroupState.RESTARTING:

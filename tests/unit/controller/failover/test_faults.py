@@ -170,7 +170,7 @@ class ShortOutageTests(FaultTestCase):
             for _ in range(secs):
                 payload = encode_progress(0, int(self.now), 0, collectives, [sample(1)] * 2)
                 for host in (a, b):
-                    host.agent._workers.link.send_progress(payload)
+                    host.agent.workers.link.send_progress(payload)
                 self.advance(1)
 
         report(3, 1)
@@ -297,7 +297,7 @@ class FenceTests(FaultTestCase):
         self.assert_replaced_after(FENCE - 2)
 
     def test_protocol_error_keeps_the_fence(self) -> None:
-        self.a.agent._workers.link.send_extension(Ready(7))
+        self.a.agent.workers.link.send_extension(Ready(7))
         self.a.is_frozen = True
         self.assert_replaced_after(FENCE)
 
@@ -424,7 +424,7 @@ class AuthenticationTests(FaultTestCase):
 
     def test_each_connection_has_its_own_key(self) -> None:
         a, _ = self.train()
-        frame = Frame(4, FrameKind.PREAMBLE, frame_tag(a.agent._workers.link.talk.salt, FrameKind.PREAMBLE, b""), b"")
+        frame = Frame(4, FrameKind.PREAMBLE, frame_tag(a.agent.workers.link.talk.salt, FrameKind.PREAMBLE, b""), b"")
         self.assertTrue(self.get_session("a").verify_frame(frame))
         self.reset_link(a)
         self.advance(2)

@@ -57,7 +57,7 @@ class MachineFaultTests(ClusterTestCase):
     def break_gpu(self, host):
         """Make the host's first rank crash on a GPU that needs a reset."""
         reply = HostChanges((Change(ChangeKind.GPU_RESET, "0"),)).to_json()
-        host.agent._workers.responder.handlers["changes"] = lambda request: succeed(reply)
+        host.agent.workers.responder.handlers["changes"] = lambda request: succeed(reply)
         host.exit(-SIGABRT)
 
     def test_new_controller_asks_for_the_evidence_again(self):

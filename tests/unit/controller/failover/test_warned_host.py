@@ -11,7 +11,7 @@ class WarnedHostTests(ClusterTestCase):
         a, b = self.train(spare_ranks=2, max_restarts=5)
         spare = self.add_host("s")
         self.advance(1)
-        a.agent._workers.link.send_extension(GpuWarning("GPU 0 needs a reset"))
+        a.agent.workers.link.send_extension(GpuWarning("GPU 0 needs a reset"))
         self.advance(1)
         self.current.restart("test", "")
         self.advance(5)
