@@ -18,7 +18,8 @@ from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.formatting import format_duration
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.status.report import DONE, RUNNING, Report
+from flodl_tw.core.status.report import CUT_OFF, DONE, RUNNING, STOPPING, Report
+from flodl_tw.core.status.report_evidence import describe_stop
 from flodl_tw.core.status.report_text import RESULT_NAMES
 from flodl_tw.core.status.timeline import UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
@@ -43,6 +44,7 @@ class JobSummary:
     restarts: int | None = None
     cause: str | None = None
     command: tuple[str, ...] = ()
+    display_result: str = UNKNOWN
 
 
 def jobs(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -85,6 +87,7 @@ def _summarize(job: JobRecord, report: Report) -> JobSummary:
         restarts=report.restarts,
         cause=None if report.result in (RUNNING, DONE) else _describe_cause(report),
         command=report.command,
+        display_result=STOPPING if report.result == RUNNING and report.is_stopping else report.display_result,
     )
 
 
@@ -92,11 +95,15 @@ def _describe_cause(report: Report) -> str | None:
     """Return the reason in one line, without the stack frame that would push its exception out of sight."""
     frames = {frame for entry in report.rounds for frame in entry.stack}
     lines = [line for line in report.reason_lines if line not in frames]
-    return "; ".join(lines) or report.reason
+    reason = "; ".join(lines) or report.reason
+    stop = describe_stop(report)
+    if stop is None:
+        return reason
+    return f"{stop}; {reason}" if report.result == CUT_OFF else f"{reason}; {stop}"
 
 
 def _format_row(job: JobSummary, label: str) -> tuple[str, ...]:
-    result = RESULT_NAMES[DONE] if job.result == DONE else job.result
+    result = RESULT_NAMES[DONE] if job.result == DONE else job.display_result
     cause = job.cause or "-"
     if job.result == UNKNOWN and job.secs is not None:
         age = max(0, int(time.time() - job.began_at - job.secs))

@@ -17,7 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from flodl_tw.cli.client import ControllerClient, RequestError
 from flodl_tw.cli.discovery import ControllerFinder, JobEndedError, find_stored_result
 from flodl_tw.config.reader import OptionReader
-from flodl_tw.core.status.report import Report, RoundReport
+from flodl_tw.core.status.report import Report, RoundReport, Stop
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.liveness import describe_writer
 from tests.compat import DATA
@@ -59,6 +59,19 @@ class JobListTests(StoredJobTestCase):
         status, out, err = self.cli("jobs")
         self.assertEqual((status, out, self.list_jobs()), (0, "", []))
         self.assertIn("no job is recorded", err)
+
+    def test_abort_that_an_earlier_release_stored_is_not_called_a_failure(self):
+        self.add(A, "failed", reason="no longer needed", rounds=[RoundReport(0, 0, 5, "failed", kind="aborted")])
+        self.assertEqual(self.list_jobs()[0]["result"], "failed")
+        for command in ("jobs", "report", f"wait --job {A}"):
+            text = self.cli(command)[1]
+            self.assertIn("aborted", text)
+            self.assertNotIn("failed", text)
+
+    def test_job_that_was_killed_while_stopping_names_the_signal(self):
+        self.add(A, "running", stop=Stop(4, 30, "SIGTERM"), writer={"start_ticks": -1})
+        for command in ("jobs", "report"):
+            self.assertIn("killed while it was stopping after SIGTERM", self.cli(command)[1])
 
     def test_running_job_differs_from_a_killed_one(self):
         self.add(A, "running")

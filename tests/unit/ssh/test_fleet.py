@@ -22,7 +22,7 @@ from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.ssh import fleet, output
 from flodl_tw.ssh.fleet import Fleet, FleetSettings
-from flodl_tw.ssh.records import DONE, HELLO, LOG, OUTCOME, READY, format_record
+from flodl_tw.ssh.records import DONE, HELLO, KILLED, LOG, OUTCOME, READY, format_record
 from flodl_tw.ssh.session import Login, Session
 from flodl_tw.testing import ClockedController, make_hello
 
@@ -105,6 +105,14 @@ class FleetTests(SynchronousTestCase):
             dial.send(dial.talk.encode_extension(CanRestart(1)))
         self.advance()
         return sessions
+
+    def test_ranks_that_a_host_kills_after_an_abort_reach_the_report(self):
+        _, session = self.start_training()
+        self.harness.controller.run.abort("enough", "here")
+        self.advance(5)
+        session.say(KILLED, round=0, ranks="damaged")
+        session.say(KILLED, round=0, ranks=[1], grace=5, has_shell=False)
+        self.assertEqual(self.harness.controller.build_report().rounds[0].killed.ranks, (1,))
 
     @property
     def text(self):

@@ -26,10 +26,10 @@ class EffectTests(AbortTestCase):
             self.assertEqual(conn.messages(), [Abort(reason)])
             self.assertTrue(conn.closed)
         if self.hosts:
-            self.line(f"the run has failed: {reason}", level=LogLevel.error)
+            self.line(f"the run was {reason}", level=LogLevel.error)
         else:
             # No host is affected, so this is not an error.
-            self.line(f"closed empty: {reason}", level=LogLevel.info)
+            self.line(f"the run was {reason}", level=LogLevel.info)
 
     def test_abort_closes_window_and_notifies_hosts(self) -> None:
         harness = self.create_harness()
@@ -114,7 +114,7 @@ class EffectTests(AbortTestCase):
         lines = self.lines()
         self.assertTrue(lines[0].startswith("joined: 'h2' from "), lines)
         self.assertIn(f"abort from {REMOTE} (wrong data set): 3 ranks", lines[1])
-        self.assertEqual(lines[2], f"the run has failed: {ABORT_REASON}")
+        self.assertEqual(lines[2], f"the run was {ABORT_REASON}")
 
     def test_dashboard_shows_escaped_reason(self) -> None:
         harness = self.create_harness()

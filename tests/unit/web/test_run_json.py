@@ -110,6 +110,9 @@ class SchemaTests(RunJsonTestCase, ExaminerTestCase):
         harness.turn()
         yield "waiting", self.fetch(harness)
         yield "training", ReportingWorld().straggle(62).report(73, 72, 73, secs=62).fetch()
+        stopping = ReportingWorld()
+        stopping.harness.controller.record_signal("SIGTERM", "h0", is_stop=True)
+        yield "training", stopping.fetch()
 
     def test_documents_match_the_documented_schema(self) -> None:
         known = read_schema()

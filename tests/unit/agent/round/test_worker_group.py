@@ -25,6 +25,7 @@ from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.core.wire.assignment import Assignment, Group
 from flodl_tw.core.wire.extensions import CanRestart, HangDeclared, Present, RollCall, RoundEnded
+from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.rank_errors import RankError
 from tests.unit.agent.links import AgentTestCase
@@ -64,6 +65,7 @@ class FakeChildren:
 
 class Child:
     running = True
+    is_shell = False
     session, bytes_received, last_output_at = 7, 0, 0.0
     stderr_tail = b""
     environ: dict[str, str]
@@ -134,6 +136,35 @@ class HostTestCase(AgentTestCase):
 
     def outcome(self) -> Outcome:
         return self.successResultOf(self.host.done)
+
+
+class TestOverdueRanks(HostTestCase):
+    rounds = True
+
+    def expire_grace(self):
+        self.lines.clear()
+        self.children.on_overdue(self.children.started[1:])
+        return "".join(self.lines)
+
+    def test_restart_names_the_rank_and_the_option(self):
+        self.link.deliver(RoundEnded(3, "a crash", 1))
+        line = self.expire_grace()
+        self.assertIn("rank 1 after --stop-grace (30 s)", line)
+        self.assertNotIn("exec python", line)
+        self.assertEqual(self.link.reports[-1], RanksKilled(3, (1,), 30))
+
+    def test_shell_script_gets_advice(self):
+        self.children.started[1].is_shell = True
+        self.link.deliver(Abort("over"))
+        self.assertIn("exec python", self.expire_grace())
+
+    def test_leftovers_of_finished_ranks_are_not_an_unfinished_save(self):
+        self.assertEqual(self.expire_grace(), "")
+
+    def test_option_is_not_advised_after_a_hang(self):
+        self.host.progress.max_grace = 5
+        self.link.deliver(RoundEnded(3, "a hang", 1))
+        self.assertEqual(self.expire_grace(), "")
 
 
 class TestShutdown(HostTestCase):

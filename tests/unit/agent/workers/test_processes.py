@@ -84,6 +84,23 @@ class StopTests(InMemoryTestCase):
         self.assertEqual(self.finish_times, [0.25])
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
+    def test_children_that_outlast_the_grace_period_are_reported_once(self):
+        child = self.children.start("", ("true",), {}, {})
+        self.children.on_overdue = Mock()
+        self.children.stop()
+        self.clock.pump([1] * 29)
+        self.children.on_overdue.assert_not_called()
+        self.clock.pump([1] * 5)
+        self.children.on_overdue.assert_called_once_with([child])
+
+    def test_children_that_the_user_kills_are_not_overdue(self):
+        self.children.start("", ("true",), {}, {})
+        self.children.on_overdue = Mock()
+        self.children.stop()
+        self.children.kill()
+        self.clock.pump([1] * 5)
+        self.children.on_overdue.assert_not_called()
+
     def start_with_unread_output(self):
         """Start a child whose pipe is paused, and return the list that receives its console output."""
         console, unread = [], [b"last\n", b"first\n"]

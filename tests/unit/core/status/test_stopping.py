@@ -1,0 +1,92 @@
+"""What the status and the report say while a job stops, and afterward."""
+
+from dataclasses import replace
+
+from flodl_tw.cli.status_text import format_result, format_round_history
+from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.status.conditions import name_host_status
+from flodl_tw.core.status.report import KilledRanks
+from flodl_tw.core.status.report_text import format_report
+from flodl_tw.core.wire.extensions import Departing
+from flodl_tw.core.wire.kills import RanksKilled
+from flodl_tw.storage import liveness
+from tests.unit.storage.test_report_writer import WriterTestCase
+
+
+class StoppingTests(WriterTestCase):
+    def setUp(self):
+        super().setUp()
+        self.start(restarts=3)
+        self.controller = self.world.harness.controller
+        self.controller.record_job("a" * 12, ("flodl-tw", "launch"), "train.py")
+        self.train(10)
+
+    def send(self, index, frame):
+        host = self.world.hosts[index]
+        host.send(host.talk.encode_extension(frame))
+        self.world.harness.turn()
+
+    def advance(self, secs):
+        self.world.harness.clock.pump([1] * secs)
+
+    def format_stored(self):
+        return "\n".join(format_report(self.read()))
+
+    def kill_launcher(self):
+        self.patch(liveness, "read_start_ticks", lambda pid: None)
+
+    def test_departure_of_the_launcher_is_not_a_restart(self):
+        self.controller.record_signal("SIGTERM", "h0", is_stop=True)
+        self.send(0, Departing("its agent received SIGTERM"))
+        run = self.world.fetch()
+        self.assertEqual((run["round"], run["restarts"], run["restarts_left"]), (0, 0, 3))
+        self.assertEqual(format_round_history(run), [])
+        self.assertIn("is stopping: the launcher received SIGTERM", format_result("here", Fields(run))[0])
+        self.assertEqual(name_host_status(run["members"][0]["status"], run["display_status"]), "stopping")
+
+    def test_departure_of_another_host_is_a_restart_without_a_spare(self):
+        self.send(1, Departing("its agent received SIGTERM"))
+        run = self.world.fetch()
+        self.assertEqual((run["display_status"], run["restarts"], run["waiting"]), ("restarting", 1, []))
+
+    def test_report_of_an_abort_covers_the_save(self):
+        self.world.run.abort("enough", "here")
+        self.advance(20)
+        self.assertIn("the job is stopping", self.world.fetch()["details"][-1])
+        self.assertIn("the job was stopping", self.format_stored())
+        self.controller.stop()
+        self.advance(20)
+        self.kill_launcher()
+        self.assertIn("aborted after 30 s", self.format_stored())
+        self.assertNotRegex(self.format_stored(), "failed|stopping")
+        self.assertEqual(self.read().result, "failed")
+
+    def test_killed_launcher_keeps_its_first_stop_signal(self):
+        self.controller.record_signal("SIGINT", "h0", is_stop=True)
+        self.controller.record_signal("SIGTERM", "h0", is_stop=True)
+        self.advance(5)
+        self.kill_launcher()
+        self.assertIn("killed while it was stopping after SIGINT", self.format_stored())
+
+    def test_killed_launcher_keeps_a_warning_signal(self):
+        self.controller.record_signal("SIGUSR1", "h0", is_stop=False)
+        self.advance(5)
+        self.kill_launcher()
+        self.assertIn("SIGUSR1", self.format_stored())
+        self.assertNotIn("stopping", self.format_stored())
+
+    def test_killed_ranks_of_all_hosts_are_merged(self):
+        self.world.run.restart("new code", "here")
+        self.advance(1)
+        self.send(2, RanksKilled(0, (2,), 3, has_shell=True))
+        for _ in range(2):
+            self.send(0, RanksKilled(0, (0,), 3))
+        self.advance(5)
+        self.assertEqual(self.read().rounds[0].killed, KilledRanks((0, 2), 2, 3, has_shell=True))
+        self.assertRegex(self.format_stored(), r"ranks 0, 2 after --stop-grace \(3 s\).*exec python")
+
+    def test_kill_of_another_host_or_round_is_ignored(self):
+        killed = RanksKilled(0, (0,), 3)
+        self.send(1, killed)
+        self.send(0, replace(killed, round=7))
+        self.assertIsNone(self.controller.build_report().rounds[0].killed)
