@@ -74,7 +74,8 @@ def describe_report(job: Job, row: Row) -> str:
         return result
     reason = find(r"^  reason +(.*)", text)
     fragment = row.report.partition(": ")[2]
-    return f"{result}: {fragment if fragment and fragment in reason else reason}"
+    explanation = re.sub(r"(?m)^  command .*", "", text)
+    return f"{result}: {fragment if fragment and fragment in explanation else reason}"
 
 
 class StoppingTestCase(AgentTestCase):

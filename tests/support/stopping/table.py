@@ -28,68 +28,68 @@ peer      The same for the second host's command.
 port      Whether the controller's port is ``free`` or ``held``.
 console   The result in the command's summary.
 jobs      The result in ``flodl-tw jobs``.
-report    The first word of the result in ``flodl-tw report``, and a part of the reason.
+report    The first word of the result in ``flodl-tw report``, and a part of the explanation.
 """
 
 from typing import NamedTuple
 
 TABLE = """\
-  | command  | variant  | moment    | event | ranks      | status         | then      | exit | peer | port | console     | jobs        | report
-  | join     |          | alone     | HUP   | -          | waiting        | -         | 129  | -    | held | -           | -           | unknown
-  | join     |          | with peer | INT   | -          | waiting        | -         | 130  | runs | held | -           | -           | unknown
-  | join     |          | training  | TERM  | TERM       | restarting +1  | end       | 143  | -    | held | -           | -           | running
-* | join     |          | training  | close | again      | running +1     | end       | 0    | -    | free | -           | -           | succeeded
-  | join     | handles  | training  | close | HUP        | running        | end       | 0    | -    | free | -           | -           | succeeded
-  | join     |          | training  | abort | TERM       | -              | end       | 1    | -    | free | failed      | -           | failed: operator
-  | join     |          | saving    | KILL  | TERM       | restarting +1  | -         | -9   | -    | held | -           | -           | running
-  | join     |          | between   | close | -          | restarting +1  | -         | 129  | -    | held | -           | -           | running
+  | command  | variant  | moment    | event | ranks      | status        | then | exit | peer | port | console     | jobs        | report
+  | join     |          | alone     | HUP   | -          | waiting       | -    | 129  | -    | held | -           | -           | unknown
+  | join     |          | with peer | INT   | -          | waiting       | -    | 130  | runs | held | -           | -           | unknown
+  | join     |          | training  | TERM  | TERM       | restarting +1 | end  | 143  | -    | held | -           | -           | running
+* | join     |          | training  | close | again      | running +1    | end  | 0    | -    | free | -           | -           | succeeded
+  | join     | handles  | training  | close | HUP        | running       | end  | 0    | -    | free | -           | -           | succeeded
+  | join     |          | training  | abort | TERM       | -             | end  | 1    | -    | free | aborted     | -           | aborted: operator
+  | join     |          | saving    | KILL  | TERM       | restarting +1 | -    | -9   | -    | held | -           | -           | running
+  | join     |          | between   | close | -          | restarting +1 | -    | 129  | -    | held | -           | -           | running
 
-  | run      |          | training  | TERM  | TERM       | waiting +1     | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
-  | run      | once     | training  | INT   | INT        | running        | end       | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
-  | run      |          | training  | HUP   | again      | running +1     | end       | 0    | -    | free | succeeded   | succeeded   | succeeded
-  | run      |          | training  | close | again      | running +1     | end       | 0    | -    | free | -           | succeeded   | succeeded
-* | run      |          | training  | abort | TERM       | aborted        | end       | 1    | -    | free | failed      | failed      | failed: operator
+  | run      |          | training  | TERM  | TERM       | stopping      | end  | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | run      | once     | training  | INT   | INT        | stopping      | end  | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
+  | run      |          | training  | HUP   | again      | running +1    | end  | 0    | -    | free | succeeded   | succeeded   | succeeded
+  | run      |          | training  | close | TERM       | stopping      | end  | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
+* | run      |          | training  | abort | TERM       | aborted       | end  | 1    | -    | free | aborted     | aborted     | aborted: operator
 
-  | launch   |          | alone     | TERM  | -          | ended          | -         | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
-  | launch   |          | alone     | HUP   | -          | waiting        | -         | runs | -    | held | -           | running     | running
-  | launch   |          | alone     | close | -          | waiting        | -         | runs | -    | held | -           | running     | running
-  | launch   |          | alone     | abort | -          | ended          | -         | 1    | -    | free | failed      | failed      | failed: operator
-* | launch   |          | training  | TERM  | TERM       | waiting +1     | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
-  | launch   | slow     | training  | TERM  | TERM       | ended          | -         | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
-  | launch   |          | training  | INT   | INT        | waiting +1     | end       | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
-  | launch   |          | training  | HUP   | again      | running +1     | end       | 0    | -    | free | succeeded   | succeeded   | succeeded
-  | launch   | handles  | training  | HUP   | HUP        | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
-* | launch   |          | training  | close | again      | running +1     | end       | 0    | -    | free | -           | succeeded   | succeeded
-  | launch   | once     | training  | close | -          | ended          | -         | 129  | -    | free | -           | failed      | failed: rank 0
-  | launch   | handles  | training  | close | HUP        | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
-  | launch   | ignores  | training  | close | -          | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
-  | launch   | reraises | training  | close | HUP again  | running +1     | end       | 0    | -    | free | -           | succeeded   | succeeded
-* | launch   | nohup    | training  | close | -          | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
-  | launch   | setsid   | training  | close | -          | running        | end       | 0    | -    | free | -           | succeeded   | succeeded
-  | launch   |          | saving    | TERM  | TERM       | ended          | -         | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
-  | launch   |          | saving    | close | TERM       | ended          | -         | 143  | -    | free | -           | interrupted | interrupted: SIGTERM
-  | launch   |          | saving    | abort | TERM       | interrupted +1 | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
-  | launch   |          | saving    | KILL  | TERM       | ended          | -         | -9   | -    | free | -           | cut-off     | ended: it was killed
-  | launch   |          | between   | INT   | -          | ended          | -         | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
-  | launch   |          | between   | close | -          | restarting +1  | -         | runs | -    | held | -           | running     | running
+  | launch   |          | alone     | TERM  | -          | ended         | -    | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   |          | alone     | HUP   | -          | ended         | -    | 129  | -    | free | -           | failed      | failed: SIGHUP
+  | launch   |          | alone     | close | -          | ended         | -    | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
+  | launch   |          | alone     | abort | -          | ended         | -    | 1    | -    | free | aborted     | aborted     | aborted: operator
+* | launch   |          | training  | TERM  | TERM       | stopping      | end  | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   | slow     | training  | TERM  | TERM       | ended         | -    | 143  | -    | free | interrupted | interrupted | interrupted: --stop-grace
+  | launch   |          | training  | INT   | INT        | stopping      | end  | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
+  | launch   |          | training  | HUP   | again      | running +1    | end  | 0    | -    | free | succeeded   | succeeded   | succeeded
+  | launch   | handles  | training  | HUP   | HUP        | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
+* | launch   |          | training  | close | TERM       | stopping      | end  | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
+  | launch   | once     | training  | close | TERM       | stopping      | end  | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
+  | launch   | handles  | training  | close | HUP        | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   | ignores  | training  | close | -          | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   | reraises | training  | close | HUP        | ended         | -    | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
+* | launch   | nohup    | training  | close | -          | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   | setsid   | training  | close | -          | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   |          | saving    | TERM  | TERM       | ended         | -    | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   |          | saving    | close | TERM       | stopping      | end  | 143  | -    | free | -           | interrupted | interrupted: SIGTERM
+  | launch   |          | saving    | abort | TERM       | interrupted   | end  | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   |          | saving    | KILL  | TERM       | ended         | -    | -9   | -    | free | -           | cut-off     | ended: after SIGTERM
+  | launch   |          | between   | INT   | -          | ended         | -    | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
+  | launch   |          | between   | close | -          | ended         | -    | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
 
-  | head     |          | with peer | TERM  | -          | ended          | -         | 143  | 1    | free | interrupted | interrupted | interrupted: SIGTERM
-  | head     |          | with peer | HUP   | -          | waiting        | -         | runs | runs | held | -           | running     | running
-  | head     |          | with peer | close | -          | waiting        | -         | runs | runs | held | -           | running     | running
-  | head     |          | training  | TERM  | TERM, TERM | waiting +1     | end       | 143  | 1    | free | interrupted | interrupted | interrupted: SIGTERM
-  | head     |          | training  | close | -, TERM    | restarting +1  | again end | 0    | 0    | free | -           | succeeded   | succeeded
+  | head     |          | with peer | TERM  | -          | ended         | -    | 143  | 1    | free | interrupted | interrupted | interrupted: SIGTERM
+  | head     |          | with peer | HUP   | -          | waiting       | -    | runs | runs | held | -           | running     | running
+  | head     |          | with peer | close | -          | ended         | -    | 129  | 1    | free | -           | interrupted | interrupted: SIGHUP
+  | head     |          | training  | TERM  | TERM, TERM | stopping      | end  | 143  | 1    | free | interrupted | interrupted | interrupted: SIGTERM
+  | head     |          | training  | close | TERM, TERM | stopping      | end  | 129  | 1    | free | -           | interrupted | interrupted: SIGHUP
 
-  | worker   |          | with peer | close | -          | waiting        | -         | 129  | runs | held | -           | running     | running
-  | worker   |          | training  | TERM  | TERM, TERM | restarting +1  | end       | 143  | runs | held | -           | running     | running
-  | worker   | once     | training  | INT   | INT, -     | running        | end       | 130  | 1    | free | -           | interrupted | interrupted: SIGINT
-  | worker   |          | training  | close | -, TERM    | restarting +1  | again end | 0    | 0    | free | -           | succeeded   | succeeded
-  | worker   |          | training  | abort | TERM, TERM | aborted        | end       | 1    | 1    | free | failed      | failed      | failed: operator
+  | worker   |          | with peer | close | -          | waiting       | -    | 129  | runs | held | -           | running     | running
+  | worker   |          | training  | TERM  | TERM, TERM | restarting +1 | end  | 143  | runs | held | -           | running     | running
+  | worker   | once     | training  | INT   | INT, -     | running       | end  | 130  | 1    | free | -           | interrupted | interrupted: SIGINT
+  | worker   |          | training  | close | TERM, TERM | restarting +1 | end  | 129  | runs | held | -           | running     | running
+  | worker   |          | training  | abort | TERM, TERM | aborted       | end  | 1    | 1    | free | aborted     | aborted     | aborted: operator
 
-* | hostfile | once     | training  | HUP   | TERM, TERM | running        | end       | 129  | -    | free | interrupted | interrupted | interrupted: SIGHUP
-  | hostfile |          | training  | close | TERM, TERM | waiting +1     | end       | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
-  | hostfile |          | training  | abort | TERM, TERM | aborted        | end       | 1    | -    | free | failed      | failed      | failed: operator
-  | hostfile |          | saving    | HUP   | TERM, TERM | waiting +1     | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
-  | hostfile |          | between   | INT   | -          | ended          | -         | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
+* | hostfile | once     | training  | HUP   | TERM, TERM | stopping      | end  | 129  | -    | free | interrupted | interrupted | interrupted: SIGHUP
+  | hostfile |          | training  | close | TERM, TERM | stopping      | end  | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
+  | hostfile |          | training  | abort | TERM, TERM | aborted       | end  | 1    | -    | free | aborted     | aborted     | aborted: operator
+  | hostfile |          | saving    | HUP   | TERM, TERM | stopping      | end  | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | hostfile |          | between   | INT   | -          | ended         | -    | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
 """  # noqa: E501  One line per row keeps the rows comparable.
 
 
