@@ -16,15 +16,20 @@ class Launcher(Node):
     def __init__(self, job, name, size, node_rank):
         self.exit_status = None
         super().__init__(job, name, size, node_rank)
-        console, server = self.agent.console, job.process.server
-        rendezvous = Rendezvous(None, job.plan.nnodes, "none", JOIN_SECS, 2, is_host=True)
-        hooks = self.agent.hooks = node.Node(self.clock, rendezvous, job.settings, console, {}, can_rename=False)
-        hooks.server = hooks.registration._server = server
-        hooks.registration._directories = []
+        console = self.agent.console
+        hooks = self.agent.hooks
         agents = SimpleNamespace(run=self._run_agent, handle_signal=self.agent.handle_signal, show_log=succeed)
         self._job = Job(agents, hooks, JobReporter(self.clock, hooks.registration, self.agent.settings, console))
         self.running = Deferred.fromCoroutine(self._job.run())
         self.running.addCallbacks(self._exit, job.violations.append)
+
+    def create_hooks(self, console):
+        job = self.cluster
+        rendezvous = Rendezvous(None, job.plan.nnodes, "none", JOIN_SECS, 2, is_host=True)
+        hooks = node.Node(self.clock, rendezvous, job.settings, console, {}, can_rename=False)
+        hooks.server = hooks.registration._server = job.process.server
+        hooks.registration._directories = []
+        return hooks
 
     @property
     def status(self):

@@ -22,7 +22,9 @@ from flodl_tw import server
 from flodl_tw.agent import agent
 from flodl_tw.agent.checks import startup_checks
 from flodl_tw.agent.checks.health import HealthChecker
+from flodl_tw.agent.console import Console
 from flodl_tw.agent.gpu.devices import select_cpu_devices
+from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.outcome import Outcome
 from flodl_tw.agent.round import round_runner
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
@@ -86,11 +88,16 @@ class Host(NoProcess):
         settings = AgentSettings((ADDRESS.host, ADDRESS.port), name, ("/bin/true",), **fields)
         resolver: Any = SimpleNamespace(look_up=lambda host: succeed([host]))
         devices = select_cpu_devices(size)
+        console = self.lines.create_console()
+        hooks = self.create_hooks(console)
         self.agent = agent.Agent(
-            self.clock, settings, devices, {}, self.lines, self, self.lines.create_console(), lambda: 0.5, resolver
+            self.clock, settings, devices, {}, self.lines, self, console, lambda: 0.5, resolver, hooks=hooks
         )
         self.result = Deferred.fromCoroutine(self.agent.run())
         self.result.addCallbacks(lambda outcome: setattr(self, "outcome", outcome), cluster.violations.append)
+
+    def create_hooks(self, console: Console) -> AgentHooks:
+        return AgentHooks()
 
     @property
     def alive(self) -> list[Rank]:
