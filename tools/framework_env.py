@@ -18,7 +18,7 @@ from pathlib import Path
 from tools import torch_env
 from tools.torch_env import NEWEST, BuildError
 
-DIRECTORY = torch_env.CACHE / "frameworks"
+DIRECTORY = torch_env.CACHE / f"frameworks-{NEWEST}"
 REQUIREMENTS = """
 accelerate==1.16.0 lightning==2.6.6 torchvision==0.29.2 transformers==5.27.1
 
@@ -39,7 +39,7 @@ GPT2LMHeadModel(GPT2Config(n_embd=8, n_layer=1, n_head=1))(tokens, labels=tokens
 torchvision.transforms.CenterCrop(2)(torch.ones(3, 4, 4))
 """
 """Also writes the bytecode of the modules that jobs import, which are a small part of those installed."""
-EXTENDED_DIRECTORY = torch_env.CACHE / "frameworks-extended"
+EXTENDED_DIRECTORY = torch_env.CACHE / f"frameworks-extended-{NEWEST}"
 EXTENDED_REQUIREMENTS = """
 deepspeed==0.20.3 hydra-core==1.3.8
 

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 IS_PYTHON_3_10 = sys.version_info < (3, 11)
-NEWEST = "2.14.1" if IS_PYTHON_3_10 else "2.15.0"
+NEWEST = "2.14.1" if IS_PYTHON_3_10 else "2.16.0"
 OLDEST = "2.6.0" if sys.version_info < (3, 14) else "2.9.1"
 """The oldest tested release with a wheel for this Python."""
 LEGACY = "2.1.2"

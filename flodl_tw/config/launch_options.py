@@ -77,6 +77,9 @@ PREFIX_TEMPLATE = CONSOLE.add(
 )
 
 UNUSED = Group("Ignored, with a warning")
+EXIT_BARRIER_TIMEOUT = UNUSED.add(
+    "exit-barrier-timeout", Text("VALUE"), None, "The controller waits for the last node without a time limit."
+)
 for _name, _equivalent in {
     "monitor-interval": "Rank exits are detected immediately.",
     "start-method": "Every rank is a new process.",

@@ -22,11 +22,13 @@ _FLAGS: Final = {flag: option for option in COMMANDS["launch"].options for flag 
 _VARIABLES: Final = {
     "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE": opt.PREFIX_TEMPLATE.name,
     "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": opt.SHUTDOWN_TIMEOUT.name,
+    "TORCH_ELASTIC_EXIT_BARRIER_TIMEOUT": opt.EXIT_BARRIER_TIMEOUT.name,
     **{"PET_" + name.upper().replace("-", "_"): name for name in opt.TORCHRUN_NAMES},
 }
 _UNUSED_VARIABLES: Final = {
     "TORCHELASTIC_ENABLE_FILE_TIMER": "Use --hang-timeout.",
     "TORCHELASTIC_TIMER_FILE": "Use --hang-timeout.",
+    "TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT": "Use --hang-timeout.",
     "TORCHELASTIC_HEALTH_CHECK_PORT": "Probe /state.json on the controller's port.",
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "Set FLODL_TW_MASTER_ADDR=rank0.",
 }

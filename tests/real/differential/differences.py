@@ -191,7 +191,7 @@ RENDEZVOUS = (
     ),
     Difference(
         "`--rdzv-id`",
-        "It is kept with `--standalone` or without an endpoint, and if it is empty. torchrun 2.15 replaces it with a "
+        "It is kept with `--standalone` or without an endpoint, and if it is empty. torchrun 2.16 replaces it with a "
         "random `TORCHELASTIC_RUN_ID`.",
         "`--job` finds the job by this name.",
     ),
@@ -294,7 +294,7 @@ ENVIRONMENT = (
         "No rendezvous options",
         "A single host uses a free port and a random `TORCHELASTIC_RUN_ID`. torchrun 2.6 uses "
         "[port 29500](store.md#programs-that-choose-the-stores-address) and `none`.",
-        "This follows torchrun 2.15, and lets jobs share a machine.",
+        "This follows torchrun 2.16, and lets jobs share a machine.",
     ),
     Difference(
         "`--virtual-local-rank`",

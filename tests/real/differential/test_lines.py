@@ -9,6 +9,7 @@ import unittest
 from contextlib import ExitStack
 from pathlib import Path
 
+from flodl_tw.config.launch_options import TORCHRUN_NAMES
 from tests.real.differential.jobs import TIMEOUT_SECS, TORCHRUN
 from tests.support.ports import free_port
 from tools.torch_env import NEWEST, python_with
@@ -18,7 +19,10 @@ C10D_KEYS = (
     "timeout=1,join_timeout=999999999,last_call_timeout=1,close_timeout=9,heartbeat_timeout=9,read_timeout=60,"
     "keep_alive_interval=5,keep_alive_max_attempt=3,store_type=tcp,is_host=t,unknown=x"
 )
-UNUSED = "--monitor-interval=.05 --start-method=fork --event-log-handler=null --signals-to-handle=SIGTERM"
+UNUSED = (
+    "--monitor-interval=.05 --start-method=fork --event-log-handler=null --signals-to-handle=SIGTERM "
+    "--exit_barrier_timeout=900.5"
+)
 EMPTY = "--rdzv-id= --rdzv-conf= --role= --log-dir= --local-ranks-filter= --log-line-prefix-template="
 STATIC = "--nnodes=2 --master_addr=0.0.0.0 --master_port={port} --rdzv-conf=timeout=300,store_type=file"
 JOBS = {
@@ -45,6 +49,7 @@ for _ in range(1200):
     time.sleep(0.1)
 sys.exit("the other launcher's rank did not start")
 """
+LIST_FLAGS = "from torch.distributed.run import get_args_parser; print(*get_args_parser()._option_string_actions)"
 
 
 class LineTests(unittest.TestCase):
@@ -69,6 +74,11 @@ class LineTests(unittest.TestCase):
                 self.assertEqual(launcher.returncode, 0, f"{launcher.args}\n{errors}")
                 outputs.append(output)
         return outputs
+
+    def test_launch_has_every_option_of_torchrun(self):
+        flags = subprocess.check_output([python_with(NEWEST), "-c", LIST_FLAGS], text=True, timeout=TIMEOUT_SECS)
+        names = {flag[2:].replace("_", "-") for flag in flags.split() if flag.startswith("--")}
+        self.assertEqual(names - TORCHRUN_NAMES, {"help"})
 
     def test_lines_that_train_under_torchrun_train_under_launch(self):
         torchrun = [str(python_with(NEWEST)), "-c", TORCHRUN]

@@ -191,6 +191,15 @@ class OptionTests(unittest.TestCase):
         self.assertEqual((run.rounds.rank_multiple, run.rounds.max_restarts, run.window.cap_secs), (2, 3, 9))
         self.assertEqual(self.options[STOP_GRACE], 7)
 
+    def test_exit_barrier_timeout_is_ignored_with_a_warning(self) -> None:
+        warning = "{} has no effect. The controller waits for the last node without a time limit."
+        for line in ("--exit-barrier-timeout 900", "--exit_barrier_timeout=0.5", "--exit 9"):
+            self.read(line)
+            self.assertEqual(self.warnings, [warning.format("--exit-barrier-timeout")])
+        for name in ("PET_EXIT_BARRIER_TIMEOUT", "TORCH_ELASTIC_EXIT_BARRIER_TIMEOUT"):
+            self.read("", **{name: "900"})
+            self.assertEqual(self.warnings, [warning.format(name)])
+
     def test_device_keywords(self) -> None:
         cpus = min(256, len(os.sched_getaffinity(0)))
         for keyword, count, expected in (("gpu", 3, 3), ("auto", 3, 3), ("cpu", 3, cpus), ("auto", 0, cpus)):
