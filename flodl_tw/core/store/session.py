@@ -25,6 +25,7 @@ MAX_BYTES_PER_FEED: Final = 256 * 1024  # Bounds output: a 10-byte query can req
 MAX_QUERIES_PER_FEED: Final = 256  # Bounds work: one read can hold 65,536 one-byte queries.
 MAX_WAITS: Final = 8  # Per client, to bound wakeups per reactor iteration. torch uses only one.
 MAX_COPY_BYTES: Final = 4096  # Larger values are sent separately from their length, to avoid a copy.
+MAX_LOOKUP_BYTES: Final = MAX_BYTES_PER_FEED - 8  # Fits one write. A Gloo address has 8 bytes per rank of its group.
 
 # Looking up an enum member is slow.
 _GET: Final = int(Opcode.GET)
@@ -79,7 +80,7 @@ class StoreSession:
             return DONE if self.space.has(key) else NOT_ALL
         if data[0] == _GET:
             value = self.space.get(key)
-            return _u64(len(value)) + value if len(value) <= MAX_COPY_BYTES else None
+            return _u64(len(value)) + value if len(value) <= MAX_LOOKUP_BYTES else None
         return DONE if self.space.has(key) and len(self._waits) < MAX_WAITS else None
 
     def feed(self, data: bytes) -> StoreEffects:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import unittest
 
 from flodl_tw.core.store.keyspace import KeySpace
-from flodl_tw.core.store.session import MAX_COPY_BYTES, MAX_QUERIES_PER_FEED, MAX_WAITS, StoreSession
+from flodl_tw.core.store.session import MAX_LOOKUP_BYTES, MAX_QUERIES_PER_FEED, MAX_WAITS, StoreSession
 from flodl_tw.core.store.wire import Opcode, StoreLimits
 from tests.unit.core.store.queries import HELLO, many, q, sent
 
@@ -17,6 +17,7 @@ ANSWERED = (
     many(Opcode.WAIT, b"/key"),
     many(Opcode.WAIT, b"/queue"),
     q(Opcode.GET, b"/key"),
+    q(Opcode.GET, b"/gloo"),
     q(Opcode.GET, b"/absent"),
     q(Opcode.GET, b"/maximum"),
 )
@@ -25,7 +26,8 @@ ANSWERED = (
 def create_session(start: bytes = HELLO) -> StoreSession:
     space = KeySpace(lambda: 0.0, StoreLimits(key_bytes=8))
     space.set(b"/key", b"value")
-    space.set(b"/long", bytes(MAX_COPY_BYTES + 1))
+    space.set(b"/long", bytes(MAX_LOOKUP_BYTES + 1))
+    space.set(b"/gloo", bytes(154 + 8 * 16_384))
     space.push(b"/queue", b"item")
     session = StoreSession(space)
     session.feed(start)
