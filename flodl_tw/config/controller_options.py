@@ -150,9 +150,11 @@ STORE_ADMISSION = TORCH_STORE.add(
     "Allow store access from the IP addresses of the world's hosts, or only through their agents.",
 )
 STORE_MAX_BYTES = TORCH_STORE.add(
-    "store-max-bytes", Size(1 << 20), _store.total_bytes, "Maximum size of a world's store."
+    shared.STORE_MAX_BYTES.name, shared.STORE_MAX_BYTES.type, _store.total_bytes, shared.STORE_MAX_BYTES.help
 )
-STORE_MAX_KEYS = TORCH_STORE.add("store-max-keys", Integer(), _store.total_keys, "Maximum keys in a world's store.")
+STORE_MAX_KEYS = TORCH_STORE.add(
+    shared.STORE_MAX_KEYS.name, shared.STORE_MAX_KEYS.type, _store.total_keys, shared.STORE_MAX_KEYS.help
+)
 
 FLODL = Group("flodl coordinator")
 COORDINATOR = FLODL.add(

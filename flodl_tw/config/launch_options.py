@@ -109,6 +109,7 @@ _COMMON = (
 _RARE = (
     *("rdzv-backend", "rdzv-conf", "run-path", "role", "shutdown-timeout", "stdin", "virtual-local-rank"),
     *("log-line-prefix-template", "advertise", "libtorch", "nccl-version", "dataset-sig", "model-sig"),
+    *("store-max-bytes", "store-max-keys"),
 )
 
 

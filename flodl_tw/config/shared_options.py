@@ -1,7 +1,7 @@
 """Option groups that the controller shares with ``flodl-tw`` commands."""
 
 from flodl_tw.config.option import Group
-from flodl_tw.config.value_types import Duration, ExitCodes, FractionalDuration, Integer, OneOf, Signature, Text
+from flodl_tw.config.value_types import Duration, ExitCodes, FractionalDuration, Integer, OneOf, Signature, Size, Text
 
 AUTHENTICATION = Group("Security")
 TOKEN_FILE = AUTHENTICATION.add(
@@ -50,6 +50,23 @@ HANG_STARTUP_TIMEOUT = RESTARTS.add(
     600,
     "Replaces --hang-timeout before a rank's first collective and while it imports or compiles; 0 means no limit.",
     default_help="--hang-timeout, if set, but at least 600",
+)
+
+# A separate controller has the same options with fixed defaults.
+JOB_STORE = Group("PyTorch store")
+STORE_MAX_BYTES = JOB_STORE.add(
+    "store-max-bytes",
+    Size(1 << 20),
+    None,
+    "Maximum size of a world's store.",
+    default_help="an eighth of the machine's or cgroup's memory, from 256M to 256G",
+)
+STORE_MAX_KEYS = JOB_STORE.add(
+    "store-max-keys",
+    Integer(),
+    None,
+    "Maximum keys in a world's store.",
+    default_help="a million for every 256M of the default --store-max-bytes",
 )
 
 LOGGING = Group("Logging")

@@ -4,25 +4,42 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import Final, Protocol
 
+from flodl_tw.agent.evidence.memory import Memory
 from flodl_tw.agent.outcome import ALL_CLEAN, Outcome
 from flodl_tw.config import command_options, controller_options, shared_options
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.membership.window_policy import WindowSettings
+from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.limits import SCALE_VARIABLE
 from flodl_tw.settings import ControllerSettings
 
+STORE_MEMORY_DIVISOR: Final = 8
+MAX_DEFAULT_STORE_BYTES: Final = 256 << 30
+"""Keeps both of the store's defaults within the ranges of their options."""
+
+
+def choose_store_defaults(memory_bytes: int) -> dict[str, int]:
+    """Return a separate controller's store limits, scaled up to a share of the memory. torchrun has no such limits."""
+    base = StoreLimits()
+    share = min(memory_bytes // STORE_MEMORY_DIVISOR, MAX_DEFAULT_STORE_BYTES)
+    max_bytes = max(share, base.total_bytes)
+    return {
+        shared_options.STORE_MAX_BYTES.name: max_bytes,
+        shared_options.STORE_MAX_KEYS.name: base.total_keys * max_bytes // base.total_bytes,
+    }
+
 
 def build_controller_settings(
     options: OptionReader, command: str, defaults: Mapping[str, object]
 ) -> ControllerSettings:
     """Return the settings of a job's controller, including every option that it shares with ``command``."""
-    values = {"max-restarts": 0, **defaults}
+    values = {"max-restarts": 0, **choose_store_defaults(Memory().read_capacity()), **defaults}
     credentials = (shared_options.TOKEN_FILE, *command_options.CLIENT_TLS.options)
     for option in command_options.COMMANDS[command].options:
         if option.name in controller_options.NAMES and option in options and option not in credentials:

@@ -25,7 +25,9 @@ def start_run(run: Run, address: str, body: bytes) -> dict[str, object]:
     """Close the join window with the ranks that have joined. The body is ignored."""
     window = run.window.settings
     if run.settings.window.start_mode is StartMode.AUTO:
-        raise HttpError(409, "the start mode is auto: run flodl-tw controller with --start manual or --start hybrid")
+        raise HttpError(
+            409, "the start mode is auto: run a separate flodl-tw controller with --start manual or --start hybrid"
+        )
     if not run.is_open:
         raise HttpError(409, f"the join window is not open: the run is {run.phase.value}")
     joined = run.window.usable_ranks

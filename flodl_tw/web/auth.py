@@ -122,7 +122,8 @@ def detect_cross_site(attempt: AuthRequest, token_is_valid: bool, own_names: fro
     if name is not None and (name in own_names or (is_address(name) and "%" not in name)):
         return None
     return (
-        f"its Host {host!r} is not allowed (start flodl-tw controller with --allowed-host {name or 'NAME'}, "
+        f"its Host {host!r} is not allowed (use the controller's IP address, "
+        f"start a separate flodl-tw controller with --allowed-host {name or 'NAME'}, "
         "or send the token as Authorization: Bearer TOKEN)"
     )
 

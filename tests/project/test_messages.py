@@ -1,4 +1,7 @@
-"""A message names only options of the commands that print it, or says which command an option belongs to."""
+"""A message names only options of the commands that print it, or says which command an option belongs to.
+
+``launch`` and ``run`` have a controller too, so it is not enough to tell their users about ``flodl-tw controller``.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ PRINTED_BY = {
         config/cluster_file: config/coordinator: config/failover: config/listener: controller/failover: coordinator/
         core/membership/window_policy:WindowSettings core/status/diagnostics:_check_failover core/store/world_store:
         daemon/ forwarding/ logs/event_log: logs/observers: mux/peeker: net/sockets: settings: storage/state_
-        tap: torchrun/
+        tap: torchrun/ core/membership/window_policy:describe_formation
     """,
 }
 NOT_MESSAGES = re.compile(
@@ -53,9 +56,13 @@ NOT_MESSAGES = re.compile(
 """Help text, descriptions for the reference pages, CSS, and parts of shell commands."""
 IN_USE = re.compile(
     r"a larger MAX in --nnodes MIN:MAX|"
+    r"controller uses --tls-required|controller --(on-loss continue|max-rejects|after-run rearm)|"
+    r"--target-ranks, --max-ranks and --spare-ranks|"
     r"\(--persist\)|refused with --tls-required|ignores --node-rank and --nnodes|\S+ \(or --nproc\)"
 )
-"""Phrases that are printed only if the user has set the option, or that give each command's spelling."""
+"""Phrases that are printed only where the option applies, or that give each command's spelling."""
+HAS_WAY_OUT = re.compile(r"separate flodl-tw controller|the cluster file's")
+"""Phrases that tell a user of ``launch`` how to get the effect of a controller's option."""
 OTHER_PROGRAM = re.compile(r"\b(docker|fdl|nvidia-smi|srun|torchrun)\b[^;,)]*")
 
 
@@ -92,10 +99,15 @@ def find_rejected(text: str, command: str) -> list[str]:
     """Return the options in ``text`` that neither ``command`` nor a command that the text names accepts."""
     text = OTHER_PROGRAM.sub("", IN_USE.sub("", text))
     named = re.findall(r"flodl-tw (\w+)", text) + re.findall(r"(\w+) --", text)
+    if command in ("launch", "run") and not HAS_WAY_OUT.search(text):
+        named = [name for name in named if name != "controller"]
     accepted = OPTIONS[command].union(*(OPTIONS.get(name, ()) for name in named))
     if command == "launch" and "--master-addr rank0" in text and "join" not in named:
         # launch would take rank0 for a host name.
         accepted.remove("master-addr")
+    if command == "launch" and "controller" not in named and "--backend cpu" in text and "tunnel" not in text:
+        # launch accepts it only with --cluster, the only mode that has tunnels.
+        accepted.remove("backend")
     flags = re.findall(r"(?<![\w-])--([a-z][a-z-]+)", text)
     # A flag that ends with a dash continues with a value of its f-string.
     return [flag for flag in flags if not any(re.fullmatch(re.sub("-$", "-.+", flag), name) for name in accepted)]
@@ -117,8 +129,11 @@ class MessageTests(unittest.TestCase):
     def test_message_in_a_new_module_is_checked(self) -> None:
         self.assertIn("launch", find_commands("core/new:f"))
         for source, expected in (
-            ("f'raise --store-max-{unit}'", ["store-max-"]),
-            ("f'raise flodl-tw controller --store-max-{unit}'", []),
+            ("f'raise --store-max-{unit}'", []),
+            ("f'raise --max-pending-{unit}'", ["max-pending-"]),
+            ("'raise flodl-tw controller --max-pending'", ["max-pending"]),
+            ("'use a separate flodl-tw controller --max-pending'", []),
+            ("'use --backend cpu'", ["backend"]),
             ("'use flodl-tw status --drain'", ["drain"]),
             ("'use --master-addr rank0'", ["master-addr"]),
             ("'use srun --overlap, --max-restarts or --persist'", ["persist"]),

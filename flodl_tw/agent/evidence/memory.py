@@ -1,7 +1,8 @@
-"""Counts the processes that the kernel's OOM killer has ended."""
+"""Reads the memory limit, and counts the processes that the kernel's OOM killer has ended."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,6 +46,12 @@ class Memory:
         now = self.read(job)
         if kills := count_kills(before, now):
             yield Change(ChangeKind.OOM_KILL, "", kills, now.peak_bytes, now.limit_bytes, now.is_shared)
+
+    def read_capacity(self) -> int:
+        """Return the machine's memory in bytes, or the tightest limit of this process's cgroups if that is lower."""
+        groups, (_, _, limit) = self._list_cgroups()
+        limits = [read_number(group / limit) or UNLIMITED for group in groups]
+        return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *limits])
 
     def _list_cgroups(self) -> tuple[list[Path], tuple[str, str, str]]:
         """Return the agent's cgroup followed by its ancestors, and the names of their files."""

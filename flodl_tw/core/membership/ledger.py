@@ -86,7 +86,9 @@ class Ledger:
     ) -> None:
         self.joined_ranks = 0
         self.max_ranks = max_ranks
-        self.max_ranks_source = "flodl-tw controller --target-ranks, which equals the quorum"
+        self.max_ranks_source = (
+            "flodl-tw controller --target-ranks or the cluster file's target, which equals the quorum"
+        )
         """The options that set the rank limit, for messages."""
         self.spares: dict[Member, None] = {}
         self.world_ranks = 0

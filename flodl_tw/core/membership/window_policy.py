@@ -198,7 +198,7 @@ def decide_window(settings: WindowSettings, now: WindowStatus) -> WindowDecision
         return Failed(
             f"the run was not started within the maximum join timeout ({format_cap(settings)}), with "
             f"{format_count(now.joined_ranks, 'rank')} waiting; start it sooner, "
-            "or raise flodl-tw controller --max-join-timeout"
+            "or raise flodl-tw controller --max-join-timeout or the cluster file's max_join_timeout"
         )
     return Failed(
         f"quorum not met: {format_fraction(now.joined_ranks, settings.min_rank_start, 'rank')} joined "

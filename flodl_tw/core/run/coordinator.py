@@ -12,7 +12,10 @@ from flodl_tw.core.wire.rank_errors import RankError
 
 MIN_WORLD_SIZE: Final = 2
 """flodl's launcher panics in a world of one rank."""
-MISSING_HINT: Final = "a flodl Trainer program needs a coordinator: use flodl-tw controller --coordinator PROGRAM"
+MISSING_HINT: Final = (
+    "a flodl Trainer program needs a coordinator: "
+    "use flodl-tw launch --cluster FILE, or a separate flodl-tw controller --coordinator PROGRAM"
+)
 _RELAY_UNREACHABLE = re.compile(r"connect to 127\.0\.0\.1:[0-9]+ failed after [0-9]+ attempts")
 
 

@@ -204,7 +204,10 @@ class TargetExceeded(RunEvent):
 
     @property
     def text(self) -> str:
-        hint = f"for an exact size, use flodl-tw controller --min-rank-start {self.target} --target-ranks {self.target}"
+        hint = (
+            "for an exact size, use a separate flodl-tw controller "
+            f"--min-rank-start {self.target} --target-ranks {self.target}"
+        )
         return f"the last host took the world over its target of {format_count(self.target, 'rank')}; {hint}"
 
 
@@ -535,7 +538,7 @@ class StoreNearlyFull(RunEvent):
 
     @property
     def text(self) -> str:
-        hint = f"delete unused keys or raise flodl-tw controller --store-max-{self.unit}"
+        hint = f"delete unused keys or raise --store-max-{self.unit} where the controller runs"
         return f"the store is nearly full, with {self.used} of {self.limit} {self.unit}; {hint}"
 
 

@@ -456,6 +456,6 @@ def create_closed_refusal(phase: Phase, *, has_nnodes: bool = False) -> Refusal:
         hint += "; to admit late hosts, " + (
             "start the job with --max-restarts, and a larger MAX in --nnodes MIN:MAX"
             if has_nnodes
-            else "use flodl-tw controller with --max-ranks or --spare-ranks"
+            else "use a separate flodl-tw controller with --max-ranks or --spare-ranks"
         )
     return Refusal(RefusalCode.WINDOW_CLOSED, f"the run is {phase.value}, and its join window is closed", hint)

@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from flodl_tw.agent.console import Console
+from flodl_tw.agent.evidence.memory import Memory
 from flodl_tw.agent.gpu.devices import Gpu, Inventory
 from flodl_tw.agent.gpu.numa import find_local_cpus
 from flodl_tw.cli.main import build_parser
@@ -17,7 +18,7 @@ from flodl_tw.config.launch_options import NPROC_PER_NODE
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.agent_settings import read_options
 from flodl_tw.launch.arguments import describe_unused, split_arguments
-from flodl_tw.launch.job import build_launch_settings
+from flodl_tw.launch.job import build_launch_settings, build_run_settings
 from flodl_tw.launch.ranks import choose_devices
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.testing import ClockedController
@@ -199,6 +200,33 @@ class OptionTests(unittest.TestCase):
         for name in ("PET_EXIT_BARRIER_TIMEOUT", "TORCH_ELASTIC_EXIT_BARRIER_TIMEOUT"):
             self.read("", **{name: "900"})
             self.assertEqual(self.warnings, [warning.format(name)])
+
+    def test_store_limits_grow_with_memory_unless_they_are_set(self) -> None:
+        for gib, line, expected in (
+            (1, "", (256 << 20, 1_000_000)),
+            (64, "", (8 << 30, 32_000_000)),
+            (32_768, "", (256 << 30, 1_024_000_000)),
+            (64, "--store-max-bytes 1M", (1 << 20, 32_000_000)),
+            (64, "--store-max-keys 5", (8 << 30, 5)),
+        ):
+            job = self.read(line)
+            with patch.object(Memory, "read_capacity", return_value=gib << 30):
+                for settings in (build_launch_settings(self.options, job, None), build_run_settings(self.options, 1)):
+                    self.assertEqual((settings.run.store.total_bytes, settings.run.store.total_keys), expected)
+
+    def test_memory_is_the_least_of_the_machine_and_its_cgroups(self) -> None:
+        for cgroup, files, expected in (
+            ("", {}, 4096),
+            ("0::/job/step", {"job/memory.max": "1000", "job/step/memory.max": "max"}, 1000),
+            ("0::/job", {"job/memory.max": "5000"}, 4096),
+            ("4:memory:/docker/1", {"memory/memory.limit_in_bytes": "2000"}, 2000),
+        ):
+            paths = {"proc/self/cgroup": cgroup} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+            with tempfile.TemporaryDirectory() as root, patch("os.sysconf", return_value=64):
+                for name, text in paths.items():
+                    Path(root, name).parent.mkdir(parents=True, exist_ok=True)
+                    Path(root, name).write_text(text)
+                self.assertEqual(Memory(Path(root)).read_capacity(), expected, files)
 
     def test_device_keywords(self) -> None:
         cpus = min(256, len(os.sched_getaffinity(0)))

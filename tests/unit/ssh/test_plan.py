@@ -59,6 +59,11 @@ class HostfilePlanTests(PlanTestCase):
         self.assertEqual((plan.nnodes, plan.controller.run.rounds.spare_ranks), ((3, 3), 0))
         self.assertEqual([plan.can_form(plan.hosts[:count]) for count in (2, 3)], [False, True])
 
+    def test_store_limits_are_those_of_launch(self):
+        with patch("flodl_tw.launch.job.Memory.read_capacity", return_value=64 << 30):
+            limits = self.plan("--store-max-keys 5").controller.run.store
+        self.assertEqual((limits.total_bytes, limits.total_keys), (8 << 30, 5))
+
     def test_extra_hosts_are_spares(self):
         plan = self.plan("--nnodes 2")
         self.assertEqual((plan.max_hosts, plan.controller.run.rounds.spare_ranks), (2, 4))
