@@ -20,6 +20,7 @@ from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.run.events import StoreNearlyFull
 from flodl_tw.core.store.session import StoreEffects, StoreSession
 from flodl_tw.core.store.world_store import WorldStore
+from flodl_tw.mux.capacity import RAISE_LIMIT_HINT
 from flodl_tw.mux.peeker import IChannel, IChannelContext, IChannelFactory, Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import IStream, send
@@ -35,9 +36,14 @@ KEPT_WORLDS: Final = 2
 """Number of worlds whose keys are kept for open connections: the current one and the last that used the store."""
 
 
+def _is_member(peeker: Peeker, store: WorldStore) -> bool:
+    return peeker.authorized_store is store or store.admits(peeker.address)
+
+
 @implementer(IChannelFactory)
 class StoreFactory:
     def __init__(self, mux: IChannelContext, controller: Controller) -> None:
+        self._mux = mux
         self._clock = mux.clock
         self._controller = controller
         # Weak references free an old world's keys when its last connection closes.
@@ -45,6 +51,7 @@ class StoreFactory:
         self._queued: deque[StoreProtocol] = deque()
         self._is_scheduled = False
         self._stalls = StoreStallMonitor(mux, controller)
+        mux.on_channel_full = self._record_refusal
 
     def buildProtocol(self, peeker: Peeker) -> StoreProtocol:
         return StoreProtocol(self, peeker)
@@ -57,7 +64,7 @@ class StoreFactory:
             reason = "no world has formed yet"
         elif run.is_over:
             reason = "the world's hosts have all left"
-        elif peeker.authorized_store is not store and not store.admits(peeker.address):
+        elif not _is_member(peeker, store):
             reason = store.refusal_reason
             if awaited := store.format_unseen_hosts():
                 reason += (
@@ -70,6 +77,9 @@ class StoreFactory:
             self._retain(store)
             store.keys.on_nearly_full = partial(self._warn_nearly_full, run.run_id)
             self._stalls.start()
+            if self._mux.is_full():
+                # Further ranks wait in the listen backlog until they time out.
+                store.keys.limit_error = self._mux.capacity.describe_shortage()
             return store
         peeker.drop(DropReason.STORE_REFUSED, f"on the store channel: {reason}")
         return None
@@ -78,6 +88,11 @@ class StoreFactory:
         """Schedule a client's unsent replies and buffered queries for a later reactor iteration."""
         self._queued.append(client)
         self._schedule()
+
+    def _record_refusal(self, peeker: Peeker, reason: str) -> None:
+        store = self._controller.run.store
+        if store is not None and _is_member(peeker, store):
+            store.keys.limit_error = f"the controller refused a rank's connection: {reason}; {RAISE_LIMIT_HINT}"
 
     def _warn_nearly_full(self, run_id: str, unit: str, used: int, limit: int) -> None:
         self._controller.journal.publish(run_id, StoreNearlyFull(unit, used, limit))

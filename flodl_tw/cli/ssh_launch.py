@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.settings import AgentSettings
@@ -26,6 +27,8 @@ from flodl_tw.launch.slurm import read_step
 from flodl_tw.net.sockets import raise_descriptor_limit
 from flodl_tw.ssh.fleet import Fleet
 from flodl_tw.ssh.plan import build_fleet_settings, build_logins, read_plan, read_ssh_configs
+
+PIPES_PER_HOST: Final = 3
 
 
 class FleetController(LocalController):
@@ -70,4 +73,5 @@ def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mappin
     settings = AgentSettings(endpoint, name, (*python, *program), log_dir=log_dir)
     console.show(f"dashboard: http://{format_endpoint(*endpoint)}/")
     fleet = Fleet(reactor, server.controller, logins, fleet_settings, console)
-    return run_job(Job(fleet, controller, JobReporter(reactor, controller.registration, settings, console)))
+    reporter = JobReporter(reactor, controller.registration, settings, console, PIPES_PER_HOST * len(logins))
+    return run_job(Job(fleet, controller, reporter))

@@ -30,6 +30,10 @@ class StoreError(ValueError):
     """A store client sent a malformed query or exceeded a limit."""
 
 
+class StoreLimitError(StoreError):
+    """A store client exceeded a limit."""
+
+
 class ViolationError(Exception):
     """A member sent a message that is not allowed in its current state."""
 

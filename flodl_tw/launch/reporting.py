@@ -32,6 +32,7 @@ class JobReporter:
     registration: Registration
     settings: AgentSettings
     console: Console
+    ssh_pipes: int = 0
 
     def __post_init__(self) -> None:
         self.registration.script = find_script_name(self.settings.program)
@@ -59,6 +60,16 @@ class JobReporter:
             await self._write(path, partial(write_atomically, path, text), "check the disk")
         if (summary := server.controller.finish_summary()) is not None:
             self.console.show_block(summary.lines, summary.level)
+        self._warn_of_shortage(server)
+
+    def _warn_of_shortage(self, server: ControllerServer) -> None:
+        """Name a lack of descriptors that the store could not see, such as one that kept hosts from joining."""
+        run = server.controller.run
+        is_named = run.store is not None and run.store.keys.limit_error is not None
+        if run.state.failure is None or is_named:
+            return
+        if shortage := server.capacity.describe_shortage(self.ssh_pipes):
+            self.console.show(shortage, "warn")
 
     async def write_error_file(self, record: bytes, cause: str, status: int) -> None:
         """Describe the failure in the launcher's own error file, if the caller has named one."""

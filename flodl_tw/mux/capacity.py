@@ -24,6 +24,7 @@ RESERVED_DIVISOR: Final = 4
 """1/N of all connections are reserved for joins and the operator."""
 PER_ADDRESS_DIVISOR: Final = 4
 """One address may use 1/N of the ranks' connection limit on each channel."""
+RAISE_LIMIT_HINT: Final = "raise the hard limit on file descriptors (ulimit -Hn, LimitNOFILE) where the controller runs"
 _log = Logger()
 
 
@@ -32,6 +33,7 @@ class Capacity:
 
     def __init__(self, clock: IReactorTime, max_connections: int, accepts: int = MAX_ACCEPTS) -> None:
         self.max_connections = max_connections
+        self._peak = 0
         self._clock = clock
         self._max_accepts = accepts
         self._open = 0
@@ -69,11 +71,22 @@ class Capacity:
     def record_open(self) -> None:
         """Count an incoming or outgoing connection."""
         self._open += 1
+        self._peak = max(self._peak, self._open)
         self._throttle_port()
 
     def record_close(self) -> None:
         self._open -= 1
         self._throttle_port()
+
+    @property
+    def is_full(self) -> bool:
+        return self._open >= self.max_connections
+
+    def describe_shortage(self, other_descriptors: int = 0) -> str | None:
+        """Return a message if connections and ``other_descriptors`` have ever used the whole budget."""
+        if self._peak + other_descriptors < self.max_connections:
+            return None
+        return f"the controller ran short of file descriptors with {self._peak} connections open; {RAISE_LIMIT_HINT}"
 
     @property
     def max_rank_connections(self) -> int:

@@ -83,6 +83,7 @@ class MuxFactory(ServerFactory):
         self.divert: DivertCallback = divert or (lambda peeker, transport, head: False)
         self._close_callbacks: list[Callable[[], None]] = []
         self.on_drop: Callable[[str, DropReason, str], None] = lambda address, code, reason: None
+        self.on_channel_full: Callable[[Peeker, str], None] = lambda peeker, reason: None
         self.limited_log = RateLimitedLog(clock)
         self.at_close(self.limited_log.clear)
         self.peek_deadlines: DeadlineQueue[Peeker] = self.create_deadline_queue(limits.peek, self._peek_expired)
@@ -95,6 +96,10 @@ class MuxFactory(ServerFactory):
 
     def __len__(self) -> int:
         return len(self._connections)
+
+    def is_full(self) -> bool:
+        # Pending connections may be a stranger's, and are evicted to make room.
+        return self.capacity.is_full and not self.pending
 
     def buildProtocol(self, addr: IAddress | None) -> Peeker:  # type: ignore[override]  # a peeker is an IProtocol
         """Build the protocol that routes a new connection by its first bytes. A non-TCP address counts as loopback."""

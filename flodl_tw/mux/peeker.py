@@ -110,6 +110,10 @@ class IChannelContext(Interface):
     capacity: Capacity = Attribute("The file descriptor budget.")
     limited_log: RateLimitedLog = Attribute("The log for messages that peers can trigger.")
     tls: TlsTerminator | None = Attribute("The port's TLS support, or None if it is off.")
+    on_channel_full: Callable[[Peeker, str], None] = Attribute("Called when the budget refuses a rank's connection.")
+
+    def is_full() -> bool:
+        """Return whether connections that have completed their handshake use the whole file descriptor budget."""
 
     def create_deadline_queue(seconds: float, expired: Callable[[Item], None]) -> DeadlineQueue[Item]:
         """Create a deadline queue that is cleared when the multiplexer closes."""
@@ -136,6 +140,7 @@ class Mux(Protocol):
     foreign_peers: deque[str]
     limited_log: RateLimitedLog
     on_drop: Callable[[str, DropReason, str], None]
+    on_channel_full: Callable[[Peeker, str], None]
     peek_deadlines: DeadlineQueue[Peeker]
     pending: PendingConnections[Peeker]
     routes: Mapping[bytes, IChannelFactory]
@@ -362,6 +367,7 @@ class Peeker:
                 return
             refusal = self._mux.capacity.reserve(self, self.address, name, count)
             if refusal is not None:
+                self._mux.on_channel_full(self, refusal)
                 self.drop(DropReason.CHANNEL_FULL, refusal)
                 return
         if factory is not None:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from flodl_tw.core.errors import StoreError
+from flodl_tw.core.errors import StoreError, StoreLimitError
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.store.key_owners import ADDRESS_PREFIX, find_key_owner
 from flodl_tw.core.store.waits import AwaitedKey, Wait, WaitQueues, decode_key
@@ -42,7 +42,7 @@ class KeySpace:
         self.on_nearly_full: Callable[[str, int, int], None] = lambda unit, used, limit: None
         """Called at most once for ``keys`` and once for ``bytes``."""
         self.limit_error: str | None = None
-        """The error of the last operation that exceeded a store-wide limit."""
+        """The last limit that cost a client its connection. The round's failure names it."""
         self.has_reused_address = False
         """Whether an address of the default process group was overwritten, as happens if it is initialized again."""
         self.has_reused_subgroup_address = False
@@ -218,20 +218,18 @@ class KeySpace:
         if keys and (total := len(self._values) + self.items + keys) > self._keys_threshold:
             limit = self.limits.total_keys
             if total > limit:
-                self.limit_error = (
-                    f"the store reached its limit of {limit} keys; raise flodl-tw controller --store-max-keys"
+                raise StoreLimitError(
+                    f"the store reached its limit of {limit} keys; raise --store-max-keys where the controller runs"
                 )
-                raise StoreError(self.limit_error)
             self._keys_threshold = limit
             self.on_nearly_full("keys", total, limit)
         if size > 0 and (total := self.stored_bytes + self.buffered_bytes + size) > self._bytes_threshold:
             limit = self.limits.total_bytes
             if total > limit:
-                self.limit_error = (
+                raise StoreLimitError(
                     f"adding {size} bytes to {total - size} would exceed the store's limit of {limit}; "
-                    "raise flodl-tw controller --store-max-bytes"
+                    "raise --store-max-bytes where the controller runs"
                 )
-                raise StoreError(self.limit_error)
             self._bytes_threshold = limit
             self.on_nearly_full("bytes", total, limit)
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
-from flodl_tw.core.errors import StoreError
+from flodl_tw.core.errors import StoreError, StoreLimitError
 from flodl_tw.core.store.keyspace import KeySpace
 from flodl_tw.core.store.waits import Wait
 from flodl_tw.core.store.wire import VALIDATE_MAGIC, Opcode, Query, QueryReader
@@ -104,6 +104,8 @@ class StoreSession:
                 out.has_more = self._rest is not None or self._budget <= 0 or not left
         except StoreError as error:
             out.close = str(error)
+            if isinstance(error, StoreLimitError):
+                self.space.limit_error = out.close
             self.close()
         return out
 
@@ -208,7 +210,7 @@ class StoreSession:
 
     def _check_wait_limit(self) -> None:
         if len(self._waits) >= MAX_WAITS:
-            raise StoreError(f"too many pending waits: the limit is {MAX_WAITS} per client")
+            raise StoreLimitError(f"too many pending waits: the limit is {MAX_WAITS} per store client")
 
     def _reply_or_defer(self, wait: Wait | None) -> None:
         if wait is None:

@@ -13,7 +13,7 @@ from enum import IntEnum
 from itertools import chain, repeat
 from typing import Final
 
-from flodl_tw.core.errors import StoreError
+from flodl_tw.core.errors import StoreError, StoreLimitError
 
 VALIDATE_MAGIC: Final = 0x3C85F7CE
 
@@ -159,7 +159,9 @@ class QueryReader:
                 length = _length_at(data, offset)[0]
                 if length > max_sizes[kind]:
                     label = "key" if kind == _KEY else "value"
-                    raise StoreError(f"a {label} of {length} bytes is over the limit of {max_sizes[kind]}")
+                    raise StoreLimitError(
+                        f"a store {label} of {length} bytes is over the limit of {max_sizes[kind]}; shorten it"
+                    )
                 stop = body + length
                 if stop > end:
                     break
@@ -190,7 +192,7 @@ class QueryReader:
         """Return the field types of a multi-key query's arguments, lazily, so that a huge count allocates nothing."""
         count = self._number
         if count > self._max_keys:
-            raise StoreError(f"{count} keys in one query are over the limit of {self._max_keys}")
+            raise StoreLimitError(f"{count} keys in one store query are over the limit of {self._max_keys}; split it")
         if self._opcode == Opcode.MULTI_SET:
             return chain.from_iterable(repeat((_KEY, _VALUE), count))
         return repeat(_KEY, count)

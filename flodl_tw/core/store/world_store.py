@@ -17,6 +17,10 @@ MAX_LISTED_WAITS = 20  # The longest waits are reported first.
 MAX_LISTED_HOSTS = 4  # Hosts named in a refusal.
 MEMBERS_ONLY = "only hosts of the current world may use the store (if you trust this address, add it with --advertise)"
 AGENTS_ONLY = "--store-admission agent forbids direct connections: do not override MASTER_ADDR or MASTER_PORT"
+UNREAD_LIMIT = (
+    "the store evicted its slowest reader, because unread values exceeded twice its size limit; "
+    "raise --store-max-bytes where the controller runs"
+)
 MAX_KEY_CHARS = 200  # For display; a key can have thousands of characters.
 
 
@@ -96,7 +100,8 @@ class WorldStore:
         while self._unread_bytes > 2 * self.keys.limits.total_bytes:
             slowest = next(iter(self.unread))
             self.finish_read(slowest)
-            slowest.evict("evicted to free memory: the client is not reading a large value")
+            self.keys.limit_error = UNREAD_LIMIT
+            slowest.evict(UNREAD_LIMIT)
 
     def finish_read(self, client: StoreClient) -> None:
         """Stop tracking the client's long value, if it has one."""

@@ -112,12 +112,12 @@ class ValueLimitTests(StoreTestCase):
         with suppress(BrokenPipeError, ConnectionResetError):
             client.socket.sendall(q(Opcode.SET, b"/3", VALUE))
         self.assertTrue(is_closed_by_peer(client.socket))
-        controller.wait_for_log("20971520; raise flodl-tw controller --store-max-bytes")
+        controller.wait_for_log("20971520; raise --store-max-bytes")
         other = self.client(controller)
         self.assertEqual(other.query(q(Opcode.GETNUMKEYS), 8), i64(2))
         other.socket.sendall(q(Opcode.SET, b"/3", b"") + q(Opcode.SET, b"/4", b""))
         self.assertTrue(is_closed_by_peer(other.socket))
-        controller.wait_for_log("3 keys; raise flodl-tw controller --store-max-keys")
+        controller.wait_for_log("3 keys; raise --store-max-keys")
 
 
 class SlowReaderTests(StoreTestCase):

@@ -361,15 +361,15 @@ class TestLimits(StoreCase):
 
     def test_oversized_length_is_rejected_before_its_payload(self) -> None:
         for request, reason in (
-            (b"\x03" + struct.pack("<Q", 17), "a key of 17 bytes .*limit of 16"),
-            (b"\x01" + text(b"/k") + struct.pack("<Q", 65), "a value of 65 bytes .*limit of 64"),
+            (b"\x03" + struct.pack("<Q", 17), "a store key of 17 bytes .*limit of 16"),
+            (b"\x01" + text(b"/k") + struct.pack("<Q", 65), "a store value of 65 bytes .*limit of 64"),
             (
                 b"\x02" + text(b"/k") + text(b"") + struct.pack("<Q", 1 << 63),
-                f"a value of {1 << 63} bytes .*limit of 64",
+                f"a store value of {1 << 63} bytes .*limit of 64",
             ),
             (many(Opcode.CHECK, count=5), "5 keys .*limit of 4"),
             (many(Opcode.WAIT, count=(1 << 64) - 1), f"{(1 << 64) - 1} keys .*limit of 4"),
-            (many(Opcode.MULTI_SET, b"/k", b"x" * 65, count=1), "a value of 65 bytes .*limit of 64"),
+            (many(Opcode.MULTI_SET, b"/k", b"x" * 65, count=1), "a store value of 65 bytes .*limit of 64"),
         ):
             with self.subTest(reason):
                 self.assert_closed(self.client(), request, reason)

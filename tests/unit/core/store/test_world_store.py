@@ -80,7 +80,7 @@ class TestReads(WorldStoreTestCase):
         self.assertEqual(list(store.unread), [a, b, c])
         store.track_read(d, newest)
         self.assertEqual(list(store.unread), [c, d])
-        self.assertIn("not reading", a.eviction_reason)
+        self.assertIn("slowest reader", a.eviction_reason)
         self.assertEqual([bool(client.eviction_reason) for client in (a, b, c, d)], [True, True, False, False])
 
     def test_new_read_releases_the_previous_value(self) -> None:
