@@ -61,6 +61,7 @@ SECTIONS = {
     "flodl": Section("flodl", "flodl's launcher"),
     "forwarding": Section("forward"),
     "store": Section("store", "TCPStore", "^WAIT.*queries"),
+    "gloo": Section("gloo"),
     "tls": Section("tls --rounds 3", "plaintext", "^the same"),
     "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU"),
 }
