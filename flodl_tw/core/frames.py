@@ -14,6 +14,7 @@ MAX_NAME_CHARS: Final = 300
 MAX_CODE_CHARS: Final = 200
 MAX_INNER_FRAMES: Final = 64
 MAX_OUTER_FRAMES: Final = 32
+MAX_STACK_FRAMES: Final = MAX_INNER_FRAMES + 1 + MAX_OUTER_FRAMES
 
 _INSTALLED: Final = r"/(?:site|dist)-packages/"
 _INFRASTRUCTURE: Final = "|".join(
@@ -32,6 +33,8 @@ class StackFrame(NamedTuple):
     line: int
     code: str = ""
     """The source line, if it is known."""
+    is_changed: bool = False
+    """Whether the file was modified after the rank started, so that ``code`` may not be what the rank is running."""
 
     @classmethod
     def sanitized(cls, function: str, file: str, line: int | str, code: str = "") -> StackFrame:
@@ -39,10 +42,17 @@ class StackFrame(NamedTuple):
         function, file = (make_printable(redact_secrets(text), MAX_NAME_CHARS) for text in (function, file))
         return cls(function, file, int(line) & MAX_U32, make_printable(redact_secrets(code.strip()), MAX_CODE_CHARS))
 
+    def to_json(self) -> dict[str, object]:
+        fields = self._asdict()
+        if not self.is_changed:
+            del fields["is_changed"]
+        return fields
+
     def __str__(self) -> str:
         if self.file == GAP.file:
             return GAP.file
-        return f"{self.file}:{self.line} in {self.function}" + (f": {self.code}" if self.code else "")
+        mark = " [file has changed]" if self.is_changed else ""
+        return f"{self.file}:{self.line} in {self.function}" + (f": {self.code}{mark}" if self.code else "")
 
 
 GAP: Final = StackFrame("", "<frames omitted>", 0)
@@ -51,7 +61,7 @@ GAP: Final = StackFrame("", "<frames omitted>", 0)
 
 def limit_frames(frames: Sequence[StackFrame]) -> tuple[StackFrame, ...]:
     """Return both ends of a stack. ``frames`` starts with the innermost one."""
-    if len(frames) <= MAX_INNER_FRAMES + 1 + MAX_OUTER_FRAMES:
+    if len(frames) <= MAX_STACK_FRAMES:
         return tuple(frames)
     return (*frames[:MAX_INNER_FRAMES], GAP, *frames[-MAX_OUTER_FRAMES:])
 

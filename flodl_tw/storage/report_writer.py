@@ -15,13 +15,13 @@ from flodl_tw.controller.agent_requests import REPLY_ERRORS
 from flodl_tw.controller.controller import Controller
 from flodl_tw.controller.stack_collector import request_stacks
 from flodl_tw.core.diagnosis.traceback_text import find_headers, parse_frames
+from flodl_tw.core.frames import limit_frames
 from flodl_tw.core.output_tail import OutputTail, format_lines
 from flodl_tw.core.run import events
 from flodl_tw.core.sanitize import truncate
 from flodl_tw.core.status.report import RUNNING, Report, RoundReport, SharedStack
 from flodl_tw.core.status.report_update import build_update
 from flodl_tw.core.status.stack_groups import StackGroups
-from flodl_tw.core.wire.progress import MAX_FRAMES
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.requests import decode_base64
 from flodl_tw.storage.liveness import describe_writer
@@ -62,17 +62,17 @@ def _add_output(entry: RoundReport, rank: int, host: str, tail: OutputTail, erro
         frames, lines = parse_frames(lines[index:]), lines[:index]
         # The rank may have printed other tracebacks, and survived them.
         if any(f"{frame.file}:{frame.line} in " in error.line for frame in frames):
-            entry.stack_rank, entry.stack = rank, _shorten(frames[-MAX_FRAMES:])
+            entry.stack_rank, entry.stack = rank, _shorten(limit_frames(frames[::-1])[::-1])
             return
 
 
 def _add_stacks(entry: RoundReport, groups: StackGroups) -> None:
-    found = [(sorted(group.ranks), group.stack.frames) for group in groups.sort() if group.stack]
+    found = [(sorted(group.ranks), group.stack.frames, group.handled) for group in groups.sort() if group.stack]
     entry.stacks, entry.omitted_stacks = [], max(0, len(found) - MAX_STACKS)
     # The last group is the largest, and shows where the other ranks are waiting.
     del found[MAX_STACKS - 1 : -1]
-    for ranks, frames in found:
-        entry.stacks.append(SharedStack(tuple(ranks[:MAX_LISTED_RANKS]), len(ranks), _shorten(frames[::-1])))
+    for ranks, frames, handled in found:
+        entry.stacks.append(SharedStack(tuple(ranks[:MAX_LISTED_RANKS]), len(ranks), _shorten(frames[::-1]), handled))
         if entry.stack_rank in ranks:
             entry.stack = entry.stacks[-1].frames
 

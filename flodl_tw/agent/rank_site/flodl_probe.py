@@ -16,7 +16,6 @@ else:
     import flodl_threads
     import flodl_torch_state
 
-MAX_FRAMES = 64
 DEBUGGER_FRAMES = {("interaction", "pdb.py"), ("do_wait_suspend", "pydevd.py")}
 PROCESS_FINDERS = (
     ("loader", flodl_torch_state.find_awaited_worker),
@@ -88,8 +87,8 @@ class Probe:
         except OSError:
             return None
 
-    def _send(self, fields: "list[str]") -> None:
-        line = "\t".join(" ".join(field[-300:].split()) for field in fields) + "\n"
+    def _send(self, fields: "list[str]", max_chars: int = 300) -> None:
+        line = "\t".join(" ".join(field[-max_chars:].split()) for field in fields) + "\n"
         self._call_socket("sendall", line.encode("utf-8", "replace"), self._sockets.MSG_NOSIGNAL)
 
     def _serve(self) -> None:
@@ -110,9 +109,11 @@ class Probe:
     def _handle(self, request: object) -> "list[str]":
         if request == b"s":
             self._send(["awaited", *self._find_awaited()])
+            self._send(["handled", *self._read_handled()], flodl_threads.MAX_MESSAGE_CHARS)
+            self._send(["group", *self._find_group()])
             if flodl_threads.is_exiting():
                 self._send(["exiting"])
-            return ["stack", *self._read_stack()[: 3 * MAX_FRAMES]]
+            return ["stack", *flodl_threads.keep_ends(self._read_stack())]
         if request == b"f":
             try:
                 return ["recorder", flodl_torch_state.dump_recorder(self._rank), ""]
@@ -135,9 +136,21 @@ class Probe:
                 pid = find(frames)
                 if pid:
                     return [kind, str(pid)]
-            return ["thread", "0", *flodl_threads.format_frames(thread[:MAX_FRAMES])]
+            return ["thread", "0", *flodl_threads.keep_ends(flodl_threads.format_frames(thread))]
         except Exception:
             return ["thread", "0"]
+
+    def _read_handled(self) -> "list[str]":
+        try:
+            return flodl_threads.read_handled(self._main_thread)
+        except Exception:
+            return []
+
+    def _find_group(self) -> "list[str]":
+        try:
+            return flodl_torch_state.find_awaited_group(flodl_threads.list_frames(self._main_thread))
+        except Exception:
+            return []
 
     def _read_counters(self) -> "list[str]":
         fields, has_device = flodl_torch_state.read_groups()

@@ -12,6 +12,10 @@ MIN_THREAD_CPU_SECS = 0.002
 """CPU time between two polls that shows work. A loop that only sleeps uses less."""
 MIN_PROCESS_CPU_SECS = 0.2
 """The same for the whole process, whose background threads stay active during a hang."""
+MAX_END_FRAMES = 64
+"""The frames that are sent from each end of a deep stack."""
+MAX_MESSAGE_CHARS = 4000
+"""Much more than is shown, because the agent cannot recognize a secret that has been cut."""
 COMPILER_FILES = (
     "/torch/_dynamo/convert_frame.py",
     "/torch/_inductor/compile_fx.py",
@@ -51,6 +55,34 @@ def format_frames(frames: "list[FrameType]") -> "list[str]":
     for frame in frames:
         fields += [frame.f_code.co_name, frame.f_code.co_filename, str(frame.f_lineno or 0)]
     return fields
+
+
+def keep_ends(fields: "list[str]") -> "list[str]":
+    """Return formatted frames without the middle of a deep stack."""
+    size = 3 * MAX_END_FRAMES
+    return fields[:size] + fields[size:][-size:]
+
+
+def read_handled(thread: int) -> "list[str]":
+    """Return the type, message and frames of the exception that a thread is handling, or nothing before Python 3.10.
+
+    Only the descriptors of built-in types are used, because the program can override any attribute, and ``__str__``.
+    """
+    error = vars(sys).get("_current_exceptions", dict)().get(thread)
+    if type(error) is tuple:  # Before Python 3.12.
+        error = error[1]
+    if error is None:
+        return []
+    name = str.__str__(vars(type)["__name__"].__get__(type(error)))
+    arguments = vars(BaseException)["args"].__get__(error)
+    message = " ".join(argument[:MAX_MESSAGE_CHARS] for argument in arguments if type(argument) is str)
+    fields: list[str] = []
+    entry = vars(BaseException)["__traceback__"].__get__(error)
+    while entry is not None:
+        code = entry.tb_frame.f_code
+        fields[:0] = [code.co_name, code.co_filename, str(entry.tb_lineno or 0)]
+        entry = entry.tb_next
+    return [name, message[:MAX_MESSAGE_CHARS], *keep_ends(fields)]
 
 
 def _find_instance(frames: "list[FrameType]", method: str, file: str) -> object:

@@ -78,7 +78,7 @@ def read_operations() -> "tuple[list[object], bool]":
 
 
 def read_oldest_collective() -> "list[str]":
-    """Return the oldest unfinished collective's identity, the size of its group and its description, or nothing.
+    """Return the oldest unfinished collective's identity, group size, description and members, or nothing.
 
     Reading the entries queries their CUDA events while holding the GIL, so this is only for a deadlocked world.
     """
@@ -91,8 +91,25 @@ def read_oldest_collective() -> "list[str]":
         for group, group_name in list(world.pg_names.items()):
             if group_name == oldest["process_group"][0]:
                 ranks = list(world.pg_group_ranks[group])
-                return [f"{group_name}/{ranks[0]}/{oldest['collective_seq_id']}", str(len(ranks)), _describe(oldest)]
+                identity = f"{group_name}/{ranks[0]}/{oldest['collective_seq_id']}"
+                return [identity, str(len(ranks)), _describe(oldest), *_list_members(group)]
     return []
+
+
+def find_awaited_group(frames: "list[FrameType]") -> "list[str]":
+    """Return the members of the process group in whose blocking call a thread is, or nothing."""
+    if not frames or not frames[0].f_code.co_filename.endswith("/torch/distributed/distributed_c10d.py"):
+        return []
+    return _list_members(frames[0].f_locals.get("group"))
+
+
+def _list_members(group: object) -> "list[str]":
+    """Return a group's global ranks, ``all`` if it spans the world, or nothing if it is unknown."""
+    world = sys.modules["torch.distributed.distributed_c10d"]._world
+    members = {id(each): ranks for each, ranks in list(world.pg_group_ranks.items())}
+    ranks = members.get(id(group), ())
+    everyone = members.get(id(getattr(world, "default_pg", None)), ())
+    return ["all"] if ranks and len(ranks) == len(everyone) else list(map(str, ranks))
 
 
 def _describe(entry: "dict[str, Any]") -> str:

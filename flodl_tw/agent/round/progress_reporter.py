@@ -16,12 +16,13 @@ from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.agent.console import ROUTINE, Log
 from flodl_tw.agent.control.link import JoinLink
+from flodl_tw.agent.round.rank_location import build_location, omit_sent_path
 from flodl_tw.agent.workers.monitor import RankMonitor
-from flodl_tw.agent.workers.probe_link import MAX_LABEL_CHARS, Collective, StoreAddress
+from flodl_tw.agent.workers.probe_link import Collective, StoreAddress
 from flodl_tw.agent.workers.processes import Children
 from flodl_tw.core.addresses import format_endpoint
-from flodl_tw.core.frames import MAX_NAME_CHARS, StackFrame, cut_at_quote
-from flodl_tw.core.wire.extensions import ControllerFrame, HangDeclared, LocateRanks, RankLocation, StallReported
+from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.wire.extensions import ControllerFrame, HangDeclared, LocateRanks, StallReported
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import ACTIVE, RANKS_PER_REPORT, WAITING, RankStack, encode_progress
 from flodl_tw.util.timers import PendingCall, after
@@ -47,6 +48,8 @@ class ProgressReporter:
         """Called for each second in which a rank has issued a collective."""
         self._timer: PendingCall | None = None
         self._hung_rank: int | None = None
+        self._sent_paths: set[int] = set()
+        """The IDs of the call paths sent since the controller's last query."""
         self.store: tuple[str, int] | None = None
         """The address of the controller's store, if the ranks are meant to use it."""
         self._has_logged_store = self._has_logged_dump = False
@@ -74,11 +77,13 @@ class ProgressReporter:
     def handle(self, message: ControllerFrame) -> None:
         match message:
             case LocateRanks(self.round):
+                self._sent_paths.clear()
                 for rank in self.monitor.ranks:
                     Deferred.fromCoroutine(self._locate_rank(rank, reads_recorder=message.reads_recorder))
             case StallReported(self.round):
                 self.log(message.reason)
             case HangDeclared(self.round):
+                self._sent_paths.clear()
                 self.max_grace, self._hung_rank = HANG_GRACE_SECS, message.rank
                 self.children.grace = min(self.children.grace, HANG_GRACE_SECS)
                 for rank in self.monitor.ranks:
@@ -155,21 +160,13 @@ class ProgressReporter:
     def _send_location(self, stack: RankStack, collective: Collective) -> None:
         if self._timer is None:
             return
-        awaited = stack.awaited
-        if stack.awaited_frames:
-            awaited = f"{awaited} at {_locate(stack._replace(frames=stack.awaited_frames))}"[:MAX_NAME_CHARS]
-        function, file, line, code = _locate(stack)
-        location = RankLocation(self.round, stack.rank, function, file, line, stack.is_waiting, awaited, code)
-        location = replace(location, call=stack.call[:MAX_LABEL_CHARS], is_exiting=stack.is_exiting)
-        location = replace(
-            location, collective=collective.text, collective_id=collective.id, group_size=collective.group_size
-        )
+        location = build_location(self.round, stack, collective)
         is_connecting = any(frame.function == "_create_c10d_store" for frame in stack.frames)
         for rank, address, store in self._list_replaced_stores() if is_connecting else ():
             if rank == stack.rank:
                 override, hint = _describe_override(address, store), _suggest_remedy(address, store)
                 location = replace(location, store_override=override, store_hint=hint)
-        self.link.send_extension(location)
+        self.link.send_extension(omit_sent_path(location, self._sent_paths))
 
 
 def _describe_override(address: StoreAddress, store: tuple[str, int]) -> str:
@@ -182,9 +179,3 @@ def _describe_override(address: StoreAddress, store: tuple[str, int]) -> str:
 def _suggest_remedy(address: StoreAddress, store: tuple[str, int]) -> str:
     hint = "leave MASTER_ADDR and MASTER_PORT unchanged and use init_method='env://'"
     return hint if address.port == store[1] else f"use flodl-tw launch --master-port {address.port}, or {hint}"
-
-
-def _locate(stack: RankStack) -> StackFrame:
-    frame = stack.location or StackFrame("", "", 0)
-    # The location appears in run.json, which needs no token, so omit the directory and string literals.
-    return frame._replace(file=os.path.basename(frame.file), code=cut_at_quote(frame.code))

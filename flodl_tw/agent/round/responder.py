@@ -63,7 +63,7 @@ class Responder:
         # Most ranks share a stack, so send each distinct one once.
         groups: dict[object, list[RankStack]] = {}
         for stack in await gatherResults([self.monitor.get_stack(rank) for rank in self.monitor.ranks]):
-            groups.setdefault(stack.frames, []).append(stack)
+            groups.setdefault((stack.frames, stack.handled, stack.handled_message), []).append(stack)
         return {
             "groups": [
                 {"ranks": [stack.rank for stack in stacks], "stack": stacks[0].to_json()} for stacks in groups.values()

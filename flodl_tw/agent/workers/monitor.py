@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from signal import SIGKILL
@@ -67,6 +68,7 @@ def may_wait_in_gloo(pid: int) -> bool:
 class _Rank:
     def __init__(self, child: Child, now: float) -> None:
         self.child = child
+        self.started_at = time.time()
         self.probes: list[ProbeLink] = []
         self.workers: list[ProbeLink] = []
         self._sampled_at = self._progressed_at = self._state_since = now
@@ -252,7 +254,8 @@ class RankMonitor:
         pid = rank.pid
 
         def read() -> RankStack:
-            frames, awaited = add_source_lines(pid, stack.frames), add_source_lines(pid, stack.awaited_frames)
+            frames = add_source_lines(pid, stack.frames, rank.started_at)
+            awaited = add_source_lines(pid, stack.awaited_frames, rank.started_at)
             return stack._replace(frames=frames, awaited_frames=awaited)
 
         def finish(result: object) -> None:
@@ -278,7 +281,9 @@ class RankMonitor:
                     awaited = await self._read_worker(rank, pid)
                 name = HELPERS.get(kind, "") if pid or awaited else ""
                 is_helper_waiting = kind == "checkpoint" and not awaited and may_wait_in_gloo(pid)
-                return RankStack(number, "probe", frames, name, awaited, is_helper_waiting, probe.is_exiting)
+                stack = RankStack(number, "probe", frames, name, awaited, is_helper_waiting, probe.is_exiting)
+                summary, message = probe.handled
+                return stack._replace(handled=summary, handled_message=message, group=probe.group)
         frames = await py_spy.read_stack(self._clock, self._children.guardian, self._environ, rank.pid)
         return RankStack(number, "py-spy" if frames else None, frames)
 

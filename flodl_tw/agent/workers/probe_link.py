@@ -19,14 +19,34 @@ from twisted.internet.protocol import connectionDone
 from twisted.protocols.basic import LineOnlyReceiver
 from twisted.python.failure import Failure
 
-from flodl_tw.core.frames import MAX_NAME_CHARS, StackFrame
+from flodl_tw.core.formatting import format_ranks
+from flodl_tw.core.frames import (
+    MAX_NAME_CHARS,
+    StackFrame,
+    limit_frames,
+    omit_infrastructure,
+    select_frame,
+    shorten_file,
+)
 from flodl_tw.core.json_fields import MAX_U32
+from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IDLE, MAX_FRAMES, NO_SIGNAL, STARTING, UNKNOWN, WAITING
+from flodl_tw.core.wire.progress import (
+    ACTIVE,
+    ALL_RANKS,
+    FINISHED,
+    IDLE,
+    MAX_FRAMES,
+    NO_SIGNAL,
+    STARTING,
+    UNKNOWN,
+    WAITING,
+)
 from flodl_tw.util.one_shot import OneShot
 
 Frames = tuple[StackFrame, ...]
 MAX_LABEL_CHARS: Final = 100
+MAX_SUMMARY_CHARS: Final = 160
 _CREDENTIALS: Final = struct.Struct("iII")
 _DUMP_LINE: Final = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+) in (?P<function>.*)')
 
@@ -45,6 +65,14 @@ class Collective(NamedTuple):
     id: str = ""
     group_size: int = 0
     text: str = ""
+    group: str = ""
+
+
+class HandledError(NamedTuple):
+    """The exception that a rank is handling. ``summary`` has its type and origin."""
+
+    summary: str = ""
+    message: str = ""
 
 
 class StoreAddress(NamedTuple):
@@ -54,12 +82,30 @@ class StoreAddress(NamedTuple):
 
 
 def _parse_frames(fields: tuple[str, ...]) -> Frames:
-    return tuple(map(StackFrame.sanitized, fields[::3], fields[1::3], fields[2::3]))[:MAX_FRAMES]
+    return limit_frames(list(map(StackFrame.sanitized, fields[::3], fields[1::3], fields[2::3])))
 
 
-def _parse_collective(identity: str = "", group_size: str = "0", text: str = "") -> Collective:
+def _parse_handled(name: str = "", message: str = "", *fields: str) -> HandledError:
+    # An exception that never left torch or the standard library is only their control flow.
+    origin = select_frame(omit_infrastructure(_parse_frames(fields)))
+    if origin is None:
+        return HandledError()
+    summary = redact_secrets(f"{name} from {shorten_file(origin.file)}:{origin.line}")
+    return HandledError(
+        make_printable(summary, MAX_SUMMARY_CHARS), make_printable(redact_secrets(message), MAX_NAME_CHARS)
+    )
+
+
+def _parse_group(members: tuple[str, ...]) -> str:
+    if members == ("all",):
+        return ALL_RANKS
+    return format_ranks(sorted(int(rank) & MAX_U32 for rank in members)) if members else ""
+
+
+def _parse_collective(identity: str = "", group_size: str = "0", text: str = "", *members: str) -> Collective:
     size = int(group_size) & MAX_U32
-    return Collective(make_printable(identity, MAX_LABEL_CHARS), size, make_printable(text, MAX_LABEL_CHARS))
+    identity = make_printable(identity, MAX_LABEL_CHARS)
+    return Collective(identity, size, make_printable(text, MAX_LABEL_CHARS), _parse_group(members))
 
 
 class ProbeLink(LineOnlyReceiver):
@@ -82,8 +128,10 @@ class ProbeLink(LineOnlyReceiver):
         self.is_worker = False
         """Whether the probe runs in a DataLoader worker, which is not polled."""
         self.awaited = Awaited()
+        self.handled = HandledError()
+        self.group = ""
         self.is_exiting = False
-        """With ``awaited``, the state of the main thread when its stack was last read."""
+        """With the previous three, the state of the main thread when its stack was last read."""
         self.store_polls: Counter[StoreAddress] = Counter()
         """The store address that the rank last tried to connect to, with the number of polls that showed it."""
         self._collective: OneShot[Collective] | None = None
@@ -204,11 +252,15 @@ class ProbeLink(LineOnlyReceiver):
             waiting.fire(_parse_frames(fields))
         elif kind == "awaited":
             self.awaited = Awaited(fields[0], int(fields[1]), _parse_frames(fields[2:]))
+        elif kind == "handled":
+            self.handled = _parse_handled(*fields)
+        elif kind == "group":
+            self.group = _parse_group(fields)
         elif kind == "exiting":
             self.is_exiting = True
         elif kind == "collective" and self._collective is not None:
             requested, self._collective = self._collective, None
-            requested.fire(_parse_collective(*fields[:3]))
+            requested.fire(_parse_collective(*fields))
         elif kind == "recorder" and self._recorder is not None:
             path, error = (make_printable(field, MAX_NAME_CHARS) for field in fields)
             saved, self._recorder = self._recorder, None

@@ -14,8 +14,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.spawn import Guardian
-from flodl_tw.core.frames import StackFrame
-from flodl_tw.core.wire.progress import MAX_FRAMES
+from flodl_tw.core.frames import StackFrame, limit_frames
 
 TIMEOUT_SECS: Final = 1.0
 
@@ -38,7 +37,7 @@ async def read_stack(
         threads = json.loads("".join(lines))
         # Thread IDs are unavailable before Python 3.11. The interpreter lists its oldest thread last.
         main = next((thread for thread in threads if thread["os_thread_id"] == pid), threads[-1])
-        frames = main["frames"][:MAX_FRAMES]
-        return tuple(StackFrame.sanitized(frame["name"], frame["filename"], frame["line"]) for frame in frames)
+        frames = [StackFrame.sanitized(frame["name"], frame["filename"], frame["line"]) for frame in main["frames"]]
+        return limit_frames(frames)
     except (OSError, defer.TimeoutError, ValueError, LookupError, TypeError):
         return ()

@@ -90,6 +90,13 @@ def _accuse(ranks: Iterable[int], evidence: str, *, is_certain: bool = False) ->
     return Verdict(suspects, evidence, is_certain) if suspects else None
 
 
+def _may_be_healthy(suspects: Iterable[RankLocation], peers: Collection[RankLocation]) -> bool:
+    """Return whether most ranks handle an exception that a suspect does not, and so may be the ones that deviated."""
+    handled = Counter(location.handled for location in peers if location.handled)
+    total = handled.total()
+    return any(2 * (total - handled[suspect.handled]) > len(peers) for suspect in suspects)
+
+
 def find_stopped(stall: StallEvidence) -> Verdict | None:
     stopped = (rank for rank, sample in stall.samples.items() if sample.state in "Tt")
     return _accuse(stopped, "is stopped by a signal or debugger", is_certain=True)
@@ -156,7 +163,7 @@ def find_mismatched_collective(stall: StallEvidence) -> Verdict | None:
     for group in peers.values():
         common, count = Counter(location.collective for location in group).most_common(1)[0]
         odd = sorted((location for location in group if location.collective != common), key=lambda each: each.rank)
-        if odd and 2 * count > group[0].group_size:
+        if odd and 2 * count > group[0].group_size and not _may_be_healthy(odd, group):
             evidence = f"enqueued {odd[0].collective} where its peers enqueued {common}"
             return Verdict([location.rank for location in odd], evidence)
         if odd:
@@ -203,7 +210,9 @@ def find_odd_stack(stall: StallEvidence) -> Verdict | None:
         return None
     places = {rank: (location.function, location.line, location.call) for rank, location in stall.locations.items()}
     common, count = Counter(places.values()).most_common(1)[0]
-    others = (rank for rank, place in places.items() if place != common and 2 * count > len(places))
+    others = [rank for rank, place in places.items() if place != common and 2 * count > len(places)]
+    if _may_be_healthy((stall.locations[rank] for rank in others), stall.locations.values()):
+        return None
     return _accuse(others, "waits at a different line than the other ranks")
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from typing import Final
+from zlib import crc32
 
 from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, PlaceDetail
 from flodl_tw.core.frames import StackFrame, omit_infrastructure, redact_frame, select_frame, shorten_file
@@ -52,6 +53,11 @@ def _is_too_long(lines: Iterable[str]) -> bool:
 def strip_code(line: str) -> str:
     """Return a formatted frame without its source line, which not every host may have been able to read."""
     return line.partition(": ")[0]
+
+
+def identify_path(path: CallPath) -> int:
+    """Return a checksum that is the same on every host, and 0 for an empty path."""
+    return crc32("\n".join(map(strip_code, path)).encode())
 
 
 def describe_path(

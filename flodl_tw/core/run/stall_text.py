@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from flodl_tw.core.diagnosis.branches import RankContext, add_branches
 from flodl_tw.core.diagnosis.counters import MIN_SILENT_SECS, Samples
 from flodl_tw.core.diagnosis.failure import RankPlace, format_places
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.events import HangTimeoutInactive
 from flodl_tw.core.wire.extensions import RankLocation
-from flodl_tw.core.wire.progress import NO_SIGNAL, WAITING
+from flodl_tw.core.wire.progress import ALL_RANKS, NO_SIGNAL, WAITING
 
 MAX_PLACES: Final = 32
 MAX_LISTED_HOSTS: Final = 3
@@ -40,12 +41,27 @@ def group_places(
         frame, is_waiting = (str(found.frame), found.is_waiting) if found else ("", False)
         groups[RankPlace((), frame, is_waiting, ", ".join(remarks))].append(rank)
     ordered = sorted(groups.items(), key=lambda group: (suspect not in group[1], len(group[1])))
-    names_hosts = len(groups) > 1 and len(members) > 1
-    hosts = {rank: member.host for member, ranks in members.items() for rank in ranks} if names_hosts else {}
-    return tuple(
-        replace(place, ranks=tuple(ranks), hosts=_format_hosts(hosts[rank] for rank in ranks if rank in hosts))
-        for place, ranks in ordered[:MAX_PLACES]
-    )
+    hosts = {rank: member.host for member, ranks in members.items() for rank in ranks} if len(members) > 1 else {}
+
+    def name_hosts(ranks: Sequence[int]) -> str:
+        return _format_hosts(hosts[rank] for rank in ranks if rank in hosts) if len(ranks) < len(samples) else ""
+
+    def name_ranks(ranks: Sequence[int]) -> str:
+        return RankPlace(tuple(ranks), "", hosts=name_hosts(ranks)).subject
+
+    places = [replace(place, ranks=tuple(ranks), hosts=name_hosts(ranks)) for place, ranks in ordered[:MAX_PLACES]]
+    return add_branches(places, _find_contexts(samples, locations), suspect, name_ranks)
+
+
+def _find_contexts(samples: Samples, locations: Mapping[int, RankLocation]) -> dict[int, RankContext]:
+    paths = {location.path_id: location.path for location in locations.values() if location.path}
+    has_subgroup = any(location.group not in ("", ALL_RANKS) for location in locations.values())
+    contexts = dict.fromkeys(samples, RankContext())
+    for rank, location in locations.items():
+        group = location.group if has_subgroup else ""
+        is_collective = bool(location.call) and f"{location.call}(" in location.code
+        contexts[rank] = RankContext(paths.get(location.path_id, ()), location.handled, group, is_collective)
+    return contexts
 
 
 def _format_hosts(hosts: Iterable[str]) -> str:

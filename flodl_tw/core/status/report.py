@@ -28,6 +28,8 @@ class SharedStack:
     ranks: tuple[int, ...]
     rank_count: int
     frames: tuple[str, ...]
+    handled: str | None = None
+    """The exception that the ranks were handling, with its message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +197,11 @@ def read_secs(body: Fields, key: str) -> float:
     return secs
 
 
+def _read_stack(body: Fields) -> SharedStack:
+    handled = body.get_optional("handled", body.get_str)
+    return SharedStack(body.get_ints("ranks"), body.get_int("rank_count"), body.get_strs("frames"), handled)
+
+
 def _read_round(body: Fields) -> RoundReport:
     unread = body.get_optional("unread_sources", body.get_object) or Fields({})
     return RoundReport(
@@ -211,10 +218,7 @@ def _read_round(body: Fields) -> RoundReport:
         body.get_strs("output"),
         body.get_optional("stall", body.get_str),
         body.get_optional("kind", body.get_str) if "kind" in body else infer_kind(body.values.get("cause")),
-        [
-            SharedStack(group.get_ints("ranks"), group.get_int("rank_count"), group.get_strs("frames"))
-            for group in body.get_optional("stacks", body.get_objects) or ()
-        ],
+        list(map(_read_stack, body.get_optional("stacks", body.get_objects) or ())),
         body.get_optional("omitted_stacks", body.get_int) or 0,
         body.get_optional("signal", body.get_str),
         body.get_optional("signal_at", lambda key: read_secs(body, key)),

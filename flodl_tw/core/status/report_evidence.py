@@ -50,7 +50,8 @@ def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:
     if entry.stack and all(entry.stack != group.frames for group in entry.stacks):
         yield f"stack of rank {entry.stack_rank}, innermost call last", entry.stack
     for group in entry.stacks:
-        yield f"stack of {format_group(group)}, innermost call last", group.frames
+        handled = (f"while handling {group.handled}",) if group.handled else ()
+        yield f"stack of {format_group(group)}, innermost call last", group.frames + handled
     if entry.omitted_stacks:
         yield "not kept", (format_count(entry.omitted_stacks, "other stack"),)
     if entry.output:

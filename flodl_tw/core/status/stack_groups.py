@@ -17,6 +17,16 @@ class StackGroup:
     error: str | None
     ranks: list[int] = field(default_factory=list)
     hosts: set[str] = field(default_factory=set)
+    has_other_messages: bool = False
+    """Whether the messages of the ranks' exceptions differ, as the amounts in out-of-memory errors do."""
+
+    @property
+    def handled(self) -> str | None:
+        """The exception that the ranks are handling, with its message."""
+        if self.stack is None or not self.stack.handled:
+            return None
+        text = ": ".join(filter(None, (self.stack.handled, self.stack.handled_message)))
+        return f"{text} (the message of rank {self.stack.rank})" if self.has_other_messages else text
 
 
 class StackGroups:
@@ -27,10 +37,11 @@ class StackGroups:
         self._groups: dict[object, StackGroup] = {}
 
     def add(self, host: str, ranks: Collection[int], stack: RankStack) -> None:
+        key = stack.frames, stack.handled
         if not stack.frames:
             self.add_error(host, ranks, "the rank did not report its stack; install py-spy on the host")
-        elif stack.frames in self._groups or len(self._groups) < MAX_GROUPS or self.suspect in ranks:
-            self._extend(stack.frames, StackGroup(stack, None), host, ranks)
+        elif key in self._groups or len(self._groups) < MAX_GROUPS or self.suspect in ranks:
+            self._extend(key, StackGroup(stack, None), host, ranks)
         else:
             self.add_error(host, ranks, f"more than {MAX_GROUPS} different stacks; request one rank")
 
@@ -42,6 +53,8 @@ class StackGroups:
             group = self._groups.setdefault(key, new)
             group.ranks.extend(ranks)
             group.hosts.add(host)
+            if group.stack and new.stack and group.stack.handled_message != new.stack.handled_message:
+                group.has_other_messages = True
 
     def sort(self) -> list[StackGroup]:
         """Return the groups: the suspect's first, then from smallest to largest."""
@@ -57,7 +70,8 @@ class StackGroups:
                 "hosts": sorted(group.hosts),
                 "suspected": self.suspect in group.ranks,
                 "source": group.stack and group.stack.source,
-                "frames": [frame._asdict() for frame in (group.stack.frames if group.stack else ())],
+                "frames": [frame.to_json() for frame in (group.stack.frames if group.stack else ())],
+                "handled": group.handled,
                 "error": group.error,
             }
             for group in self.sort()

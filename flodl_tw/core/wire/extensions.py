@@ -8,12 +8,12 @@ an optional field, can name a ``Feature`` that the receiver must have announced.
 from collections.abc import Callable, Collection
 from dataclasses import MISSING, dataclass, fields, replace
 from enum import Flag, auto
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Annotated, ClassVar, Final, get_args
 
 from flodl_tw.core.addresses import is_address
 from flodl_tw.core.errors import WireError
-from flodl_tw.core.frames import StackFrame, cut_at_quote
+from flodl_tw.core.frames import MAX_STACK_FRAMES, StackFrame, cut_at_quote
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
@@ -52,10 +52,19 @@ def _read_reason(body: Fields, key: str) -> str:
     return make_printable(redact_secrets(body.get_str(key)), MAX_REASON)
 
 
+@lru_cache(maxsize=1024)  # The ranks of a job send the same few lines.
+def _sanitize_source(text: str) -> str:
+    return cut_at_quote(make_printable(redact_secrets(text), MAX_REASON))
+
+
+def _read_path(body: Fields, key: str) -> tuple[str, ...]:
+    return tuple(map(_sanitize_source, body.get_strs(key)[:MAX_STACK_FRAMES]))
+
+
 _U32 = Annotated[int, _read_u32]
 _Count = Annotated[int, lambda body, key: body.get_int(key, 1, MAX_NODES)]
 _Reason = Annotated[str, _read_reason]
-_SourceLine = Annotated[str, lambda body, key: cut_at_quote(_read_reason(body, key))]
+_SourceLine = Annotated[str, lambda body, key: _sanitize_source(body.get_str(key))]
 """A stalled rank's line appears on routes that need no token, and 0.4.0's agents send all of it."""
 _FRAME_TYPES: Final[dict[FrameKind, type["ExtensionFrame"]]] = {}
 
@@ -237,10 +246,18 @@ class RankLocation(ExtensionFrame):
     store_override: Annotated[_Reason, Feature.STALL_EVIDENCE] = ""
     """The setting with which the program chose a store that the rank cannot reach, such as ``MASTER_PORT=12355``."""
     store_hint: Annotated[_Reason, Feature.STALL_EVIDENCE] = ""
+    path: Annotated[tuple[str, ...], _read_path, Feature.CALL_PATHS] = ()
+    """The rank's call path. In reply to one query, a host sends it only with the first rank of each ``path_id``."""
+    path_id: Annotated[_U32, Feature.CALL_PATHS] = 0
+    handled: Annotated[_SourceLine, Feature.CALL_PATHS] = ""
+    """The type and origin of the exception that the rank is handling."""
+    group: Annotated[_SourceLine, Feature.CALL_PATHS] = ""
+    """The members of the process group in which the rank waits."""
+    is_changed: Annotated[bool, Fields.get_bool, Feature.CALL_PATHS] = False
 
     @property
     def frame(self) -> StackFrame:
-        return StackFrame(self.function, self.file, self.line, self.code)
+        return StackFrame(self.function, self.file, self.line, self.code, self.is_changed)
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,5 +29,7 @@ class Feature(str, Enum):
     """The peer accepts Imports."""
     KILLS = "kills"
     """The controller accepts RanksKilled."""
+    CALL_PATHS = "call-paths"
+    """The controller accepts a rank's callers, the exception that it is handling, and its process group."""
 
     __str__ = str.__str__

@@ -13,14 +13,17 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from flodl_tw.core.errors import WireError
-from flodl_tw.core.frames import MAX_NAME_CHARS, StackFrame, select_frame
+from flodl_tw.core.frames import MAX_NAME_CHARS, MAX_STACK_FRAMES, StackFrame, select_frame
 from flodl_tw.core.json_fields import MAX_U32, Fields
+from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
 
 RANKS_PER_REPORT: Final = 8
 MAX_GROUPS: Final = 32
 """Counters reported per rank. Further process groups count as progress, but cannot identify a lagging rank."""
-MAX_FRAMES: Final = 64
+MAX_FRAMES: Final = MAX_STACK_FRAMES
+ALL_RANKS: Final = "all ranks"
+"""The members of a process group that is no subgroup."""
 
 # The states of a rank, as reported by the probe that runs inside it.
 NO_SIGNAL: Final = "-"
@@ -107,7 +110,12 @@ def decode_progress(payload: bytes) -> ProgressReport:
 def read_frame(body: Fields) -> StackFrame:
     """Return a sanitized frame, or raise ShapeError. Releases up to 0.3.0 send no source line."""
     code = body.get_str("code") if "code" in body else ""
-    return StackFrame.sanitized(body.get_str("function"), body.get_str("file"), body.get_int("line"), code)
+    frame = StackFrame.sanitized(body.get_str("function"), body.get_str("file"), body.get_int("line"), code)
+    return frame._replace(is_changed=True) if body.get_bool("is_changed") else frame
+
+
+def _read_text(body: Fields, key: str) -> str:
+    return make_printable(redact_secrets(body.get_str(key)), MAX_NAME_CHARS) if key in body else ""
 
 
 def _is_waiting_for_work(frames: Sequence[StackFrame]) -> bool:
@@ -134,6 +142,11 @@ class RankStack(NamedTuple):
     is_helper_waiting: bool = False
     """Whether that process, whose frames are unknown, may be waiting for other ranks."""
     is_exiting: bool = False
+    handled: str = ""
+    """The type and origin of the exception that the main thread is handling."""
+    handled_message: str = ""
+    group: str = ""
+    """The members of the process group in which the main thread waits. They are not in the JSON."""
 
     @property
     def location(self) -> StackFrame | None:
@@ -155,7 +168,9 @@ class RankStack(NamedTuple):
         return (calls[-1] if calls else frames[0]).function
 
     def to_json(self) -> dict[str, object]:
-        return {"rank": self.rank, "source": self.source, "frames": [frame._asdict() for frame in self.frames]}
+        frames = [frame.to_json() for frame in self.frames]
+        handled = {"handled": self.handled, "handled_message": self.handled_message} if self.handled else {}
+        return {"rank": self.rank, "source": self.source, "frames": frames, **handled}
 
     @classmethod
     def from_json(cls, value: Mapping[str, object]) -> RankStack:
@@ -163,4 +178,5 @@ class RankStack(NamedTuple):
         body = Fields(value)
         source = body.get_optional("source", body.get_str)
         frames = tuple(map(read_frame, body.get_objects("frames")[:MAX_FRAMES]))
-        return cls(body.get_int("rank"), source and make_printable(source, MAX_NAME_CHARS), frames)
+        stack = cls(body.get_int("rank"), source and make_printable(source, MAX_NAME_CHARS), frames)
+        return stack._replace(handled=_read_text(body, "handled"), handled_message=_read_text(body, "handled_message"))

@@ -4,6 +4,7 @@ import { counted, create, formatRanges } from "./elements.js";
 import { TokenPrompt } from "./token.js";
 
 const POLL_MS = 2000;
+const GAP_FILE = "<frames omitted>";
 const title = create("h2");
 export const prompt = new TokenPrompt();
 const form = create("form", {}, prompt.element);
@@ -49,14 +50,18 @@ function render(result) {
   if (result.rounds && isAtEnd) content.scrollTop = content.scrollHeight;
 }
 
-function formatFrame({ file, line, function: name, code }) {
-  return `${file}:${line} in ${name}${code ? `: ${code}` : ""}`;
+function formatFrame({ file, line, function: name, code, is_changed: isChanged }) {
+  if (file === GAP_FILE) return file;
+  const mark = isChanged ? " [file has changed]" : "";
+  return `${file}:${line} in ${name}${code ? `: ${code}${mark}` : ""}`;
 }
 
-function renderGroup({ ranks, hosts, suspected, frames, error }) {
+function renderGroup({ ranks, hosts, suspected, frames, handled, error }) {
   const names = hosts.length > 4 ? counted(hosts.length, "host") : hosts.join(", ");
   const heading = `${ranks.length > 1 ? "Ranks" : "Rank"} ${formatRanges(ranks)} on ${names}${suspected ? " (suspected)" : ""}`;
-  return block(heading, suspected, error ? [`No stack: ${error}`] : frames.map(formatFrame).reverse());
+  const lines = frames.map(formatFrame).reverse();
+  if (handled) lines.push(`while handling ${handled}`);
+  return block(heading, suspected, error ? [`No stack: ${error}`] : lines);
 }
 
 function renderRound({ run_id: id, round, host, failed, skipped_bytes: skipped, lines, error }, latestId) {

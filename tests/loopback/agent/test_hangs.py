@@ -53,6 +53,22 @@ thread = threading.Thread(target=read_sample)
     lambda: concurrent.futures.ThreadPoolExecutor().submit(read_sample).result(),
 ][int(os.environ["RANK"])]()
 """
+PARTING = """
+subgroup, default = Group(), next(iter(world.pg_names))
+world.default_pg, world.pg_group_ranks = default, {default: range(3), subgroup: [2, 1]}
+exec(compile("def barrier(group): time.sleep(600)", "/site-packages/torch/distributed/distributed_c10d.py", "exec"))
+exec(compile("def nest(n, f): nest(n - 1, f) if n else f()", "/site-packages/torch/nn/module.py", "exec"))
+def synchronize(group):
+    nest(200, lambda: barrier(group))
+def clean_up():
+    try:
+        raise MemoryError("private text")
+    finally:
+        synchronize(subgroup)
+def train():
+    synchronize(default)
+clean_up() if os.environ["RANK"] == "1" else train()
+"""
 ALONE = """
 for step in range(25):
     print(step) or time.sleep(0.2)
@@ -103,6 +119,16 @@ class ProbeTests(AgentTestCase):
         message = run.cause
         self.assertEqual(len(re.findall(r"with a DataLoader worker at \S+ in read_sample", message)), 1, run.err)
         self.assertEqual(len(re.findall(r"with a thread at \S+ in read_sample", message)), 3, run.err)
+
+    def test_hang_in_a_deep_stack_shows_callers_exception_and_group(self):
+        run = self.start("-n", "3", "--hang-timeout", "2", program=[PRELUDE + PARTING])
+        self.assertEqual(run.wait(), 1)
+        self.assertRegex(
+            " ".join(run.cause.split()),
+            r"rank 1 waits at .* in clean_up while handling MemoryError from \S+ in the group of ranks 1-2 "
+            r"ranks 0, 2 wait at .* in train in the group of all ranks",
+        )
+        self.assertNotIn("private text", run.cause)
 
     def test_only_rank_is_hung_only_when_it_stops_working(self):
         run = self.start("-n", "1", "--hang-timeout", "2", program=[PRELUDE + ALONE])

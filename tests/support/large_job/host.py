@@ -24,6 +24,7 @@ from flodl_tw.core.wire.requests import CHUNK_BYTES, OutputChunk, ReplyChunk, Re
 from flodl_tw.core.wire.resume import Goodbye, Numbered, Renew
 from flodl_tw.testing import SimulatedClient, make_hello
 from tests.support.large_job.errors import ErrorFactory
+from tests.support.large_job.stacks import list_locations, list_stack_groups
 
 RANKS_PER_HOST = 8
 RDZV_ID = "job"
@@ -33,7 +34,6 @@ HEARTBEAT_SECS = 5
 COLLECTIVES_PER_SEC = 20
 OUTPUT = b"step 1200 loss 2.3145 lr 0.0003 grad norm 0.82 tokens per second 3900\n" * 7
 """About what a rank may upload in a world of 16,384. More would make small jobs cost more per host than large ones."""
-FRAMES = [{"function": f"layer{n}", "file": "/opt/job/model.py", "line": n, "code": "x = f(x)"} for n in range(20)]
 GPU = {"name": "NVIDIA H100", "percent": 98, "used_mib": 70_000, "total_mib": 81_559}
 
 # Ranges of seconds, from which each host draws its own delays.
@@ -246,11 +246,8 @@ class Host(Protocol):
             self._send(extensions.Present(call_id))
 
     def _report_locations(self) -> None:
-        for rank in self.ranks if self.is_running else ():
-            if rank == self.hung_rank:
-                self._send(extensions.RankLocation(self._round, rank, "load", "train.py", 71, False))
-            else:
-                self._send(extensions.RankLocation(self._round, rank, "step", "train.py", 88, True, call="all_reduce"))
+        for location in list_locations(self._round, self.ranks, self.hung_rank) if self.is_running else ():
+            self._send(location)
 
     def _reply(self, request: Request) -> None:
         data = json.dumps(self._build_reply(request)).encode()
@@ -264,8 +261,7 @@ class Host(Protocol):
             case "changes":
                 return self.changes.to_json()
             case "stacks":
-                stack = {"rank": self.ranks[0], "source": "probe", "frames": FRAMES}
-                return {"groups": [{"ranks": self.ranks, "stack": stack}]}
+                return {"groups": list_stack_groups(self.ranks, self.hung_rank)}
             case "output":
                 return {"offset": request.offset, "data": encode_base64(OUTPUT)}
             case "gpus":

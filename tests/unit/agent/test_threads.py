@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from unittest import TestCase
 from unittest.mock import patch
 
-from flodl_tw.agent.rank_site.flodl_threads import ActivityMeter, find_awaited_thread, is_compiling
+from flodl_tw.agent.rank_site.flodl_threads import ActivityMeter, find_awaited_thread, is_compiling, read_handled
 
 
 def call_from(frames, callback):
@@ -83,3 +83,29 @@ class ExitTests(TestCase):
         main = threading.get_ident()
         with patch("sys._current_frames", return_value=sys._current_frames() | {main: shutdown}):
             self.assertIn("upload", [frame.f_code.co_name for frame in find_awaited_thread(main)])
+
+
+class HandledExceptionTests(TestCase):
+    def read(self, error):
+        try:
+            raise error
+        except BaseException:
+            return read_handled(threading.get_ident())
+
+    def test_type_message_and_frames_are_read(self):
+        self.assertEqual(self.read(OSError(28, "disk full"))[:4], ["OSError", "disk full", "read", __file__])
+
+    def test_nothing_is_read_outside_a_handler_or_before_python_3_10(self):
+        self.assertEqual(read_handled(threading.get_ident()), [])
+        with patch.dict(vars(sys)):
+            del sys._current_exceptions
+            self.assertEqual(self.read(OSError()), [])
+
+    def test_no_code_of_the_program_runs(self):
+        calls = []
+        names = ("__getattribute__", "__str__", "__repr__", "__format__", "__bool__", "__eq__", "__getitem__")
+        hooks = dict.fromkeys(names, lambda *args: calls.append(1))
+        text = type("Text", (str,), hooks)
+        error = type("Meta", (type,), hooks)(text("Hooked"), (Exception,), hooks)(text("a"), "b")
+        self.assertEqual(self.read(error)[:2], ["Hooked", "b"])
+        self.assertEqual(calls, [])

@@ -45,7 +45,7 @@ class RecorderTests(TestCase):
             (make_entry("all_to_all"), "all_to_all"),
         ):
             self.entries = [entry, make_entry("reduce")]
-            self.assertEqual(read_oldest_collective(), ["1/2/7", "2", text])
+            self.assertEqual(read_oldest_collective(), ["1/2/7", "2", text, "2", "3"])
 
     def test_rank_that_waits_in_a_transfer_has_no_collective_to_compare(self):
         for entry in (make_entry("send 0->1", is_p2p=True), make_entry("coalesced")):

@@ -8,6 +8,7 @@ from unittest.mock import patch
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.status.report import RoundReport
 from flodl_tw.core.status.report_evidence import list_evidence
+from flodl_tw.core.tokens import REDACTED
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import RankStack
 from flodl_tw.core.wire.requests import ReplyChunk, Request, encode_base64
@@ -90,7 +91,7 @@ class SteadyTrainingTests(WriterTestCase):
 
 
 class HangStackTests(WriterTestCase):
-    def hang(self, *functions):
+    def hang(self, *functions, handled=""):
         """Stall with rank 1 behind. Each host with a function replies that its rank is in it."""
         self.start(extra_features=[Feature.REQUESTS])
         self.train(20)
@@ -100,6 +101,7 @@ class HangStackTests(WriterTestCase):
             self.world.report(21, 20, 21)
         for rank, (host, function) in enumerate(zip(self.world.hosts, functions, strict=False)):
             stack = RankStack(rank, "probe", (StackFrame(function, "a.py", 7), StackFrame("main", "a.py", 1)))
+            stack = stack._replace(handled=handled, handled_message=f"{rank} GiB, password=hunter2hunter2")
             data = json.dumps({"groups": [{"ranks": [rank], "stack": stack.to_json()}]}).encode()
             host.send(host.talk.encode_extension(ReplyChunk(requests[rank].id, encode_base64(data), last=True)))
 
@@ -112,6 +114,15 @@ class HangStackTests(WriterTestCase):
             ("stack of ranks 0, 2, innermost call last", ("a.py:1 in main", "a.py:7 in backward")),
         ]
         self.assertEqual(list(list_evidence(entry)), expected)
+
+    def test_message_of_a_handled_exception_is_kept_only_with_the_stacks(self):
+        self.hang("backward", "load", "backward", handled="MemoryError from a.py:3")
+        expected = [
+            f"while handling MemoryError from a.py:3: 1 GiB, password={REDACTED}",
+            f"while handling MemoryError from a.py:3: 0 GiB, password={REDACTED} (the message of rank 0)",
+        ]
+        self.assertEqual([lines[-1] for _, lines in list_evidence(self.read().rounds[0])], expected)
+        self.assertNotIn("GiB,", self.world.get("/run.json"))
 
     def test_silent_host_does_not_hold_back_the_other_stacks(self):
         self.hang("backward", "load")

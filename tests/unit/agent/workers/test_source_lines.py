@@ -2,6 +2,7 @@
 
 import os
 import tempfile
+import time
 import unittest
 from pathlib import Path
 
@@ -18,3 +19,11 @@ class SourceLineTests(unittest.TestCase):
         places = ((script, 1), (os.path.relpath(script), 2), (script, 0), (script, 3), (pipe, 1), ("<string>", 1))
         frames = add_source_lines(os.getpid(), [StackFrame("f", str(file), line) for file, line in places])
         self.assertEqual([frame.code for frame in frames], ["import time", "time.sleep(9)  # \ufffd", "", "", "", ""])
+
+    def test_only_a_file_modified_since_the_start_is_marked(self):
+        script = Path(self.enterContext(tempfile.TemporaryDirectory()), "train.py")
+        script.write_text("step()")
+        for modified_at, is_changed in ((999, False), (1001, True), (time.time() + 3600, False)):
+            os.utime(script, (0, modified_at))
+            (frame,) = add_source_lines(os.getpid(), [StackFrame("f", str(script), 1)], started_at=1000)
+            self.assertEqual((frame.code, frame.is_changed), ("step()", is_changed))

@@ -141,3 +141,23 @@ class AsyncWaitTests(TestCase):
         ):
             frames = tuple(StackFrame("f", "a.py", 1, code) for code in lines)
             self.assertEqual(RankStack(0, "probe", frames).is_waiting, is_waiting, lines)
+
+
+class HandledExceptionTests(TestCase):
+    def handling(self, place):
+        return replace(place, handled="OutOfMemoryError from a.py:7")
+
+    def test_rank_is_not_blamed_for_differing_from_a_majority_that_has_failed(self):
+        failed = self.handling(BARRIER)
+        self.assertEqual(decide(failed, failed, BROADCAST)[0], [])
+        self.assertEqual(decide(failed, failed, failed, replace(failed, line=9), BROADCAST)[0], [])
+
+    def test_nccl_rank_is_not_blamed_for_differing_from_a_majority_that_has_failed(self):
+        failed = self.handling(enqueued("barrier"))
+        self.assertEqual(decide(failed, failed, enqueued("broadcast"), probe=WAITING)[0], [])
+
+    def test_exception_of_a_minority_or_of_all_ranks_changes_no_verdict(self):
+        self.assertEqual(decide(self.handling(BARRIER), BARRIER, BROADCAST)[0], [2])
+        self.assertEqual(decide(BARRIER, BARRIER, self.handling(BROADCAST))[0], [2])
+        self.assertEqual(decide(*map(self.handling, (BARRIER, BARRIER, BROADCAST)))[0], [2])
+        self.assertIsNone(decide(BARRIER, BARRIER, self.handling(BARRIER)))

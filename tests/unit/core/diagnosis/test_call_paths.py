@@ -28,6 +28,12 @@ class FrameTests(unittest.TestCase):
         self.assertEqual(select_frame(kept), frames[-1])
         self.assertEqual(str(GAP), "<frames omitted>")
 
+    def test_line_of_changed_file_is_marked(self):
+        frame = StackFrame("f", "a.py", 1, "g()", is_changed=True)
+        self.assertEqual(str(frame), "a.py:1 in f: g() [file has changed]")
+        self.assertIs(frame.to_json()["is_changed"], True)
+        self.assertNotIn("is_changed", StackFrame("f", "a.py", 1).to_json())
+
     def test_only_simple_subscripts_do_not_end_a_line(self):
         for code, expected in {
             'metrics["loss"] = dist.barrier()': "metrics[…] = dist.barrier()",
@@ -45,9 +51,9 @@ class BuildPathTests(unittest.TestCase):
         frames = [
             StackFrame("barrier", f"{PACKAGES}/torch/distributed/distributed_c10d.py", 9),
             StackFrame("train", f"{PACKAGES}/transformers/trainer.py", 5, "sync()"),
-            StackFrame("main", "/home/ann/cli.py", 2, "train('hunter2')"),
+            StackFrame("main", "/home/ann/cli.py", 2, "train('hunter2')", is_changed=True),
         ]
-        expected = ("cli.py:2 in main: train(…", "transformers/trainer.py:5 in train: sync()")
+        expected = ("cli.py:2 in main: train(… [file has changed]", "transformers/trainer.py:5 in train: sync()")
         self.assertEqual(build_path(frames), expected)
         self.assertEqual(build_path(frames[:1]), ())
 
