@@ -44,7 +44,10 @@ def write_restart(path: Path, entry: Mapping[str, object]) -> None:
         size = file.tell()
         file.seek(max(0, size - 2 * MAX_LINE_BYTES))
         lines = file.read().splitlines(keepends=True)
-        if lines and not lines[-1].endswith(b"\n"):
+        if lines and lines[-1].endswith(b"}"):
+            size += file.write(b"\n")
+            lines[-1] += b"\n"
+        elif lines and not lines[-1].endswith(b"\n"):
             # A full disk left a partial line, at which a JSON parser would stop.
             size -= len(lines.pop())
         with suppress(LookupError, ValueError):

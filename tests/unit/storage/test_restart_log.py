@@ -72,10 +72,11 @@ class RestartLogTests(InMemoryTestCase):
         self.assertEqual(self.cluster.play("crash:a").world, "ab")
         self.line(".restarts cannot be written", level=LogLevel.error)
 
-    def test_partial_line_is_removed(self):
-        self.path.write_text('{"round":0}\n{"rou')
-        write_restart(self.path, {"round": 2})
-        self.assertEqual(self.read("round"), [(0,), (2,)])
+    def test_only_a_partial_line_is_removed(self):
+        for text in ('{"round":0}\n{"rou', '{"round":0}', '{"round":0}\n{"round":2,"time":1}'):
+            self.path.write_text(text)
+            write_restart(self.path, {"round": 2})
+            self.assertEqual(self.read("round"), [(0,), (2,)])
 
     def test_full_file_keeps_its_newest_lines(self):
         self.patch(restart_log, "MAX_RESTART_BYTES", 200)
