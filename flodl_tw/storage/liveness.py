@@ -16,6 +16,8 @@ from flodl_tw.core.status.timeline import UNKNOWN
 
 STALE_SECS: Final = 120
 """Allows for the time between saves, NFS attribute caching and clock differences."""
+CLOCK_BOOTTIME: Final = 7
+"""Linux's number for this clock, which conda's Python does not define."""
 
 
 def identify_machine() -> str | None:
@@ -52,8 +54,11 @@ def _has_rebooted(writer: Fields) -> bool:
     if not isinstance(machine, str) or current is None or writer.get_str("hostname") != socket.gethostname():
         return False
     has_new_boot_id = machine.partition(" ")[0] != current.partition(" ")[0]
+    try:
+        booted_at = time.time() - time.clock_gettime(CLOCK_BOOTTIME)
+    except OSError:
+        return False
     # Containers on different machines can share a host name, but a live job keeps saving its record.
-    booted_at = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
     return has_new_boot_id and read_secs(writer, "time") < booted_at
 
 

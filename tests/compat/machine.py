@@ -49,9 +49,7 @@ def imitate(machine: Machine) -> Iterator[None]:
             identify_machine=lambda: machine.identity,
             read_start_ticks=machine.start_ticks.get,
             # If time.time itself were patched, a module imported meanwhile could keep it as a default argument.
-            time=SimpleNamespace(
-                time=lambda: machine.now, clock_gettime=lambda clock: machine.uptime, CLOCK_BOOTTIME=None
-            ),
+            time=SimpleNamespace(time=lambda: machine.now, clock_gettime=lambda clock: machine.uptime),
         ),
     ):
         yield
