@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -26,7 +27,7 @@ from flodl_tw.agent.evidence.links import Links
 from flodl_tw.agent.evidence.memory import Memory, count_kills
 from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
 from flodl_tw.core.diagnosis.signatures import classify
-from flodl_tw.core.wire.host_changes import COLLECT_SECS, Change, ChangeKind, HostChanges
+from flodl_tw.core.wire.host_changes import COLLECT_SECS, COUNTED, Change, ChangeKind, HostChanges
 from flodl_tw.core.wire.requests import Request
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.reactor import IReactor
@@ -82,6 +83,7 @@ class _Reader:
 @dataclass(slots=True)
 class _Round:
     describe_job: Callable[[], LocalJob]
+    started_at: float
     baselines: dict[str, Any] = field(default_factory=dict)
     holders: dict[str, list[int]] = field(default_factory=dict)
     """The last processes that were seen on each GPU. The ranks may have exited since an earlier request."""
@@ -98,6 +100,7 @@ class Collector:
 
     def __init__(self, reactor: IReactor, environ: Mapping[str, str]) -> None:
         self._gpus, self._disks, self._memory, self._log = Gpus(environ), Disks(), Memory(), KernelLog()
+        self._reactor = reactor
         self._ports = InfiniBand()
         self._sources: dict[str, Source] = {
             MEMORY: self._memory,
@@ -110,7 +113,8 @@ class Collector:
 
     def start_round(self, describe_job: Callable[[], LocalJob]) -> None:
         """Start reading the baselines. The methods that compare with them must not be called earlier."""
-        self._round, job = _Round(describe_job), describe_job()
+        self._round = _Round(describe_job, self._reactor.seconds())
+        job = describe_job()
         baselines = self._round.baselines
 
         def read(name: str, source: Source | Gpus) -> None:
@@ -140,6 +144,7 @@ class Collector:
 
     async def collect(self) -> HostChanges:
         """Return the changes since the round began, within ``COLLECT_SECS``."""
+        round_secs = max(1, math.ceil(self._reactor.seconds() - self._round.started_at))
         others = [self._compare(name, source, COLLECT_SECS) for name, source in self._sources.items()]
         found = await self._collect_gpus_and_log(COLLECT_SECS)
         changes, unread = list(found.changes), list(found.unread)
@@ -149,7 +154,7 @@ class Collector:
             else:
                 changes += result
         unread += [f"mount {path}" for path in self._disks.unread[:MAX_REPORTED]]
-        return HostChanges(_merge(changes), tuple(unread))
+        return HostChanges(_merge(_limit_age(change, round_secs) for change in changes), tuple(unread))
 
     def suspects_gpus(self) -> bool:
         """Return whether a GPU fault may have ended the last round, so that a slow driver is worth waiting for."""
@@ -200,7 +205,11 @@ class Collector:
         if isinstance(now, TimeoutError):
             is_used = job.gpus.is_assigned or bool(list_cuda_failures(job))
             changes.append(Change(ChangeKind.GPU_QUERY_TIMEOUT, may_be_unrelated=not is_used))
-        changes += [Change(event.kind, event.subject) for event in events if event.kind not in GPU_EVENTS]
+        changes += [
+            Change(event.kind, event.subject, age_secs=event.age_secs)
+            for event in events
+            if event.kind not in GPU_EVENTS
+        ]
         return HostChanges(tuple(changes), tuple(self._list_unread(job, now, logged)))
 
     def _list_unread(self, job: LocalJob, states: object, logged: object) -> Iterator[str]:
@@ -213,9 +222,19 @@ class Collector:
             yield KERNEL_LOG
 
 
+def _limit_age(change: Change, round_secs: int) -> Change:
+    """Bound a change's age by the round's, because a counter has no time, and the kernel log's clock can drift."""
+    if change.kind in COUNTED or (change.age_secs or 0) > round_secs:
+        return replace(change, age_secs=round_secs)
+    return change
+
+
 def _merge(changes: Iterable[Change]) -> tuple[Change, ...]:
     """Drop repeated changes, and put first those that concern the job, because a reply's length is limited."""
     merged: dict[Change, Change] = {}
     for change in sorted(changes, key=lambda change: change.may_be_unrelated):
-        merged.setdefault(replace(change, may_be_unrelated=False), change)
+        key = replace(change, may_be_unrelated=False)
+        first = merged.setdefault(key, change)
+        if first.age_secs is not None and change.age_secs is not None:
+            merged[key] = replace(first, age_secs=min(first.age_secs, change.age_secs))
     return tuple(merged.values())

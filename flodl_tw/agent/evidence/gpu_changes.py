@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from flodl_tw.agent.evidence.gpus import GpuId, Gpus, GpuStates
@@ -76,13 +76,14 @@ class GpuComparison:
         for gpu, count in self.now.ecc_errors.items():
             if self.before is not None and (added := count - self.before.ecc_errors.get(gpu, count)) > 0:
                 yield from self._report(gpu, ChangeKind.GPU_ECC, added, is_used=self._is_used(gpu))
-        for kind, address, code, pid in self.events:
+        for kind, address, code, pid, age in self.events:
             gpu = self.source.find(address)
             # The log also covers the GPUs that a container or cgroup hides, and other programs on a shared GPU.
             is_hidden = bool(self.source.known) and not gpu.number and not self._is_used(gpu)
             is_foreign = kind is ChangeKind.XID and not is_host_fault(code) and self.job.owns(pid) is False
             if kind in GPU_EVENTS and not (is_hidden or is_foreign):
-                yield from self._report(gpu, kind, code, is_used=self._is_used(gpu))
+                for change in self._report(gpu, kind, code, is_used=self._is_used(gpu)):
+                    yield replace(change, age_secs=age)
 
     def _report(
         self, gpu: GpuId, kind: ChangeKind, value: int, *, is_used: bool, is_old: bool = False

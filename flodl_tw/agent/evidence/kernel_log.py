@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -19,11 +21,13 @@ MAX_READS: Final = 100_000
 MAX_EVENTS: Final = 1024
 XID_FELL_OFF_BUS: Final = 79
 XID_RECOVERY_ACTION: Final = 154
-_RECORD: Final = re.compile(r"[0-7],[0-9]+,[0-9]+,[^;]*;(.*)")
+_RECORD: Final = re.compile(r"[0-7],[0-9]+,(?P<microseconds>[0-9]{1,20}),[^;]*;(?P<text>.*)")
 """A higher priority has another facility than the kernel's, so a process has written the record."""
 _ADDRESS: Final = re.compile(r"([0-9a-f]{4,8}):([0-9a-f]{2}):([0-9a-f]{2})\b", re.IGNORECASE)
 _XID: Final = re.compile(r"NVRM: Xid \(([^)]*)\): ([0-9]{1,5})\b(?:, pid='?([0-9]{1,9}))?")
-_ACTION: Final = re.compile(r" to 0x[0-9a-f]+ \([^)]*?\b(drain(?= and reset)|reset|reboot)", re.IGNORECASE)
+_ACTION: Final = re.compile(r" to 0x([0-9a-f]{1,8})\b", re.IGNORECASE)
+_ACTIONS: Final = {1: ChangeKind.GPU_RESET, 2: ChangeKind.GPU_REBOOT, 4: ChangeKind.GPU_DRAIN}
+"""The values of NVML's ``nvmlDeviceGpuRecoveryAction_t``. Their names in the log differ between drivers."""
 _OTHERS: Final = (
     (ChangeKind.NFS_TIMEOUT, re.compile(r"nfs: server ([\w.:-]+) not responding")),
     (ChangeKind.IO_ERROR, re.compile(r"(?:\w+: |Buffer )?(?:I/O|critical \w+) error(?:,| on) dev(?:ice)? ([\w-]+)")),
@@ -36,6 +40,7 @@ class KernelEvent(NamedTuple):
     """A GPU's PCI address, an NFS server or a block device."""
     code: int = 0
     pid: int = 0
+    age_secs: int | None = None
 
 
 def find_pci_address(text: str) -> str:
@@ -45,23 +50,26 @@ def find_pci_address(text: str) -> str:
 
 
 def parse_record(line: str) -> KernelEvent | None:
-    text = record[1] if (record := _RECORD.match(line)) else ""
+    text = record["text"] if (record := _RECORD.match(line)) else ""
     if (xid := _XID.match(text)) and (address := find_pci_address(xid[1])):
         code, pid = int(xid[2]), int(xid[3] or 0)
         if code != XID_RECOVERY_ACTION:
             return KernelEvent(ChangeKind.XID, address, code, pid)
         action = _ACTION.search(text)
-        return KernelEvent(ChangeKind(f"gpu-{action[1].lower()}"), address, 0, pid) if action else None
+        kind = _ACTIONS.get(int(action[1], 16)) if action else None
+        return KernelEvent(kind, address, 0, pid) if kind else None
     if text.startswith("NVRM") and "fallen off the bus" in text and (address := find_pci_address(text)):
         return KernelEvent(ChangeKind.XID, address, XID_FELL_OFF_BUS)
     return next((KernelEvent(kind, found[1]) for kind, pattern in _OTHERS if (found := pattern.match(text))), None)
 
 
 class KernelLog:
-    def __init__(self, path: str = "/dev/kmsg") -> None:
+    def __init__(self, path: str = "/dev/kmsg", get_time: Callable[[], float] = time.monotonic) -> None:
+        self._get_time = get_time
         self._path = path
         self._descriptor: int | None = None
         self._events: Counter[KernelEvent] = Counter()
+        self._logged_at: dict[KernelEvent, float] = {}
 
     def read(self, job: LocalJob) -> Counter[KernelEvent]:
         """Count the events since the first call. Raise OSError if the log is missing or may not be read."""
@@ -79,10 +87,21 @@ class KernelLog:
                     if not (data := os.read(self._descriptor, RECORD_BYTES)):
                         break
                     *lines, rest = (rest[:RECORD_BYTES] + data).split(b"\n")
-                    self._events.update(filter(None, (parse_record(line.decode("ascii", "replace")) for line in lines)))
+                    for line in lines:
+                        self._add_record(line.decode("ascii", "replace"))
         self._events = Counter(dict(list(self._events.items())[-MAX_EVENTS:]))
+        self._logged_at = {event: self._logged_at[event] for event in self._events}
         return self._events.copy()
 
     def find_changes(self, before: Counter[KernelEvent] | None, job: LocalJob) -> list[KernelEvent]:
         now = self.read(job)
-        return [] if before is None else list(now - before)
+        return [] if before is None else [event._replace(age_secs=self._get_age(event)) for event in now - before]
+
+    def _add_record(self, line: str) -> None:
+        if (event := parse_record(line)) and (record := _RECORD.match(line)):
+            self._events[event] += 1
+            self._logged_at[event] = int(record["microseconds"]) / 1e6
+
+    def _get_age(self, event: KernelEvent) -> int | None:
+        logged_at = self._logged_at.get(event)
+        return None if logged_at is None else max(0, round(self._get_time() - logged_at))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from signal import SIGKILL
 from typing import Final, NamedTuple
 
@@ -16,8 +16,8 @@ from flodl_tw.core.diagnosis.failure_text import format_headline
 from flodl_tw.core.diagnosis.root_cause import find_culprit, is_consequence
 from flodl_tw.core.diagnosis.signatures import CONNECT_SYMPTOMS, Symptom
 from flodl_tw.core.diagnosis.xid import CLEANUP, Severity, look_up_xid
-from flodl_tw.core.formatting import format_count, join_truncated
-from flodl_tw.core.wire.host_changes import Change, ChangeKind
+from flodl_tw.core.formatting import format_count, format_duration, join_truncated
+from flodl_tw.core.wire.host_changes import COUNTED, Change, ChangeKind
 
 GPU, LINK, INFINIBAND, MEMORY, DISK = SOURCES = ("gpu", "link", "infiniband", "memory", "disk")
 MAX_FAULTS: Final = 16
@@ -46,6 +46,8 @@ class Verdict(NamedTuple):
 _RESET: Final = "reset the GPU"
 _CABLE: Final = "check its cable and switch port"
 _SPACE: Final = "free some space, or write elsewhere"
+_UNUSED_DOUBT: Final = "it is not known whether the job uses it"
+_CGROUP_DOUBT: Final = "this may count other jobs too"
 VERDICTS: Final = {
     ChangeKind.XID: Verdict(GPU, Severity.NOTE, "GPU {subject} on {hosts} logged Xid {value} ({meaning})"),
     ChangeKind.GPU_LOST: Verdict(GPU, Severity.HOST_FAULT, "GPU {subject} on {hosts} is lost", "reboot the host"),
@@ -71,14 +73,18 @@ VERDICTS: Final = {
         INFINIBAND, Severity.NOTE, "InfiniBand port {subject} on {hosts} went down and came back"
     ),
     ChangeKind.OOM_KILL: Verdict(
-        MEMORY, Severity.NOTE, "host memory ran out on {hosts}: the OOM killer ended {processes}{memory}"
+        MEMORY, Severity.NOTE, "host memory ran out on {hosts}: the OOM killer ended {processes}{memory}", _CGROUP_DOUBT
     ),
     ChangeKind.DISK_FULL: Verdict(DISK, Severity.NOTE, "the file system {subject} on {hosts} is full", _SPACE),
     ChangeKind.INODES_FULL: Verdict(
         DISK, Severity.NOTE, "the file system {subject} on {hosts} is full: it has no free inodes", "delete some files"
     ),
-    ChangeKind.NFS_TIMEOUT: Verdict(DISK, Severity.NOTE, "the NFS server {subject} stopped responding to {hosts}"),
-    ChangeKind.IO_ERROR: Verdict(DISK, Severity.NOTE, "the device {subject} on {hosts} logged an I/O error"),
+    ChangeKind.NFS_TIMEOUT: Verdict(
+        DISK, Severity.NOTE, "the NFS server {subject} stopped responding to {hosts}", _UNUSED_DOUBT
+    ),
+    ChangeKind.IO_ERROR: Verdict(
+        DISK, Severity.NOTE, "the device {subject} on {hosts} logged an I/O error", _UNUSED_DOUBT
+    ),
 }
 """If a host has several faults, the first row names the cause."""
 _XID_HINTS: Final = {
@@ -92,7 +98,6 @@ _SHARED_FIXES: Final = {
     _XID_HINTS[Severity.HOST_FAULT]: "reset the GPUs, or reboot the hosts",
 }
 _DOUBTS: Final = {MEMORY: "this counts other jobs too", DISK: "it was full before the job began"}
-_UNUSED_DOUBT: Final = "it is not known whether the job uses it"
 _OLD_DOUBT: Final = "this fault is older than the round"
 _SILENT_DOUBT: Final = "a host that did not reply may be at the other end of its cable"
 
@@ -108,6 +113,8 @@ class HostFault:
     """Whether most hosts have a fault of this source."""
     uuids: tuple[str, ...] = ()
     """The UUID of each host's GPU, if known. Advice needs it, because the job's index may be another GPU's outside."""
+    ages: tuple[int, ...] = field(default=(), compare=False)
+    """The ``age_secs`` of each host that sent one."""
 
     @property
     def is_cause(self) -> bool:
@@ -130,6 +137,18 @@ class HostFault:
 
     @property
     def text(self) -> str:
+        if not self.ages:
+            return self._undated_text
+        if self.change.kind in COUNTED:
+            return f"{self._undated_text} (within the last {format_duration(max(self.ages))})"
+        return f"{self._undated_text} (logged {format_duration(min(self.ages))} ago)"
+
+    def is_described_by(self, note: str) -> bool:
+        """Return whether a note is this fault's, at any age. After a failover, the hosts report a fault again."""
+        return note == self._undated_text or note.startswith(f"{self._undated_text} (")
+
+    @property
+    def _undated_text(self) -> str:
         return f"{self.problem}; {self.hint}" if self.hint else self.problem
 
     def _format(self, template: str) -> str:
@@ -169,11 +188,11 @@ def judge_changes(
     changes: Mapping[str, Sequence[Change]], failure: RunFailure | None, *, has_silent_host: bool = False
 ) -> list[HostFault]:
     """Return the faults, causes first. ``changes`` has each host that replied, and ``failure`` is None in a stall."""
-    reporters: defaultdict[Change, dict[str, str]] = defaultdict(dict)
+    reporters: defaultdict[Change, dict[str, Change]] = defaultdict(dict)
     for host, listed in changes.items():
         for change in dict.fromkeys(listed):
             if _is_relevant(change, failure):
-                reporters[change][host] = change.uuid
+                reporters[change][host] = change
     full = [change for change in reporters if change.kind in (ChangeKind.DISK_FULL, ChangeKind.INODES_FULL)]
     if not all(change.may_be_unrelated for change in full):
         # A disk that has just filled explains the failure better than those that were full before.
@@ -181,12 +200,13 @@ def judge_changes(
             del reporters[change]
     faults = [
         HostFault(
-            tuple(uuids),
+            tuple(reports),
             change,
-            _judge(change, has_silent_host=has_silent_host),
-            uuids=tuple(filter(None, uuids.values())),
+            _judge(change, failure, has_silent_host=has_silent_host),
+            uuids=tuple(each.uuid for each in reports.values() if each.uuid),
+            ages=tuple(each.age_secs for each in reports.values() if each.age_secs is not None),
         )
-        for change, uuids in reporters.items()
+        for change, reports in reporters.items()
     ]
     faulty: defaultdict[str, set[str]] = defaultdict(set)
     for fault in faults:
@@ -227,7 +247,7 @@ def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
     return source != MEMORY or failure.exit_code in (-SIGKILL, 128 + SIGKILL) or Symptom.DEAD_WORKER in failure.symptoms
 
 
-def _judge(change: Change, *, has_silent_host: bool) -> Verdict:
+def _judge(change: Change, failure: RunFailure | None, *, has_silent_host: bool) -> Verdict:
     verdict = VERDICTS[change.kind]
     if change.may_be_unrelated:
         doubt = _OLD_DOUBT if change.is_old else _DOUBTS.get(verdict.source, _UNUSED_DOUBT)
@@ -237,6 +257,9 @@ def _judge(change: Change, *, has_silent_host: bool) -> Verdict:
     if change.kind is ChangeKind.XID:
         severity = look_up_xid(change.value).severity
         return verdict._replace(severity=severity, hint=_XID_HINTS[severity])
+    may_be_failed_write = failure is not None and (Symptom.WRITE_FAILED in failure.symptoms or is_consequence(failure))
+    if change.kind in (ChangeKind.DISK_FULL, ChangeKind.INODES_FULL) and not may_be_failed_write:
+        return verdict._replace(hint=f"if the job uses it, {verdict.hint}")
     return verdict
 
 
@@ -268,14 +291,14 @@ def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure
     needs_repair = failure.is_certain and find_broken_gpu(faults, failure.host) is not None
     if needs_repair != failure.needs_repair:
         failure = replace(failure, needs_repair=needs_repair)
-    notes = [note for note in _list_notes(faults) if note not in failure.notes]
+    notes = [note for note in _list_notes(faults, failure.notes) if note not in failure.notes]
     return failure.with_notes(*notes) if notes else failure
 
 
 def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault]) -> RunFailure:
     is_own = failure.host in fault.hosts and not fault.is_shared
     # A hang's hints assume that the program is at fault. The faults are notes already if the failure seemed certain.
-    listed = set(_list_notes([fault, *others]))
+    listed = set(_list_notes([fault, *others], failure.notes))
     notes = () if failure.kind is FailureKind.HANG else [note for note in failure.notes if note not in listed]
     effect = format_headline(replace(failure, rank=None) if failure.pause else failure)
     return replace(
@@ -292,7 +315,9 @@ def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault]) -
     )
 
 
-def _list_notes(faults: Sequence[HostFault]) -> Iterator[str]:
-    yield from (fault.text for fault in faults[:MAX_NOTES])
+def _list_notes(faults: Sequence[HostFault], known: Sequence[str] = ()) -> Iterator[str]:
+    """Yield the faults' notes. One that is among ``known`` keeps the age that it has there."""
+    for fault in faults[:MAX_NOTES]:
+        yield next(filter(fault.is_described_by, known), fault.text)
     if len(faults) > MAX_NOTES:
         yield f"the run's events list {format_count(len(faults) - MAX_NOTES, 'more change')}"

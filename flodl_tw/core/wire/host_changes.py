@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, field
 from enum import Enum
 from typing import Final
 
-from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.json_fields import MAX_U32, Fields
 from flodl_tw.core.sanitize import make_printable
 
 COLLECT_SECS: Final = 4.0
@@ -52,6 +52,10 @@ class ChangeKind(str, Enum):
     """``subject`` is the block device."""
 
 
+COUNTED: Final = (ChangeKind.GPU_ECC, ChangeKind.LINK_FLAPPED, ChangeKind.PORT_FLAPPED, ChangeKind.OOM_KILL)
+"""The changes that are read from a counter, which does not say when they occurred."""
+
+
 @dataclass(frozen=True, slots=True)
 class Change:
     kind: ChangeKind
@@ -66,6 +70,8 @@ class Change:
     """Whether the GPU or link already had this fault when the round began."""
     uuid: str = field(default="", compare=False)
     """A GPU's UUID, if known. Unlike its index, this is the same inside and outside a container or device cgroup."""
+    age_secs: int | None = field(default=None, compare=False)
+    """The time since the kernel last logged it. For the ``COUNTED`` kinds, it is the time since the round began."""
 
     @classmethod
     def from_json(cls, body: Fields) -> Change:
@@ -73,7 +79,8 @@ class Change:
         subject = make_printable(body.get_str("subject"), MAX_SUBJECT_CHARS)
         flags = body.get_bool("may_be_unrelated"), body.get_bool("is_old")
         uuid = make_printable(body.get_optional("uuid", body.get_str) or "", MAX_SUBJECT_CHARS)
-        return cls(ChangeKind(body.get_str("kind")), subject, value, peak, limit, *flags, uuid)
+        age = body.get_optional("age_secs", lambda key: body.get_int(key, 0, MAX_U32))
+        return cls(ChangeKind(body.get_str("kind")), subject, value, peak, limit, *flags, uuid, age)
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,6 +70,19 @@ class CollectorTestCase(SynchronousTestCase):
         return self.successResultOf(self.collector.find_gpu_fault())
 
 
+class AgeTests(CollectorTestCase):
+    def test_age_is_the_latest_and_at_most_that_of_the_round(self):
+        self.clock.advance(1000)
+        self.start(ASSIGNED)
+        self.clock.advance(60)
+        events = [KernelEvent(Kind.XID, "0000:9b:00", 13, pid, age) for pid, age in ((0, 40), (RANK_PID, 7))]
+        events += [KernelEvent(Kind.NFS_TIMEOUT, "filer", age_secs=25), KernelEvent(Kind.IO_ERROR, "sda", age_secs=900)]
+        self.patch(KernelLog, "find_changes", lambda *args: events)
+        self.patch(Memory, "read", lambda *args: MemoryState(1))
+        ages = {change.kind: change.age_secs for change in self.collect().changes}
+        self.assertEqual(ages, {Kind.XID: 7, Kind.NFS_TIMEOUT: 25, Kind.IO_ERROR: 60, Kind.OOM_KILL: 60})
+
+
 class GpuTests(CollectorTestCase):
     def test_advice_has_the_uuid(self):
         self.start(ASSIGNED)

@@ -289,6 +289,10 @@ class KernelLogTests(FileTestCase):
             (r"4,9,1,-;NVRM: The NVIDIA GPU 0000:9b:00.0\x0aNVRM: has fallen off the bus", (Kind.XID, GPU, 79)),
             (f"{action}0x0 (None) to 0x1 (GPU Reset Required)", (Kind.GPU_RESET, GPU)),
             (f"{action}0x1 (GPU Reset Required) to 0x2 (Node Reboot Required)", (Kind.GPU_REBOOT, GPU)),
+            (f"{action}0x0 (None) to 0x1 (PF FLR)", (Kind.GPU_RESET, GPU)),
+            (f"{action}0x0 (None) to 0x2 (Renamed)", (Kind.GPU_REBOOT, GPU)),
+            (f"{action}0x0 (None) to 0x3 (Drain P2P)", None),
+            (f"{action}0x0 (None) to 0x10 (Unknown)", None),
             (f"{action}0x0 (None) to 0x4 (Drain and Reset)", (Kind.GPU_DRAIN, GPU)),
             (f"{action}0x1 (GPU Reset Required) to 0x0 (None)", None),
             ("5,9,1,-;nfs: server files.example not responding, still trying", (Kind.NFS_TIMEOUT, "files.example")),
@@ -314,10 +318,19 @@ class KernelLogTests(FileTestCase):
 
     def test_reading_continues_after_lost_records(self):
         results = [b"", BrokenPipeError(), f"{XID}79, x\n".encode(), BlockingIOError()]
-        log = KernelLog()
+        log = KernelLog(get_time=lambda: 0)
         log._descriptor = -1
         self.patch(kernel_log, "os", Mock(read=Mock(side_effect=results)))
-        self.assertEqual(log.find_changes(log.read(JOB), JOB), [KernelEvent(Kind.XID, GPU, 79)])
+        self.assertEqual(log.find_changes(log.read(JOB), JOB), [KernelEvent(Kind.XID, GPU, 79, age_secs=0)])
+
+    def test_age_is_that_of_the_latest_record(self):
+        path = self.root / "kmsg"
+        path.touch()
+        log = KernelLog(str(path), lambda: 100)
+        before = log.read(JOB)
+        self.addCleanup(os.close, log._descriptor)
+        path.write_text("".join(f"5,9,{secs}000000,-;nfs: server filer not responding\n" for secs in (10, 75)))
+        self.assertEqual(log.find_changes(before, JOB), [KernelEvent(Kind.NFS_TIMEOUT, "filer", age_secs=25)])
 
     def test_missing_or_masked_log_is_an_error(self):
         for path in (str(self.root / "kmsg"), os.devnull):

@@ -155,10 +155,37 @@ class NoteTests(SynchronousTestCase):
         self.assertEqual(
             cause.notes,
             (
-                "host memory ran out on a: the OOM killer ended a process (peak 900 MiB, limit 1.5 GiB)",
-                "host memory ran out on b: the OOM killer ended 2 processes",
+                "host memory ran out on a: the OOM killer ended a process (peak 900 MiB, limit 1.5 GiB); "
+                "this may count other jobs too",
+                "host memory ran out on b: the OOM killer ended 2 processes; this may count other jobs too",
             ),
         )
+
+    def test_note_has_its_age_once(self):
+        for kind, age in ((ChangeKind.NFS_TIMEOUT, "logged 25 s ago"), (ChangeKind.OOM_KILL, "within the last 40 s")):
+            recent = Change(kind, "filer", age_secs=25)
+            older = replace(recent, age_secs=40)
+            cause = diagnose(crash(None), a=[older], b=[recent])
+            self.assertEqual([note.rpartition(" (")[2] for note in cause.notes], [f"{age})"])
+            self.assertIs(diagnose(cause, a=[older], b=[replace(recent, age_secs=50)]), cause)
+
+    def test_age_is_optional_on_the_wire(self):
+        [sent] = HostChanges((replace(FULL, age_secs=25),)).to_json()["changes"]
+        self.assertEqual(Change.from_json(Fields(sent)).age_secs, 25)
+        self.assertRaises(ShapeError, Change.from_json, Fields(sent | {"age_secs": -1}))
+        del sent["age_secs"]
+        self.assertIsNone(Change.from_json(Fields(sent)).age_secs)
+
+    def test_note_says_if_it_may_concern_another_program(self):
+        for kind, failure, doubt in (
+            (ChangeKind.OOM_KILL, crash(BUG), "other jobs"),
+            (ChangeKind.DISK_FULL, crash(BUG), "if the job uses it"),
+            (ChangeKind.NFS_TIMEOUT, HANG, "whether the job uses it"),
+            (ChangeKind.IO_ERROR, HANG, "whether the job uses it"),
+        ):
+            self.assertIn(doubt, diagnose(failure, a=[Change(kind)]).notes[-1])
+        write = RankError("OSError", "No space left on device", "train.py:3 in save")
+        self.assertIn("is full; free some space", diagnose(crash(write), a=[FULL]).notes[0])
 
     def test_shared_disk_is_named_once(self):
         [note] = diagnose(crash(BUG), a=[FULL, FULL], b=[FULL]).notes
