@@ -92,9 +92,9 @@ def _summarize(job: JobRecord, report: Report) -> JobSummary:
 
 
 def _describe_cause(report: Report) -> str | None:
-    """Return the reason in one line, without the stack frame that would push its exception out of sight."""
+    """Return the reason in one line, without the stack frames that would push its exception out of sight."""
     frames = {frame for entry in report.rounds for frame in entry.stack}
-    lines = [line for line in report.reason_lines if line not in frames]
+    lines = [line for line in report.reason_lines if line not in frames and not line.startswith(" ")]
     reason = "; ".join(lines) or report.reason
     stop = describe_stop(report)
     if stop is None:

@@ -49,7 +49,8 @@ def explain_exit(
     """Return the error to report, and a phrase to log after the rank's name unless its own output shows the error."""
     # A shell reports death by signal N as 128 + N.
     if code in (-SIGBUS, 128 + SIGBUS):
-        error = replace(BUS_ERROR, line=sanitize_field("line", locate_last_fault(stderr)))
+        location = locate_last_fault(stderr)
+        error = replace(BUS_ERROR, line=sanitize_field("line", location.line), path=location.path)
         return error, f"had a {error.text}"
     if code == -SIGKILL:
         error = RankError("killed externally", describe_kill(), "")

@@ -9,9 +9,10 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Final
 
-from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, FailureKind, RunFailure
 from flodl_tw.core.diagnosis.root_cause import is_consequence
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
+from flodl_tw.core.error_path import OMITTED
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, RankError
 
@@ -32,9 +33,24 @@ def describe_error(host: str, rank: int, error: RankError) -> RunFailure:
     return failure
 
 
+def _identify_frame(frame: str) -> str:
+    """Return ``NAME:LINE``. Directories differ between hosts, and a crash in native code has no source lines."""
+    return frame.partition(" in ")[0].rpartition("/")[2]
+
+
+def _format_peer_place(peer: RankError, error: RankError) -> str:
+    """Return a peer's line, with its innermost callee and caller that ``error`` lacks."""
+    shared = {OMITTED, *map(_identify_frame, error.frames)}
+    parts = [peer.line]
+    for label, frames in ((INSIDE, peer.path.callees), (CALLED_FROM, peer.path.callers)):
+        parts += [f"{label} {frame}" for frame in frames if _identify_frame(frame) not in shared][:1]
+    parts += [f"while handling {handled}" for handled in peer.path.handled[-1:]]
+    return ", ".join(parts)
+
+
 def _get_signature(error: RankError) -> tuple[str, ...]:
     """Identify an error without the directories, numbers and hints that can differ between ranks."""
-    location = error.line.partition(" in ")[0].rpartition("/")[2]
+    location = _identify_frame(error.line)
     return error.type.rpartition(".")[2], location, *re.findall(r"[^\W\d]+", error.message)[:3]
 
 
@@ -45,11 +61,11 @@ class ErrorAttribution:
         self._world_size = world_size
         self._counts: Counter[tuple[str, ...]] = Counter()
         self._hosts: defaultdict[tuple[str, ...], set[str]] = defaultdict(set)
-        self._first_rank_by_line: dict[str, int] = {}
+        self._first_by_frames: dict[tuple[str, ...], tuple[int, RankError]] = {}
 
     def add(self, host: str, rank: int, error: RankError) -> None:
-        if len(self._first_rank_by_line) <= MAX_PEER_LINES:
-            self._first_rank_by_line.setdefault(error.line, rank)
+        if len(self._first_by_frames) <= MAX_PEER_LINES:
+            self._first_by_frames.setdefault(error.frames, (rank, error))
         signature = _get_signature(error)
         self._counts[signature] += 1
         self._hosts[signature].add(host)
@@ -83,9 +99,9 @@ class ErrorAttribution:
 
     def _attribute_mismatch(self, failure: RunFailure, error: RankError) -> RunFailure:
         """Blame nobody, and add the lines at which other ranks failed, one of which has the other collective."""
-        peers = [(line, rank) for line, rank in self._first_rank_by_line.items() if line != error.line]
+        peers = [first for frames, first in self._first_by_frames.items() if frames != error.frames]
         notes = [f"rank {failure.rank} detected the mismatch, but may not have caused it"]
-        notes += [f"rank {rank} was at {line}" for line, rank in peers[:MAX_PEER_LINES]]
+        notes += [f"rank {rank} was at {_format_peer_place(peer, error)}" for rank, peer in peers[:MAX_PEER_LINES]]
         failure = replace(failure, detail="the ranks issued mismatched collectives", is_certain=False)
         return failure.with_notes(*(note for note in notes if note not in failure.notes))
 

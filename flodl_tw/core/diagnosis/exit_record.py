@@ -55,7 +55,9 @@ class ExitRecord:
             return printed
         if printed is None:
             return self.call
-        return replace(printed, line=self.call.line) if Symptom.NO_EXCEPTION in classify(printed) else printed
+        if Symptom.NO_EXCEPTION in classify(printed):
+            return replace(printed, line=self.call.line, path=self.call.path)
+        return printed
 
 
 def _is_plain_message(error: RankError) -> bool:

@@ -6,13 +6,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from flodl_tw.core.diagnosis.failure import MAX_LISTED_PLACES, PlaceBranch, RankPlace, RunFailure
+from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, MAX_LISTED_PLACES, PlaceBranch, RankPlace, RunFailure
 from flodl_tw.core.diagnosis.signatures import Symptom
+from flodl_tw.core.error_path import ErrorPath
 from flodl_tw.core.formatting import format_count, format_duration, format_signal
-from flodl_tw.core.sanitize import truncate
+from flodl_tw.core.sanitize import abbreviate
 
 MAX_BRIEF_CHARS: Final = 86
-"""The length of a shortened message, which then fits on one line."""
+"""The length of a shortened message, which then fits on one line. Only its first sentence can be longer."""
 
 
 def format_headline(failure: RunFailure) -> str:
@@ -102,10 +103,19 @@ def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[st
     yield from _format_places(failure.locations, is_brief=is_brief)
     if failure.raised is not None and failure.raised.line:
         yield failure.raised.line
+        yield from _format_path(failure.raised.path, is_brief=is_brief)
     if message := failure.error if failure.raised is None else replace(failure.raised, line="").text:
-        yield truncate(message, MAX_BRIEF_CHARS) if is_brief else message
+        yield abbreviate(message, MAX_BRIEF_CHARS) if is_brief else message
     if not is_brief:
         yield from (note for note in failure.notes if note not in failure.history)
+
+
+def _format_path(path: ErrorPath, *, is_brief: bool) -> list[str]:
+    if is_brief:
+        # A line such as sys.exit(main()) locates nothing by itself.
+        path = ErrorPath(callees=path.callees[:1])
+    sections = {INSIDE: path.callees[::-1], CALLED_FROM: path.callers, "while handling": path.handled}
+    return _align([(f"  {label}", text) for label, texts in sections.items() for text in texts])
 
 
 def _format_places(places: Sequence[RankPlace], *, is_brief: bool) -> Iterator[str]:

@@ -11,10 +11,12 @@ from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr_tail import FAULT, MAX_THREADS
 from flodl_tw.core.diagnosis.traceback_text import (
     EXCEPTION,
+    NO_LOCATION,
+    Location,
     PrintedException,
     add_missing_headers,
     find_headers,
-    format_user_frame,
+    locate,
     parse_frames,
     parse_traceback,
 )
@@ -54,8 +56,9 @@ _LINE_PREFIX = re.compile(r"^(\[rank[0-9]+\]: ?)?( +\| | +\+-[-+ 0-9]*$)?")
 _PANIC = re.compile(r"^thread .{0,200} panicked at (?P<location>.*):\n(?P<message>.*)", re.MULTILINE)
 
 
-def _create_error(kind: str, message: str, line: str, *remarks: str) -> RankError:
-    return RankError(sanitize_field("type", kind), add_remarks(message, *remarks), sanitize_field("line", line))
+def _create_error(kind: str, message: str, location: Location = NO_LOCATION, *remarks: str) -> RankError:
+    line = sanitize_field("line", location.line)
+    return RankError(sanitize_field("type", kind), add_remarks(message, *remarks), line, location.path)
 
 
 def _summarize(raised: PrintedException, last_remark: str = "") -> RankError:
@@ -102,7 +105,7 @@ def read_error_file(data: bytes) -> RankError | None:
         return _summarize(raised)
     match = EXCEPTION.fullmatch(content.strip())
     kind, message = (match["type"], match["message"] or "") if match else ("error", content)
-    return _create_error(kind, message, format_user_frame(parse_frames(lines)))
+    return _create_error(kind, message, locate(parse_frames(lines)[::-1]))
 
 
 def _find_native_error(lines: list[str]) -> RankError | None:
@@ -110,7 +113,7 @@ def _find_native_error(lines: list[str]) -> RankError | None:
     text = "\n".join(filter(_NATIVE_LINE.match, lines))
     for kind, pattern in _NATIVE_ERRORS:
         if found := pattern.search(text):
-            return _create_error(kind, found[1], "")
+            return _create_error(kind, found[1])
     return None
 
 
@@ -127,13 +130,16 @@ def explain_crashed_subprocess(error: RankError, stderr: bytes) -> RankError:
     faults = list(_FAULT.finditer(stderr.decode("utf-8", "replace")))
     if not faults or Symptom.SUBPROCESS not in classify(error):
         return error
-    return _create_error(error.type, f"a subprocess crashed: {faults[-1][1]}", _locate_fault(faults[-1]) or error.line)
+    location = _locate_fault(faults[-1])
+    if not location.line:
+        location = Location(error.line, error.path)
+    return _create_error(error.type, f"a subprocess crashed: {faults[-1][1]}", location)
 
 
-def locate_last_fault(stderr: bytes) -> str:
-    """Return the line of the last crash that faulthandler printed, or an empty string."""
+def locate_last_fault(stderr: bytes) -> Location:
+    """Return the location of the last crash that faulthandler printed, if any."""
     faults = list(_FAULT.finditer(stderr.decode("utf-8", "replace")))
-    return _locate_fault(faults[-1]) if faults else ""
+    return _locate_fault(faults[-1]) if faults else NO_LOCATION
 
 
 def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError | None:
@@ -141,7 +147,9 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
 
     ``has_crashed`` means that the process died of a signal for which faulthandler prints a stack.
     """
-    text, crash, location = strip_escapes(stderr.decode("utf-8", "replace")), None, ""
+    text = strip_escapes(stderr.decode("utf-8", "replace"))
+    crash = None
+    location = NO_LOCATION
     if has_crashed and (faults := list(_FAULT.finditer(text))):
         text, location = text[: faults[-1].start()], _locate_fault(faults[-1])
         # The reason for an abort precedes the stacks.
@@ -158,15 +166,15 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
     if raised is not None:
         # The program may have survived this exception, and then exited with a message. Logs start with a bracket.
         is_final = "]: Traceback" in text or not last or last.startswith("[") or last.strip() in str(raised)
-        if is_final or not location:
+        if is_final or not location.line:
             return _summarize(raised, "" if is_final else f"followed by: {last}")
     if panic := _PANIC.search(text):
         # Rust prints a note or a backtrace after the message.
-        return _create_error("panic", panic["message"], panic["location"])
+        return _create_error("panic", panic["message"], Location(panic["location"]))
     usage = next(filter(None, map(_COMMAND_ERROR.match, reversed(lines[-_MAX_TRAILING_LINES:]))), None)
     if usage and usage.string != last and not has_crashed:
-        return _create_error("error", usage[1], "").with_remark(f"followed by: {last}")
-    return _create_error(NO_EXCEPTION, last or "none", location) if last or location else None
+        return _create_error("error", usage[1]).with_remark(f"followed by: {last}")
+    return _create_error(NO_EXCEPTION, last or "none", location) if last or location.line else None
 
 
 def _find_last_message(lines: list[str]) -> str | None:
@@ -181,10 +189,10 @@ def _strip_progress_bar(line: str) -> str:
     return line if bar is None else line[bar.start() :].partition("]")[2].strip()
 
 
-def _locate_fault(fault: re.Match[str]) -> str:
+def _locate_fault(fault: re.Match[str]) -> Location:
     """Return the line of the thread that crashed or, if it runs only native code, of the main thread."""
     stacks = [(kind, parse_frames(text.splitlines())) for kind, text in _FAULT_STACK.findall(fault.string, fault.end())]
     frames = next((frames for kind, frames in stacks if kind != "Thread"), [])
     if not frames and 0 < len(stacks) < MAX_THREADS:
         frames = stacks[-1][1]
-    return format_user_frame(frames[::-1])
+    return locate(frames)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Final, NamedTuple
 
-from flodl_tw.core.frames import StackFrame, select_frame
+from flodl_tw.core.error_path import NO_PATH, ErrorPath, sanitize_entry, trace_path
+from flodl_tw.core.frames import StackFrame, select_frame, shorten_file
 from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR
 
 EXCEPTION: Final = re.compile(r"(?P<type>[A-Za-z_][\w.<>]*)(?:: ?(?P<message>.*))?", re.DOTALL)
@@ -24,6 +26,16 @@ _CONTEXT: Final = "During handling of the above exception"
 _CODE_INDENT: Final = "    "
 
 
+class Location(NamedTuple):
+    """The formatted frame that best locates an error, and the calls around it."""
+
+    line: str = ""
+    path: ErrorPath = NO_PATH
+
+
+NO_LOCATION: Final = Location()
+
+
 @dataclass(slots=True)
 class PrintedException:
     """One exception of a chain. ``frames`` starts with the outermost call."""
@@ -35,17 +47,57 @@ class PrintedException:
     context: PrintedException | None = None
     callers: list[StackFrame] = field(default_factory=list)
     """The frames that re-raised it, if it came from a worker or another rank."""
+    is_remote: bool = False
+    """Whether ``callers`` re-raised this very exception, and not an earlier one of its chain."""
 
     def __str__(self) -> str:
         return f"{self.type}: {self.message}" if self.message else self.type
 
-    def unwrap(self) -> tuple[PrintedException, str]:
+    def unwrap(self) -> tuple[PrintedException, Location]:
         """Return the original exception and its location."""
         chain = [self]
         # A cause without a message, such as queue.Empty, explains less than its wrapper.
         while (cause := chain[-1].cause) is not None and cause.message:
             chain.append(cause)
-        return chain[-1], format_user_frame([*self.callers, *(frame for each in chain for frame in each.frames)])
+        original = chain[-1]
+        frames = [*self.callers, *(frame for each in chain for frame in each.frames)]
+        place = select_frame(frames[::-1])
+        path = trace_path(_join_stacks(chain)[::-1], place)
+        return original, Location(str(place or ""), replace(path, handled=_describe_handled(original)))
+
+
+def _join_stacks(chain: Sequence[PrintedException]) -> list[StackFrame]:
+    """Return the stack on which the last exception of a chain of causes was raised, outermost call first."""
+    stack: list[StackFrame] = []
+    for error in chain:
+        frames = [*error.callers, *error.frames] if error.is_remote else error.frames
+        # A cause's traceback starts in the function that caught it, and replaces the frames of its handler.
+        catchers = [index for index, frame in enumerate(stack) if frames and _is_same_function(frame, frames[0])]
+        stack[max(catchers, default=len(stack)) :] = frames
+    # "raise error" adds a second frame for the same call.
+    reraises = {
+        outer for outer, inner in pairwise(stack) if outer.code.startswith("raise ") and _is_same_function(outer, inner)
+    }
+    return [frame for frame in stack if frame not in reraises]
+
+
+def _is_same_function(first: StackFrame, second: StackFrame) -> bool:
+    return (first.file, first.function) == (second.file, second.function)
+
+
+def _describe_handled(error: PrintedException) -> tuple[str, ...]:
+    """Return the type and the place of the exception that was being handled, and of the first one that led to it."""
+    earlier = []
+    handled = error.context
+    while handled is not None:
+        earlier.append(handled)
+        handled = handled.cause or handled.context
+    del earlier[1:-1]
+    texts = []
+    for each in earlier:
+        frame = select_frame(each.frames[::-1])
+        texts.append(f"{each.type} from {shorten_file(frame.file)}:{frame.line}" if frame else each.type)
+    return tuple(map(sanitize_entry, dict.fromkeys(texts)))
 
 
 def parse_frames(lines: Sequence[str]) -> list[StackFrame]:
@@ -75,9 +127,10 @@ def add_missing_headers(lines: Sequence[str]) -> list[str]:
     return completed
 
 
-def format_user_frame(frames: Sequence[StackFrame]) -> str:
-    """Format the frame that best locates an exception, if any. ``frames`` starts with the outermost call."""
-    return str(select_frame(frames[::-1]) or "")
+def locate(frames: Sequence[StackFrame]) -> Location:
+    """Return the location of an error. ``frames`` starts with the innermost call."""
+    place = select_frame(frames)
+    return Location(str(place or ""), trace_path(frames, place))
 
 
 def find_headers(lines: Sequence[str]) -> dict[int, re.Match[str]]:
@@ -100,6 +153,7 @@ def parse_traceback(lines: Sequence[str], *, has_other_output: bool) -> PrintedE
         link = lines[start - 1]
         if header["worker"] or header["rank"]:
             last.callers = previous.callers or previous.frames
+            last.is_remote = True
         elif link.startswith(_CAUSE) or (link.startswith(_CONTEXT) and _is_raised_by_handler(last, previous)):
             last.cause, last.callers = previous, previous.callers
         elif link.startswith(_CONTEXT):

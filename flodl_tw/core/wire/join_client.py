@@ -12,6 +12,7 @@ from flodl_tw.core.wire.extensions import (
     decode_extension,
     encode_extension,
 )
+from flodl_tw.core.wire.features import Feature
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY, Frame, FrameKind, FrameReader, encode_frame
 from flodl_tw.core.wire.messages import (
     Accept,
@@ -92,7 +93,8 @@ class JoinClient:
 
     def encode_error_report(self, rank: int, error: RankError) -> bytes:
         """Encode the extension frame that reports a rank's exception."""
-        return encode_frame(self._require_salt(), self.version, FrameKind.REPORT, encode_report(rank, error))
+        payload = encode_report(rank, error, includes_path=Feature.CALL_PATHS in self.controller_options.features)
+        return encode_frame(self._require_salt(), self.version, FrameKind.REPORT, payload)
 
     def encode_progress(self, payload: bytes) -> bytes:
         return encode_frame(self._require_salt(), self.version, FrameKind.PROGRESS, payload)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
+from functools import lru_cache
 from typing import Final
 
+from flodl_tw.core.error_path import MAX_HANDLED, MAX_SHOWN_FRAMES, NO_PATH, ErrorPath, sanitize_entry
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import shorten, strip_escapes, truncate
+from flodl_tw.core.wire.framing import MAX_LATER_BYTES
 
 MAX_FIELD_CHARS: Final = {"type": 120, "message": 580, "line": 300}
 """1,000 characters in total, which fit in a frame even at four bytes each."""
@@ -24,6 +27,7 @@ CRASH: Final = "crash"
 CHECKPOINT_ERROR: Final = "CheckpointException"
 """The ``type`` of a failed distributed checkpoint. The failed ranks follow it, if they are known."""
 MAX_REMARK_CHARS: Final = 240
+MAX_PATH_ENTRIES: Final = {"callees": MAX_SHOWN_FRAMES, "callers": MAX_SHOWN_FRAMES, "handled": MAX_HANDLED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +37,22 @@ class RankError:
     type: str
     message: str
     line: str
+    path: ErrorPath = field(default=NO_PATH, compare=False)
+
+    @property
+    def frames(self) -> tuple[str, ...]:
+        """The line among its callees and callers, innermost first."""
+        return (*self.path.callees, self.line, *self.path.callers)
 
     @property
     def text(self) -> str:
         label = LAST_LINE_LABEL if self.type == NO_EXCEPTION else self.type
         summary = f"{label}: {self.message}" if self.message else label
         return f"{summary}, at {self.line}" if self.line else summary
+
+    def to_json(self) -> dict[str, str]:
+        """Return the fields that every release accepts."""
+        return {"type": self.type, "message": self.message, "line": self.line}
 
     def with_remark(self, remark: str) -> RankError:
         """Append a remark, if any, shortening the message to make room."""
@@ -58,17 +72,30 @@ def sanitize_field(name: str, text: str, max_chars: int | None = None) -> str:
     return line if line.isprintable() else "".join(char if char.isprintable() else "?" for char in line)
 
 
-def encode_report(rank: int, error: RankError) -> bytes:
+def encode_report(rank: int, error: RankError, *, includes_path: bool = False) -> bytes:
     """Encode a rank's exception as a REPORT payload. ``rank`` is the number assigned at admission."""
-    return encode_json({"rank": rank, **asdict(error)}).encode("utf-8", "replace")
+    values = {"rank": rank, **error.to_json()}
+    if includes_path and error.path != NO_PATH:
+        payload = encode_json(values | asdict(error.path)).encode("utf-8", "replace")
+        if len(payload) <= MAX_LATER_BYTES:
+            return payload
+    return encode_json(values).encode("utf-8", "replace")
 
 
 def decode_report(payload: bytes) -> tuple[int, RankError]:
     """Return the rank and exception in a REPORT payload, or raise WireError."""
     try:
         fields = Fields(decode_object(payload, "it"))
-        fields.check_keys(("rank", *MAX_FIELD_CHARS))
+        fields.check_keys(("rank", *MAX_FIELD_CHARS), MAX_PATH_ENTRIES)
         texts = {name: sanitize_field(name, fields.get_str(name)) for name in MAX_FIELD_CHARS}
-        return fields.get_int("rank", 0, MAX_U32), RankError(**texts)
+        entries = {name: fields.get_strs(name) for name in MAX_PATH_ENTRIES if name in fields.values}
+        return fields.get_int("rank", 0, MAX_U32), RankError(**texts, path=_sanitize_path(**entries))
     except ShapeError as error:
         raise WireError(f"invalid rank error report: {error}") from None
+
+
+@lru_cache(maxsize=64)
+def _sanitize_path(**entries: tuple[str, ...]) -> ErrorPath:
+    """Return a bounded path. Most ranks send the same one, so it is checked and stored once."""
+    bounded = {name: texts[: MAX_PATH_ENTRIES[name]] for name, texts in entries.items()}
+    return ErrorPath(**{name: tuple(map(sanitize_entry, texts)) for name, texts in bounded.items()})

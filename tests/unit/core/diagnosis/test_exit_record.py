@@ -122,7 +122,7 @@ class StderrTests(TestCase):
 
     def test_last_fault_is_located(self):
         stderr = f"Fatal Python error: Bus error\n\n{format_thread('Current thread', 'own.py')}".encode()
-        self.assertEqual((locate_last_fault(stderr), locate_last_fault(b"")), ("own.py:2 in f", ""))
+        self.assertEqual((locate_last_fault(stderr).line, locate_last_fault(b"").line), ("own.py:2 in f", ""))
 
     def test_survived_exception_does_not_explain_an_abort(self):
         stack = format_thread("Thread", "main.py")

@@ -80,8 +80,10 @@ class SummaryTests(TestCase):
         self.assertEqual(summarize("failed", last, last)[1], "round 0: GPU 0 on b is lost, as below")
 
     def test_long_message_of_an_earlier_round_is_shortened_but_not_its_location(self):
-        _, _, location, message = summarize("done", None, EXIT.with_error(replace(CRASH.raised, message="x" * 500)))
-        self.assertEqual((location, len(message), message[-1]), (CRASH_LINES[1], 88, "…"))
+        sentence = "SIGKILL often means a lack of host memory, but the kernel counted no OOM kill."
+        error = replace(CRASH.raised, type="killed externally", message=f"{sentence} Try again.")
+        _, _, location, message = summarize("done", None, EXIT.with_error(error))
+        self.assertEqual((location, message), (CRASH_LINES[1], f"  killed externally: {sentence} …"))
 
     def test_stall_is_shown_only_if_the_job_was_stopped_in_its_round(self):
         rounds = [RoundReport(0, 0, stall="no progress")]

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail, read_error_file
-from flodl_tw.core.diagnosis.traceback_text import format_user_frame, parse_frames
+from flodl_tw.core.diagnosis.traceback_text import locate, parse_frames
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.wire.framing import MAX_LATER_BYTES
 from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_report, sanitize_field
@@ -166,7 +166,7 @@ class TestLastLine(unittest.TestCase):
             (STACK + "\nDuring handling …\n" + '  File "b.py", line 1, in g\n    h()\nE', "b.py:1 in g: h()"),
         ):
             with self.subTest(stack=stack[-60:]):
-                self.assertEqual(format_user_frame(parse_frames(stack.splitlines())), expected)
+                self.assertEqual(locate(parse_frames(stack.splitlines())[::-1]).line, expected)
 
 
 class TestReport(unittest.TestCase):
