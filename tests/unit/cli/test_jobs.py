@@ -107,7 +107,7 @@ class JobListTests(StoredJobTestCase):
         self.assertEqual(self.list_jobs()[0]["command"], command)
 
     def test_cause_has_the_exception_without_its_frame(self):
-        lines = ("rank 0 raised an exception", "a.py:1 in f", "ValueError: bad")
+        lines = ("rank 0 raised an exception", "a.py:1 in f", "  called from   b.py:2 in g", "ValueError: bad")
         self.add(A, "failed", reason="long", reason_lines=lines, rounds=[RoundReport(2, 0, stack=lines[1:2])])
         self.assertRegex(
             self.cli("jobs")[1], rf"\n{A} .* 5 s .* failed +2 +rank 0 raised an exception; ValueError: bad\n"
