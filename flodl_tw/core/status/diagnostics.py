@@ -337,7 +337,7 @@ def _check_store_usage(run: Document) -> Iterator[Diagnostic]:
         limit = store.get(f"max_{unit}")
         if limit and (used := store[unit] + store[extra]) > WARNING_SHARE * limit:
             problem = f"the store is nearly full, with {used} of {limit} {unit}"
-            yield Diagnostic((), problem, f"delete unused keys or raise flodl-tw controller --store-max-{unit}")
+            yield Diagnostic((), problem, f"delete unused keys or raise --store-max-{unit} where the controller runs")
 
 
 def _long_waits(run: Document) -> list[Document]:
