@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 import socket
+import sys
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
@@ -21,6 +22,7 @@ from flodl_tw.channels.preamble import PreambleFactory
 from flodl_tw.channels.rendezvous import RendezvousFactory
 from flodl_tw.channels.store import StoreFactory
 from flodl_tw.controller.controller import Controller
+from flodl_tw.controller.preload import PRELOAD_DELAY_SECS, preload_modules
 from flodl_tw.controller.token_watcher import TokenFile, TokenWatcher
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.formatting import format_count
@@ -51,7 +53,7 @@ from flodl_tw.storage.run_archive import RunArchive
 from flodl_tw.storage.state_dir import get_lock
 from flodl_tw.util.io_thread import FileIoExecutor, create_io_executor
 from flodl_tw.util.one_shot import OneShot
-from flodl_tw.util.timers import after
+from flodl_tw.util.timers import PendingCall, after
 from flodl_tw.web.factory import StatusFactory
 
 if TYPE_CHECKING:
@@ -129,6 +131,7 @@ class ControllerServer(MultiService):
         self.controller = Controller(reactor, settings.run, token=token, rearm=rearm, hooks=hooks)
         journal, log = self.controller.journal, settings.event_log
         self.disk = create_io_executor(reactor)
+        self._preload_timer: PendingCall | None = None
         tls = None if settings.tls is None else _create_tls_acceptor(reactor, settings.tls, self.disk)
         can_resume = bool(settings.run.rounds.resume_secs)
         self._failover = _create_failover(self.controller, settings, run_store) if can_resume else None
@@ -339,6 +342,7 @@ class ControllerServer(MultiService):
         self._bound.fire(self._address)
         # Load the web server later, so that it does not delay the when_listening() callbacks.
         after(self._reactor, 0, self._status.warm_up)
+        self._preload_timer = after(self._reactor, PRELOAD_DELAY_SECS, self.disk.submit, sys.prefix, preload_modules)
 
     def _on_listen_failed(self, failure: Failure) -> None:
         _log.failure("the controller cannot listen", failure)
@@ -357,6 +361,8 @@ class ControllerServer(MultiService):
             await self._failover.flush()
         self._status.notifier.close()
         await self._listener.stopService()
+        if self._preload_timer is not None:
+            self._preload_timer.cancel()
         await stopping
         await self._files.stopService()
 

@@ -188,7 +188,7 @@ class StatusResource:
 
     @cached_property
     def _metrics(self) -> Metrics:
-        # Load prometheus_client only if metrics are scraped.
+        # Imported here to keep prometheus_client out of the startup time.
         from flodl_tw.web.metrics import Metrics
 
         return Metrics(self.controller, self._mux)

@@ -78,6 +78,35 @@ factory = ClockedController().front.routes[HTTP_MAGICS[0]]
 """
 
 
+REQUEST_AFTER_PRELOAD = r"""
+import socket, sys
+from twisted.internet import reactor
+from twisted.internet.threads import deferToThread
+from flodl_tw import ControllerSettings, server
+
+def send_requests(address):
+    before = set(sys.modules)
+    for line in (b"GET /", b"GET /metrics", b"GET /state.json", b"GET /run.json", b"POST /start"):
+        with socket.socket() as client:
+            client.connect(address)
+            client.sendall(line + b" HTTP/1.0\r\nHost: localhost\r\nContent-Type: a/b\r\nContent-Length: 2\r\n\r\n{}")
+            assert client.recv(4) == b"HTTP"
+    print(sorted(set(sys.modules) - before))
+
+def start(result):
+    deferToThread(send_requests, address).addBoth(lambda result: reactor.stop())
+
+server.PRELOAD_DELAY_SECS = 0
+listener = socket.create_server(("127.0.0.1", 0))
+listener.setblocking(False)
+address = listener.getsockname()
+service = server.ControllerServer(reactor, ControllerSettings(), listener)
+service.startService()
+service.when_listening().addCallback(lambda bound: reactor.callLater(0.01, service.disk.submit, "", int, start))
+reactor.run()
+"""
+
+
 class TestTls(unittest.TestCase):
     def test_tls_modules_are_not_imported_by_default(self) -> None:
         program = "\n".join(
@@ -104,6 +133,9 @@ class TestWebServer(unittest.TestCase):
     def test_web_server_is_imported_at_warm_up(self) -> None:
         self.assertEqual(self.loaded(CREATE_CONTROLLER), [])
         self.assertEqual(self.loaded(CREATE_CONTROLLER + "factory.warm_up()"), ["klein", "werkzeug", "twisted.web"])
+
+    def test_later_requests_import_nothing(self) -> None:
+        self.assertEqual(run_python(REQUEST_AFTER_PRELOAD), "[]\n")
 
     def test_http_connection_does_not_import_klein(self) -> None:
         self.assertEqual(self.loaded("import flodl_tw.web.connection"), ["twisted.web"])
