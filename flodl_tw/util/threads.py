@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import threading
+import time
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -30,3 +32,53 @@ def defer_to_daemon_thread(reactor: IReactorFromThreads, name: str, work: Callab
     except RuntimeError:
         return fail(OSError(describe_process_limit()))
     return result
+
+
+class BoundedCaller:
+    """Makes synchronous calls to a file system that may hang, for code whose results must stay in order.
+
+    Consecutive calls block for at most ``max_secs`` in total, and the time between calls restores that allowance.
+    A call that outlasts it keeps its thread, and no other call starts until it returns.
+    """
+
+    def __init__(self, name: str, max_secs: float) -> None:
+        self._name = name
+        self._max_secs = self._allowed_secs = max_secs
+        self._returned_at = time.monotonic()
+        self._thread: threading.Thread | None = None
+
+    def call(self, work: Callable[[], Result]) -> Result:
+        """Return the result of ``work``, or raise its exception. After a TimeoutError, ``work`` may still finish."""
+        self._check_idle()
+        results: list[Result] = []
+        errors: list[Exception] = []
+
+        def run() -> None:
+            try:
+                results.append(work())
+            except Exception as error:
+                errors.append(error)
+
+        self._thread = threading.Thread(target=run, name=self._name, daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            # At the process limit, the disk is most likely healthy, and the result may explain a rank's failure.
+            run()
+        else:
+            self._wait(self._thread)
+        self._check_idle()
+        if errors:
+            raise errors.pop()
+        return results[0]
+
+    def _wait(self, thread: threading.Thread) -> None:
+        started_at = time.monotonic()
+        secs = min(self._max_secs, self._allowed_secs + started_at - self._returned_at)
+        thread.join(secs)
+        self._returned_at = time.monotonic()
+        self._allowed_secs = max(0, started_at + secs - self._returned_at)
+
+    def _check_idle(self) -> None:
+        if self._thread is not None and self._thread.is_alive():
+            raise TimeoutError(errno.ETIMEDOUT, "the file system is not responding")

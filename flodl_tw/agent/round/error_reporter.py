@@ -146,8 +146,10 @@ class ErrorReporter:
 
     def _poll(self) -> None:
         self._timer = after(self.clock, POLL_SECS, self._poll)
-        for child in self._ranks:
-            self._check(child)
+        recorded = self.files.find_tracebacks(rank.number for rank in self._ranks.values())
+        for child, rank in self._ranks.items():
+            if rank.number in recorded:
+                self._check(child)
 
     def _check(self, child: Child) -> RankError | None:
         """Report an exception that is certain to end the rank. Return one that the rank may yet survive."""

@@ -21,9 +21,13 @@ from flodl_tw.core.diagnosis.exit_record import ExitRecord, read_exit_file
 from flodl_tw.core.diagnosis.stderr import MAX_ERROR_FILE, read_error_file, read_traceback_file
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
+from flodl_tw.util.threads import BoundedCaller
 
 MAX_EXIT_AGE_SECS: Final = 60.0
 """A wrapper script that runs for longer after its interpreter's exit has survived it."""
+MAX_DISK_WAIT_SECS: Final = 2.0
+_temp_dir = BoundedCaller("errors", MAX_DISK_WAIT_SECS)
+"""Shared by all rounds, so that a hung temporary directory holds only one thread."""
 
 
 @cache
@@ -57,6 +61,8 @@ class LogFiles:
         self._close_descriptor = close_descriptor
         self._open: dict[Path, int] = {}
         self._missing: set[Path] = set()
+        self._queued: set[Path] = set()
+        """The files whose check has not started. Checks must not pile up behind a hung mount."""
 
     def files(self, rank: int, number: int = 0) -> Mapping[int, int]:
         """Return a rank's log descriptors by stream. Log and skip files that cannot be opened."""
@@ -77,9 +83,12 @@ class LogFiles:
     def restore(self, sink: OutputWriter) -> None:
         """Reopen files that were removed or rotated. This uses the writer's threads, because a mount can hang."""
         for path, descriptor in self._open.items():
-            sink.submit(descriptor, partial(self._reopen, path, descriptor, partial(sink.from_thread, self._log)))
+            if path not in self._queued:
+                self._queued.add(path)
+                sink.submit(descriptor, partial(self._reopen, path, descriptor, partial(sink.from_thread, self._log)))
 
     def _reopen(self, path: Path, descriptor: int, log: Callable[[str], object]) -> None:
+        self._queued.discard(path)
         with contextlib.suppress(OSError):
             if os.path.samestat(os.fstat(descriptor), path.stat()):
                 self._missing.discard(path)
@@ -108,14 +117,21 @@ class Uncaught(NamedTuple):
 
 
 class ErrorFiles:
-    """A private directory for one round, in which ``flodl_errors`` and torch's ``@record`` write exceptions."""
+    """A private directory for one round, in which ``flodl_errors`` and torch's ``@record`` write exceptions.
+
+    While its file system hangs, the files count as missing.
+    """
 
     def __init__(self) -> None:
         self._directory: Path | None = None
 
     def open(self, log: Callable[[str], None]) -> None:
         try:
-            self._directory = Path(tempfile.mkdtemp(prefix=_get_dir_prefix()))
+            directory = Path(tempfile.gettempdir(), _get_dir_prefix() + os.urandom(8).hex()).absolute()
+            # After a timeout, ``restore`` creates the directory, so the round does not lose its diagnoses.
+            with contextlib.suppress(TimeoutError):
+                _temp_dir.call(partial(directory.mkdir, mode=0o700))
+            self._directory = directory
         except OSError as error:
             log(f"cannot create the error file directory ({error.strerror}); rank exceptions will not be reported")
 
@@ -123,7 +139,7 @@ class ErrorFiles:
         """Recreate the directory after a cleaner such as systemd-tmpfiles has removed it."""
         if self._directory is not None:
             with contextlib.suppress(OSError):
-                self._directory.mkdir(mode=0o700)
+                _temp_dir.call(partial(self._directory.mkdir, mode=0o700))
                 log(f"recreated the temporary directory {self._directory}, which was removed")
 
     def path(self, rank: int) -> str | None:
@@ -132,6 +148,14 @@ class ErrorFiles:
     def read(self, rank: int) -> RankError | None:
         """Return the exception that ``@record`` wrote, or None if it is missing or unreadable."""
         return read_error_file(self._read(rank, ""))
+
+    def find_tracebacks(self, ranks: Iterable[int]) -> set[int]:
+        """Return those of the ranks that have a traceback file."""
+        paths = {rank: path + SUFFIX for rank in ranks if (path := self.path(rank))}
+        try:
+            return _temp_dir.call(lambda: {rank for rank, path in paths.items() if os.path.lexists(path)})
+        except TimeoutError:
+            return set()
 
     def read_traceback(self, rank: int) -> Uncaught | None:
         """Return the exception that ended one of the rank's interpreters, if it was recorded."""
@@ -145,7 +169,7 @@ class ErrorFiles:
         if record is None or record.pid == pid:
             return record
         with contextlib.suppress(OSError):
-            if time.time() - os.lstat(f"{self.path(rank)}{flodl_exits.SUFFIX}").st_mtime < MAX_EXIT_AGE_SECS:
+            if time.time() - _stat(f"{self.path(rank)}{flodl_exits.SUFFIX}").st_mtime < MAX_EXIT_AGE_SECS:
                 return record
         return None
 
@@ -154,7 +178,7 @@ class ErrorFiles:
         times = {}
         for rank in ranks:
             with contextlib.suppress(OSError):
-                times[rank] = os.lstat(self.path(rank) or "").st_mtime_ns
+                times[rank] = _stat(self.path(rank) or "").st_mtime_ns
         return self._read(min(times, key=times.__getitem__), "") if times else b""
 
     def discard(self, rank: int) -> None:
@@ -162,7 +186,7 @@ class ErrorFiles:
         if (path := self.path(rank)) is not None:
             for suffix in ("", SUFFIX):
                 with contextlib.suppress(OSError):
-                    os.unlink(path + suffix)
+                    _temp_dir.call(partial(os.unlink, path + suffix))
 
     def _read(self, rank: int, suffix: str) -> bytes:
         """Return a file's contents, or nothing if it is missing, unreadable or too large."""
@@ -170,16 +194,26 @@ class ErrorFiles:
         if path is None:
             return b""
         try:
-            with open(_open_regular(path + suffix, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
-                data = file.read(MAX_ERROR_FILE + 1)
+            data = _temp_dir.call(partial(_read_record, path + suffix))
         except OSError:
             return b""
         return data if len(data) <= MAX_ERROR_FILE else b""
 
     def close(self) -> None:
         if self._directory is not None:
-            shutil.rmtree(self._directory, ignore_errors=True)
+            # The guardian removes what is left when the agent exits.
+            with contextlib.suppress(TimeoutError):
+                _temp_dir.call(partial(shutil.rmtree, self._directory, ignore_errors=True))
             self._directory = None
+
+
+def _stat(path: str) -> os.stat_result:
+    return _temp_dir.call(partial(os.lstat, path))
+
+
+def _read_record(path: str) -> bytes:
+    with open(_open_regular(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+        return file.read(MAX_ERROR_FILE + 1)
 
 
 def _open_log(path: Path) -> int:

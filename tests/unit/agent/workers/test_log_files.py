@@ -134,6 +134,17 @@ class TestLogFiles(unittest.TestCase):
     def test_no_files_without_directory(self) -> None:
         self.assertEqual(LogFiles(None, self.output.append).files(0), {})
 
+    def test_checks_do_not_pile_up_behind_a_hung_disk(self) -> None:
+        logs = LogFiles(self.directory, self.output.append)
+        self.files(logs, 0)
+        sink = mock.Mock()
+        logs.restore(sink)
+        logs.restore(sink)
+        self.assertEqual(sink.submit.call_count, 2)
+        sink.submit.call_args.args[1]()
+        logs.restore(sink)
+        self.assertEqual(sink.submit.call_count, 3)
+
 
 class ErrorFilesTestCase(unittest.TestCase):
     def setUp(self) -> None:
@@ -199,6 +210,12 @@ class TestErrorDirectory(ErrorFilesTestCase):
         self.assertIsNone(files.path(0))
         self.assertIsNone(files.read(0))
         files.close()
+
+    def test_directory_is_created_after_a_hang(self) -> None:
+        with mock.patch.object(Path, "mkdir", side_effect=TimeoutError):
+            self.open(self.base)
+        self.files.restore(self.output.append)
+        self.assertTrue(self.path().parent.is_dir())
 
     def test_creation_failure_is_not_fatal(self) -> None:
         files = ErrorFiles()
