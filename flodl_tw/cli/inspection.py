@@ -49,6 +49,8 @@ def _format_group(group: Fields) -> str:
     names = ", ".join(hosts) if len(hosts) <= MAX_LISTED_HOSTS else format_count(len(hosts), "host")
     lines = [f"{format_ranks(group.get_ints('ranks'))} on {names}{' (suspected)' * group.get_bool('suspected')}:"]
     lines += [f"  {read_frame(frame)}" for frame in reversed(group.get_objects("frames"))]
+    if handled := group.get_optional("handled", group.get_str):
+        lines.append(f"  while handling {handled}")
     if error := group.get_optional("error", group.get_str):
         lines.append(f"  no stack: {error}")
     return "\n".join(map(make_printable, lines))

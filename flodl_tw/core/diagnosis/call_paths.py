@@ -77,7 +77,11 @@ def describe_path(
         candidates = _rank_frames(forks, location, len(path))
     else:
         candidates = _find_context(names, location, is_collective=is_collective)
-    chosen = sorted(candidates[:max_frames])
+    # Nested modules and decorators repeat their frames.
+    distinct: dict[str, int] = {}
+    for index in candidates:
+        distinct.setdefault(names[index], index)
+    chosen = sorted(list(distinct.values())[:max_frames])
     inner = [PlaceDetail(INSIDE, path[index]) for index in chosen if index > location]
     return inner + [PlaceDetail(CALLED_FROM, path[index]) for index in reversed(chosen) if index < location]
 

@@ -14,6 +14,8 @@ from flodl_tw.core.sanitize import abbreviate
 
 MAX_BRIEF_CHARS: Final = 86
 """The length of a shortened message, which then fits on one line. Only its first sentence can be longer."""
+"""The length of a shortened message, which then fits on one line."""
+MAX_DETAIL_COLUMN: Final = 32
 
 
 def format_headline(failure: RunFailure) -> str:
@@ -134,6 +136,8 @@ def _list_rows(place: RankPlace, *, is_brief: bool) -> Iterator[tuple[str, str]]
 
 
 def _align(rows: Sequence[tuple[str, str]]) -> list[str]:
-    """Format pairs of a label and a text as two columns."""
+    """Format pairs of a label and a text as two columns. Indented rows do not line up with long lists of hosts."""
     width = max((len(label) for label, _ in rows), default=0)
-    return [f"{label:<{width}}   {text}" for label, text in rows]
+    indented = {label for label, _ in rows if label.startswith(" ")} if width > MAX_DETAIL_COLUMN else set()
+    narrow = max(map(len, indented), default=0)
+    return [f"{label:<{narrow if label in indented else width}}   {text}" for label, text in rows]

@@ -42,6 +42,10 @@ class BranchTests(unittest.TestCase):
         self.assertEqual(format_cause(hang)[1:], expected)
         self.assertEqual(build_reader(RunFailure)(json.loads(json.dumps(hang, default=to_json))), hang)
 
+    def test_long_list_of_ranks_does_not_push_the_details_aside(self):
+        hang = make_hang(*[called_from(1), called_from(2)] * 20)
+        self.assertEqual(format_cause(hang)[2], "    called from   train.py:1 in fit")
+
     def test_short_forms_have_no_branches(self):
         hang = make_hang(called_from(1), called_from(2))
         self.assertEqual(str(hang), f"hang; ranks 0-1 waiting at {HELPER}")
@@ -66,7 +70,9 @@ class BranchTests(unittest.TestCase):
         self.assertEqual(list_lines(*contexts)[1:], ["in the groups of ranks 0-1; ranks 2-3; ranks 4-5 and 7 more"])
 
     def test_any_number_of_places_fits_on_a_screen(self):
-        contexts = [RankContext((*[f"a.py:{n} in f"] * 9, HELPER), ERROR, "ranks 0-1") for n in range(12)]
+        contexts = [
+            RankContext((*(f"{file}.py:{n} in f" for file in "abcdef"), HELPER), ERROR, "ranks 0-1") for n in range(12)
+        ]
         for ranks in range(1, 13):
             for places in range(1, ranks + 1):
                 self.assertLessEqual(len(list_lines(*contexts[:ranks], places=places)), MAX_LINES + 1)

@@ -78,6 +78,10 @@ class DescribePathTests(unittest.TestCase):
         found = describe("main train a b c reduce", "reduce", "main validate reduce")
         self.assertEqual(found, ["called from c", "called from b", "called from train"])
 
+    def test_repeated_frame_is_shown_once(self):
+        found = describe("a b layer layer layer reduce", "reduce", "x reduce")
+        self.assertEqual(found, ["called from layer", "called from b", "called from a"])
+
     def test_innermost_fork_is_preferred(self):
         found = describe("main a b c reduce", "reduce", "main x reduce", "main a y c reduce", max_frames=1)
         self.assertEqual(found, ["called from b"])
