@@ -52,9 +52,14 @@ def _read_reason(body: Fields, key: str) -> str:
     return make_printable(redact_secrets(body.get_str(key)), MAX_REASON)
 
 
-@lru_cache(maxsize=1024)  # The ranks of a job send the same few lines.
+@lru_cache(maxsize=1024)  # The ranks of a job send the same few names and lines.
+def _sanitize_name(text: str) -> str:
+    return make_printable(redact_secrets(text), MAX_REASON)
+
+
+@lru_cache(maxsize=1024)
 def _sanitize_source(text: str) -> str:
-    return cut_at_quote(make_printable(redact_secrets(text), MAX_REASON))
+    return cut_at_quote(_sanitize_name(text))
 
 
 def _read_path(body: Fields, key: str) -> tuple[str, ...]:
@@ -64,6 +69,7 @@ def _read_path(body: Fields, key: str) -> tuple[str, ...]:
 _U32 = Annotated[int, _read_u32]
 _Count = Annotated[int, lambda body, key: body.get_int(key, 1, MAX_NODES)]
 _Reason = Annotated[str, _read_reason]
+_Name = Annotated[str, lambda body, key: _sanitize_name(body.get_str(key))]
 _SourceLine = Annotated[str, lambda body, key: _sanitize_source(body.get_str(key))]
 """A stalled rank's line appears on routes that need no token, and 0.4.0's agents send all of it."""
 _FRAME_TYPES: Final[dict[FrameKind, type["ExtensionFrame"]]] = {}
@@ -228,14 +234,14 @@ class RankLocation(ExtensionFrame):
     NEEDS: ClassVar = Feature.PROGRESS
     round: _U32
     rank: _U32
-    function: _Reason
-    file: _Reason
+    function: _Name
+    file: _Name
     line: _U32
     is_waiting: Annotated[bool, Fields.get_bool]
     awaited: Annotated[_SourceLine, Feature.STALL_DETAILS] = ""
     """The worker or thread that the rank is waiting for, and its line."""
     code: Annotated[_SourceLine, Feature.STALL_EVIDENCE] = ""
-    call: Annotated[_Reason, Feature.STALL_EVIDENCE] = ""
+    call: Annotated[_Name, Feature.STALL_EVIDENCE] = ""
     """The torch function in which the rank waits for its peers."""
     is_exiting: Annotated[bool, Fields.get_bool, Feature.STALL_EVIDENCE] = False
     collective: Annotated[_Reason, Feature.STALL_EVIDENCE] = ""
@@ -251,7 +257,7 @@ class RankLocation(ExtensionFrame):
     path_id: Annotated[_U32, Feature.CALL_PATHS] = 0
     handled: Annotated[_SourceLine, Feature.CALL_PATHS] = ""
     """The type and origin of the exception that the rank is handling."""
-    group: Annotated[_SourceLine, Feature.CALL_PATHS] = ""
+    group: Annotated[_Name, Feature.CALL_PATHS] = ""
     """The members of the process group in which the rank waits."""
     is_changed: Annotated[bool, Fields.get_bool, Feature.CALL_PATHS] = False
 
