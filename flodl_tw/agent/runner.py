@@ -143,20 +143,20 @@ class AgentRunner:
         self._for_each_agent(lambda agent: agent.handle_signal(number))
 
     @property
-    def _groups(self) -> list[WorkerGroup]:
+    def groups(self) -> list[WorkerGroup]:
         return [agent.workers for agent in self._agents if agent.workers is not None]
 
     @property
     def has_ranks(self) -> bool:
-        return bool(self._groups)
+        return bool(self.groups)
 
     @property
     def can_survive_hangup(self) -> bool:
-        return self.has_ranks and all(group.can_survive_hangup for group in self._groups)
+        return self.has_ranks and all(group.can_survive_hangup for group in self.groups)
 
     def call_on_fatal_hangup(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` if a current rank dies of SIGHUP, before that counts as its failure."""
-        for group in self._groups:
+        for group in self.groups:
             group.on_fatal_hangup = callback
 
     def hang_up(self) -> None:

@@ -19,7 +19,7 @@ from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.formatting import format_duration
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status.report import CUT_OFF, DONE, RUNNING, STOPPING, Report
-from flodl_tw.core.status.report_evidence import describe_stop
+from flodl_tw.core.status.report_evidence import describe_stop, format_group
 from flodl_tw.core.status.report_text import RESULT_NAMES
 from flodl_tw.core.status.timeline import UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
@@ -76,6 +76,7 @@ def summarize_jobs(directory: JobDirectory, warn: Callable[[str], None]) -> Iter
 def _summarize(job: JobRecord, report: Report) -> JobSummary:
     # The report of a running job is saved only periodically.
     elapsed = round(time.time() - report.began_at, 3) if report.result == RUNNING else 0
+    is_stopping = report.is_stopping and report.result in (RUNNING, UNKNOWN)
     return JobSummary(
         job.job_id,
         job.aliases,
@@ -87,7 +88,7 @@ def _summarize(job: JobRecord, report: Report) -> JobSummary:
         restarts=report.restarts,
         cause=None if report.result in (RUNNING, DONE) else _describe_cause(report),
         command=report.command,
-        display_result=STOPPING if report.result == RUNNING and report.is_stopping else report.display_result,
+        display_result=STOPPING if is_stopping else report.display_result,
     )
 
 
@@ -96,10 +97,12 @@ def _describe_cause(report: Report) -> str | None:
     frames = {frame for entry in report.rounds for frame in entry.stack}
     lines = [line for line in report.reason_lines if line not in frames and not line.startswith(" ")]
     reason = "; ".join(lines) or report.reason
+    if report.rounds and (killed := report.rounds[-1].killed):
+        reason = f"{reason}; {format_group(killed)} outlasted --stop-grace"
     stop = describe_stop(report)
     if stop is None:
         return reason
-    return f"{stop}; {reason}" if report.result == CUT_OFF else f"{reason}; {stop}"
+    return f"{stop}; {reason}" if report.result in (CUT_OFF, UNKNOWN) else f"{reason}; {stop}"
 
 
 def _format_row(job: JobSummary, label: str) -> tuple[str, ...]:
@@ -107,8 +110,10 @@ def _format_row(job: JobSummary, label: str) -> tuple[str, ...]:
     cause = job.cause or "-"
     if job.result == UNKNOWN and job.secs is not None:
         age = max(0, int(time.time() - job.began_at - job.secs))
-        result = f"running {format_duration(age)} ago"
-        cause = f"last seen on {job.hostname}; its process cannot be checked from here"
+        if job.display_result != STOPPING:
+            result = RUNNING
+            cause = f"last seen on {job.hostname}; its process cannot be checked from here"
+        result += f" {format_duration(age)} ago"
     return (
         job.job_id,
         time.strftime("%Y-%m-%d %H:%M", time.localtime(job.began_at)),

@@ -10,12 +10,15 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
+from flodl_tw.agent.round.worker_group import WorkerGroup
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.launch.job import Job
 from flodl_tw.util.timers import after, create_loop
 
 CLOSE_SECS: Final = 0.1
 """Time for the terminal to close after a SIGHUP. A shell signals its jobs just before it exits."""
+SLOW_CLOSE_SECS: Final = 2.0
+"""The same limit if the signal would kill ranks. A shell may first run its exit trap."""
 POLL_SECS: Final = 0.5
 DETACHED_POLLS: Final = 3
 
@@ -75,8 +78,19 @@ class TerminalJob(Job):
         elif number != SIGHUP:
             super().handle_signal(number)
         elif self._terminal.is_attached and has_terminal():
-            after(self.reporter.reactor, CLOSE_SECS, self._handle_sighup)
+            is_fatal = self.agents.has_ranks and not self.agents.can_survive_hangup
+            deadline = self.reporter.reactor.seconds() + (SLOW_CLOSE_SECS if is_fatal else CLOSE_SECS)
+            self._wait_for_close(deadline, self.agents.groups)
         else:
+            self._handle_sighup()
+
+    def _wait_for_close(self, deadline: float, groups: list[WorkerGroup]) -> None:
+        """Handle a SIGHUP once its meaning is clear. If it was meant for ranks that have since exited, drop it."""
+        if not has_terminal():
+            self._handle_sighup()
+        elif self.reporter.reactor.seconds() < deadline:
+            after(self.reporter.reactor, CLOSE_SECS, self._wait_for_close, deadline, groups)
+        elif not groups or groups == self.agents.groups:
             self._handle_sighup()
 
     def _handle_sighup(self) -> None:
@@ -95,7 +109,7 @@ class TerminalJob(Job):
         """Whether this host has no part in the job except its controller, which the other hosts still need."""
         if self.controller.server is None or self.agents.has_ranks:
             return False
-        return self.agents.has_finished or self.controller.server.controller.run.round is not None
+        return self.agents.has_finished or self.controller.can_others_train
 
     def _stop(self) -> None:
         if self._has_hung_up:

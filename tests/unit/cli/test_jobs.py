@@ -17,7 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from flodl_tw.cli.client import ControllerClient, RequestError
 from flodl_tw.cli.discovery import ControllerFinder, JobEndedError, find_stored_result
 from flodl_tw.config.reader import OptionReader
-from flodl_tw.core.status.report import Report, RoundReport, Stop
+from flodl_tw.core.status.report import KilledRanks, Report, RoundReport, Stop
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.liveness import describe_writer
 from tests.compat import DATA
@@ -72,6 +72,14 @@ class JobListTests(StoredJobTestCase):
         self.add(A, "running", stop=Stop(4, 30, "SIGTERM"), writer={"start_ticks": -1})
         for command in ("jobs", "report"):
             self.assertIn("killed while it was stopping after SIGTERM", self.cli(command)[1])
+
+    def test_stopping_job_on_another_machine_names_the_signal(self):
+        self.add(A, "running", stop=Stop(4, 30, "SIGTERM"), writer={"machine": "another", "hostname": "far"})
+        self.assertRegex(self.cli("jobs")[1], "stopping .* ago .*SIGTERM")
+
+    def test_unfinished_save_is_part_of_the_cause(self):
+        self.add(A, "interrupted", reason="a signal", rounds=[RoundReport(0, 0, 5, killed=KilledRanks((1,), 1, 3))])
+        self.assertEqual(self.list_jobs()[0]["cause"], "a signal; rank 1 outlasted --stop-grace")
 
     def test_running_job_differs_from_a_killed_one(self):
         self.add(A, "running")

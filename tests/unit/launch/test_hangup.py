@@ -43,6 +43,19 @@ class HangupTests(SynchronousTestCase):
         self.clock.advance(1)
         self.assertEqual(self.agents.mock_calls, [call.hang_up()])
 
+    def test_shell_runs_an_exit_trap_before_the_terminal_closes(self):
+        self.job.handle_signal(SIGHUP)
+        self.clock.advance(1)
+        self.has_terminal = False
+        self.clock.advance(1)
+        self.assertEqual(self.agents.mock_calls, [call.hang_up()])
+
+    def test_delayed_signal_does_not_reach_the_next_round(self):
+        self.job.handle_signal(SIGHUP)
+        self.agents.groups = [object()]
+        self.clock.pump([1] * 5)
+        self.assertEqual(self.agents.mock_calls, [])
+
     def test_busy_shell_signals_late(self):
         self.has_terminal = False
         self.clock.pump([1] * 60)
