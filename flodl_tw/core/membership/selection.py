@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -93,3 +94,13 @@ def _sample_sizes(members: Iterable[Member]) -> list[Member]:
         if counts[member.size] <= MAX_SWAPS_PER_SIZE:
             sample.append(member)
     return sample[:MAX_SWAPS]
+
+
+def sort_by_name(members: Iterable[Member]) -> list[Member]:
+    """Sort as torchrun 2.16 does, with ``node2`` before ``node10``. Adjacent names tend to share a switch."""
+    return sorted(members, key=lambda member: (_split_name(member.host), member.host))
+
+
+def _split_name(name: str) -> list[tuple[bool, int | str]]:
+    """Return a sort key for each run of digits or other characters. Numbers come before text."""
+    return [(False, int(digits)) if digits else (True, text) for digits, text in re.findall(r"(\d+)|(\D+)", name)]

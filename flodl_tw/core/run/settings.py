@@ -87,7 +87,10 @@ class RunSettings:
     expected_hosts: int = 0
     """The number of hosts that a scheduler has started, if no others can join; otherwise 0."""
     first_host: str | None = None
-    """The controller's own host. It is admitted first, and gets rank 0 unless ``--node-rank`` prevents that."""
+    """The controller's own host. It is admitted first, and gets rank 0 unless ``--node-rank`` prevents that.
+
+    If it is set, the other hosts of the first world follow by name instead of in order of admission.
+    """
 
 
 @dataclass(frozen=True, slots=True)

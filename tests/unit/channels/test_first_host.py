@@ -8,6 +8,7 @@ from flodl_tw.channels.join import FIRST_HOST_SECS
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.wire.messages import Accept, Reject
+from flodl_tw.core.wire.negotiation import JoinOptions
 from flodl_tw.testing import ClockedController, make_hello
 
 
@@ -44,3 +45,24 @@ class FirstHostTests(SynchronousTestCase):
         client = self.send_hello("a")
         client.send(client.talk.hello(make_hello("head"))[4:])
         self.assertEqual(self.harness.controller.run.ledger.joined_hosts, 1)
+
+
+class OrderTests(SynchronousTestCase):
+    ARRIVALS = ("node5", "node3", "node10", "node-a", "node2")
+
+    def form(self, first_host, **node_ranks):
+        harness = ClockedController(RunSettings(WindowSettings(target_ranks=5), first_host=first_host))
+        for host in self.ARRIVALS:
+            client = harness.dial()
+            client.send(client.talk.hello(make_hello(host), JoinOptions(node_rank=node_ranks.get(host))))
+            harness.turn()
+        return tuple(member.host for member in harness.controller.run.round.members)
+
+    def test_other_hosts_follow_by_name(self):
+        self.assertEqual(self.form("node5"), ("node5", "node2", "node3", "node10", "node-a"))
+
+    def test_node_rank_keeps_its_place(self):
+        self.assertEqual(self.form("node5", node10=1), ("node5", "node10", "node2", "node3", "node-a"))
+
+    def test_separate_controller_keeps_the_order_of_admission(self):
+        self.assertEqual(self.form(None), self.ARRIVALS)
