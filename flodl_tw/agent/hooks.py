@@ -37,6 +37,10 @@ class AgentHooks:
     def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
         """Receive this host's place in a world, before its ranks start."""
 
+    def choose_store_port(self) -> int | None:
+        """Return the port for rank 0's store in a world of only this host, or None for the default."""
+        return None
+
     def handle_output(self, round_number: int, tails: Mapping[int, OutputTail]) -> None:
         """Receive the last output of each of this host's ranks, once they have all exited."""
 

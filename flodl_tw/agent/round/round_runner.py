@@ -186,7 +186,7 @@ class RoundRunner:
             link,
             factory,
             self._logs,
-            self.environ,
+            self._add_store_port(assignment),
             self.log,
             notices,
             self.console.is_quiet,
@@ -203,6 +203,15 @@ class RoundRunner:
             self.hooks.handle_output(group.round if group else 0, self.workers.outputs)
             self.workers = None
             self.ran_secs = self.reactor.seconds() - started
+
+    def _add_store_port(self, assignment: Assignment) -> Mapping[str, str]:
+        """Return the environment, with the command's choice of MASTER_PORT if no other host has to agree on it."""
+        if assignment.group is None or assignment.num_workers > 1 or not self.settings.own_store:
+            return self.environ
+        if self.environ.get("MASTER_PORT") or assignment.group.environ.get("MASTER_PORT"):
+            return self.environ
+        port = self.hooks.choose_store_port()
+        return self.environ if port is None else {**self.environ, "MASTER_PORT": str(port)}
 
     def _serve_checks(self, assignment: Assignment, workers: WorkerGroup) -> None:
         """Add the handlers of the requests about the host. They are imported now that the ranks have started."""
