@@ -67,6 +67,9 @@ def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
 def _find_option(flag: str, argument: str) -> AnyOption:
     reject_token_argument([flag])
     spelled = flag.replace("_", "-")
+    if spelled == "--e":
+        # This abbreviation was unambiguous before torchrun 2.16.
+        spelled = "--event-log-handler"
     if spelled in _FLAGS:
         return _FLAGS[spelled]
     if spelled == "--resume-timeout":

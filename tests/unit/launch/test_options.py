@@ -42,6 +42,9 @@ class OptionTests(unittest.TestCase):
         self.warnings = list(describe_unused(self.options))
         return read_rendezvous(self.options, self.warnings.append)
 
+    def test_new_option_does_not_make_a_released_abbreviation_ambiguous(self):
+        self.assertEqual(split_arguments(["--e", "null", "train.py"])[0][0], "--event-log-handler=null")
+
     def test_srun_describes_the_whole_job(self) -> None:
         job = self.read("", **SRUN)
         self.assertEqual((job.endpoint, job.nnodes, job.run_id), (("rack1-gpu08", 21234), (4, 4), "51234.0"))
