@@ -14,7 +14,6 @@ from flodl_tw.core.sanitize import abbreviate
 
 MAX_BRIEF_CHARS: Final = 86
 """The length of a shortened message, which then fits on one line. Only its first sentence can be longer."""
-"""The length of a shortened message, which then fits on one line."""
 MAX_DETAIL_COLUMN: Final = 32
 
 

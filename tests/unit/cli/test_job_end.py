@@ -12,7 +12,7 @@ from flodl_tw.cli.client import RequestError
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.report import Stop
 from flodl_tw.storage import liveness
-from tests.unit.cli.test_jobs import A, B, StoredJobTestCase
+from tests.unit.cli.stored_jobs import A, B, StoredJobTestCase
 
 STOP = Stop(at=5, grace=30)
 

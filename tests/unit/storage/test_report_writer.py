@@ -1,8 +1,6 @@
 """What a running job writes to its report, and how much."""
 
 import json
-import tempfile
-from pathlib import Path
 from unittest.mock import patch
 
 from flodl_tw.core.frames import StackFrame
@@ -13,29 +11,10 @@ from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import RankStack
 from flodl_tw.core.wire.requests import ReplyChunk, Request, encode_base64
 from flodl_tw.storage import report_writer
-from flodl_tw.storage.report_reader import read_report
 from flodl_tw.util.files import write_atomically
-from tests.support.in_memory import InMemoryTestCase
-from tests.unit.core.run.reporting import ReportingWorld
+from tests.support.stored_report import WriterTestCase
 
 OUTPUT = ("epoch 3 step 1200 loss 0.1234 lr 0.0001 " * 3,) * 30
-
-
-class WriterTestCase(InMemoryTestCase):
-    def start(self, **options):
-        temp_dir = tempfile.TemporaryDirectory()
-        self.addCleanup(temp_dir.cleanup)
-        self.world = ReportingWorld(history=Path(temp_dir.name), **options)
-        self.path = Path(temp_dir.name, f"{self.world.run.run_id}.report")
-        self.count = 0
-
-    def train(self, secs):
-        for _ in range(secs):
-            self.count += 1
-            self.world.report(*[self.count] * 3)
-
-    def read(self):
-        return read_report(self.path, self.fail)
 
 
 class SteadyTrainingTests(WriterTestCase):

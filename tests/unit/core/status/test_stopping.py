@@ -10,7 +10,7 @@ from flodl_tw.core.status.report_text import format_report
 from flodl_tw.core.wire.extensions import Departing
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.storage import liveness
-from tests.unit.storage.test_report_writer import WriterTestCase
+from tests.support.stored_report import WriterTestCase
 
 
 class StoppingTests(WriterTestCase):
