@@ -7,6 +7,7 @@ import os
 import shutil
 import sys
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from twisted.internet import defer
@@ -15,8 +16,17 @@ from twisted.internet.interfaces import IReactorTime
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.frames import StackFrame, limit_frames
+from flodl_tw.util.threads import BoundedCaller
 
 TIMEOUT_SECS: Final = 1.0
+SEARCH_SECS: Final = 0.5
+_search = BoundedCaller("py-spy", SEARCH_SECS)
+
+
+def _find_program(path: str) -> str | None:
+    # A spawn blocks until the interpreter has been opened. NFS may answer a mere stat from its cache.
+    os.close(os.open(sys.executable, os.O_RDONLY))
+    return shutil.which("py-spy", path=path)
 
 
 async def read_stack(
@@ -24,7 +34,10 @@ async def read_stack(
 ) -> tuple[StackFrame, ...]:
     """Return the main thread's frames, or none if py-spy is missing or fails."""
     path = os.pathsep.join((os.path.dirname(sys.executable), environ.get("PATH") or os.defpath))
-    program = shutil.which("py-spy", path=path)
+    try:
+        program = _search.call(partial(_find_program, path))
+    except OSError:
+        return ()
     if program is None:
         return ()
     lines: list[str] = []
