@@ -18,7 +18,6 @@ SUFFIX = ".traceback"
 The file has a line with the process's PID, a line with the ranks on which a checkpoint failed, and the traceback.
 """
 MAX_PART_CHARS = 1 << 16
-MAX_WRITE_SECS = 2.0
 MAX_DUMPED_THREADS = 90
 """faulthandler dumps only the newest 100 threads. The margin is for threads that native code started."""
 is_shutting_down = False
@@ -91,28 +90,7 @@ def find_uncaught() -> "BaseException | None":
 def _record(path: str) -> None:
     error = find_uncaught()
     if error is not None:
-        _write_with_timeout(path, f"{os.getpid()}\n{format_error(error, sys.last_traceback)}")
-
-
-def _write_with_timeout(path: str, text: str) -> None:
-    """Write a record from a thread, so that a hung disk does not keep a failed rank alive."""
-    import _thread
-
-    def write() -> None:
-        try:  # noqa: SIM105  contextlib may not be loaded.
-            write_record(path, text)
-        except Exception:  # noqa: S110  The agent falls back to stderr.
-            pass
-        done.release()
-
-    done = _thread.allocate_lock()
-    done.acquire()
-    try:
-        _thread.start_new_thread(write, ())
-    except RuntimeError:
-        # The process limit is reached, or this Python starts no threads during shutdown.
-        write()
-    done.acquire(timeout=MAX_WRITE_SECS)
+        write_record(path, f"{os.getpid()}\n{format_error(error, sys.last_traceback)}")
 
 
 def format_error(error: BaseException, stack: "TracebackType | None") -> str:

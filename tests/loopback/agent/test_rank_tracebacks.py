@@ -50,18 +50,6 @@ class RankTracebackTests(RankTestCase):
         self.assertIsNone(self.run_rank("os.rmdir(os.path.dirname(os.environ['TORCHELASTIC_ERROR_FILE'])); 1 / 0"))
         self.assertEqual((self.process.returncode, self.process.stderr.count(b"Traceback")), (1, 1))
 
-    def test_hung_directory_does_not_keep_a_failed_rank_alive(self):
-        self.run_rank(
-            "sys.modules['flodl_errors'].MAX_WRITE_SECS = 0; os.replace = lambda *args: threading.Event().wait(); 1 / 0"
-        )
-        self.assertEqual((self.process.returncode, self.process.stderr.count(b"Traceback")), (1, 1))
-
-    def test_exception_is_recorded_if_no_thread_can_start(self):
-        error = self.run_rank(
-            "def fail(*args): raise RuntimeError\nimport _thread; _thread.start_new_thread = fail; 1 / 0"
-        )
-        self.assertEqual(error.type, "ZeroDivisionError")
-
     def test_segmentation_fault_has_a_line(self):
         self.run_rank("import resource; resource.setrlimit(resource.RLIMIT_CORE, (0, 0)); os.kill(os.getpid(), 11)")
         error, _ = explain_exit(self.process.returncode, self.process.stderr, str)
