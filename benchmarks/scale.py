@@ -20,6 +20,7 @@ Variants:
   +nccl        the peers report NCCL's errors instead of Gloo's
   +burst       all hosts report at the same instant, so no decision can spare the controller any exits
   +tcp         real sockets and real time; otherwise, connections are in memory and the clock skips idle time
+  +store       like +tcp, and each rank checks a key of the store every second, as NCCL ranks do
 
 The exit status is 1 if a cause is wrong, a job is lost or a case exceeds --cpu-limit.
 """
@@ -53,7 +54,7 @@ DEFAULT_SCENARIOS = (
     *(f"{fault}+resume+poll" for fault in FAULTS),
     *("killed+nccl+burst", "timeout+nccl+burst", "killed+tcp", "timeout+tcp"),
 )
-SMOKE = "--hosts=4 --scenarios killed+resume+poll timeout+nccl rack gpu final raise+tcp"
+SMOKE = "--hosts=4 --scenarios killed+resume+poll timeout+nccl rack gpu final raise+store"
 MIN_HOSTS = 4
 LIMIT_CHECK_SECS = 0.25
 PROFILE_ROWS = 40
@@ -64,8 +65,7 @@ class Case:
     """The measurements of one scenario at one size. ``result`` is None if the CPU limit stopped it."""
 
     hosts: int
-    forming_secs: float
-    recovery_secs: float
+    cpu_secs: float
     longest_turn_secs: float
     result: Result | None
 
@@ -92,8 +92,7 @@ def run_case(pipe: Connection, scenario: Scenario, hosts: int, directory: Path, 
         meter.end_turn()
         if profile is not None:
             profile.dump_stats(options.profile)
-        cpu_secs = meter.cpu_secs
-        pipe.send(Case(hosts, cpu_secs[Phase.FORMING], cpu_secs[Phase.RECOVERING], meter.longest_turn_secs, result))
+        pipe.send(Case(hosts, meter.cpu_secs[Phase.RECOVERING], meter.longest_turn_secs, result))
         # At the limit, the controller is in the middle of a turn, and would catch an exception.
         os._exit(0)
 
@@ -126,22 +125,23 @@ def measure(scenario: Scenario, hosts: int, options: argparse.Namespace) -> Case
             process.join()
 
 
-def tabulate(scenario: Scenario, case: Case, smallest: Case) -> list[Row]:
-    growth = (case.recovery_secs / case.hosts) / (smallest.recovery_secs / smallest.hosts)
+def tabulate(scenario: Scenario, case: Case, *, shows_size: bool) -> list[Row]:
+    assert case.result is not None
     figures = [
-        ("CPU", "s", case.recovery_secs),
-        ("ratio to forming", "", case.recovery_secs / case.forming_secs),
-        (f"CPU per host, ratio to {smallest.hosts:,} hosts", "", growth),
-        ("longest turn", "s", case.longest_turn_secs),
+        ("time to restart", "s", case.result.recovery_secs),
+        ("controller CPU", "s", case.cpu_secs),
+        ("longest time without answering", "s", case.longest_turn_secs),
     ]
-    name = f"{scenario.description}, {case.hosts:,} hosts"
+    if scenario.polls_store:
+        figures.append(("store queries before the fault", "/s", case.result.store_rate))
+    name = f"{scenario.description}, {case.hosts:,} hosts" if shows_size else scenario.description
     return [Row(f"{name}: {column}", unit, {OURS: [value]}) for column, unit, value in figures]
 
 
 def print_case(scenario: Scenario, case: Case, *, is_verbose: bool) -> None:
     line = (
-        f"{scenario.name}, {case.hosts:,} hosts: CPU {case.recovery_secs:.2f} s (forming {case.forming_secs:.3f} s), "
-        f"longest turn {case.longest_turn_secs:.2f} s"
+        f"{scenario.name}, {case.hosts:,} hosts: CPU {case.cpu_secs:.2f} s, "
+        f"longest time without answering {case.longest_turn_secs:.2f} s"
     )
     if (result := case.result) is not None:
         line += (
@@ -185,15 +185,13 @@ def main() -> None:
     raise_descriptor_limit()
     rows, failed = [], []
     for scenario in options.scenarios:
-        smallest = None
         for hosts in sorted(options.hosts):
             case = measure(scenario, hosts, options)
             print_case(scenario, case, is_verbose=options.verbose)
             if case.problems:
                 failed.append(f"{scenario.name} with {hosts:,} hosts")
                 continue
-            smallest = smallest or case
-            rows += tabulate(scenario, case, smallest)
+            rows += tabulate(scenario, case, shows_size=len(options.hosts) > 1)
     if options.profile:
         stats = pstats.Stats(options.profile)
         stats.sort_stats("cumulative").print_stats("flodl_tw", PROFILE_ROWS)

@@ -15,9 +15,13 @@ from twisted.internet.task import deferLater
 
 from tests.support.large_job.host import TOKEN, Host
 from tests.support.large_job.scenarios import Culprits, Scenario
+from tests.support.large_job.store_pollers import StorePollers
 
 JOIN_SECS = 1.0
-"""The hosts connect at even intervals during this time."""
+"""The hosts connect at even intervals during this time, unless that would exceed ``MAX_JOINS_PER_SEC``."""
+MAX_JOINS_PER_SEC = 800
+MAX_STORE_WAIT_SECS = 120
+STORE_SAMPLE_SECS = 2
 DASHBOARD_PAUSE_SECS = 0.5
 """The dashboard reloads after events, and pauses for 0.2 s or for eight times its render time."""
 
@@ -68,14 +72,16 @@ class Cluster:
         self.hosts = [
             Host(clock, index, hosts, can_resume=scenario.can_resume, is_in_step=scenario.is_burst) for index in indices
         ]
+        self.store_pollers: StorePollers | None = None
         self._culprits = Culprits(frozenset())
         self._failed_requests = Counter[str]()
         self._page_bytes: dict[str, int] = {}
         self._is_polling = False
 
     async def join(self) -> None:
+        interval = max(JOIN_SECS / len(self.hosts), 1 / MAX_JOINS_PER_SEC)
         for index, host in enumerate(self.hosts):
-            self._clock.callLater(JOIN_SECS * index / len(self.hosts), self._connect, host, index)
+            self._clock.callLater(index * interval, self._connect, host, index)
 
     async def start_polling(self) -> None:
         """Start ``status --watch``, a dashboard and a metrics scraper."""
@@ -94,6 +100,25 @@ class Cluster:
         ):
             Deferred.fromCoroutine(client)
 
+    async def wait_for_store(self) -> None:
+        """Wait until the store has answered every rank of the current round."""
+        deadline = self._clock.seconds() + MAX_STORE_WAIT_SECS
+        while count := self.store_pollers.count_unserved_ranks():
+            if self._clock.seconds() > deadline:
+                self._failed_requests["the store (no response)"] += count
+                return
+            await deferLater(self._clock, 0.5)
+
+    async def measure_store_rate(self) -> float:
+        """Return the store's replies per second. That is less than one per rank if either side lacks CPU."""
+        if self.store_pollers is None:
+            return 0
+        await self.wait_for_store()
+        started_at = self._clock.seconds()
+        replies = self.store_pollers.replies
+        await deferLater(self._clock, STORE_SAMPLE_SECS)
+        return (self.store_pollers.replies - replies) / (self._clock.seconds() - started_at)
+
     async def inject_fault(self) -> None:
         world = sorted((host for host in self.hosts if host.is_running), key=lambda host: host.ranks)
         self._culprits = self._scenario.fault.inject(world, self._scenario.backend)
@@ -102,6 +127,9 @@ class Cluster:
         """Stop polling, fetch ``/run.json`` once more, and return what has happened."""
         self._is_polling = False
         await self._fetch("/run.json")
+        if self.store_pollers is not None:
+            await self.wait_for_store()
+            self._failed_requests += self.store_pollers.failures
         return Observations(
             self._culprits,
             running_hosts=sum(host.is_running and not host.is_silent for host in self.hosts),

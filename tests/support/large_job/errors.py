@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from flodl_tw.core.error_path import ErrorPath
 from flodl_tw.core.wire.rank_errors import RankError
 
 TIMEOUT_SECS = 16
 """The process group's timeout, and ``--hang-timeout``. With a realistic one, progress reports would dominate."""
 STEP_LINE = "train.py:88 in step: loss.backward()"
+STEP_PATH = ErrorPath(callers=("train.py:104 in train: loss = step(model, batch)", "train.py:120 in main: train(args)"))
 GLOO_SOURCE = "../third_party/gloo/gloo/transport/tcp"
 
 ErrorFactory = Callable[[int], RankError]
@@ -21,7 +23,7 @@ def make_script_error(rank: int) -> RankError:
 
 
 def make_cuda_error(rank: int) -> RankError:
-    return RankError("RuntimeError", "CUDA error: unspecified launch failure", STEP_LINE)
+    return RankError("RuntimeError", "CUDA error: unspecified launch failure", STEP_LINE, STEP_PATH)
 
 
 def _format_peer_address(rank: int) -> str:
@@ -30,12 +32,14 @@ def _format_peer_address(rank: int) -> str:
 
 def _make_gloo_lost_peer(rank: int) -> RankError:
     peer = f"[{_format_peer_address(rank)}]:{20000 + rank % 40000}"
-    return RankError("RuntimeError", f"[{GLOO_SOURCE}/pair.cc:534] Connection closed by peer {peer}", STEP_LINE)
+    return RankError(
+        "RuntimeError", f"[{GLOO_SOURCE}/pair.cc:534] Connection closed by peer {peer}", STEP_LINE, STEP_PATH
+    )
 
 
 def _make_gloo_timeout(rank: int) -> RankError:
     text = f"Timed out waiting {TIMEOUT_SECS * 1000}ms for recv operation to complete"
-    return RankError("RuntimeError", f"[{GLOO_SOURCE}/unbound_buffer.cc:81] {text}", STEP_LINE)
+    return RankError("RuntimeError", f"[{GLOO_SOURCE}/unbound_buffer.cc:81] {text}", STEP_LINE, STEP_PATH)
 
 
 def _make_nccl_lost_peer(rank: int) -> RankError:
@@ -44,7 +48,7 @@ def _make_nccl_lost_peer(rank: int) -> RankError:
         "failed possibly due to a network error or a remote process exiting prematurely. Last error: socketProgress: "
         f"Connection closed by remote peer {_format_peer_address(rank)}<{20000 + rank % 40000}>"
     )
-    return RankError("torch.distributed.DistBackendError", text, STEP_LINE)
+    return RankError("torch.distributed.DistBackendError", text, STEP_LINE, STEP_PATH)
 
 
 def _make_nccl_timeout(rank: int) -> RankError:
@@ -53,7 +57,7 @@ def _make_nccl_timeout(rank: int) -> RankError:
         f"NumelIn=1048576, NumelOut=1048576, Timeout(ms)={TIMEOUT_SECS * 1000}) "
         f"ran for {TIMEOUT_SECS * 1000 + rank % 97} milliseconds before timing out."
     )
-    return RankError("torch.distributed.DistBackendError", text, STEP_LINE)
+    return RankError("torch.distributed.DistBackendError", text, STEP_LINE, STEP_PATH)
 
 
 class Backend(NamedTuple):

@@ -11,7 +11,7 @@ from typing import Any
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Protocol
 
-from flodl_tw.agent.round.worker_group import DECISION_TIMEOUT_SECS
+from flodl_tw.agent.round.decision_timeout import compute_decision_timeout
 from flodl_tw.core.output_tail import archived_bytes_per_rank
 from flodl_tw.core.wire import extensions
 from flodl_tw.core.wire.assignment import parse_assignment
@@ -52,6 +52,8 @@ class Host(Protocol):
     def __init__(self, clock: IReactorTime, index: int, hosts: int, *, can_resume: bool, is_in_step: bool) -> None:
         self.name = f"node{index:05}"
         self.ranks: tuple[int, ...] = ()
+        self.live_ranks: set[tuple[int, int]] = set()
+        """The round and the local rank of each process that has not exited."""
         self.is_running = False
         self.is_blocked = False
         """Whether the ranks have stopped completing collectives."""
@@ -66,7 +68,8 @@ class Host(Protocol):
         self._draw_secs = min if is_in_step else random.Random(index).uniform
         self._numbers = itertools.count(1)
         self._round = -1
-        self._collectives = self._exits = 0
+        self._decision_secs = compute_decision_timeout(hosts * RANKS_PER_HOST)
+        self._collectives = 0
         self._is_open = self._is_beating = self._is_aborted = False
 
     # Faults
@@ -179,7 +182,8 @@ class Host(Protocol):
     def _start_round(self, formed: WorldFormed) -> None:
         world = parse_assignment(formed, devices=RANKS_PER_HOST, controller_address=("127.0.0.1", 0))
         self._round, self.ranks = world.group.round, world.ranks
-        self._collectives = self._exits = 0
+        self._collectives = 0
+        self.live_ranks = {(self._round, local_rank) for local_rank in range(RANKS_PER_HOST)}
         self.is_running, self.is_blocked, self.hung_rank = True, False, None
         if not self._can_resume:
             self._send(extensions.CanRestart(GRACE_SECS))
@@ -214,19 +218,21 @@ class Host(Protocol):
         if not self._is_in_round(number):
             return
         self._write_numbered(self._client.encode_exit(self._client.ranks[local_rank], code))
-        self._exits += 1
-        if self._exits == RANKS_PER_HOST and not self._can_resume:
-            self._clock.callLater(DECISION_TIMEOUT_SECS, self._stop_waiting, number)
+        self.live_ranks.discard((number, local_rank))
+        if not self.live_ranks and not self._can_resume:
+            self._clock.callLater(self._decision_secs, self._stop_waiting, number)
 
     def _stop_waiting(self, number: int) -> None:
         if self._is_in_round(number):
-            self._leave(f"no decision came within {DECISION_TIMEOUT_SECS:g} s")
+            self._leave(f"no decision came within {self._decision_secs:g} s")
 
     def _report_ready(self) -> None:
+        self.live_ranks.clear()
         self._upload_output()
         self._send(extensions.Ready(self._round))
 
     def _handle_abort(self) -> None:
+        self.live_ranks.clear()
         self.is_running, self._is_aborted = False, True
         self._upload_output()
         self._send(SUMMARY_REQUEST)

@@ -36,7 +36,7 @@ from tests.support.large_job.scenarios import Scenario
 TRAIN_SECS = 3
 SETTLE_SECS = 2
 RESUME_SECS = 60
-MAX_WAIT_SECS = 400
+MAX_WAIT_SECS = 600
 
 
 @dataclass(frozen=True)
@@ -51,6 +51,8 @@ class Result:
     stored_report_bytes: int
     run_json_bytes: int
     """The largest ``/run.json``. Unless the scenario polls, it is fetched only at the end."""
+    store_rate: float
+    """The store's replies per second before the fault."""
     problems: tuple[str, ...]
     """Empty if the job had the right cause and restarted with all its hosts, or ended properly."""
 
@@ -124,6 +126,7 @@ class LargeJob(LocalController):
         server.controller.journal.listen(self._handle_event)
         server.when_over().addCallback(lambda _: self._stop_waiting(has_started=False))
         await self._train()
+        store_rate = await self._call_cluster("measure_store_rate")
 
         self._meter.enter(Phase.RECOVERING)
         failed_at = self._clock.seconds()
@@ -155,6 +158,7 @@ class LargeJob(LocalController):
             report="\n".join([*report, ""]),
             stored_report_bytes=sum(path.stat().st_size for path in self._directory.rglob("*.report")),
             run_json_bytes=seen.page_bytes["/run.json"],
+            store_rate=store_rate,
             problems=(),
         )
         summary = self._printed[printed_before_summary:].decode()
@@ -168,11 +172,9 @@ class LargeJob(LocalController):
     async def _train(self) -> None:
         # Let the controller load its web server first.
         await deferLater(self._clock, 0.1)
-        self._meter.enter(Phase.FORMING)
         await self._call_cluster("join")
         if not await self._wait_for_round():
             raise RuntimeError(f"no world of {self._hosts} hosts formed: {self.failure}")
-        self._meter.enter(Phase.IGNORED)
         await deferLater(self._clock, TRAIN_SECS)
         if self._scenario.is_polled:
             await self._call_cluster("start_polling")

@@ -16,8 +16,6 @@ PACKAGE = f"{Path(flodl_tw.__file__).parent}/"
 
 class Phase(Enum):
     IGNORED = auto()
-    FORMING = auto()
-    """From the first connection to the first round."""
     RECOVERING = auto()
     """From the fault to the next round, or to the summary of a final failure."""
     SETTLING = auto()

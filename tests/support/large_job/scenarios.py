@@ -120,7 +120,14 @@ FAULTS = {
     "gpu": Fault("GPU fault", _break_gpu, {FailureKind.HOST_FAULT}, has_spares=True),
     "final": Fault("one rank raises, no restart left", _raise_in_one_rank, RAISED, is_final=True),
 }
-VARIANTS = {"resume": "`--resume-timeout`", "poll": "polled", "nccl": "NCCL", "burst": "all at once", "tcp": "over TCP"}
+VARIANTS = {
+    "resume": "`--resume-timeout`",
+    "poll": "with monitoring",
+    "nccl": "NCCL",
+    "burst": "all at once",
+    "tcp": "over TCP",
+    "store": "all ranks poll the store",
+}
 
 
 @dataclass(frozen=True)
@@ -157,7 +164,11 @@ class Scenario:
 
     @property
     def uses_tcp(self) -> bool:
-        return "tcp" in self.variants
+        return "tcp" in self.variants or self.polls_store
+
+    @property
+    def polls_store(self) -> bool:
+        return "store" in self.variants
 
     @property
     def backend(self) -> Backend:

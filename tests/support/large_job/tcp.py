@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import socket
 from collections.abc import Coroutine
 from functools import partial
 from multiprocessing.connection import Connection
@@ -24,6 +25,7 @@ from tests.support.large_job.cluster import Cluster
 from tests.support.large_job.job import LargeJob, Result
 from tests.support.large_job.meters import Meter
 from tests.support.large_job.scenarios import Scenario
+from tests.support.large_job.store_pollers import StorePollers
 
 PIPE_POLL_SECS = 0.02
 
@@ -59,17 +61,29 @@ async def _receive(reactor: EPollReactor, pipe: Connection) -> Any:
     return pipe.recv()
 
 
+def _get_source(machine: int) -> tuple[str, int]:
+    # The controller limits the pending connections of each address.
+    return f"127.{1 + machine // 62500}.{machine // 250 % 250}.{machine % 250 + 1}", 0
+
+
+def _connect_rank(port: int, machine: int) -> socket.socket:
+    sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    sock.bind(_get_source(machine))
+    sock.connect_ex((LOOPBACK, port))
+    return sock
+
+
 def _run_cluster(pipe: Connection, port: int, scenario: Scenario, hosts: int) -> None:
     """Call the cluster's methods that the parent names, until the parent closes the pipe."""
     reactor = EPollReactor()
 
     def connect(client: Protocol, machine: int) -> None:
-        # The controller limits the pending connections of each address.
-        address = f"127.{1 + machine // 62500}.{machine // 250 % 250}.{machine % 250 + 1}"
-        connectProtocol(TCP4ClientEndpoint(reactor, LOOPBACK, port, bindAddress=(address, 0)), client)
+        connectProtocol(TCP4ClientEndpoint(reactor, LOOPBACK, port, bindAddress=_get_source(machine)), client)
 
     async def serve() -> None:
         cluster = Cluster(reactor, connect, scenario, hosts)
+        if scenario.polls_store:
+            cluster.store_pollers = StorePollers(reactor, cluster.hosts, partial(_connect_rank, port))
         try:
             while True:
                 pipe.send(await getattr(cluster, await _receive(reactor, pipe))())
