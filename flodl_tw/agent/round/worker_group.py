@@ -20,6 +20,7 @@ from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.meter import GpuMeter
 from flodl_tw.agent.outcome import ALL_CLEAN, SIGNAL_BASE, Outcome, aborted, rank_failed, signal_name, transient
+from flodl_tw.agent.round.decision_timeout import compute_decision_timeout
 from flodl_tw.agent.round.error_reporter import ErrorReporter
 from flodl_tw.agent.round.group_state import TRANSITIONS, GroupState
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
@@ -65,8 +66,6 @@ if TYPE_CHECKING:
 
 RELAY_SECS: Final = 5.0
 """Time for flodl's relay process to exit by itself after the last rank."""
-DECISION_TIMEOUT_SECS: Final = 60.0
-"""Timeout for the controller to choose between abort and restart, counted from the last rank's exit."""
 EARLY_EXIT_SECS: Final = 5.0
 """Warn if other local ranks are still running this long after one exits with 0."""
 MIN_EXIT_SECS: Final = 10.0
@@ -513,7 +512,8 @@ class WorkerGroup:
             self._enter(GroupState.AWAITING_DECISION)
             # Under a lease, the decision may take as long as an outage.
             if not self.link.has_lease:
-                self._timers.append(after(self.clock, DECISION_TIMEOUT_SECS, self._finish))
+                secs = compute_decision_timeout(self.assignment.world_size)
+                self._timers.append(after(self.clock, secs, self._finish))
         elif self._state is GroupState.RUNNING and self._has_coordinator and self._can_restart:
             # flodl ranks also exit with 0 if a peer or the coordinator fails.
             self._enter(GroupState.AWAITING_RESULT)

@@ -17,7 +17,7 @@ from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.gpu.status import GpuUsage
 from flodl_tw.agent.outcome import Outcome, aborted, rank_failed, stopped
 from flodl_tw.agent.round import error_reporter
-from flodl_tw.agent.round.worker_group import DECISION_TIMEOUT_SECS, WorkerGroup
+from flodl_tw.agent.round.worker_group import WorkerGroup
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers import exit_watcher
 from flodl_tw.agent.workers.log_files import LogFiles
@@ -283,7 +283,15 @@ class TestRound(HostTestCase):
 
     def test_decision_timeout(self) -> None:
         self.end_all(5)
-        self.reactor.advance(DECISION_TIMEOUT_SECS)
+        self.reactor.advance(60)
+        self.assertEqual(self.outcome(), rank_failed(0, 5))
+
+    def test_decision_timeout_grows_with_the_world(self) -> None:
+        self.host.assignment = replace(self.host.assignment, world_size=100_000)
+        self.end_all(5)
+        self.reactor.advance(459)
+        self.assertNoResult(self.host.done)
+        self.reactor.advance(1)
         self.assertEqual(self.outcome(), rank_failed(0, 5))
 
     def test_successful_host_finishes_immediately(self) -> None:
