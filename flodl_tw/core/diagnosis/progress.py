@@ -23,6 +23,7 @@ from flodl_tw.core.wire.progress import (
 
 MAX_REPORT_GAP_SECS: Final = 2.5
 """A longer gap between reports means that the controller or the job was suspended. It counts as one second."""
+MIN_REPEATED_TICK_SECS: Final = 0.5
 MAX_STEP_SECS: Final = 10
 """A longer pause is not a training step: it is excluded from ``progressing_secs`` and straggler detection."""
 MAX_SERIES_POINTS: Final = 240
@@ -50,7 +51,7 @@ class WorldProgress:
         self._members = members
         self._has_debugger = False
         self._reported_at = -MAX_REPORT_GAP_SECS - 1
-        self._tick = self._tick_count = self._collectives = 0
+        self._tick = self._highest_tick = self._tick_count = self._collectives = 0
         self._tick_started_at = 0.0
 
     def record(self, member: Member, report: ProgressReport, now: float) -> bool:
@@ -65,11 +66,11 @@ class WorldProgress:
             secs = gap if gap <= MAX_REPORT_GAP_SECS else 1
             self.elapsed_secs += secs
             self.pause_secs += secs
-        # The second condition covers a host whose clock was set back.
-        is_new_tick = report.tick > self._tick or self.elapsed_secs - self._tick_started_at > MAX_REPORT_GAP_SECS
+        is_new_tick = self._is_new_tick(report.tick)
         if is_new_tick:
             self._finish_tick()
             self._tick, self._tick_started_at = report.tick, self.elapsed_secs
+            self._highest_tick = max(self._highest_tick, report.tick)
         self.reports[self._members[member][report.first]] = member, self.elapsed_secs, report
         if report.collectives:
             self._collectives = max(self._collectives, report.collectives)
@@ -96,6 +97,15 @@ class WorldProgress:
 
     def find_member(self, rank: int) -> Member:
         return next(member for member, ranks in self._members.items() if rank in ranks)
+
+    def _is_new_tick(self, tick: int) -> bool:
+        secs = self.elapsed_secs - self._tick_started_at
+        if tick <= self._tick:
+            # A host's clock may have been set back.
+            return secs > MAX_REPORT_GAP_SECS
+        # A busy controller reads the same ticks from one host after another. Finishing them again would visit the
+        # whole world each time, so the backlog could grow faster than it is read.
+        return tick > self._highest_tick or secs >= MIN_REPEATED_TICK_SECS
 
     def _finish_tick(self) -> None:
         probes = "".join([report.probes for _, _, report in self.reports.values()])
