@@ -30,8 +30,10 @@ class ShapeError(ValueError):
 def decode_object(data: bytes | str, label: str) -> dict[str, object]:
     """Parse a JSON object. Raise ShapeError, which names ``label`` but includes no values."""
     try:
-        value = _DECODER.decode(data if isinstance(data, str) else data.decode("utf-8"))
-        too_deep = _is_deeper(value, MAX_DEPTH)
+        text = data if isinstance(data, str) else data.decode("utf-8")
+        value = _DECODER.decode(text)
+        # Each level needs a bracket, and counting them is much faster than visiting the values.
+        too_deep = text.count("{") + text.count("[") > MAX_DEPTH and _is_deeper(value, MAX_DEPTH)
     except UnicodeDecodeError:
         raise ShapeError(f"{label} is not UTF-8: send JSON in UTF-8") from None
     except RecursionError:
@@ -90,7 +92,7 @@ _DECODER: Final = json.JSONDecoder(
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Not frozen, because frozen instances are slow to create.
 class Fields:
     """Typed accessors for a JSON object, which raise ShapeError for an invalid field.
 
@@ -106,12 +108,12 @@ class Fields:
 
     def check_keys(self, required: Collection[str], optional: Collection[str] = ()) -> None:
         """Raise ShapeError if a key is unknown or a required key is missing."""
-        known = [*required, *optional]
         for key in self.values:
-            if key not in known:
+            if key not in optional and key not in required:
+                known = [*required, *optional]
                 raise ShapeError(f"unknown key {format_value(key)}: valid keys are {', '.join(known)}")
         for key in required:
-            if key not in self:
+            if key not in self.values:
                 raise ShapeError(f"missing key {key!r}: required keys are {', '.join(required)}")
 
     def make_error(self, key: str, expected: str) -> ShapeError:
@@ -129,7 +131,7 @@ class Fields:
     def get_str(self, key: str) -> str:
         value = self.values.get(key)
         # JSON allows lone surrogates, which UTF-8 cannot encode.
-        if not isinstance(value, str) or _SURROGATE.search(value):
+        if not isinstance(value, str) or (not value.isascii() and _SURROGATE.search(value)):
             raise self.make_error(key, "a valid Unicode string")
         return value
 
@@ -161,6 +163,10 @@ class Fields:
         return bytes.fromhex(value)
 
     def get_strs(self, key: str) -> tuple[str, ...]:
+        value = self.values.get(key)
+        # Naming each item is slow, and only an error needs the name.
+        if isinstance(value, list) and all(isinstance(item, str) and item.isascii() for item in value):
+            return tuple(value)
         items = self._items(key, "strings")
         return tuple(map(items.get_str, items.values))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import accumulate
 from typing import Final
 
@@ -18,6 +19,7 @@ MIN_SECRET_CHARS: Final = 6
 """Shorter values, such as ``false``, would match ordinary text."""
 MAX_EXAMINED_CHARS: Final = 80
 """Only this much of a name or a value decides whether the value is a secret."""
+MAX_CACHED_CHARS: Final = 300
 MASK: Final = b"\x1a"
 """ASCII's substitute character. It replaces each byte of a secret in the output that an agent sends."""
 
@@ -76,7 +78,7 @@ def redact_secrets(text: str) -> str:
     for secret in sorted(_secrets, key=len, reverse=True):
         text = text.replace(secret, REDACTED)
     text = redact_known_tokens(text)
-    return _replace(text, _find_secrets(text))
+    return _redact_short_text(text) if len(text) <= MAX_CACHED_CHARS else _redact_patterns(text)
 
 
 def redact_command(argv: Sequence[str]) -> list[str]:
@@ -89,6 +91,14 @@ def mask_registered_secrets(data: bytes) -> bytes:
     for secret in sorted(map(os.fsencode, _secrets), key=len, reverse=True):
         data = data.replace(secret, MASK * len(secret))
     return data
+
+
+def _redact_patterns(text: str) -> str:
+    return _replace(text, _find_secrets(text))
+
+
+_redact_short_text = lru_cache(maxsize=1024)(_redact_patterns)
+"""Ranks repeat the same names and source lines. Only this step is cached, because secrets can be registered later."""
 
 
 def _register(secrets: Iterable[str]) -> None:

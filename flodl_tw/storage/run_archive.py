@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -178,10 +178,9 @@ class RunArchive(Service):
         if summary is None:
             return
         if type(payload) is HostJoined:
-            # The most frequent event goes first, because a failed match against an ABC is slow.
-            self._write(event.run_id, *map(format_event_line, events), max_bytes=MAX_EVENT_BYTES)
+            self._write(event.run_id, map(format_event_line, events), max_bytes=MAX_EVENT_BYTES)
             return
-        self._write(event.run_id, *map(_format_line, events), max_bytes=_size_limit(payload))
+        self._write(event.run_id, map(_format_line, events), max_bytes=_size_limit(payload))
         self._reports.record(payload)
         if isinstance(payload, RoundOver | CauseRevised):
             self._record_restart(event, payload.round)
@@ -228,7 +227,7 @@ class RunArchive(Service):
         run = self._controller.run
         assert run.round is not None
         line = format_membership_line(event, run.round.world, constraints_view(run.ledger))
-        self._write(event.run_id, line, max_bytes=MAX_WORLD_BYTES)
+        self._write(event.run_id, [line], max_bytes=MAX_WORLD_BYTES)
 
     def _record_restart(self, event: Event, number: int) -> None:
         rounds = self._controller.run.state.ended_rounds
@@ -245,9 +244,11 @@ class RunArchive(Service):
         except OSError as error:
             self._report_error(path, error)
 
-    def _write(self, run_id: str, *lines: str, max_bytes: float) -> None:
+    def _write(self, run_id: str, lazy_lines: Iterable[str], *, max_bytes: float) -> None:
+        """Append lines to the history. If it is full, do not even format them."""
         if self._written * (JOB_SIZE_DIVISOR if self._is_job else 1) < max_bytes:
             path = self._path(run_id, "jsonl")
+            lines = tuple(lazy_lines)
             self._disk.append(path, lambda merged: self._append(path, merged), lines)
             self._written += sum(map(len, lines))
 

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
+from itertools import islice
 from typing import Final
 
 from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, FailureKind, RunFailure
@@ -24,7 +25,7 @@ MAX_PEER_LINES: Final = 3
 
 def describe_error(host: str, rank: int, error: RankError) -> RunFailure:
     """Return the failure of a rank that has reported an error, but not yet its exit."""
-    failure = RunFailure(FailureKind.RANK_ERROR, "", host, rank).with_error(error)
+    failure = RunFailure(FailureKind.RANK_ERROR, "", host, rank, error=error.text, raised=error)
     if Symptom.LOGGED in failure.symptoms:
         detail = f"rank {rank} on {host} logged an exception just before the failure"
         return replace(failure, detail=detail, is_certain=False)
@@ -51,7 +52,8 @@ def _format_peer_place(peer: RankError, error: RankError) -> str:
 def _get_signature(error: RankError) -> tuple[str, ...]:
     """Identify an error without the directories, numbers and hints that can differ between ranks."""
     location = _identify_frame(error.line)
-    return error.type.rpartition(".")[2], location, *re.findall(r"[^\W\d]+", error.message)[:3]
+    words = islice(re.finditer(r"[^\W\d]+", error.message), 3)
+    return error.type.rpartition(".")[2], location, *(word[0] for word in words)
 
 
 class ErrorAttribution:

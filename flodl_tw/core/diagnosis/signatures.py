@@ -15,6 +15,9 @@ from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, CRASH, HANDLED, LOG
 
 
 class Symptom(Enum):
+    # Enum hashes in Python code, and the rules test several symptoms for each rank that fails.
+    __hash__ = object.__hash__
+
     LOST_PEER = auto()
     """The rank lost a peer, or timed out while it waited for one."""
     TIMEOUT = auto()

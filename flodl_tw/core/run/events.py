@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from dataclasses import dataclass
 from enum import Enum
 from typing import ClassVar, Final
@@ -23,10 +23,11 @@ class Level(Enum):
 
 
 @dataclass(slots=True)
-class RunEvent(ABC):
+class RunEvent:
     """A state change of a run. ``NAME`` identifies it in JSON and metrics.
 
-    Treat events as read-only. They are not frozen, because that would slow down startup and every join.
+    Treat events as read-only. They are not frozen, because that would slow down startup and every join. This class
+    is not an ABC, because listeners match each event against many classes, and ABCMeta makes a failed match slow.
     """
 
     NAME: ClassVar[str] = ""

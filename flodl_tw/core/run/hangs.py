@@ -291,7 +291,7 @@ class HangDetector:
                 samples[rank] = earlier._replace(probe=earlier.probe.replace(IDLE, STARTING), state="S", silent_secs=0)
             has_arrived = earlier.probe == IDLE != samples[rank].probe
             if (location := snapshot.locations.get(rank)) and not has_arrived:
-                locations[rank] = replace(location, is_waiting=location.is_waiting or rank == waiter)
+                locations[rank] = replace(location, is_waiting=True) if rank == waiter else location
         found = self._diagnose(_Snapshot(snapshot.pause_secs, samples, locations), waiter)
         # If no rank is missing at startup, the connection error is the better lead.
         return None if found.verdict is None and found.stall.startup and self.stall is None else found

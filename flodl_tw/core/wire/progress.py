@@ -82,8 +82,9 @@ class ProgressReport(NamedTuple):
     def unpack(self) -> Iterator[RankSample]:
         split = len(self.probes) * _RANK.size
         ranks, counters = _RANK.iter_unpack(self.records[:split]), _COUNTER.iter_unpack(self.records[split:])
-        for probe, state, (*values, groups) in zip(self.probes, self.states, ranks, strict=True):
-            yield RankSample(probe, state, dict(islice(counters, groups)), *values)
+        for probe, state, record in zip(self.probes, self.states, ranks, strict=True):
+            pid, cpu, rss, idle, silent, in_state, groups = record
+            yield RankSample(probe, state, dict(islice(counters, groups)), pid, cpu, rss, idle, silent, in_state)
 
 
 def encode_progress(round_number: int, tick: int, first: int, collectives: int, ranks: Sequence[RankSample]) -> bytes:

@@ -81,6 +81,11 @@ class DecoderTests(unittest.TestCase):
 
 
 class FieldsTests(unittest.TestCase):
+    def test_list_of_strings_accepts_unicode_but_no_surrogate(self) -> None:
+        self.assertEqual(fields(a=["x", "ü"]).get_strs("a"), ("x", "ü"))
+        with self.assertRaisesRegex(ShapeError, r"a\[1\]"):
+            fields(a=["x", "\ud800"]).get_strs("a")
+
     def test_each_kind_is_read(self) -> None:
         reader = fields(
             t="ü", w=7, n=0.5, b=True, x="00FF", ts=["a", ""], ws=[3, 1], o={"a": 1}, os=[{"a": 1}, {}], z=None

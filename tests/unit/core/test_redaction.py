@@ -127,6 +127,23 @@ class RedactionTests(unittest.TestCase):
         for text in ORDINARY_TEXT:
             self.assertEqual(redact_secrets(text), text)
 
+    def test_text_that_was_seen_before_loses_a_new_secret(self):
+        token = "5ca1e0" * 5 + "ab"
+        text = f"cannot use hunter2-x9 or {token}"
+        self.assertEqual(redact_secrets(text), text)
+        register_secrets({"DB_PASSWORD": "hunter2-x9"})
+        with mock.patch("flodl_tw.core.tokens._known_tokens", {token}):
+            self.assertEqual(redact_secrets(text), f"cannot use {REDACTED} or {REDACTED}")
+
+    def test_only_short_text_is_cached(self):
+        redaction._redact_short_text.cache_clear()
+        for length, searches in ((redaction.MAX_CACHED_CHARS, 1), (redaction.MAX_CACHED_CHARS + 1, 2)):
+            text = "pg://me:hunter2@db".ljust(length)
+            with mock.patch.object(redaction, "_find_secrets", wraps=redaction._find_secrets) as find:
+                for _ in range(2):
+                    self.assertEqual(redact_secrets(text), text.replace("hunter2", REDACTED))
+            self.assertEqual(find.call_count, searches)
+
     def test_work_for_each_name_is_bounded(self):
         text = "key=a-" * 200
         with mock.patch.object(redaction, "is_secret", wraps=redaction.is_secret) as is_secret:
