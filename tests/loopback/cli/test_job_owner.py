@@ -72,7 +72,7 @@ class OwnerTests(JobTestCase):
             self.assertRegex(self.cli("jobs"), f"CAUSE\n{job.job_id} .* running ")
             self.cli(f"abort --job {job.job_id}")
             self.assertEqual(self.job.wait(), 1)
-            self.assertRegex(self.cli("status --job 77", 1), f"has ended.*\njob {job.job_id}: failed")
+            self.assertRegex(self.cli("status --job 77", 1), f"has ended.*\njob {job.job_id}: aborted")
 
     def test_invalid_selections(self):
         self.assertIn("no such job", self.cli("status --job ../x", 1))

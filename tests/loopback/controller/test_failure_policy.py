@@ -41,7 +41,7 @@ class FailurePolicyTests(AgentTestCase):
         self.check_departure("spare", "joined", "--max-restarts=5", "--spare-ranks=1")
 
     def test_replacement_with_the_same_name_waits(self) -> None:
-        self.check_departure("a", "in case it is leaving", "--max-preemptions=1")
+        self.check_departure("a", "whether a member is leaving", "--max-preemptions=1")
 
     def test_failing_host_is_quarantined_until_the_operator_includes_it(self) -> None:
         port = self.start(*OPTIONS, "--max-restarts=5", "--spare-ranks=1").port

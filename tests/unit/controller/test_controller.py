@@ -278,7 +278,7 @@ class FailureLogLevelTests(InMemoryTestCase):
 
     def test_aborting_an_empty_window_logs_at_info(self) -> None:
         ClockedController(window()).controller.run.abort("tried", "127.0.0.1")
-        self.line(self.EMPTY_WINDOW + "aborted by the operator: tried", level=LogLevel.info)
+        self.line("the run was aborted by the operator: tried", level=LogLevel.info)
 
     def test_failure_affecting_hosts_or_exit_status_logs_an_error(self) -> None:
         def joined(harness: ClockedController) -> None:

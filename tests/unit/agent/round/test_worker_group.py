@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import threading
 from dataclasses import replace
 from pathlib import Path
 from signal import SIGINT, SIGKILL, SIGTERM
@@ -19,7 +22,7 @@ from flodl_tw.agent.outcome import Outcome, aborted, rank_failed, stopped
 from flodl_tw.agent.round import error_reporter
 from flodl_tw.agent.round.worker_group import WorkerGroup
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.agent.workers import exit_watcher
+from flodl_tw.agent.workers import exit_watcher, log_files
 from flodl_tw.agent.workers.log_files import LogFiles
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
@@ -28,6 +31,7 @@ from flodl_tw.core.wire.extensions import CanRestart, HangDeclared, Present, Rol
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.util.threads import BoundedCaller
 from tests.unit.agent.links import AgentTestCase
 
 STACK = 'Traceback (most recent call last):\n  File "a.py", line 1, in f\nRuntimeError: '
@@ -569,3 +573,69 @@ class TestRollCall(HostTestCase):
     def test_agent_that_has_lost_its_lease_does_not_reply(self) -> None:
         self.link.has_lost_lease = lambda: True
         self.assertEqual(self.list_replies(), [])
+
+
+class HungDiskTests(ErrorTestCase):
+    def setUp(self):
+        super().setUp()
+        self.link.has_lost_lease = lambda: False
+        self.children.sink = None
+        self.blocked = []
+        self.recovered = threading.Event()
+        self.directory = os.path.dirname(self.child.environ["TORCHELASTIC_ERROR_FILE"])
+        self.caller = self.patch(log_files, "_temp_dir", BoundedCaller("test", 0.01))
+        for name in ("open", "stat", "lstat", "mkdir", "unlink"):
+            self.patch(os, name, self.wrap(getattr(os, name)))
+        self.addCleanup(self.recover)
+
+    def wrap(self, function):
+        def call(path, *args, **kwargs):
+            if str(path).startswith(self.directory) and not self.recovered.is_set():
+                self.assertIsNot(threading.current_thread(), threading.main_thread())
+                self.blocked.append(threading.current_thread())
+                self.recovered.wait()
+            return function(path, *args, **kwargs)
+
+        return call
+
+    def recover(self):
+        self.recovered.set()
+        for thread in self.blocked:
+            thread.join()
+        self.caller.restore()
+
+    def test_training_continues_with_one_blocked_thread(self):
+        self.host._reporter._poll()
+        self.print_error("handled")
+        self.children.end(0, 0)
+        for _ in range(100):
+            self.host.restore_files()
+            self.reactor.advance(1)
+        self.link.deliver(RollCall(1, False))
+        self.reactor.advance(1)
+        self.assertEqual(self.link.reports, [(4, 0), Present(1)])
+        self.assertLessEqual(len(self.blocked), 1)
+
+    def test_error_comes_from_stderr_before_the_exit_and_present(self):
+        self.print_error("bad")
+        self.link.deliver(RollCall(1, True))
+        self.children.end(1, 1)
+        self.reactor.advance(1)
+        self.assertEqual(self.link.reports[0][1].message, "bad")
+        self.assertEqual(self.link.reports[1:], [(5, 1), Present(1)])
+
+    def test_recorded_exception_is_found_after_the_recovery(self):
+        self.host._reporter._poll()
+        self.print_error("bad", is_fatal=True)
+        self.assertEqual(self.link.reports, [])
+        self.recover()
+        self.reactor.advance(1)
+        self.assertEqual(self.link.reports[0][1].message, "bad")
+
+    def test_round_ends(self):
+        self.addCleanup(shutil.rmtree, self.directory, ignore_errors=True)
+        self.link.deliver(LOST_PEER)
+        self.children.end(0, -15)
+        self.children.end(1, -15)
+        self.recover()
+        self.assertTrue(self.outcome().is_abort)
