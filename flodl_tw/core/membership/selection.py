@@ -96,9 +96,17 @@ def _sample_sizes(members: Iterable[Member]) -> list[Member]:
     return sample[:MAX_SWAPS]
 
 
-def sort_by_name(members: Iterable[Member]) -> list[Member]:
+def sort_by_name(members: Sequence[Member]) -> list[Member]:
     """Sort as torchrun 2.16 does, with ``node2`` before ``node10``. Adjacent names tend to share a switch."""
-    return sorted(members, key=lambda member: (_split_name(member.host), member.host))
+    names = {member.host for member in members}
+
+    def get_key(member: Member) -> tuple[list[tuple[bool, int | str]], str]:
+        # Further launchers on a machine add a random suffix to its name. They keep their order of arrival.
+        machine = re.sub(r"-[0-9a-f]{6}\Z", "", member.host)
+        name = machine if machine in names else member.host
+        return _split_name(name), name
+
+    return sorted(members, key=get_key)
 
 
 def _split_name(name: str) -> list[tuple[bool, int | str]]:

@@ -61,6 +61,10 @@ class OrderTests(SynchronousTestCase):
     def test_other_hosts_follow_by_name(self):
         self.assertEqual(self.form("node5"), ("node5", "node2", "node3", "node10", "node-a"))
 
+    def test_launchers_of_one_machine_keep_their_order_of_arrival(self):
+        self.ARRIVALS = ("box", "node-000002", "box-ff0000", "box-00aa00", "node-000001")
+        self.assertEqual(self.form("box"), ("box", "box-ff0000", "box-00aa00", "node-000001", "node-000002"))
+
     def test_node_rank_keeps_its_place(self):
         self.assertEqual(self.form("node5", node10=1), ("node5", "node10", "node2", "node3", "node-a"))
 
