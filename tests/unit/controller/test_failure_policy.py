@@ -44,6 +44,11 @@ WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
     (PAIR, f"{RETURNED} crash:a post:include:a", "ab", ""),
     (PAIR, f"{RETURNED} wait:600 crash:a", "ab", ""),
     (PAIR, f"{RETURNED} crash:b", "ab", ""),
+    # The wait keeps out no host of the same name, and does not count toward the join timeout.
+    (PAIR, f"{RETURNED} drop:a join:a", "ab", ""),
+    (PAIR, f"{RETURNED} crash:a wait:5 drop:a join:a", "ab", ""),
+    (PAIR, f"{RETURNED} crash:a wait:290 drop:a wait:590 join:a", "ab", ""),
+    (PAIR, f"{RETURNED} crash:a wait:290 drop:b wait:10 wait:580 join:b", "ab", ""),
     # A later run first waits for other hosts.
     ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:100", "", "a"),
     ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:300", "ab", ""),
