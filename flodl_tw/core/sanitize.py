@@ -19,7 +19,9 @@ MAX_WHOLE_LINE_CHARS: Final = 360
 MAX_SENTENCE_CHARS: Final = 320
 MAX_WORD_CHARS: Final = 20
 _NEGATION: Final = re.compile(r" ((?:no|not|never|without|cannot|\w+n't) (?:\w+ ){0,3})$", re.IGNORECASE)
-_SENTENCE_END: Final = re.compile(r"(?<=[.!?]) (?=[A-Z(])|(?<=\)\.) ")
+_SENTENCE_END: Final = re.compile(r"(?<=[.!?])(?<! vs\.) (?=[A-Z(])|(?<=\)\.) ")
+_ITEM_DETAILS: Final = re.compile(r" for \S+:|[0-9][0-9, ]*")
+"""What varies in a list such as torch's size mismatches: the name of the item, and numbers."""
 _ERROR_LINE: Final = re.compile(r"(error|exception):", re.IGNORECASE)
 # A control sequence such as a color, an operating system command such as a hyperlink, or a character set.
 _ESCAPE: Final = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\([0-B])")
@@ -78,12 +80,12 @@ def shorten(text: str, max_chars: int) -> str:
     return f"{_truncate_words(whole, max_chars - len(end) - 1)} {end}"
 
 
-def abbreviate(line: str, max_chars: int) -> str:
-    """Return the sentences that fit in ``max_chars``, but at least one, because half a sentence can mislead."""
-    if len(line) <= max_chars:
+def abbreviate(line: str, min_chars: int) -> str:
+    """Return the first ``min_chars`` characters and the rest of their sentence, because half of one can mislead."""
+    if len(line) <= min_chars:
         return line
-    ends = [*(found.start() for found in _SENTENCE_END.finditer(line)), len(line)]
-    end = max((end for end in ends if end + len(" …") <= max_chars), default=ends[0])
+    found = _SENTENCE_END.search(line, min_chars)
+    end = found.start() if found else len(line)
     return shorten(line[:end], MAX_SENTENCE_CHARS) + (" …" if end < len(line) else "")
 
 
@@ -116,15 +118,15 @@ def _shorten_lines(lines: list[str], max_chars: int) -> str:
 def _choose_lines(lines: list[str], shares: dict[int, int], max_chars: int) -> tuple[list[int], list[int]]:
     """Return the indexes of the lines to keep whole, and of those that share the remaining room.
 
-    A line that does not fit is dropped if a whole one starts with the same words, as in a list of size mismatches.
+    A line that does not fit is dropped if it nearly repeats a whole one, as in a list of size mismatches.
     """
+    templates = {index: _ITEM_DETAILS.sub("", lines[index]) for index in shares}
     sizes = {index: len(lines[index]) + len(" … ") for index in shares}
     reserved = {index: min(sizes[index], max_chars * share // TOTAL_SHARES) for index, share in shares.items()}
     whole: list[int] = []
     cut: list[int] = []
     for index in sorted(shares, key=lambda index: (-shares[index], sizes[index])):
-        start = lines[index].split()[:2]
-        similar = {other for other in reserved if lines[other].split()[:2] == start}
+        similar = {other for other in reserved if templates[other] == templates[index]}
         taken = sum(size for other, size in reserved.items() if other in whole + cut or other not in similar)
         if sizes[index] <= min(MAX_WHOLE_LINE_CHARS, max_chars - taken):
             reserved[index] = sizes[index]

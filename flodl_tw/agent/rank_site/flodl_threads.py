@@ -76,13 +76,18 @@ def read_handled(thread: int) -> "list[str]":
     name = str.__str__(vars(type)["__name__"].__get__(type(error)))
     arguments = vars(BaseException)["args"].__get__(error)
     message = " ".join(argument[:MAX_MESSAGE_CHARS] for argument in arguments if type(argument) is str)
-    fields: list[str] = []
+    entries = []
     entry = vars(BaseException)["__traceback__"].__get__(error)
     while entry is not None:
-        code = entry.tb_frame.f_code
-        fields[:0] = [code.co_name, code.co_filename, str(entry.tb_lineno or 0)]
+        entries.append(entry)
         entry = entry.tb_next
-    return [name, message[:MAX_MESSAGE_CHARS], *keep_ends(fields)]
+    # A cached exception's traceback grows each time that it is raised.
+    del entries[MAX_END_FRAMES:-MAX_END_FRAMES]
+    fields = [name, message[:MAX_MESSAGE_CHARS]]
+    for entry in reversed(entries):
+        code = entry.tb_frame.f_code
+        fields += [code.co_name, code.co_filename, str(entry.tb_lineno or 0)]
+    return fields
 
 
 def _find_instance(frames: "list[FrameType]", method: str, file: str) -> object:

@@ -91,10 +91,9 @@ def _accuse(ranks: Iterable[int], evidence: str, *, is_certain: bool = False) ->
 
 
 def _may_be_healthy(suspects: Iterable[RankLocation], peers: Collection[RankLocation]) -> bool:
-    """Return whether most ranks handle an exception that a suspect does not, and so may be the ones that deviated."""
-    handled = Counter(location.handled for location in peers if location.handled)
-    total = handled.total()
-    return any(2 * (total - handled[suspect.handled]) > len(peers) for suspect in suspects)
+    """Return whether most ranks handle an exception while a suspect handles none, so that they may have deviated."""
+    handling = sum(1 for location in peers if location.handled)
+    return 2 * handling > len(peers) and any(not suspect.handled for suspect in suspects)
 
 
 def find_stopped(stall: StallEvidence) -> Verdict | None:

@@ -16,6 +16,7 @@ MAX_LINES: Final = 18
 """These two limits apply to all places together."""
 MAX_SHOWN_FRAMES: Final = 3
 MAX_LISTED_GROUPS: Final = 3
+MAX_LISTED_EXCEPTIONS: Final = 3
 
 
 class RankContext(NamedTuple):
@@ -75,11 +76,13 @@ def _split(ranks: Sequence[int], contexts: Contexts, suspect: int | None, *, use
 def _list_details(
     contexts: Sequence[RankContext], frame: str, paths: Sequence[CallPath], max_lines: int
 ) -> tuple[PlaceDetail, ...]:
-    """Return what is true of all the ranks that have these contexts."""
+    """Return the lines under the ranks that have these contexts."""
     first = contexts[0]
     facts = []
-    if first.handled and all(context.handled == first.handled for context in contexts):
-        facts.append(PlaceDetail("while handling", first.handled))
+    exceptions = list(dict.fromkeys(context.handled for context in contexts if context.handled))
+    if exceptions:
+        label = "while handling" if all(context.handled for context in contexts) else "some handling"
+        facts.append(PlaceDetail(label, join_truncated(exceptions, MAX_LISTED_EXCEPTIONS, "; ")))
     groups = list(dict.fromkeys(context.group for context in contexts))
     if all(groups):
         label = "in the group of" if len(groups) == 1 else "in the groups of"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
@@ -11,9 +12,10 @@ from flodl_tw.core.diagnosis.signatures import Symptom
 from flodl_tw.core.error_path import ErrorPath
 from flodl_tw.core.formatting import format_count, format_duration, format_signal
 from flodl_tw.core.sanitize import abbreviate
+from flodl_tw.core.wire.rank_errors import RankError
 
 MAX_BRIEF_CHARS: Final = 86
-"""The length of a shortened message, which then fits on one line. Only its first sentence can be longer."""
+"""A shortened message ends with the sentence that reaches this length."""
 MAX_DETAIL_COLUMN: Final = 32
 
 
@@ -102,13 +104,30 @@ def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[st
     if failure.pause is not None and failure.pause.evidence and not is_brief:
         yield ("" if failure.rank is None else f"rank {failure.rank} ") + failure.pause.evidence
     yield from _format_places(failure.locations, is_brief=is_brief)
-    if failure.raised is not None and failure.raised.line:
-        yield failure.raised.line
-        yield from _format_path(failure.raised.path, is_brief=is_brief)
-    if message := failure.error if failure.raised is None else replace(failure.raised, line="").text:
+    raised = failure.raised
+    if raised is not None and raised.line:
+        if not is_brief:
+            raised = _merge_handled(raised)
+        yield raised.line
+        yield from _format_path(raised.path, is_brief=is_brief)
+    message = failure.error if raised is None else replace(raised, line="").text
+    if message:
         yield abbreviate(message, MAX_BRIEF_CHARS) if is_brief else message
     if not is_brief:
         yield from (note for note in failure.notes if note not in failure.history)
+
+
+def _merge_handled(error: RankError) -> RankError:
+    """Move the place of the newest handled exception into the message, if that already mentions the exception."""
+    if not error.path.handled:
+        return error
+    newest = error.path.handled[0]
+    kind = newest.partition(" ")[0]
+    mention = re.search(rf"\(while handling (\S+\.)?{re.escape(kind)}(?=[:)])", error.message)
+    if mention is None:
+        return error
+    message = error.message[: mention.end()] + newest.removeprefix(kind) + error.message[mention.end() :]
+    return replace(error, message=message, path=replace(error.path, handled=error.path.handled[1:]))
 
 
 def _format_path(path: ErrorPath, *, is_brief: bool) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-from flodl_tw.core.formatting import format_count, format_duration, format_ranks
+from flodl_tw.core.formatting import MAX_LISTED_RANGES, format_count, format_duration, format_ranks
 from flodl_tw.core.status.report import (
     CUT_OFF,
     DONE,
@@ -42,8 +42,13 @@ def describe_stop(report: Report) -> str | None:
 
 
 def format_group(group: SharedStack | KilledRanks) -> str:
-    unlisted = group.rank_count - len(group.ranks)
-    return format_ranks(group.ranks) + (f" and {unlisted} more" if unlisted > 0 else "")
+    """Return the first ranges of ranks, and one count of the others, whether or not the report has kept them."""
+    ranks = group.ranks
+    range_ends = [index for index in range(1, len(ranks)) if ranks[index] != ranks[index - 1] + 1]
+    if len(range_ends) >= MAX_LISTED_RANGES:
+        ranks = ranks[: range_ends[MAX_LISTED_RANGES - 1]]
+    unlisted = group.rank_count - len(ranks)
+    return format_ranks(ranks) + (f" and {unlisted} more" if unlisted > 0 else "")
 
 
 def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:

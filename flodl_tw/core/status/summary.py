@@ -8,6 +8,7 @@ from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.failure_text import format_cause
+from flodl_tw.core.formatting import mask_numbers
 from flodl_tw.core.run.state import RoundResult, RunState
 from flodl_tw.core.status.report import FAILED, INTERRUPTED, Report
 from flodl_tw.core.status.report_text import format_result
@@ -74,4 +75,12 @@ def _is_repeat(first: RunFailure, second: RunFailure) -> bool:
     # The notes under a machine fault are about that machine.
     if FailureKind.HOST_FAULT in (first.kind, second.kind) and first.detail != second.detail:
         return False
-    return format_cause(first, is_brief=True)[1:] == format_cause(second, is_brief=True)[1:]
+    return _identify_cause(first) == _identify_cause(second)
+
+
+def _identify_cause(failure: RunFailure) -> tuple[object, ...]:
+    """Return the brief details, and the callers, handled exceptions and whole message that they omit."""
+    details = format_cause(failure, is_brief=True)[1:]
+    branches = [place.branches for place in failure.locations]
+    path = None if failure.raised is None else failure.raised.path
+    return details, branches, path, mask_numbers(failure.error or "")

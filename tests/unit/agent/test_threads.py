@@ -2,7 +2,7 @@
 
 import sys
 import threading
-from types import SimpleNamespace
+from types import SimpleNamespace, TracebackType
 from unittest import TestCase
 from unittest.mock import patch
 
@@ -100,6 +100,16 @@ class HandledExceptionTests(TestCase):
         with patch.dict(vars(sys)):
             del sys._current_exceptions
             self.assertEqual(self.read(OSError()), [])
+
+    def test_only_the_ends_of_a_long_traceback_are_formatted(self):
+        traceback = None
+        for line in range(1, 1001):
+            traceback = TracebackType(traceback, sys._getframe(), 0, line)
+        with patch("flodl_tw.agent.rank_site.flodl_threads.str", wraps=str, create=True) as convert:
+            convert.__str__ = lambda _, name: name
+            lines = self.read(OSError().with_traceback(traceback))[4::3]
+        self.assertEqual(list(map(int, lines[:-1])), [*range(1, 65), *range(938, 1001)])
+        self.assertEqual(convert.call_count, len(lines))
 
     def test_no_code_of_the_program_runs(self):
         calls = []

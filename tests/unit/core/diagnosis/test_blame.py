@@ -156,6 +156,10 @@ class HandledExceptionTests(TestCase):
         failed = self.handling(enqueued("barrier"))
         self.assertEqual(decide(failed, failed, enqueued("broadcast"), probe=WAITING)[0], [])
 
+    def test_rank_that_fails_while_all_train_in_an_except_block_is_blamed(self):
+        healthy = replace(BROADCAST, handled="FileNotFoundError from a.py:1")
+        self.assertEqual(decide(healthy, self.handling(BARRIER), healthy)[0], [1])
+
     def test_exception_of_a_minority_or_of_all_ranks_changes_no_verdict(self):
         self.assertEqual(decide(self.handling(BARRIER), BARRIER, BROADCAST)[0], [2])
         self.assertEqual(decide(BARRIER, BARRIER, self.handling(BROADCAST))[0], [2])

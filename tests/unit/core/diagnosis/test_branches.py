@@ -60,9 +60,10 @@ class BranchTests(unittest.TestCase):
         self.assertEqual(lines[4], f"while handling {ERROR}")
         self.assertEqual(lines[-2:], [f"ranks 3-29, 31-49 wait at {HELPER}", "on 46 different paths"])
 
-    def test_merged_ranks_show_only_what_they_share(self):
+    def test_merged_ranks_list_their_exceptions(self):
         contexts = [called_from(1, handled=f"Error{rank}", group="ranks 0-5" * (rank < 6)) for rank in range(8)]
-        self.assertEqual(list_lines(*contexts)[-1], f"ranks 5-7 wait at {HELPER}")
+        self.assertEqual(list_lines(*contexts)[-1], "while handling Error5; Error6; Error7")
+        self.assertEqual(list_lines(*contexts, called_from(1))[-1], "some handling Error5; Error6; Error7")
 
     def test_few_groups_are_shown_apart_and_many_together(self):
         contexts = [called_from(1, group=f"ranks {rank & ~1}-{rank | 1}") for rank in range(20)]

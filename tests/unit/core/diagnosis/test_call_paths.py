@@ -3,7 +3,7 @@
 import json
 import unittest
 
-from flodl_tw.core.diagnosis.call_paths import MAX_PATH_BYTES, build_path, describe_path
+from flodl_tw.core.diagnosis.call_paths import MAX_PATH_BYTES, build_path, describe_path, identify_path
 from flodl_tw.core.frames import GAP, StackFrame, cut_at_quote, limit_frames, select_frame
 
 PACKAGES = "/env/lib/python3.11/site-packages"
@@ -76,7 +76,7 @@ class DescribePathTests(unittest.TestCase):
 
     def test_fork_and_nearest_callers_are_shown(self):
         found = describe("main train a b c reduce", "reduce", "main validate reduce")
-        self.assertEqual(found, ["called from c", "called from b", "called from train"])
+        self.assertEqual(found, ["called from c", "called from b", "called from … train"])
 
     def test_repeated_frame_is_shown_once(self):
         found = describe("a b layer layer layer reduce", "reduce", "x reduce")
@@ -84,11 +84,11 @@ class DescribePathTests(unittest.TestCase):
 
     def test_innermost_fork_is_preferred(self):
         found = describe("main a b c reduce", "reduce", "main x reduce", "main a y c reduce", max_frames=1)
-        self.assertEqual(found, ["called from b"])
+        self.assertEqual(found, ["called from … b"])
 
     def test_fork_in_installed_package_is_shown(self):
         found = describe("main p/loop p/evaluate p/a p/b p/gather", "main", "main p/loop p/step")
-        self.assertEqual(found, ["inside p/evaluate", "inside p/a", "inside p/gather"])
+        self.assertEqual(found, ["inside … p/evaluate", "inside p/a", "inside … p/gather"])
 
     def test_location_may_be_installed(self):
         self.assertEqual(describe("p/a p/reduce", "reduce", "p/b p/reduce"), ["called from p/a"])
@@ -106,4 +106,32 @@ class DescribePathTests(unittest.TestCase):
         self.assertEqual(describe("main step", "step"), [])
         self.assertEqual(describe("main main", "main", is_collective=True), [])
         self.assertEqual(describe("main step utils utils", "utils", is_collective=True), ["called from step"])
-        self.assertEqual(describe("main p/loop p/step", "main"), ["inside p/step"])
+        self.assertEqual(describe("main p/loop p/step", "main"), ["inside … p/step"])
+
+    def test_recursion_does_not_repeat_the_location(self):
+        self.assertEqual(describe("a deep deep deep", "deep", "b"), ["called from a"])
+
+    def test_gap_in_a_deep_stack_is_marked(self):
+        path = build_path([StackFrame("f", "utils.py", 1), GAP, StackFrame("main", "train.py", 2)])
+        (detail,) = describe_path(path, path[-1], [], 3, is_collective=True)
+        self.assertEqual((detail.label, detail.text), ("called from …", "train.py:2 in main"))
+
+    def test_own_frame_at_the_fork_of_long_paths_is_shown(self):
+        trainer = [StackFrame("f" * 80, f"{PACKAGES}/a.py", line) for line in range(60)]
+        paths = [
+            build_path([StackFrame("f", "utils.py", 1), *trainer[:30], StackFrame(name, "model.py", 1), *trainer[30:]])
+            for name in ("step", "validate" * 30)
+        ]
+        for path in paths:
+            (detail,) = describe_path(path, path[-1], paths, 1)
+            self.assertRegex(f"{detail.label} {detail.text}", "^called from … model.py:1")
+
+    def test_files_of_one_name_differ_by_their_code_and_not_by_their_root(self):
+        train, moved, evaluate = (
+            build_path([StackFrame("f", "utils.py", 1), StackFrame("step", f"{directory}/loop.py", 7, code)])
+            for directory, code in (("/a/train", "f(loss)"), ("/b/train", "f(loss)"), ("/a/eval", "f(score)"))
+        )
+        self.assertEqual(identify_path(train), identify_path(moved))
+        self.assertNotEqual(identify_path(train), identify_path(evaluate))
+        (detail,) = describe_path(evaluate, evaluate[-1], [train], 3)
+        self.assertEqual(detail.text, "loop.py:7 in step: f(score)")

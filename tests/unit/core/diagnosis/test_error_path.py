@@ -5,6 +5,7 @@ from dataclasses import replace
 from unittest import TestCase
 
 from flodl_tw.core.diagnosis.attribution import ErrorAttribution, describe_error
+from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.failure_text import format_cause
 from flodl_tw.core.diagnosis.stderr import explain_crashed_subprocess, parse_stderr_tail, read_traceback_file
 from flodl_tw.core.error_path import NO_PATH, ErrorPath
@@ -112,8 +113,15 @@ class CallerTests(TestCase):
     def test_last_and_first_handled_exceptions_have_no_message(self):
         handled = [format_traceback(STEP, error=f"{name}Error: private") for name in ("Memory", "OS", "Key")]
         error = parse(CONTEXT.join([*handled, format_traceback(HELPER)]))
-        expected = [f"  while handling   {name}Error from trainer.py:35" for name in ("Key", "Memory")]
-        self.assertEqual(format_error_place(error)[1:], expected)
+        self.assertEqual(error.path.handled, ("KeyError from trainer.py:35", "MemoryError from trainer.py:35"))
+        self.assertEqual(format_error_place(error)[1:], ["  while handling   MemoryError from trainer.py:35"])
+
+    def test_handled_exception_is_mentioned_once(self):
+        for kind in ("KeyError", "torch.OutOfMemoryError"):
+            error = parse(format_traceback(STEP, error=f"{kind}: k"), CONTEXT, format_traceback(HELPER))
+            lines = list_cause_lines(RunFailure(FailureKind.RANK_EXIT, "", "a", 0, 1).with_error(error))
+            self.assertEqual(lines[2:], [f"ValueError: bad (while handling {kind} from trainer.py:35: k)"])
+            self.assertIn("while handling", format_error_place(replace(error, message="bad"))[1])
 
     def test_string_literals_are_hidden(self):
         for code, shown in (

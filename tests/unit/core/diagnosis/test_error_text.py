@@ -73,6 +73,15 @@ class LongMessageTests(TestCase):
                 self.assertIn("[777, 8]", message)
                 self.assertEqual(message.count("size mismatch"), message.count("[777, 8]"))
 
+    def test_long_line_that_only_starts_like_another_is_cut(self):
+        for start in ("Failed to", "2026-01-01 10:00:00"):
+            self.assertIn("No space left", shorten(f"{start} save\n{start} write: No space left. {ADVICE * 2}", 580))
+
+    def test_size_mismatches_may_differ_in_names_and_dimensions(self):
+        lines = [MISMATCHES[0].replace("weight", name).replace(", 8", ", 8" * n) for n, name in enumerate("abcdef")]
+        message = shorten("\n".join([HEADING, *lines]), 580)
+        self.assertEqual(message.count("size mismatch"), message.count("[777"))
+
     def test_short_fact_between_lines_of_advice_stays_whole(self):
         fact = "Parameter indices which did not receive grad for rank 0: 2 3"
         self.assertIn(fact, shorten("\n".join([ADVICE * 2, f"If {ADVICE[:300]}", fact, f"Also {ADVICE[:200]}"]), 580))
@@ -85,7 +94,8 @@ class LongMessageTests(TestCase):
         denial = "SIGKILL often means a lack of host memory, but the kernel counted no OOM kill"
         for line, expected in (
             ("It failed. Try again.", "It failed. Try again."),
-            (f"It failed. Try again. {ADVICE}", "It failed. Try again. …"),
+            (f"It failed. Try again. {ADVICE}", f"It failed. Try again. {ADVICE[:53]} …"),
+            (f"{HEADING} (8, 1) vs. (8, 2). Try again.", f"{HEADING} (8, 1) vs. (8, 2). …"),
             (denial, denial),
             (" ".join([HEADING, *MISMATCHES]), f"{HEADING} {MISMATCHES[0]} …"),
         ):

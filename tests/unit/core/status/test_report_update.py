@@ -5,7 +5,7 @@ from unittest import TestCase
 
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.report import RoundReport, SharedStack
-from flodl_tw.core.status.report_evidence import list_evidence
+from flodl_tw.core.status.report_evidence import format_group, list_evidence
 from flodl_tw.core.status.report_update import apply_update, build_update
 
 SAVED = {"secs": 1, "hosts": ["a"], "writer": {"time": 1}, "segments": [{"end": 1}], "rounds": [{"n": 0}, {"n": 1}]}
@@ -31,3 +31,7 @@ class EvidenceTests(TestCase):
             [title for title, _ in list_evidence(entry)],
             ["stack of rank 4, innermost call last", "stack of rank 0 and 99 more, innermost call last"],
         )
+
+    def test_unlisted_ranks_are_counted_once(self):
+        group = SharedStack(tuple(range(0, 128, 2)), 511, ())
+        self.assertEqual(format_group(group), "ranks 0, 2, 4, 6, 8, 10, 12, 14 and 503 more")

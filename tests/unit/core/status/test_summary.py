@@ -4,7 +4,8 @@ from dataclasses import replace
 from unittest import TestCase
 
 from flodl_tw.core.diagnosis import failure_text
-from flodl_tw.core.diagnosis.failure import FailureKind, Pause, RankPlace, RunFailure
+from flodl_tw.core.diagnosis.failure import FailureKind, Pause, PlaceBranch, PlaceDetail, RankPlace, RunFailure
+from flodl_tw.core.error_path import ErrorPath
 from flodl_tw.core.run.state import RestartCause, RunState
 from flodl_tw.core.status.report import Report, RoundReport
 from flodl_tw.core.status.summary import format_summary
@@ -73,6 +74,22 @@ class SummaryTests(TestCase):
         lines = summarize("failed", CRASH.with_history("first failure: ..."), "scaling up", CRASH, command="report")
         earlier = ["round 0: scaling up", "round 1: rank 1 on b raised an exception (exit code 1), as below"]
         self.assertEqual(lines, ["job failed after 27 s and 2 restarts. Details: report", *earlier, *CRASH_LINES])
+
+    def test_only_the_same_failure_is_referred_to(self):
+        def crash(**fields):
+            return EXIT.with_error(replace(CRASH.raised, **fields))
+
+        branch = PlaceBranch("rank 0", 1, (PlaceDetail("while handling", "OSError"),))
+        start = "It failed. " * 12
+        for first, last, is_repeat in (
+            (CRASH, crash(path=ErrorPath(callers=("a.py:1 in f",))), False),
+            (CRASH, crash(path=ErrorPath(handled=("OSError",))), False),
+            (HANG, replace(HANG, locations=(replace(PLACES[0], branches=(branch,)), PLACES[1])), False),
+            (crash(message=f"{start}Bad loss"), crash(message=f"{start}Bad file"), False),
+            (crash(message=f"Step 5. {start}"), crash(message=f"Step 6. {start}"), False),
+            (crash(message=f"{start}Step 5"), crash(message=f"{start}Step 6"), True),
+        ):
+            self.assertEqual(summarize("failed", last, first)[1].endswith("as below"), is_repeat, last)
 
     def test_earlier_round_does_not_refer_to_the_fault_of_another_host(self):
         first, last = (replace(CRASH, kind=FailureKind.HOST_FAULT, detail=f"GPU 0 on {host} is lost") for host in "ab")
