@@ -67,7 +67,7 @@ NODE_RANK = JOINING.add(
     Integer(0, extensions.MAX_NODES),
     None,
     "This host's position in the rank order.",
-    default_help="by arrival",
+    default_help="by name under launch, or by arrival at a separate controller",
 )
 CONNECT_TIMEOUT = JOINING.add(
     "connect-timeout",

@@ -18,7 +18,7 @@ from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run import events
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.state import RestartCause
-from flodl_tw.core.status.report import FAILED, Report
+from flodl_tw.core.status.report import FAILED, INTERRUPTED, Report
 from flodl_tw.core.status.summary import format_summary
 from flodl_tw.core.wire.notices import (
     DRAFT,
@@ -133,6 +133,12 @@ class Announcer:
             self._send_once(self._summary)
         return self._summary
 
+    def update_summary(self) -> Notice:
+        """Return the final summary. For a job that was asked to stop, its duration now includes the ranks' saves."""
+        summary = self.finish()
+        report = self._build_report()
+        return self._create_summary(SUMMARY) if report.is_aborted or report.result == INTERRUPTED else summary
+
     def stop(self) -> None:
         self._cancel_timer()
         if self._run.state.has_ended:
@@ -144,6 +150,8 @@ class Announcer:
 
     def _announce_wait(self) -> None:
         self._timer = None
+        if self.interruption:
+            return
         window = self._run.window
         nodes, secs = window.torchrun.nodes, window.countdowns()[1]
         missing = 0 if nodes is None else nodes.min_nodes - len(self._run.links)

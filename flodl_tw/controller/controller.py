@@ -118,7 +118,7 @@ class Controller:
 
     def finish_summary(self) -> Notice | None:
         """Return the current run's summary without waiting for more evidence, or None if the run has not ended."""
-        return self.announcer.finish() if self.run.state.has_ended else None
+        return self.announcer.update_summary() if self.run.state.has_ended else None
 
     def record_job(self, job_id: str, command: tuple[str, ...], script: str | None) -> None:
         """Name the launcher's job in the current run's report."""

@@ -15,7 +15,7 @@ from flodl_tw.agent.gpu.visibility import GpuView
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import DEVICES, LOG_DIR, MASTER_ADDR, NODE_RANK
-from flodl_tw.config.reader import OptionReader, environment_name
+from flodl_tw.config.reader import OptionReader, environment_name, parse_value
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.launch.arguments import read_variables
 from flodl_tw.launch.ranks import read_rank_setups
@@ -47,7 +47,10 @@ def read_options(
     store_variable = environment_name(MASTER_ADDR.name)
     for name in sorted(excluded & environ.keys() - {store_variable}):
         console.show(f"{name} has no effect. flodl-tw launch --help lists the options.", "warn")
-    overrides = {"controller": LOOPBACK, MASTER_ADDR.name: environ.get(store_variable) or "controller"}
+    store = environ.get(store_variable) or "controller"
+    # Check the value here, so that an error names the variable and not torchrun's option.
+    parse_value(MASTER_ADDR.type, store_variable, store)
+    overrides = {"controller": LOOPBACK, MASTER_ADDR.name: store}
     return options, OptionReader({**args, **overrides}, accepted, defaults)
 
 

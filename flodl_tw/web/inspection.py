@@ -25,7 +25,7 @@ async def collect_stacks(controller: Controller, query: Fields) -> dict[str, obj
     only = query.get_optional("rank", query.get_int)
     run, round_ = controller.run, controller.run.round
     if round_ is None or run.state.has_ended:
-        raise HttpError(409, f"the run is {run.phase.value}: stacks are available only during training")
+        raise HttpError(409, "no world is training: stacks are available only during training")
     _check_rank(only or 0, round_.world.world_size)
     stall = run.hangs and run.hangs.stall
     groups = StackGroups(stall.rank if stall else None)

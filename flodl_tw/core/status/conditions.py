@@ -61,9 +61,7 @@ def get_display_status(run: Document, status: str) -> str:
 
 
 def name_host_status(status: str, display_status: str | None) -> str:
-    """Return the word for a host's ``status``. While the run is stopping or restarting, so are its hosts."""
-    if display_status == STOPPING and status not in ("finished", "lost", "quarantined"):
-        return STOPPING
+    """Return the word for a host's ``status``. While the run is restarting, so are the hosts that are starting."""
     return "restarting" if (status, display_status) == ("starting", "restarting") else status
 
 
@@ -83,9 +81,13 @@ def list_host_statuses(run: Document) -> Iterator[str]:
     awaited = {*stall.get("suspects", ()), *troubled}
     away = (run["failover"] or {}).get("away", ())
     quarantined = {entry["host"] for entry in run["quarantine"]}
+    has_failed = run["report"]["result"] == "failed" and not is_aborted(run)
+    is_asked_to_stop = is_stopping(run) and not has_failed
     for member in run["members"]:
         if member["state"] == "spare" and member["host"] in quarantined:
             yield "quarantined"
+        elif is_asked_to_stop and member["state"] not in ("finished", "lost"):
+            yield STOPPING
         elif run["phase"] == "failed":
             yield _get_status_after_failure(run, member)
         elif member["state"] != "training" or run["phase"] != "training":

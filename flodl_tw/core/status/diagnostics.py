@@ -81,7 +81,7 @@ def stalled_secs(run: Document) -> int | None:
 
 def _explain_end_or_wait(run: Document, status: str) -> Sequence[str]:
     stop = run["report"].get("stop")
-    grace = f"its ranks have up to {stop['grace']:g} s to exit" if is_stopping(run) else ""
+    grace = f"its ranks were given {stop['grace']:g} s to exit" if is_stopping(run) else ""
     pending = [f"the job is stopping; {grace}"] if grace else []
     if status == "interrupted":
         return ["a signal, such as Ctrl-C, stopped the job", *pending]

@@ -137,6 +137,8 @@ class Report:
 
     @property
     def display_result(self) -> str:
+        if self.result == RUNNING and self.is_stopping:
+            return STOPPING
         # Earlier releases recorded an abort only as the cause of the last round.
         is_aborted = self.is_aborted or any(entry.display_result == ABORTED for entry in self.rounds[-1:])
         return ABORTED if self.result == FAILED and is_aborted else self.result

@@ -32,13 +32,8 @@ let members = [];
 export let selected = null; // A name, because indexes shift when hosts leave.
 let current = 0; // The cell that the Tab key reaches.
 
-function nameStatus(status, runStatus) {
-  if (runStatus === "stopping" && !["finished", "lost", "quarantined"].includes(status)) return runStatus;
-  return status === "starting" ? runStatus : status;
-}
-
 export function showHosts(run) {
-  members = run.members.map((member) => ({ ...member, state: nameStatus(member.status, run.display_status) }));
+  members = run.members.map((member) => ({ ...member, state: member.status === "starting" ? run.display_status : member.status }));
   const section = document.getElementById("hosts");
   section.hidden = !members.length;
   if (!grid.isConnected) section.querySelector(".body").replaceChildren(legend, grid);
@@ -70,7 +65,7 @@ function newCell() {
 }
 
 function isInWorld({ state, ranks }) {
-  return ranks.length > 0 && !["spare", "quarantined"].includes(state);
+  return ranks.length > 0 && !["spare", "quarantined", "stopping"].includes(state);
 }
 
 /** Update a host's cell only if it changed. */

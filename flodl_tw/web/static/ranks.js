@@ -24,8 +24,8 @@ function* listRanks() {
 function describe({ rank, host, state, monitored, finished }, exits, hostStatus) {
   const { stall, straggler, ranks_omitted: omitted } = run.progress;
   const cause = run.failure_cause;
+  if (hostStatus === "stopping") return exits.has(rank) ? "stopped" : "stopping";
   if (run.status === "interrupted") return "stopped";
-  if (run.display_status === "stopping") return exits.has(rank) ? "stopped" : "stopping";
   if (cause?.rank === rank) return !cause.is_certain ? "suspected" : cause.kind === "hang" ? "hung" : "failed";
   if (exits.has(rank)) return !exits.get(rank) ? "finished" : hostStatus === "stopped" ? "stopped" : "failed";
   if (hostStatus === "lost" || hostStatus === "away") return hostStatus;

@@ -133,7 +133,8 @@ RESULTS = (
     Difference(
         "Rank order",
         "The controller's host comes first unless `--node-rank`, which works with any backend, or a cluster file sets "
-        "the order. Other hosts follow in order of arrival.",
+        "the order. Other hosts follow by name, with `node2` before `node10`, as under torchrun 2.16; a separate "
+        "controller uses their order of arrival.",
         "Programs expect rank 0 at `MASTER_ADDR`.",
     ),
 )

@@ -45,6 +45,10 @@ class OptionTests(unittest.TestCase):
     def test_new_option_does_not_make_a_released_abbreviation_ambiguous(self):
         self.assertEqual(split_arguments(["--e", "null", "train.py"])[0][0], "--event-log-handler=null")
 
+    def test_invalid_choice_of_store_names_its_variable(self):
+        with self.assertRaisesRegex(SettingError, "^FLODL_TW_MASTER_ADDR"):
+            self.read("", FLODL_TW_MASTER_ADDR="rank1")
+
     def test_srun_describes_the_whole_job(self) -> None:
         job = self.read("", **SRUN)
         self.assertEqual((job.endpoint, job.nnodes, job.run_id), (("rack1-gpu08", 21234), (4, 4), "51234.0"))

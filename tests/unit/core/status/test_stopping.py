@@ -4,12 +4,14 @@ from dataclasses import replace
 
 from flodl_tw.cli.status_text import format_result, format_round_history
 from flodl_tw.core.json_fields import Fields
-from flodl_tw.core.status.conditions import name_host_status
 from flodl_tw.core.status.report import KilledRanks
 from flodl_tw.core.status.report_text import format_report
 from flodl_tw.core.wire.extensions import Departing
 from flodl_tw.core.wire.kills import RanksKilled
+from flodl_tw.core.wire.negotiation import JoinOptions
 from flodl_tw.storage import liveness
+from flodl_tw.testing import ClockedController, make_hello
+from tests.support.in_memory import InMemoryTestCase
 from tests.support.stored_report import WriterTestCase
 
 
@@ -42,7 +44,9 @@ class StoppingTests(WriterTestCase):
         self.assertEqual((run["round"], run["restarts"], run["restarts_left"]), (0, 0, 3))
         self.assertEqual(format_round_history(run), [])
         self.assertIn("is stopping: the launcher received SIGTERM", format_result("here", Fields(run))[0])
-        self.assertEqual(name_host_status(run["members"][0]["status"], run["display_status"]), "stopping")
+        self.assertEqual(run["members"][0]["status"], "stopping")
+        self.advance(5)
+        self.assertIn(": stopping after", self.format_stored())
 
     def test_departure_of_another_host_is_a_restart_without_a_spare(self):
         self.send(1, Departing("its agent received SIGTERM"))
@@ -54,7 +58,9 @@ class StoppingTests(WriterTestCase):
         self.advance(20)
         self.assertIn("the job is stopping", self.world.fetch()["details"][-1])
         self.assertIn("the job was stopping", self.format_stored())
+        self.assertEqual({member["status"] for member in self.world.fetch()["members"]}, {"stopping"})
         self.controller.stop()
+        self.assertIn("aborted after 30 s", self.controller.finish_summary().lines[0])
         self.advance(20)
         self.kill_launcher()
         self.assertIn("aborted after 30 s", self.format_stored())
@@ -90,3 +96,16 @@ class StoppingTests(WriterTestCase):
         self.send(1, killed)
         self.send(0, replace(killed, round=7))
         self.assertIsNone(self.controller.build_report().rounds[0].killed)
+
+
+class MissingNodeTests(InMemoryTestCase):
+    def test_stopping_job_does_not_announce_a_wait_for_nodes(self):
+        for is_stop in (False, True):
+            harness = ClockedController()
+            notices = []
+            harness.controller.announcer.on_notice = notices.append
+            host = harness.dial()
+            host.send(host.talk.hello(make_hello("a"), JoinOptions(nnodes=(2, 2))))
+            harness.controller.record_signal("SIGHUP", "a", is_stop=is_stop)
+            harness.clock.pump([1] * 5)
+            self.assertEqual(len(notices), 0 if is_stop else 1)
