@@ -59,13 +59,25 @@ class ScoringTests(SynchronousTestCase):
         consoles = [f"ChildFailedError:\nRoot Cause\n  rank  : {rank}\n{error}" for rank, error in errors]
         self.assertEqual(find_blamed(Outcome(TORCHRUN, consoles, 1)), {1})
 
+    def test_fact_must_be_shown_for_exactly_its_ranks(self):
+        case = BY_NAME["package-trainer-evaluation"]
+        for first, second, is_right in (
+            ("evaluate", "training_step", True),
+            ("training_step", "evaluate", False),
+            ("evaluate", "training_step in evaluate", False),
+            ("evaluate", "train", False),
+        ):
+            lines = ("  rank 0 waits", f"    called from {first}", "  rank 1 waits", f"    called from {second}")
+            result = score_console(case.name, format_ending("the job hung", *lines))
+            self.assertEqual(result.is_miss, not is_right, (first, second))
+
     def test_silence_is_a_miss_in_every_case(self):
         for name in BY_NAME:
             for status in (None, 0, 1):
                 self.assertTrue(score_console(name, "", status).is_miss, name)
 
     def test_faults_mark_a_line_unless_they_have_none(self):
-        programs = [case for case in CASES if not case.machine]
+        programs = [case for case in CASES if not case.machine and not case.facts]
         unmarked = {case.conditions for case in programs if case.cause and not case.warning and not case.find_line()}
         killed = {"killed", "stopped", "loader-killed", "loader-segfault", "saver-killed process"}
         others = {"exit", "early-return", "missing-file", "second-init", "ecc", "network-error"}

@@ -20,7 +20,7 @@ from tests.real.diagnosis.case import Case
 from tests.real.diagnosis.cluster import find_obstacle
 from tests.real.diagnosis.corpus import CASES
 from tests.real.diagnosis.runner import run_case
-from tests.real.diagnosis.scoring import LAUNCH, TORCHRUN, Score, score
+from tests.real.diagnosis.scoring import LAUNCH, TORCHRUN, Score, find_missing_facts, score
 from tests.support.isolation import isolate_network
 from tools import framework_env, torch_env
 from tools.torch_env import NEWEST, VERSIONS, BuildError
@@ -30,6 +30,7 @@ LABELS = {
     "right_cause": "right cause",
     "user_line": "user's line",
     "cause_or_line": "cause or line",
+    "facts": "expected facts",
     "extras": "warning, hint or dump",
     "healthy_rank_blamed": "healthy rank blamed",
     "healthy_job_killed": "healthy job killed",
@@ -101,6 +102,7 @@ def run_trial(trial: Trial, python: Path, output: Path) -> Score:
         for name, value in asdict(result).items()
         if Score(**{name: value}).is_miss
     ]
+    notes += [f"{sorted(fact.ranks)} {fact.description}" for fact in find_missing_facts(case, outcome)]
     notes += ["did not exit"] if outcome.status is None else []
     row = f"{'MISS' if result.is_miss else 'ok':4} {case.name:28} {version:6} {launcher:8}"
     row = f"{row} {time.monotonic() - started_at:3.0f} s  {'; '.join(notes)}".rstrip()

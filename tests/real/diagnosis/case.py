@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 from tests.real.diagnosis.cluster import Host
 
 PROGRAMS = Path(__file__).with_name("programs")
+FRAMEWORK_PROGRAMS = ("hf_trainer", "lightning_fit", "finetune", "classifier")
 HANG_TIMEOUT_SECS = 5
 OTHER_PID = os.getpid()
 """The process that nvidia-smi shows on an occupied GPU. It is alive and not part of the job."""
@@ -34,15 +36,28 @@ class Machine:
     """A pattern for a claim that the final message must not make."""
 
 
+@dataclass(frozen=True, eq=False)
+class Fact:
+    """Something that the final message must show, by a match of ``pattern`` or by the place of one of ``lines``."""
+
+    ranks: set[int]
+    """The ranks for which it must be shown, and no others. If this is empty, it can be anywhere in the message."""
+    description: str
+    pattern: str | None = None
+    lines: tuple[str, ...] = ()
+    """Fragments that each identify one line of the program."""
+
+
 @dataclass(frozen=True)
 class Case:
     name: str
     program: str
+    """A package, or the path of a script without its suffix."""
     conditions: str
     """The injected condition, then any variants of the program."""
     world_size: int
-    rank: int | None
-    """The rank that injects the condition, or ALL."""
+    rank: int | tuple[int, ...] | None
+    """The rank or ranks that inject the condition, or ALL."""
     cause: str | None = None
     """A pattern for the cause in the final message. A healthy job has none."""
     in_ci: bool = False
@@ -50,6 +65,7 @@ class Case:
     nodes: int = 1
     gpus: int | None = None
     """The number of simulated devices, if it is not one for each rank."""
+    hang_timeout: int = HANG_TIMEOUT_SECS
     torch_timeout: int | None = None
     """The timeout of torch's process group, which replaces --hang-timeout."""
     startup_timeout: int | None = None
@@ -63,11 +79,15 @@ class Case:
     """A pattern for one line of the launcher's log, which is expected instead of a final message."""
     hints: tuple[str, ...] = ()
     """Patterns for further facts in the final message."""
+    facts: tuple[Fact, ...] = ()
+    """What a program of several files expects instead of a marked line."""
     needs_dump: bool = False
     machine: Machine | None = None
 
     @property
     def injecting_ranks(self) -> set[int]:
+        if isinstance(self.rank, tuple):
+            return set(self.rank)
         return set(range(self.world_size)) if self.rank is ALL else {self.rank}
 
     @property
@@ -76,10 +96,34 @@ class Case:
 
     @property
     def needs_frameworks(self) -> bool:
-        return self.program in ("hf_trainer", "lightning_fit") or self.conditions == "stuck-process"
+        return self.program in FRAMEWORK_PROGRAMS or self.conditions == "stuck-process"
+
+    @property
+    def is_installed(self) -> bool:
+        return "installed" in self.conditions.split()
+
+    @property
+    def source_directory(self) -> Path | None:
+        """The directory of a program that has several files."""
+        directory = PROGRAMS / self.program.partition("/")[0]
+        return directory if directory.is_dir() else None
+
+    def find_place(self, fragment: str) -> str:
+        """Return a pattern for the file name and number of the only line that contains ``fragment``."""
+        places = [
+            rf'\b{re.escape(path.name)}(:|", line ){number}\b'
+            for path in self.source_directory.glob("*.py")
+            for number, line in enumerate(path.read_text().splitlines(), 1)
+            if fragment in line
+        ]
+        if len(places) != 1:
+            raise ValueError(f"{fragment!r} is on {len(places)} lines of {self.program}; choose a unique fragment")
+        return places[0]
 
     def find_line(self) -> int | None:
         """Return the line that the program marks for the fault. A fault such as SIGKILL has none."""
+        if self.source_directory:
+            return None
         marker = f"# fault: {self.conditions.split()[0]}"
         lines = (PROGRAMS / f"{self.program}.py").read_text().splitlines()
         return next((number for number, line in enumerate(lines, 1) if line.endswith(marker)), None)

@@ -1,5 +1,5 @@
 """The faulty and healthy jobs on which the diagnosis is scored."""
 
-from tests.real.diagnosis import crash_cases, hang_cases, machine_cases
+from tests.real.diagnosis import crash_cases, hang_cases, machine_cases, package_cases, public_cases
 
-CASES = (*crash_cases.CASES, *hang_cases.CASES, *machine_cases.CASES)
+CASES = (*crash_cases.CASES, *hang_cases.CASES, *package_cases.CASES, *public_cases.CASES, *machine_cases.CASES)

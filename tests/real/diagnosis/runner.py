@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import socket
 import subprocess
 import sys
@@ -13,12 +14,13 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from tests.loopback.agents import BASE, children_of, kill_all, script, start_ticks
-from tests.real.diagnosis.case import HANG_TIMEOUT_SECS, OTHER_PID, PROGRAMS, Case
+from tests.real.diagnosis.case import OTHER_PID, PROGRAMS, Case
 from tests.real.diagnosis.cluster import DATA, Host, create_hosts, get_address
 from tests.real.diagnosis.scoring import TORCHRUN, Outcome, find_warnings
 from tests.real.nccl import library
 from tests.support.leftovers import kill_processes_in
 
+SITE_PACKAGES = "site-packages"
 MAX_RUN_SECS = 240
 REPEATED_WARNING_SECS = 3
 """How long a job continues after an expected warning, to show whether the warning repeats."""
@@ -29,6 +31,7 @@ def run_case(case: Case, launcher: str, python: Path, directory: Path) -> Outcom
     directory.mkdir(parents=True)
     environ = _build_environ(case, launcher, python, directory)
     command = _build_command(case, launcher, python)
+    program = _prepare_program(case, directory)
     logs = [directory / f"node-{node}.log" for node in range(case.nodes)]
     with ExitStack() as stack:
         hosts = _set_up_hosts(case, directory, stack) if case.machine else []
@@ -39,7 +42,7 @@ def run_case(case: Case, launcher: str, python: Path, directory: Path) -> Outcom
                     *(hosts[node].enter if hosts else ()),
                     *command,
                     f"--node-rank={node}",
-                    PROGRAMS / f"{case.program}.py",
+                    *program,
                 ],
                 cwd=directory,
                 env=environ | ({"PATH": hosts[node].driver.path} if hosts else {}),
@@ -59,6 +62,18 @@ def run_case(case: Case, launcher: str, python: Path, directory: Path) -> Outcom
             has_dump=any(path.stat().st_size for path in directory.glob("flight-recorder-*")),
             rounds=max((path.stat().st_size for path in directory.glob("rounds-*")), default=1),
         )
+
+
+def _prepare_program(case: Case, directory: Path) -> list[str]:
+    """Return the arguments that start the program. An installed package gets a short script, as it does from pip."""
+    if case.is_installed:
+        shutil.copytree(case.source_directory, directory / SITE_PACKAGES / case.program)
+        shutil.copy(PROGRAMS / "harness.py", directory / SITE_PACKAGES)
+        (directory / "train.py").write_text(f"import sys\nfrom {case.program}.cli import main\nsys.exit(main())\n")
+        return ["train.py"]
+    if (PROGRAMS / case.program).is_dir():
+        return ["-m", case.program]
+    return [str(PROGRAMS / f"{case.program}.py")]
 
 
 def _set_up_hosts(case: Case, directory: Path, stack: ExitStack) -> list[Host]:
@@ -81,7 +96,7 @@ def _build_command(case: Case, launcher: str, python: Path) -> list[str]:
     if launcher == TORCHRUN:
         return [str(python), "-m", "torch.distributed.run", *options]
     if case.torch_timeout is None:
-        options.append(f"--hang-timeout={HANG_TIMEOUT_SECS}")
+        options.append(f"--hang-timeout={case.hang_timeout}")
     if case.machine and case.max_restarts:
         # By default, the job waits ten minutes for a host to replace the broken one.
         options.append("--rdzv-conf=join_timeout=20")
@@ -89,7 +104,7 @@ def _build_command(case: Case, launcher: str, python: Path) -> list[str]:
         options.append(f"--hang-startup-timeout={case.startup_timeout}")
     elif case.warning and case.is_hang:
         # Until this expires, the launcher cannot distinguish these jobs from a slow start.
-        options.append(f"--hang-startup-timeout={2 * HANG_TIMEOUT_SECS}")
+        options.append(f"--hang-startup-timeout={2 * case.hang_timeout}")
     return [script("flodl-tw"), "launch", *options]
 
 
@@ -101,7 +116,7 @@ def _build_environ(case: Case, launcher: str, python: Path, directory: Path) -> 
         "step": 25 if case.is_hang else 5,
         "steps": case.steps,
         # torchrun has no --hang-timeout, so its users set torch's timeout.
-        "torch_timeout": case.torch_timeout or (HANG_TIMEOUT_SECS if launcher == TORCHRUN else None),
+        "torch_timeout": case.torch_timeout or (case.hang_timeout if launcher == TORCHRUN else None),
         "record": launcher == TORCHRUN,
         "other_pid": OTHER_PID,
     }
@@ -121,6 +136,9 @@ def _build_environ(case: Case, launcher: str, python: Path, directory: Path) -> 
         environ["PATH"] = os.pathsep.join(map(str, tools))
         # By default, the watchdog can wait a minute for dumps before it aborts.
         environ["TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"] = "2000"
+    if case.source_directory:
+        packages = directory / SITE_PACKAGES if case.is_installed else PROGRAMS
+        environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(packages), environ.get("PYTHONPATH")]))
     return environ
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from tests.real.diagnosis.case import ALL, Case
+from tests.real.diagnosis.case import ALL, Case, Fact
 from tests.real.diagnosis.cluster import HOSTS
 from tests.support.transcripts import list_own_lines, read_cause
 
 LAUNCH, TORCHRUN = "launch", "torchrun"
 CONSEQUENCE = "connection (closed|reset)|timed out"
+RANKS = r"\ball (\d+) ranks|\branks? (\d+(?:(?:-|, ?| and )\d+)*)"
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,7 @@ class Score:
     right_rank: bool | None = None
     right_cause: bool | None = None
     user_line: bool | None = None
+    facts: bool | None = None
     extras: bool | None = None
     """Warnings, hints, dumps and other nodes' consoles. torchrun promises none, so it is not scored on them."""
     healthy_rank_blamed: bool | None = None
@@ -56,7 +58,7 @@ class Score:
 
     @property
     def is_miss(self) -> bool:
-        has_gap = False in (self.right_rank, self.right_cause, self.user_line, self.extras)
+        has_gap = False in (self.right_rank, self.right_cause, self.user_line, self.facts, self.extras)
         return bool(has_gap or self.healthy_rank_blamed or self.healthy_job_killed or self.not_injected)
 
 
@@ -66,7 +68,10 @@ def find_blamed(outcome: Outcome) -> set[int]:
         found = re.search(r"Root Cause.*?\brank +: (\d+)", outcome.message, re.DOTALL)
         return {int(found[1])} if found else set()
     headline = outcome.message.partition("\n")[0]
-    found = re.search(r"\ball (\d+) ranks|\branks? (\d+(?:(?:-|, ?| and )\d+)*)", headline)
+    return _parse_ranks(re.search(RANKS, headline))
+
+
+def _parse_ranks(found: re.Match | None) -> set[int]:
     if found is None:
         return set()
     if found[1]:
@@ -80,6 +85,27 @@ def find_blamed_on_hosts(case: Case, outcome: Outcome) -> set[int]:
     headline, size = outcome.message.partition("\n")[0], case.world_size // case.nodes
     named = [set(range(node * size, (node + 1) * size)) for node, name in enumerate(HOSTS) if name in headline]
     return {rank for ranks in named for rank in ranks & case.injecting_ranks or ranks} or find_blamed(outcome)
+
+
+def find_shown_ranks(message: str, pattern: str) -> set[int]:
+    """Return the ranks for which ``pattern`` is shown: on a line that starts with them, or on the lines below it."""
+    shown = set()
+    subjects = _parse_ranks(re.search(RANKS, message.partition("\n")[0]))
+    for line in message.splitlines():
+        subjects = _parse_ranks(re.match(RANKS, line.strip())) or subjects
+        if _contains(line, pattern):
+            shown |= subjects
+    return shown
+
+
+def find_missing_facts(case: Case, outcome: Outcome) -> list[Fact]:
+    def is_shown(fact: Fact) -> bool:
+        pattern = fact.pattern or "|".join(map(case.find_place, fact.lines))
+        if outcome.launcher == TORCHRUN or not fact.ranks:
+            return _contains(outcome.message, pattern)
+        return find_shown_ranks(outcome.message, pattern) == fact.ranks
+
+    return [fact for fact in case.facts if not is_shown(fact)]
 
 
 def find_warnings(case: Case, console: str) -> list[str]:
@@ -128,6 +154,7 @@ def score(case: Case, outcome: Outcome) -> Score:
         right_rank=bool(message) and is_right,
         right_cause=_contains(message, case.cause),
         user_line=_contains(message, location) if line else None,
+        facts=not find_missing_facts(case, outcome) if case.facts else None,
         extras=all(extras) if extras and is_launch else None,
         healthy_rank_blamed=is_wrong,
     )

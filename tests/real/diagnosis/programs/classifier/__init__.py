@@ -1,0 +1,1 @@
+"""A Lightning project with a module, a data module and stock callbacks."""

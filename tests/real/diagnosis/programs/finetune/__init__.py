@@ -1,0 +1,1 @@
+"""A project that subclasses Hugging Face's Trainer."""

@@ -1,0 +1,20 @@
+import torch
+from harness import STEPS, run
+from transformers import TrainingArguments
+
+from .data import create_rows
+from .model import Tagger
+from .trainer import Schedule, TaggingTrainer
+
+
+def main():
+    arguments = TrainingArguments(
+        "output", use_cpu=True, ddp_backend="gloo", max_steps=STEPS, report_to="none", save_strategy="no"
+    )
+    rows = create_rows(1000)
+    trainer = TaggingTrainer(Tagger(), arguments, train_dataset=rows, eval_dataset=rows[:32], callbacks=[Schedule()])
+    trainer.train()
+    torch.distributed.destroy_process_group()
+
+
+run(main)

@@ -1,0 +1,18 @@
+import torch
+from harness import inject
+
+from . import utils
+
+
+def compute_losses(step):
+    if inject("out-of-memory", step):
+        raise torch.OutOfMemoryError("out of memory: tried to allocate 3 GiB")
+    names = ["pixel", "mask"] if inject("extra-loss", step) else ["pixel"]
+    return {name: torch.ones(1, device=utils.DEVICE) for name in names}
+
+
+def parse_losses(losses):
+    totals = {}
+    for name, loss in losses.items():
+        totals[name] = utils.reduce_sum(loss)
+    return totals
