@@ -67,7 +67,7 @@ def list_trials(options: argparse.Namespace) -> list[Trial]:
     for case in CASES:
         if not any(fnmatch(case.name, name) for name in options.names or ["*"]) or (options.ci and not case.in_ci):
             continue
-        defaults = VERSIONS if options.ci and case.program == "nccl" else [NEWEST]
+        defaults = VERSIONS if options.ci and case.uses_nccl and not case.machine else [NEWEST]
         trials += [
             Trial(case, version, launcher, repetition)
             for version in ([options.torch] if options.torch else defaults)

@@ -99,6 +99,10 @@ class Case:
         return self.program in FRAMEWORK_PROGRAMS or self.conditions == "stuck-process"
 
     @property
+    def uses_nccl(self) -> bool:
+        return "nccl" in (self.program, *self.conditions.split())
+
+    @property
     def is_installed(self) -> bool:
         return "installed" in self.conditions.split()
 

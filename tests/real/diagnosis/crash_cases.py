@@ -29,7 +29,7 @@ CASES = (
     Case("pipeline-exception", "pipeline", "bad-view", 2, 1, "invalid for input of size"),
     Case("trainer-loader-crash", "hf_trainer", "bad-text workers", 2, 1, "can't decode byte"),
     Case("trainer-bad-token", "hf_trainer", "bad-token", 1, 0, "index out of range"),
-    Case("lightning-exception", "lightning_fit", "bad-label", 2, 1, BAD_LABEL, in_ci=True),
+    Case("lightning-exception", "lightning_fit", "bad-label", 2, 1, BAD_LABEL),
     Case("lightning-all-raise", "lightning_fit", "bad-label", 2, ALL, BAD_LABEL),
     # No exception reaches the top
     Case("caught-summary", "caught", "bad-config", 2, 1, "unknown optimizer"),
@@ -37,7 +37,7 @@ CASES = (
     Case("caught-bare-exit", "caught", "not-finite", 2, 1, r"exit.*\b3\b"),
     Case("caught-rich", "caught", "bad-shape rich", 2, 1, BAD_SHAPE),
     Case("thread-terminates", "caught", "terminate", 2, 1, "terminate called"),
-    Case("gloo-size-mismatch", "caught", "short-tensor", 3, 1, "mismatch", may_name_nobody=True, in_ci=True),
+    Case("gloo-size-mismatch", "caught", "short-tensor", 3, 1, "mismatch", may_name_nobody=True),
     # In a rank's helper process or thread
     Case("loader-segfault", "helpers", "loader-segfault", 2, 1, "segmentation fault"),
     Case("loader-killed", "helpers", "loader-killed", 2, 1, "DataLoader worker.*killed"),

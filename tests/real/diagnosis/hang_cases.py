@@ -26,7 +26,7 @@ CASES = (
     Case("pipeline-hang", "pipeline", "stuck-forward", 3, 1, HANG),
     Case("trainer-loader-hang", "hf_trainer", "stuck-read workers", 2, 1, HANG, in_ci=True),
     Case("lightning-loader-hang", "lightning_fit", "stuck-read workers", 1, 0, HANG, may_name_nobody=True),
-    Case("lone-validation", "lifecycle", "lone-validation", 2, 0, DIFFERENT, may_name_nobody=True, in_ci=True),
+    Case("lone-validation", "lifecycle", "lone-validation", 2, 0, DIFFERENT, may_name_nobody=True),
     Case("lone-validation-majority", "lifecycle", "lone-validation", 3, 0, HANG),
     Case("fixed-port", "lifecycle", "fixed-port", 2, ALL, FIXED_PORT, may_name_nobody=True, startup_timeout=15),
     Case("second-init", "lifecycle", "second-init", 2, ALL, STALE, may_name_nobody=True, startup_timeout=15),
@@ -44,7 +44,7 @@ CASES = (
     Case("new-group-skipped", "groups", "skipped-group", 4, 3, HANG, may_name_nobody=True),
     Case("new-group-own-pair", "groups", "own-pair", 4, ALL, SAME_NAME, may_name_nobody=True),
     # On the simulated device
-    Case("nccl-other-collective", "nccl", "mismatch", 3, 1, HANG, hints=("enqueued broadcast",), in_ci=True),
+    Case("nccl-other-collective", "nccl", "mismatch", 3, 1, HANG, hints=("enqueued broadcast",)),
     Case("nccl-other-size", "nccl", "mismatch size", 3, 0, HANG, hints=("enqueued all_reduce of 3 x Float",)),
     Case("nccl-other-dtype", "nccl", "mismatch dtype", 2, 0, "enqueued different collectives", may_name_nobody=True),
     Case("nccl-hang-dump", "nccl", "stuck-read", 2, 1, HANG, needs_dump=True),

@@ -4,6 +4,7 @@ from tests.real.diagnosis.case import HANG, Case, Fact
 
 PARSING = ("utils.reduce_sum(loss)", "= parse_losses(")
 TRAINING = (*PARSING, "self.train_epoch()", "self.train_step(")
+REDUCING = Fact({1}, "reduces a loss", lines=PARSING)
 VALIDATING = (Fact({2}, "validates", pattern="validate"), Fact({0, 1}, "train", lines=TRAINING))
 IN_SUBGROUP = (
     Fact({1}, "waits for the other expert", lines=("self.count, self.experts",)),
@@ -27,13 +28,13 @@ def expect_out_of_memory(*ranks):
 
 CASES = (
     create("exception", "out-of-memory installed", 1, *expect_out_of_memory(1), world_size=2, cause="3 GiB"),
-    create("extra-loss", "extra-loss installed", 1, Fact({1}, "reduces a loss", lines=PARSING), cause="mismatch"),
+    create("extra-loss", "extra-loss installed", 1, REDUCING, cause="mismatch", in_ci=True),
     create("short-shard", "short-shard", 2, *VALIDATING),
-    create("blocked-cleanup", "out-of-memory final-barrier", 1, *expect_out_of_memory(1), world_size=2),
+    create("blocked-cleanup", "out-of-memory final-barrier", 1, *expect_out_of_memory(1), world_size=2, in_ci=True),
     create("blocked-majority", "out-of-memory final-barrier", (0, 1), *expect_out_of_memory(0, 1)),
     create("idle-expert", "idle-expert", 2, *IN_SUBGROUP),
-    create("nccl-short-shard", "short-shard nccl", 2, *VALIDATING),
-    create("nccl-blocked-cleanup", "out-of-memory nccl", 1, *expect_out_of_memory(1)),
+    create("nccl-short-shard", "short-shard nccl", 2, *VALIDATING, hints=("enqueued broadcast",), in_ci=True),
+    create("nccl-blocked-cleanup", "out-of-memory final-barrier nccl", 1, *expect_out_of_memory(1)),
     create("nccl-idle-expert", "idle-expert nccl", 2, *IN_SUBGROUP),
     create(
         "trainer-evaluation", "own-clock", 0,
@@ -45,7 +46,7 @@ CASES = (
         "lightning-exception", "bad-label", 1,
         Fact({1}, "failed in the loss", lines=("cross_entropy(",)),
         Fact({1}, "called it from the step", lines=("= compute_loss(",)),
-        program="classifier", world_size=2, cause=r"Target \d+ is out of bounds",
+        program="classifier", world_size=2, cause=r"Target \d+ is out of bounds", in_ci=True,
     ),
     # Rank 1 trains inside an except clause.
     Case("package-healthy-in-handler", "segmenter", "no-checkpoint", 2, 1, steps=70),

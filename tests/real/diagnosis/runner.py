@@ -130,7 +130,7 @@ def _build_environ(case: Case, launcher: str, python: Path, directory: Path) -> 
     }
     if case.machine:
         environ |= {"GLOO_SOCKET_IFNAME": DATA, **case.machine.environ}
-    if "nccl" in (case.program, *plan["conditions"]):
+    if case.uses_nccl:
         environ |= library.get_environ(directory, case.gpus or case.world_size // case.nodes)
         tools = (PROGRAMS.with_name("bin"), Path(sys.executable).parent, BASE["PATH"])
         environ["PATH"] = os.pathsep.join(map(str, tools))
