@@ -4,7 +4,7 @@ from tests.real.diagnosis.case import HANG, Case, Fact
 
 PARSING = ("utils.reduce_sum(loss)", "= parse_losses(")
 TRAINING = (*PARSING, "self.train_epoch()", "self.train_step(")
-REDUCING = Fact({1}, "reduces a loss", lines=PARSING)
+REDUCING = Fact(set(), "the mismatch is in the reduction of a loss", lines=PARSING)
 VALIDATING = (Fact({2}, "validates", pattern="validate"), Fact({0, 1}, "train", lines=TRAINING))
 IN_SUBGROUP = (
     Fact({1}, "waits for the other expert", lines=("self.count, self.experts",)),

@@ -8,7 +8,8 @@ def compute_losses(step):
     if inject("out-of-memory", step):
         raise torch.OutOfMemoryError("out of memory: tried to allocate 3 GiB")
     names = ["pixel", "mask"] if inject("extra-loss", step) else ["pixel"]
-    return {name: torch.ones(1, device=utils.DEVICE) for name in names}
+    # NCCL's barrier is an all_reduce of one float32, and must not pair with the reduction of a loss.
+    return {name: torch.ones(1, dtype=torch.float16, device=utils.DEVICE) for name in names}
 
 
 def parse_losses(losses):
