@@ -2,8 +2,8 @@ import lightning
 from harness import WORLD_SIZE, run, uses
 from lightning.pytorch.callbacks import OnExceptionCheckpoint, TQDMProgressBar
 
-from .data import Pictures
-from .model import Classifier
+from classifier.data import Pictures
+from classifier.model import Classifier
 
 
 def main():

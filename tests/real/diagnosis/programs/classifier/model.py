@@ -4,7 +4,7 @@ import lightning
 import torch
 from harness import STEP_SECS, apply_timeout, inject, uses
 
-from .data import CLASSES
+from classifier.data import CLASSES
 
 
 def compute_loss(logits, labels):

@@ -2,9 +2,9 @@ import torch
 from harness import STEPS, run
 from transformers import TrainingArguments
 
-from .data import create_rows
-from .model import Tagger
-from .trainer import Schedule, TaggingTrainer
+from finetune.data import create_rows
+from finetune.model import Tagger
+from finetune.trainer import Schedule, TaggingTrainer
 
 
 def main():

@@ -4,8 +4,8 @@ import torch
 from harness import STEP_SECS, apply_timeout, inject, uses
 from transformers import Trainer, TrainerCallback
 
-from . import utils
-from .data import Shards
+from finetune import utils
+from finetune.data import Shards
 
 EVALUATION_STEP = 25
 

@@ -1,7 +1,7 @@
 import torch.distributed as dist
 from harness import run, uses
 
-from . import loop, parallel
+from pretrain import loop, parallel
 
 
 def train():

@@ -1,6 +1,6 @@
 import torch
 
-from . import parallel, tuning
+from pretrain import parallel, tuning
 
 
 class SplitLinear(torch.nn.Linear):

@@ -1,6 +1,6 @@
 import functools
 
-from . import parallel
+from pretrain import parallel
 
 
 @functools.cache

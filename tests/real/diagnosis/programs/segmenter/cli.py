@@ -1,7 +1,7 @@
 from harness import run, uses
 
-from . import utils
-from .trainer import Trainer
+from segmenter import utils
+from segmenter.trainer import Trainer
 
 
 def train():

@@ -1,7 +1,7 @@
 import torch
 from harness import inject
 
-from . import utils
+from segmenter import utils
 
 
 def compute_losses(step):

@@ -4,8 +4,8 @@ import torch
 import torch.distributed as dist
 from harness import RANK, STEP_SECS, STEPS, apply_timeout, inject, uses
 
-from . import utils
-from .losses import compute_losses, parse_losses
+from segmenter import utils
+from segmenter.losses import compute_losses, parse_losses
 
 EXPERT_RANKS = [1, 2]
 
