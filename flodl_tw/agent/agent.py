@@ -112,7 +112,8 @@ class Agent:
             await self._interruptible(Deferred.fromCoroutine(report))
             return failure
         await self._interruptible(Deferred.fromCoroutine(self._wait_for_orphans()))
-        retries, awaits_token = 0, False
+        retries = 0
+        awaits_token = False
         while self._stop is None:
             # After a token is refused, send one hello per attempt and do not log the error again.
             max_hellos = 1 if awaits_token else MAX_SILENT_CLOSES
@@ -139,7 +140,8 @@ class Agent:
 
     async def _attempt(self, max_hellos: int) -> Outcome:
         """Check this host, join a run, and take part in its rounds."""
-        self._rounds.ran_secs, self._summary = 0.0, None
+        self._rounds.ran_secs = 0.0
+        self._summary = None
         try:
             self.choice = await self._health.check_before_join(self.choice)
             joined = await self._joiner.join(self.choice, max_hellos)
@@ -242,7 +244,8 @@ class Agent:
         """Start preloading, or update the preloads, with the imports in the controller's reply."""
         if not self.settings.preload:
             return
-        imports, warm = link.talk.controller_options.imports, self._rounds.warm
+        imports = link.talk.controller_options.imports
+        warm = self._rounds.warm
         if warm is None:
             from flodl_tw.agent.warm.starter import WarmStarter
 
@@ -251,7 +254,8 @@ class Agent:
             warm.start(predict_rank_environ(self.environ, len(self.choice.devices)), imports)
         else:
             warm.learn(imports)
-        link.on_imports, warm.share = warm.learn, lambda text: link.send_extension(Imports(text))
+        link.on_imports = warm.learn
+        warm.share = lambda text: link.send_extension(Imports(text))
 
     def _log_admission(self, link: JoinLink, accept: Accept) -> None:
         if (self.settings.nnodes or self.settings.node_rank is not None) and not link.has_feature(Feature.NODES):
@@ -270,7 +274,8 @@ class Agent:
 
     def _log_outcome(self, outcome: Outcome) -> None:
         """End an attempt's output with the job's summary, or else with this host's own result."""
-        line, is_local = f"{outcome.text} (status {outcome.status})", self.hooks.has_local_controller
+        line = f"{outcome.text} (status {outcome.status})"
+        is_local = self.hooks.has_local_controller
         is_signalled = outcome in (stopped(SIGINT), stopped(SIGTERM))
         # The command that has the controller prints the summary itself, once the other hosts have left.
         is_summarized = self._summary is not None or (is_local and (outcome.is_rank_status or is_signalled))

@@ -101,7 +101,8 @@ class Console:
         if self.write is None:
             print_to_stderr(line)
             return
-        start, self._progress = overwrite_line("") if self._progress else "", ""
+        start = overwrite_line("") if self._progress else ""
+        self._progress = ""
         self.write(stderr_line.encode(start + line))
 
 

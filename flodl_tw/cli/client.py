@@ -79,7 +79,9 @@ class ControllerClient:
 
     def bind_to_job(self, job_id: str, token: bytes) -> None:
         """Use a job's operator token, and send each POST only if that job still has the port."""
-        self.job_id, self._token, self.may_be_job = job_id, token, True
+        self.job_id = job_id
+        self._token = token
+        self.may_be_job = True
 
     async def fetch_job_id(self, secs: float = REQUEST_TIMEOUT_SECS) -> str | None:
         """Return the ID of the ``launch`` or ``run`` job at this address, or None for any other HTTP server."""

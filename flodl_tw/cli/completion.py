@@ -76,16 +76,21 @@ if [[ $zsh_eval_context[-1] == loadautofunc ]]; then _flodl_tw; else compdef _fl
 
 def format_script(shell: str) -> str:
     if shell == "bash":
-        template, format_case, commands = _BASH, _format_bash_case, list(ALL_COMMANDS)
+        template = _BASH
+        format_case = _format_bash_case
+        commands = list(ALL_COMMANDS)
     else:
-        template, format_case = _ZSH, _format_zsh_case
+        template = _ZSH
+        format_case = _format_zsh_case
         commands = [f"{name}:{command.summary}" for name, command in ALL_COMMANDS.items()]
     cases = "\n".join(f"        {name}) {format_case(command)} ;;" for name, command in ALL_COMMANDS.items())
     return template % {"cases": cases, "commands": shlex.join(commands), "jobs": _JOBS}
 
 
 def _format_bash_case(command: Command) -> str:
-    switches, valued, choices = ["--help"], list[str](), []
+    switches = ["--help"]
+    valued = list[str]()
+    choices = []
     for option in command.options:
         (switches if isinstance(option.type, Flag) else valued).extend(option.flags)
         if isinstance(option.type, OneOf):
@@ -101,7 +106,8 @@ def _format_zsh_case(command: Command) -> str:
 
 
 def _list_zsh_specs(option: AnyOption) -> Iterator[str]:
-    kind, text = option.type, re.sub(r"[][\\:]", r"\\\g<0>", option.help)
+    kind = option.type
+    text = re.sub(r"[][\\:]", r"\\\g<0>", option.help)
     action = "_files" if kind.metavar in ("FILE", "DIR", "PATH", "COMMAND") else " "
     if isinstance(kind, OneOf):
         action = f"({' '.join(kind.choices)})"

@@ -73,7 +73,8 @@ def _read_result(directory: JobDirectory, job: JobRecord) -> Report | None:
 
 def find_stored_result(options: OptionReader) -> Report | None:
     """Return the report of the ended job whose generated ID is in ``--job``. Any other name may be an older job's."""
-    name, directory = options[JOB], JobDirectory(options.environ)
+    name = options[JOB]
+    directory = JobDirectory(options.environ)
     if name is None or options.get_endpoint("address") or read_trust(options):
         return None
     matches = [job for job in directory.read_records(lambda line: None) if name in (job.job_id, *job.aliases)]
@@ -105,10 +106,13 @@ class ControllerFinder:
     def __init__(
         self, reactor: IReactor, options: OptionReader, token: bytes | None, *, changes_run: bool = False
     ) -> None:
-        self._reactor, self._token, self._changes_run = reactor, token, changes_run
+        self._reactor = reactor
+        self._token = token
+        self._changes_run = changes_run
         self._host, self._port = read_controller_address(options)
         address = options.get_endpoint("address", default_port=0)
-        self._has_host, self._has_port = address is not None, bool(address and address[1])
+        self._has_host = address is not None
+        self._has_port = bool(address and address[1])
         self._trust = read_trust(options)
         self._job = None if address else options[JOB]
         if address and JOB in options and options.source(JOB) == "--job":
@@ -118,7 +122,8 @@ class ControllerFinder:
         self._default = create_client(
             reactor, self._host, self._port, token, create_tls_wrapper(self._trust, self._host)
         )
-        self._environ, self._directory = options.environ, JobDirectory(options.environ)
+        self._environ = options.environ
+        self._directory = JobDirectory(options.environ)
 
     async def find(self) -> ControllerClient:
         """Return a client, or raise RequestError. If nothing is found, return one for the default address."""
@@ -220,7 +225,8 @@ class ControllerFinder:
             hint = "use a job ID from flodl-tw jobs, the value of launch --rdzv-id, or the Slurm job ID"
             text = "; ".join((f"{label}: no such job in {self._directory.path}", hint, *problems[:3]))
             raise RequestError(make_printable(text))
-        latest, matches = matches[0], [job for job in matches if not self._directory.has_ended(job.job_id)]
+        latest = matches[0]
+        matches = [job for job in matches if not self._directory.has_ended(job.job_id)]
         if client := await self._choose(matches):
             return client
         # A killed launcher cannot mark its job as ended, so only the report shows that.

@@ -63,7 +63,8 @@ async def print_logs(client: ControllerClient, write: LineWriter, *, warn: LineW
     while True:
         response = await post(client, "/logs", {"rank": rank, "offsets": offsets})
         parts = {part.get_str("key"): part for part in response.get_objects("rounds")}
-        previous, errors = errors, {key: part.get_optional("error", part.get_str) for key, part in parts.items()}
+        previous = errors
+        errors = {key: part.get_optional("error", part.get_str) for key, part in parts.items()}
         for key, part in parts.items():
             if key not in offsets:
                 round_ = f"{'failed ' * part.get_bool('failed')}round {part.get_int('round')}"

@@ -48,8 +48,10 @@ class JobSummary:
 
 
 def jobs(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
-    options, directory = OptionReader(args, environ), JobDirectory(environ)
-    as_json, printer = options[opt.JOBS_JSON], Printer(choose_colorizer(sys.stdout, options))
+    options = OptionReader(args, environ)
+    directory = JobDirectory(environ)
+    as_json = options[opt.JOBS_JSON]
+    printer = Printer(choose_colorizer(sys.stdout, options))
     found = list(summarize_jobs(directory, log_stored))
     if as_json:
         printer.show(json.dumps({"jobs": list(map(asdict, found))}))

@@ -61,7 +61,8 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
     options, agent_options = read_options(args, environ, console)
     warn = partial(console.show, level="warn")
     job = read_rendezvous(options, warn)
-    script, failure = [str(args["script"]), *program], None
+    script = [str(args["script"]), *program]
+    failure = None
     try:
         program = build_program(options, script, console.show)
         check_script(find_program(program))
@@ -69,7 +70,8 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         if job.nnodes[1] == 1:
             raise
         # Connect only to report the error to the other nodes. The program is never started.
-        failure, program = (permanent if isinstance(error, SettingError) else transient)(str(error)), [sys.executable]
+        failure = (permanent if isinstance(error, SettingError) else transient)(str(error))
+        program = [sys.executable]
         job = job if job.launchers else replace(job, is_host=False)
     nccl = find_program_nccl(program, environ)
     settings, warnings = read_agent_settings(agent_options, program, nccl=nccl)
@@ -119,7 +121,8 @@ def _run_node(
         console.show(f"another job uses {settings.endpoint}; this one takes a free port")
         job = replace(job, endpoint=None)
     controller_settings = build_launch_settings(options, job, settings.token)
-    reactor, environ = prepare_reactor(), options.environ
+    reactor = prepare_reactor()
+    environ = options.environ
     agents = AgentRunner(reactor, environ, settings.stop_grace, console, shows_progress=console.can_show_progress)
     can_rename = HOST not in options
     node = Node(

@@ -148,7 +148,8 @@ def _dispatch(argv: list[str], environ: Mapping[str, str], console: Console | No
     if COMMANDS[parsed.command].operand and parsed.address is None:
         if unknown and not unknown[0].startswith("-"):
             # argparse skips an optional argument if an option separates it from the operand.
-            parsed.address, parsed.name = parsed.name, unknown.pop(0)
+            parsed.address = parsed.name
+            parsed.name = unknown.pop(0)
         elif parsed.job is None and not unknown:
             parser.error("expected HOST[:PORT] NAME, or --job ID NAME")
     if unknown:

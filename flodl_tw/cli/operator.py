@@ -76,7 +76,8 @@ def run_with_color(options: OptionReader, show: ClientOperation) -> int:
 def check(settings: AgentSettings, choice: DeviceSelection) -> int:
     """Check whether the controller would admit this host, without joining."""
     hello = hello_to_json(settings.hello(choice.devices, choice.libtorch), 4)
-    reactor, (host, port) = terminal.prepare_reactor(), settings.controller
+    reactor = terminal.prepare_reactor()
+    host, port = settings.controller
     client = create_client(reactor, host, port, settings.token, create_tls_wrapper(settings.trust, host))
     return _run(reactor, lambda: succeed(client), partial(send_check, hello=hello), str)
 
@@ -141,7 +142,8 @@ async def call_and_report(
 
 async def send_start(client: ControllerClient, write: LineWriter) -> int:
     fields = await post(client, "/start")
-    joined, quorum = fields.get_int("joined_ranks"), fields.get_int("min_rank_start")
+    joined = fields.get_int("joined_ranks")
+    quorum = fields.get_int("min_rank_start")
     write(f"started the run at {client.address}: {format_count(joined, 'rank')} joined, quorum {quorum}")
     return OK
 

@@ -250,7 +250,8 @@ class Rehearsal:
         )
 
     async def _join(self, host: RehearsalHost) -> None:
-        token, limits = self.plan.token, Limits.at(self.plan.scale)
+        token = self.plan.token
+        limits = Limits.at(self.plan.scale)
         create_host = partial(SimulatedHost, self.clock, host.hello, token=token, train_secs=None, limits=limits)
         try:
             host.link = await self.connect(Factory.forProtocol(create_host))

@@ -41,7 +41,8 @@ def replay_decisions(
     lines: Iterable[bytes], warn: Callable[[str], object] = lambda line: None
 ) -> tuple[int, list[str]]:
     """Return the number of logged decisions, and a line for each that this version would make differently."""
-    count, differences = 0, []
+    count = 0
+    differences = []
     for number, line in enumerate(lines, 1):
         try:
             event = Fields(decode_object(line, "the line"))
@@ -50,7 +51,8 @@ def replay_decisions(
                 or event.values.get("judged") is None
             ):
                 continue
-            logged_reason, inputs = event.get_str("why"), DecisionInputs.from_fields(event.get_object("judged"))
+            logged_reason = event.get_str("why")
+            inputs = DecisionInputs.from_fields(event.get_object("judged"))
         except ShapeError as error:
             # Logs may contain plain text, so report only lines that look like a decision.
             if b'"judged"' in line:

@@ -34,7 +34,8 @@ class RemoteReportError(LookupError):
 
 def report(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
-    state_dir, page = options[opt.REPORT_STATE_DIR], options[opt.HTML]
+    state_dir = options[opt.REPORT_STATE_DIR]
+    page = options[opt.HTML]
     try:
         found = find_report(environ, Path(state_dir) if state_dir else None, options[opt.JOB])
     except LookupError as error:

@@ -75,7 +75,8 @@ def format_html(report: Report) -> str:
 
 
 def _format_timeline(report: Report) -> Iterator[str]:
-    total, last = report.secs or 1, -1.0
+    total = report.secs or 1
+    last = -1.0
     yield '<h2>Timeline by round</h2><div class="marks">'
     for entry in report.rounds:
         if (position := entry.start / total) >= last + MIN_LABEL_GAP:

@@ -63,7 +63,8 @@ def format_refusals(run: Fields) -> list[str]:
     now = run.get_number("now") - run.get_number("began_at")
     lines = []
     for refusal in run.get_objects("refusals")[:MAX_REFUSALS]:
-        times, ago = refusal.get_int("times"), format_duration(max(0, int(now - refusal.get_number("at_secs"))))
+        times = refusal.get_int("times")
+        ago = format_duration(max(0, int(now - refusal.get_number("at_secs"))))
         repeats = f", {times} times" if times > 1 else ""
         prefix = f"refused {ago} ago{repeats}: {refusal.get_str('host')} at {refusal.get_str('address')}"
         lines.append(make_printable(f"{prefix}: {refusal.get_str('code')}: {refusal.get_str('reason')}", 1000))
@@ -74,7 +75,8 @@ def format_coordinator(run: Fields) -> list[str]:
     coordinator = run.get_optional("coordinator", run.get_object)
     if coordinator is None:
         return []
-    pid, code = coordinator.values.get("pid"), coordinator.values.get("exit_code")
+    pid = coordinator.values.get("pid")
+    code = coordinator.values.get("exit_code")
     detail = f", exit code {code}" if code is not None else f", PID {pid}" if pid is not None else ""
     return [
         make_printable(f"coordinator {coordinator.get_str('program')}: {coordinator.get_str('state')}{detail}", 1000)

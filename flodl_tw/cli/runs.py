@@ -47,7 +47,8 @@ async def show_runs(client: ControllerClient, write: LineWriter, *, as_json: boo
 
 
 def _format_row(run: Fields, job_id: str | None) -> tuple[str, ...]:
-    began, ended = run.get_number("began_at"), run.get_optional("ended_at", run.get_number)
+    began = run.get_number("began_at")
+    ended = run.get_optional("ended_at", run.get_number)
     rounds = run.get_objects("rounds")
     last = rounds[-1] if rounds else None
     world = (

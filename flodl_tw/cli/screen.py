@@ -11,7 +11,11 @@ from flodl_tw.agent.console import is_terminal
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
 
-BOLD, DIM, RED, GREEN, YELLOW = 1, 2, 31, 32, 33
+BOLD = 1
+DIM = 2
+RED = 31
+GREEN = 32
+YELLOW = 33
 PHASE_COLORS: Final = {"done": GREEN, "training": GREEN, "failed": RED}
 LEVEL_COLORS: Final = {"warn": YELLOW, "error": RED, "critical": RED}
 
@@ -25,7 +29,9 @@ class StyledLine(str):
 
     def __new__(cls, text: str, color: int | None, span: slice = slice(None), *, is_row: bool = False) -> StyledLine:
         self = super().__new__(cls, text)
-        self.color, self.span, self.is_row = color, span, is_row
+        self.color = color
+        self.span = span
+        self.is_row = is_row
         return self
 
 

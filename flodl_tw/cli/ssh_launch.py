@@ -47,7 +47,8 @@ def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mappin
     accepted = {name: text for name, text in environ.items() if name not in agent_variables}
     defaults = read_variables(args, accepted)
     del defaults[STDIN.name]
-    options, warn = OptionReader(args, accepted, defaults), partial(console.show, level="warn")
+    options = OptionReader(args, accepted, defaults)
+    warn = partial(console.show, level="warn")
     console.read_format(options)
     if (step := read_step(options)) is not None and step.tasks > 1:
         flag = options.source(opt.CLUSTER if opt.CLUSTER in options else opt.HOSTFILE)
@@ -64,7 +65,8 @@ def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mappin
         with suppress(OSError):
             log_dir.mkdir(parents=True, exist_ok=True)
     raise_descriptor_limit()
-    reactor, name = prepare_reactor(), socket.gethostname()
+    reactor = prepare_reactor()
+    name = socket.gethostname()
     controller = FleetController(reactor, plan.controller, console, environ)
     server = controller.start_controller(plan.controller.interface, plan.controller.port)
     endpoint = plan.controller.interface or plan.address or name, server.port

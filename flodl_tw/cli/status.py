@@ -172,7 +172,9 @@ class TrackedRun:
 
     async def wait_for_result(self) -> Fields:
         """Wait for the run's final phase and failure. Raise RequestError if they are no longer available."""
-        clock, misses, lost_at = self.client.clock, 0, 0.0
+        clock = self.client.clock
+        misses = 0
+        lost_at = 0.0
         while True:
             requested_at = clock.seconds()
             try:
@@ -258,7 +260,8 @@ async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) ->
         # The request for state.json will show whether this is a controller.
         run = Fields({"run_id": ""})
     if includes_state(run):
-        state, run_id = to_state(run), run.get_str("run_id")
+        state = to_state(run)
+        run_id = run.get_str("run_id")
         lines = format_state(client.address, state)
         if run.get_optional("failure", run.get_str) or "status" in run:
             lines[:1] = format_result(client.address, run)

@@ -70,7 +70,8 @@ def format_table(rows: Sequence[Sequence[str]], states: Sequence[object]) -> Ite
 
 
 def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
-    ranks, min_ranks = state.get_int("joined_ranks"), state.get_int("min_rank_start")
+    ranks = state.get_int("joined_ranks")
+    min_ranks = state.get_int("min_rank_start")
     quorum = ranks >= min_ranks
     goal = format_goal(
         min_ranks, state.get_optional("target_ranks", state.get_int), " (met)" if quorum else " (not met)"
@@ -113,7 +114,8 @@ def _name_run(run: Fields) -> str:
 def format_result(address: str, run: Fields) -> list[str]:
     """Return a run's headline and any failure details. Older controllers provide only one combined message."""
     status = run.get_optional("display_status", run.get_str) or run.get_optional("status", run.get_str)
-    details, name = run.get_optional("details", run.get_strs), _name_run(run)
+    details = run.get_optional("details", run.get_strs)
+    name = _name_run(run)
     if status and (details is not None or status not in FINAL_PHASES):
         text = run.get_object("failure_cause").get_str("detail") if status == "aborted" else run.get_str("headline")
         return [format_headline(address, status, text, name), *format_failure_details(None, details or ())]
@@ -236,12 +238,14 @@ def format_store(body: Mapping[str, object]) -> list[str]:
         # Rank 0 serves the store of a resumable round.
         return []
     store = fields.get_object("store")
-    expected, keys = format_count(store.get_int("world_size"), "rank"), format_count(store.get_int("keys"), "key")
+    expected = format_count(store.get_int("world_size"), "rank")
+    keys = format_count(store.get_int("keys"), "key")
     lines = [
         f"store: {store.get_int('workers')} of {expected} connected, {keys}, "
         f"{format_count(store.get_int('bytes'), 'byte')}"
     ]
     for entry in store.get_objects("waiting")[:MAX_ERRORS]:
-        clients, key = format_count(entry.get_int("clients"), "client"), make_printable(entry.get_str("key"), 200)
+        clients = format_count(entry.get_int("clients"), "client")
+        key = make_printable(entry.get_str("key"), 200)
         lines.append(f"  {clients} waiting for {key}, {entry.get_int('seconds')} s so far")
     return lines

@@ -122,7 +122,8 @@ def _install_handlers(reactor: IReactor, signals: Iterable[int], handler: Callab
     last: dict[int, float] = {}
 
     def on_signal(number: int) -> None:
-        previous, last[number] = last.get(number, -math.inf), reactor.seconds()
+        previous = last.get(number, -math.inf)
+        last[number] = reactor.seconds()
         if number not in STOP_SIGNALS or last[number] >= previous + SIGNAL_DEBOUNCE_SECS:
             handler(number)
 

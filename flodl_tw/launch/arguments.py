@@ -45,16 +45,21 @@ _EQUIVALENTS: Final = {
 
 def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split ``argv`` after the script name, and rewrite the options before it as ``--full-name[=VALUE]``."""
-    own, rest, argument = [], deque(argv), ""
+    own = []
+    rest = deque(argv)
+    argument = ""
     while rest and rest[0].startswith("-") and (argument := rest.popleft()) != "--":
         if argument in ("-h", "--help"):
             return [argument], []
         flag, equals, value = argument.partition("=")
         if not flag.startswith("--") and len(flag) > 2:
-            flag, equals, value = argument[:2], "=", argument[2:]
+            flag = argument[:2]
+            equals = "="
+            value = argument[2:]
         option = _find_option(flag, argument)
         if not equals and not isinstance(option.type, Flag) and rest and not rest[0].startswith("--"):
-            equals, value = "=", rest.popleft()
+            equals = "="
+            value = rest.popleft()
         own.append(f"--{option.name}{equals}{value}")
     if rest:
         own.append(rest.popleft())

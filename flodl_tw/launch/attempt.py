@@ -36,13 +36,16 @@ class AttemptRecorder:
     """Writes the attempt where ``flodl-tw report`` looks. Disk errors are ignored."""
 
     def __init__(self, attempt: Attempt, environ: Mapping[str, str], state_dir: Path | None) -> None:
-        self._attempt, self._environ, self._state_dir = attempt, environ, state_dir
+        self._attempt = attempt
+        self._environ = environ
+        self._state_dir = state_dir
 
     def record_start(self) -> None:
         self._write(self._attempt)
 
     def record_failure(self, reason: str, *, is_interrupted: bool = False) -> None:
-        report, text = self._attempt.report, make_printable(redact_secrets(reason), MAX_CAUSE_CHARS)
+        report = self._attempt.report
+        text = make_printable(redact_secrets(reason), MAX_CAUSE_CHARS)
         secs = max(0, round(time.time() - report.began_at, 3))
         result = INTERRUPTED if is_interrupted else FAILED
         self._write(self._attempt._replace(report=replace(report, result=result, reason=text, secs=secs)))

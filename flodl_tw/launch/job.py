@@ -110,12 +110,14 @@ class Job:
 
     async def run(self) -> int:
         """Run the agents, stop the controller and report the result. Return the command's exit status."""
-        controller, reporter = self.controller, self.reporter
+        controller = self.controller
+        reporter = self.reporter
         reporter.start(controller.server)
         outcome = combine_outcomes(await self.agents.run())
         controller.registration.record_outcome(outcome, is_interrupted=bool(controller.stop_status))
         await controller.wait_for_result()
-        failure, server = controller.failure, controller.server
+        failure = controller.failure
+        server = controller.server
         await controller.stop()
         await reporter.finish(server)
         status = outcome.status or controller.stop_status or (TRANSIENT if failure else 0)

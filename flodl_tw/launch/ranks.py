@@ -108,7 +108,8 @@ def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows
 
     Without ``allows_cpu``, as in a health check, only the GPUs that a vendor tool or mask lists are accepted.
     """
-    environ, listed = options.environ, options[DEVICES]
+    environ = options.environ
+    listed = options[DEVICES]
     text = options.get(opt.NPROC_PER_NODE, "gpu" if listed else "1").strip()
     count = min(len(get_usable_cpus()), MAX_DEVICES)
     if text.isdecimal():

@@ -45,7 +45,8 @@ class Registration:
         """The command that shows the job's report, once the job is recorded."""
         self.has_joined = False
         """Whether a controller has admitted this node, and so knows what became of it."""
-        self._environ, self._log = environ, log
+        self._environ = environ
+        self._log = log
         self._directories = [JobDirectory(environ)]
         """The user's, then the one in ``--state-dir``, if any. The last one holds the history."""
         self._server: ControllerServer | None = None

@@ -55,11 +55,14 @@ def read_rendezvous(
     options: OptionReader, warn: Callable[[str], None], endpoint: tuple[str, int] | None = None, default_nodes: int = 1
 ) -> Rendezvous:
     """Return the rendezvous options, or raise SettingError. Pass ``endpoint`` if this command starts every node."""
-    nnodes, rank, backend = _read_nnodes(options, default_nodes), options[NODE_RANK], options[opt.RDZV_BACKEND]
+    nnodes = _read_nnodes(options, default_nodes)
+    rank = options[NODE_RANK]
+    backend = options[opt.RDZV_BACKEND]
     if backend not in ("static", "c10d", "flodl"):
         warn(f"--rdzv-backend {format_value(backend)} has no effect. Point --rdzv-endpoint at a free port on a node.")
     starts_nodes = endpoint is not None
-    conf, source = _read_conf(options, warn), options.source(opt.RDZV_CONF)
+    conf = _read_conf(options, warn)
+    source = options.source(opt.RDZV_CONF)
     uses_file = backend == "c10d" and conf.get("store_type", "").lower() == "file" and _names_file(options, nnodes[1])
     if uses_file and nnodes[1] > 1 and not (starts_nodes or options[opt.STANDALONE]):
         hint = "remove store_type, and pass --rdzv-endpoint HOST:PORT"

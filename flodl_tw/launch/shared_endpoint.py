@@ -21,7 +21,8 @@ class EndpointClaim:
     """Tells the launchers on one machine apart, even if none has bound the port yet. Keep it until the job ends."""
 
     def __init__(self, job: Rendezvous, directory: JobDirectory) -> None:
-        self._job, self._directory = job, directory
+        self._job = job
+        self._directory = directory
         # A second launcher of the same job is a spare or a replacement, and may use another name for this machine.
         self._key = job.endpoint and job.endpoint[1], job.run_id, os.geteuid()
         self._lead = Reservation()

@@ -61,7 +61,8 @@ def read_step(options: OptionReader) -> Step | None:
     def read_number(name: str) -> int:
         return parse_value(Integer(0, 1 << 32), name, options.get_env(name) or "0")
 
-    hosts, step = options.get_env("SLURM_STEP_NODELIST"), options.get_env("SLURM_STEP_ID") or ""
+    hosts = options.get_env("SLURM_STEP_NODELIST")
+    step = options.get_env("SLURM_STEP_ID") or ""
     if not (hosts and step.isdecimal()) or int(step) >= FIRST_SPECIAL_STEP:
         return None
     if is_step_stale(options.environ) or is_interactive(options.environ):
@@ -116,7 +117,8 @@ def count_launchers(options: OptionReader, nnodes: tuple[int, int]) -> int:
 
 def describe_misuse(options: OptionReader, nnodes: tuple[int, int]) -> Iterator[str]:
     """Yield a warning if the launchers do not match the allocation."""
-    step, nodes = read_step(options), options.get_env("SLURM_JOB_NUM_NODES") or ""
+    step = read_step(options)
+    nodes = options.get_env("SLURM_JOB_NUM_NODES") or ""
     if step is None:
         if nodes.isdecimal() and nodes != "1":
             yield f"this Slurm job has {nodes} nodes, but this command runs on one. Use srun flodl-tw launch."
@@ -139,7 +141,8 @@ def divide_gpus(options: OptionReader) -> dict[str, str]:
     masks = {name: gpus for name, gpus in masks.items() if len(gpus) == step.gpus}
     if not masks or options.get(opt.NNODES, "1").rpartition(":")[2] == "1":
         return {}
-    share, ranks = step.gpus // step.local_tasks, options.get(opt.NPROC_PER_NODE, "1").strip()
+    share = step.gpus // step.local_tasks
+    ranks = options.get(opt.NPROC_PER_NODE, "1").strip()
     if share < (parse_value(Integer(1), options.source(opt.NPROC_PER_NODE), ranks) if ranks.isdecimal() else 1):
         problem = f"too few GPUs for the ranks of {step.local_tasks} tasks on this node"
         hint = "use srun --ntasks-per-node 1, or pass --devices to share GPUs"

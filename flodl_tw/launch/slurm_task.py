@@ -40,11 +40,13 @@ def _read_process(pid: str) -> _Process | None:
         return (PROC / pid / name).read_text(errors="replace").rstrip("\0").split("\0")
 
     try:
-        stat, argv = (PROC / pid / "stat").read_text(errors="replace"), read_strings("cmdline")
+        stat = (PROC / pid / "stat").read_text(errors="replace")
+        argv = read_strings("cmdline")
         _, parent, group, _, terminal, *_ = stat.rpartition(")")[2].split()
     except (OSError, ValueError):
         return None
-    environ, stdin = {}, ""
+    environ = {}
+    stdin = ""
     with suppress(OSError):
         environ = {name: value for name, _, value in (entry.partition("=") for entry in read_strings("environ"))}
         stdin = str((PROC / pid / "fd/0").readlink())
@@ -73,7 +75,8 @@ def is_step_stale(environ: Mapping[str, str]) -> bool:
 
 def is_interactive(environ: Mapping[str, str]) -> bool:
     """Return whether a user started this process in a shell or notebook, so that the other tasks do not run it."""
-    own, task = _read_process("self"), _read_task(environ)
+    own = _read_process("self")
+    task = _read_task(environ)
     if own is None or not environ.get("SLURM_TASK_PID"):
         return False
     if _has_shell_ancestor(own, environ["SLURM_TASK_PID"]):

@@ -25,7 +25,8 @@ def greet(kind: str) -> dict[str, Any]:
     print(format_record(kind, version=VERSION), file=sys.stderr, flush=True)
     # Signals may follow the reply, and a buffer would keep them from the thread that reads them.
     with open(0, "rb", buffering=0, closefd=False) as stdin:
-        data, length = b"", int(stdin.readline() or 0)
+        data = b""
+        length = int(stdin.readline() or 0)
         while len(data) < length and (chunk := stdin.read(length - len(data))):
             data += chunk
     signal.alarm(0)

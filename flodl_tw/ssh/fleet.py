@@ -80,7 +80,8 @@ class Fleet:
 
     def __post_init__(self) -> None:
         self.output = MergedOutput(self.reactor, self.console, self._set_paused)
-        self._run, self._started_at = self.controller.run, self.reactor.seconds()
+        self._run = self.controller.run
+        self._started_at = self.reactor.seconds()
         self._sessions: dict[str, Session] = {}
         """Each host's latest session."""
         self._failures: dict[str, Outcome] = {}
@@ -165,7 +166,9 @@ class Fleet:
         self._end()
 
     async def _supervise(self, login: Login) -> None:
-        name, drops, delay = login.host.name, 0, RETRY_SECS
+        name = login.host.name
+        drops = 0
+        delay = RETRY_SECS
         # During training, log in only to a host that has worked before, because failed logins can lock an account.
         idle_delay = math.inf
         while session := await self._run_session(login):
@@ -201,7 +204,8 @@ class Fleet:
 
     async def _run_session(self, login: Login) -> Session | None:
         """Log in to a host, and return the session once it has ended. Return None if the job is over."""
-        name, secs = login.host.name, self.settings.connect_secs + LOGIN_SECS
+        name = login.host.name
+        secs = self.settings.connect_secs + LOGIN_SECS
         await self._turns.acquire()
         try:
             if self._ending_at is not None:
@@ -252,7 +256,8 @@ class Fleet:
                 self._send_job(spare)
 
     def _record_failure(self, name: str, session: Session) -> None:
-        failure, previous = session.failure, self._failures.get(name)
+        failure = session.failure
+        previous = self._failures.get(name)
         if self._stop is not None or (self._ending_at is not None and not session.has_ranks):
             return
         if self._run.latest_round is None and self._ending_at is None:
@@ -310,7 +315,8 @@ class Fleet:
         # The handlers publish events themselves, so they must not run inside the journal's dispatch.
         match event.payload:
             case events.HostJoined(host=name) if name in self._sessions:
-                self._sessions[name].has_joined, self._sessions[name].is_silent = True, False
+                self._sessions[name].has_joined = True
+                self._sessions[name].is_silent = False
                 self._failures.pop(name, None)
                 self._unbroken[name] = self._candidates[name] = self._hosts[name]
                 self._awaited.discard(name)

@@ -33,12 +33,16 @@ TUNNEL_SECS: Final = 30
 
 class LauncherLink(AgentHooks):
     def __init__(self, *, has_tunnel: bool, seconds: Callable[[], float] = time.monotonic) -> None:
-        self.is_stopping = self.has_ranks = False
-        self._has_tunnel, self._seconds = has_tunnel, seconds
+        self.is_stopping = False
+        self.has_ranks = False
+        self._has_tunnel = has_tunnel
+        self._seconds = seconds
         self._heard_at = seconds()
         self.log: Callable[[str], None] = lambda line: None
         self.send_record: Callable[[str], None] = lambda record: None
-        self._has_raised_stop = self._is_dropping = self._is_cut_off = False
+        self._has_raised_stop = False
+        self._is_dropping = False
+        self._is_cut_off = False
 
     def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
         self.has_ranks = True
@@ -75,7 +79,8 @@ class LauncherLink(AgentHooks):
         self.handle_eof()
 
     def handle_line(self, line: bytes) -> None:
-        number, self._heard_at = int(line), self._seconds()
+        number = int(line)
+        self._heard_at = self._seconds()
         if number in (signal.SIGINT, signal.SIGTERM) and not self._has_raised_stop:
             self._stop(number)
         elif number != KEEPALIVE:
@@ -95,7 +100,8 @@ class LauncherLink(AgentHooks):
 
     def check_silence(self, agent: Agent, sink: OutputWriter) -> None:
         """Act on a launcher that has become unreachable. sshd then stops reading, but keeps its pipes open."""
-        silence, scale = self._seconds() - self._heard_at, agent.settings.scale
+        silence = self._seconds() - self._heard_at
+        scale = agent.settings.scale
         if self._has_tunnel and silence >= scaled(TUNNEL_SECS, scale):
             self._stop(signal.SIGTERM, is_cut_off=True)
         if silence >= scaled(DROP_SECS, scale):

@@ -52,7 +52,9 @@ class MergedOutput:
     """Calls ``set_paused`` to slow the hosts down to the speed of the output's reader."""
 
     def __init__(self, reactor: IReactor, console: Console, set_paused: Callable[[bool], None]) -> None:
-        self._reactor, self._console, self._set_paused = reactor, console, set_paused
+        self._reactor = reactor
+        self._console = console
+        self._set_paused = set_paused
         recovery = OutputRecovery(reactor, self._retry, console.show)
         self._sink: OutputWriter = OutputWriter(
             self._update_pause,
@@ -67,7 +69,8 @@ class MergedOutput:
         self._latest_by_message: dict[tuple[str, str], int] = {}
         self._latest_by_host: dict[str, int] = {}
         self._is_stopping = False
-        self._backlog = self._dropped = 0
+        self._backlog = 0
+        self._dropped = 0
 
     @property
     def is_paused(self) -> bool:

@@ -107,7 +107,8 @@ def read_ssh_configs(plan: Plan, options: OptionReader) -> Plan:
     remote = [host for host in plan.hosts if not is_local(host)]
     texts = client_config.query_configs(_find_ssh(options), remote, options.environ)
     configs = {host.name: text for host, text in zip(remote, texts, strict=True)}
-    hosts, settings = [replace(host, ssh_config=configs.get(host.name, "")) for host in plan.hosts], plan.controller
+    hosts = [replace(host, ssh_config=configs.get(host.name, "")) for host in plan.hosts]
+    settings = plan.controller
     if any(client_config.forwards_to(host, settings.port) for host in hosts):
         settings = replace(settings, loopback_needs_token=True)
     return replace(plan, hosts=hosts, controller=settings)
@@ -161,7 +162,8 @@ def _check_rank_multiple(options: OptionReader, slots: Sequence[int], min_hosts:
 def _read_endpoint(options: OptionReader) -> tuple[str, int]:
     """Return the controller's address and port. They are empty and 0 unless an option sets them."""
     source = opt.RDZV_ENDPOINT if options[opt.RDZV_ENDPOINT] else opt.MASTER_ADDR
-    text, port = (options.get_text(source) or "").strip(), options.get(opt.MASTER_PORT, 0)
+    text = (options.get_text(source) or "").strip()
+    port = options.get(opt.MASTER_PORT, 0)
     try:
         host, port = parse_endpoint(text.removesuffix(":0"), port) if text else ("", port)
     except ValueError as error:
@@ -188,7 +190,8 @@ def _read_cluster_plan(options: OptionReader, program: Sequence[str], warn: Call
             raise options.error(opt.CLUSTER, problem, "pass --backend cpu, or remove the tunnel")
         # Every process on such a host would otherwise count as a local process of the job's owner.
         settings = replace(settings, loopback_needs_token=True, run=replace(settings.run, store_by_agent=True))
-    quorum, needs_all = settings.run.window.min_rank_start, "min-rank-start" in cluster.layout.derived
+    quorum = settings.run.window.min_rank_start
+    needs_all = "min-rank-start" in cluster.layout.derived
     _check_rank_multiple(options, [host.slots or 0 for host in hosts], len(hosts) if needs_all else 1, len(hosts))
 
     def can_form(left: Collection[SshHost]) -> bool:
@@ -243,21 +246,24 @@ def build_logins(
         "run_id": plan.controller.run.required_run_id,
         "connect_secs": read_connect_secs(options),
     }
-    ssh, python = _find_ssh(options), options[opt.REMOTE_PYTHON] or sys.executable
+    ssh = _find_ssh(options)
+    python = options[opt.REMOTE_PYTHON] or sys.executable
     # BatchMode does not reach the ssh that ProxyJump starts.
     ssh_environ = environ | {"SSH_ASKPASS_REQUIRE": "never"}
     logins = []
     for index, host in enumerate(plan.hosts):
         variables = {**shared, **host.environ}
         if is_local(host):
-            argv, own_environ = [sys.executable, *command.BOOTSTRAP], environ
+            argv = [sys.executable, *command.BOOTSTRAP]
+            own_environ = environ
             address = plan.controller.interface or plan.address or LOOPBACK
         else:
             if plan.nnodes is None:
                 # As in flodl.
                 host = replace(host, ssh_options=(*host.ssh_options, "-oStrictHostKeyChecking=accept-new"))  # noqa: PLW2901
             argv = command.build_ssh_command(ssh, host, python, variables, port, read_connect_secs(options))
-            own_environ, address = ssh_environ, LOOPBACK if host.has_tunnel else plan.address
+            own_environ = ssh_environ
+            address = LOOPBACK if host.has_tunnel else plan.address
         setup = {
             "directory": encode_text(host.directory or _find_directory(environ)),
             "environ": [list(map(encode_text, item)) for item in variables.items()],

@@ -67,7 +67,12 @@ class Session(ProcessProtocol):
         self.logged_in: OneShot[None] = OneShot()
         """Fires when the host has answered or the session has ended."""
         self.ended: OneShot[None] = OneShot()
-        self.has_answered = self.is_ready = self.has_job = self.has_joined = self.is_done = self.has_exited = False
+        self.has_answered = False
+        self.is_ready = False
+        self.has_job = False
+        self.has_joined = False
+        self.is_done = False
+        self.has_exited = False
         self.has_ranks = False
         """Whether the agent is in the latest world."""
         self.is_unhealthy = False
@@ -93,7 +98,8 @@ class Session(ProcessProtocol):
         try:
             self._process = cast(Process, self.reactor.spawnProcess(self, sys.executable, argv, environ, childFDs=fds))
         except OSError as error:
-            self._error, self.has_exited = f"cannot start ssh ({error.strerror}); check ulimit -u and ulimit -n", True
+            self._error = f"cannot start ssh ({error.strerror}); check ulimit -u and ulimit -n"
+            self.has_exited = True
             self._finish()
             return
         finally:
@@ -168,7 +174,8 @@ class Session(ProcessProtocol):
         end = data.rfind(b"\n") + 1
         if len(data) - end > MAX_LINE_BYTES:
             end = len(data)
-        lines, self._partial[number] = data[:end], data[end:]
+        lines = data[:end]
+        self._partial[number] = data[end:]
         while _MARKER in lines:
             output, _, rest = lines.partition(_MARKER)
             record, _, lines = rest.partition(b"\n")

@@ -69,7 +69,8 @@ class HealthChecker:
 
     async def check_before_join(self, previous: DeviceSelection) -> DeviceSelection:
         """Return the devices to offer. The first join reuses the detection from startup, unless that failed."""
-        is_current, self._is_first_join = self._is_first_join and bool(previous.devices), False
+        is_current = self._is_first_join and bool(previous.devices)
+        self._is_first_join = False
         current = previous if is_current else await self._detect_devices(previous)
         if previous.devices and current.devices != previous.devices:
             self.log(_describe_change(previous, current), "warn")
@@ -149,7 +150,8 @@ class HealthChecker:
             return previous
 
     async def _run_command(self) -> None:
-        command, timeout = self.settings.health_check, self.settings.health_check_timeout
+        command = self.settings.health_check
+        timeout = self.settings.health_check_timeout
         if not command:
             return
         masks = {name: self.environ[name] for name in GPU_MASK_VARIABLES if name in self.environ}

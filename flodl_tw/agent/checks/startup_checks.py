@@ -107,8 +107,10 @@ class StartupResponder:
         return [stack.frames[0] for stack in stacks if stack.frames]
 
     def _predict(self, request: Request, sessions: Collection[int], frames: list[StackFrame]) -> dict[str, Endpoint]:
-        interfaces, listening = list_interfaces(), find_listening_addresses(sessions)
-        endpoints, is_listening = {}, False
+        interfaces = list_interfaces()
+        listening = find_listening_addresses(sessions)
+        endpoints = {}
+        is_listening = False
         for backend, predict in ((startup.GLOO, predict_gloo), (startup.NCCL, predict_nccl)):
             if request.backend in ("", backend):
                 endpoint = predict(interfaces, self.environ)

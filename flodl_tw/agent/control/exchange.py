@@ -20,7 +20,8 @@ class _Exchange(Protocol):
 
     def __init__(self, request: bytes, is_complete: Callable[[bytes], bool]) -> None:
         self.response: defer.Deferred[bytes] = defer.Deferred()
-        self._request, self._is_complete = request, is_complete
+        self._request = request
+        self._is_complete = is_complete
         self._data = b""
 
     def connectionMade(self) -> None:

@@ -127,7 +127,8 @@ class Joiner:
                 link, reply = await self._join_when_there_is_room(choice, max_hellos)
             if not isinstance(reply, Accept):
                 return await self._diagnose_join_failure(link, reply)
-            admission, link = Admission(link, reply), None
+            admission = Admission(link, reply)
+            link = None
             return admission
         except ConnectFailedError as error:
             return transient(f"{error}: {ENDPOINT_HINT if self.settings.nnodes else CONNECT_HINT}")

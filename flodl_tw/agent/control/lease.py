@@ -18,8 +18,11 @@ class RankLease:
 
     def __init__(self, clock: IReactorTime, guardian: Guardian, on_expiry: Callable[[], None]) -> None:
         self.secs = 0
-        self.is_held = self.has_expired = False
-        self._clock, self._guardian, self._on_expiry = clock, guardian, on_expiry
+        self.is_held = False
+        self.has_expired = False
+        self._clock = clock
+        self._guardian = guardian
+        self._on_expiry = on_expiry
         self._renewed_at = guardian.now()
         self._timer: PendingCall | None = None
 
@@ -45,7 +48,8 @@ class RankLease:
 
     def release(self) -> None:
         if self.is_held:
-            self.is_held = self.has_expired = False
+            self.is_held = False
+            self.has_expired = False
             self._cancel_timer()
             self._guardian.set_lease(None)
 

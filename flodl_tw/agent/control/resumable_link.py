@@ -69,7 +69,9 @@ class ResumableLink(JoinLink):
         self, connector: Connector, guardian: Guardian, limits: Limits, hello: Hello, token: bytes | None, grace: float
     ) -> None:
         super().__init__(connector.reactor, limits, hello, token)
-        self._connector, self._log, self._grace = connector, connector.log, grace
+        self._connector = connector
+        self._log = connector.log
+        self._grace = grace
         self._lease = RankLease(self._clock, guardian, self._handle_expiry)
         self._session = ClientSession()
         self._renewal: PendingCall | None = None
@@ -200,7 +202,8 @@ class ResumableLink(JoinLink):
         if self.ended or not can_resume:
             self._end(reason)
             return
-        self._fault = session.terms = None
+        self._fault = None
+        session.terms = None
         left = f"; the ranks keep running for up to {max(0, self._lease.secs_left):.0f} s" if self.has_lease else ""
         if not session.is_aborted:
             self._log(f"the control connection ended; reconnecting{left}")
@@ -234,7 +237,9 @@ class ResumableLink(JoinLink):
         finally:
             if connection.successor is None:
                 connection.transport.abortConnection()
-        self.talk, self._session.connection, self._reconnecting = client, Connection.CONNECTED, None
+        self.talk = client
+        self._session.connection = Connection.CONNECTED
+        self._reconnecting = None
         self.makeConnection(connection.transport)
         self._log("the control connection has resumed")
         for number in self._session.unacknowledged:

@@ -99,7 +99,10 @@ class Collector:
     """The evidence of one agent, across its rounds."""
 
     def __init__(self, reactor: IReactor, environ: Mapping[str, str]) -> None:
-        self._gpus, self._disks, self._memory, self._log = Gpus(environ), Disks(), Memory(), KernelLog()
+        self._gpus = Gpus(environ)
+        self._disks = Disks()
+        self._memory = Memory()
+        self._log = KernelLog()
         self._reactor = reactor
         self._ports = InfiniBand()
         self._sources: dict[str, Source] = {
@@ -147,7 +150,8 @@ class Collector:
         round_secs = max(1, math.ceil(self._reactor.seconds() - self._round.started_at))
         others = [self._compare(name, source, COLLECT_SECS) for name, source in self._sources.items()]
         found = await self._collect_gpus_and_log(COLLECT_SECS)
-        changes, unread = list(found.changes), list(found.unread)
+        changes = list(found.changes)
+        unread = list(found.unread)
         for name, result in zip(self._sources, await gatherResults(others), strict=True):
             if isinstance(result, Exception):
                 unread.append(name)
@@ -185,11 +189,13 @@ class Collector:
             return None
 
     def _compare(self, name: str, source: Source, secs: float) -> Deferred[Any]:
-        baselines, job = self._round.baselines, self._round.describe_job()
+        baselines = self._round.baselines
+        job = self._round.describe_job()
         return self._readers[name].call(lambda: list(source.find_changes(baselines.get(name), job)), secs)
 
     async def _collect_gpus_and_log(self, secs: float) -> HostChanges:
-        current, job = self._round, self._round.describe_job()
+        current = self._round
+        job = self._round.describe_job()
         reading = self._compare(KERNEL_LOG, self._log, secs)
         now = await self._readers[GPUS].call(
             partial(self._gpus.read, job, lists_processes=not job.gpus.is_assigned), secs
@@ -197,7 +203,8 @@ class Collector:
         logged = await reading
         events = [] if isinstance(logged, Exception) else logged
         # A rank may have reported its error in the meantime.
-        job, states = current.describe_job(), GpuStates() if isinstance(now, Exception) else now
+        job = current.describe_job()
+        states = GpuStates() if isinstance(now, Exception) else now
         states.pids = current.holders = current.holders | states.pids
         changes = list(GpuComparison(self._gpus, job, current.baselines.get(GPUS), states, events).list_changes())
         used = (change for change in changes if not change.may_be_unrelated)

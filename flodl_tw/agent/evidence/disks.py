@@ -65,7 +65,8 @@ class Disks:
 
     def read(self, job: LocalJob) -> list[Change]:
         """Return the file systems that are full."""
-        mounts, changes = self._list_mounts(), []
+        mounts = self._list_mounts()
+        changes = []
         is_root = os.geteuid() == 0 and read_text(self._root / "proc/self/uid_map").split()[:2] == ["0", "0"]
         for path, space in self._read_spaces(mounts).items():
             has_reserve = is_root and mounts[path].startswith(("ext", "overlay"))
@@ -106,7 +107,9 @@ class Disks:
 
     def _read_spaces(self, mounts: dict[str, str]) -> dict[str, Space]:
         """Query each mount in a thread of its own, unless an earlier query is still waiting for it."""
-        spaces, started, deadline = {}, [], time.monotonic() + MOUNT_SECS
+        spaces = {}
+        started = []
+        deadline = time.monotonic() + MOUNT_SECS
 
         def query(path: str) -> None:
             with suppress(OSError, ValueError, TypeError):

@@ -55,7 +55,8 @@ class Gpus:
         status, text, processes = self._query(lists_processes=lists_processes)
         for pid, uuid in re.findall(r"^ *([0-9]{1,9}), *([^,\s]+)", processes, re.MULTILINE):
             states.pids.setdefault(uuid, []).append(int(pid))
-        names, listed = (*IDENTITY, *self._fields), set()
+        names = (*IDENTITY, *self._fields)
+        listed = set()
         for line in text.splitlines():
             cells = [cell.strip() for cell in line.split(",")]
             if len(cells) == len(names) and cells[0].isdecimal():
@@ -85,13 +86,16 @@ class Gpus:
             self._fields.remove(next((name for name in self._fields if name in text), self._fields[-1]))
 
     def _read_row(self, row: Mapping[str, str], states: GpuStates) -> GpuId:
-        index, uuid, address = row["index"], row["uuid"], find_pci_address(row["pci.bus_id"])
+        index = row["index"]
+        uuid = row["uuid"]
+        address = find_pci_address(row["pci.bus_id"])
         if uuid.startswith("["):
             gpu = next((gpu for gpu in self.known.values() if gpu.number == index), GpuId(index, "", address))
         else:
             gpu = self.known.setdefault(uuid, GpuId(index, uuid, address))
         # A failed GPU shows [GPU is lost] or [GPU requires reset] in place of some values.
-        text, action = " ".join(row.values()).lower(), row.get(RECOVERY, "").lower()
+        text = " ".join(row.values()).lower()
+        action = row.get(RECOVERY, "").lower()
         for kind, is_present in (
             (ChangeKind.GPU_LOST, "gpu is lost" in text),
             (ChangeKind.GPU_REBOOT, "reboot" in action),

@@ -50,7 +50,8 @@ class InfiniBand:
     def find_unneeded(self, before: PortBaseline) -> None:
         """Record the ports that have stayed down since the last call. Call only after training has made progress."""
         down = {port for port in before.states if not self._is_up(*port)}
-        before.unneeded, before.last_down = down & before.last_down, down
+        before.unneeded = down & before.last_down
+        before.last_down = down
 
     def find_changes(self, before: PortBaseline | None, job: LocalJob) -> Iterator[Change]:
         if before is None:

@@ -52,7 +52,8 @@ def find_pci_address(text: str) -> str:
 def parse_record(line: str) -> KernelEvent | None:
     text = record["text"] if (record := _RECORD.match(line)) else ""
     if (xid := _XID.match(text)) and (address := find_pci_address(xid[1])):
-        code, pid = int(xid[2]), int(xid[3] or 0)
+        code = int(xid[2])
+        pid = int(xid[3] or 0)
         if code != XID_RECOVERY_ACTION:
             return KernelEvent(ChangeKind.XID, address, code, pid)
         action = _ACTION.search(text)

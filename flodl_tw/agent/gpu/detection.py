@@ -72,7 +72,8 @@ class Tool:
         self.name = argv[0]
         self.error: str | None = None
         """Why the tool failed, or None if it succeeded or is not installed."""
-        self.timed_out = self.has_lost_gpu = False
+        self.timed_out = False
+        self.has_lost_gpu = False
         self._process: subprocess.Popen[bytes] | None = None
         found = find_tool(self.name, environ)
         if found is not None:
@@ -184,11 +185,13 @@ class GpuProbe:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
-        self._nvidia, self._amd = Tool(_choose_nvidia_query(), environ), Tool(AMD, environ)
+        self._nvidia = Tool(_choose_nvidia_query(), environ)
+        self._amd = Tool(AMD, environ)
         self._amd_list: Tool | None = None
         self._lost: tuple[str, ...] = ()
         if not self._amd.found:
-            self._amd, self._amd_list = Tool(AMD_SMI, environ), Tool(AMD_SMI_LIST, environ)
+            self._amd = Tool(AMD_SMI, environ)
+            self._amd_list = Tool(AMD_SMI_LIST, environ)
         atexit.register(self.close)
 
     def close(self) -> None:

@@ -318,9 +318,11 @@ def _assign_numbers(chosen: Sequence[VisibleGpu], view: MaskedInventory) -> tupl
     taken = {visible.index for visible in chosen}
     devices = []
     for position, visible in enumerate(chosen):
-        number, label = visible.index, visible.gpu.label if visible.gpu else ""
+        number = visible.index
+        label = visible.gpu.label if visible.gpu else ""
         if number is None:
-            label, number = _opaque_label(visible, view.inventory), view.find(visible)
+            label = _opaque_label(visible, view.inventory)
+            number = view.find(visible)
             number = position if number is None else number
             if number in taken:
                 number = next(free for free in range(MAX_DEVICES) if free not in taken)

@@ -115,7 +115,8 @@ def parse_amd_smi(static: str, listed: str) -> list[Gpu]:
     nodes = {number: gpu.get("node_id") for number, gpu in _by_number(listed).items()}
     found: dict[int, Mapping[str, str]] = {}
     for number, gpu in _by_number(static).items():
-        asic, vram = _as_dict(gpu.get("asic")), _as_dict(_as_dict(gpu.get("vram")).get("size"))
+        asic = _as_dict(gpu.get("asic"))
+        vram = _as_dict(_as_dict(gpu.get("vram")).get("size"))
         mib = _parse_number(str(vram.get("value"))) if vram.get("unit") == "MB" else None
         fields = {
             "card series": asic.get("market_name", ""),

@@ -24,9 +24,11 @@ MAX_LISTED_PROCESSES: Final = 3
 
 def _query(environ: Mapping[str, str], timeout: float, *queries: str) -> list[list[list[str]]]:
     """Run the queries in parallel, and return the rows of each. The first column must be a number."""
-    deadline, tables = time.monotonic() + timeout, []
+    deadline = time.monotonic() + timeout
+    tables = []
     for query, tool in [(query, Tool((*NVIDIA[:2], query), environ)) for query in queries]:
-        commas, lines = query.count(","), tool.read_output(deadline).splitlines()
+        commas = query.count(",")
+        lines = tool.read_output(deadline).splitlines()
         rows = [[cell.strip() for cell in line.split(",", commas)] for line in lines]
         tables.append([row for row in rows if len(row) > commas and row[0].isdecimal() and tool.error is None])
     return tables

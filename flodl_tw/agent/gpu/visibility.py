@@ -70,7 +70,8 @@ def list_visible_gpus(environ: Mapping[str, str]) -> list[str] | None:
     def parse(mask: str | None) -> list[str] | None:
         return None if mask is None else mask.replace(",", " ").split()
 
-    inner, outer = parse(environ.get(HIP_VARIABLE) or environ.get(CUDA_VARIABLE)), parse(environ.get(ROCR_VARIABLE))
+    inner = parse(environ.get(HIP_VARIABLE) or environ.get(CUDA_VARIABLE))
+    outer = parse(environ.get(ROCR_VARIABLE))
     # Slurm may give every vendor's variable the same value. CUDA ignores ROCR's.
     if outer is None or outer == inner or _is_nvidia_host(environ):
         return inner

@@ -39,7 +39,8 @@ def install(error_file: str) -> None:
     if os.path.exists(error_file + SUFFIX):
         # The rank's wrapper script survived the exception of an earlier interpreter.
         os.unlink(error_file + SUFFIX)
-    pid, shutdown = os.getpid(), vars(threading)["_shutdown"]
+    pid = os.getpid()
+    shutdown = vars(threading)["_shutdown"]
 
     def record_and_shut_down() -> None:
         global is_shutting_down  # noqa: PLW0603
@@ -70,7 +71,8 @@ def _enable_dump() -> None:
 
 def limit_dump() -> None:
     """Dump only the thread that crashes while there are so many that faulthandler could omit it."""
-    file, is_crowded = _dump_file and _dump_file(), sys.modules["_thread"]._count() >= MAX_DUMPED_THREADS
+    file = _dump_file and _dump_file()
+    is_crowded = sys.modules["_thread"]._count() >= MAX_DUMPED_THREADS
     if file and file.is_limited != is_crowded:
         file.is_limited = is_crowded
         sys.modules["faulthandler"].enable(file, all_threads=not is_crowded)
@@ -78,7 +80,8 @@ def limit_dump() -> None:
 
 def find_uncaught() -> "BaseException | None":
     """Return the exception that ended the program, unless it is KeyboardInterrupt."""
-    error, stack = getattr(sys, "last_value", None), getattr(sys, "last_traceback", None)
+    error = getattr(sys, "last_value", None)
+    stack = getattr(sys, "last_traceback", None)
     if error is None or stack is None or isinstance(error, KeyboardInterrupt):
         return None
     # Consoles, pytest and C extensions also set sys.last_value, for exceptions that did not end the program.
@@ -123,10 +126,12 @@ def _find_failed_ranks(error: BaseException) -> "list[int]":
     for frame, _ in traceback.walk_tb(error.__traceback__):
         wrapper = frame.f_locals.get("self")
         if wrapper is not None and type(wrapper).__name__ == "_DistWrapper":
-            is_local, group = not wrapper.use_dist, wrapper.group
+            is_local = not wrapper.use_dist
+            group = wrapper.group
         elif frame.f_code.co_name == "_execute_save_impl" and "process_group" in frame.f_locals:
             # async_save's process raised the exception, so its own frames are missing.
-            is_local, group = bool(frame.f_locals.get("no_dist")), frame.f_locals["process_group"]
+            is_local = bool(frame.f_locals.get("no_dist"))
+            group = frame.f_locals["process_group"]
         else:
             continue
         if is_local:

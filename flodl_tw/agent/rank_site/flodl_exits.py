@@ -37,7 +37,9 @@ class _ExitFunction:
     """Stands in for a built-in function. Unlike a Python function, it does not become a method inside a class."""
 
     def __init__(self, module: str, name: str, function: "Callable[..., object]", recorder: "_Recorder") -> None:
-        self.__module__, self.__doc__, self.__wrapped__ = module, function.__doc__, function
+        self.__module__ = module
+        self.__doc__ = function.__doc__
+        self.__wrapped__ = function
         self.__name__ = self.__qualname__ = name
         self._recorder = recorder
 
@@ -57,8 +59,10 @@ class _Recorder:
     def __init__(self, path: str) -> None:
         import threading
 
-        self._path, self._pid = path, os.getpid()
-        self._get_thread, self._main_thread = threading.get_ident, threading.main_thread()
+        self._path = path
+        self._pid = os.getpid()
+        self._get_thread = threading.get_ident
+        self._main_thread = threading.main_thread()
         self._count = 0
 
     def record(self, status: object) -> "_PendingExit | None":
@@ -97,7 +101,8 @@ class _PendingExit:
     """Lives as long as a SystemExit, and removes its record if the program catches it."""
 
     def __init__(self, recorder: _Recorder, number: int) -> None:
-        self._recorder, self._number = recorder, number
+        self._recorder = recorder
+        self._number = number
 
     def __del__(self) -> None:
         try:
@@ -119,7 +124,8 @@ def _format_exit(status: object, caller: "FrameType") -> str:
 
 def _find_handled() -> "BaseException | None":
     """Return the exception that is being handled, skipping those that only request an exit, as click's Exit does."""
-    error, seen = sys.exc_info()[1], set()
+    error = sys.exc_info()[1]
+    seen = set()
     while isinstance(error, (SystemExit, KeyboardInterrupt)) or type(error).__name__ in ("Exit", "Abort"):
         if error is None or id(error) in seen:
             return None

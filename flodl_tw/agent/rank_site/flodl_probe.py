@@ -32,7 +32,8 @@ class Probe:
         import atexit
         import faulthandler
 
-        self._sockets, self._faulthandler = _socket, faulthandler
+        self._sockets = _socket
+        self._faulthandler = faulthandler
         connection = _socket.socket(_socket.AF_UNIX)
         try:
             connection.settimeout(1)
@@ -43,11 +44,14 @@ class Probe:
         finally:
             connection.close()
         self._identity = os.fstat(self._descriptor)
-        self._pid, self._main_thread = os.getpid(), _thread.get_ident()
+        self._pid = os.getpid()
+        self._main_thread = _thread.get_ident()
         self._dump_signal = _signal.SIGRTMIN + 5
         self._counters: "list[str]" = []  # noqa: UP037
         self._operations: "list[object]" = []  # noqa: UP037
-        self._address, self._rank, self._is_worker = address, rank, is_worker
+        self._address = address
+        self._rank = rank
+        self._is_worker = is_worker
         self._activity = flodl_threads.ActivityMeter(self._main_thread) if os.environ.get("WORLD_SIZE") == "1" else None
         self._running = _thread.allocate_lock()
         self._running.acquire()
@@ -154,7 +158,8 @@ class Probe:
 
     def _read_counters(self) -> "list[str]":
         fields, has_device = flodl_torch_state.read_groups()
-        previous, self._counters = self._counters, fields
+        previous = self._counters
+        self._counters = fields
         if fields == previous and self._is_in_debugger():
             return ["debugger"]
         if not fields:
@@ -168,7 +173,8 @@ class Probe:
     def _read_flags(self, has_device: bool, is_paused: bool) -> str:
         """Return whether the rank uses a GPU, may be waiting for it, and made progress that the counters miss."""
         operations, is_unfinished = flodl_torch_state.read_operations() if has_device else ([], False)
-        previous, self._operations = self._operations, operations
+        previous = self._operations
+        self._operations = operations
         # Waiting for a GPU uses CPU time too.
         is_active = is_paused and not is_unfinished and self._activity is not None and self._activity.poll()
         flags = {

@@ -31,7 +31,8 @@ def enable_recorder() -> None:
 def read_groups() -> "tuple[list[str], bool]":
     """Return each process group's name and number of collectives, and whether any group runs them on a GPU."""
     world: Any = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
-    fields, has_device = [], False
+    fields = []
+    has_device = False
     for group, name in list(world.pg_names.items()) if world else ():
         backend_name = str(getattr(world, "pg_map", {}).get(group, [""])[0])
         if backend_name == "fake":
@@ -87,7 +88,8 @@ def read_oldest_collective() -> "list[str]":
         # The ranks of a group do not number sends and receives alike, and those may be batched as "coalesced".
         if not entries or entries[0]["is_p2p"] or "coalesced" in entries[0]["profiling_name"]:
             continue
-        oldest, world = entries[0], sys.modules["torch.distributed.distributed_c10d"]._world
+        oldest = entries[0]
+        world = sys.modules["torch.distributed.distributed_c10d"]._world
         for group, group_name in list(world.pg_names.items()):
             if group_name == oldest["process_group"][0]:
                 ranks = list(world.pg_group_ranks[group])

@@ -113,7 +113,8 @@ class ImportTrigger:
 @contextmanager
 def _record_reads(names: set[str]) -> Iterator[None]:
     environ_type: Any = type(os.environ)
-    original, before = environ_type.__getitem__, set(os.environ)
+    original = environ_type.__getitem__
+    before = set(os.environ)
     by_caller: dict[object, set[str]] = {}
 
     def get_item(environ: object, name: str | bytes) -> object:
@@ -163,7 +164,8 @@ def _look_up(module: str, name: str) -> object:
 def _count_draws(state: object) -> int | None:
     """Return how many 32-bit numbers ``random`` has generated since it had ``state``, or None if it was seeded."""
     random = sys.modules["random"]
-    generator, wanted = random.Random(), random.getstate()
+    generator = random.Random()
+    wanted = random.getstate()
     generator.setstate(state)
     for count in range(MAX_DRAWS):
         if generator.getstate() == wanted:
@@ -208,7 +210,8 @@ class Preload:
     """
 
     def __init__(self, name: str, earlier: list[Preload], *, is_observed: bool) -> None:
-        self.name, self.is_observed = name, is_observed
+        self.name = name
+        self.is_observed = is_observed
         self.environ = dict(os.environ)
         self.reads: set[str] = set()
         self.output: dict[int, bytes] = {}
@@ -217,7 +220,8 @@ class Preload:
         self._earlier_writes: set[str] = {variable for other in earlier for variable in other.writes}
         for other in earlier:
             other.trigger.callback = partial(self._add_dependency, other)
-        before, random_state = set(sys.modules), importlib.import_module("random").getstate()
+        before = set(sys.modules)
+        random_state = importlib.import_module("random").getstate()
         copied: set[tuple[str, str]] = set()
         with ExitStack() as stack:
             for recorder in (_capture(1, self.output), _capture(2, self.output), _record_reads(self.reads)):

@@ -132,7 +132,8 @@ def _add_writes(variables: dict[str, str], earlier: list[imports.Preload]) -> di
 
 def _preload(config: dict[str, Any], preloads: list[imports.Preload]) -> None:
     """Import the requested and the observed modules, and append them to ``preloads``. Exit if one is unsafe."""
-    environ, files = dict(os.environ), _list_open_files()
+    environ = dict(os.environ)
+    files = _list_open_files()
     for name in (*config["modules"], *config["observed"]):
         print(f"\n{IMPORTING}{name}", flush=True)
         learned = config["learned"].get(name)
@@ -140,7 +141,8 @@ def _preload(config: dict[str, Any], preloads: list[imports.Preload]) -> None:
         if changes is not None:
             wanted = imports.merge_environ(environ, changes)
             imports.update_environ(imports.diff_environ(os.environ, wanted))
-        states, is_observed = _get_random_states(), name in config["observed"]
+        states = _get_random_states()
+        is_observed = name in config["observed"]
         try:
             if is_observed and not _can_find(name):
                 continue

@@ -52,7 +52,8 @@ def main() -> None:
         if ONLY_ENTRY in inherited.split(os.pathsep):
             # A wrapper's PYTHONPATH=$PYTHONPATH:DIR would have left an empty entry, which means the working directory.
             sys.path.append(os.getcwd())
-    observed, address = os.environ.pop(OBSERVER_VARIABLE, ""), os.environ.pop(SOCKET_VARIABLE, "")
+    observed = os.environ.pop(OBSERVER_VARIABLE, "")
+    address = os.environ.pop(SOCKET_VARIABLE, "")
     if observed:
         sys.meta_path.insert(0, __import__("flodl_import_observer").ImportObserver(*observed.split(",")))
     if address:

@@ -116,7 +116,8 @@ class ErrorReporter:
             error = explain_aborted_communicator(error, child.stderr_tail)
             error = explain_crashed_subprocess(error, child.stderr_tail)
         if _needs_gpu_hint(error) and self._usage is None and not self._is_stopped:
-            self._usage, self._is_querying = GpuUsage(), True
+            self._usage = GpuUsage()
+            self._is_querying = True
             reactor = cast(IReactorFromThreads, self.clock)
             defer_to_daemon_thread(reactor, "gpus", partial(query_usage, self.environ)).addBoth(self._set_usage)
         self.call_in_order(partial(self._send, child, error))
@@ -156,11 +157,13 @@ class ErrorReporter:
         rank = self._ranks[child]
         if self._is_stopped or rank.raiser == child.session or not child.running:
             return None
-        uncaught, trainer = self.files.read_traceback(rank.number), self.get_pid(rank.number)
+        uncaught = self.files.read_traceback(rank.number)
+        trainer = self.get_pid(rank.number)
         if uncaught is None:
             # An interpreter that runs under a wrapper script, with the probe, would have recorded its exception.
             return self._find_printed(child, rank) if trainer == child.session else None
-        is_new, rank.raiser = rank.raiser != uncaught.pid, uncaught.pid
+        is_new = rank.raiser != uncaught.pid
+        rank.raiser = uncaught.pid
         if uncaught.pid == child.session:
             self.report(child, uncaught.error)
             self.exiting(child, uncaught.pid)

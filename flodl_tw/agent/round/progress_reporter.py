@@ -52,7 +52,8 @@ class ProgressReporter:
         """The IDs of the call paths sent since the controller's last query."""
         self.store: tuple[str, int] | None = None
         """The address of the controller's store, if the ranks are meant to use it."""
-        self._has_logged_store = self._has_logged_dump = False
+        self._has_logged_store = False
+        self._has_logged_dump = False
 
     def start(self, *, has_probe: bool) -> None:
         """Start reporting, if the controller supports it. Call before the ranks start."""
@@ -72,7 +73,8 @@ class ProgressReporter:
         if self._hung_rank is not None and self._hung_rank in self.monitor.ranks:
             self.log(f"killing rank {self._hung_rank}, which hung", ROUTINE)
             self.monitor.kill(self._hung_rank)
-        self._timer = self._hung_rank = None
+        self._timer = None
+        self._hung_rank = None
 
     def handle(self, message: ControllerFrame) -> None:
         match message:
@@ -84,7 +86,8 @@ class ProgressReporter:
                 self.log(message.reason)
             case HangDeclared(self.round):
                 self._sent_paths.clear()
-                self.max_grace, self._hung_rank = HANG_GRACE_SECS, message.rank
+                self.max_grace = HANG_GRACE_SECS
+                self._hung_rank = message.rank
                 self.children.grace = min(self.children.grace, HANG_GRACE_SECS)
                 for rank in self.monitor.ranks:
                     Deferred.fromCoroutine(self._collect_evidence(rank, is_suspect=rank == message.rank))
@@ -138,7 +141,8 @@ class ProgressReporter:
         reading = Deferred.fromCoroutine(self.monitor.get_final_stack(rank))
         oldest = Deferred.fromCoroutine(self.monitor.read_collective(rank))
         path, error = await self.monitor.save_recorder(rank)
-        stack, collective = await reading, await oldest
+        stack = await reading
+        collective = await oldest
         if error:
             self.log(f"flight recorder of rank {rank}: not saved ({error})")
         elif path and not self._has_logged_dump:
@@ -164,7 +168,8 @@ class ProgressReporter:
         is_connecting = any(frame.function == "_create_c10d_store" for frame in stack.frames)
         for rank, address, store in self._list_replaced_stores() if is_connecting else ():
             if rank == stack.rank:
-                override, hint = _describe_override(address, store), _suggest_remedy(address, store)
+                override = _describe_override(address, store)
+                hint = _suggest_remedy(address, store)
                 location = replace(location, store_override=override, store_hint=hint)
         self.link.send_extension(omit_sent_path(location, self._sent_paths))
 

@@ -175,14 +175,17 @@ class WorkerGroup:
             self._on_all_exited()
 
     def _start_rank(self, index: int, base: Mapping[str, str], warm: WarmStarter | None) -> None:
-        settings, assignment, rank = self.settings, self.assignment, self.assignment.ranks[index]
+        settings = self.settings
+        assignment = self.assignment
+        rank = self.assignment.ranks[index]
         argv, environ = build_rank_command(settings, self.devices, assignment, base, index, self._errors.path(rank))
         probe_variables = self.monitor.get_variables(rank, environ)
         environ |= probe_variables
         setup = settings.rank_setups[index] if settings.rank_setups else None
         streams = [] if setup is None else setup.find_terminal_streams()
         spawn = None if warm is None else partial(warm.spawn, index)
-        prefix, files = f"[{assignment.host}:r{rank}] ", self.logs.files(rank, self._round)
+        prefix = f"[{assignment.host}:r{rank}] "
+        files = self.logs.files(rank, self._round)
         child = self.children.start(prefix, argv, environ, files, self._share_stdin(rank), spawn, streams)
         self._ranks[child] = index
         self._reporter.add(child, rank, environ, has_probe=bool(probe_variables))
@@ -414,7 +417,8 @@ class WorkerGroup:
         return describe_sigkill(self.count_oom_kills(), shows_count=not self.link.has_feature(Feature.HOST_FAULTS))
 
     def _await_exit(self, child: Child, pid: int) -> None:
-        secs, kill = max(self.settings.stop_grace, MIN_EXIT_SECS), partial(self._kill_stuck, child, pid)
+        secs = max(self.settings.stop_grace, MIN_EXIT_SECS)
+        kill = partial(self._kill_stuck, child, pid)
         self._timers.append(ExitWatcher(self.clock, self.children.guardian.sessions, child, pid, secs, kill))
 
     def _kill_stuck(self, child: Child, pid: int, secs: float) -> None:

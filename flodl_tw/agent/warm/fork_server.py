@@ -95,13 +95,15 @@ class ForkServer:
         self._preloads = preloads
         self._changes: Changes = {}
         self._importing = ""
-        self._should_pause = self._is_paused = False
+        self._should_pause = False
+        self._is_paused = False
         self.has_loaded = False
         self.is_overdue = False
         """Whether a restart has already waited in vain for the imports."""
         self.failure: str | None = None
         """Why the server is unusable."""
-        self._reactor, self._guardian = reactor, guardian
+        self._reactor = reactor
+        self._guardian = guardian
         config = {"argv": argv, "path": environ.get("PYTHONPATH"), **self._add_modules(changes, learned)}
         variables = add_hook(environ) | {SERVER_VARIABLE: json.dumps(config)}
         self._channel, remote = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -211,7 +213,8 @@ class ForkServer:
 
     def _on_line(self, line: str) -> None:
         if line == READY:
-            self.has_loaded, self._importing = True, ""
+            self.has_loaded = True
+            self._importing = ""
         elif line.startswith(IMPORTING):
             self._importing = line.removeprefix(IMPORTING)
         elif line.startswith(REFUSED):

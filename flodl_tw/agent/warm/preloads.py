@@ -24,7 +24,8 @@ class Preloads:
 
     def list_observed(self, changes: Changes) -> list[str]:
         """Return the other modules in a rank's report, in the order of their import."""
-        names, size = [], 0
+        names = []
+        size = 0
         for name, variables in changes.items():
             size += len(json.dumps([name, name, variables]))
             if name not in self._requested and self._is_allowed(name) and size <= MAX_CHANGES_BYTES:

@@ -23,7 +23,8 @@ class RankReport:
 
     def __init__(self) -> None:
         self._descriptor = open_anonymous_file()
-        self._offset = self._modified_at = 0
+        self._offset = 0
+        self._modified_at = 0
         self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
         self.changes: Changes = {}
         self.abandon_reason: str | None = None
@@ -51,13 +52,16 @@ class RankReport:
 
     def poll_activity(self) -> bool:
         """Return whether the rank has imported any module since the last call."""
-        before, self._modified_at = self._modified_at, os.fstat(self._descriptor).st_mtime_ns
+        before = self._modified_at
+        self._modified_at = os.fstat(self._descriptor).st_mtime_ns
         return before != self._modified_at
 
     def reset(self) -> None:
         """Empty the file for the next round, and keep ``changes``."""
         os.ftruncate(self._descriptor, 0)
-        self._offset, self.abandon_reason, self.needs_new_round = 0, None, False
+        self._offset = 0
+        self.abandon_reason = None
+        self.needs_new_round = False
 
     def close(self) -> None:
         os.close(self._descriptor)

@@ -74,7 +74,8 @@ class WarmStarter:
 
     def start(self, environ: Mapping[str, str], imports: str = "") -> None:
         """Start a fork server for ranks that are expected to have ``environ`` and another host's ``imports``."""
-        self._environs[0], self._learned = environ, parse_imports(imports, self.modules)
+        self._learned = parse_imports(imports, self.modules)
+        self._environs[0] = environ
         self._renew_server()
         self._poll.start(POLL_SECS, now=False)
 
@@ -101,7 +102,8 @@ class WarmStarter:
     ) -> Process:
         """Start local rank ``index`` as ``Guardian.spawn`` does."""
         report = self._reports[index]
-        self._environs[index], self._needs_check = environ, True
+        self._environs[index] = environ
+        self._needs_check = True
         if not index:
             reason = self._renew_if_stale()
             self._cold_reason = self._cold_reason or reason
@@ -124,7 +126,8 @@ class WarmStarter:
 
     def end_round(self, *, reloads_code: bool, has_progress: bool) -> None:
         """Decide whether the round that just ended rules out a warm start of the next one."""
-        self._is_in_round, self._importing_until = False, -math.inf
+        self._is_in_round = False
+        self._importing_until = -math.inf
         self._pace_server()
         self._check_server()
         abandoned = [report for report in self._reports.values() if report.abandon_reason]
@@ -136,7 +139,8 @@ class WarmStarter:
         # A rank that re-executed itself has already reported its new variables.
         self._cold_reason = next((each.abandon_reason for each in abandoned if not each.changes), self._cold_reason)
         if reloads_code:
-            self._cold_reason, self._abandoned_rounds = "an operator's restart reloads all code", 0
+            self._cold_reason = "an operator's restart reloads all code"
+            self._abandoned_rounds = 0
             self._preloads = Preloads(self.modules)
             self._renew_server()
         elif self._abandoned_rounds >= MAX_ABANDONED_ROUNDS:
@@ -194,7 +198,8 @@ class WarmStarter:
 
     def _renew_if_stale(self) -> str | None:
         """Replace the fork server if it is missing or its environment or files are outdated. Return why, or None."""
-        server, reason = self._server, None
+        server = self._server
+        reason = None
         if server is None:
             reason = "there is no fork server"
         elif names := diff_environ(server.environ, get_server_environ(self._environs[0])):
@@ -217,14 +222,16 @@ class WarmStarter:
                 self._forget_learned()
             elif report.abandon_reason and report.abandoned_module not in self.modules:
                 self._exclude(report.abandoned_module, report.abandon_reason)
-        server, changes = self._server, self._reports[0].changes
+        server = self._server
+        changes = self._reports[0].changes
         if server is not None and not server.has_loaded and server.lacks_torch_variables(changes):
             # Do not wait for an import that will be discarded. Lightning, for one, sets a variable before torch.
             self._renew_server()
             return
         if server is None or not self._needs_check or not (server.has_loaded or server.failure):
             return
-        self._needs_check = self._needs_sharing = False
+        self._needs_check = False
+        self._needs_sharing = False
         try:
             server.check_rank(self._environs[0], self._reports[0])
         except ColdStartError as error:
@@ -273,7 +280,8 @@ class WarmStarter:
         self._needs_check = True
         environ = get_server_environ(self._environs[0])
         try:
-            changes, learned = self._reports[0].changes, {} if self._has_own_imports else self._learned
+            changes = self._reports[0].changes
+            learned = {} if self._has_own_imports else self._learned
             self._server = ForkServer(self.reactor, self.guardian, self.argv, self._preloads, environ, changes, learned)
         except OSError as error:
             self.log(f"cannot start the fork server: {error.strerror}")

@@ -87,7 +87,8 @@ def _torchrun_defaults(local_ranks: int) -> dict[str, str]:
 
 
 def _torchrun_variables(assignment: Assignment, group: Group, index: int) -> dict[str, str]:
-    rank, size = str(assignment.ranks[index]), str(assignment.world_size)
+    rank = str(assignment.ranks[index])
+    size = str(assignment.world_size)
     return {
         "RANK": rank,
         "LOCAL_RANK": str(index),

@@ -59,8 +59,12 @@ class ExitWatcher:
         idle_secs: float,
         stuck: Callable[[float], None],
     ) -> None:
-        self._clock, self._sessions, self._child, self._pid = clock, sessions, child, pid
-        self._idle_secs, self._stuck = idle_secs, stuck
+        self._clock = clock
+        self._sessions = sessions
+        self._child = child
+        self._pid = pid
+        self._idle_secs = idle_secs
+        self._stuck = stuck
         self._raised_at = self._wrote_at = clock.seconds()
         self._written: int | None = None
         self._loop = create_loop(clock, self._poll)
@@ -77,7 +81,8 @@ class ExitWatcher:
             self.cancel()
             return
         now = self._clock.seconds()
-        before, self._written = self._written, count_written_bytes(pids) - self._child.bytes_received
+        before = self._written
+        self._written = count_written_bytes(pids) - self._child.bytes_received
         if (before is not None and self._written > before) or any(map(is_waiting_for_disk, pids)):
             self._wrote_at = now
         if now >= self._wrote_at + self._idle_secs or now >= self._raised_at + max(MAX_WRITE_SECS, self._idle_secs):

@@ -193,7 +193,9 @@ class Deadlines:
 
     def __init__(self, grace: float) -> None:
         self._grace = grace
-        self._watchdog_secs = self._terminate_at = self._kill_at = NEVER
+        self._watchdog_secs = NEVER
+        self._terminate_at = NEVER
+        self._kill_at = NEVER
         self._polled_at = 0.0
 
     @property

@@ -72,7 +72,8 @@ class _Rank:
         self.probes: list[ProbeLink] = []
         self.workers: list[ProbeLink] = []
         self._sampled_at = self._progressed_at = self._state_since = now
-        self._state, self._cpu_secs = "", 0.0
+        self._state = ""
+        self._cpu_secs = 0.0
         self._is_in_debugger = False
         self.source_reads = 0
         """The reads of source files that are in progress. They never finish on a dead mount."""
@@ -91,14 +92,17 @@ class _Rank:
         percent = round(100 * max(0, cpu_secs - self._cpu_secs) / max(0.1, now - self._sampled_at))
         if state != self._state:
             self._state_since = now
-        self._state, self._cpu_secs, self._sampled_at = state, cpu_secs, now
+        self._state = state
+        self._cpu_secs = cpu_secs
+        self._sampled_at = now
         sample = RankSample(NO_SIGNAL, state, {}, self.pid, percent, rss, state_secs=int(now - self._state_since))
         if (probe := self.probe) is None:
             return 0, sample
         collectives, probe.collectives = probe.collectives, 0
         # gdb keeps a process in state t; a profiler does so only briefly.
         is_traced = state == "t" and sample.state_secs > 0
-        was_in_debugger, self._is_in_debugger = self._is_in_debugger, probe.is_in_debugger or is_traced
+        was_in_debugger = self._is_in_debugger
+        self._is_in_debugger = probe.is_in_debugger or is_traced
         if self._is_in_debugger:
             return collectives, RankSample(*IN_DEBUGGER, probe.counters, self.pid, percent, rss)
         if was_in_debugger:
@@ -106,7 +110,8 @@ class _Rank:
             collectives = max(1, collectives)
         if collectives:
             self._progressed_at = now
-        idle, silent = round(now - self._progressed_at), probe.unanswered_polls
+        idle = round(now - self._progressed_at)
+        silent = probe.unanswered_polls
         return collectives, sample._replace(
             probe=probe.detailed_state, counters=probe.counters, idle_secs=idle, silent_secs=silent
         )
@@ -199,7 +204,8 @@ class RankMonitor:
 
         If it cannot be read otherwise, send a signal that makes faulthandler dump it. This may disturb the rank.
         """
-        stack, probe = await self.get_stack(rank), self._ranks[rank].probe
+        stack = await self.get_stack(rank)
+        probe = self._ranks[rank].probe
         if stack.frames or probe is None or not probe.is_open:
             return stack
         probe.request_dump()

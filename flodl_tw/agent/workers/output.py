@@ -152,7 +152,8 @@ class BarInterleaver:
 
     def interleave(self, output: dict[int, bytes]) -> list[tuple[int, bytes]]:
         """Split what was read together from both streams, so that stdout's lines fall where a bar was cleared."""
-        stderr, lines = output.get(STDERR, b""), _LINE.findall(output.get(STDOUT, b""))
+        stderr = output.get(STDERR, b"")
+        lines = _LINE.findall(output.get(STDOUT, b""))
         ends = (found.end() - len(self._context) for found in _CLEARED_BAR.finditer(self._context + stderr))
         gaps = [end for end in ends if end >= 0] if lines else []
         pieces = [] if gaps else list(output.items())

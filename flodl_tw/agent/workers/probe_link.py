@@ -170,7 +170,9 @@ class ProbeLink(LineOnlyReceiver):
             self.transport.loseConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.is_open, self.is_in_debugger, self.unanswered_polls = False, False, 0
+        self.is_open = False
+        self.is_in_debugger = False
+        self.unanswered_polls = 0
         self.state = FINISHED if self.counters else NO_SIGNAL
 
     def poll(self) -> None:
@@ -238,15 +240,19 @@ class ProbeLink(LineOnlyReceiver):
             self.collectives = max(self.collectives, int("working" in self._flags))
             has_started = any(counters.values()) or "recorded" in self._flags
             self.state = ACTIVE if kind == "counters" and has_started else STARTING
-            self.counters, self.is_in_debugger, self.unanswered_polls = counters, False, 0
+            self.counters = counters
+            self.is_in_debugger = False
+            self.unanswered_polls = 0
         elif kind == "store":
             address = StoreAddress(make_printable(fields[0], MAX_LABEL_CHARS), int(fields[1]), fields[2] == "env")
             self.store_polls = Counter({address: self.store_polls[address] + 1})
         elif kind == "debugger":
-            self.is_in_debugger, self.unanswered_polls = True, 0
+            self.is_in_debugger = True
+            self.unanswered_polls = 0
         elif kind in ("idle", "error"):
             self.state = NO_SIGNAL if kind == "error" else FINISHED if self.counters else IDLE
-            self.is_in_debugger, self.unanswered_polls = False, 0
+            self.is_in_debugger = False
+            self.unanswered_polls = 0
         elif kind == "stack" and self._stack is not None:
             waiting, self._stack = self._stack, None
             waiting.fire(_parse_frames(fields))

@@ -32,7 +32,8 @@ class TracebackWatcher:
         self._clock = clock
         self._raised = raised
         self._timer: IDelayedCall | None = None
-        self._first_at = self._last_at = -math.inf
+        self._first_at = -math.inf
+        self._last_at = -math.inf
         self.uncaught_at = -math.inf
         """The time of the last traceback that ended an interpreter, which may be a subprocess of the rank."""
 

@@ -28,7 +28,9 @@ class OptionDevices:
     """The devices that ``--devices`` and ``--nproc`` ask for. ``probe`` comes from ``start_probe``."""
 
     def __init__(self, options: OptionReader, environ: Mapping[str, str], probe: GpuProbe | None) -> None:
-        self._options, self._environ, self._probe = options, environ, probe
+        self._options = options
+        self._environ = environ
+        self._probe = probe
 
     def select(self, log: Callable[[str], None]) -> DeviceSelection:
         return self._select(self._probe, log)
@@ -41,7 +43,8 @@ class OptionDevices:
         from flodl_tw.agent.gpu.advice import check_device_order
         from flodl_tw.agent.gpu.visibility import distribute_devices
 
-        options, environ = self._options, self._environ
+        options = self._options
+        environ = self._environ
         nproc = options[opt.NPROC]
         # --nproc overrides devices that come from a file.
         if probe is None or (nproc is not None and options.is_from_file(opt.DEVICES)):
@@ -59,7 +62,9 @@ class FlodlDevices:
     """
 
     def __init__(self, numbers: Sequence[int] | None, environ: Mapping[str, str], probe: GpuProbe) -> None:
-        self._numbers, self._environ, self._probe = numbers, environ, probe
+        self._numbers = numbers
+        self._environ = environ
+        self._probe = probe
         self._detected: set[int] = set()
         """The listed numbers that were GPUs at startup."""
 

@@ -60,7 +60,8 @@ def divide_host(plan: HostPlan, count: int) -> list[HostPlan]:
     """Return the plans of ``count`` agents that share the devices. Each agent checks only its own share."""
     if count == 1:
         return [plan]
-    plans, detect = [], plan.settings.detect_devices
+    plans = []
+    detect = plan.settings.detect_devices
     for index in range(count):
         settings = replace(plan.settings, host=f"{plan.settings.host}-{index}")
         if detect is not None:

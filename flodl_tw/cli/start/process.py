@@ -50,7 +50,8 @@ def run_job(job: Job) -> int:
     from flodl_tw.agent.workers.spawn import SIGNALS
     from flodl_tw.util.process import tune_gc
 
-    reactor, console = job.reporter.reactor, job.reporter.console
+    reactor = job.reporter.reactor
+    console = job.reporter.console
     tune_gc()
     status = run_reactor(reactor, job.run, on_signal=job.handle_signal, signals=SIGNALS, log_error=console.show)
     job.agents.close()
