@@ -278,10 +278,12 @@ class Agent:
         is_local = self.hooks.has_local_controller
         is_signalled = outcome in (stopped(SIGINT), stopped(SIGTERM))
         # The command that has the controller prints the summary itself, once the other hosts have left.
-        is_summarized = self._summary is not None or (is_local and (outcome.is_rank_status or is_signalled))
+        has_local_summary = is_local and (outcome.is_rank_status or is_signalled)
+        is_summarized = self._summary is not None or has_local_summary
+        is_job_result = outcome.is_rank_status or outcome.is_abort or is_signalled
         if not outcome.status:
             self.log(line, ROUTINE)
-        elif is_summarized and (outcome.is_rank_status or outcome.is_abort or is_signalled):
+        elif is_summarized and is_job_result:
             self.log(line, REPEATED)
         else:
             self.log(line, "info" if outcome == stopped(SIGINT) else "error")

@@ -60,8 +60,9 @@ class Console:
 
     def show(self, text: str, level: str = "info", *, topic: Hashable = None, host: str = "") -> None:
         """Print a line, unless its level is hidden or a line on the same ``topic`` has been printed."""
-        is_hidden = level == REPEATED and self._level != "DEBUG" and not self._is_json
-        if is_hidden or (level == ROUTINE and self.is_quiet) or topic in self._topics:
+        is_hidden_repeat = level == REPEATED and self._level != "DEBUG" and not self._is_json
+        is_hidden_routine = level == ROUTINE and self.is_quiet
+        if is_hidden_repeat or is_hidden_routine or topic in self._topics:
             return
         if topic is not None:
             self._topics.add(topic)

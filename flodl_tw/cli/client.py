@@ -39,8 +39,12 @@ REFUSED: Final = 1
 """Exit status for a refused request or an unreachable controller."""
 # DNS lookups and sockets raise OSError; a malformed host name raises ValueError.
 _FAILURES: Final = (
-    *(errors.ConnectError, errors.ConnectionClosed, RequestTransmissionFailed, ResponseFailed),
-    *(ValueError, OSError),
+    errors.ConnectError,
+    errors.ConnectionClosed,
+    RequestTransmissionFailed,
+    ResponseFailed,
+    ValueError,
+    OSError,
 )
 REPORT_HINT: Final = "if your job has ended, flodl-tw report shows its result"
 

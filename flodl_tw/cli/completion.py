@@ -89,7 +89,7 @@ def format_script(shell: str) -> str:
 
 def _format_bash_case(command: Command) -> str:
     switches = ["--help"]
-    valued = list[str]()
+    valued: list[str] = []
     choices = []
     for option in command.options:
         (switches if isinstance(option.type, Flag) else valued).extend(option.flags)

@@ -163,8 +163,10 @@ class ControllerFinder:
         has_history = bool(records or read_attempt(self._directory))
         self._default.may_be_job = any(job.port == self._port for job in records) if self._has_port else has_history
         records = [job for job in records if not self._directory.has_ended(job.job_id)]
-        if self._changes_run and (self._token is not None or (self._has_host and _is_loopback(self._host))):
-            return await self._find_without_fallback(records)
+        if self._changes_run:
+            is_explicit = self._token is not None or (self._has_host and _is_loopback(self._host))
+            if is_explicit:
+                return await self._find_without_fallback(records)
         if self._has_port:
             records = [job for job in records if job.port == self._port]
         is_host_only = self._has_host and not self._has_port

@@ -73,13 +73,16 @@ def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | 
     for path in (*state_dir.glob("*/runs"), state_dir / "runs") if state_dir else ():
         runs |= {run: began_at for run, began_at in list_runs(path).items() if name in (None, run.name)}
     for run in sorted(runs, key=runs.__getitem__, reverse=True):
-        if (jobs and jobs[0].started_at > runs[run]) or (attempt and attempt.began_at > runs[run]):
+        has_later_job = jobs and jobs[0].started_at > runs[run]
+        has_later_attempt = attempt and attempt.began_at > runs[run]
+        if has_later_job or has_later_attempt:
             break
         found = read_report(run, log_stored)
         # Skip the join window that opens after each run.
         if found.rounds or found.result != UNKNOWN or len(runs) + len(jobs) == 1:
             return found
-    if joined and name in (None, *joined.aliases) and not (jobs and jobs[0].started_at >= joined.started_at):
+    is_join_superseded = joined and jobs and jobs[0].started_at >= joined.started_at
+    if joined and name in (None, *joined.aliases) and not is_join_superseded:
         if not attempt:
             return _find_joined(directory, jobs, joined)
         if attempt.began_at == joined.started_at:

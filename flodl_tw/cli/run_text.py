@@ -77,7 +77,12 @@ def format_coordinator(run: Fields) -> list[str]:
         return []
     pid = coordinator.values.get("pid")
     code = coordinator.values.get("exit_code")
-    detail = f", exit code {code}" if code is not None else f", PID {pid}" if pid is not None else ""
+    if code is not None:
+        detail = f", exit code {code}"
+    elif pid is not None:
+        detail = f", PID {pid}"
+    else:
+        detail = ""
     return [
         make_printable(f"coordinator {coordinator.get_str('program')}: {coordinator.get_str('state')}{detail}", 1000)
     ]

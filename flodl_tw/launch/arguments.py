@@ -57,7 +57,8 @@ def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
             equals = "="
             value = argument[2:]
         option = _find_option(flag, argument)
-        if not equals and not isinstance(option.type, Flag) and rest and not rest[0].startswith("--"):
+        needs_value = not equals and not isinstance(option.type, Flag)
+        if needs_value and rest and not rest[0].startswith("--"):
             equals = "="
             value = rest.popleft()
         own.append(f"--{option.name}{equals}{value}")

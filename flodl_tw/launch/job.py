@@ -122,6 +122,11 @@ class Job:
         await reporter.finish(server)
         status = outcome.status or controller.stop_status or (TRANSIENT if failure else 0)
         if status and controller.writes_error_file:
-            cause = str(failure) if failure else outcome.text if outcome.status else "the launcher received a signal"
+            if failure:
+                cause = str(failure)
+            elif outcome.status:
+                cause = outcome.text
+            else:
+                cause = "the launcher received a signal"
             await reporter.write_error_file(outcome.error_record, cause, status)
         return status

@@ -136,7 +136,8 @@ def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows
             if not listed and isinstance(error, SettingError) and error.name == source:
                 failure = options.error(opt.NPROC_PER_NODE, error.limit, error.way_out)
             may_need_lost = inventory.lost and list_visible_gpus(environ) != []
-            if listed or inventory.timed_out or may_need_lost or not allows_cpu:
+            may_have_gpus = inventory.timed_out or may_need_lost
+            if listed or may_have_gpus or not allows_cpu:
                 raise failure from None
             if others := _count_unlisted(options, text, inventory):
                 return _assume_devices(options, others)

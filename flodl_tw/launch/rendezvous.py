@@ -64,7 +64,8 @@ def read_rendezvous(
     conf = _read_conf(options, warn)
     source = options.source(opt.RDZV_CONF)
     uses_file = backend == "c10d" and conf.get("store_type", "").lower() == "file" and _names_file(options, nnodes[1])
-    if uses_file and nnodes[1] > 1 and not (starts_nodes or options[opt.STANDALONE]):
+    must_find_nodes = nnodes[1] > 1 and not starts_nodes
+    if uses_file and must_find_nodes and not options[opt.STANDALONE]:
         hint = "remove store_type, and pass --rdzv-endpoint HOST:PORT"
         raise options.error(opt.RDZV_CONF, "nodes cannot meet through a file", hint)
     if not starts_nodes:
@@ -106,7 +107,8 @@ def read_rendezvous(
 def _names_file(options: OptionReader, max_nodes: int) -> bool:
     """Return whether the endpoint is a file. A command line may keep ``store_type=file`` beside an address."""
     text = options[opt.RDZV_ENDPOINT] or ""
-    return ("/" in text and "://" not in text) or (max_nodes == 1 and ":" not in text)
+    is_path = "/" in text and "://" not in text
+    return is_path or (max_nodes == 1 and ":" not in text)
 
 
 def _parse_secs(source: str, text: str) -> int:
@@ -148,7 +150,8 @@ def _read_endpoint(
         warn(f"{options.source(option)} has no effect. --rdzv-endpoint takes precedence.")
     source = opt.RDZV_ENDPOINT if text else opt.MASTER_ADDR
     is_any_port = text.endswith(":0") if text else options[opt.MASTER_PORT] == 0
-    if (is_any_port and min_nodes == 1) or (max_nodes == 1 and not (text or opt.MASTER_PORT in options)):
+    is_lone_without_port = max_nodes == 1 and not (text or opt.MASTER_PORT in options)
+    if (is_any_port and min_nodes == 1) or is_lone_without_port:
         if not text and opt.MASTER_ADDR in options:
             warn(f"{options.source(source)} has no effect. A single node uses loopback unless --master-port is set.")
         return None

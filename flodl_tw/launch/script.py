@@ -58,11 +58,12 @@ def _is_shell_script(name: str) -> bool:
 
 def _is_this_python(python: str) -> bool:
     """Return whether ``python`` has this process's module search path."""
-    return python == sys.executable and not (
-        sys.flags.ignore_environment or sys.flags.no_user_site or sys.flags.no_site
-    )
+    has_path_flags = sys.flags.ignore_environment or sys.flags.no_user_site or sys.flags.no_site
+    return python == sys.executable and not has_path_flags
 
 
 def _is_module_missing(name: str) -> bool:
     """Look for a top-level module. Finding a submodule would run its package's code."""
-    return bool(name) and name not in sys.modules and not (PathFinder.find_spec(name, [""]) or find_spec(name))
+    if not name or name in sys.modules:
+        return False
+    return not (PathFinder.find_spec(name, [""]) or find_spec(name))

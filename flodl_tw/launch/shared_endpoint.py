@@ -24,7 +24,8 @@ class EndpointClaim:
         self._job = job
         self._directory = directory
         # A second launcher of the same job is a spare or a replacement, and may use another name for this machine.
-        self._key = job.endpoint and job.endpoint[1], job.run_id, os.geteuid()
+        port = job.endpoint[1] if job.endpoint else None
+        self._key = (port, job.run_id, os.geteuid())
         self._lead = Reservation()
         """Held by the job's first launcher, which alone may take a free port."""
         self._move = Reservation()
@@ -35,12 +36,17 @@ class EndpointClaim:
 
     def needs_free_port(self) -> bool:
         """Return whether the launcher of another job on this machine has the endpoint. This call blocks."""
-        if self._job.endpoint is None or not self._try_to_lead() or not self._job.can_move:
+        if self._job.endpoint is None:
+            return False
+        # Take the lead even if this launcher cannot move, so that no later launcher of the job does.
+        is_leader = self._try_to_lead()
+        if not is_leader or not self._job.can_move:
             return False
         host, port = self._job.endpoint
         with suppress(OSError, UnicodeError):
             addresses = (str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-            if (address := next(filter(is_local_address, addresses), None)) and self._is_taken(address, port):
+            local = next(filter(is_local_address, addresses), None)
+            if local and self._is_taken(local, port):
                 return self._move.reserve("moved", *self._key)
         return False
 
@@ -62,9 +68,11 @@ class EndpointClaim:
                 health = reply.read(MAX_REPLY_BYTES)
         except ConnectionRefusedError:
             return not self._port.reserve(port)
-        if b'"job_id"' not in health:
-            # This is a separate controller.
+        is_separate_controller = b'"job_id"' not in health
+        if is_separate_controller:
             return False
         # This job's own launcher holds no reservation if it is from an older release.
-        own = (job for job in self._directory.read_records(lambda line: None) if job.aliases[:1] == (self._job.run_id,))
-        return not any(job.job_id.encode() in health for job in own)
+        records = self._directory.read_records(lambda line: None)
+        own_ids = (record.job_id for record in records if record.aliases[:1] == (self._job.run_id,))
+        is_own_job = any(job_id.encode() in health for job_id in own_ids)
+        return not is_own_job

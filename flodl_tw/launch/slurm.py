@@ -133,7 +133,10 @@ def describe_misuse(options: OptionReader, nnodes: tuple[int, int]) -> Iterator[
 def divide_gpus(options: OptionReader) -> dict[str, str]:
     """Return the mask variables with this task's share, if several tasks of one job see all of the node's GPUs."""
     step = read_step(options)
-    if step is None or step.local_tasks < 2 or not step.gpus or DEVICES in options:
+    if step is None:
+        return {}
+    may_share_gpus = step.local_tasks > 1 and bool(step.gpus)
+    if not may_share_gpus or DEVICES in options:
         return {}
     # Only the first of these needs dividing: it overrides the others, or indexes into them.
     first = next(filter(options.get_env, (HIP_VARIABLE, CUDA_VARIABLE, ROCR_VARIABLE)), CUDA_VARIABLE)
@@ -143,7 +146,8 @@ def divide_gpus(options: OptionReader) -> dict[str, str]:
         return {}
     share = step.gpus // step.local_tasks
     ranks = options.get(opt.NPROC_PER_NODE, "1").strip()
-    if share < (parse_value(Integer(1), options.source(opt.NPROC_PER_NODE), ranks) if ranks.isdecimal() else 1):
+    needed = parse_value(Integer(1), options.source(opt.NPROC_PER_NODE), ranks) if ranks.isdecimal() else 1
+    if share < needed:
         problem = f"too few GPUs for the ranks of {step.local_tasks} tasks on this node"
         hint = "use srun --ntasks-per-node 1, or pass --devices to share GPUs"
         raise SettingError("SLURM_GPUS_ON_NODE", step.gpus, problem, hint)

@@ -236,7 +236,9 @@ class Fleet:
     def _send_job(self, name: str) -> None:
         """Let a host join if it is ready. Spares wait for the first world, which the controller fills by arrival."""
         session = self._sessions.get(name)
-        if session is None or not session.is_ready or session.has_job or self._ending_at is not None:
+        if session is None or self._ending_at is not None:
+            return
+        if not session.is_ready or session.has_job:
             return
         if self._run.latest_round is None and name not in self._chosen:
             self._awaited.discard(name)

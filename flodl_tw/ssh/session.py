@@ -187,7 +187,10 @@ class Session(ProcessProtocol):
         if not self.is_ready:
             lines = filter(None, map(str.strip, data.decode(errors="backslashreplace").splitlines()))
             self._login_lines.extend(make_printable(line, MAX_TEXT_CHARS) for line in lines)
-        elif data := remove_disconnect_notices(data) if number == STDERR else data:
+            return
+        if number == STDERR:
+            data = remove_disconnect_notices(data)
+        if data:
             self.write(number, data if data.endswith(b"\n") else data + b"\n")
 
     def _flush_partial(self, *numbers: int) -> None:

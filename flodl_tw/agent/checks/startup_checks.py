@@ -109,6 +109,12 @@ class StartupResponder:
     def _predict(self, request: Request, sessions: Collection[int], frames: list[StackFrame]) -> dict[str, Endpoint]:
         interfaces = list_interfaces()
         listening = find_listening_addresses(sessions)
+
+        def is_in_use(backend: str, endpoint: Endpoint) -> bool:
+            if not is_address_in_use(endpoint.address, listening, interfaces):
+                return False
+            return backend != startup.GLOO or is_gloo_running(frames, sessions)
+
         endpoints = {}
         is_listening = False
         for backend, predict in ((startup.GLOO, predict_gloo), (startup.NCCL, predict_nccl)):
@@ -116,10 +122,7 @@ class StartupResponder:
                 endpoint = predict(interfaces, self.environ)
                 is_listening |= endpoint.address in listening
                 # The program may use only one backend, or set the variable itself.
-                if request.backend or (
-                    is_address_in_use(endpoint.address, listening, interfaces)
-                    and (backend != startup.GLOO or is_gloo_running(frames, sessions))
-                ):
+                if request.backend or is_in_use(backend, endpoint):
                     endpoints[backend] = endpoint
         # The test waits for an endpoint from every host, including those whose ranks have already connected.
         for name, address, _ in interfaces:

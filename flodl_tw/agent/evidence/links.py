@@ -73,8 +73,14 @@ class Links:
         before.listening.update({before.owners[address] for address in addresses} - {"lo"})
         failed = {name for backend, name in before.predicted.items() if job.has_failed_in(backend)}
         used = (before.listening or failed) | {before.owners.get(job.relay_address, "")}
-        # Once the ranks have exited, any interface may have been the one on which a backend failed.
-        possible = () if before.listening else before.members if failed else before.predicted.values()
+        possible: Collection[str]
+        if before.listening:
+            possible = ()
+        elif failed:
+            # Once the ranks have exited, any interface may have been the one on which a backend failed.
+            possible = before.members
+        else:
+            possible = before.predicted.values()
         selectors = {name: {key for key, each in before.predicted.items() if each == name} for name in before.members}
         for backend, name in list(self._selected.items()):
             if before.listening and name not in before.listening:
@@ -86,7 +92,9 @@ class Links:
         for name, backends in self._down.items():
             if self._has_stayed_down(name, before):
                 is_selected = bool(backends) and backends == selectors.get(name)
-                is_used = name in used or (not before.listening and (is_selected or job.has_failed_to_connect()))
+                is_used = name in used
+                if not is_used and not before.listening:
+                    is_used = is_selected or job.has_failed_to_connect()
                 yield Change(ChangeKind.LINK_DOWN, name, may_be_unrelated=not is_used, is_old=True)
         for name in sorted(before.members.keys() & {*used, *possible}):
             if change := self._compare(name, before, may_be_unrelated=name not in used):

@@ -202,7 +202,8 @@ class MaskedInventory:
             problem = f"{name} is hidden by {' and '.join(map(str, self.masks))}"
             raise selection.error(problem, "choose a visible GPU")
         uuids = [gpu.uuid for gpu in self.inventory.gpus]
-        if selection.source not in _MASKS and name.startswith("GPU-") and uuids and all(uuids):
+        has_all_uuids = bool(uuids) and all(uuids)
+        if selection.source not in _MASKS and name.startswith("GPU-") and has_all_uuids:
             problem = f"{len(matches) or 'no'} GPU UUIDs on this host start with {name}"
             raise selection.error(problem, "use a prefix that matches exactly one GPU")
         # The driver validates MIG names, and names that the inventory cannot.
@@ -291,7 +292,8 @@ def _apply_masks(inventory: Inventory, environ: Mapping[str, str]) -> MaskedInve
     view = MaskedInventory(inventory, gpus)
     # Unless gres.conf names the vendor, Slurm gives every vendor's variable the same value.
     has_rocr_mask = environ.get(ROCR_VARIABLE) not in (None, environ.get(CUDA_VARIABLE))
-    is_amd = inventory.vendor == "AMD" or (inventory.has_no_tool and (has_rocr_mask or HIP_VARIABLE in environ))
+    has_amd_mask = has_rocr_mask or HIP_VARIABLE in environ
+    is_amd = inventory.vendor == "AMD" or (inventory.has_no_tool and has_amd_mask)
     # Apply masks in the runtime's order: HIP indexes into ROCR's result, and falls back to CUDA's variable.
     amd = (ROCR_VARIABLE, HIP_VARIABLE if HIP_VARIABLE in environ else CUDA_VARIABLE)
     for variable in amd if is_amd else (CUDA_VARIABLE,):

@@ -68,7 +68,9 @@ class _Recorder:
     def record(self, status: object) -> "_PendingExit | None":
         """Write the file if this exit would fail the rank."""
         try:
-            code = 0 if status is None else status & 0xFF if isinstance(status, int) else 1
+            if status is None:
+                return None
+            code = status & 0xFF if isinstance(status, int) else 1
             if not code or not self._is_running() or self._get_thread() != self._main_thread.ident:
                 return None
             text = _format_exit(status, sys._getframe(2))

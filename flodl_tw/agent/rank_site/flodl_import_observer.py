@@ -5,8 +5,17 @@ import sys
 
 FRAMEWORKS = frozenset(
     {
-        *("accelerate", "datasets", "peft", "timm", "torchvision", "transformers", "trl"),
-        *("lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics"),
+        "accelerate",
+        "datasets",
+        "peft",
+        "timm",
+        "torchvision",
+        "transformers",
+        "trl",
+        "lightning",
+        "lightning_fabric",
+        "pytorch_lightning",
+        "torchmetrics",
     }
 )
 """The packages that are preloaded without ``--preload``. An arbitrary import could have effects outside the process."""

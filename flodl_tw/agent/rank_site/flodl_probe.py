@@ -176,7 +176,8 @@ class Probe:
         previous = self._operations
         self._operations = operations
         # Waiting for a GPU uses CPU time too.
-        is_active = is_paused and not is_unfinished and self._activity is not None and self._activity.poll()
+        can_use_cpu_time = is_paused and not is_unfinished
+        is_active = can_use_cpu_time and self._activity is not None and self._activity.poll()
         flags = {
             "device": has_device,
             "recorded": operations,

@@ -46,7 +46,8 @@ def read_groups() -> "tuple[list[str], bool]":
             count = backend._get_sequence_number_for_group()
             # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps the backend.
             is_device = "CCL" in type(getattr(backend, "wrapped_pg", backend)).__name__
-            has_device = has_device or (is_device and (count > 0 or len(backends) == 1 or bool(_read_recorders())))
+            if is_device and not has_device:
+                has_device = count > 0 or len(backends) == 1 or bool(_read_recorders())
             total += count
         fields += [f"{name}/{first}", str(total)]
     return fields, has_device

@@ -11,15 +11,17 @@ else:
     import flodl_errors
 
 HARMLESS_FINALIZERS = (
-    *("_io.", "_socket.", "builtins.", "multiprocessing.", "socket."),
-    *(
-        "filelock.",
-        "rich.",
-        "torch.",
-        "tqdm.",
-        "lightning.pytorch.profilers.base.",
-        "pytorch_lightning.profilers.base.",
-    ),
+    "_io.",
+    "_socket.",
+    "builtins.",
+    "multiprocessing.",
+    "socket.",
+    "filelock.",
+    "rich.",
+    "torch.",
+    "tqdm.",
+    "lightning.pytorch.profilers.base.",
+    "pytorch_lightning.profilers.base.",
 )
 """The modules whose finalizers only release what ends with the process, once files are flushed."""
 

@@ -74,8 +74,9 @@ def find_shadowed_module(names: set[str], path: list[str], new_entries: Iterable
     for name in names & {file.partition(".")[0] for entry in new_entries for file in list_directory(entry)}:
         spec = PathFinder.find_spec(name, path)
         loaded = getattr(sys.modules.get(name), "__file__", None)
-        if spec and spec.origin and loaded and os.path.realpath(spec.origin) != os.path.realpath(loaded):
-            return name, spec.origin
+        origin = spec.origin if spec else None
+        if origin and loaded and os.path.realpath(origin) != os.path.realpath(loaded):
+            return name, origin
     return "", ""
 
 
@@ -258,7 +259,8 @@ class Preload:
         ``is_strict`` applies the rule for requested modules to an observed one.
         """
         changed = set(diff_environ(self.environ, environ))
-        if self.name.startswith("torch.") or (self.is_observed and not is_strict) or not self.modules:
+        follows_observed_rank = self.is_observed and not is_strict
+        if self.name.startswith("torch.") or follows_observed_rank or not self.modules:
             # Native libraries were already loaded, or saw the same environment as in the observed rank.
             return changed & self.reads
         # Native code's getenv() calls are not recorded, so assume that it read everything else.
@@ -298,7 +300,8 @@ class ImportGuard:
         variable = os.fsdecode(name)
         for preload in self._pending:
             is_conflict = variable in preload.reads and preload.environ.get(variable) != os.fsdecode(value)
-            if is_conflict and not preload.is_observed and not self._is_replaying and not has_process_group():
+            is_exempt = preload.is_observed or self._is_replaying
+            if is_conflict and not is_exempt and not has_process_group():
                 self._abandon(preload.name, preload.describe_conflict([variable]))
         self._putenv(name, value)
 

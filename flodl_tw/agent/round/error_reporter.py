@@ -96,7 +96,8 @@ class ErrorReporter:
         ranks that called ``sys.exit`` without printing theirs.
         """
         for child, rank in self._ranks.items():
-            is_wanted = child.running and not self._is_stopped and (includes_quiet or rank.watcher.has_new_traceback)
+            is_watched = child.running and not self._is_stopped
+            is_wanted = is_watched and (includes_quiet or rank.watcher.has_new_traceback)
             if is_wanted and (error := self._find_handled(child, rank)) and error.line:
                 self.report(child, replace(error, type=sanitize_field("type", LOGGED + error.type)))
 

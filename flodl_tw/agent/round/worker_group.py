@@ -463,7 +463,8 @@ class WorkerGroup:
             self.log(f"rank {rank} raised an exception: {recorded.text}", self._failure_level)
         if self._state.is_stopping or not code:
             return recorded or self._stop_error
-        if error := recorded if uncaught is None else uncaught.error:
+        error = recorded if uncaught is None else uncaught.error
+        if error:
             return error
         record = self._errors.read_exit(rank, child.session)
         error, phrase = explain_exit(code, child.stderr_tail, self._describe_sigkill, record)

@@ -113,6 +113,10 @@ class ForkServer:
             self.process = GuardedProcess(reactor, guardian, empty_program, variables, self._on_line, remote.fileno())
         self.process.ended.wait().addCallback(self._on_ended)
 
+    @property
+    def is_loading(self) -> bool:
+        return not (self.has_loaded or self.failure)
+
     def extend(self, changes: Changes) -> None:
         """Start importing any new modules in a rank's report. The server is unavailable until it has finished."""
         request = self._add_modules(changes, {})

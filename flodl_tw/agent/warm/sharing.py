@@ -36,7 +36,9 @@ def select_shared(variables: Mapping[str, str | None]) -> dict[str, str | None]:
 
 def _is_allowed(module: str, requested: Collection[str]) -> bool:
     is_library = all(part.isidentifier() and not _PROGRAM.match(part) for part in module.split("."))
-    return module.isascii() and (module in requested or (is_framework(module) and is_library))
+    if not module.isascii():
+        return False
+    return module in requested or (is_framework(module) and is_library)
 
 
 def format_imports(changes: Changes, requested: Collection[str]) -> str:

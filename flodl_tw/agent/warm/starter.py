@@ -155,7 +155,7 @@ class WarmStarter:
         Its import may hang, so a server that misses this limit is not awaited again.
         """
         deadline = self.reactor.seconds() + secs
-        while (server := self._server) and not (server.has_loaded or server.failure or self._cold_reason):
+        while (server := self._server) and server.is_loading and not self._cold_reason:
             if server.is_overdue or self.reactor.seconds() >= deadline:
                 server.is_overdue = True
                 return
@@ -228,7 +228,7 @@ class WarmStarter:
             # Do not wait for an import that will be discarded. Lightning, for one, sets a variable before torch.
             self._renew_server()
             return
-        if server is None or not self._needs_check or not (server.has_loaded or server.failure):
+        if server is None or not self._needs_check or server.is_loading:
             return
         self._needs_check = False
         self._needs_sharing = False

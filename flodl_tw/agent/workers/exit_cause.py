@@ -57,7 +57,10 @@ def explain_exit(
         return error, f"was {error.text}"
     has_crashed = any(code in (-number, 128 + number) for number in (SIGSEGV, SIGABRT, SIGFPE, SIGILL))
     printed = parse_stderr_tail(stderr, has_crashed=has_crashed)
+    if record is None:
+        return printed, ""
     # A library can crash during shutdown, after the program has failed.
-    if record is not None and (code == record.code or (has_crashed and record.error is not None)):
+    has_crashed_after_error = has_crashed and record.error is not None
+    if code == record.code or has_crashed_after_error:
         return record.explain(printed, code), ""
     return printed, ""

@@ -218,7 +218,10 @@ class RankMonitor:
     async def read_collective(self, rank: int) -> Collective:
         """Return a rank's oldest unfinished NCCL collective, which is empty if there is none or the rank is silent."""
         probe = self._ranks[rank].probe
-        if probe is not None and probe.is_open and probe.has_recorder and probe.unanswered_polls <= 1:
+        if probe is None:
+            return Collective()
+        is_responsive = probe.is_open and probe.unanswered_polls <= 1
+        if is_responsive and probe.has_recorder:
             with suppress(defer.TimeoutError):
                 return await probe.request_collective().addTimeout(RECORDER_TIMEOUT_SECS, self._clock)
         return Collective()

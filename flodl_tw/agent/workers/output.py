@@ -26,7 +26,14 @@ def _incomplete_utf8_length(text: bytes | bytearray) -> int:
     for back, byte in enumerate(reversed(text[-3:]), 1):
         if byte & 0xC0 == 0x80:
             continue
-        wanted = 2 if 0xC2 <= byte <= 0xDF else 3 if 0xE0 <= byte <= 0xEF else 4 if 0xF0 <= byte <= 0xF4 else 1
+        if 0xC2 <= byte <= 0xDF:
+            wanted = 2
+        elif 0xE0 <= byte <= 0xEF:
+            wanted = 3
+        elif 0xF0 <= byte <= 0xF4:
+            wanted = 4
+        else:
+            wanted = 1
         return back if wanted > back else 0
     return 0
 
@@ -88,7 +95,10 @@ class LinePrefixer:
             body = _LONE_RETURN.sub(b"\n", body)
         if self._continued:
             self._continued = False
-            body = body[1 if body[:1] == b"\n" else 2 if body[:2] == b"\r\n" else 0 :]
+            if body[:1] == b"\n":
+                body = body[1:]
+            elif body[:2] == b"\r\n":
+                body = body[2:]
         if len(body) > MAX_LINE:
             lines = body.split(b"\n")
             if max(map(len, lines)) > MAX_LINE:

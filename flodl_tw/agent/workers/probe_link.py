@@ -250,7 +250,10 @@ class ProbeLink(LineOnlyReceiver):
             self.is_in_debugger = True
             self.unanswered_polls = 0
         elif kind in ("idle", "error"):
-            self.state = NO_SIGNAL if kind == "error" else FINISHED if self.counters else IDLE
+            if kind == "error":
+                self.state = NO_SIGNAL
+            else:
+                self.state = FINISHED if self.counters else IDLE
             self.is_in_debugger = False
             self.unanswered_polls = 0
         elif kind == "stack" and self._stack is not None:

@@ -32,10 +32,13 @@ class RankSetup:
         prefix = Template(self.prefix_template).safe_substitute(
             role_name=self.role, local_rank=self.local_rank, rank=rank, hostname=socket.gethostname()
         )
-        return {
-            stream: None if stream & self.hidden else prefix if stream & self.prefixed else ""
-            for stream in (STDOUT, STDERR)
-        }
+        prefixes: dict[int, str | None] = {}
+        for stream in (STDOUT, STDERR):
+            if stream & self.hidden:
+                prefixes[stream] = None
+            else:
+                prefixes[stream] = prefix if stream & self.prefixed else ""
+        return prefixes
 
     def find_terminal_streams(self) -> list[int]:
         """Return the streams that reach a terminal unchanged."""
