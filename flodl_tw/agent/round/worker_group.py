@@ -213,6 +213,7 @@ class WorkerGroup:
         ``signalled`` is the signal the agent received, if any. SIGINT is forwarded unchanged, others as SIGTERM. A
         second signal escalates from SIGINT to SIGTERM, or from SIGTERM to SIGKILL.
         """
+        # This runs the queued exits, which can finish the group. DONE counts as stopping below.
         self._reporter.release()
         self._stop_signal_count += signalled is not None
         if signalled is not None and self._can_restart:
@@ -323,7 +324,9 @@ class WorkerGroup:
         self._close_after_abort()
         if self._state.is_decided:
             return
-        if abort != Abort(UNNEEDED) or any(child.running for child in self._ranks):
+        # The controller confirms success with Abort(UNNEEDED).
+        is_success = abort == Abort(UNNEEDED) and not any(child.running for child in self._ranks)
+        if not is_success:
             if self._state is GroupState.AWAITING_DECISION and not self._is_explained:
                 # The outcome names only the local rank, which may have failed because of another host.
                 self.log(aborted(abort.reason).text)
