@@ -108,7 +108,7 @@ class AgentRunner:
         )
         self._agents.append(agent)
         self._guardian.controller = settings.endpoint
-        self._guardian.has_torchrun_signals = bool(settings.rank_setups)
+        self._guardian.has_torchrun_signals = settings.is_launched
         return agent
 
     def show_log(self, min_level: str) -> None:

@@ -77,7 +77,7 @@ class AgentSettings:
     advertised: tuple[str, ...] = ()
     """Additional addresses from which this host's ranks may connect to the store."""
     terminal: bool = False
-    """Whether global rank 0 inherits the agent's stdin. With ``rank_setups``, every rank does."""
+    """Whether global rank 0 inherits the agent's stdin. Under ``launch``, every rank does."""
     has_probe: bool = True
     """Whether Python ranks load the progress probe."""
     node_rank: int | None = None
@@ -97,6 +97,11 @@ class AgentSettings:
     """The modules that the fork server imports, in order. Empty without warm restarts."""
     startup_failure: Outcome | None = None
     """Why this host cannot run the program. The agent reports it to the controller instead of joining."""
+
+    @property
+    def is_launched(self) -> bool:
+        """Whether ``launch`` set up the ranks, which then follow torchrun's conventions."""
+        return bool(self.rank_setups)
 
     @property
     def max_ready_secs(self) -> float:

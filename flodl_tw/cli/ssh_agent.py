@@ -50,12 +50,14 @@ def main() -> int:
 
 def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Mapping[str, str]) -> int:
     args: dict[str, object] = {name: decode_text(text) for name, text in job["args"].items()}
-    if job["slots"] and job["nnodes"]:
+    # A job from flodl's cluster file has no --nnodes.
+    is_torchrun_job = bool(job["nnodes"])
+    if job["slots"] and is_torchrun_job:
         args[opt.NPROC_PER_NODE.name] = job["slots"]
     options, agent_options = read_options(args, environ, console)
     warn = partial(console.show, level="warn")
     program = list(map(decode_text, job["program"]))
-    if job["nnodes"]:
+    if is_torchrun_job:
         program = build_program(options, program, console.show)
         check_script(find_program(program))
     settings, warnings = read_agent_settings(
@@ -63,12 +65,12 @@ def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Map
         program,
         nccl=find_program_nccl(program, environ),
         token=parse_token(job["token"], "token"),
-        flodl=not job["nnodes"],
+        flodl=not is_torchrun_job,
     )
     controller = job["address"] or environ.get("SSH_CONNECTION", "").partition(" ")[0], job["port"]
-    _check_route(controller, job["connect_secs"], "--rdzv-endpoint" if job["nnodes"] else "controller.host")
+    _check_route(controller, job["connect_secs"], "--rdzv-endpoint" if is_torchrun_job else "controller.host")
     settings = replace(settings, controller=controller, host=job["host"], run_id=job["run_id"], node_rank=job["index"])
-    if job["nnodes"]:
+    if is_torchrun_job:
         settings, choice = plan_host(settings, TorchrunDevices(options), warn)
         settings = _name_host_in_output(configure_ranks(options, settings, choice, warn), options)
         settings = replace(settings, nnodes=tuple(job["nnodes"]))

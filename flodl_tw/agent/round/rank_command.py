@@ -29,7 +29,7 @@ def build_rank_command(
         view = GpuView.OWN
     mask, local = rank_view(devices, index, view)
     environ = rank_environ(base, assignment, index, mask, error_file, local_rank=local, own_store=settings.own_store)
-    if not settings.rank_setups:
+    if not settings.is_launched:
         return settings.program, environ
     if view is GpuView.VIRTUAL and not devices[index].label:
         # No tool detected this GPU, so its index is the caller's, and counts in the caller's order.

@@ -159,7 +159,7 @@ class RoundRunner:
         self.log(line, "info" if again and assignment.world_size != self._world_size else ROUTINE)
         self._world_size = assignment.world_size
         names = find_overridden_variables(self.environ, assignment, own_store=self.settings.own_store)
-        if self.settings.rank_setups:
+        if self.settings.is_launched:
             names = sorted(names - select_outer_variables(self.environ).keys())
         if names:
             self.log(

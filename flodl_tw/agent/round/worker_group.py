@@ -181,7 +181,7 @@ class WorkerGroup:
         argv, environ = build_rank_command(settings, self.devices, assignment, base, index, self._errors.path(rank))
         probe_variables = self.monitor.get_variables(rank, environ)
         environ |= probe_variables
-        setup = settings.rank_setups[index] if settings.rank_setups else None
+        setup = settings.rank_setups[index] if settings.is_launched else None
         streams = [] if setup is None else setup.find_terminal_streams()
         spawn = None if warm is None else partial(warm.spawn, index)
         prefix = f"[{assignment.host}:r{rank}] "
@@ -202,7 +202,7 @@ class WorkerGroup:
 
     def _share_stdin(self, rank: int) -> int | None:
         """Return the terminal's descriptor if the rank may read it. Under ``launch``, as under torchrun, all may."""
-        if not self.settings.terminal or (rank and not self.settings.rank_setups):
+        if not self.settings.terminal or (rank and not self.settings.is_launched):
             return None
         self._input_modes.save()
         return STDIN
