@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from flodl_tw.agent.console import Console
+from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.gpu.visibility import GpuView
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import read_agent_settings
@@ -25,6 +26,7 @@ from flodl_tw.launch.job import build_run_settings
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
+from flodl_tw.util.reactor import IReactor
 
 
 def filter_environ(environ: Mapping[str, str]) -> dict[str, str]:
@@ -46,7 +48,35 @@ def run(args: Mapping[str, object], program: list[str], environ: Mapping[str, st
     reactor = prepare_reactor()
     settings, warnings = read_agent_settings(options, program)
     check_script(settings.program)
-    settings, choice = plan_host(settings, OptionDevices(options, environ, probe), console.show)
+    plan = plan_host(settings, OptionDevices(options, environ, probe), console.show)
+    return _run_plan(reactor, options, plan, warnings, environ, console)
+
+
+def run_world(
+    reactor: IReactor,
+    args: Mapping[str, object],
+    program: list[str],
+    environ: Mapping[str, str],
+    console: Console,
+    select: Callable[[], DeviceSelection],
+) -> int:
+    """Run the world on the devices from ``select``, without GPU checks. Only callers written for 0.4.0 use this."""
+    options = OptionReader({**args, "controller": LOOPBACK}, environ)
+    choice = select()
+    settings, warnings = read_agent_settings(options, program)
+    check_script(settings.program)
+    return _run_plan(reactor, options, HostPlan(settings, choice), warnings, environ, console)
+
+
+def _run_plan(
+    reactor: IReactor,
+    options: OptionReader,
+    host_plan: HostPlan,
+    warnings: Sequence[str],
+    environ: Mapping[str, str],
+    console: Console,
+) -> int:
+    settings, choice = host_plan
     hosts = options[opt.HOSTS]
     ranks = len(choice.devices)
     if hosts > ranks:
