@@ -36,6 +36,7 @@ from flodl_tw.net import sockets
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 from flodl_tw.util.process_limit import can_start_tasks, describe_process_limit
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.signals import STOP_SIGNALS
 from flodl_tw.util.stdio import stderr_line
 from flodl_tw.util.timers import create_loop
 
@@ -43,7 +44,6 @@ FLUSH_SECS: Final = 5.0
 """Time limit for the final output flush after a stop signal."""
 DISK_STALL_SECS: Final = 60.0
 """Stall timeout for the final flush of ``--log-dir``, whose mount may be dead."""
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 REAP_INTERVAL_SECS: Final = 1.0
 RESTORE_INTERVAL_SECS: Final = 2.0
 HELPER_TASKS: Final = 4

@@ -19,7 +19,7 @@ from flodl_tw.cli.main import run_command
 from flodl_tw.cli.start.devices import FlodlDevices
 from flodl_tw.cli.start.host_plan import plan_host
 from flodl_tw.cli.start.process import without_openssl_or_gc
-from flodl_tw.cli.terminal import STOP_SIGNALS, prepare_reactor, run_reactor
+from flodl_tw.cli.terminal import prepare_reactor, run_reactor
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import format_endpoint
@@ -32,6 +32,7 @@ from flodl_tw.ssh.bootstrap import greet
 from flodl_tw.ssh.host import ForwardingConsole, LauncherLink
 from flodl_tw.ssh.records import DONE, OUTCOME, READY, decode_text, format_record
 from flodl_tw.util.output_writer import STDERR, STDOUT
+from flodl_tw.util.signals import STOP_SIGNALS
 
 MAX_RECORD_BYTES: Final = 128 << 10
 

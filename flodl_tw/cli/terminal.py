@@ -12,6 +12,7 @@ from flodl_tw.agent.console import format_plain_line, print_to_stderr
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import DEFAULT_PORT
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.util.signals import STOP_SIGNALS
 from flodl_tw.util.stdio import discard_output
 
 if TYPE_CHECKING:
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
 
     from flodl_tw.util.reactor import IReactor
 
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 SIGNAL_DEBOUNCE_SECS: Final = 0.05
 """Repeats of a signal within this time count once, because some launchers signal both a process and its group."""
 

@@ -17,7 +17,6 @@ from twisted.internet.defer import Deferred, DeferredSemaphore, gatherResults
 
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, signal_name, stopped, transient
-from flodl_tw.agent.runner import STOP_SIGNALS
 from flodl_tw.config.hostfile import SshHost
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.close_reasons import LinkCloseReason
@@ -31,6 +30,7 @@ from flodl_tw.ssh.records import KEEPALIVE
 from flodl_tw.ssh.session import Login, Session
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.reactor import IReactor
+from flodl_tw.util.signals import STOP_SIGNALS
 from flodl_tw.util.timers import after, create_loop
 
 MAX_LOGINS: Final = 8
