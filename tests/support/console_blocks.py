@@ -13,6 +13,10 @@ class Block(NamedTuple):
     commands: list[str]
     shown: list[str]
 
+    @property
+    def has_daemon(self):
+        return any(command.startswith("twistd ") for command in self.commands)
+
     def find_missing_lines(self, output):
         """Return the lines that the page shows, but ``output`` lacks. Concurrent ranks may print in any order."""
         patterns = {line: ".*".join(map(re.escape, re.split(VARIABLE, line))) for line in self.shown}

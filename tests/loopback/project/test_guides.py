@@ -23,6 +23,9 @@ class GuideTests(AgentTestCase):
             (directory / name).write_text(program)
         path = f"{sysconfig.get_path('scripts')}:{BASE['PATH']}"
         for block in read_blocks(page, port):
+            if block.has_daemon:
+                # An earlier block's daemon may still have the port and the PID file.
+                self.wait_for_exits(list_processes_in(directory))
             result = subprocess.run(
                 ["sh", "-ec", "\n".join(["exec 2>&1", *block.commands])],
                 cwd=directory,

@@ -213,7 +213,8 @@ SIGNALS = (
         "SIGHUP, SIGQUIT",
         "They are forwarded to the ranks, and the job continues if the ranks survive or restart. "
         "torchrun stops the job.",
-        "Programs can use them as requests, such as for a checkpoint. With `--hostfile`, SIGHUP stops the job.",
+        "Programs can use them as requests, such as for a checkpoint. With `--hostfile`, SIGHUP stops the job, "
+        "and so can [a closed terminal](agent.md#a-closed-terminal).",
     ),
     Difference(
         "SIGUSR1, SIGUSR2",
