@@ -108,7 +108,8 @@ def find_awaited_thread(waiter: int) -> "list[FrameType]":
         return []
     if frames[0].f_code.co_name == "_shutdown":
         return _find_blocking_thread(waiter)
-    joined, future = _find_instance(frames, "join", "/threading.py"), _find_instance(frames, "result", "/_base.py")
+    joined = _find_instance(frames, "join", "/threading.py")
+    future = _find_instance(frames, "result", "/_base.py")
     if joined is not None:
         return list_frames(getattr(joined, "ident", 0))
     stacks = [list_frames(thread.ident) for thread in sys.modules["threading"].enumerate() if thread.ident != waiter]
@@ -138,7 +139,8 @@ def is_exiting() -> bool:
 
 
 def _is_compiler(frame: "FrameType") -> bool:
-    function, file = frame.f_code.co_name, frame.f_code.co_filename
+    function = frame.f_code.co_name
+    file = frame.f_code.co_filename
     return file.endswith(COMPILER_FUNCTIONS.get(function, ())) or file.endswith(COMPILER_FILES)
 
 
@@ -159,7 +161,8 @@ class ActivityMeter:
     def __init__(self, main_thread: int) -> None:
         self._thread = main_thread
         self._position: object = None
-        self._thread_secs = self._process_secs = 0.0
+        self._thread_secs = 0.0
+        self._process_secs = 0.0
 
     def poll(self) -> bool:
         """Return whether the main thread has moved or written output, or the rank has computed, since the last call."""
@@ -167,7 +170,9 @@ class ActivityMeter:
         if _is_waiting_for_build(frames):
             # Polling a lock file uses CPU time, and a stale lock is never released.
             return False
-        position, thread_secs, process_secs = self._position, self._thread_secs, self._process_secs
+        position = self._position
+        thread_secs = self._thread_secs
+        process_secs = self._process_secs
         self._position = format_frames(frames), self._read_written_bytes()
         self._process_secs = time.process_time()
         if hasattr(time, "pthread_getcpuclockid"):

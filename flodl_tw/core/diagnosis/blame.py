@@ -82,7 +82,9 @@ class StallEvidence:
     @property
     def is_deadlocked_on_cpu(self) -> bool:
         """Whether every rank's line shows what it waits for. A GPU makes a rank wait at any line that synchronizes."""
-        return self.is_complete and not (self.busy or self.on_device or self.silent)
+        if not self.is_complete:
+            return False
+        return not (self.busy or self.on_device or self.silent)
 
 
 def _accuse(ranks: Iterable[int], evidence: str, *, is_certain: bool = False) -> Verdict | None:
@@ -112,7 +114,8 @@ def find_replaced_store(stall: StallEvidence) -> Verdict | None:
     ranks = sorted(rank for rank, location in stall.locations.items() if location.store_override)
     if not ranks:
         return None
-    first, is_used = stall.locations[ranks[0]], stall.store is None or stall.store.clients
+    first = stall.locations[ranks[0]]
+    is_used = stall.store is None or stall.store.clients
     problem = f"{format_ranks(ranks)} cannot connect" if is_used else "no rank has connected"
     return Verdict([], f"{problem} to the store, because the program set {first.store_override}", hint=first.store_hint)
 

@@ -79,7 +79,8 @@ def _format_rank(failure: RunFailure) -> str:
 
 
 def _format_exit(failure: RunFailure) -> str:
-    code, error = failure.exit_code, failure.raised
+    code = failure.exit_code
+    error = failure.raised
     if code is None:
         return "raised an exception"
     if code < 0:

@@ -36,9 +36,10 @@ def group_places(
             remarks.append(f"with an unfinished {found.collective}")
         elif sample.probe == WAITING:
             remarks.append("possibly waiting for the GPU")
-        elif found and has_different_calls and found.call not in found.code and not found.call.startswith("_"):
+        elif found and has_different_calls and _has_indirect_call(found):
             remarks.append(f"in {found.call}")
-        frame, is_waiting = (str(found.frame), found.is_waiting) if found else ("", False)
+        frame = str(found.frame) if found else ""
+        is_waiting = found is not None and found.is_waiting
         groups[RankPlace((), frame, is_waiting, ", ".join(remarks))].append(rank)
     ordered = sorted(groups.items(), key=lambda group: (suspect not in group[1], len(group[1])))
     hosts = {rank: member.host for member, ranks in members.items() for rank in ranks} if len(members) > 1 else {}
@@ -51,6 +52,11 @@ def group_places(
 
     places = [replace(place, ranks=tuple(ranks), hosts=name_hosts(ranks)) for place, ranks in ordered[:MAX_PLACES]]
     return add_branches(places, _find_contexts(samples, locations), suspect, name_ranks)
+
+
+def _has_indirect_call(location: RankLocation) -> bool:
+    """Return whether the rank is in a public function of torch.distributed that its line does not name."""
+    return location.call not in location.code and not location.call.startswith("_")
 
 
 def _find_contexts(samples: Samples, locations: Mapping[int, RankLocation]) -> dict[int, RankContext]:

@@ -65,13 +65,15 @@ def _list_earlier_rounds(rounds: list[RoundResult], final: RunFailure | None) ->
     for ended, later in zip(rounds, reasons[1:], strict=True):
         cause = ended.reason
         headline, *details = format_cause(cause, is_brief=True) if isinstance(cause, RunFailure) else [cause]
-        if details and isinstance(cause, RunFailure) and isinstance(later, RunFailure) and _is_repeat(cause, later):
+        if details and _is_repeat(cause, later):
             yield f"round {ended.round}: {headline.removesuffix(':')}, as below"
         else:
             yield from (f"round {ended.round}: {headline}", *details)
 
 
-def _is_repeat(first: RunFailure, second: RunFailure) -> bool:
+def _is_repeat(first: RunFailure | str, second: RunFailure | str | None) -> bool:
+    if not isinstance(first, RunFailure) or not isinstance(second, RunFailure):
+        return False
     # The notes under a machine fault are about that machine.
     if FailureKind.HOST_FAULT in (first.kind, second.kind) and first.detail != second.detail:
         return False
