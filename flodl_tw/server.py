@@ -129,7 +129,8 @@ class ControllerServer(MultiService):
         token = settings.token or (secrets.token_bytes(SALT_BYTES) if needs_token else None)
         rearm = settings.after_run is AfterRun.REARM
         self.controller = Controller(reactor, settings.run, token=token, rearm=rearm, hooks=hooks)
-        journal, log = self.controller.journal, settings.event_log
+        journal = self.controller.journal
+        log = settings.event_log
         self.disk = create_io_executor(reactor)
         self._preload_timer: PendingCall | None = None
         tls = None if settings.tls is None else _create_tls_acceptor(reactor, settings.tls, self.disk)
@@ -287,7 +288,8 @@ class ControllerServer(MultiService):
 
     def _build_routes(self, mux: MuxFactory) -> Mapping[bytes, IChannelFactory]:
         """Map the first bytes of a connection to its channel factory."""
-        settings, controller = self._settings, self.controller
+        settings = self._settings
+        controller = self.controller
         names = (*settings.allowed_hosts, *([settings.advertised] if settings.advertised else ()))
         self._status = StatusFactory(
             mux,

@@ -125,7 +125,8 @@ def _read_settings(options: OptionReader, cluster: ClusterFile | None) -> Contro
     token, token_source = _read_token(options, cluster, open_admission, warnings.append)
     nccl = options[opt.BACKEND]
     chosen = options[opt.RENDEZVOUS]
-    rendezvous = ("native" if nccl else "off") if chosen is None else chosen
+    default_rendezvous = "native" if nccl else "off"
+    rendezvous = default_rendezvous if chosen is None else chosen
     if rendezvous.lower() in ("native", "off"):
         rendezvous = rendezvous.lower()
     backends = listener.read_backends(options, rendezvous)
@@ -202,7 +203,9 @@ def _read_token(
         if warning := token_permission_warning("--cluster", path):
             warn(warning)
         if token is None:
-            token, source, setting = cluster.token, format_path(path), "the cluster file's token"
+            token = cluster.token
+            source = format_path(path)
+            setting = "the cluster file's token"
     if token is not None and open_admission:
         raise SettingError("--open-admission", "", f"conflicts with {setting}", "remove one of them")
     return token, source
@@ -239,7 +242,8 @@ def read_rounds(options: OptionReader, scale: float, limits: Limits) -> RoundSet
     conflict = ("needs restarts, which --on-loss continue disables", "remove one of the two options")
     if restarts and options[opt.ON_LOSS] is OnLoss.CONTINUE:
         raise SettingError(options.source(shared.MAX_RESTARTS), restarts, *conflict)
-    preemptions, multiple = options[shared.MAX_PREEMPTIONS], options[shared.RANK_MULTIPLE]
+    preemptions = options[shared.MAX_PREEMPTIONS]
+    multiple = options[shared.RANK_MULTIPLE]
     if preemptions and options[opt.ON_LOSS] is OnLoss.CONTINUE:
         raise options.error(shared.MAX_PREEMPTIONS, *conflict)
     if options.get(opt.TARGET_RANKS, 0) % multiple:

@@ -117,7 +117,8 @@ class Options(usage.Options):
 def makeService(options: Options) -> MultiService:
     """Bind the port and return the unstarted services. Raise SystemExit with a one-line error on failure."""
     try:
-        values, environ = _get_explicit_values(options), dict(os.environ)
+        values = _get_explicit_values(options)
+        environ = dict(os.environ)
         if OPEN_ADMISSION.name in values:
             # The command line overrides a token file that was exported for agents.
             environ.pop(environment_name(TOKEN_FILE.name), None)
@@ -152,7 +153,9 @@ def _get_explicit_values(options: Options) -> dict[str, object]:
 
 def _find_token_file(options: OptionReader, settings: ControllerSettings) -> TokenFile | None:
     """Return the path and the reader of the token's file, or None if the token is not from a file."""
-    token_file, cluster, start = options[TOKEN_FILE], options[CLUSTER], options.get(START, None)
+    token_file = options[TOKEN_FILE]
+    cluster = options[CLUSTER]
+    start = options.get(START, None)
     if token_file is not None:
         return os.path.abspath(token_file), load_file_token
     if cluster is not None and settings.token_source == format_path(cluster):

@@ -104,7 +104,8 @@ class JoinFactory:
 
     def handle_postponed(self) -> None:
         """Stop waiting for the first host, and answer the hellos that arrived before it."""
-        self.first_host, postponed, self.postponed = None, self.postponed, {}
+        self.first_host = None
+        postponed, self.postponed = self.postponed, {}
         for protocol, answer in postponed.items():
             if not protocol.ended and protocol.member is None:
                 answer()
@@ -180,8 +181,11 @@ class JoinProtocol(FramedProtocol):
 
     def _expects_upload(self) -> bool:
         """Return whether to wait, after an Abort, for the host to upload its ranks' output and close."""
-        member, round_, failure = self.member, self.run.round, self.run.state.failure
-        if member is None or round_ is None or failure is None or failure.kind is FailureKind.STOPPED:
+        member = self.member
+        round_ = self.run.round
+        failure = self.run.state.failure
+        has_failed = failure is not None and failure.kind is not FailureKind.STOPPED
+        if member is None or round_ is None or not has_failed:
             return False
         return Feature.REQUESTS in member.offer.options.features and round_.has_assigned(member)
 
@@ -262,7 +266,8 @@ class JoinProtocol(FramedProtocol):
         if refusal is not None:
             self._reject(key, refusal, quote_name(hello.host), self.peeker.peer)
             return
-        peer, encrypted = self.peeker.address.text, tls is not None and sockets.is_encrypted(self.peeker.transport)
+        peer = self.peeker.address.text
+        encrypted = tls is not None and sockets.is_encrypted(self.peeker.transport)
         offer = Offer(hello, frame.version, peer, self.peeker.destination[0], encrypted, options)
         if self._factory.first_host is None:
             self._answer_offer(key, offer)
@@ -296,7 +301,8 @@ class JoinProtocol(FramedProtocol):
 
     def _reject(self, key: bytes, refusal: Refusal, host: str, address: str, options: JoinOptions = NO_OPTIONS) -> None:
         source = f"host {host} at {address}" if host else self.peeker.peer
-        kind, text = f"refused, {refusal.code.value}", f"refused {source}: {refusal.reason}"
+        kind = f"refused, {refusal.code.value}"
+        text = f"refused {source}: {refusal.reason}"
         publish = partial(self.run.publish_refusal, host, address, refusal)
         self._factory.limited_log.log(source, kind, text, LogLevel.warn, publish)
         self.mark_identified()
@@ -392,7 +398,8 @@ def _read_hello(frame: Frame) -> tuple[Hello, JoinOptions] | Refusal:
         return Refusal(RefusalCode.NOT_A_JOIN, f"expected a join frame, got a {frame.kind.name.lower()} frame", hint)
     try:
         payload = strip_nonce(frame.payload)
-        message, options = decode_join(payload, frame.version), extract_options(payload)
+        message = decode_join(payload, frame.version)
+        options = extract_options(payload)
     except WireError as error:
         return Refusal(RefusalCode.MALFORMED, f"cannot decode the hello ({error})", hint)
     if not isinstance(message, Hello):

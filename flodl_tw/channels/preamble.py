@@ -36,8 +36,10 @@ class PreambleFactory:
     def _authenticate(self, frame: Frame, preamble: RankPreamble) -> WorldStore:
         """Verify that an agent of the current round signed the tunnel's header, and return that round's store."""
         run = self._controller.run
-        member, store = run.ledger.member(preamble.host), run.store
-        if store is None or member is None or member not in run.links or not run.links[member].verify_frame(frame):
+        member = run.ledger.member(preamble.host)
+        store = run.store
+        link = None if member is None else run.links.get(member)
+        if store is None or link is None or not link.verify_frame(frame):
             raise WireError("the preamble was not signed by an agent of this world")
         if preamble.round != run.rounds.number:
             raise WireError(f"the rank belongs to round {preamble.round}, but the current round is {run.rounds.number}")

@@ -58,7 +58,8 @@ class ResumeProtocol(JoinProtocol):
         self._send(self._salt, Abort(reason))
 
     def release(self) -> None:
-        self._session = self.member = None
+        self._session = None
+        self.member = None
         self._link_ended(LinkCloseReason.CLOSED)
         self.finish()
 
@@ -80,18 +81,24 @@ class ResumeProtocol(JoinProtocol):
         elif request.epoch > self._registry.epoch:
             self._refuse_resume("the host has connected to a newer controller, so this controller's state is outdated")
         else:
-            self._request, self.version, self._salt = request, frame.version, session.state.key
+            self._request = request
+            self.version = frame.version
+            self._salt = session.state.key
             self._challenge(frame, bytes.fromhex(request.nonce))
 
     def _handle_resume_proof(self, request: Resume, frame: Frame) -> None:
-        session, tls = self._registry.sessions.get(request.session), self._factory.tls
+        session = self._registry.sessions.get(request.session)
+        tls = self._factory.tls
         if session is None or frame.kind is not FrameKind.PROOF or not frame.verifies(self._salt):
             self._refuse_resume("it failed the authentication challenge; this is probably a replay")
         elif tls is not None and (refusal := tls.check_host_certificate(self.peeker.transport, session.state.host)):
             self._refuse_resume(refusal.reason)
         else:
-            self._session, self.run, self.member = session, session.run, session.member
-            self._request = self._challenged_hello = None
+            self._session = session
+            self.run = session.run
+            self.member = session.member
+            self._request = None
+            self._challenged_hello = None
             self.mark_identified()
             sockets.tune_control_connection(self.peeker.transport, self._factory.limits)
             session.attach(self, request.sent_at)

@@ -254,7 +254,9 @@ class StoreProtocol:
 
     def _next_chunk(self) -> bytes:
         """Return the next chunk: several small replies, or a slice of a long one."""
-        unsent, part, room = self._unsent, list[bytes | memoryview](), CHUNK_BYTES
+        unsent = self._unsent
+        part = list[bytes | memoryview]()
+        room = CHUNK_BYTES
         while unsent and room:
             first = unsent.popleft()
             if len(first) > room:

@@ -64,7 +64,8 @@ class CoordinatorService(Service):
         return ended.addCallback(lambda _: self._guardian.close())
 
     def _handle_event(self, event: events.Event) -> None:
-        run, session = self._controller.run, self._session
+        run = self._controller.run
+        session = self._session
         match event.payload:
             # A mismatch can mean that the program was rebuilt since the last probe.
             case events.WindowOpened() | events.HostRefused(code=RefusalCode.MODEL_MISMATCH.value):

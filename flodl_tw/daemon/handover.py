@@ -112,7 +112,8 @@ class PredecessorClient:
     def _request(self, request: bytes) -> tuple[str, list[int]]:
         """Return the predecessor's run id and the descriptors it sent. Raise SettingError on refusal or timeout."""
         local, remote = socket.socketpair()
-        reply, descriptors = b"", list[int]()
+        reply = b""
+        descriptors = list[int]()
         self.sock.settimeout(REPLY_TIMEOUT_SECS)
         with local, remote:
             local.settimeout(REPLY_TIMEOUT_SECS)

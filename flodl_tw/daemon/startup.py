@@ -115,7 +115,8 @@ class StartupBanner(Service):
         super().startService()
         for warning in self._settings.warnings:
             _log.warn("{warning}", warning=warning)
-        address, capacity = sockets.format_binding(self._bound), self._server.capacity.max_connections
+        address = sockets.format_binding(self._bound)
+        capacity = self._server.capacity.max_connections
         _log.info("listening on {where}; file limit allows {capacity} hosts", where=address, capacity=capacity)
         source = self._settings.token_source
         if source is None and not sockets.is_bound_to_loopback(self._bound):
@@ -263,7 +264,8 @@ def _load_state(settings: ControllerSettings, bound: socket.socket) -> Controlle
     keeps_runs = explicit_dir is not None and settings.port != 0
     if not (needs_token or keeps_runs or settings.drain):
         return settings
-    warnings, port = list(settings.warnings), bound.getsockname()[1]
+    warnings = list(settings.warnings)
+    port = bound.getsockname()[1]
     base = explicit_dir or default_state_dir(os.environ)
     if keeps_runs:
         # Reuse state saved under another host name, but not in the default location: hosts often share a home.

@@ -29,7 +29,11 @@ def check_twistd_options(twistd: Options, settings: ControllerSettings) -> None:
     _check_directory("--chroot", twistd["chroot"])
     if twistd["chroot"] is None:
         _check_directory("--rundir", twistd["rundir"])
-    state_flag = "--drain" if settings.drain else "--resume-timeout" if settings.run.rounds.resume_secs else None
+    state_flag = None
+    if settings.drain:
+        state_flag = "--drain"
+    elif settings.run.rounds.resume_secs:
+        state_flag = "--resume-timeout"
     if state_flag and twistd["uid"] not in (None, os.geteuid()):
         problem = "the state directory belongs to the user who starts twistd, but --uid switches to another"
         raise SettingError(state_flag, "", problem, "start twistd as that user, without --uid")

@@ -69,7 +69,8 @@ class BackendPool:
     def record_success(self, backend: Backend) -> None:
         if backend.last_error is None:
             return
-        backend.last_error, backend.skipped_until = None, 0.0
+        backend.last_error = None
+        backend.skipped_until = 0.0
         if backend.is_failure_logged:
             backend.is_failure_logged = False
             _log.info("{name} backend {endpoint} is reachable again", name=self._channel, endpoint=backend.text)

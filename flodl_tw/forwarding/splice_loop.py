@@ -68,8 +68,19 @@ class Direction:
     """One direction of data flow between a client socket and its backend socket."""
 
     __slots__ = (
-        *("reverse", "pair", "source", "target", "bytes_read"),
-        *("blocked", "held", "pipe", "bytes_in_pipe", "is_streaming", "has_buffer_limits", "must_drain", "at_eof"),
+        "at_eof",
+        "blocked",
+        "bytes_in_pipe",
+        "bytes_read",
+        "has_buffer_limits",
+        "held",
+        "is_streaming",
+        "must_drain",
+        "pair",
+        "pipe",
+        "reverse",
+        "source",
+        "target",
     )
 
     source: socket.socket
@@ -118,7 +129,8 @@ class SpliceLoop:
 
     def push(self, direction: Direction, data: bytes) -> None:
         """Send ``data`` ahead of anything from the source, as soon as the target is writable."""
-        direction.held, direction.blocked = data, True
+        direction.held = data
+        direction.blocked = True
         self._flush(direction)
 
     def close(self, direction: Direction) -> None:
@@ -126,7 +138,8 @@ class SpliceLoop:
         self._directions.pop(direction.source.fileno(), None)
         direction.source.close()
         for half in (direction, direction.reverse):
-            half.blocked, half.held = False, b""
+            half.blocked = False
+            half.held = b""
             if half.pipe is not None:
                 pipe, half.pipe = half.pipe, None
                 self._pipes.release(pipe, half.bytes_in_pipe)
@@ -141,7 +154,8 @@ class SpliceLoop:
 
     def doRead(self) -> None:
         """Handle events until none remain or the time budget is spent."""
-        deadline, events = perf_counter() + TIME_BUDGET_SECS, self._events
+        deadline = perf_counter() + TIME_BUDGET_SECS
+        events = self._events
         while events or self._poll_events():
             descriptor, event = events.popleft()
             direction = self._directions.get(descriptor)
@@ -214,7 +228,10 @@ class SpliceLoop:
             direction.pair.socket_failed(direction, error.errno or errno.ECONNRESET)
 
     def _copy(self, direction: Direction) -> None:
-        receive, send, buffer, moved = direction.source.recv_into, direction.target.send, self._buffer, 0
+        receive = direction.source.recv_into
+        send = direction.target.send
+        buffer = self._buffer
+        moved = 0
         while moved < SPLICE_BYTES:
             count = receive(buffer)
             if not count:
@@ -243,7 +260,8 @@ class SpliceLoop:
 
     def _splice(self, direction: Direction, pipe: Pipe) -> None:
         """Forward data through a pipe, refilling it only when it is empty."""
-        source, moved = direction.source.fileno(), 0
+        source = direction.source.fileno()
+        moved = 0
         try:
             while moved < SPLICE_BYTES:
                 count = os.splice(source, pipe.write_fd, SPLICE_BYTES, flags=_SPLICE_FLAGS)
@@ -279,7 +297,8 @@ class SpliceLoop:
 
     def _block(self, direction: Direction, held: bytes) -> None:
         """Buffer ``held`` until the target is writable."""
-        direction.held, direction.blocked = held, True
+        direction.held = held
+        direction.blocked = True
         self._poll.modify(direction.target.fileno(), _READ_WRITE)
 
     def _flush(self, direction: Direction) -> bool:

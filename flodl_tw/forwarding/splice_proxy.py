@@ -95,7 +95,8 @@ class SplicedConnection(ForwardedConnection):
         if not self.channel.admit(self):
             return
         self.channel.mux.capacity.record_open()
-        self.up, self.down = up, down = Direction(self), Direction(self)
+        up = self.up = Direction(self)
+        down = self.down = Direction(self)
         up.reverse, down.reverse = down, up
         up.source = down.target = detach_socket(self.peeker.transport)
         self._head = self.peeker.build_proxy_header() + data if self.channel.sends_proxy_header else data
@@ -124,7 +125,8 @@ class SplicedConnection(ForwardedConnection):
         if self._backend is not None:
             # The initial bytes were sent, so the connection is established.
             self.channel.backends.record_success(self._backend)
-            self._backend, self._head = None, b""
+            self._backend = None
+            self._head = b""
             self._context.connecting.stop(self)
             if self.up.bytes_read <= MAGIC_BYTES:
                 self.channel.idle.start(self)

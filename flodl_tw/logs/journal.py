@@ -41,7 +41,8 @@ class Journal:
 
     def start_after(self, seq: int) -> None:
         """Continue the event numbers above those of earlier controllers."""
-        self.seq = self._first_seq = seq
+        self.seq = seq
+        self._first_seq = seq
 
     def publish(self, run_id: str, payload: RunEvent) -> None:
         self.seq += 1

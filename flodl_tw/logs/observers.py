@@ -240,7 +240,8 @@ class TwistdLog(LogOutput):
             twistd["logger"] = f"{__name__}.observer"
             _outputs.append(self)
         elif json:
-            problem, hint = "--syslog and --logger use their own formats", "remove one of the options"
+            problem = "--syslog and --logger use their own formats"
+            hint = "remove one of the options"
             raise SettingError("--log-format", "json", problem, hint)
 
     def open(self) -> str:
@@ -304,5 +305,6 @@ def format_json(event: LogEvent) -> str | None:
     if not text:
         return None
     level = event.get("log_level") or LogLevel.info
-    at, logger = event.get("log_time") or time.time(), event.get("log_namespace") or "-"
+    at = event.get("log_time") or time.time()
+    logger = event.get("log_namespace") or "-"
     return format_json_line(at, level.name, logger, text) + "\n"

@@ -91,7 +91,8 @@ class RateLimitedLog:
 
     def _log_summary(self, key: tuple[str, str]) -> int:
         """Log and return the number of lines suppressed since the last summary."""
-        (address, kind), entry = key, self._kinds[key]
+        address, kind = key
+        entry = self._kinds[key]
         count, entry.count = entry.count, 0
         if count:
             text = "{count} more from {address} within {secs} s ({kind}), most recent: {last}"

@@ -161,8 +161,20 @@ class Peeker:
     """
 
     __slots__ = (
-        *("__weakref__", "_channel", "_is_dropped", "_destination", "_mux", "_head"),
-        *("address", "first_byte_at", "port", "proxied", "tunnel_address", "target", "transport", "authorized_store"),
+        "__weakref__",
+        "_channel",
+        "_destination",
+        "_head",
+        "_is_dropped",
+        "_mux",
+        "address",
+        "authorized_store",
+        "first_byte_at",
+        "port",
+        "proxied",
+        "target",
+        "transport",
+        "tunnel_address",
     )
 
     transport: ITCPTransport
@@ -331,7 +343,8 @@ class Peeker:
             return b""
         if header is None:
             return b""
-        rest, self._head = self._head[header.size :], b""
+        rest = self._head[header.size :]
+        self._head = b""
         self.proxied = False
         self._mux.apply_proxy_header(self, header)
         return rest
@@ -384,7 +397,11 @@ class Peeker:
             self.drop(DropReason.UNKNOWN_CHANNEL, foreign.reason)
 
     def _has_rank_rights(self) -> bool:
-        if is_same_user(self.transport) if self._mux.one_user else not self.is_other_user():
+        if self._mux.one_user:  # noqa: SIM108
+            is_allowed = is_same_user(self.transport)
+        else:
+            is_allowed = not self.is_other_user()
+        if is_allowed:
             return True
         # Imported here to keep it out of the controller's startup time.
         from flodl_tw.net.peer_rank import is_rank_process

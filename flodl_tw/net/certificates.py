@@ -36,7 +36,8 @@ def hash_public_key(certificate: Certificate) -> bytes:
 
 def _split_der(data: bytes) -> tuple[bytes, bytes, bytes]:
     """Return the first element's header, its contents and the remaining data. cryptography has validated ``data``."""
-    start, length = 2, data[1]
+    start = 2
+    length = data[1]
     if length & 0x80:
         start += length & 0x7F
         length = int.from_bytes(data[2:start], "big")

@@ -88,7 +88,8 @@ class Connector:
 
     async def connect(self, factory: Factory[ProtocolT]) -> ProtocolT:
         """Return a connected protocol. Raise ``ConnectFailedError`` if every attempt fails."""
-        endpoint, started = format_endpoint(self.host, self.port), self.reactor.seconds()
+        endpoint = format_endpoint(self.host, self.port)
+        started = self.reactor.seconds()
         limit = f"{self.attempts} times" if self.timeout is None else f"{self.timeout:g} s"
         last_reason = None
         for attempt in itertools.count(1):
@@ -101,7 +102,11 @@ class Connector:
             if reason != last_reason:
                 last_reason = reason
                 self.log(f"cannot connect to {endpoint} yet ({reason}); trying up to {limit}")
-            if attempt >= self.attempts if self.timeout is None else self.reactor.seconds() >= started + self.timeout:
+            if self.timeout is None:
+                is_last_attempt = attempt >= self.attempts
+            else:
+                is_last_attempt = self.reactor.seconds() >= started + self.timeout
+            if is_last_attempt:
                 break
         attempts = format_count(attempt, "attempt")
         raise ConnectFailedError(f"cannot connect to {endpoint} after {attempts} ({last_reason})")

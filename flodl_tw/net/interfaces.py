@@ -37,10 +37,12 @@ def list_interfaces() -> list[Interface]:
             ("address", ctypes.c_void_p),
         )
 
-    libc, head = ctypes.CDLL(None, use_errno=True), ctypes.c_void_p()
+    libc = ctypes.CDLL(None, use_errno=True)
+    head = ctypes.c_void_p()
     if libc.getifaddrs(ctypes.byref(head)):
         raise OSError(ctypes.get_errno(), "cannot list the network interfaces")
-    interfaces, pointer = [], head.value
+    interfaces = []
+    pointer = head.value
     try:
         while pointer:
             entry = IfAddrs.from_address(pointer)
@@ -87,7 +89,8 @@ def list_open_files(sessions: Collection[int]) -> set[str]:
 
 def find_listening_addresses(sessions: Collection[int]) -> set[str]:
     """Return the addresses on which the processes of these sessions accept TCP connections."""
-    files, addresses = list_open_files(sessions), set()
+    files = list_open_files(sessions)
+    addresses = set()
     for table, family in (("tcp", socket.AF_INET), ("tcp6", socket.AF_INET6)):
         with suppress(OSError):
             for row in map(str.split, Path("/proc/net", table).read_text().splitlines()):

@@ -36,7 +36,8 @@ def is_rank_process(transport: ITransport) -> bool:
 
 def _scan_processes(uid: int) -> tuple[dict[int, int], list[int]]:
     """Return the parent of each process, and the processes that run as ``uid``."""
-    parents, matches = {}, []
+    parents = {}
+    matches = []
     for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
         with suppress(OSError), open(f"/proc/{pid}/status", "rb") as file:
             if fields := _PARENT_AND_USER.search(file.read()):

@@ -71,7 +71,8 @@ def find_peer_socket(transport: ITransport) -> ClientSocket | None:
     if sock is None:
         return None
     try:
-        peer, local = sock.getpeername(), sock.getsockname()
+        peer = sock.getpeername()
+        local = sock.getsockname()
     except OSError:
         return None
     for _ in range(MAX_READS if is_local_address(classify(peer[0]).text) else 0):

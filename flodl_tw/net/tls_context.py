@@ -131,7 +131,8 @@ class ServerIdentity:
         """Record the certificate's public key hash and expiry time, and warn if it is not currently valid."""
         certificate = load_certificate(_read_first_certificate(path))
         self.pin = hash_public_key(certificate).hex()
-        valid_from, self._expires_at = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+        valid_from = certificate.not_valid_before_utc
+        self._expires_at = certificate.not_valid_after_utc
         problem = check_validity_period(valid_from, self._expires_at, datetime.now(timezone.utc))
         if problem is not None:
             line = "--tls-cert {path}: {problem}, so clients that use --tls-ca will reject it; replace the certificate"

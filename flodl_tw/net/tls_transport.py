@@ -70,7 +70,8 @@ class TlsStream(ProtocolWrapper):
         # Otherwise the wrapper would report the interfaces of the underlying transport.
         directlyProvides(self, ISSLTransport)
         self.connected = 1
-        self.transport, self._raw = transport, cast(IStream, transport)
+        self.transport = transport
+        self._raw = cast(IStream, transport)
         if not self._is_wrapped_connected:
             self.wrappedProtocol.makeConnection(cast(ITransport, self))
         if not self._tls.server_side:
@@ -91,7 +92,8 @@ class TlsStream(ProtocolWrapper):
         # Without close_notify, an attacker may have truncated the stream.
         if reason.check(ConnectionDone) and not self._is_closed and not self.disconnecting:
             reason = Failure(UncleanEof())
-        self._is_closed, self.connected = True, 0
+        self._is_closed = True
+        self.connected = 0
         self.wrappedProtocol.connectionLost(self._close_reason or reason)
         # Break the reference cycle so that OpenSSL's buffers are freed immediately.
         del self.wrappedProtocol
@@ -120,7 +122,8 @@ class TlsStream(ProtocolWrapper):
     def _read(self) -> None:
         """Deliver all complete records in one call, so that data written together is received together."""
         parts: list[bytes] = []
-        at_eof, read_error = False, None
+        at_eof = False
+        read_error = None
         # OpenSSL may already hold the start of a record, and then returns that record in several reads.
         while not at_eof and (available := max(self._incoming.pending, self._tls.pending())):
             try:
@@ -129,7 +132,8 @@ class TlsStream(ProtocolWrapper):
             except ssl.SSLWantReadError:
                 break
             except ssl.SSLError as error:
-                at_eof, read_error = True, error
+                at_eof = True
+                read_error = error
         if self._outgoing.pending:
             # The peer requested a key update.
             self._flush()
@@ -150,7 +154,8 @@ class TlsStream(ProtocolWrapper):
         self._close()
 
     def write(self, data: bytes) -> None:
-        if self._is_closed or not data or (self.disconnecting and self._producer is None):
+        has_finished_writing = self._is_closed or (self.disconnecting and self._producer is None)
+        if has_finished_writing or not data:
             return
         if self._unsent is not None:
             self._unsent.append(data)
@@ -179,7 +184,8 @@ class TlsStream(ProtocolWrapper):
             self._send_close_notify()
 
     def abortConnection(self) -> None:
-        self._is_closed = self.disconnecting = True
+        self._is_closed = True
+        self.disconnecting = True
         self._raw.abortConnection()
 
     def registerProducer(self, producer: IProducer, streaming: bool) -> None:  # noqa: N802

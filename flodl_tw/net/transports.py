@@ -52,7 +52,8 @@ class MonitoredServer(tcp.Server):
 
     def is_idle(self) -> bool:
         """Return whether the connection is open and has no buffered writes."""
-        return not (self._writing or self.held or self.disconnecting) and bool(self.connected)
+        is_busy = self._writing or self.held or self.disconnecting
+        return not is_busy and bool(self.connected)
 
     def send_held(self) -> None:
         if self.held:

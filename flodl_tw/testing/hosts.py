@@ -201,7 +201,8 @@ class SimulatedHost(JoinLink):
                 pass
             case RoundEnded() if self.world is not None:
                 self._stop_training()
-                self.world, self._formed = None, OneShot()
+                self.world = None
+                self._formed = OneShot()
                 self.of_rounds(Ready(event.round))
             case LinkEnded(fault=False) if self.finished:
                 self._ended.fire(None)
@@ -215,7 +216,8 @@ class SimulatedHost(JoinLink):
             self._on_progress(f"{self._hello.host}: {text}")
 
     def _start_training(self, formed: WorldFormed) -> None:
-        count, peer = len(self._hello.local_devices), internet_address(self.transport.getPeer()) or ("", 0)
+        count = len(self._hello.local_devices)
+        peer = internet_address(self.transport.getPeer()) or ("", 0)
         try:
             self.world = parse_assignment(formed, devices=count, controller_address=peer)
         except ValueError as error:
@@ -230,7 +232,12 @@ class SimulatedHost(JoinLink):
 
     def _describe_failure(self, event: LinkEvent) -> str:
         host = self._hello.host
-        step = "its ranks exited" if self.world else "the world formed" if self.ranks else "it was accepted"
+        if self.world:
+            step = "its ranks exited"
+        elif self.ranks:
+            step = "the world formed"
+        else:
+            step = "it was accepted"
         match event:
             case Reject():
                 return f"{host} was refused: {truncate(event.reason, MAX_REASON_CHARS)}"

@@ -34,7 +34,8 @@ def join(settings: HostSettings, limits: Limits, warn: Callable[[str], None]) ->
     endpoint = format_endpoint(*settings.controller)
     deadline = time.monotonic() + settings.join_secs
     token = ReloadableToken(settings.token, settings.read_token)
-    last_reason, silent = "", 0
+    last_reason = ""
+    silent = 0
     while (remaining := deadline - time.monotonic()) > 0:
         try:
             link = _handshake(settings, limits, remaining, token.get(warn))

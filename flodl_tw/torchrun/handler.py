@@ -60,8 +60,11 @@ def _read_nproc_per_node() -> int | None:
 
 def _get_libtorch_variant() -> str:
     """Return this torch build's variant, such as ``cu128``, for the controller's GPU vendor check."""
-    cuda, hip = torch.version.cuda, torch.version.hip
-    return f"cu{cuda.replace('.', '')}" if cuda else f"rocm{hip}" if hip else "cpu"
+    cuda = torch.version.cuda
+    hip = torch.version.hip
+    if cuda:
+        return f"cu{cuda.replace('.', '')}"
+    return f"rocm{hip}" if hip else "cpu"
 
 
 def to_rendezvous_error(end: SessionEnd) -> RendezvousError:
@@ -119,7 +122,8 @@ class FlodlHandler(RendezvousHandler):
         if self._link is None:
             self._link = self._join()
         else:
-            session, exits = self._link.session, _find_failed_ranks()
+            session = self._link.session
+            exits = _find_failed_ranks()
             self._link.send(lambda: session.encode_restart(exits))
         assignment = self._wait_for_assignment(self._link)
         group = assignment.group
@@ -151,7 +155,8 @@ class FlodlHandler(RendezvousHandler):
     def shutdown(self) -> bool:
         """Report any failed ranks and close the connection."""
         if self._link is not None:
-            link, exits = self._link, _find_failed_ranks()
+            link = self._link
+            exits = _find_failed_ranks()
             link.send(lambda: link.session.encode_failures(exits))
             link.close()
         return True

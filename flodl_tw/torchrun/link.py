@@ -59,9 +59,11 @@ class BlockingLink:
             self.send(self.session.encode_heartbeat)
             return
         try:
-            data, reason = self._socket.recv(READ_BYTES), "closed"
+            data = self._socket.recv(READ_BYTES)
+            reason = "closed"
         except OSError as error:
-            data, reason = b"", str(error.strerror).lower()
+            data = b""
+            reason = str(error.strerror).lower()
         with self._changed:
             if data:
                 self._send(self.session.feed(data))

@@ -79,7 +79,8 @@ def _get_int(params: Parameters, key: str, maximum: int) -> int | None:
     text = str(params.config.get(key, ""))
     if not text:
         return None
-    if not (text.isascii() and text.isdecimal()) or len(text) > 10 or not 1 <= int(text) <= maximum:
+    is_integer = text.isascii() and text.isdecimal() and len(text) <= 10
+    if not is_integer or not 1 <= int(text) <= maximum:
         raise SettingError(f"{CONF} {key}", format_value(text), "invalid value", f"use an integer from 1 to {maximum}")
     return int(text)
 

@@ -24,7 +24,8 @@ class AgentStore(PrefixStore):
 
     def __init__(self, store: Store, assignment: TorchrunAssignment, finished: Callable[[], None]) -> None:
         super().__init__(f"torchrun/round_{assignment.group.round}", store)
-        first, size = assignment.ranks[0], assignment.world_size
+        first = assignment.ranks[0]
+        size = assignment.world_size
         # Base global rank, global world size, base role rank, role world size.
         self._assigned = json.dumps([first, size, first, size]).encode()
         self._finished = finished

@@ -61,7 +61,9 @@ class AuthRequest:
         if self.proxy_header is not None:
             return f"through a proxy ({self.proxy_header})"
         name = None if self.host is None else parse_host_header(self.host)
-        if self.host is None or name == "localhost" or (name and is_address(name) and classify(name).loopback):
+        if self.host is None or name == "localhost":
+            return None
+        if name and is_address(name) and classify(name).loopback:
             return None
         return f"for the non-loopback Host {self.host!r}"
 
@@ -119,7 +121,9 @@ def detect_cross_site(attempt: AuthRequest, token_is_valid: bool, own_names: fro
     if attempt.host is None or token_is_valid:
         return None
     name = parse_host_header(host)
-    if name is not None and (name in own_names or (is_address(name) and "%" not in name)):
+    if name is not None and name in own_names:
+        return None
+    if name is not None and is_address(name) and "%" not in name:
         return None
     return (
         f"its Host {host!r} is not allowed (use the controller's IP address, "

@@ -74,7 +74,9 @@ class StatusProtocol(HTTPChannel):
         self._reading = True
         self._responding = False
         self._start_line = b""
-        self._lines = self._head_bytes = self._body_bytes = 0
+        self._lines = 0
+        self._head_bytes = 0
+        self._body_bytes = 0
         self._max_body = MAX_BODY
         self.MAX_LENGTH = MAX_START_LINE + 1
         self._clock = peeker.clock

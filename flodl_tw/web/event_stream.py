@@ -76,7 +76,8 @@ class EventStreams:
         missed = self._notifier.journal.since(seq)
         if missed is None:
             return self.seq, encode_event("gap", {"seq": self.seq}, self.seq)
-        last, data = seq, bytearray()
+        last = seq
+        data = bytearray()
         for event in missed:
             last = event.seq
             data += encode_event(event.payload.NAME, event.as_json(), event.seq)
@@ -172,7 +173,8 @@ class EventStream:
         self.paused = True
 
     def resumeProducing(self) -> None:
-        self.paused = self._stalled = False
+        self.paused = False
+        self._stalled = False
         if self._transport.disconnecting:
             # A closing transport waits until its producer is unregistered.
             self._unsubscribe()

@@ -23,7 +23,8 @@ async def collect_stacks(controller: Controller, query: Fields) -> dict[str, obj
     """Return the grouped stacks of all ranks, or of the query's ``rank``."""
     query.check_keys((), ("rank",))
     only = query.get_optional("rank", query.get_int)
-    run, round_ = controller.run, controller.run.round
+    run = controller.run
+    round_ = controller.run.round
     if round_ is None or run.state.has_ended:
         raise HttpError(409, "no world is training: stacks are available only during training")
     _check_rank(only or 0, round_.world.world_size)
@@ -59,7 +60,9 @@ async def _read_round(
 ) -> dict[str, object]:
     key = f"{output.run_id}/{output.number}"
     offset = offsets.get_optional(key, offsets.get_int) or 0
-    run, tail, problem = controller.run, OutputTail(), None
+    run = controller.run
+    tail = OutputTail()
+    problem = None
     if run.round is not None and run.round.members is output.members and not run.state.has_ended:
         try:
             reply = await controller.requests.send(run, member, "output", rank, offset)
@@ -69,7 +72,8 @@ async def _read_round(
     elif member not in run.links:
         problem = "the host has uploaded no output for this rank"
     if not tail.end and rank in output.tails:
-        tail, problem = output.tails[rank], None
+        tail = output.tails[rank]
+        problem = None
     start, data = tail.read(offset)
     return {
         "key": key,

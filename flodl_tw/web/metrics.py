@@ -62,7 +62,8 @@ class Metrics:
 
     def render(self, accept: bytes | None) -> tuple[bytes, bytes]:
         """Return the body and content type, using OpenMetrics if the client accepts it."""
-        second, registry = int(self._clock.seconds()), self._registry
+        second = int(self._clock.seconds())
+        registry = self._registry
         if self._second != second:
             self._second = second
             self._bodies.clear()
@@ -163,7 +164,8 @@ class ControllerCollector(Collector):
 
 def _collect_run(run: Run) -> Iterator[Metric]:
     yield _gauges("phase", "1 for the current phase.", "phase", {phase.value: phase is run.phase for phase in Phase})
-    hosts, ranks = Counter[str](), Counter[str]()
+    hosts = Counter[str]()
+    ranks = Counter[str]()
     for member, _ in run.ledger.roster():
         state = get_host_state(member, run.window, run.round)
         hosts[state] += 1

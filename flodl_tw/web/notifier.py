@@ -46,6 +46,7 @@ class EventNotifier:
 
     def _notify(self) -> None:
         self._unsubscribe()
-        waiters, self._next, self._timer = self._next, None, None
+        waiters, self._next = self._next, None
+        self._timer = None
         assert waiters is not None
         waiters.fire(None)

@@ -107,7 +107,8 @@ def _stats(run: Mapping[str, Any]) -> str:
 
 
 def _hosts(run: Mapping[str, Any]) -> str:
-    members, more = run["members"], run["more_members"]
+    members = run["members"]
+    more = run["more_members"]
     rows = (
         (
             item["host"],
@@ -137,7 +138,8 @@ def _exits(member: Mapping[str, Any]) -> str:
 
 
 def _store(run: Mapping[str, Any]) -> str:
-    store, failover = run["store"], run.get("failover")
+    store = run["store"]
+    failover = run.get("failover")
     if store is None or (failover and failover["resumable"]):
         return ""
     lines = [

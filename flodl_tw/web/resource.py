@@ -57,10 +57,24 @@ Response = Awaitable[bytes | None]
 Action = Callable[[Run, str, bytes], dict[str, object]]
 
 ENDPOINTS: Final = (
-    *("GET /state.json", "POST /start", "POST /abort", "POST /restart", "POST /check"),
-    *("POST /exclude", "POST /include"),
-    *("GET /run.json", "GET /events", "GET /store.json", "GET /healthz", "GET /readyz", "GET /metrics"),
-    *("GET /runs", "GET /runs/<run_id>", "POST /stacks", "POST /logs", "GET /gpus.json"),
+    "GET /state.json",
+    "POST /start",
+    "POST /abort",
+    "POST /restart",
+    "POST /check",
+    "POST /exclude",
+    "POST /include",
+    "GET /run.json",
+    "GET /events",
+    "GET /store.json",
+    "GET /healthz",
+    "GET /readyz",
+    "GET /metrics",
+    "GET /runs",
+    "GET /runs/<run_id>",
+    "POST /stacks",
+    "POST /logs",
+    "GET /gpus.json",
 )
 """Listed in 404 responses. The two that ``fdl`` uses come first."""
 
@@ -102,9 +116,11 @@ class StatusResource:
         self.controller = controller
         self._join_endpoint = join_endpoint
         self._past_runs = past_runs
-        self._token_qualifier = (
-            " in a single-user run" if one_user else ", even from loopback," if loopback_needs_token else ""
-        )
+        self._refusal_qualifier = ""
+        if one_user:
+            self._refusal_qualifier = " in a single-user run"
+        elif loopback_needs_token:
+            self._refusal_qualifier = ", even from loopback,"
         self._job = job
         # The connections of an ssh tunnel come from a process of the job's owner, whoever opened them.
         self._trusts_owner = job is not None and not loopback_needs_token
@@ -165,7 +181,8 @@ class StatusResource:
         if request.method == b"HEAD":
             return await respond(request, 200, b"", b"text/event-stream")
         assert isinstance(channel, ResponseChannel)
-        start, wants_final = self.controller.journal.seq if seq is None else seq, request.args.get(b"final") == [b"1"]
+        start = self.controller.journal.seq if seq is None else seq
+        wants_final = request.args.get(b"final") == [b"1"]
         channel.switch_channel(lambda peeker: EventStream(self._streams, peeker, start, wants_final))
         return None
 
@@ -177,7 +194,9 @@ class StatusResource:
     def ready(self, request: IRequest) -> Response:
         run = self.controller.run
         is_over = run.phase in (Phase.DONE, Phase.FAILED)
-        reason = f"the run is {run.phase.value}" + (f": {run.failure}" if run.failure else "") if is_over else None
+        reason = None
+        if is_over:
+            reason = f"the run is {run.phase.value}" + (f": {run.failure}" if run.failure else "")
         return respond_json(
             request, 503 if is_over else 200, {"ready": not is_over, "phase": run.phase.value, "reason": reason}
         )
@@ -295,23 +314,29 @@ class StatusResource:
 
     def _authorize(self, request: IRequest, verb: str, noun: str, *, needs_token: bool | None = None) -> str:
         """Return the operator's address, or raise HttpError."""
-        job, attempt, token = self._job, parse_auth_request(request), self.controller.salt
+        job = self._job
+        attempt = parse_auth_request(request)
+        token = self.controller.salt
         if request.getHeader(JOB_HEADER) not in (None, job and job.job_id):
             raise HttpError(409, "the requested job has ended, and another controller now has its port")
         # ``needs_token`` demands the join token itself, even from the owner.
+        can_trust_owner = self._trusts_owner and not needs_token and attempt.proxy_header is None
+        accepts_operator_token = job and not needs_token
         if job and not needs_token and attempt.has_token(job.operator_token.hex()):
             token = job.operator_token
-        elif self._trusts_owner and not needs_token and attempt.proxy_header is None and is_from_same_user(request):
+        elif can_trust_owner and is_from_same_user(request):
             needs_token = False
-        elif self._mux.private_only and (attempt.remote_reason or (job and not needs_token)):
+        elif self._mux.private_only and (attempt.remote_reason or accepts_operator_token):
             # Any host can join such a job and learn the session salt, so the salt cannot authenticate an operator.
             hint = "as the job's owner, use --job or localhost on the controller's machine, or send its operator token"
             problem = f"{noun} {attempt.remote_reason or 'from another user'} is not allowed in a job without a token"
             raise HttpError(403, f"{problem}: {hint}", local_only=True, needs_token=True)
-        elif self._token_qualifier:
-            needs_token, noun = True, noun + self._token_qualifier
+        elif self._refusal_qualifier:
+            needs_token = True
+            noun += self._refusal_qualifier
         elif job and not (needs_token or attempt.remote_reason):
-            needs_token, noun = True, f"{noun} from another user"
+            needs_token = True
+            noun = f"{noun} from another user"
         authorize(verb, noun, attempt, token.hex(), self._own_names, self._auth_limiter, needs_token=needs_token)
         return attempt.address
 

@@ -48,7 +48,9 @@ def _text(value: bytes | None) -> str | None:
 
 def _get_single_header(request: IRequest, name: bytes, if_repeated: str) -> str | None:
     values = request.requestHeaders.getRawHeaders(name, [])
-    return if_repeated if len(values) > 1 else _text(values[0] if values else None)
+    if len(values) > 1:
+        return if_repeated
+    return _text(values[0] if values else None)
 
 
 def parse_auth_request(request: IRequest) -> AuthRequest:

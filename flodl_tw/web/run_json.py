@@ -60,7 +60,8 @@ class RunJson:
         """
         run = self._controller.run
         current_round = run.round
-        reported = progress = 0
+        reported = 0
+        progress = 0
         if current_round is not None:
             reported = current_round.exits.count + len(current_round.exits.errors) + len(current_round.restartable)
             progress = math.ceil(current_round.progress.elapsed_secs / WAIT_STEP_SECS)
@@ -70,7 +71,8 @@ class RunJson:
         waits = [] if run.store is None else run.store.keys.list_awaited(1)
         wait_steps = int(waits[0].seconds) // WAIT_STEP_SECS + 1 if waits else 0
         idle = run.window.idle_mins if run.is_open else 0
-        seq, links = self._controller.journal.seq, len(run.links)
+        seq = self._controller.journal.seq
+        links = len(run.links)
         sessions = self._controller.sessions
         failover = f"-{len(sessions.awaited)}-{bool(sessions.save_error)}" if sessions else ""
         activity = "" if current_round is None else self._controller.report_view()["activity"]
@@ -109,7 +111,8 @@ class RunJson:
             waiters.fire(None)
 
     def _render(self) -> str:
-        run, cached = self._controller.run, self._hosts
+        run = self._controller.run
+        cached = self._hosts
         roster = list(islice(run.ledger.roster(), MAX_LISTED_HOSTS))
         self._hosts = {member: cached.get(member) or encode_json(run_json.host_view(member)) for member, _ in roster}
         views = {member.host: _live_view(run, member, ranks, self._get_exits(member)) for member, ranks in roster}
@@ -130,7 +133,8 @@ class RunJson:
     def _get_exits(self, member: Member) -> list[dict[str, object]]:
         run = self._controller.run
         if self._exits_key != (key := (run.run_id, run.rounds.number)):
-            self._exits, self._exits_key = {}, key
+            self._exits = {}
+            self._exits_key = key
         if run.round is None or member in run.round.exits.running_members:
             return run_json.exits_view(member, run.round)
         if member not in self._exits:
@@ -139,8 +143,10 @@ class RunJson:
 
     def _head(self) -> dict[str, object]:
         """Return every field of ``run.json`` except the list of hosts."""
-        controller, run = self._controller, self._controller.run
-        ledger, now = run.ledger, controller.clock.seconds()
+        controller = self._controller
+        run = self._controller.run
+        ledger = run.ledger
+        now = controller.clock.seconds()
         return {
             "seq": controller.journal.seq,
             "version": VERSION,
@@ -216,13 +222,15 @@ def _coordinator_view(run: Run) -> dict[str, object] | None:
 
 
 def _live_view(run: Run, member: Member, ranks: range, exits: list[dict[str, object]]) -> dict[str, object]:
-    current_round, link = run.round, run.links.get(member)
+    current_round = run.round
+    link = run.links.get(member)
     reason = None if current_round is None else current_round.close_reasons.get(member)
     rtt = None if link is None else link.rtt_ms()
+    closed_state = "closed" if reason is None else reason.value
     return {
         "ranks": list(ranks),
         "state": run_json.get_host_state(member, run.window, current_round),
-        "link": "open" if link is not None else "closed" if reason is None else reason.value,
+        "link": "open" if link is not None else closed_state,
         "rtt_ms": None if rtt is None else round(rtt, 3),
         "exits": exits,
     }
