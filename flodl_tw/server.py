@@ -44,8 +44,9 @@ from flodl_tw.core.wire.framing import (
 from flodl_tw.logs.event_log import EventLog
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.mux.factory import MuxFactory
+from flodl_tw.mux.interfaces import DivertCallback, IChannelFactory
 from flodl_tw.mux.listener import Listener
-from flodl_tw.mux.peeker import DivertCallback, IChannelFactory, internet_address
+from flodl_tw.mux.peeker import internet_address
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.storage.replay_cache import HelloReplayCache

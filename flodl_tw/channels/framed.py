@@ -12,7 +12,8 @@ from zope.interface import implementer
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.errors import ViolationError, WireError
 from flodl_tw.core.wire.framing import MAGIC_BYTES, MAX_LATER_BYTES, Frame, FrameReader
-from flodl_tw.mux.peeker import IChannel, Peeker
+from flodl_tw.mux.interfaces import IChannel
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net.transports import UncleanEof
 from flodl_tw.util.timers import DeadlineQueue
 

@@ -61,7 +61,8 @@ from flodl_tw.core.wire.rank_errors import decode_report
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.core.wire.requests import UPLOAD_SECS, OutputChunk, ReplyChunk
 from flodl_tw.limits import HEARTBEAT_SECS, MISSED_HEARTBEATS
-from flodl_tw.mux.peeker import IChannelContext, IChannelFactory, Peeker
+from flodl_tw.mux.interfaces import IChannelContext, IChannelFactory
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import WriteBatch, send, went_silent
 from flodl_tw.storage.replay_cache import HelloReplayCache

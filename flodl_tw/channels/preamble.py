@@ -12,7 +12,8 @@ from flodl_tw.core.errors import WireError
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.wire.framing import MAGIC_BYTES, MAX_LATER_BYTES, Frame, FrameKind, FrameReader
 from flodl_tw.core.wire.preamble import RankPreamble, TunnelPreamble, decode_preamble
-from flodl_tw.mux.peeker import IChannel, IChannelFactory, Peeker
+from flodl_tw.mux.interfaces import IChannel, IChannelFactory
+from flodl_tw.mux.peeker import Peeker
 
 
 @implementer(IChannelFactory)

@@ -20,7 +20,8 @@ from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.wire.framing import Frame, FrameKind
 from flodl_tw.core.wire.messages import RendezvousHello, Uid, decode_rendezvous, encode_rendezvous
-from flodl_tw.mux.peeker import IChannelContext, IChannelFactory, Peeker
+from flodl_tw.mux.interfaces import IChannelContext, IChannelFactory
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.util.timers import DeadlineQueue, PendingCall, after
 
 _log = Logger()

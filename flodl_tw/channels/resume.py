@@ -14,7 +14,8 @@ from flodl_tw.core.wire.extensions import Delivery, decode_extension, get_delive
 from flodl_tw.core.wire.framing import Frame, FrameKind
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.resume import UNKNOWN_SESSION, Numbered, Renew, Resume
-from flodl_tw.mux.peeker import IChannelContext, Peeker
+from flodl_tw.mux.interfaces import IChannelContext
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import send
 from flodl_tw.storage.replay_cache import HelloReplayCache

@@ -21,7 +21,8 @@ from flodl_tw.core.run.events import StoreNearlyFull
 from flodl_tw.core.store.session import StoreEffects, StoreSession
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.mux.capacity import RAISE_LIMIT_HINT
-from flodl_tw.mux.peeker import IChannel, IChannelContext, IChannelFactory, Peeker
+from flodl_tw.mux.interfaces import IChannel, IChannelContext, IChannelFactory
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import IStream, send
 from flodl_tw.util.timers import call_guarded

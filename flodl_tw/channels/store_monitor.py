@@ -8,7 +8,7 @@ from flodl_tw.controller.controller import Controller
 from flodl_tw.core.run.events import StoreStalled
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.store.world_store import MAX_KEY_CHARS
-from flodl_tw.mux.peeker import IChannelContext
+from flodl_tw.mux.interfaces import IChannelContext
 from flodl_tw.util.timers import create_loop
 
 POLLS_PER_STALL_TIMEOUT: Final = 6

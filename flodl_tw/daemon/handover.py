@@ -39,7 +39,8 @@ from zope.interface import implementer
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.errors import SettingError
 from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import DivertCallback, Peeker
+from flodl_tw.mux.interfaces import DivertCallback
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net.transports import MonitoredServer
 from flodl_tw.server import ControllerServer
 from flodl_tw.storage.state_dir import adopt_lock, get_lock
@@ -221,7 +222,7 @@ class _AdoptedConnectionFactory(ServerFactory):
     def __init__(self, mux: MuxFactory) -> None:
         self._mux = mux
 
-    def buildProtocol(self, addr: IAddress) -> Peeker:  # type: ignore[override]  # a peeker is an IProtocol
+    def buildProtocol(self, addr: IAddress | None) -> Peeker:
         self.peeker = self._mux.buildProtocol(addr)
         self.peeker.proxied = True
         return self.peeker

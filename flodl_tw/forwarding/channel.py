@@ -17,7 +17,8 @@ from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
 from flodl_tw.core.run.settings import ForwardSettings
 from flodl_tw.core.wire.framing import MAGIC_BYTES
 from flodl_tw.forwarding.backends import Backend, BackendPool
-from flodl_tw.mux.peeker import IChannelContext, Peeker
+from flodl_tw.mux.interfaces import IChannelContext
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import DeadlineQueue

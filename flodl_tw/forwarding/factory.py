@@ -14,7 +14,8 @@ from flodl_tw.forwarding.channel import ForwardedChannel
 from flodl_tw.forwarding.splice_proxy import SpliceContext, SplicedConnection, is_plain_tcp
 from flodl_tw.forwarding.transport_proxy import ForwardClientSide
 from flodl_tw.limits import Limits
-from flodl_tw.mux.peeker import IChannel, IChannelContext, IChannelFactory, Peeker
+from flodl_tw.mux.interfaces import IChannel, IChannelContext, IChannelFactory
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import SocketErrorMonitor
 

@@ -23,7 +23,8 @@ from flodl_tw.forwarding.backends import Backend, format_connect_failure, format
 from flodl_tw.forwarding.channel import ForwardedChannel, ForwardedConnection
 from flodl_tw.forwarding.splice_loop import Direction, SpliceLoop, can_splice
 from flodl_tw.limits import MAX_PIPES
-from flodl_tw.mux.peeker import IChannel, IChannelContext, Peeker
+from flodl_tw.mux.interfaces import IChannel, IChannelContext
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net import sockets
 from flodl_tw.util.platform import is_gvisor
 from flodl_tw.util.timers import DeadlineQueue

@@ -14,7 +14,8 @@ from flodl_tw.core.wire.framing import MAGIC_BYTES
 from flodl_tw.forwarding.backends import Backend, format_connect_failure
 from flodl_tw.forwarding.channel import ForwardedChannel, ForwardedConnection
 from flodl_tw.mux.capacity import Capacity
-from flodl_tw.mux.peeker import IChannel, Peeker
+from flodl_tw.mux.interfaces import IChannel
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.proxy import ProxySide
 from flodl_tw.net.transports import SocketErrorMonitor

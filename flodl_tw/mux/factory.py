@@ -21,14 +21,8 @@ from flodl_tw.core.wire.proxy_protocol import UNKNOWN, Network, ProxyHeader, is_
 from flodl_tw.limits import MAX_WARNED_ADDRESSES, SHUTDOWN_SECS, Limits
 from flodl_tw.logs.rate_limit import RateLimitedLog
 from flodl_tw.mux.capacity import Capacity
-from flodl_tw.mux.peeker import (
-    DivertCallback,
-    IChannelContext,
-    IChannelFactory,
-    Peeker,
-    TlsTerminator,
-    internet_address,
-)
+from flodl_tw.mux.interfaces import DivertCallback, IChannelContext, IChannelFactory, TlsTerminator
+from flodl_tw.mux.peeker import Peeker, internet_address
 from flodl_tw.mux.pending import PendingConnections
 from flodl_tw.util.timers import ConnectionCloser, DeadlineQueue, Item, PendingCall, after
 
@@ -101,7 +95,7 @@ class MuxFactory(ServerFactory):
         # Pending connections may be a stranger's, and are evicted to make room.
         return self.capacity.is_full and not self.pending
 
-    def buildProtocol(self, addr: IAddress | None) -> Peeker:  # type: ignore[override]  # a peeker is an IProtocol
+    def buildProtocol(self, addr: IAddress | None) -> Peeker:
         """Build the protocol that routes a new connection by its first bytes. A non-TCP address counts as loopback."""
         peer = internet_address(addr)
         if peer is None:

@@ -1,25 +1,22 @@
-"""The per-connection protocol that routes by the first four bytes, and the interfaces that channels implement."""
+"""The per-connection protocol that routes by the first four bytes."""
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import Final
 
 from twisted.internet.address import IPv4Address, IPv6Address
 from twisted.internet.interfaces import (
     IAddress,
     IHalfCloseableProtocol,
-    IProtocol,
     IReactorTime,
     ITCPTransport,
     ITransport,
 )
-from twisted.internet.protocol import connectionDone
+from twisted.internet.protocol import Protocol, connectionDone
 from twisted.logger import LogLevel
 from twisted.python.failure import Failure
-from zope.interface import Attribute, Interface, implementer
+from zope.interface import implementer
 
 from flodl_tw.core.addresses import DEFAULT_PORT, LOOPBACK, Address, classify, format_endpoint
 from flodl_tw.core.close_reasons import DropReason
@@ -35,18 +32,24 @@ from flodl_tw.core.wire.framing import (
     RENDEZVOUS_MAGIC,
     STORE_MAGIC,
 )
-from flodl_tw.core.wire.proxy_protocol import Endpoint, ProxyHeader, read_header, write_header
-from flodl_tw.core.wire.refusals import Refusal
+from flodl_tw.core.wire.proxy_protocol import Endpoint, read_header, write_header
 from flodl_tw.limits import Limits
-from flodl_tw.logs.rate_limit import RateLimitedLog
-from flodl_tw.mux.capacity import Capacity
-from flodl_tw.mux.pending import PendingConnections
+from flodl_tw.mux.interfaces import DivertCallback, IChannel, IChannelContext, IChannelFactory, Mux, TlsTerminator
 from flodl_tw.net.peer_uid import is_other_local_user, is_same_user
 from flodl_tw.net.sockets import get_local_address, has_hung_up, is_encrypted
-from flodl_tw.util.timers import ConnectionCloser, DeadlineQueue, Item
 
-if TYPE_CHECKING:
-    from flodl_tw.net.tls_context import ServerIdentity
+# The interfaces were released in this module, so they stay importable from it.
+__all__ = [
+    "RANK_CHANNELS",
+    "DivertCallback",
+    "IChannel",
+    "IChannelContext",
+    "IChannelFactory",
+    "Mux",
+    "Peeker",
+    "TlsTerminator",
+    "internet_address",
+]
 
 RANK_CHANNELS: Final = {
     RENDEZVOUS_MAGIC: "rendezvous",
@@ -69,99 +72,14 @@ def _normalize_destination(local: tuple[str, int] | None) -> tuple[str, int]:
     return (LOOPBACK, DEFAULT_PORT) if local is None else (classify(local[0]).text, local[1])
 
 
-class IChannel(Interface):
-    """Handles a connection after its first bytes have been routed."""
-
-    def makeConnection(transport: ITransport) -> None:
-        """Attach to the transport."""
-
-    def dataReceived(data: bytes) -> None:
-        """Handle data. The first call includes the four bytes that selected the channel."""
-
-    def readConnectionLost() -> None:
-        """Handle EOF from the peer. The transport is still writable."""
-
-    def connectionLost(reason: Failure) -> None:
-        """Release the connection's resources."""
-
-
-class IChannelFactory(Interface):
-    """Creates the handlers of one channel."""
-
-    def buildProtocol(peeker: Peeker) -> IChannel:
-        """Return an unconnected handler for the connection."""
-
-
-class TlsTerminator(Protocol):
-    identity: ServerIdentity
-
-    def unwrap(self, peeker: Peeker, head: bytes) -> None:
-        """Start TLS on a connection that began with ``head``, and pass the plaintext to the peeker."""
-
-    def check_host_certificate(self, transport: ITransport, host: str) -> Refusal | None:
-        """Return a refusal if client certificates are required and the peer has none for ``host``."""
-
-
-class IChannelContext(Interface):
-    """The part of the multiplexer that channel factories may use."""
-
-    clock: IReactorTime = Attribute("The reactor, or a test clock.")
-    limits: Limits = Attribute("The network timeouts.")
-    capacity: Capacity = Attribute("The file descriptor budget.")
-    limited_log: RateLimitedLog = Attribute("The log for messages that peers can trigger.")
-    tls: TlsTerminator | None = Attribute("The port's TLS support, or None if it is off.")
-    on_channel_full: Callable[[Peeker, str], None] = Attribute("Called when the budget refuses a rank's connection.")
-
-    def is_full() -> bool:
-        """Return whether connections that have completed their handshake use the whole file descriptor budget."""
-
-    def create_deadline_queue(seconds: float, expired: Callable[[Item], None]) -> DeadlineQueue[Item]:
-        """Create a deadline queue that is cleared when the multiplexer closes."""
-
-    def at_close(callback: Callable[[], None]) -> None:
-        """Register a cleanup callback to run at shutdown, after the last connection has closed."""
-
-
-DivertCallback = Callable[["Peeker", ITransport, bytes], bool]
-"""Offers a rank's connection and first bytes to another controller, and returns whether it was taken."""
-
-
-class Mux(Protocol):
-    """The part of the multiplexer that each connection's ``Peeker`` protocol uses."""
-
-    clock: IReactorTime
-    limits: Limits
-    one_user: bool
-    has_owner: bool
-    capacity: Capacity
-    closer: ConnectionCloser
-    close_counts: Counter[DropReason]
-    foreign_protocols: Counter[str]
-    foreign_peers: deque[str]
-    limited_log: RateLimitedLog
-    on_drop: Callable[[str, DropReason, str], None]
-    on_channel_full: Callable[[Peeker, str], None]
-    peek_deadlines: DeadlineQueue[Peeker]
-    pending: PendingConnections[Peeker]
-    routes: Mapping[bytes, IChannelFactory]
-    divert: DivertCallback
-    tls: TlsTerminator | None
-
-    def admit_plaintext(self, peeker: Peeker) -> bool: ...
-    def add_connection(self, peeker: Peeker) -> None: ...
-    def apply_proxy_header(self, peeker: Peeker, header: ProxyHeader) -> None: ...
-    def remove_connection(self, peeker: Peeker) -> None: ...
-
-
-@implementer(IChannel, IProtocol, IHalfCloseableProtocol)
-class Peeker:
+@implementer(IChannel, IHalfCloseableProtocol)
+class Peeker(Protocol):
     """Reads a connection's first four bytes, then passes all its data to the handler (channel) that they select.
 
     The limits on connections awaiting a handshake apply until that handler calls ``mark_identified``.
     """
 
     __slots__ = (
-        "__weakref__",
         "_channel",
         "_destination",
         "_head",
@@ -169,6 +87,7 @@ class Peeker:
         "_mux",
         "address",
         "authorized_store",
+        "connected",
         "first_byte_at",
         "port",
         "proxied",
@@ -180,6 +99,7 @@ class Peeker:
     transport: ITCPTransport
 
     def __init__(self, mux: Mux, address: Address, port: int | None, *, proxied: bool = False) -> None:
+        self.connected = 0
         self._mux = mux
         self.address = address
         """The peer's address. A Unix socket peer counts as loopback, and its ``port`` is None."""
@@ -197,6 +117,66 @@ class Peeker:
         self._is_dropped = False
         self._destination: tuple[str, int] | None = None
         self._channel: IChannel | None = None
+
+    def dataReceived(self, data: bytes) -> None:
+        if self._channel is not None:
+            self._channel.dataReceived(data)
+            return
+        if self.proxied:
+            data = self._strip_proxy_header(data)
+        if not data or self._is_dropped:
+            return
+        if not self._head:
+            self.first_byte_at = self._mux.clock.seconds()
+        self._head += data
+        if len(self._head) >= MAGIC_BYTES:
+            self._route()
+
+    def _route(self) -> None:
+        """Choose a channel by the first four bytes, and pass it everything that has arrived."""
+        head, self._head = self._head, b""
+        magic = head[:MAGIC_BYTES]
+        if magic == LEGACY_STORE_MAGIC:
+            magic = STORE_MAGIC
+        if self._intercept(magic, head):
+            return
+        self._mux.peek_deadlines.stop(self)
+        factory = self._mux.routes.get(magic)
+        if factory is None:
+            self._drop_unserved(magic)
+            return
+        if magic in RANK_CHANNELS and not self._admit_rank(magic):
+            return
+        channel = factory.buildProtocol(self)
+        self.attach_channel(channel)
+        channel.dataReceived(head)
+
+    def connectionMade(self) -> None:
+        self._mux.add_connection(self)
+
+    def readConnectionLost(self) -> None:
+        if self._channel is not None:
+            self._channel.readConnectionLost()
+        else:
+            self.count_close(DropReason.BEFORE_CHANNEL)
+            self.close()
+
+    def writeConnectionLost(self) -> None:
+        # Channels need no notification that the write side has closed.
+        pass
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        tls_error = describe_tls_error(reason.value) if self._channel is None and self._mux.tls is not None else None
+        if tls_error is not None:
+            self.log_drop(DropReason.TLS_FAILED, tls_error, warn=True)
+        self._mux.remove_connection(self)
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            channel.connectionLost(reason)
+
+    @property
+    def has_channel(self) -> bool:
+        return self._channel is not None
 
     @property
     def clock(self) -> IReactorTime:
@@ -290,47 +270,6 @@ class Peeker:
             self._is_dropped = True
             self._mux.close_counts[code] += 1
 
-    def makeConnection(self, transport: ITransport) -> None:
-        self.transport = cast(ITCPTransport, transport)
-        self.connectionMade()
-
-    def connectionMade(self) -> None:
-        self._mux.add_connection(self)
-
-    def dataReceived(self, data: bytes) -> None:
-        if self._channel is not None:
-            self._channel.dataReceived(data)
-            return
-        if self.proxied:
-            data = self._strip_proxy_header(data)
-        if not data or self._is_dropped:
-            return
-        if not self._head:
-            self.first_byte_at = self._mux.clock.seconds()
-        self._head += data
-        if len(self._head) >= MAGIC_BYTES:
-            self._route()
-
-    def readConnectionLost(self) -> None:
-        if self._channel is not None:
-            self._channel.readConnectionLost()
-        else:
-            self.count_close(DropReason.BEFORE_CHANNEL)
-            self.close()
-
-    def writeConnectionLost(self) -> None:
-        # Channels need no notification that the write side has closed.
-        pass
-
-    def connectionLost(self, reason: Failure = connectionDone) -> None:
-        tls_error = describe_tls_error(reason.value) if self._channel is None and self._mux.tls is not None else None
-        if tls_error is not None:
-            self.log_drop(DropReason.TLS_FAILED, tls_error, warn=True)
-        self._mux.remove_connection(self)
-        channel, self._channel = self._channel, None
-        if channel is not None:
-            channel.connectionLost(reason)
-
     def _strip_proxy_header(self, data: bytes) -> bytes:
         """Return the data after the PROXY header, or no bytes while the header is incomplete."""
         self._head += data
@@ -349,52 +288,50 @@ class Peeker:
         self._mux.apply_proxy_header(self, header)
         return rest
 
-    def _route(self) -> None:
-        head, self._head = self._head, b""
-        magic = head[:MAGIC_BYTES]
-        if magic == LEGACY_STORE_MAGIC:
-            magic = STORE_MAGIC
+    def _intercept(self, magic: bytes, head: bytes) -> bool:
+        """Divert the connection, start TLS or refuse plaintext, as needed. Return whether any of these happened."""
+        tls = self._mux.tls
         # Without a certificate here, a TLS connection can only be meant for another controller.
-        may_be_rank = magic in _RANK_MAGICS or (self._mux.tls is None and magic.startswith(TLS_PREFIXES))
+        may_be_rank = magic in _RANK_MAGICS or (tls is None and magic.startswith(TLS_PREFIXES))
         if may_be_rank and self.divert(self.transport, head):
+            return True
+        if tls is None or is_encrypted(self.transport):
+            return False
+        if magic.startswith(TLS_PREFIXES):
+            tls.unwrap(self, head)
+            return True
+        return not self._mux.admit_plaintext(self)
+
+    def _drop_unserved(self, magic: bytes) -> None:
+        """Drop a connection for a channel that this run does not serve, or in an unknown protocol."""
+        if magic in RANK_CHANNELS:
+            self.drop(DropReason.UNSERVED_CHANNEL, f"the {RANK_CHANNELS[magic]} channel is not served in this run")
             return
-        if self._mux.tls is not None and not is_encrypted(self.transport):
-            if magic.startswith(TLS_PREFIXES):
-                self._mux.tls.unwrap(self, head)
-                return
-            if not self._mux.admit_plaintext(self):
-                return
-        self._mux.peek_deadlines.stop(self)
-        factory = self._mux.routes.get(magic)
-        name = RANK_CHANNELS.get(magic)
+        foreign = identify_protocol(magic)
+        self._mux.foreign_protocols[foreign.label] += 1
+        if self.peer not in self._mux.foreign_peers:
+            self._mux.foreign_peers.append(self.peer)
+        self.drop(DropReason.UNKNOWN_CHANNEL, foreign.reason)
+
+    def _admit_rank(self, magic: bytes) -> bool:
+        """Check the peer's user and reserve its descriptors. If either fails, end the connection and return False."""
+        name = RANK_CHANNELS[magic]
+        if not self._has_rank_rights():
+            if has_hung_up(self.transport):
+                # A closed socket has no known owner. It may be an agent's probe that has timed out.
+                self.count_close(DropReason.BEFORE_CHANNEL)
+                self.close()
+            else:
+                self.drop(DropReason.OTHER_USER, f"the {name} channel is restricted to the user who started the run")
+            return False
         # A forwarded connection needs a second descriptor for its backend.
         count = 1 if magic == STORE_MAGIC else 2
-        if factory is not None and name is not None:
-            if not self._has_rank_rights():
-                if has_hung_up(self.transport):
-                    # A closed socket has no known owner. It may be an agent's probe that has timed out.
-                    self.count_close(DropReason.BEFORE_CHANNEL)
-                    self.close()
-                    return
-                self.drop(DropReason.OTHER_USER, f"the {name} channel is restricted to the user who started the run")
-                return
-            refusal = self._mux.capacity.reserve(self, self.address, name, count)
-            if refusal is not None:
-                self._mux.on_channel_full(self, refusal)
-                self.drop(DropReason.CHANNEL_FULL, refusal)
-                return
-        if factory is not None:
-            channel = factory.buildProtocol(self)
-            self.attach_channel(channel)
-            channel.dataReceived(head)
-        elif name is not None:
-            self.drop(DropReason.UNSERVED_CHANNEL, f"the {name} channel is not served in this run")
-        else:
-            foreign = identify_protocol(magic)
-            self._mux.foreign_protocols[foreign.label] += 1
-            if self.peer not in self._mux.foreign_peers:
-                self._mux.foreign_peers.append(self.peer)
-            self.drop(DropReason.UNKNOWN_CHANNEL, foreign.reason)
+        refusal = self._mux.capacity.reserve(self, self.address, name, count)
+        if refusal is not None:
+            self._mux.on_channel_full(self, refusal)
+            self.drop(DropReason.CHANNEL_FULL, refusal)
+            return False
+        return True
 
     def _has_rank_rights(self) -> bool:
         if self._mux.one_user:  # noqa: SIM108
@@ -407,7 +344,3 @@ class Peeker:
         from flodl_tw.net.peer_rank import is_rank_process
 
         return is_rank_process(self.transport)
-
-    @property
-    def has_channel(self) -> bool:
-        return self._channel is not None

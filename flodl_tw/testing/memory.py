@@ -18,7 +18,7 @@ from zope.interface import implementer
 from flodl_tw.core.run.settings import AfterRun, RunSettings
 from flodl_tw.core.wire.join_client import ControllerMessage
 from flodl_tw.core.wire.messages import Hello
-from flodl_tw.mux.peeker import IChannel
+from flodl_tw.mux.interfaces import IChannel
 from flodl_tw.server import ControllerServer
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.testing.hosts import SimulatedClient, make_hello

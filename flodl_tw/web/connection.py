@@ -18,7 +18,8 @@ from zope.interface import implementer
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.limits import MAX_BODY, MAX_CHECK_BODY, MAX_HEAD, MAX_START_LINE
-from flodl_tw.mux.peeker import IChannel, Peeker
+from flodl_tw.mux.interfaces import IChannel
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net.sockets import limit_unsent_bytes
 from flodl_tw.util.timers import after
 from flodl_tw.web.in_flight import InFlightResponses

@@ -12,7 +12,8 @@ from zope.interface import implementer
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import IChannel, Peeker
+from flodl_tw.mux.interfaces import IChannel
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net.sockets import limit_unsent_bytes
 from flodl_tw.net.transports import IStream, send
 from flodl_tw.util.timers import create_loop

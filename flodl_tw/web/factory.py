@@ -10,7 +10,8 @@ from zope.interface import implementer
 from flodl_tw.controller.controller import Controller
 from flodl_tw.limits import MAX_LISTENERS, MAX_RESPONSES
 from flodl_tw.mux.factory import MuxFactory
-from flodl_tw.mux.peeker import IChannel, IChannelFactory, Peeker
+from flodl_tw.mux.interfaces import IChannel, IChannelFactory
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.storage.run_archive import RunArchive
 from flodl_tw.web.auth import JobIdentity
 from flodl_tw.web.notifier import EventNotifier

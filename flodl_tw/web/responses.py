@@ -13,7 +13,8 @@ from zope.interface import implementer
 
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.json_fields import encode_json
-from flodl_tw.mux.peeker import IChannel, Peeker
+from flodl_tw.mux.interfaces import IChannel
+from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net.peer_uid import is_same_user
 from flodl_tw.web.auth import PROXY_HEADERS, AuthRequest
 
