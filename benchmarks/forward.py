@@ -11,6 +11,7 @@ import shutil
 import socket
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ from benchmarks.shared import (
     Server,
     controller,
     raise_descriptor_limit,
+    run_server,
 )
 from flodl_tw.core.wire.framing import DATA_MAGIC
 
@@ -39,6 +41,7 @@ WORKLOADS = {
     "64 B echo, 64 clients": ("echo", 64, 64),
     "new connections, 16 clients": ("connect", 16, 64),
 }
+TWISTD_WITHOUT_SPLICE = "import os; del os.splice; from twisted.scripts.twistd import run; run()"
 HAPROXY_CONFIG = """
 global
     maxconn 400
@@ -82,6 +85,15 @@ def run_haproxy(directory: Path, backend: int) -> Iterator[Server]:
             yield Server(process, port_file, time.perf_counter())
 
 
+@contextlib.contextmanager
+def run_without_splice(directory: Path, flags: list[str]) -> Iterator[Server]:
+    """Run a controller that lacks ``os.splice``, and therefore forwards with paired Twisted transports."""
+    twistd = (sys.executable, "-c", TWISTD_WITHOUT_SPLICE, "-n", "--pidfile=", "--logfile=log")
+    plugin = ("flodl-controller", "--open-admission", "--interface=127.0.0.1", "--port=0", "--port-file=port")
+    with run_server(*twistd, *plugin, *flags, directory=str(directory)) as server:
+        yield server
+
+
 def run_load(load: Path, server: Server, workload: str, secs: float) -> tuple[float, float]:
     """Return operations per second, and the proxy's CPU seconds per operation."""
     cpu = server.cpu_secs()
@@ -108,6 +120,7 @@ def main() -> None:
     parser = BenchmarkParser(__doc__, smoke="--rounds=1 --secs=0.02")
     parser.add_argument("--rounds", type=int, default=3, help="samples per figure")
     parser.add_argument("--secs", type=float, default=0.5, help="how long each load lasts")
+    parser.add_argument("--transports", action="store_true", help="compare with paired Twisted transports, not HAProxy")
     add_against_option(parser)
     options = parser.parse_options()
     raise_descriptor_limit()
@@ -117,8 +130,11 @@ def main() -> None:
         load = directory / "forward_load"
         subprocess.run([find_program("cc"), "-O2", "-pthread", "-o", load, HERE / "forward_load.c"], check=True)
         backend = int(stack.enter_context(spawn(load)).stdout.readline())
-        servers = {"HAProxy": stack.enter_context(run_haproxy(directory, backend))}
         flags = [f"--{channel}=tcp:127.0.0.1:{backend}" for channel in ("data", "control")]
+        if options.transports:
+            servers = {"paired transports": stack.enter_context(run_without_splice(directory, flags))}
+        else:
+            servers = {"HAProxy": stack.enter_context(run_haproxy(directory, backend))}
         trees = stack.enter_context(export_trees(options.against))
         for name, tree in trees.items():
             servers[name] = stack.enter_context(controller(*flags, "--min-rank-start=100000", tree=tree))
