@@ -132,7 +132,8 @@ def _read_ssh_host(worker: Block, fields: WorkerFields, listed: ListedHost, *, h
     flags["-i"] = ssh.get("identity_file", YamlValue.as_str)
     ssh_options = [word for flag, value in flags.items() if value not in (None, "") for word in (flag, str(value))]
     ssh_options += [f"-o{item.as_nonblank_str()}" for item in ssh.get("options", YamlValue.items) or ()]
-    name, slots = worker.values["host"].as_str(), len(listed.devices or listed.ranks) or None
+    name = worker.values["host"].as_str()
+    slots = len(listed.devices or listed.ranks) or None
     # As in flodl, the file's own LD_LIBRARY_PATH takes its place.
     library = f"libtorch/{fields.arch}/lib" if fields.arch and "LD_LIBRARY_PATH" not in fields.environ else ""
     return SshHost(
@@ -274,7 +275,8 @@ def _read_listed_host(worker: Block) -> ListedHost:
 
 def _count_ranks(cluster: Block, hosts: Sequence[ListedHost]) -> SourcedValue | None:
     """Count the listed ranks, or else one per device. Return None if the count is unknown until the hosts join."""
-    ranks, devices = [host.ranks for host in hosts], [host.devices for host in hosts]
+    ranks = [host.ranks for host in hosts]
+    devices = [host.devices for host in hosts]
     count = sum(map(len, ranks))
     if count and not (all(ranks) and sorted(chain(*ranks)) == list(range(count))):
         problem = f"ranks must cover 0 to {count - 1} exactly once, with at least one per worker"

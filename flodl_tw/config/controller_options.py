@@ -10,7 +10,10 @@ from flodl_tw.core.run.coordinator import MIN_WORLD_SIZE, CoordinatorSettings
 from flodl_tw.core.run.settings import AfterRun, ForwardSettings, OnLoss, RoundSettings
 from flodl_tw.core.store.wire import StoreLimits
 
-_window, _rounds, _forwards, _store = WindowSettings(), RoundSettings(), ForwardSettings(), StoreLimits()
+_window = WindowSettings()
+_rounds = RoundSettings()
+_forwards = ForwardSettings()
+_store = StoreLimits()
 _coordinator = CoordinatorSettings(())
 
 WINDOW = Group("Join window")
@@ -212,8 +215,20 @@ CONTROLLER = Command(
     "Run a controller that forms a training world from the hosts that join it.",
     "--target-ranks 16 --token-file run.token",
     (
-        *(WINDOW, shared.RESTARTS, ELASTICITY, LIFECYCLE, NETWORK, shared.AUTHENTICATION, SECURITY),
-        *(COMPATIBILITY, shared.SIGNATURES, shared.LOGGING, EVENTS, TORCH_STORE, FLODL, FORWARDING),
+        WINDOW,
+        shared.RESTARTS,
+        ELASTICITY,
+        LIFECYCLE,
+        NETWORK,
+        shared.AUTHENTICATION,
+        SECURITY,
+        COMPATIBILITY,
+        shared.SIGNATURES,
+        shared.LOGGING,
+        EVENTS,
+        TORCH_STORE,
+        FLODL,
+        FORWARDING,
     ),
     common=(TARGET_RANKS, MIN_RANK_START, PORT, shared.TOKEN_FILE, shared.MAX_RESTARTS, CLUSTER),
 )

@@ -54,9 +54,12 @@ def _parse_command(options: OptionReader, command: str) -> tuple[str, ...]:
     if program is not None:
         return (os.path.abspath(program), *argv[1:])
     if not os.path.isfile(name):
-        problem, hint = "program not found", "use the path of the training program on this machine"
+        problem = "program not found"
+        hint = "use the path of the training program on this machine"
     elif os.access(name, os.X_OK):
-        problem, hint = "program not found on PATH", "put ./ before its name"
+        problem = "program not found on PATH"
+        hint = "put ./ before its name"
     else:
-        problem, hint = "the file is not executable", "run chmod +x on it"
+        problem = "the file is not executable"
+        hint = "run chmod +x on it"
     raise SettingError("--coordinator", format_value(argv[0]), problem, hint)

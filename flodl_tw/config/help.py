@@ -49,7 +49,8 @@ def format_overview() -> str:
 
 def list_sections(command: Command) -> dict[str, list[AnyOption]]:
     """Return the command's options by section title, the common ones first, and the rare and ignored ones last."""
-    sections, moved = {"Common options": list(command.common)}, (*command.common, *command.rare)
+    sections = {"Common options": list(command.common)}
+    moved = (*command.common, *command.rare)
     for group in command.groups:
         sections.setdefault(group.title, []).extend(item for item in group.options if item not in moved)
     sections["Rarely needed"] = list(command.rare)
@@ -93,5 +94,6 @@ def format_help(prog: str, command: Command, help_flags: str) -> str:
 def _format_row(syntax: str, text: str, default: str = "", *, indent: int = 28) -> str:
     width = min(max(shutil.get_terminal_size().columns, 60), 120) - indent - 1
     lines = textwrap.wrap(f"{text} (default: {default})" if default else text, width, break_on_hyphens=False)
-    head, newline = f"  {syntax}  ".ljust(indent), "\n" + " " * indent
+    head = f"  {syntax}  ".ljust(indent)
+    newline = "\n" + " " * indent
     return (head if len(head) == indent else f"  {syntax}{newline}") + newline.join(lines)

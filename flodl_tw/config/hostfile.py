@@ -66,8 +66,10 @@ def read_hostfile(path: str, option: str) -> list[SshHost]:
 
 def parse_hostfile(data: bytes, source: str) -> list[SshHost]:
     """Return the hosts in the file's order. Raise a SettingError that names the line of a mistake."""
-    hosts, first_lines = dict[str, SshHost](), dict[str, int]()
-    has_slots_key, has_repeats = set[str](), False
+    hosts: dict[str, SshHost] = {}
+    first_lines: dict[str, int] = {}
+    has_slots_key: set[str] = set()
+    has_repeats = False
     # Comments may be in any encoding.
     for number, line in enumerate(re.split(r"\r\n?|\n", data.decode(detect_encoding(data), "replace")), 1):
         # Concatenated files have a byte order mark in the middle.
@@ -80,7 +82,8 @@ def parse_hostfile(data: bytes, source: str) -> list[SshHost]:
         if words[1:]:
             has_slots_key.add(key)
         if (first := first_lines.setdefault(key, number)) != number:
-            earlier, has_repeats = hosts[key], True
+            earlier = hosts[key]
+            has_repeats = True
             host_slots = (earlier.slots or 1) + (host.slots or 1)
             # DeepSpeed and Open MPI also refuse a second slots=N.
             if key in has_slots_key or earlier.target.lower() != host.target.lower() or host_slots > MAX_DEVICES:
@@ -98,7 +101,8 @@ def _parse_line(words: list[str], location: str) -> SshHost:
     found = _COUNTED.fullmatch(words[0])
     if found is None:
         return SshHost(parse_target(words[0], location), words[0], _parse_slots(words[1:], location))
-    target, slots = (found[1] or "") + (found[2] or found[3]), parse_value(Integer(1), f"{location} slots", found[4])
+    target = (found[1] or "") + (found[2] or found[3])
+    slots = parse_value(Integer(1), f"{location} slots", found[4])
     hint = "write a number of ranks as HOST slots=N, and set a port in ~/.ssh/config"
     if slots == _SSH_PORT or slots > MAX_DEVICES:
         raise SettingError(location, format_value(words[0]), f"{slots} looks like a port, not a number of ranks", hint)

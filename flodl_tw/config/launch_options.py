@@ -103,19 +103,39 @@ NOT_INHERITED = frozenset({"nproc", "hosts", "master-addr", "run-id", "persist",
 
 
 _COMMON = (
-    *("nproc-per-node", "max-restarts", "hang-timeout", "warm-restart", "hostfile", "log-dir"),
-    *("nnodes", "rdzv-endpoint", "rdzv-id"),
+    "nproc-per-node",
+    "max-restarts",
+    "hang-timeout",
+    "warm-restart",
+    "hostfile",
+    "log-dir",
+    "nnodes",
+    "rdzv-endpoint",
+    "rdzv-id",
 )
 _RARE = (
-    *("rdzv-backend", "rdzv-conf", "run-path", "role", "shutdown-timeout", "stdin", "virtual-local-rank"),
-    *("log-line-prefix-template", "advertise", "libtorch", "nccl-version", "dataset-sig", "model-sig"),
-    *("store-max-bytes", "store-max-keys"),
+    "rdzv-backend",
+    "rdzv-conf",
+    "run-path",
+    "role",
+    "shutdown-timeout",
+    "stdin",
+    "virtual-local-rank",
+    "log-line-prefix-template",
+    "advertise",
+    "libtorch",
+    "nccl-version",
+    "dataset-sig",
+    "model-sig",
+    "store-max-bytes",
+    "store-max-keys",
 )
 
 
 def build_launch_command(*parents: Command) -> Command:
     """Return the command that accepts torchrun's options and those of ``parents``."""
-    inherited, seen = [], set(NOT_INHERITED)
+    inherited = []
+    seen = set(NOT_INHERITED)
     for group in (group for parent in parents for group in parent.groups):
         subset = Group(group.title)
         subset.options = [option for option in group.options if option.name not in seen]

@@ -20,8 +20,12 @@ class Option(Generic[Value, Default]):
     def __init__(
         self, name: str, kind: ValueType[Value], default: Default, text: str, default_help: str = "", short: str = ""
     ) -> None:
-        self.name, self.type, self.default = name, kind, default
-        self.help, self.default_help, self.short = text, default_help, short
+        self.name = name
+        self.type = kind
+        self.default = default
+        self.help = text
+        self.default_help = default_help
+        self.short = short
 
     @property
     def flags(self) -> tuple[str, ...]:

@@ -126,7 +126,8 @@ class Integer(ValueType[int]):
     hint = "correct the value"
 
     def __init__(self, minimum: int = 1, maximum: int = 1 << 31) -> None:
-        self.minimum, self.maximum = minimum, maximum
+        self.minimum = minimum
+        self.maximum = maximum
         self.limits = f"{minimum} to {maximum}"
 
     def parse(self, text: str) -> int:

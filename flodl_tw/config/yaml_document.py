@@ -102,7 +102,8 @@ def _compose(text: str, start: Location) -> yaml.Node | None:
         line = text.count("\n", 0, error.position) + 1
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        problem, line = sanitize_text(f"{error.problem}", quoted=False), mark.line + 1 if mark else 1
+        problem = sanitize_text(f"{error.problem}", quoted=False)
+        line = mark.line + 1 if mark else 1
     except (ValueError, OverflowError):
         problem = "invalid escape sequence"
     else:

@@ -49,7 +49,9 @@ class Announcer:
         self.get_report_command: Callable[[], str] = hooks.get_report_command
         self.interruption = ""
         """Says which node's launcher received a signal, if the controller runs in that launcher."""
-        self._clock, self._run, self._build_report = clock, run, build_report
+        self._clock = clock
+        self._run = run
+        self._build_report = build_report
         self._shown: RunFailure | None = None
         """The latest round's stall or cause, as the hosts have printed it."""
         self._has_new_stall = False
@@ -74,7 +76,8 @@ class Announcer:
                 self._schedule_wait_notice()
             case events.WorldForming():
                 self._cancel_timer()
-                self._shown, self._told = None, set()
+                self._shown = None
+                self._told = set()
             case events.ProgressStalled():
                 self._has_new_stall = True
             case events.ProgressResumed():
@@ -116,7 +119,8 @@ class Announcer:
 
     def observe(self) -> None:
         """Act on the run's state after an evaluation."""
-        run, has_new_stall, self._has_new_stall = self._run, self._has_new_stall, False
+        run = self._run
+        has_new_stall, self._has_new_stall = self._has_new_stall, False
         # A stall that is already a hang is announced when it ends the round.
         if has_new_stall and (hangs := run.hangs) and hangs.stall and not hangs.is_hang_declared:
             self._shown = hangs.describe_stall()
@@ -129,7 +133,9 @@ class Announcer:
         """Return the summary of the run, which must have ended. The first call fixes it and sends it to the hosts."""
         if self._summary is None:
             self._cancel_timer()
-            self._summary, self._witnesses, self._told = self._create_summary(SUMMARY), None, set()
+            self._summary = self._create_summary(SUMMARY)
+            self._witnesses = None
+            self._told = set()
             self._send_once(self._summary)
         return self._summary
 
@@ -153,7 +159,8 @@ class Announcer:
         if self.interruption:
             return
         window = self._run.window
-        nodes, secs = window.torchrun.nodes, window.countdowns()[1]
+        nodes = window.torchrun.nodes
+        secs = window.countdowns()[1]
         missing = 0 if nodes is None else nodes.min_nodes - len(self._run.links)
         if nodes is None or missing <= 0 or secs is None:
             return
@@ -174,7 +181,8 @@ class Announcer:
 
     def _announce_silence(self, event: events.HostSilent | events.HostResponding) -> None:
         """Name a silent host and its return. If many hosts are silent at once, name only the first few."""
-        links, lines = self._run.links, [event.text]
+        links = self._run.links
+        lines = [event.text]
         if isinstance(event, events.HostResponding):
             if event.host not in self._named_silent:
                 return
@@ -194,7 +202,8 @@ class Announcer:
 
     def _announce_restart(self) -> None:
         run = self._run
-        ended, round_ = run.state.ended_rounds[-1], run.round
+        ended = run.state.ended_rounds[-1]
+        round_ = run.round
         assert round_ is not None
         if not isinstance(ended.reason, RunFailure):
             event = f"round {ended.round} ended" if ended.cause is RestartCause.OPERATOR else "restarting"
@@ -227,7 +236,8 @@ class Announcer:
 
     def _announce_end(self) -> None:
         run = self._run
-        round_, failure = run.round, run.state.failure
+        round_ = run.round
+        failure = run.state.failure
         if round_ is None or failure is None or failure.kind is FailureKind.STOPPED:
             self.finish()
             return

@@ -123,7 +123,9 @@ class Controller:
     def record_job(self, job_id: str, command: tuple[str, ...], script: str | None) -> None:
         """Name the launcher's job in the current run's report."""
         report = self.reporter.report
-        report.job_id, report.command, report.script = job_id, command, script
+        report.job_id = job_id
+        report.command = command
+        report.script = script
 
     def record_signal(self, name: str, host: str, *, is_stop: bool) -> None:
         """Record that the launcher on ``host`` received a signal. The failures that follow a stop are not blamed."""
@@ -199,7 +201,8 @@ class Controller:
             self.schedule_evaluation()
             return
         self.run.window.open()
-        self.reporter, self.started_at = ReportBuilder(self.clock.seconds()), self.journal.wall_clock()
+        self.reporter = ReportBuilder(self.clock.seconds())
+        self.started_at = self.journal.wall_clock()
         window = self.settings.window
         # A launched job's nodes bring its size with them.
         is_launched = self.settings.required_run_id is not None
@@ -284,7 +287,9 @@ class Controller:
         self._evaluation_call = None
         self._evaluate()
         self._start_checks()
-        run, formed, ended = self.run, self._formed, self._ended
+        run = self.run
+        formed = self._formed
+        ended = self._ended
         if run.is_over and self._rearm:
             self._start_next_run(run)
         self._notify(run, formed, ended)
@@ -293,14 +298,16 @@ class Controller:
 
     def _start_checks(self) -> None:
         """Start the current round's startup checks and its examiner, once."""
-        run, last = self.run, self._checks
+        run = self.run
+        last = self._checks
         if run.state.closed_phase is not Phase.TRAINING or run.round is None or (last and last.round is run.round):
             return
         # Imported here to keep them out of the startup time.
         from flodl_tw.controller.host_examiner import HostExaminer
         from flodl_tw.controller.startup_checks import StartupChecks
 
-        publish, reported = partial(self.journal.publish, run.run_id), last.reported if last else set()
+        publish = partial(self.journal.publish, run.run_id)
+        reported = last.reported if last else set()
         self._checks = StartupChecks(
             self.clock, self.requests, run, run.round, publish, self.schedule_evaluation, reported
         )

@@ -56,8 +56,12 @@ class FailoverService(Service):
     """
 
     def __init__(self, controller: Controller, store: IRunStore, disk: FileIoExecutor) -> None:
-        self._controller, self._clock, self._store, self._disk = controller, controller.clock, store, disk
-        self._is_dirty = self._is_urgent = False
+        self._controller = controller
+        self._clock = controller.clock
+        self._store = store
+        self._disk = disk
+        self._is_dirty = False
+        self._is_urgent = False
         self._writing_since: float | None = None
         self._saved_at = -math.inf
         self._timer: PendingCall | None = None
@@ -130,9 +134,12 @@ class FailoverService(Service):
             self._timer = after(self._clock, secs, self._save)
 
     def _save(self) -> None:
-        self._timer, self._is_dirty, self._writing_since = None, False, self._clock.seconds()
+        self._timer = None
+        self._is_dirty = False
+        self._writing_since = self._clock.seconds()
         self._is_urgent = False
-        controller, run = self._controller, self._controller.run
+        controller = self._controller
+        run = self._controller.run
         sessions, commit = self.registry.capture(run.round)
         record = Record(
             self.registry.epoch,
@@ -151,7 +158,8 @@ class FailoverService(Service):
         return None
 
     def _finish_save(self, commit: Callable[[], None], error: str | None) -> None:
-        self._writing_since, self._saved_at = None, self._clock.seconds()
+        self._writing_since = None
+        self._saved_at = self._clock.seconds()
         self._report(error)
         if error is not None:
             self._schedule_save(RETRY_SECS)
@@ -184,7 +192,8 @@ def _start_epoch(store: IRunStore) -> Record:
         record = replace(record, epoch=record.epoch + 1)
         store.save(encode_record(record))
     except RecordError as error:
-        problem, hint = str(error), "stop all agents and remove the file"
+        problem = str(error)
+        hint = "stop all agents and remove the file"
         if not isinstance(error, DamagedRecordError):
             hint = f"use the release that wrote it, or {hint}"
     except OSError as error:

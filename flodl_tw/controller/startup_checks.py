@@ -139,7 +139,8 @@ class StartupChecks:
         return await collect_replies(requests, Listeners.from_json)
 
     async def _connect(self, hosts: Mapping[str, Listeners], error: str) -> Finding | None:
-        send, members = self.requests.send, self._members
+        send = self.requests.send
+        members = self._members
         requests = {
             attempt: send(self.run, members[attempt.source], "connect", address=attempt.address, port=attempt.port)
             for attempt in plan_attempts(hosts)

@@ -23,9 +23,19 @@ _RESERVED = frozenset({"FLODL_JOIN_TOKEN", *GPU_MASK_VARIABLES, *SYSTEMD_VARIABL
 _RESERVED_PREFIXES = ("FLODL_INTERNAL_", "FLODL_TW_")
 _TORCHRUN = frozenset(
     {
-        *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
-        *("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_ERROR_FILE"),
-        *("TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS"),
+        "RANK",
+        "LOCAL_RANK",
+        "WORLD_SIZE",
+        "LOCAL_WORLD_SIZE",
+        "GROUP_RANK",
+        "GROUP_WORLD_SIZE",
+        "ROLE_NAME",
+        "ROLE_RANK",
+        "ROLE_WORLD_SIZE",
+        "TORCHELASTIC_RUN_ID",
+        "TORCHELASTIC_ERROR_FILE",
+        "TORCHELASTIC_RESTART_COUNT",
+        "TORCHELASTIC_MAX_RESTARTS",
     }
 )
 """The variables that torchrun and the agent set for each rank."""
@@ -35,13 +45,31 @@ _LAUNCHER = frozenset(
     {
         *_TORCHRUN,
         "NODE_RANK",
-        *("SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_NPROCS", "SLURM_GTIDS", "SLURM_LAUNCH_NODE_IPADDR"),
-        *("MPI_LOCALRANKID", "MPI_LOCALNRANKS", "ALPS_APP_PE", "FLUX_TASK_RANK", "FLUX_TASK_LOCAL_ID"),
+        "SLURM_PROCID",
+        "SLURM_LOCALID",
+        "SLURM_NODEID",
+        "SLURM_NPROCS",
+        "SLURM_GTIDS",
+        "SLURM_LAUNCH_NODE_IPADDR",
+        "MPI_LOCALRANKID",
+        "MPI_LOCALNRANKS",
+        "ALPS_APP_PE",
+        "FLUX_TASK_RANK",
+        "FLUX_TASK_LOCAL_ID",
     }
 )
 _LAUNCHER_PREFIXES = (
-    *("SLURM_STEP", "SLURM_TASK", "SLURM_NTASKS", "SLURM_SRUN_COMM_"),
-    *("OMPI_", "PMI_", "PMIX_", "MV2_COMM_WORLD_", "PALS_", "JSM_NAMESPACE_", "TORCHELASTIC_"),
+    "SLURM_STEP",
+    "SLURM_TASK",
+    "SLURM_NTASKS",
+    "SLURM_SRUN_COMM_",
+    "OMPI_",
+    "PMI_",
+    "PMIX_",
+    "MV2_COMM_WORLD_",
+    "PALS_",
+    "JSM_NAMESPACE_",
+    "TORCHELASTIC_",
 )
 """Per-process variables of other launchers. A rank would mistake inherited values for its own."""
 _TUNING_PREFIXES = ("OMPI_MCA_", "PMIX_MCA_")

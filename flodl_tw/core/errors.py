@@ -15,7 +15,9 @@ class SettingError(ValueError):
     def __init__(self, name: str, value: object, limit: str, way_out: str) -> None:
         setting = f"{name} {value}".rstrip()
         super().__init__(f"{setting}: {limit}; {way_out}")
-        self.name, self.limit, self.way_out = name, limit, way_out
+        self.name = name
+        self.limit = limit
+        self.way_out = way_out
 
 
 class TemporaryError(Exception):

@@ -168,7 +168,8 @@ def describe_rounds(
     ``ended`` holds (round, lines of its cause, seconds into the run), and ``waiting`` holds (host, rank count).
     A cause's details are omitted if an earlier round or ``shown`` has them all.
     """
-    lines, known = [], set(shown)
+    lines = []
+    known = set(shown)
     if ended:
         budget = "no limit" if left is None else f"{left} left"
         lines.append(f"round {number}; {format_count(restarts, 'restart')} after a failure, {budget}")

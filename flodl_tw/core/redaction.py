@@ -153,7 +153,8 @@ def _find_secrets(text: str) -> list[_Span]:
 
 def _find_named_values(text: str) -> Iterator[_Span]:
     """Yield the positions of secrets in text such as ``NAME=VALUE``, ``"NAME": "VALUE"`` and ``--NAME VALUE``."""
-    value_pattern, end = re.compile(_VALUE), 0
+    value_pattern = re.compile(_VALUE)
+    end = 0
     for found in re.finditer(_ASSIGNMENT, text):
         if found.start() < end:
             continue
@@ -169,7 +170,8 @@ def _find_named_values(text: str) -> Iterator[_Span]:
 def _is_named_secret(before: str, separator: str, value: str, *, is_quoted: bool) -> bool:
     """Return whether ``value`` is a secret. ``before`` is the text that ends with its name."""
     name = re.split(r"[^\w.-]", before)[-1]
-    is_option, operator = name.startswith("--"), separator.strip()
+    is_option = name.startswith("--")
+    operator = separator.strip()
     if not value or value.startswith(REDACTED) or (operator in ("", ",") and not is_option):
         return False
     if is_quoted and value.startswith((")", ", ", " + ")):
@@ -188,7 +190,8 @@ def _is_named_secret(before: str, separator: str, value: str, *, is_quoted: bool
 
 
 def _replace(text: str, spans: Iterable[_Span]) -> str:
-    parts, position = [], 0
+    parts = []
+    position = 0
     for start, end in sorted(spans):
         if start >= position:
             parts += [text[position:start], REDACTED]

@@ -10,8 +10,21 @@ from enum import Enum, auto
 from typing import Final
 
 KEYWORDS: Final = (
-    *("key", "token", "secret", "password", "passwd", "passphrase", "pass", "pwd", "pw", "pat", "auth"),
-    *("credential", "credentials", "connection_string", "connectionstring"),
+    "key",
+    "token",
+    "secret",
+    "password",
+    "passwd",
+    "passphrase",
+    "pass",
+    "pwd",
+    "pw",
+    "pat",
+    "auth",
+    "credential",
+    "credentials",
+    "connection_string",
+    "connectionstring",
 )
 """The name of a secret ends with one of these."""
 

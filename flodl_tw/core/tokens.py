@@ -47,7 +47,8 @@ class ReloadableToken:
         if self.read is None:
             return self.token
         try:
-            self.token, self._last_error = self.read(), ""
+            self.token = self.read()
+            self._last_error = ""
         except SettingError as error:
             if str(error) != self._last_error:
                 self._last_error = str(error)

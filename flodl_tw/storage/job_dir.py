@@ -152,7 +152,8 @@ class JobDirectory:
 
     def read_records(self, warn: Callable[[str], None]) -> list[JobRecord]:
         """Return the usable records, newest first, and report the others through ``warn``."""
-        records, job_ids = [], []
+        records = []
+        job_ids = []
         try:
             self.check_private()
             job_ids = self._list_ids()

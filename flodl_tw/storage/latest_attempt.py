@@ -28,7 +28,8 @@ class Attempt(NamedTuple):
 
 def write_attempt(directory: JobDirectory, attempt: Attempt) -> None:
     """Replace the record, or raise OSError. The command's result does not replace a later command's record."""
-    report, path = attempt.report, directory.path / NAME
+    report = attempt.report
+    path = directory.path / NAME
     directory.create()
     if report.result != RUNNING and (latest := read_attempt(directory)) and latest.report.began_at > report.began_at:
         return

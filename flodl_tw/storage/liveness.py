@@ -68,7 +68,8 @@ def check_writer(writer: Fields) -> tuple[str, str | None]:
     last = f"last recorded {format_duration(age)} ago on {writer.get_str('hostname')}"
     if _has_rebooted(writer):
         return CUT_OFF, f"its machine has rebooted; {last}"
-    machine, ticks = writer.values.get("machine"), writer.values.get("start_ticks")
+    machine = writer.values.get("machine")
+    ticks = writer.values.get("start_ticks")
     if machine is None or ticks is None or machine != identify_machine():
         guess = "is probably still running" if age < STALE_SECS else "probably ended without a result"
         return UNKNOWN, f"{last}, so it {guess}; its process cannot be checked from here"

@@ -53,7 +53,8 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
         if not isinstance(error, FileNotFoundError):
             warn(f"{path} is unusable ({error}); showing only what the run's events contain")
         report = _replay_events(run.with_suffix(".jsonl"), warn)
-        result, reason = UNKNOWN, "no result is recorded: the run is still active, or its controller was killed"
+        result = UNKNOWN
+        reason = "no result is recorded: the run is still active, or its controller was killed"
     else:
         if report.stop is not None and report.is_stopping and result == CUT_OFF:
             report.stop = replace(report.stop, state=CUT_OFF)
@@ -64,10 +65,12 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
                 if RunEnded.NAME in read_text(run.with_suffix(".jsonl")):
                     replayed = _replay_events(run.with_suffix(".jsonl"), warn)
                     if replayed.result != RUNNING:
-                        result, reason = replayed.result, replayed.reason
+                        result = replayed.result
+                        reason = replayed.reason
                         report.is_aborted = replayed.is_aborted
     if report.result == RUNNING:
-        report.result, report.reason = result, reason
+        report.result = result
+        report.reason = reason
     for entry in report.rounds:
         if entry.result == RUNNING:
             entry.result = result if entry is report.rounds[-1] and result in (RUNNING, CUT_OFF) else UNKNOWN
@@ -102,7 +105,9 @@ def read_job_report(directory: JobDirectory, job: JobRecord, warn: Callable[[str
 
 
 def _replay_events(path: Path, warn: Callable[[str], None]) -> Report:
-    builder, now, damaged = None, 0.0, 0
+    builder = None
+    now = 0.0
+    damaged = 0
     for line in filter(str.strip, read_text(path).splitlines()):
         try:
             event = Fields(decode_object(line, "the line"))

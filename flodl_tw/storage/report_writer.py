@@ -54,21 +54,25 @@ def _add_output(entry: RoundReport, rank: int, host: str, tail: OutputTail, erro
     # Keep only the final state of a progress bar, whose redraws would displace all other lines.
     data = b"\n".join(line.rstrip(b"\r").rpartition(b"\r")[2] for line in data.split(b"\n"))
     lines = format_lines(data, f"[{host}:r{rank}] ")
-    entry.output_rank, entry.output = rank, _shorten(lines[-MAX_OUTPUT_LINES:])
+    entry.output_rank = rank
+    entry.output = _shorten(lines[-MAX_OUTPUT_LINES:])
     if entry.rank != rank or error is None:
         return
     lines = [re.sub(r"^\[rank[0-9]+\]: ", "", line) for line in lines]
     for index in reversed(find_headers(lines)):
-        frames, lines = parse_frames(lines[index:]), lines[:index]
+        frames = parse_frames(lines[index:])
+        lines = lines[:index]
         # The rank may have printed other tracebacks, and survived them.
         if any(f"{frame.file}:{frame.line} in " in error.line for frame in frames):
-            entry.stack_rank, entry.stack = rank, _shorten(limit_frames(frames[::-1])[::-1])
+            entry.stack_rank = rank
+            entry.stack = _shorten(limit_frames(frames[::-1])[::-1])
             return
 
 
 def _add_stacks(entry: RoundReport, groups: StackGroups) -> None:
     found = [(sorted(group.ranks), group.stack.frames, group.handled) for group in groups.sort() if group.stack]
-    entry.stacks, entry.omitted_stacks = [], max(0, len(found) - MAX_STACKS)
+    entry.stacks = []
+    entry.omitted_stacks = max(0, len(found) - MAX_STACKS)
     # The last group is the largest, and shows where the other ranks are waiting.
     del found[MAX_STACKS - 1 : -1]
     for ranks, frames, handled in found:
@@ -84,11 +88,14 @@ class ReportWriter:
     """
 
     def __init__(self, controller: Controller, directory: Path, disk: FileIoExecutor) -> None:
-        self._controller, self._directory, self._disk = controller, directory, disk
+        self._controller = controller
+        self._directory = directory
+        self._disk = disk
         if controller.run.is_resumable:
             with suppress(OSError, ValueError):
                 earlier = Report.from_json(read_saved(directory / controller.run.run_id))
-                earlier.result, earlier.reason = RUNNING, None
+                earlier.result = RUNNING
+                earlier.reason = None
                 controller.resume_report(earlier)
         self._builder = controller.reporter
         self._loop = create_loop(controller.clock, self._refresh)
@@ -99,7 +106,8 @@ class ReportWriter:
         self._unsaved: dict[Path, str] = {}
         self._saved: dict[str, object] | None = None
         """The contents of ``ID.report``, unless writing it failed."""
-        self._saved_at = self._changed_at = 0.0
+        self._saved_at = 0.0
+        self._changed_at = 0.0
 
     def record(self, payload: events.RunEvent) -> None:
         if self._builder is not self._controller.reporter:
@@ -117,8 +125,12 @@ class ReportWriter:
         elif type(payload) is events.ProgressStalled:
             Deferred.fromCoroutine(self._fetch_stacks(rounds[-1], payload.rank))
         elif type(payload) is events.ProgressResumed:
-            self._stall, entry = None, rounds[-1]
-            entry.stack_rank, entry.stack, entry.stacks, entry.omitted_stacks = None, (), [], 0
+            self._stall = None
+            entry = rounds[-1]
+            entry.stack_rank = None
+            entry.stack = ()
+            entry.stacks = []
+            entry.omitted_stacks = 0
             self._save_change()
 
     def save(self) -> None:
@@ -162,7 +174,8 @@ class ReportWriter:
             return
         entry = self._builder.report.rounds[-1]
         rank = entry.stack_rank or 0
-        member, tail = run.round.progress.find_member(rank), self._tails.get(rank) or OutputTail()
+        member = run.round.progress.find_member(rank)
+        tail = self._tails.get(rank) or OutputTail()
         self._tails = {rank: tail}
         with suppress(*REPLY_ERRORS):
             reply = await self._controller.requests.send(run, member, "output", rank, tail.end)
@@ -183,7 +196,8 @@ class ReportWriter:
 
     def _save_change(self) -> None:
         """Save the whole report, and save more often for a while."""
-        self._saved, self._changed_at = None, self._controller.clock.seconds()
+        self._saved = None
+        self._changed_at = self._controller.clock.seconds()
         self._save()
 
     def _save(self) -> None:
@@ -192,10 +206,12 @@ class ReportWriter:
         self._collect_uploads()
         if self._stall is not None:
             _add_stacks(*self._stall)
-        self._saved_at, saved = self._controller.clock.seconds(), self._saved
+        self._saved_at = self._controller.clock.seconds()
+        saved = self._saved
         report = self._builder.build(self._saved_at)
         current = {**report.as_json(), "writer": describe_writer(self._controller.journal.wall_clock())}
-        run, text = self._directory / report.run_id, json.dumps(current)
+        run = self._directory / report.run_id
+        text = json.dumps(current)
         # Earlier releases read only the whole report, so prefer it unless it is much larger.
         if saved is not None and 2 * len(update := json.dumps(build_update(saved, current))) < len(text):
             self._submit(run.with_suffix(UPDATE_SUFFIX), update)

@@ -264,7 +264,8 @@ class RunArchive(Service):
         self._event_file.write(*lines)
 
     def _save(self, summary: Summary) -> None:
-        path, text = self._path(summary["run_id"], "json"), json.dumps(_redact(summary)) + "\n"
+        path = self._path(summary["run_id"], "json")
+        text = json.dumps(_redact(summary)) + "\n"
         self._submit_essential(path, lambda: self._replace(path, text))
 
     def _submit_essential(self, path: Path, work: Callable[[], None]) -> None:

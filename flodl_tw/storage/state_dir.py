@@ -46,7 +46,8 @@ def default_state_dir(environ: Mapping[str, str]) -> Path:
 
 def load_state_token(directory: Path, port: int) -> tuple[bytes, Path]:
     """Return the token in a locked state directory and its path, generating it on first use."""
-    path, legacy_path = directory / "token", directory.parent / str(port) / "token"
+    path = directory / "token"
+    legacy_path = directory.parent / str(port) / "token"
     if not os.path.lexists(path) and os.path.lexists(legacy_path):
         # Earlier releases named the directory after the port only.
         path = legacy_path

@@ -90,7 +90,9 @@ class ThreadedFileIoExecutor(FileIoExecutor):
         self._wake_timer: IDelayedCall | None = None
         self._append_times: deque[float] = deque(maxlen=BURST_APPENDS)
         self._thread: threading.Thread | None = None
-        self._is_running = self._finished = self._is_abandoned = False
+        self._is_running = False
+        self._finished = False
+        self._is_abandoned = False
         self._current_job: tuple[object, float] | None = None
         """The path and start time of the running job."""
         self._merged_jobs = 0
@@ -118,7 +120,8 @@ class ThreadedFileIoExecutor(FileIoExecutor):
             super().append(path, write, lines)
             return
         # After each system call, the thread takes the GIL from the reactor. In a burst, make fewer and larger writes.
-        now, times = self._clock.seconds(), self._append_times
+        now = self._clock.seconds()
+        times = self._append_times
         is_burst = len(times) == BURST_APPENDS and now - times[0] < 1
         times.append(now)
         self._enqueue(_Job(path, write, lines), BURST_DELAY_SECS if is_burst else 0)
@@ -217,7 +220,8 @@ class ThreadedFileIoExecutor(FileIoExecutor):
                 )
         elif self._stalled_path is not None:
             _log.warn("{path} is responding again; writes lost: {count}", path=self._stalled_path, count=self._dropped)
-            self._stalled_path, self._dropped = None, 0
+            self._stalled_path = None
+            self._dropped = 0
         else:
             self._report_dropped()
 

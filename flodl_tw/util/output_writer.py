@@ -42,17 +42,24 @@ class OutputWriter:
     ) -> None:
         self.broken: dict[int, OSError] = {}
         self.written = 0
-        self._pause, self._resume, self.from_thread = pause, resume, from_thread
-        self._on_error, self._on_recovery = on_error, on_recovery
+        self._pause = pause
+        self._resume = resume
+        self.from_thread = from_thread
+        self._on_error = on_error
+        self._on_recovery = on_recovery
         self._failing: set[int] = set()
-        self._high, self._low = high, low
+        self._high = high
+        self._low = low
         self._changed = threading.Condition()
         """Guards the attributes below."""
         self._destinations: dict[int, object] = {}
         self._queues: dict[object, SimpleQueue[Callable[[], None]]] = {}
         self._queued = 0
         # Only the reactor thread changes _paused, so a stale resume cannot undo a newer pause.
-        self._paused = self._is_resume_pending = self._closing = self._is_stopped = False
+        self._paused = False
+        self._is_resume_pending = False
+        self._closing = False
+        self._is_stopped = False
 
     def retry(self, fd: int) -> None:
         """Accept data again for a descriptor that failed."""

@@ -35,7 +35,8 @@ class StderrLine:
 
     def encode(self, text: str) -> bytes:
         """Return ``text`` as a line of its own."""
-        start, self._is_unfinished = "\n" if self._is_unfinished else "", False
+        start = "\n" if self._is_unfinished else ""
+        self._is_unfinished = False
         return f"{start}{text}\n".encode("utf-8", "backslashreplace")
 
 

@@ -111,9 +111,11 @@ def find_unreachable(hosts: Mapping[str, Listeners], results: Mapping[Attempt, s
     if first is None:
         return None
     source, target, address, port = first
-    listeners, result = hosts[target], results[first]
+    listeners = hosts[target]
+    result = results[first]
     backends = _list_backends(listeners, address)
-    endpoint, control = listeners.endpoints[backends[0]], listeners.endpoints.get(CONTROL)
+    endpoint = listeners.endpoints[backends[0]]
+    control = listeners.endpoints.get(CONTROL)
     problem = f"host {source!r} cannot connect to host {target!r} at {address} on {endpoint.interface}"
     others = _format_others([target, *(attempt.target for attempt in failed)])
     if result != LOCAL:

@@ -48,10 +48,12 @@ class GroupCounters:
         self._totals: dict[int, int] = {}
 
     def update(self, samples: Samples) -> None:
-        previous, self._ranges = self._ranges, _find_ranges(samples)
+        previous = self._ranges
+        self._ranges = _find_ranges(samples)
         self._comparable &= self._ranges.keys()
         self._drifting &= self._ranges.keys()
-        old_totals, self._totals = self._totals, {rank: sum(each.counters.values()) for rank, each in samples.items()}
+        old_totals = self._totals
+        self._totals = {rank: sum(each.counters.values()) for rank, each in samples.items()}
         paused = (sample for rank, sample in samples.items() if self._totals[rank] == old_totals.get(rank))
         with_paused_rank = {group for sample in paused for group in sample.counters}
         for group, (low, high) in self._ranges.items():
@@ -105,7 +107,8 @@ class StragglerDetector:
         if self._samples < STRAGGLER_SAMPLES:
             return
         ranks = sorted(range(world_size), key=self._behind.__getitem__)
-        worst, median = self._behind[ranks[-1]], self._behind[ranks[(world_size - 1) // 2]]
+        worst = self._behind[ranks[-1]]
+        median = self._behind[ranks[(world_size - 1) // 2]]
         self.share = round(worst / self._samples, 2)
         self.rank = ranks[-1] if self.share >= MIN_STRAGGLER_SHARE and worst >= MIN_STRAGGLER_RATIO * median else None
         self._behind.clear()

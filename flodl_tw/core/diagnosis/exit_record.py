@@ -32,7 +32,8 @@ class ExitRecord:
         """The reason for the exit, if the record shows one."""
         if self.handled is None:
             return self.call if self.message else None
-        message, handled = self.message, self.handled.message
+        message = self.message
+        handled = self.handled.message
         # runpy exits with the interpreter's path followed by the exception's message.
         is_repeated = message in handled or (bool(handled) and message.endswith(f": {handled}"))
         return self.handled.with_remark("" if is_repeated else f"exit message: {self.message}")

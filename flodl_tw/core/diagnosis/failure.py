@@ -170,7 +170,8 @@ class RunFailure:
     def _format_cause(self) -> str:
         if self.is_from_rank and self.detail:
             return self.detail
-        template, status = _TEMPLATES.get(self.kind, "{detail}"), format_exit_code(self.exit_code or 0)
+        template = _TEMPLATES.get(self.kind, "{detail}")
+        status = format_exit_code(self.exit_code or 0)
         return template.format(host=self.host, rank=self.rank, detail=self.detail, status=status)
 
 

@@ -19,7 +19,12 @@ from flodl_tw.core.diagnosis.xid import CLEANUP, Severity, look_up_xid
 from flodl_tw.core.formatting import format_count, format_duration, join_truncated
 from flodl_tw.core.wire.host_changes import COUNTED, Change, ChangeKind
 
-GPU, LINK, INFINIBAND, MEMORY, DISK = SOURCES = ("gpu", "link", "infiniband", "memory", "disk")
+GPU: Final = "gpu"
+LINK: Final = "link"
+INFINIBAND: Final = "infiniband"
+MEMORY: Final = "memory"
+DISK: Final = "disk"
+SOURCES: Final = (GPU, LINK, INFINIBAND, MEMORY, DISK)
 MAX_FAULTS: Final = 16
 MAX_NOTES: Final = 4
 MAX_LISTED_HOSTS: Final = 3
@@ -126,7 +131,8 @@ class HostFault:
 
     @property
     def hint(self) -> str:
-        fix, identity = self.verdict.hint, ""
+        fix = self.verdict.hint
+        identity = ""
         if len(self.uuids) == len(self.hosts) == 1 and fix == _RESET:
             fix = f"run nvidia-smi --gpu-reset -i {self.uuids[0]}"
         elif self.uuids:
@@ -214,7 +220,8 @@ def judge_changes(
     # A direct cable goes down at both ends, and a switch takes all its hosts with it.
     shared = {source for source, hosts in faulty.items() if len(hosts) > max(1, len(changes) / 2)}
     faults = [replace(fault, is_shared=fault.is_cause and fault.verdict.source in shared) for fault in faults]
-    severities, kinds = list(Severity), list(VERDICTS)
+    severities = list(Severity)
+    kinds = list(VERDICTS)
     faults.sort(
         key=lambda fault: (
             severities.index(fault.verdict.severity),
@@ -267,7 +274,8 @@ def _can_explain(fault: HostFault, failure: RunFailure) -> bool:
     """Return whether a fault can be the failure's cause. A round can last days, so the two may be unrelated."""
     if not fault.is_cause or is_script_error(failure):
         return False
-    culprit, has_gpu_failed = find_culprit(failure), Symptom.DEVICE in failure.symptoms
+    culprit = find_culprit(failure)
+    has_gpu_failed = Symptom.DEVICE in failure.symptoms
     if fault.verdict.source in NETWORK_SOURCES:
         # A link that is down makes ranks wait or lose their peers. It does not make one of them crash or stay busy.
         return (culprit is None or bool(failure.symptoms & CONNECT_SYMPTOMS)) and not has_gpu_failed

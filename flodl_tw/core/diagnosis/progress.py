@@ -43,7 +43,10 @@ class WorldProgress:
         """The last ``elapsed_secs`` at which all ranks were monitored, or one had finished or was in a debugger."""
         self.has_started = False
         """Whether every monitored rank has issued a collective, and none is importing or compiling."""
-        self.elapsed_secs = self.pause_secs = self.longest_pause_secs = self.progressing_secs = 0.0
+        self.elapsed_secs = 0.0
+        self.pause_secs = 0.0
+        self.longest_pause_secs = 0.0
+        self.progressing_secs = 0.0
         self.series: deque[tuple[int, float]] = deque(maxlen=MAX_SERIES_POINTS)
         """Pairs of elapsed seconds and collectives per second."""
         self.groups = GroupCounters()
@@ -51,7 +54,10 @@ class WorldProgress:
         self._members = members
         self._has_debugger = False
         self._reported_at = -MAX_REPORT_GAP_SECS - 1
-        self._tick = self._highest_tick = self._tick_count = self._collectives = 0
+        self._tick = 0
+        self._highest_tick = 0
+        self._tick_count = 0
+        self._collectives = 0
         self._tick_started_at = 0.0
 
     def record(self, member: Member, report: ProgressReport, now: float) -> bool:
@@ -62,14 +68,16 @@ class WorldProgress:
         if report.first % RANKS_PER_REPORT or len(report.probes) != min(RANKS_PER_REPORT, member.size - report.first):
             raise ViolationError(f"a progress report from local rank {report.first} does not match the host's ranks")
         if report.states.strip("Tt"):  # At least one rank is not stopped.
-            gap, self._reported_at = now - self._reported_at, now
+            gap = now - self._reported_at
+            self._reported_at = now
             secs = gap if gap <= MAX_REPORT_GAP_SECS else 1
             self.elapsed_secs += secs
             self.pause_secs += secs
         is_new_tick = self._is_new_tick(report.tick)
         if is_new_tick:
             self._finish_tick()
-            self._tick, self._tick_started_at = report.tick, self.elapsed_secs
+            self._tick = report.tick
+            self._tick_started_at = self.elapsed_secs
             self._highest_tick = max(self._highest_tick, report.tick)
         self.reports[self._members[member][report.first]] = member, self.elapsed_secs, report
         if report.collectives:
@@ -116,7 +124,8 @@ class WorldProgress:
             self.monitored_at = self.elapsed_secs
         if not self.monitored_ranks:
             return
-        had_started, self.has_started = self.has_started, not (starting or idle)
+        had_started = self.has_started
+        self.has_started = not (starting or idle)
         if self.has_started and not had_started:
             # Exclude startup time from the pause. A rank in the UNKNOWN state has already been silent for 2 s.
             self.pause_secs = min(self.pause_secs, 2 if unknown else 1)

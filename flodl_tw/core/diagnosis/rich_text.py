@@ -20,7 +20,8 @@ def convert_tracebacks(lines: list[str]) -> list[str]:
         text = line.strip()
         if _TOP.fullmatch(line):
             # A log handler indents the box and the exception that follows it.
-            box, indent = [], line[: line.index("╭")]
+            box = []
+            indent = line[: line.index("╭")]
         elif box is not None and text.startswith("│"):
             box.append(text[1:].removesuffix("│").strip())
         elif box is not None and text.startswith("╰"):

@@ -151,7 +151,8 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
     crash = None
     location = NO_LOCATION
     if has_crashed and (faults := list(_FAULT.finditer(text))):
-        text, location = text[: faults[-1].start()], _locate_fault(faults[-1])
+        text = text[: faults[-1].start()]
+        location = _locate_fault(faults[-1])
         # The reason for an abort precedes the stacks.
         crash = None if faults[-1][1] == "Aborted" else _create_error(CRASH, faults[-1][1], location)
     lines = add_missing_headers(convert_tracebacks(_split_lines(text)))

@@ -33,7 +33,8 @@ class StderrTail:
         self._partial = b""
         self._crash_end: int | None = None
         """The offset in ``_text`` after the line that announces the crash."""
-        self._crashed, self._oldest = bytearray(), bytearray()
+        self._crashed = bytearray()
+        self._oldest = bytearray()
         self._stack = bytearray()
         """The stack that is being printed."""
         self._threads = 0
@@ -66,15 +67,18 @@ class StderrTail:
     def _add_line(self, line: bytes) -> None:
         if _FAULT.search(line):
             self._text.append(line)
-            self._crash_end, self._threads = self._text.end, 0
-            self._crashed, self._oldest = bytearray(), bytearray()
+            self._crash_end = self._text.end
+            self._threads = 0
+            self._crashed = bytearray()
+            self._oldest = bytearray()
         elif self.has_crash and (header := _HEADER.match(line)):
             self._threads += 1
             self._stack = bytearray(line)
             if header[1] == b"Thread":
                 self._oldest = self._stack
             else:
-                self._crashed, self._oldest = self._stack, bytearray()
+                self._crashed = self._stack
+                self._oldest = bytearray()
         elif not (self.has_crash and self._threads and _FRAME.match(line)):
             self._text.append(line)
         elif len(self._stack) + len(line) <= MAX_STACK_BYTES:

@@ -143,11 +143,13 @@ def parse_traceback(lines: Sequence[str], *, has_other_output: bool) -> PrintedE
     headers = find_headers(lines)
     last: PrintedException | None = None
     for (start, header), end in zip(headers.items(), [*headers, len(lines)][1:], strict=True):
-        previous, last = last, _parse_block(lines[start + 1 : end], has_other_output)
+        previous = last
+        last = _parse_block(lines[start + 1 : end], has_other_output)
         if last is None:
             continue
         if header["rank"]:
-            last.type, last.message = CHECKPOINT_ERROR, str(last)
+            last.message = str(last)  # This includes the original type.
+            last.type = CHECKPOINT_ERROR
         if previous is None:
             continue
         link = lines[start - 1]
@@ -155,9 +157,11 @@ def parse_traceback(lines: Sequence[str], *, has_other_output: bool) -> PrintedE
             last.callers = previous.callers or previous.frames
             last.is_remote = True
         elif link.startswith(_CAUSE) or (link.startswith(_CONTEXT) and _is_raised_by_handler(last, previous)):
-            last.cause, last.callers = previous, previous.callers
+            last.cause = previous
+            last.callers = previous.callers
         elif link.startswith(_CONTEXT):
-            last.context, last.callers = previous, previous.callers
+            last.context = previous
+            last.callers = previous.callers
     return last
 
 

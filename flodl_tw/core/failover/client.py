@@ -37,10 +37,14 @@ class ClientSession:
         """Functions that encode each frame, by sequence number. A resent frame needs the new connection's key."""
         self.terms: Lease | None = None
         """The lease for the WorldFormed that follows."""
-        self.round = self._ended_round = -1
-        """The last resumable round that started here, and the last one that the controller ended."""
-        self.is_aborted = self.is_closing = False
-        self._last_number = self._unanswered = 0
+        self.round = -1
+        """The last resumable round that started here."""
+        self._ended_round = -1
+        """The last resumable round that the controller ended."""
+        self.is_aborted = False
+        self.is_closing = False
+        self._last_number = 0
+        self._unanswered = 0
 
     @property
     def is_resumable(self) -> bool:
@@ -52,7 +56,8 @@ class ClientSession:
         return self.round > self._ended_round and not self.is_aborted
 
     def open(self, key: bytes) -> None:
-        self.key, self.connection = key, Connection.CONNECTED
+        self.key = key
+        self.connection = Connection.CONNECTED
 
     def enqueue(self, encode: Callable[[], bytes]) -> int:
         """Keep a frame until it is acknowledged, and return its sequence number."""
@@ -61,7 +66,8 @@ class ClientSession:
         return self._last_number
 
     def acknowledge(self, ack: Ack) -> None:
-        self.epoch, self._unanswered = ack.epoch, 0
+        self.epoch = ack.epoch
+        self._unanswered = 0
         self.unacknowledged = {number: each for number, each in self.unacknowledged.items() if number > ack.saved}
 
     def count_renewal(self) -> bool:
@@ -73,7 +79,8 @@ class ClientSession:
         return number > self.round and not self.is_closing
 
     def start_round(self, number: int) -> None:
-        self.round, self.round_kind = number, RoundKind.RESUMABLE
+        self.round = number
+        self.round_kind = RoundKind.RESUMABLE
 
     def end_round(self, number: int) -> bool:
         """Record a RoundEnded, and return False if it is a repeat."""
@@ -84,5 +91,6 @@ class ClientSession:
 
     def abort(self) -> bool:
         """Record an Abort, and return False if it is a repeat."""
-        is_first, self.is_aborted = not self.is_aborted, True
+        is_first = not self.is_aborted
+        self.is_aborted = True
         return is_first

@@ -120,7 +120,8 @@ class SessionRegistry:
         """Return the ``failover`` section of ``run.json``."""
         away = [host for session, host in self.awaited.items() if session.is_away]
         fenced = [session for session in self.awaited if session.is_fenced]
-        now, round_ = self.seconds(), run.latest_round
+        now = self.seconds()
+        round_ = run.latest_round
         return {
             "resume_timeout_secs": self.lease_secs,
             "epoch": self.epoch,

@@ -69,7 +69,8 @@ class HostSession:
         self.connection: SessionConnection | None = None
         self.renewed_at = owner.seconds()
         self._owner = owner
-        self._saved, self._saved_round_ended = state.received, state.round_ended
+        self._saved = state.received
+        self._saved_round_ended = state.round_ended
         self._close_reason = LinkCloseReason.SILENT
         self._aborted_at = math.inf
         """When the Abort that awaits a save was decided."""
@@ -114,7 +115,8 @@ class HostSession:
     def send_abort(self, reason: str) -> None:
         if self.state.abort_reason is not None:
             return
-        self.state.abort_reason, self._aborted_at = reason, self._owner.seconds()
+        self.state.abort_reason = reason
+        self._aborted_at = self._owner.seconds()
         if self.state.lease_secs:
             # Save first, so that the next controller cannot reach another result.
             self._owner.request_save()
@@ -144,7 +146,8 @@ class HostSession:
         """Move the session to a new, authenticated connection, and resend messages that the host may have missed."""
         self.disconnect()
         self.connection = connection
-        away_secs, round_ = int(self._owner.seconds() - self.renewed_at), self.run.round
+        away_secs = int(self._owner.seconds() - self.renewed_at)
+        round_ = self.run.round
         self.renew(sent_at)
         self._owner.update(self)
         if self.state.abort_reason is not None:
@@ -161,7 +164,8 @@ class HostSession:
 
     def detach(self, reason: LinkCloseReason) -> None:
         """Handle a closed connection."""
-        self.connection, self._close_reason = None, reason
+        self.connection = None
+        self._close_reason = reason
         if not self.state.lease_secs:
             self._leave_run(reason)
         elif reason is LinkCloseReason.PROTOCOL_ERROR:
@@ -193,7 +197,8 @@ class HostSession:
         self.state.round_ended = self._saved_round_ended = None
 
     def handle_goodbye(self) -> None:
-        self.state.may_have_ranks = self._may_lack_result = False
+        self.state.may_have_ranks = False
+        self._may_lack_result = False
         self._leave_run(LinkCloseReason.CLOSED)
 
     def handle_expired_lease(self) -> None:
@@ -260,7 +265,8 @@ class HostSession:
         self._leave_run(self._close_reason)
 
     def _leave_run(self, reason: LinkCloseReason) -> None:
-        member, self.member, self.state.is_released = self.member, None, False
+        member, self.member = self.member, None
+        self.state.is_released = False
         if self.state.lease_secs:
             self._owner.update(self)
             self._owner.request_save()

@@ -18,7 +18,9 @@ def capture_run(run: Run, started_at: float) -> RunRecord:
     """Return a copy that another thread can encode. It omits the token."""
     round_ = run.latest_round
     assert round_ is not None
-    exits, world, departing = round_.exits, round_.world, run.window.departing
+    exits = round_.exits
+    world = round_.world
+    departing = run.window.departing
     members = tuple(
         MemberRecord(
             member,
@@ -30,7 +32,8 @@ def capture_run(run: Run, started_at: float) -> RunRecord:
         for member in round_.members
     )
     waiting = tuple(member for member in run.links if member not in round_.members)
-    state, errors = run.state.copy(), dict(exits.errors)
+    state = run.state.copy()
+    errors = dict(exits.errors)
     state.session_salt = b""
     return RunRecord(
         state,
@@ -55,7 +58,8 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
     """Add the recorded members and their round to a run that was created from ``restore_state``."""
     for entry in record.members:
         run.window.restore_member(entry.member)
-    assignments, number = tuple(run.ledger.roster()), run.rounds.number - run.is_open
+    assignments = tuple(run.ledger.roster())
+    number = run.rounds.number - run.is_open
     world = World(
         assignments,
         record.salt,
@@ -68,7 +72,8 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
     )
     round_ = Round(world, None)
     round_.cause.restore(_restore_failure(record))
-    round_.is_preempted, run.ending.pending = record.is_preempted, record.final_failure
+    round_.is_preempted = record.is_preempted
+    run.ending.pending = record.final_failure
     round_.make_resumable()
     # Each session resends its assignment when its host reconnects.
     round_.unsent.clear()

@@ -143,7 +143,8 @@ class Ledger:
         return self.add(Member(offer, self.joined_ranks, now), is_spare=is_spare)
 
     def add(self, member: Member, *, is_spare: bool = False) -> Member:
-        offer, size = member.offer, member.size
+        offer = member.offer
+        size = member.size
         self._members[offer.hello.host] = member
         if offer.options.node_rank is not None:
             self.node_ranks[offer.options.node_rank] = member
@@ -282,12 +283,15 @@ Check = Callable[[Ledger, Offer, float], Refusal | None]
 def check_host(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
     host = offer.hello.host
     if not host.strip():
-        problem, hint = "is blank", "set a host name"
+        problem = "is blank"
+        hint = "set a host name"
     elif is_too_long(host):
-        problem, hint = f"has {len(host.encode())} bytes, the limit is {MAX_TEXT_BYTES}", "shorten it"
+        problem = f"has {len(host.encode())} bytes, the limit is {MAX_TEXT_BYTES}"
+        hint = "shorten it"
     elif not host.isprintable():
         # Covers control, invisible and bidirectional override characters.
-        problem, hint = "has unprintable characters", "remove them"
+        problem = "has unprintable characters"
+        hint = "remove them"
     else:
         return None
     return Refusal(RefusalCode.BAD_HOST, f"the host name {quote_name(host)} {problem}", hint)
@@ -310,7 +314,8 @@ def check_labels(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
 def check_has_devices(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
     if offer.hello.local_devices:
         return None
-    problem, hint = "offers no device", "make at least one visible to the agent"
+    problem = "offers no device"
+    hint = "make at least one visible to the agent"
     return Refusal(RefusalCode.NO_DEVICES, problem, hint, quote_name(offer.hello.host))
 
 
@@ -357,13 +362,15 @@ def build_constraint_check(constraint: Constraint[object]) -> Check:
         if offered is None or (expected := ledger.expected(constraint)) in (offered, None):
             return None
         setter = ledger.setter(constraint)
-        source, caveat = ledger.source(constraint), ""
+        source = ledger.source(constraint)
+        caveat = ""
         if setter is not None:
             source = f"{quote_name(setter.host)} (the first to report it)"
             if ledger.holders(constraint) == 1:
                 # Stopping that host helps only if no other member shares its value.
                 caveat = format_setter_hint(setter.host)
-        host, wanted = quote_name(offer.hello.host), quote_value(expected)
+        host = quote_name(offer.hello.host)
+        wanted = quote_value(expected)
         hint = constraint.hint.format(host=host, expected=wanted)
         problem = f"has {constraint.name} {quote_value(offered)}, this run has {wanted}, set by {source}"
         values = format_unquoted(offered), format_unquoted(expected)
@@ -373,7 +380,8 @@ def build_constraint_check(constraint: Constraint[object]) -> Check:
 
 
 def check_capacity(ledger: Ledger, offer: Offer, now: float) -> Refusal | None:
-    max_ranks, count = ledger.max_ranks, len(offer.hello.local_devices)
+    max_ranks = ledger.max_ranks
+    count = len(offer.hello.local_devices)
     if max_ranks is None or ledger.joined_ranks + count <= max_ranks:
         return None
     free = max(0, max_ranks - ledger.joined_ranks)

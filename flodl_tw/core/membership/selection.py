@@ -55,7 +55,9 @@ def select_hosts(
     def measure(members: Iterable[Member]) -> int:
         return sum(1 if max_hosts else member.size for member in members)
 
-    chosen, others, limit = list(world), list[Member](), max_hosts or max_ranks
+    chosen = list(world)
+    others: list[Member] = []
+    limit = max_hosts or max_ranks
     if limit is None:
         return [*chosen, *spares]
     total = measure(chosen)
@@ -88,7 +90,8 @@ def _count_ranks(members: Iterable[Member]) -> int:
 
 
 def _sample_sizes(members: Iterable[Member]) -> list[Member]:
-    counts, sample = Counter[int](), []
+    counts: Counter[int] = Counter()
+    sample = []
     for member in members:
         counts[member.size] += 1
         if counts[member.size] <= MAX_SWAPS_PER_SIZE:

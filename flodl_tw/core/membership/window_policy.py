@@ -131,7 +131,8 @@ class DecisionInputs:
             window_secs=fields.get_number("window_secs"),
             cap_secs=fields.get_number("cap_secs"),
         )
-        ranks, refused = fields.get_int("joined_ranks"), fields.get_int("refused")
+        ranks = fields.get_int("joined_ranks")
+        refused = fields.get_int("refused")
         return cls(settings, WindowStatus(ranks, fields.get_number("elapsed"), fields.get_bool("armed"), refused))
 
 
@@ -162,7 +163,9 @@ def describe_formation(settings: WindowSettings) -> str:
 
 def describe_start_conditions(settings: WindowSettings) -> str:
     """Describe when the join window closes, as in ``after 30 s with 1 or more ranks``."""
-    quorum, target, secs = settings.min_rank_start, settings.target_ranks, format_timeout(settings.window_secs)
+    quorum = settings.min_rank_start
+    target = settings.target_ranks
+    secs = format_timeout(settings.window_secs)
     mode = settings.start_mode
     conditions = []
     if target is not None and mode is not StartMode.MANUAL:

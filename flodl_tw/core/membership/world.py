@@ -106,7 +106,8 @@ class World:
 
         ``dial_host`` and ``port`` are the address that the host connected to, which its ranks reuse.
         """
-        hello, launch = member.offer.hello, self.launch
+        hello = member.offer.hello
+        launch = self.launch
         name = launch.layout.resolve(hello.host)
         entry = name if name in launch.roster else None
         if entry not in self._shared_json:

@@ -50,6 +50,7 @@ class CoordinatorTracker:
         return round_.coordinator is not CoordinatorState.FINISHING
 
     def _set(self, round_: Round, status: CoordinatorChanged) -> None:
-        self.state.coordinator, round_.coordinator = status, status.state
+        self.state.coordinator = status
+        round_.coordinator = status.state
         self.publish(status)
         self.schedule_evaluation()

@@ -78,7 +78,8 @@ class RoundCycle:
     def adopt(self, round_: Round) -> None:
         """Continue with a round that was restored from the run record."""
         if self.state.closed_phase is OPEN:
-            self.previous, self.policy.previous_members = round_, tuple(round_.members)
+            self.previous = round_
+            self.policy.previous_members = tuple(round_.members)
             self._reopen_window(round_)
         else:
             self.current = round_
@@ -160,8 +161,11 @@ class RoundCycle:
         self.window.close()
         if last is not None and last.store is not None:
             last.store.close("a new round has started")
-        size, target = round_.world.world_size, self.window.settings.target_ranks
-        hosts, secs, digest = len(round_.members), int(self.window.elapsed), round_.world.receipt
+        size = round_.world.world_size
+        target = self.window.settings.target_ranks
+        hosts = len(round_.members)
+        secs = int(self.window.elapsed)
+        digest = round_.world.receipt
         self.publish(events.WorldForming(round_.world.round, size, hosts, secs, reason, digest, inputs))
         if target is not None and size > target:
             self.publish(events.TargetExceeded(target))
@@ -265,8 +269,10 @@ class RoundCycle:
         message = RoundEnded(ended.round, str(ended.reason), left, reloads_code)
         self.publish(events.RoundOver(ended.round, ended.cause.value, str(ended.reason), hosts, left))
         round_.close()
-        self.previous, self.current = round_, None
-        self._hangs = round_.evidence.stalls = None
+        self.previous = round_
+        self.current = None
+        self._hangs = None
+        round_.evidence.stalls = None
         self.state.transition(OPEN)
         self.policy.previous_members = tuple(round_.members)
         for member in round_.members:

@@ -117,7 +117,8 @@ class Ending:
         self.state.failure = self.state.failure.with_notes(note)
 
     def _add_history(self, failure: RunFailure) -> RunFailure:
-        restarts, has_left = self.state.restarts, bool(self.policy.restarts_left)
+        restarts = self.state.restarts
+        has_left = bool(self.policy.restarts_left)
         return add_restart_history(
             failure, self.state.first_restart_cause, restarts=restarts, has_restarts_left=has_left
         )
@@ -125,7 +126,8 @@ class Ending:
     def _blame_missing_host(self, failure: RunFailure) -> RunFailure:
         if not self.state.ended_rounds:
             return failure
-        ended, previous = self.state.ended_rounds[-1], self.policy.previous_members
+        ended = self.state.ended_rounds[-1]
+        previous = self.policy.previous_members
         present = {member.host for member, _ in self.window.ledger.roster()}
         # A refusal has the quoted name.
         missing = {quote_name(member.host): member.host for member in previous if member.host not in present}

@@ -89,7 +89,9 @@ class HangDetector:
         self._links = links
         self._publish = publish
         self._query: _StackQuery | None = None
-        self.is_hang_declared = self.is_exit_blocked = self._has_warned = False
+        self.is_hang_declared = False
+        self.is_exit_blocked = False
+        self._has_warned = False
         self._unmonitored_secs = MIN_UNMONITORED_SECS
         self._early_query_secs: float = MIN_TORCH_TIMEOUT_SECS
         self._snapshot: _Snapshot | None = None
@@ -115,13 +117,18 @@ class HangDetector:
         return not self.is_hang_declared and self._record_report(member, message, now)
 
     def _record_report(self, member: Member, report: ProgressReport, now: float) -> bool:
-        progress, stall, pause = self._progress, self.stall, self._progress.pause_secs
+        progress = self._progress
+        stall = self.stall
+        pause = self._progress.pause_secs
         is_new_tick = progress.record(member, report, now)
         if report.collectives:
-            self._query = self._found = self._exiting_since = None
+            self._query = None
+            self._found = None
+            self._exiting_since = None
             self.is_exit_blocked = False
             if self._snapshot is not None:
-                self._previous_pause, self._snapshot = self._snapshot._replace(pause_secs=pause), None
+                self._previous_pause = self._snapshot._replace(pause_secs=pause)
+                self._snapshot = None
             self._early_query_secs = max(MIN_TORCH_TIMEOUT_SECS, progress.longest_pause_secs + 1)
             if stall is not None:
                 if not self._round.is_examined:
@@ -158,7 +165,9 @@ class HangDetector:
         self._broadcast(LocateRanks(self._round.world.round, reads_recorder=is_deadlocked))
 
     def _warn_if_unmonitored(self, now: float) -> None:
-        progress, timeout, startup = self._progress, self._settings.timeout_secs, self._settings.startup_secs
+        progress = self._progress
+        timeout = self._settings.timeout_secs
+        startup = self._settings.startup_secs
         if self._has_warned or timeout is None or self._round.exits.count:
             return
         if progress.elapsed_secs - progress.monitored_at >= min(max(timeout, self._unmonitored_secs), startup or inf):
@@ -171,7 +180,8 @@ class HangDetector:
     def _warn_unless_importing(self, samples: Samples, locations: dict[int, RankLocation]) -> None:
         is_importing = any(location.code.startswith(("import ", "from ")) for location in locations.values())
         if is_importing and self._unmonitored_secs < SLOW_IMPORT_SECS:
-            self._has_warned, self._unmonitored_secs = False, SLOW_IMPORT_SECS
+            self._has_warned = False
+            self._unmonitored_secs = SLOW_IMPORT_SECS
         else:
             self._publish(explain_missing_group(samples, locations))
 
@@ -221,14 +231,16 @@ class HangDetector:
         return None
 
     def _check_stall(self, snapshot: _Snapshot, now: float) -> None:
-        is_new, self._snapshot = self._found is None, snapshot
+        is_new = self._found is None
+        self._snapshot = snapshot
         self._found = self._diagnose(snapshot)
         if is_new:
             self._report(self._found.stall)
         if is_new and not self._has_timed_out():
             self._round.request_changes(None)
         if self._has_timed_out():
-            self.is_hang_declared, suspect = True, self._found.stall.rank
+            self.is_hang_declared = True
+            suspect = self._found.stall.rank
             pending = {rank for host in self._list_hosts(Feature.STALL_DETAILS) for rank in self._round.members[host]}
             self._query = _StackQuery(now, pending if suspect is None else pending | {suspect})
             self._broadcast(HangDeclared(self._round.world.round, suspect))
@@ -281,7 +293,8 @@ class HangDetector:
         if self._snapshot is None and not self._has_paused_for(MIN_TORCH_TIMEOUT_SECS):
             return None
         snapshot = self._snapshot or _Snapshot(0, {}, {})
-        samples, locations = self._get_unfinished_samples(), {}
+        samples = self._get_unfinished_samples()
+        locations = {}
         for rank, current in samples.items():
             earlier = snapshot.samples.get(rank, current)
             # A rank is idle again after init_process_group has failed.
@@ -323,13 +336,16 @@ class HangDetector:
         return {rank: sample for rank, sample in self._progress.get_samples().items() if rank not in finished}
 
     def _diagnose(self, snapshot: _Snapshot, waiter: int | None = None) -> _Diagnosis:
-        progress, samples, locations = self._progress, snapshot.samples, snapshot.locations
+        progress = self._progress
+        samples = snapshot.samples
+        locations = snapshot.locations
         progress.groups.update(samples)
         stall = ProgressStalled(round(snapshot.pause_secs), not progress.has_started)
         behind = [rank for rank in progress.groups.find_behind(select_responsive(samples), locations) if rank != waiter]
         located = {rank: locations[rank] for rank in samples if rank in locations}
         has_finished_ranks = bool(self._round.exits.successful_ranks())
-        store, world_size = self._round.store, progress.world_size
+        store = self._round.store
+        world_size = progress.world_size
         verdict = find_verdict(StallEvidence(samples, behind, located, store, has_finished_ranks, world_size))
         if verdict is not None and verdict.ranks:
             rank, *others = verdict.ranks
@@ -356,7 +372,8 @@ class HangDetector:
         return replace(failure, notes=notes, is_certain=verdict.is_certain, locations=found.places, pause=pause)
 
     def _report_straggler(self) -> None:
-        previous, found = self.straggler, self._progress.straggler
+        previous = self.straggler
+        found = self._progress.straggler
         if found.rank is None:
             self.straggler = None
             return

@@ -76,7 +76,8 @@ class JoinWindow:
         self._first_opened = self._opened = seconds()
         self._initial_settings = settings.window
         self._max_ranks = settings.window.most_ranks
-        self._closed = self._awaits_replacements = False
+        self._closed = False
+        self._awaits_replacements = False
         self._layout = settings.launch.layout
         self._surplus = 0
         """Ranks that members offer beyond those in the cluster file."""
@@ -120,7 +121,8 @@ class JoinWindow:
     @property
     def usable_ranks(self) -> int:
         """The size of the world if it formed now."""
-        ranks, multiple = self.ledger.world_ranks, self.rounds.rank_multiple
+        ranks = self.ledger.world_ranks
+        multiple = self.rounds.rank_multiple
         return count_usable_ranks(list(self.ledger.world()), multiple) if ranks % multiple else ranks
 
     def reopen(self, previous_size: int, *, after_failure: bool) -> None:
@@ -185,7 +187,8 @@ class JoinWindow:
         """Record the operator's start request, and return whether it is the first in this round."""
         # An explicit start also skips the restart backoff.
         self.barrier.clear_holds()
-        is_first, self.armed = not self.armed, True
+        is_first = not self.armed
+        self.armed = True
         if self.settings.start_mode is StartMode.AUTO and self._initial_settings.start_mode is not StartMode.AUTO:
             # Later rounds open in auto mode, which ignores the flag.
             self._set_goal(replace(self._goal, is_started=True))
@@ -208,7 +211,8 @@ class JoinWindow:
     def count_with_spares(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> int:
         """Return the size of the world that ``members`` would form with the spares and ``extra`` hosts."""
         chosen = self._select(members, max_ranks, *extra)
-        multiple, nodes = self.rounds.rank_multiple, self.torchrun.nodes
+        multiple = self.rounds.rank_multiple
+        nodes = self.torchrun.nodes
         if nodes is not None and len(chosen) - len(find_surplus(chosen, multiple)) < nodes.min_nodes:
             return 0
         return count_usable_ranks(chosen, multiple)
@@ -220,7 +224,8 @@ class JoinWindow:
 
     def promote_spares(self) -> None:
         """Move spares into the world, preferring those that fit its size limit."""
-        ledger, target = self.ledger, self.settings.target_ranks or 0
+        ledger = self.ledger
+        target = self.settings.target_ranks or 0
         if self._has_room(1, self._max_ranks) or ledger.world_ranks % self.rounds.rank_multiple:
             chosen = dict.fromkeys(self._select(ledger.world(), self._max_ranks))
             for member in [member for member in ledger.world() if member not in chosen]:
@@ -394,7 +399,8 @@ class JoinWindow:
             return self.barrier.secs_to_deadline()
         if (grace := max(self._torchrun_grace(), self.barrier.hold_secs)) > 0:
             return grace
-        settings, elapsed = self.settings, self.elapsed
+        settings = self.settings
+        elapsed = self.elapsed
         return max(0.0, (settings.window_secs if elapsed < settings.window_secs else settings.cap_secs) - elapsed)
 
     def formation_wait(self, member: Member) -> int:
@@ -415,7 +421,8 @@ class JoinWindow:
         return countdown(self.settings.window_secs, elapsed), countdown(self.settings.cap_secs, elapsed)
 
     def format_progress(self) -> str:
-        settings, ledger = self.settings, self.ledger
+        settings = self.settings
+        ledger = self.ledger
         goal = format_goal(settings.min_rank_start, settings.target_ranks)
         text = f"{format_count(ledger.world_ranks, 'rank')} joined ({goal})"
         if stopping := self.barrier.stopping:
@@ -434,9 +441,11 @@ class JoinWindow:
 
     def _update_rank_limit(self, *, full: bool) -> None:
         """Set the ledger's rank limit, including spares. If ``full``, new hosts can only be spares."""
-        spare, ledger = self.rounds.spare_ranks, self.ledger
+        spare = self.rounds.spare_ranks
+        ledger = self.ledger
         barred = sum(m.size for m in self._find_barred() if m in ledger.spares) if ledger.spares else 0
-        max_ranks, world = self._max_ranks, ledger.world_ranks
+        max_ranks = self._max_ranks
+        world = ledger.world_ranks
         if self.torchrun.max_hosts is not None:
             ledger.max_ranks = None
         elif full:

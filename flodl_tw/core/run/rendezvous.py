@@ -102,7 +102,8 @@ class Rendezvous:
         if hello.host_name != owner:
             return [Close(peer, f"host {quote_name(hello.host_name)} claimed rank {rank}, which belongs to {owner!r}")]
         if self._dataset_sig is None:
-            self._dataset_sig, self._first_rank = hello.dataset_sig, rank
+            self._dataset_sig = hello.dataset_sig
+            self._first_rank = rank
         elif hello.dataset_sig != self._dataset_sig:
             actual = f"{self._describe(rank)} has dataset signature {short_id(hello.dataset_sig.hex())}"
             return self._fail(f"{actual}, but rank {self._first_rank} has {short_id(self._dataset_sig.hex())}", peer)

@@ -55,7 +55,8 @@ class RollCaller:
         """Start a roll call if one is due, and return whether it was. The last one replaces any that is in progress."""
         if not self._queued or (self._covered and not is_last):
             return False
-        self._covered, self._queued = self._covered | self._queued, {}
+        self._covered = self._covered | self._queued
+        self._queued = {}
         # A reply to an earlier controller must not count.
         self._call = RollCall(secrets.randbits(32), any(isinstance(each, RunFailure) for each in self._covered))
         for member in members:

@@ -14,7 +14,9 @@ class SpareChecks:
     """The checks of one join window. A spare that fails its check leaves, as any unhealthy host does."""
 
     def __init__(self, ledger: Ledger, barrier: Barrier, links: ControlLinks) -> None:
-        self._ledger, self._barrier, self._links = ledger, barrier, links
+        self._ledger = ledger
+        self._barrier = barrier
+        self._links = links
         self._unchecked: dict[Member, None] = {}
         self._request = CheckHost(0)
 

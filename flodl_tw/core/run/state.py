@@ -106,7 +106,8 @@ class RunState:
         """Enter ``phase``, or raise RuntimeError if ``TRANSITIONS`` does not allow it."""
         if phase not in TRANSITIONS[self.closed_phase]:
             raise RuntimeError(f"invalid phase transition from {self.closed_phase or 'OPEN'} to {phase or 'OPEN'}")
-        self.closed_phase, self.has_ended = phase, not TRANSITIONS[phase]
+        self.closed_phase = phase
+        self.has_ended = not TRANSITIONS[phase]
 
     def finish(self, failure: RunFailure | None) -> None:
         self.transition(Phase.DONE if failure is None else Phase.FAILED)
@@ -124,7 +125,8 @@ class RunState:
         self.ended_rounds.append(end)
         self.causes[cause] += 1
         self.round_number += 1
-        self.restart_request, self.reloads_code = None, False
+        self.restart_request = None
+        self.reloads_code = False
         if isinstance(reason, RunFailure):
             self.first_restart_cause = self.first_restart_cause or reason
         return end

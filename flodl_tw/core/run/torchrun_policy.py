@@ -27,7 +27,8 @@ class ExpectedHosts:
     """A fixed set of hosts that are never replaced, such as a Slurm step's tasks. A ``count`` of 0 is an open set."""
 
     def __init__(self, count: int, run_id: str | None) -> None:
-        self._count, self._run_id = count, run_id
+        self._count = count
+        self._run_id = run_id
         self._arrived: dict[str, Refusal | None] = {}
 
     @property
@@ -113,7 +114,8 @@ class TorchrunPolicy:
     def _check_nnodes(self, min_nodes: int, max_nodes: int) -> Refusal | None:
         if self.nodes is None:
             return None
-        value, expected = f"{min_nodes}:{max_nodes}", f"{self.nodes.min_nodes}:{self.nodes.max_nodes}"
+        value = f"{min_nodes}:{max_nodes}"
+        expected = f"{self.nodes.min_nodes}:{self.nodes.max_nodes}"
         if value == expected:
             return None
         problem = f"it has --nnodes={value}, but this run uses {expected}"
@@ -152,10 +154,12 @@ class TorchrunPolicy:
         """Compare the members with the run's ``--nnodes``, and note when they reach its minimum."""
         nodes = self.nodes
         assert nodes is not None
-        hosts, ranks = ledger.world_hosts, ledger.world_ranks
+        hosts = ledger.world_hosts
+        ranks = ledger.world_ranks
         if ranks % (multiple := self._settings.rounds.rank_multiple):
             surplus = find_surplus(list(ledger.world()), multiple)
-            hosts, ranks = hosts - len(surplus), ranks - sum(member.size for member in surplus)
+            hosts -= len(surplus)
+            ranks -= sum(member.size for member in surplus)
         if hosts < nodes.min_nodes:
             self._quorum_at = None
         elif self._quorum_at is None:

@@ -36,7 +36,9 @@ def is_refusal_current(code: str, refused_at: float, joined_at: float | None) ->
 
 
 def get_run_status(run: Document, *, is_stalled: bool) -> str:
-    phase, activity, progress = str(run["phase"]), run["report"]["activity"], run.get("progress")
+    phase = str(run["phase"])
+    activity = run["report"]["activity"]
+    progress = run.get("progress")
     if is_interrupted(run):
         return "interrupted"
     if is_stalled:
@@ -99,7 +101,8 @@ def list_host_statuses(run: Document) -> Iterator[str]:
 
 
 def _get_status_after_failure(run: Document, member: Document) -> str:
-    cause, state = run["failure_cause"], str(member["state"])
+    cause = run["failure_cause"]
+    state = str(member["state"])
     if is_interrupted(run):
         return "stopped"
     if state == "lost" or find_own_failures(run, member):

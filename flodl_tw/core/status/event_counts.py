@@ -36,7 +36,8 @@ class EventCounts:
 
     def _record_fault(self, run_id: str, fault: HostFaultFound) -> None:
         if self._round != (run_id, fault.round):
-            self._round, self._faulty = (run_id, fault.round), set()
+            self._round = (run_id, fault.round)
+            self._faulty = set()
         if not fault.may_be_unrelated and fault.severity != Severity.PROGRAM.value:
             new = {(host, fault.source) for host in fault.hosts} - self._faulty
             self._faulty |= new

@@ -22,7 +22,8 @@ MAX_LISTED_RANKS: Final = 512
 def progress_view(run: Run) -> dict[str, object] | None:
     if run.round is None or run.hangs is None:
         return None
-    progress, straggler = run.round.progress, run.hangs.straggler
+    progress = run.round.progress
+    straggler = run.hangs.straggler
     stall = run.hangs.stall if progress.monitored_ranks or run.hangs.is_exit_blocked else None
     stall = stall and replace(stall, secs=max(stall.secs, round(progress.pause_secs)))
     suspects = [found.rank for found in (stall, straggler) if found is not None and found.rank is not None]

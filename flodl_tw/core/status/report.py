@@ -12,7 +12,11 @@ from flodl_tw.core.status.timeline import ACTIVITIES, Segment
 FORMAT: Final = 1
 MAX_SECS: Final = 10**10
 MAX_CAUSE_CHARS: Final = 4000
-RUNNING, DONE, FAILED, INTERRUPTED, RESTARTED = "running", "done", "failed", "interrupted", "restarted"
+RUNNING: Final = "running"
+DONE: Final = "done"
+FAILED: Final = "failed"
+INTERRUPTED: Final = "interrupted"
+RESTARTED: Final = "restarted"
 CUT_OFF: Final = "cut-off"
 """The result of a run whose controller exited without recording one."""
 ABORTED: Final = "aborted"

@@ -72,14 +72,17 @@ class ReportBuilder:
         self.errors: dict[int, RankError | None] = {}
         """The exception behind each round's cause, by round number."""
         self._activity = STARTING
-        self._is_stalled = self._has_probe = False
+        self._is_stalled = False
+        self._has_probe = False
         self._signal: str | None = None
         self._remote_signal: str | None = None
         self._launcher_failure: str | None = None
         self._failure: RunFailure | None = None
         self._faults: list[HostFault] = []
         self._killed: set[int] = set()
-        self._sampled_at = self._elapsed_secs = self._pause_start = 0.0
+        self._sampled_at = 0.0
+        self._elapsed_secs = 0.0
+        self._pause_start = 0.0
 
     def build(self, now: float) -> Report:
         timeline = Timeline(0, self.timeline.segments, self.timeline.totals)
@@ -100,7 +103,8 @@ class ReportBuilder:
         """Record a signal that the launcher forwards to its ranks, if they are running."""
         for entry in self.report.rounds[-1:]:
             if entry.end is None:
-                entry.signal, entry.signal_at = signal_name, round(now - self.timeline.started_at, 3)
+                entry.signal = signal_name
+                entry.signal_at = round(now - self.timeline.started_at, 3)
 
     def begin_stop(self, run: Run, now: float, signal_name: str | None = None) -> None:
         """Record that a launcher is stopping its job. The first time and the first signal count."""
@@ -144,7 +148,8 @@ class ReportBuilder:
         self.apply(Fields(event.as_json()), now)
         is_stopped = run.state.failure is not None and run.state.failure.kind is FailureKind.STOPPED
         if is_stopped and self._launcher_failure and self.report.result == FAILED:
-            self.report.reason, self.report.reason_lines = self._launcher_failure, ()
+            self.report.reason = self._launcher_failure
+            self.report.reason_lines = ()
         elif self.report.result == FAILED:
             self.report.reason_lines = _describe(run.state.failure)
         has_failed = run.state.failure is not None and not is_stopped
@@ -154,26 +159,38 @@ class ReportBuilder:
         if type(event.payload) in (events.ProgressStalled, events.RunEnded) and self.report.rounds:
             self._describe_stall(run)
         if type(event.payload) in (events.WorldForming, events.RunResumed) and run.round is not None:
-            report, members = self.report, run.round.members
-            report.world_size, report.host_count = run.round.world.world_size, len(members)
+            report = self.report
+            members = run.round.members
+            report.world_size = run.round.world.world_size
+            report.host_count = len(members)
             report.hosts = tuple(member.host for member in islice(members, MAX_HOSTS))
             self._open_round(run.round.world.round, self.timeline.end)
 
     def apply(self, event: Fields, now: float) -> None:
         """Apply an event's JSON, or raise ShapeError."""
-        report, at = self.report, max(self.timeline.end, round(now - self.timeline.started_at, 3))
+        report = self.report
+        at = max(self.timeline.end, round(now - self.timeline.started_at, 3))
         if not report.run_id:
-            report.run_id, report.began_at = event.get_str("run_id"), round(event.get_number("time") - at, 3)
+            # Read both fields first, so that a damaged event sets neither.
+            run_id = event.get_str("run_id")
+            began_at = round(event.get_number("time") - at, 3)
+            report.run_id = run_id
+            report.began_at = began_at
         match event.get_str("event"):
             case events.WorldForming.NAME:
-                report.world_size, report.host_count = event.get_int("ranks"), event.get_int("hosts")
+                # Read both fields first, so that a damaged event sets neither.
+                world_size = event.get_int("ranks")
+                host_count = event.get_int("hosts")
+                report.world_size = world_size
+                report.host_count = host_count
                 self._open_round(event.get_int("round"), at)
             case "receipt":
                 report.hosts = tuple(host.get_str("host") for host in event.get_objects("hosts")[:MAX_HOSTS])
             case events.TrainingStarted.NAME:
                 self._switch(_LOADING, at)
             case events.RunResumed.NAME:
-                self._activity, self._is_stalled = UNKNOWN, False
+                self._activity = UNKNOWN
+                self._is_stalled = False
                 self._switch(UNKNOWN, at)
             case events.ProgressStalled.NAME:
                 if not self._elapsed_secs:
@@ -198,7 +215,8 @@ class ReportBuilder:
                     self._activity = RESTARTING
                 self._close_round(FAILED if has_failed else RESTARTED, _clean(str(event.values.get("why"))), at)
             case events.CauseRevised.NAME if report.rounds and not (self._signal or self._failure):
-                report.rounds[-1].cause, report.rounds[-1].cause_lines = _clean(event.get_str("reason")), ()
+                report.rounds[-1].cause = _clean(event.get_str("reason"))
+                report.rounds[-1].cause_lines = ()
                 report.reason = report.reason and report.rounds[-1].cause
             case events.HostFaultFound.NAME:
                 for entry in report.rounds[:-1]:
@@ -208,35 +226,47 @@ class ReportBuilder:
                 report.is_aborted = True
             case events.RunEnded.NAME:
                 if event.get_str("phase") == DONE:
-                    report.result, self._signal = DONE, None
+                    report.result = DONE
+                    self._signal = None
                     self._set_stall(None)
                 elif self._signal or self._remote_signal:
-                    report.result, report.reason = INTERRUPTED, self._signal or self._remote_signal
+                    report.result = INTERRUPTED
+                    report.reason = self._signal or self._remote_signal
                 else:
-                    report.result, report.reason = FAILED, _clean(str(event.values.get("why")))
+                    report.result = FAILED
+                    report.reason = _clean(str(event.values.get("why")))
                 self._close_round(report.result, report.reason, at)
 
     def observe(self, run: Run, now: float) -> None:
         """Take what events lack from a live run: its progress, and the rank to blame."""
-        report, round_ = self.report, run.latest_round
+        report = self.report
+        round_ = run.latest_round
         if round_ is None or not report.rounds or report.rounds[-1].round != round_.world.round:
             return
-        entry, failure = report.rounds[-1], round_.first_failure
-        at, is_training = now - self.timeline.started_at, entry.end is None
+        entry = report.rounds[-1]
+        failure = round_.first_failure
+        at = now - self.timeline.started_at
+        is_training = entry.end is None
         if is_training and round_.progress.elapsed_secs >= self._elapsed_secs + MIN_SAMPLE_SECS:
             self._sample(round_.progress, at)
         if round_.faults is not self._faults:
-            self._faults, entry.unread_sources = round_.faults, round_.unread_sources
+            self._faults = round_.faults
+            entry.unread_sources = round_.unread_sources
             self._describe_stall(run)
         if run.round is round_ and run.state.failure and (failure is None or failure.kind is run.state.failure.kind):
             failure = run.state.failure
         if failure is not None and failure is not self._failure and not self._signal:
             self._failure = failure
-            entry.cause, entry.host, entry.rank = _clean(str(failure)), failure.host, failure.rank
-            entry.kind, self.errors[entry.round] = failure.kind.value, failure.raised
-            entry.cause_lines, entry.early_exit_ranks = _describe(failure), failure.early_exit_ranks
+            entry.cause = _clean(str(failure))
+            entry.host = failure.host
+            entry.rank = failure.rank
+            entry.kind = failure.kind.value
+            self.errors[entry.round] = failure.raised
+            entry.cause_lines = _describe(failure)
+            entry.early_exit_ranks = failure.early_exit_ranks
             if report.result == FAILED:
-                report.reason, report.reason_lines = _clean(str(run.failure)), _describe(run.state.failure)
+                report.reason = _clean(str(run.failure))
+                report.reason_lines = _describe(run.state.failure)
             # torch's own timeout can end a hang before it is reported as a stall.
             self._is_stalled |= failure.kind is FailureKind.HANG and is_training
 
@@ -246,7 +276,9 @@ class ReportBuilder:
         was_suspended = bool(self._elapsed_secs) and missed_secs > MAX_REPORT_GAP_SECS
         pause_start = progress.elapsed_secs - progress.pause_secs
         has_advanced = pause_start > self._pause_start + 0.001
-        self._sampled_at, self._elapsed_secs, self._pause_start = at, progress.elapsed_secs, pause_start
+        self._sampled_at = at
+        self._elapsed_secs = progress.elapsed_secs
+        self._pause_start = pause_start
         self._has_probe = any(report.probes.strip(NO_SIGNAL) for report in reports)
         self.report.longest_pause_secs = max(self.report.longest_pause_secs, round(progress.longest_pause_secs, 1))
         if self._is_stalled and not has_advanced:
@@ -288,11 +320,13 @@ class ReportBuilder:
 
     def _set_stall(self, text: str | None) -> None:
         for entry in self.report.rounds[-1:]:
-            entry.stall, entry.stall_lines = text, ()
+            entry.stall = text
+            entry.stall_lines = ()
 
     def _switch(self, activity: str, at: float) -> None:
         self.timeline.extend(self._classify(at), at)
-        self._activity, self._is_stalled = activity, False
+        self._activity = activity
+        self._is_stalled = False
 
     def _open_round(self, number: int, at: float) -> None:
         rounds = self.report.rounds
@@ -304,13 +338,18 @@ class ReportBuilder:
             self.errors.pop(rounds.pop(2 if is_last_failure else 1).round, None)
         rounds.append(RoundReport(number, at))
         self._killed = set()
-        self._failure = self._remote_signal = None
-        self._elapsed_secs = self._pause_start = 0.0
+        self._failure = None
+        self._remote_signal = None
+        self._elapsed_secs = 0.0
+        self._pause_start = 0.0
 
     def _close_round(self, result: str, cause: str | None, at: float) -> None:
         self._switch(UNKNOWN if self._signal else RESTARTING, at)
         for entry in self.report.rounds[-1:]:
             if entry.end is None:
                 if self._signal:
-                    result, cause = FAILED if entry.cause else INTERRUPTED, None
-                entry.end, entry.result, entry.cause = at, result, entry.cause or cause
+                    result = FAILED if entry.cause else INTERRUPTED
+                    cause = None
+                entry.end = at
+                entry.result = result
+                entry.cause = entry.cause or cause

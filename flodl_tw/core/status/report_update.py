@@ -25,7 +25,8 @@ def apply_update(saved: Fields, update: Fields) -> Fields:
     """Return the later version, or ``saved`` if the update is for another save. Raise ShapeError if it is damaged."""
     if update.values.get("base") != saved.values.get("writer"):
         return saved
-    changed, kept = update.get_object("changed"), update.get_object("kept")
+    changed = update.get_object("changed")
+    kept = update.get_object("kept")
     lists = {
         key: [item.values for item in (*saved.get_objects(key)[: kept.get_int(key)], *changed.get_objects(key))]
         for key in _GROWING_KEYS

@@ -13,13 +13,12 @@ MAX_POINTS: Final = 500
 MAX_PHASES: Final = 100
 """Only recent phases are kept, because a run can restart indefinitely."""
 MAX_SEGMENTS: Final = 200
-STARTING, PROGRESSING, STALLED, RESTARTING, UNKNOWN = ACTIVITIES = (
-    "starting",
-    "progressing",
-    "stalled",
-    "restarting",
-    "unknown",
-)
+STARTING: Final = "starting"
+PROGRESSING: Final = "progressing"
+STALLED: Final = "stalled"
+RESTARTING: Final = "restarting"
+UNKNOWN: Final = "unknown"
+ACTIVITIES: Final = (STARTING, PROGRESSING, STALLED, RESTARTING, UNKNOWN)
 MIXED: Final = "mixed"
 """The kind of the segment into which the oldest ones are merged."""
 
@@ -48,7 +47,9 @@ class Timeline:
 
     def extend(self, kind: str, until: float) -> None:
         """Assign the time between the last segment and ``until``, if any, to an activity."""
-        segments, start, until = self.segments, self.end, round(until, 3)
+        segments = self.segments
+        start = self.end
+        until = round(until, 3)
         if until <= start:
             return
         self.totals[kind] = round(self.totals[kind] + until - start, 3)

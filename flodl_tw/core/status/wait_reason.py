@@ -79,7 +79,8 @@ def explain_holds(holds: Collection[Hold]) -> str | None:
 
 
 def _describe_missing_quorum(settings: WindowSettings, now: WindowStatus) -> WaitReason:
-    left, quorum = countdown(settings.cap_secs, now.elapsed) or 0, settings.min_rank_start
+    left = countdown(settings.cap_secs, now.elapsed) or 0
+    quorum = settings.min_rank_start
     if not now.joined_ranks:
         status = f"no host has joined, and the quorum is {format_count(quorum, 'rank')}"
         return WaitReason(f"{status}: run flodl-tw join on each host, ", left, " s left")
@@ -88,7 +89,8 @@ def _describe_missing_quorum(settings: WindowSettings, now: WindowStatus) -> Wai
 
 
 def _describe_quorum(settings: WindowSettings, now: WindowStatus) -> WaitReason:
-    mode, target = settings.start_mode, settings.target_ranks
+    mode = settings.start_mode
+    target = settings.target_ranks
     met = f"quorum reached with {format_count(now.joined_ranks, 'rank')}"
     if mode is StartMode.MANUAL:
         left = countdown(settings.cap_secs, now.elapsed) or 0

@@ -88,7 +88,8 @@ class StoreSession:
         if self.closed:
             return out
         reader = self._reader
-        self._budget, left = MAX_BYTES_PER_FEED, MAX_QUERIES_PER_FEED
+        self._budget = MAX_BYTES_PER_FEED
+        left = MAX_QUERIES_PER_FEED
         try:
             if self._buffered:
                 self._set_buffered(0)
@@ -115,7 +116,8 @@ class StoreSession:
         self._cancel()
         self._set_buffered(0)
         self._reader = QueryReader(self.space.limits)
-        self._rest, self._rest_bytes = None, 0
+        self._rest = None
+        self._rest_bytes = 0
 
     def _set_buffered(self, buffered: int) -> None:
         self.space.adjust_buffered(buffered - self._buffered)
@@ -139,14 +141,16 @@ class StoreSession:
 
     def _continue_reply(self, parts: Iterator[bytes]) -> None:
         self._rest = parts
-        replies, budget = self._out.replies, self._budget
+        replies = self._out.replies
+        budget = self._budget
         for part in parts:
             replies.append(part)
             budget -= len(part)
             if budget <= 0:
                 break
         else:
-            self._rest, self._rest_bytes = None, 0
+            self._rest = None
+            self._rest_bytes = 0
         self._budget = budget
 
     def _reply_value(self, value: bytes) -> None:

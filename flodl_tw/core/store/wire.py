@@ -87,8 +87,20 @@ class QueryReader:
     """A parser for one connection. Call ``feed``, then ``next_query`` until it returns None."""
 
     __slots__ = (
-        *("_offset", "_opcode_shift", "_max_sizes", "_data", "_max_keys", "_kind", "_missing"),
-        *("_number", "_opcode", "_in_query", "_parts", "_pieces", "_fields", "_consumed"),
+        "_consumed",
+        "_data",
+        "_fields",
+        "_in_query",
+        "_kind",
+        "_max_keys",
+        "_max_sizes",
+        "_missing",
+        "_number",
+        "_offset",
+        "_opcode",
+        "_opcode_shift",
+        "_parts",
+        "_pieces",
     )
 
     def __init__(self, limits: StoreLimits) -> None:
@@ -135,14 +147,19 @@ class QueryReader:
 
     def next_query(self) -> Query | None:
         """Return the next query, or None if it is incomplete. After a StoreError, the reader is unusable."""
-        data, end = self._data, len(self._data)
+        data = self._data
+        end = len(self._data)
         if not self._in_query:
             if self._offset == end:
                 return None
             self._start_query(data[self._offset])
         elif self._missing:
             return None
-        offset, kind, fields, parts, max_sizes = self._offset, self._kind, self._fields, self._parts, self._max_sizes
+        offset = self._offset
+        kind = self._kind
+        fields = self._fields
+        parts = self._parts
+        max_sizes = self._max_sizes
         while kind is not None:
             if kind > _VALUE:
                 layout = _NUMBERS[kind]
@@ -171,7 +188,10 @@ class QueryReader:
         if kind is not None:
             self._suspend(kind, fields, offset)
             return None
-        self._offset, self._in_query, self._consumed, self._parts = offset, False, 0, []
+        self._offset = offset
+        self._in_query = False
+        self._consumed = 0
+        self._parts = []
         return self._opcode, parts, self._number
 
     def _start_query(self, opcode: int) -> None:
@@ -183,7 +203,9 @@ class QueryReader:
         shape = _SHAPES.get(opcode)
         if shape is None:
             raise StoreError(f"unknown store opcode {opcode:#04x} (expected 0x00 to {max(Opcode):#04x})")
-        self._opcode, self._number, self._in_query = opcode, 0, True
+        self._opcode = opcode
+        self._number = 0
+        self._in_query = True
         self._offset += 1
         self._fields = iter(shape)
         self._kind = next(self._fields, None)
@@ -200,7 +222,8 @@ class QueryReader:
     def _suspend(self, kind: int, fields: Iterator[int], offset: int) -> None:
         """Save the parser's state when the input ends inside a field."""
         data = self._data
-        self._kind, self._fields = kind, fields
+        self._kind = kind
+        self._fields = fields
         self._consumed += offset - self._offset
         self._offset = offset
         if kind != _VALUE or len(data) - offset < 8:
@@ -211,11 +234,13 @@ class QueryReader:
         self._consumed += 8
         self._missing = length
         self._gather(data[offset + 8 :])
-        self._data, self._offset = b"", 0
+        self._data = b""
+        self._offset = 0
 
     def _gather(self, data: bytes) -> bytes:
         """Buffer the part of ``data`` that continues a large, partly received value, and return the rest."""
-        piece, rest = data[: self._missing], data[self._missing :]
+        piece = data[: self._missing]
+        rest = data[self._missing :]
         self._consumed += len(piece)
         self._missing -= len(piece)
         pieces = self._pieces

@@ -116,7 +116,8 @@ class WorldStore:
     def collect_new_stalls(self, secs: float) -> list[AwaitedKey]:
         """Return the keys awaited for at least ``secs`` seconds that have not been reported yet."""
         waiting = [item for item in self.keys.list_awaited(MAX_LISTED_WAITS) if item.seconds >= secs]
-        previous, self._stalled = self._stalled, {item.key for item in waiting}
+        previous = self._stalled
+        self._stalled = {item.key for item in waiting}
         return [item for item in waiting if item.key not in previous]
 
     def view(self) -> dict[str, object]:

@@ -76,8 +76,10 @@ def parse_assignment(
     fields = Fields(envelope, "the envelope's ")
     world_size = fields.get_int("world_size", 1, MAX_WORLD)
     num_workers = fields.get_int("num_workers", 1, world_size)
-    controller, worker = fields.get_object("controller"), fields.get_object("worker")
-    host, ranks = _read_host(worker), worker.get_ints("ranks", 0, world_size - 1, count=devices)
+    controller = fields.get_object("controller")
+    worker = fields.get_object("worker")
+    host = _read_host(worker)
+    ranks = worker.get_ints("ranks", 0, world_size - 1, count=devices)
     if len(set(ranks)) != len(ranks):
         raise worker.make_error("ranks", f"a list of distinct ranks, not {list(ranks)}")
     Fields(envelope, "the envelope's ", include_values=False).get_hex("salt", SALT_BYTES)

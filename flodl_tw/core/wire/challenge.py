@@ -30,7 +30,8 @@ def append_nonce(hello: bytes, nonce: bytes) -> bytes:
 
 def extract_nonce(hello: bytes) -> bytes | None:
     """Return a hello payload's nonce, or None if it has none, as with flodl's agents."""
-    mark, nonce = hello[-len(_MARK) - NONCE_BYTES : -NONCE_BYTES], hello[-NONCE_BYTES:]
+    mark = hello[-len(_MARK) - NONCE_BYTES : -NONCE_BYTES]
+    nonce = hello[-NONCE_BYTES:]
     return nonce if mark == _MARK else None
 
 

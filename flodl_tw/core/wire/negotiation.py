@@ -107,7 +107,8 @@ def extract_options(payload: bytes) -> JoinOptions:
     if not payload.endswith(_MARK):
         return NO_OPTIONS
     end = max(0, len(payload) - len(_MARK) - _LENGTH_BYTES)
-    size, limit = int.from_bytes(payload[end : end + _LENGTH_BYTES], "little"), min(end, MAX_OPTIONS_BYTES)
+    size = int.from_bytes(payload[end : end + _LENGTH_BYTES], "little")
+    limit = min(end, MAX_OPTIONS_BYTES)
     if size > limit:
         raise WireError(f"the join options claim {size} bytes, the limit is {limit}")
     return _decode_options(payload[end - size : end])

@@ -81,7 +81,8 @@ class ProgressReport(NamedTuple):
 
     def unpack(self) -> Iterator[RankSample]:
         split = len(self.probes) * _RANK.size
-        ranks, counters = _RANK.iter_unpack(self.records[:split]), _COUNTER.iter_unpack(self.records[split:])
+        ranks = _RANK.iter_unpack(self.records[:split])
+        counters = _COUNTER.iter_unpack(self.records[split:])
         for probe, state, record in zip(self.probes, self.states, ranks, strict=True):
             pid, cpu, rss, idle, silent, in_state, groups = record
             yield RankSample(probe, state, dict(islice(counters, groups)), pid, cpu, rss, idle, silent, in_state)
@@ -100,7 +101,8 @@ def decode_progress(payload: bytes) -> ProgressReport:
     if len(payload) >= _HEADER.size:
         number, tick, first, count, collectives = _HEADER.unpack_from(payload)
         start = _HEADER.size + 2 * count
-        letters, end = payload[_HEADER.size : start], start + count * _RANK.size
+        letters = payload[_HEADER.size : start]
+        end = start + count * _RANK.size
         groups = sum(payload[start + _RANK.size - 1 : end : _RANK.size])
         if len(payload) == end + groups * _COUNTER.size and _STATES.fullmatch(letters):
             text = letters.decode()

@@ -22,9 +22,12 @@ UNKNOWN: Final = ("0.0.0.0", 0)  # noqa: S104  nothing is bound to it
 _START: Final = b"PROXY "
 _SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
 _FIXED: Final = struct.Struct("!12sBBH")
-_LOCAL, _PROXY = 0x20, 0x21
-_TCP4, _TCP6 = 0x11, 0x21
-_UNIX, _UNSPECIFIED = 0x31, 0x00
+_LOCAL: Final = 0x20
+_PROXY: Final = 0x21
+_TCP4: Final = 0x11
+_TCP6: Final = 0x21
+_UNIX: Final = 0x31
+_UNSPECIFIED: Final = 0x00
 _PORT = re.compile(rb"0|[1-9][0-9]{0,4}")
 _MAPPED_PREFIX_LENGTH: Final = 96  # IPv4-mapped addresses are in ::ffff:0:0/96.
 

@@ -67,7 +67,8 @@ def add_remarks(message: str, *remarks: str) -> str:
 
 def sanitize_field(name: str, text: str, max_chars: int | None = None) -> str:
     """Collapse text to one printable line without secrets, shortened to ``max_chars`` or the field's limit."""
-    text, limit = redact_secrets(strip_escapes(text)), max_chars or MAX_FIELD_CHARS[name]
+    text = redact_secrets(strip_escapes(text))
+    limit = max_chars or MAX_FIELD_CHARS[name]
     line = shorten(text, limit) if name == "message" else truncate(" ".join(text.split()), limit)
     return line if line.isprintable() else "".join(char if char.isprintable() else "?" for char in line)
 

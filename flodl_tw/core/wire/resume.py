@@ -103,7 +103,8 @@ class ResumeClient(JoinClient):
 
     def __init__(self, previous: JoinClient, resume_key: bytes) -> None:
         super().__init__(previous.version, resume_key, proves=True)
-        self.ranks, self.controller_options = previous.ranks, previous.controller_options
+        self.ranks = previous.ranks
+        self.controller_options = previous.controller_options
 
     def resume(self, epoch: int, sent_at: int) -> bytes:
         """Return the bytes to send first on a new connection: the join channel's magic and a signed Resume frame."""
