@@ -53,7 +53,10 @@ def read_token_file(
     if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
         problem = f"other users can read the token (mode {stat.S_IMODE(status.st_mode):04o})"
         is_managed = credentials is not None and Path(path).resolve().is_relative_to(Path(credentials).resolve())
-        if not (read_only or is_managed) and (status.st_uid in (os.geteuid(), 0) or status.st_mode & 0o022):
+        has_fixed_mode = read_only or is_managed
+        is_owned_by_user_or_root = status.st_uid in (os.geteuid(), 0)
+        is_writable_by_others = status.st_mode & 0o022
+        if not has_fixed_mode and (is_owned_by_user_or_root or is_writable_by_others):
             raise SettingError(option, shown, problem, f"chmod 600 {shown}")
         warn(f"{option} {shown}: {problem}; using it anyway because the mode cannot be changed")
     return parse_token(raw.decode(detect_encoding(raw), "replace"), option, shown)

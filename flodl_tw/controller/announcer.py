@@ -121,8 +121,9 @@ class Announcer:
         """Act on the run's state after an evaluation."""
         run = self._run
         has_new_stall, self._has_new_stall = self._has_new_stall, False
+        hangs = run.hangs if has_new_stall else None
         # A stall that is already a hang is announced when it ends the round.
-        if has_new_stall and (hangs := run.hangs) and hangs.stall and not hangs.is_hang_declared:
+        if hangs and hangs.stall and not hangs.is_hang_declared:
             self._shown = hangs.describe_stall()
             assert self._shown is not None
             self._announce(STALL, failure_text.format_stall(self._shown), "warn")

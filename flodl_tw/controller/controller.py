@@ -300,7 +300,9 @@ class Controller:
         """Start the current round's startup checks and its examiner, once."""
         run = self.run
         last = self._checks
-        if run.state.closed_phase is not Phase.TRAINING or run.round is None or (last and last.round is run.round):
+        if run.state.closed_phase is not Phase.TRAINING or run.round is None:
+            return
+        if last and last.round is run.round:
             return
         # Imported here to keep them out of the startup time.
         from flodl_tw.controller.host_examiner import HostExaminer

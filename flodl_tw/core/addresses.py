@@ -89,11 +89,13 @@ def parse_endpoint(text: str, default_port: int = DEFAULT_PORT, *, tls: bool = F
     else:
         host, colon, number = authority.partition(":")
         port = number if colon else None
-    if not host or not host.isprintable() or any(map(str.isspace, host)) or len(host) > MAX_HOST_CHARS or "/" in host:
+    has_invalid_chars = not host.isprintable() or any(map(str.isspace, host)) or "/" in host
+    if not host or has_invalid_chars or len(host) > MAX_HOST_CHARS:
         raise ValueError(f"{text!r} has no valid host: use HOST or HOST:PORT")
     if port is None:
         return host, default_port
-    if not (port.isascii() and port.isdecimal()) or len(port) > 5 or not 1 <= int(port) <= MAX_PORT:
+    is_short_number = port.isascii() and port.isdecimal() and len(port) <= 5
+    if not is_short_number or not 1 <= int(port) <= MAX_PORT:
         raise ValueError(f"{text!r} has an invalid port {port[:20]!r}: use HOST:PORT with a port from 1 to {MAX_PORT}")
     return host, int(port)
 

@@ -138,7 +138,8 @@ def describe_foreign_protocols(counts: Mapping[str, int], sources: Sequence[str]
 
 def format_join_commands(endpoint: str, credentialed: bool, file: str = "FILE", pin: str = "") -> tuple[str, ...]:
     """Return the flodl-tw and fdl join commands, without the token. A TLS ``pin`` omits fdl, which lacks TLS."""
-    token_file, token = (f" --token-file {file}", " --token …") if credentialed else ("", "")
+    token_file = f" --token-file {file}" if credentialed else ""
+    token = " --token …" if credentialed else ""
     if pin:
         return (f"flodl-tw join {endpoint}{token_file} --tls-pin sha256:{pin} -- PROGRAM",)
     return f"flodl-tw join {endpoint}{token_file} -- PROGRAM", f"fdl join {endpoint} --bin PROGRAM{token}"

@@ -43,7 +43,9 @@ class PythonCommand:
             if rest == "-":
                 argument = next(remaining, "-")
                 break
-            option, attached = (f"-{rest}", "") if rest.startswith("-") else (f"-{rest[:1]}", rest[1:])
+            name_length = len(rest) if rest.startswith("-") else 1
+            option = f"-{rest[:name_length]}"
+            attached = rest[name_length:]
             if option == "-m":
                 return cls(tuple(options), module=attached or next(remaining, None))
             if option == "-c":

@@ -172,7 +172,8 @@ def _is_named_secret(before: str, separator: str, value: str, *, is_quoted: bool
     name = re.split(r"[^\w.-]", before)[-1]
     is_option = name.startswith("--")
     operator = separator.strip()
-    if not value or value.startswith(REDACTED) or (operator in ("", ",") and not is_option):
+    is_assignment = is_option or operator not in ("", ",")
+    if not value or value.startswith(REDACTED) or not is_assignment:
         return False
     if is_quoted and value.startswith((")", ", ", " + ")):
         # The quote closes a string, as in input("password: ").
@@ -180,9 +181,12 @@ def _is_named_secret(before: str, separator: str, value: str, *, is_quoted: bool
     if not is_quoted:
         # argparse's errors and our stack frames have a colon after a name: "train.py:3 in get_token: return ...".
         is_heading = operator == ":" and (is_option or re.search(r":\d+ in $", before.removesuffix(name)))
-        if is_heading or operator == "," or len(value) < MIN_SECRET_CHARS or re.match(_EXPRESSION, value):
+        if is_heading or operator == ",":
             return False
-        if operator and separator.startswith(" ") and not (looks_generated(value) or re.fullmatch(_ENCODED, value)):
+        if len(value) < MIN_SECRET_CHARS or re.match(_EXPRESSION, value):
+            return False
+        has_spaced_operator = operator and separator.startswith(" ")
+        if has_spaced_operator and not (looks_generated(value) or re.fullmatch(_ENCODED, value)):
             return False
         value = value.rstrip(",;)]}")
     is_argument = is_option or (name.isupper() and separator == "=")

@@ -59,7 +59,8 @@ class GroupCounters:
         for group, (low, high) in self._ranges.items():
             old_low, old_high = previous.get(group, (0, 0))
             # A busy group's counts are rarely equal when sampled, but they differ by much less than they grow.
-            if low == high > 0 or (old_high and low - old_low >= 2 * (high - low)) or low == old_high > 0:
+            is_growing_together = old_high and low - old_low >= 2 * (high - low)
+            if low == high > 0 or is_growing_together or low == old_high > 0:
                 self._comparable.add(group)
                 self._drifting.discard(group)
             elif old_low < low < old_high < high:
@@ -75,13 +76,15 @@ class GroupCounters:
         """
         ranges = _find_ranges(samples)
         lows = {group: low for group, (low, high) in ranges.items() if low < high and group in self._comparable}
-        return [
-            rank
-            for rank, sample in samples.items()
-            if sample.probe != WAITING
-            and (rank in located or self._drifting.isdisjoint(sample.counters))
-            and {count == lows[group] for group, count in sample.counters.items() if group in lows} == {True}
-        ]
+        behind = []
+        for rank, sample in samples.items():
+            is_candidate = sample.probe != WAITING and (rank in located or self._drifting.isdisjoint(sample.counters))
+            if not is_candidate:
+                continue
+            at_lowest = {count == lows[group] for group, count in sample.counters.items() if group in lows}
+            if at_lowest == {True}:
+                behind.append(rank)
+        return behind
 
 
 def select_responsive(samples: Samples) -> Samples:

@@ -177,6 +177,7 @@ class RunFailure:
 
 def format_earlier_cause(earlier: RunFailure | str | None, final: RunFailure | None) -> str:
     """Format the cause of an earlier round without repeating the exception of the run's ``final`` failure."""
-    if isinstance(earlier, RunFailure) and final and final.error and earlier.error == final.error:
+    final_error = final.error if final else None
+    if isinstance(earlier, RunFailure) and final_error and earlier.error == final_error:
         earlier = replace(earlier, error="same error")
     return str(earlier)

@@ -246,7 +246,9 @@ def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
         return False
     if not change.may_be_unrelated:
         return True
-    if failure is None or is_script_error(failure) or (change.is_old and _is_plain_exit(failure)):
+    if failure is None or is_script_error(failure):
+        return False
+    if change.is_old and _is_plain_exit(failure):
         return False
     source = VERDICTS[change.kind].source
     if source == DISK:
@@ -309,11 +311,17 @@ def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault]) -
     listed = set(_list_notes([fault, *others], failure.notes))
     notes = () if failure.kind is FailureKind.HANG else [note for note in failure.notes if note not in listed]
     effect = format_headline(replace(failure, rank=None) if failure.pause else failure)
+    if fault.is_shared:
+        host = None
+    elif is_own:
+        host = failure.host
+    else:
+        host = fault.hosts[0]
     return replace(
         failure,
         kind=FailureKind.HOST_FAULT,
         detail=fault.problem,
-        host=None if fault.is_shared else failure.host if is_own else fault.hosts[0],
+        host=host,
         rank=failure.rank if is_own and not is_consequence(failure) else None,
         effect=f"as a result, {effect}",
         notes=(*filter(None, [fault.hint]), *notes, *_list_notes(others)),

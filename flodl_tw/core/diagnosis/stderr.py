@@ -104,7 +104,12 @@ def read_error_file(data: bytes) -> RankError | None:
     if len(find_headers(lines)) > 1 and (raised := parse_traceback(lines, has_other_output=False)):
         return _summarize(raised)
     match = EXCEPTION.fullmatch(content.strip())
-    kind, message = (match["type"], match["message"] or "") if match else ("error", content)
+    if match:
+        kind = match["type"]
+        message = match["message"] or ""
+    else:
+        kind = "error"
+        message = content
     return _create_error(kind, message, locate(parse_frames(lines)[::-1]))
 
 
@@ -166,7 +171,8 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
     last = _find_last_message(lines)
     if raised is not None:
         # The program may have survived this exception, and then exited with a message. Logs start with a bracket.
-        is_final = "]: Traceback" in text or not last or last.startswith("[") or last.strip() in str(raised)
+        has_later_message = last and not last.startswith("[") and last.strip() not in str(raised)
+        is_final = "]: Traceback" in text or not has_later_message
         if is_final or not location.line:
             return _summarize(raised, "" if is_final else f"followed by: {last}")
     if panic := _PANIC.search(text):

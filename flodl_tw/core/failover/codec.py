@@ -55,7 +55,8 @@ def build_reader(kind: Any) -> Reader:
         return partial(_read_dataclass, kind, {field.name: build_reader(hints[field.name]) for field in fields(kind)})
     if kind is bytes:
         return bytes.fromhex
-    reader: Reader = kind if issubclass(kind, Enum) else partial(_expect, (int, float) if kind is float else kind)
+    accepted = (int, float) if kind is float else kind
+    reader: Reader = kind if issubclass(kind, Enum) else partial(_expect, accepted)
     return reader
 
 

@@ -69,7 +69,8 @@ def select_hosts(
             others.append(spare)
     surplus = find_surplus(chosen, multiple)
     usable = total - measure(surplus), _count_ranks(chosen) - _count_ranks(surplus)
-    if usable[0] >= limit or not ((others or max_hosts) and can_swap):
+    can_improve = can_swap and (others or max_hosts)
+    if usable[0] >= limit or not can_improve:
         return chosen
     leaving = _sample_sizes(reversed(chosen))
     kept = [member for member in chosen if member not in leaving]

@@ -89,7 +89,9 @@ class RoundCycle:
         if self.state.closed_phase is OPEN:
             secs = self.window.secs_to_deadline()
             release_secs = self.quarantine.secs_to_release() if self.window.quarantine else None
-            return secs if release_secs is None else release_secs if secs is None else min(secs, release_secs)
+            if release_secs is None:
+                return secs
+            return release_secs if secs is None else min(secs, release_secs)
         round_ = self.current
         if round_ is None or self.state.closed_phase is not Phase.TRAINING:
             return None
@@ -305,5 +307,7 @@ class RoundCycle:
         """
         grace = member.offer.options.stop_grace
         is_broken = end in (LinkCloseReason.RESET, LinkCloseReason.PROTOCOL_ERROR)
-        if is_broken and grace is not None and round_ and not round_.is_resumable and round_.is_unfinished(member):
+        if not is_broken or grace is None:
+            return
+        if round_ and not round_.is_resumable and round_.is_unfinished(member):
             self.window.barrier.fence(member, grace + FENCE_MARGIN_SECS)

@@ -83,7 +83,8 @@ class Ending:
         """End a run whose ranks have all exited. Only under ``--on-loss continue`` can its round have a failure."""
         failure = round_.first_failure and self._add_history(round_.first_failure)
         self.state.finish(failure)
-        phase, text = (Phase.DONE, None) if failure is None else (Phase.FAILED, str(failure))
+        phase = Phase.DONE if failure is None else Phase.FAILED
+        text = None if failure is None else str(failure)
         self.publish(events.RunEnded(phase.value, text, lost=failure is not None))
         self.links.abort(text or UNNEEDED)
         round_.close()

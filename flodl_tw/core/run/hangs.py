@@ -145,14 +145,14 @@ class HangDetector:
         if self._query is not None and self._query.purpose is not _Purpose.EARLY:
             return
         progress = self._progress
-        if self._has_timed_out() or (self.stall is None and self._has_stalled(self._settings.stall_secs)):
+        is_unreported = self._found is None
+        is_watching_exit = not progress.monitored_ranks and not self.is_exit_blocked
+        if self._has_timed_out() or (is_unreported and self._has_stalled(self._settings.stall_secs)):
             self._locate(now, _Purpose.STALL)
-        elif self.stall is None and self._has_stalled(self._early_query_secs):
+        elif is_unreported and self._has_stalled(self._early_query_secs):
             self._early_query_secs = 2 * progress.pause_secs
             self._locate(now, _Purpose.EARLY)
-        elif (
-            not (progress.monitored_ranks or self.is_exit_blocked) and progress.elapsed_secs >= self._next_exit_query_at
-        ):
+        elif is_watching_exit and progress.elapsed_secs >= self._next_exit_query_at:
             self._next_exit_query_at = progress.elapsed_secs + EXIT_QUERY_SECS
             if {sample.probe for sample in self._get_running_samples().values()} == {FINISHED}:
                 self._locate(now, _Purpose.EXIT)
@@ -170,7 +170,8 @@ class HangDetector:
         startup = self._settings.startup_secs
         if self._has_warned or timeout is None or self._round.exits.count:
             return
-        if progress.elapsed_secs - progress.monitored_at >= min(max(timeout, self._unmonitored_secs), startup or inf):
+        warn_after_secs = min(max(timeout, self._unmonitored_secs), startup or inf)
+        if progress.elapsed_secs - progress.monitored_at >= warn_after_secs:
             self._has_warned = True
             if warning := explain_unread_ranks(progress.get_samples(), progress.world_size):
                 self._publish(warning)
@@ -188,7 +189,8 @@ class HangDetector:
     def _record_location(self, member: Member, location: RankLocation, now: float) -> bool:
         """Store a rank's reply to the pending stack query. Return whether it was the last reply outstanding."""
         query = self._query
-        if query is None or location.rank not in query.pending or location.rank not in self._round.members[member]:
+        is_own_rank = location.rank in self._round.members[member]
+        if query is None or location.rank not in query.pending or not is_own_rank:
             return False
         query.pending.remove(location.rank)
         query.replied_at = now
@@ -248,7 +250,8 @@ class HangDetector:
     def _check_exit(self, samples: Samples, locations: dict[int, RankLocation]) -> None:
         """Report, but never stop, ranks whose programs ended long ago. They may be uploading their results."""
         elapsed_secs = self._progress.elapsed_secs
-        if not samples or not all(rank in locations and locations[rank].is_exiting for rank in samples):
+        is_exiting = all(rank in locations and locations[rank].is_exiting for rank in samples)
+        if not samples or not is_exiting:
             return
         if self._exiting_since is None:
             self._exiting_since = elapsed_secs
@@ -286,7 +289,9 @@ class HangDetector:
             if current[rank].counters == sample.counters and current[rank].idle_secs >= sample.idle_secs
         }
         found = self._diagnose(previous, waiter) if stuck else None
-        return found if found and found.stall.rank in {None, *stuck - {waiter}} else None
+        suspects = stuck - {waiter}
+        is_consistent = found is not None and (found.stall.rank is None or found.stall.rank in suspects)
+        return found if is_consistent else None
 
     def _diagnose_timeout(self, waiter: int | None) -> _Diagnosis | None:
         """Diagnose the current pause as it was before the rank ``waiter`` timed out."""
@@ -302,12 +307,13 @@ class HangDetector:
                 samples[rank] = earlier
             if rank == waiter:
                 samples[rank] = earlier._replace(probe=earlier.probe.replace(IDLE, STARTING), state="S", silent_secs=0)
-            has_arrived = earlier.probe == IDLE != samples[rank].probe
+            has_arrived = earlier.probe == IDLE and samples[rank].probe != IDLE
             if (location := snapshot.locations.get(rank)) and not has_arrived:
                 locations[rank] = replace(location, is_waiting=True) if rank == waiter else location
         found = self._diagnose(_Snapshot(snapshot.pause_secs, samples, locations), waiter)
         # If no rank is missing at startup, the connection error is the better lead.
-        return None if found.verdict is None and found.stall.startup and self.stall is None else found
+        is_unexplained_startup = found.verdict is None and found.stall.startup
+        return None if is_unexplained_startup and self.stall is None else found
 
     def _has_paused_for(self, secs: float) -> bool:
         return self._progress.pause_secs + JITTER_SECS >= max(1, secs)
@@ -328,7 +334,8 @@ class HangDetector:
         progress = self._progress
         limit = self._settings.timeout_secs if progress.has_started else self._settings.startup_secs
         # A rank whose progress is unknown may still be making progress.
-        return limit is not None and progress.monitored_ranks == progress.world_size and self._has_paused_for(limit)
+        is_fully_monitored = progress.monitored_ranks == progress.world_size
+        return limit is not None and is_fully_monitored and self._has_paused_for(limit)
 
     def _get_unfinished_samples(self) -> dict[int, RankSample]:
         # A rank that failed with a timeout is evidence, but one that finished only looks unresponsive.

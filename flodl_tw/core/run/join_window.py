@@ -150,7 +150,8 @@ class JoinWindow:
     def refresh(self) -> None:
         """Promote spares and apply torchrun's ``--nnodes``, before deciding whether the window closes."""
         self._demote_barred()
-        if self.ledger.spares or (self.torchrun.max_hosts and self.ledger.world_ranks % self.rounds.rank_multiple):
+        is_uneven = self.ledger.world_ranks % self.rounds.rank_multiple != 0
+        if self.ledger.spares or (self.torchrun.max_hosts and is_uneven):
             self.promote_spares()
         self._recount_surplus()
         if self.torchrun.nodes is not None:
@@ -189,7 +190,8 @@ class JoinWindow:
         self.barrier.clear_holds()
         is_first = not self.armed
         self.armed = True
-        if self.settings.start_mode is StartMode.AUTO and self._initial_settings.start_mode is not StartMode.AUTO:
+        has_operator_start = self._initial_settings.start_mode is not StartMode.AUTO
+        if has_operator_start and self.settings.start_mode is StartMode.AUTO:
             # Later rounds open in auto mode, which ignores the flag.
             self._set_goal(replace(self._goal, is_started=True))
             return True
@@ -236,7 +238,8 @@ class JoinWindow:
             return
         for member in sorted(self.find_eligible_spares(), key=lambda member: member.size):
             # An oversized host is better than none, unless the world size must be exact.
-            if ledger.world_ranks < target and self._initial_settings.most_ranks is None and self._has_room(0, None):
+            can_take_oversized = ledger.world_ranks < target and self._initial_settings.most_ranks is None
+            if can_take_oversized and self._has_room(0, None):
                 ledger.promote_spare(member)
 
     def prefer_larger_spare(self, previous: Container[Member]) -> bool:
@@ -292,7 +295,8 @@ class JoinWindow:
         all_ranks = WindowStatus(self.ledger.world_ranks, self.elapsed, self.armed, self.refused)
         if decide_window(self.settings, all_ranks) is None:
             return None
-        if self.is_probing_model and self.ledger.holders(MODEL_CONSTRAINT) and self.elapsed < self.settings.window_secs:
+        is_awaiting_model = self.is_probing_model and self.ledger.holders(MODEL_CONSTRAINT)
+        if is_awaiting_model and self.elapsed < self.settings.window_secs:
             return None
         return None if self.barrier.is_closed else decide_window(self.settings, self.snapshot())
 
@@ -327,7 +331,8 @@ class JoinWindow:
             # It gets no ranks, so it needs no capacity.
             self.ledger.max_ranks = None
         refusal = self.ledger.check_offer(offer, self.age)
-        if refusal and refusal.code is RefusalCode.TOO_MANY_RANKS and phase is None and self._can_displace(offer):
+        is_over_limit = refusal is not None and refusal.code is RefusalCode.TOO_MANY_RANKS
+        if is_over_limit and phase is None and self._can_displace(offer):
             return None
         return refusal
 
@@ -355,9 +360,9 @@ class JoinWindow:
 
     def admit(self, offer: Offer) -> Member:
         """Admit a host that has passed ``check_offer``, either into the world or as a spare."""
-        full = not self._has_room(len(offer.hello.local_devices), self._max_ranks)
-        is_spare = self._closed or full or (self.can_admit_spares and self._decide_for_admission() is not None)
-        is_spare = is_spare or offer.hello.host in self.quarantine
+        has_place = self._has_room(len(offer.hello.local_devices), self._max_ranks) and not self._closed
+        is_closing = has_place and self.can_admit_spares and self._decide_for_admission() is not None
+        is_spare = not has_place or is_closing or offer.hello.host in self.quarantine
         self.barrier.end_hold(offer.hello.host)
         self._last_join_at = self._seconds()
         member = self.torchrun.unidentified = self.ledger.admit(offer, self.age, is_spare=is_spare)
@@ -392,7 +397,8 @@ class JoinWindow:
     @property
     def has_join_attempts(self) -> bool:
         """Whether any host joined, was refused or failed to authenticate."""
-        return bool(self.ledger.joined_hosts or self.ledger.moves or self.auth_failures or any(self.refused_hosts))
+        has_admitted = self.ledger.joined_hosts or self.ledger.moves
+        return bool(has_admitted or self.auth_failures or any(self.refused_hosts))
 
     def secs_to_deadline(self) -> float | None:
         if self.barrier.has_hosts:
@@ -408,7 +414,8 @@ class JoinWindow:
         if member in self.ledger.spares:
             return SPARE_WAIT_SECS
         barrier = self.barrier
-        is_open_ended = barrier.awaited or barrier.checking or (self.rounds.resume_secs and barrier.stopping)
+        has_resumable_host = self.rounds.resume_secs and barrier.stopping
+        is_open_ended = barrier.awaited or barrier.checking or has_resumable_host
         if self.rounds.rank_multiple > 1 or is_open_ended:
             # Any host may become a spare when the world forms, and waiting for a lost host can outlast the window.
             return SPARE_WAIT_SECS - 1
@@ -446,18 +453,16 @@ class JoinWindow:
         barred = sum(m.size for m in self._find_barred() if m in ledger.spares) if ledger.spares else 0
         max_ranks = self._max_ranks
         world = ledger.world_ranks
+        target = self.settings.target_ranks or 0
         if self.torchrun.max_hosts is not None:
             ledger.max_ranks = None
         elif full:
-            target = self.settings.target_ranks or 0
             ledger.max_ranks = max(world, self.rounds.max_ranks or 0, target if spare else 0) + spare + barred
-        elif world < (self.settings.target_ranks or 0) and not self._has_size_limit:
+        elif max_ranks is None or (world < target and not self._has_size_limit):
             ledger.max_ranks = None
         else:
             # Spares must not use up the capacity that the world needs to form.
-            ledger.max_ranks = (
-                None if max_ranks is None else max(max_ranks + ledger.joined_ranks - world, world + spare + barred)
-            )
+            ledger.max_ranks = max(max_ranks + ledger.joined_ranks - world, world + spare + barred)
         if self.can_admit_spares or max_ranks != self._initial_settings.most_ranks:
             ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
 

@@ -139,14 +139,17 @@ class TorchrunPolicy:
     def grace_remaining(self, window: WindowSettings, opened: float, joined: float, now: float) -> float:
         """Return the seconds left to wait for the newest member to send its torchrun settings."""
         is_late = now - opened >= window.window_secs and window.target_ranks is None
-        if self.unidentified is None or not (is_late or self.nodes) or self._settings.window.min_rank_start > 1:
+        is_awaiting_settings = self.unidentified is not None and (is_late or self.nodes)
+        if not is_awaiting_settings or self._settings.window.min_rank_start > 1:
             return 0.0
         return joined + GRACE_SECS - now
 
     def derive_rounds(self, rounds: RoundSettings) -> RoundSettings:
         """Return settings that let the world grow to the maximum of an elastic ``--nnodes``."""
         nodes = self.nodes
-        if nodes and nodes.max_nodes > nodes.min_nodes and rounds.max_ranks is None and self._has_rounds:
+        if nodes is None or nodes.max_nodes <= nodes.min_nodes:
+            return rounds
+        if rounds.max_ranks is None and self._has_rounds:
             return replace(rounds, max_ranks=nodes.max_nodes * nodes.local_world_size)
         return rounds
 

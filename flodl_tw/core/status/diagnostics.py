@@ -109,7 +109,8 @@ def _is_continuing(run: Document) -> bool:
 
 def _format_problem(item: Diagnostic) -> str:
     hosts = ", ".join(item.who) + (f" and {item.more} more" if item.more else "")
-    return f"{'host' if len(item.who) == 1 else 'hosts'} {hosts}: {item.what}" if item.who else item.what
+    noun = "host" if len(item.who) == 1 else "hosts"
+    return f"{noun} {hosts}: {item.what}" if item.who else item.what
 
 
 def _describe_activity(run: Document, status: str, diagnostics: Sequence[Diagnostic]) -> str:

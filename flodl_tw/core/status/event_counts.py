@@ -68,7 +68,9 @@ def get_event_label(event: RunEvent) -> str:
         case HostRefused():
             return event.code
         case RankExitReported():
-            return "clean" if not event.code else "signal" if event.code < 0 else "failed"
+            if not event.code:
+                return "clean"
+            return "signal" if event.code < 0 else "failed"
         case RoundOver():
             return event.cause
         case RunEnded():

@@ -37,7 +37,8 @@ class OutputArchive:
 
     def observe(self, run: Run) -> None:
         """Track the run's rounds. Call after each evaluation."""
-        if self._round is not None and (self._round.first_failure or (run.round is self._round and run.state.failure)):
+        has_failed_with_run = run.state.failure and run.round is self._round
+        if self._round is not None and (self._round.first_failure or has_failed_with_run):
             self.failed = self.latest
         if run.round is not self._round:
             self._round = run.round

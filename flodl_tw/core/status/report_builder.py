@@ -253,8 +253,9 @@ class ReportBuilder:
             self._faults = round_.faults
             entry.unread_sources = round_.unread_sources
             self._describe_stall(run)
-        if run.round is round_ and run.state.failure and (failure is None or failure.kind is run.state.failure.kind):
-            failure = run.state.failure
+        final = run.state.failure if run.round is round_ else None
+        if final and (failure is None or failure.kind is final.kind):
+            failure = final
         if failure is not None and failure is not self._failure and not self._signal:
             self._failure = failure
             entry.cause = _clean(str(failure))
@@ -291,7 +292,12 @@ class ReportBuilder:
         if has_advanced or self._activity == _LOADING:
             # A startup that was reported as a stall and then completed was only slow.
             is_startup = self._activity in (STARTING, _LOADING)
-            kind = self._startup_kind if is_startup else STALLED if self._is_stalled else self._activity
+            if is_startup:
+                kind = self._startup_kind
+            elif self._is_stalled:
+                kind = STALLED
+            else:
+                kind = self._activity
             self.timeline.extend(kind, at - max(progress.pause_secs, 1 if is_startup and progress.has_started else 0))
         elif self._activity == UNKNOWN:
             return

@@ -36,7 +36,12 @@ def format_result(report: Report) -> str:
 
 
 def format_headline(report: Report) -> str:
-    name = f"job {report.job_id}" if report.job_id else f"run {report.run_id}" if report.run_id else "job"
+    if report.job_id:
+        name = f"job {report.job_id}"
+    elif report.run_id:
+        name = f"run {report.run_id}"
+    else:
+        name = "job"
     return f"{name}: {format_result(report)}"
 
 

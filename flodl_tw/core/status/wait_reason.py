@@ -60,7 +60,8 @@ def explain_wait(settings: WindowSettings, now: WindowStatus, obstacles: Obstacl
         reason = WaitReason(f"{status}: add more hosts, ", countdown(settings.cap_secs, now.elapsed) or 0, " s left")
     elif now.joined_ranks < settings.min_rank_start:
         reason = _describe_missing_quorum(settings, now)
-        if now.joined_ranks and obstacles.idle_mins and not obstacles.refused and not obstacles.auth_failures:
+        has_refusals = obstacles.refused or obstacles.auth_failures
+        if now.joined_ranks and obstacles.idle_mins and not has_refusals:
             parts.append(f"no host was refused, and none has joined for {obstacles.idle_mins} min")
     else:
         reason = _describe_quorum(settings, now)

@@ -128,7 +128,8 @@ class QueryReader:
 
     def match_lookup(self, data: bytes) -> bytes | None:
         """Return the key if ``data`` is exactly one valid GET, CHECK or WAIT for one key. Consume nothing."""
-        if not data or self._in_query or self._offset < len(self._data) or self._opcode_shift != 0:
+        has_pending_input = self._in_query or self._offset < len(self._data)
+        if not data or has_pending_input or self._opcode_shift != 0:
             return None
         head = _LOOKUP_HEADS.get(data[0])
         if head is None or not data.startswith(head):

@@ -70,7 +70,9 @@ def sanitize_field(name: str, text: str, max_chars: int | None = None) -> str:
     text = redact_secrets(strip_escapes(text))
     limit = max_chars or MAX_FIELD_CHARS[name]
     line = shorten(text, limit) if name == "message" else truncate(" ".join(text.split()), limit)
-    return line if line.isprintable() else "".join(char if char.isprintable() else "?" for char in line)
+    if line.isprintable():
+        return line
+    return "".join(char if char.isprintable() else "?" for char in line)
 
 
 def encode_report(rank: int, error: RankError, *, includes_path: bool = False) -> bytes:
