@@ -97,12 +97,14 @@ class Announcer:
             case events.RunEnded():
                 self._announce_end()
 
-    def handle_request(self, member: Member) -> None:
-        """Note that a host has sent all its evidence."""
+    def mark_evidence_complete(self, member: Member) -> None:
+        """Record that a host has sent all its evidence. After the last host, send the summary."""
         if self._witnesses is not None:
             self._witnesses.discard(member)
             if not self._witnesses:
                 self.finish()
+
+    handle_request = mark_evidence_complete  # The released name.
 
     def greet_late_hosts(self) -> None:
         """Tell new hosts of their quarantine, or of the run's end. Call between their Accept and their Abort."""

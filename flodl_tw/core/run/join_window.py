@@ -310,8 +310,8 @@ class JoinWindow:
     def _torchrun_grace(self) -> float:
         return self.torchrun.grace_remaining(self.settings, self._opened, self._last_join_at, self._seconds())
 
-    def check_offer(self, offer: Offer, phase: Phase | None = None) -> Refusal | None:
-        """Return why the host may not join, or None. This also updates the ledger's limit on the number of ranks.
+    def update_limit_and_check(self, offer: Offer, phase: Phase | None = None) -> Refusal | None:
+        """Update the ledger's rank limit for this host, and return why it may not join, or None.
 
         ``phase`` is the run's phase, or None while the join window is open.
         """
@@ -336,6 +336,8 @@ class JoinWindow:
             return None
         return refusal
 
+    check_offer = update_limit_and_check  # The released name.
+
     def _can_displace(self, offer: Offer) -> bool:
         """Return whether the world would grow if this host took the place of smaller ones."""
         count = partial(self.count_with_spares, list(self.ledger.world()), self._max_ranks)
@@ -359,7 +361,7 @@ class JoinWindow:
         return True
 
     def admit(self, offer: Offer) -> Member:
-        """Admit a host that has passed ``check_offer``, either into the world or as a spare."""
+        """Admit a host that has passed ``update_limit_and_check``, either into the world or as a spare."""
         has_place = self._has_room(len(offer.hello.local_devices), self._max_ranks) and not self._closed
         is_closing = has_place and self.can_admit_spares and self._decide_for_admission() is not None
         is_spare = not has_place or is_closing or offer.hello.host in self.quarantine
