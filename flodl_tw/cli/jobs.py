@@ -100,7 +100,7 @@ def _describe_cause(report: Report) -> str | None:
     lines = [line for line in report.reason_lines if line not in frames and not line.startswith(" ")]
     reason = "; ".join(lines) or report.reason
     if report.rounds and (killed := report.rounds[-1].killed):
-        reason = f"{reason}; {format_group(killed)} outlasted --stop-grace"
+        reason = f"{reason}; {format_group(killed)} outlasted the grace period"
     stop = describe_stop(report)
     if stop is None:
         return reason

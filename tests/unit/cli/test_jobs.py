@@ -44,7 +44,7 @@ class JobListTests(StoredJobTestCase):
 
     def test_unfinished_save_is_part_of_the_cause(self):
         self.add(A, "interrupted", reason="a signal", rounds=[RoundReport(0, 0, 5, killed=KilledRanks((1,), 1, 3))])
-        self.assertEqual(self.list_jobs()[0]["cause"], "a signal; rank 1 outlasted --stop-grace")
+        self.assertEqual(self.list_jobs()[0]["cause"], "a signal; rank 1 outlasted the grace period")
 
     def test_running_job_differs_from_a_killed_one(self):
         self.add(A, "running")
