@@ -346,7 +346,7 @@ class JoinProtocol(FramedProtocol):
         elif isinstance(message, RanksKilled):
             self._factory.controller.record_kill(member, message)
         elif message == SUMMARY_REQUEST:
-            self._factory.controller.announcer.handle_request(member)
+            self._factory.controller.announcer.mark_evidence_complete(member)
         else:
             self.run.handle_extension(member, message)
 

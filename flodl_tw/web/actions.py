@@ -119,7 +119,7 @@ def check_hello(run: Run, address: str, body: bytes) -> dict[str, object]:
     """Report whether the hello in ``body`` would be admitted now, without changing the run."""
     hello, version = _parse_body(hello_from_json, body)
     offer = Offer(hello, version, address)
-    refusal = check_version(version) or run.check_offer(offer)
+    refusal = check_version(version) or run.update_limit_and_check(offer)
     if refusal is None:
         return {"admitted": True, "ranks": list(run.ledger.next_ranks(offer))}
     return {"admitted": False, "word": refusal.code.value, "retry": refusal.code.retry, "reason": refusal.reason}
