@@ -23,6 +23,8 @@ class ConsoleBlockTests(FrameworkTestCase):
             "GLOO_SOCKET_IFNAME": "lo",
         }
         for block in read_blocks(page):
+            if block.has_daemon:
+                continue  # It needs no torch, so tests/loopback runs it.
             # The namespaces free the documented port, and end all processes on a timeout.
             argv = ["unshare", "-rnpu", "--mount-proc", "--kill-child", "bash", "-ec"]
             result = subprocess.run(
