@@ -42,10 +42,10 @@ class Section:
     format_rows: Callable[[Sequence[Row]], str] = format_table
 
 
-SCALE_SCENARIOS = (
-    "raise killed all-raise hang timeout rack rack-errors final "
-    "killed+resume+poll timeout+resume+poll rack-errors+resume+poll killed+tcp"
-)
+def create_scale_section(hosts: int, scenarios: str) -> Section:
+    return Section(f"scale --hosts {hosts} --cpu-limit 300 --scenarios {scenarios}", format_rows=format_grid)
+
+
 SECTIONS = {
     "goodput": Section("goodput", omit="^(detection|restart|recomputation), cold"),
     "spares": Section("goodput --spares --launchers warm torchrun --gap 30", omit=", cold"),
@@ -56,7 +56,12 @@ SECTIONS = {
     "probe": Section("probe --secs 400"),
     "rounds": Section("rounds", "no agent", "…|Ready"),
     "joins": Section("join", omit="^1,600 hosts: form|SIGTERM"),
-    "scale": Section(f"scale --scenarios {SCALE_SCENARIOS}", omit=", 128 hosts:", format_rows=format_grid),
+    "scale": create_scale_section(2048, "killed timeout rack-errors+resume+poll"),
+    "faults": create_scale_section(
+        2048, "raise all-raise hang rack rack-errors final killed+resume+poll timeout+resume+poll killed+tcp"
+    ),
+    "polling": create_scale_section(1536, "killed+nccl+store"),
+    "largest": create_scale_section(12500, "killed"),
     "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory"),
     "flodl": Section("flodl", "flodl's launcher"),
     "forwarding": Section("forward"),

@@ -129,14 +129,14 @@ class ReportTests(unittest.TestCase):
             self.assertEqual((ROOT / page).read_text(), (self.root / page).read_text(), "run `make docs`")
 
     def test_scale_section_has_a_column_for_each_measurement(self) -> None:
-        figures = {"crash, 128 hosts: CPU": 1, "crash, 2,048 hosts: CPU": 9, "crash, 2,048 hosts: longest turn": 2}
+        figures = {"crash: time to restart": 9, "crash: controller CPU": 2}
         rows = [[name, "s", {"flodl-tw": [value]}] for name, value in figures.items()]
         results = {"scale": {"command": "scale.py", "machine": "a test machine", "rows": rows}}
         (self.root / "docs/performance.json").write_text(json.dumps(results))
         page = self.root / "docs/performance.md"
         page.write_text("<!-- scale -->\n<!-- end -->\n")
         self.assertEqual(self.run_report("--render").returncode, 0)
-        table = "| Case | CPU | Longest turn |\n| --- | --- | --- |\n| Crash, 2,048 hosts | 9 s | 2 s |\n\n"
+        table = "| Case | Time to restart | Controller CPU |\n| --- | --- | --- |\n| Crash | 9 s | 2 s |\n\n"
         self.assertIn(table, page.read_text())
 
     def test_failed_section_keeps_its_results_and_the_others_are_published(self) -> None:
