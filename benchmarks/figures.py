@@ -73,6 +73,17 @@ def format_table(rows: Sequence[Row]) -> str:
     return format_markdown(list(columns), [list(cells) for cells in zip(*columns.values(), strict=True)])
 
 
+def format_comparisons(rows: Sequence[Row]) -> str:
+    """Return a table with one line per measurement and baseline, for rows that have different baselines."""
+    lines = []
+    for row in rows:
+        baselines = [name for name in row.samples if name != OURS]
+        for baseline in baselines or [""]:
+            comparison = [baseline, format_value(row, baseline), format_ratio(row, baseline)]
+            lines.append([capitalize(row.name), format_value(row, OURS), *comparison])
+    return format_markdown(["Measurement", OURS, "Baseline", "Its value", "Ratio"], lines)
+
+
 def format_grid(rows: Sequence[Row]) -> str:
     """Return a table of flodl-tw's medians, from rows that are named "CASE: COLUMN"."""
     cases: dict[str, dict[str, str]] = {}

@@ -24,12 +24,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.figures import OURS, Row, draw_chart, format_grid, format_table
+from benchmarks.figures import (
+    OURS,
+    Row,
+    draw_chart,
+    format_comparisons,
+    format_grid,
+    format_markdown,
+    format_table,
+    format_value,
+)
 from benchmarks.shared import ROOT, ROWS_VARIABLE
 
 RESULTS = "docs/performance.json"
 CHART = "docs/performance.svg"
 PAGES = ("README.md", "docs/performance.md", "benchmarks/README.md")
+USUAL_MACHINE = "2 cores of AMD EPYC, Python 3.11.7"
+"""Each page names this machine once. Only the tables from another machine name theirs."""
+FAULTS = {"crash": "Crash", "hang": "Hang", "preemption": "Preemption", "lost node": "Power failure"}
+"""The rows of the section "goodput" that go to docs/performance.md, with their labels there."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +60,7 @@ def create_scale_section(hosts: int, scenarios: str) -> Section:
 
 
 SECTIONS = {
-    "goodput": Section("goodput", omit="^(detection|restart|recomputation), cold"),
+    "goodput": Section("goodput", omit=f"^({'|'.join(FAULTS)}),|^(detection|restart|recomputation), cold"),
     "spares": Section("goodput --spares --launchers warm torchrun --gap 30", omit=", cold"),
     "promotion": Section("restart_spare"),
     "restarts": Section("restart", "torchrun", "first line|(DDP|Lightning): memory"),
@@ -62,7 +75,7 @@ SECTIONS = {
     ),
     "polling": create_scale_section(1536, "killed+nccl+store"),
     "largest": create_scale_section(12500, "killed"),
-    "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory"),
+    "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory", format_comparisons),
     "flodl": Section("flodl", "flodl's launcher"),
     "forwarding": Section("forward"),
     "store": Section("store", "TCPStore", "^WAIT.*queries"),
@@ -137,15 +150,35 @@ def save_section(name: str, result: dict[str, Any]) -> None:
     partial.replace(ROOT / RESULTS)
 
 
+def format_section(result: dict[str, Any], table: str) -> str:
+    """Return the table with its command, and with its machine unless that is the usual one."""
+    machine = "" if result["machine"] == USUAL_MACHINE else f"\nMeasured on {result['machine']}.\n"
+    return f"    {result['command']}\n\n{table}{machine}"
+
+
+def format_recovery(rows: Sequence[Row]) -> str:
+    """Return a table of the time lost to each fault, with a column for each launcher."""
+    by_name = {row.name: row for row in rows}
+    missing = Row("", "", {})
+    lines = []
+    for fault, label in FAULTS.items():
+        warm = by_name.get(f"{fault}, warm", missing)
+        cold = by_name.get(f"{fault}, cold", missing)
+        lines.append([label, format_value(warm, OURS), format_value(cold, OURS), format_value(warm, "torchrun")])
+    return format_markdown(["Fault", f"{OURS}, warm", f"{OURS}, cold", "torchrun"], lines)
+
+
 def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     """Return the chart, and the pages with their ``<!-- NAME -->`` blocks filled from the results."""
     rows = {name: [Row(*row) for row in result["rows"]] for name, result in results.items()}
-    blocks, pages = {}, {}
+    blocks = {"machine": f"Unless a table names another machine, it was measured on {USUAL_MACHINE}.\n"}
+    pages = {}
     for name, result in results.items():
         section = SECTIONS.get(name, Section(name))
         shown = [row for row in rows[name] if not (section.omit and re.search(section.omit, row.name))]
-        table = section.format_rows(shown)
-        blocks[name] = f"    {result['command']}\n\n{table}\nMeasured on {result['machine']}.\n"
+        blocks[name] = format_section(result, section.format_rows(shown))
+    if "goodput" in results:
+        blocks["recovery"] = format_section(results["goodput"], format_recovery(rows["goodput"]))
     for row in rows.get("diagnosis", ()):
         if row.name == "right rank":
             ours, theirs = (row.format_median(name) for name in (OURS, "torchrun"))

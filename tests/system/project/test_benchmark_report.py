@@ -41,10 +41,14 @@ for command in sys.argv[1:]:
 """
 
 
+def list_benchmarks() -> list[str]:
+    scripts = {path.stem for path in ROOT.glob("benchmarks/*.py") if '"__main__"' in path.read_text()}
+    return sorted(scripts - {"peer", "report"})
+
+
 class CommandLineTests(unittest.TestCase):
     def test_benchmarks_have_help_and_accept_the_documented_commands(self) -> None:
-        scripts = {path.stem for path in ROOT.glob("benchmarks/*.py") if '"__main__"' in path.read_text()}
-        names = sorted(scripts - {"peer", "report"})
+        names = list_benchmarks()
         paths = (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "benchmarks/README.md")
         pages = "".join(path.read_text() for path in paths)
         self.assertIsNone(re.search(r"python3? benchmarks/", pages))
@@ -104,9 +108,9 @@ class IndexTests(unittest.TestCase):
         blocks = re.findall(r"<!-- (\w+) -->", "".join((ROOT / page).read_text() for page in PAGES))
         self.assertEqual({name: blocks.count(name) for name in SECTIONS}, dict.fromkeys(SECTIONS, 1))
 
-    def test_index_lists_every_module(self) -> None:
+    def test_index_lists_every_benchmark(self) -> None:
         listed = re.findall(r"(?m)^\| \[(\w+\.py)\]", (ROOT / "benchmarks/README.md").read_text())
-        self.assertCountEqual(listed, [path.name for path in ROOT.glob("benchmarks/*.py")])
+        self.assertCountEqual(listed, [f"{name}.py" for name in list_benchmarks()])
 
 
 class ReportTests(unittest.TestCase):
@@ -150,7 +154,7 @@ class ReportTests(unittest.TestCase):
         self.assertEqual(result.returncode, 1)
         self.assertRegex(result.stderr, "results: tls$")
         self.assertEqual(json.loads(saved.read_text())["tls"], earlier)
-        page = (self.root / "docs/performance.md").read_text()
+        page = "".join((self.root / name).read_text() for name in PAGES)
         self.assertIn("| Trainer: SIGKILL to first step, warm | 0.5 s | 5 s | 0.10 |", page)
         self.assertIn("| Right rank | 8 of 9 | 4 of 9 |\n\nMeasured on a test machine.\n", page)
         self.assertIn("right rank in 8 of 9 cases, and torchrun in 4 of 9", (self.root / "README.md").read_text())
