@@ -101,9 +101,10 @@ class FramedProtocol(Protocol, ABC):
         self.refuse(DropReason.HELLO_DEADLINE, f"no complete {self._expected} within {self._hellos.seconds:g} s")
 
     def _handle_disconnect(self, *, lost: bool) -> None:
-        ended, self.ended = self.ended, True
+        had_ended, self.ended = self.ended, True
         self._hellos.stop(self)
+        # The peer may never have sent a hello, but it must stop counting as an unidentified connection.
         self.peeker.mark_identified()
-        if not ended and not self.is_identified:
+        if not had_ended and not self.is_identified:
             self.peeker.count_close(DropReason.CUT_OFF_HELLO)
         self.peer_disconnected(lost=lost)

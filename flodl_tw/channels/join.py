@@ -94,6 +94,7 @@ class JoinFactory:
         self.heartbeats = mux.create_deadline_queue(secs - HEARTBEAT_SECS, self.final_heartbeats.start)
         self.silence = SilenceWatcher(controller, mux.create_deadline_queue, secs / DEFAULT_OPTIONS.heartbeat_secs)
         self.uploads: DeadlineQueue[JoinProtocol] = mux.create_deadline_queue(UPLOAD_SECS, JoinProtocol.finish)
+        """Connections that stay open after an Abort, to upload output or to receive the final summary."""
         self.first_host = controller.settings.first_host
         """The host whose hello the others wait for, so that they cannot take its place or its node rank."""
         self.postponed: dict[JoinProtocol, Callable[[], None]] = {}
@@ -124,6 +125,7 @@ class JoinProtocol(FramedProtocol):
         self.version = 0
         self._factory = factory
         self._salt = b""
+        """The key that signs frames: the controller's salt, or after a challenge, a key for this connection only."""
         self._challenged_hello: Frame | None = None
         """A hello whose sender has yet to prove that it holds the token."""
 
@@ -146,8 +148,12 @@ class JoinProtocol(FramedProtocol):
 
     def peer_disconnected(self, *, lost: bool) -> None:
         # In a clean shutdown, EOF is reported before the connection is lost.
-        code = LinkCloseReason.RESET if lost else LinkCloseReason.CLOSED
-        self._link_ended(LinkCloseReason.SILENT if lost and went_silent(self.peeker.transport) else code)
+        if not lost:
+            self._link_ended(LinkCloseReason.CLOSED)
+        elif went_silent(self.peeker.transport):
+            self._link_ended(LinkCloseReason.SILENT)
+        else:
+            self._link_ended(LinkCloseReason.RESET)
 
     @property
     def is_tunnelled(self) -> bool:
@@ -319,6 +325,7 @@ class JoinProtocol(FramedProtocol):
             raise WireError(f"expected a frame of version {self.version}, got version {frame.version}")
         if self in self._factory.uploads and Delivery.AFTER_ABORT not in get_delivery(frame.kind):
             return
+        # A heartbeat has no frame kind of its own: it is an empty CAN_RESTART.
         if frame.kind is FrameKind.CAN_RESTART and not frame.payload:
             self._handle_heartbeat()
             return

@@ -15,6 +15,8 @@ from flodl_tw.storage.job_dir import ID_BYTES
 # Listing the job directory is much faster than starting Python.
 _JOBS = '"${XDG_STATE_HOME:-$HOME/.local/state}"/flodl-tw/jobs/' + "[0-9a-f]" * (2 * ID_BYTES)
 # With -o default, bash completes file names if there is no other match. It splits --flag=value into three words.
+# The script therefore splits the line itself, after adding a "." so that an empty current word counts too. Its first
+# loop visits the words between the command and the current word; "pending" is the option that still needs a value.
 _BASH = """\
 _flodl_tw() {
     local current=$2 words= switches= valued= pending= word
@@ -52,6 +54,7 @@ _flodl_tw() {
     COMPREPLY=($(compgen -W "$words" -- "$current"))
 }
 complete -o default -F _flodl_tw flodl-tw"""
+# The glob qualifiers (N/om:t) give the base names of the matching directories, if any, newest first.
 _ZSH = """\
 #compdef flodl-tw
 _flodl_tw_jobs() {
@@ -107,6 +110,7 @@ def _format_zsh_case(command: Command) -> str:
 
 def _list_zsh_specs(option: AnyOption) -> Iterator[str]:
     kind = option.type
+    # Escape brackets, backslashes and colons, which are syntax to _arguments.
     text = re.sub(r"[][\\:]", r"\\\g<0>", option.help)
     action = "_files" if kind.metavar in ("FILE", "DIR", "PATH", "COMMAND") else " "
     if isinstance(kind, OneOf):

@@ -78,6 +78,7 @@ def wait(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
     report = find_stored_result(options)
     directory = JobDirectory(environ)
     if report is not None:
+        # The launcher may save the report once more before it exits.
         wait_for_launcher_exit(directory, report.job_id or "")
         report = find_stored_result(options) or report
     else:
@@ -128,7 +129,9 @@ async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, s
                 if screen is not None:
                     screen.draw(snapshot.lines)
                 elif last is None or strip_countdowns(snapshot.state) != strip_countdowns(last):
-                    for line in snapshot.lines if last is None or as_json else ("", *snapshot.lines):
+                    if last is not None and not as_json:
+                        write("")
+                    for line in snapshot.lines:
                         write(line)
                 last = snapshot.state
                 if run.phase in FINAL_PHASES:
@@ -180,7 +183,8 @@ class TrackedRun:
             try:
                 run = await fetch_run(self.client, self.run_id)
             except UnreachableError as error:
-                lost_at = lost_at if misses else clock.seconds()
+                if misses == 0:
+                    lost_at = clock.seconds()
                 misses += 1
                 if misses >= MAX_MISSES and clock.seconds() >= lost_at + self.resume_secs:
                     problem = (

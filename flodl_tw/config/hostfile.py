@@ -18,7 +18,7 @@ from flodl_tw.core.tokens import format_path
 
 MAX_BYTES: Final = 1 << 20
 _TARGET: Final = re.compile(r"(?:\w[\w.@+\\-]{0,254}@)?([\w:][\w.:%+-]{0,254})", re.ASCII)
-_COUNTED: Final = re.compile(r"(.*@)?(?:\[(.*:.*)\]|([^:]+)):([0-9]+)")
+_COUNTED: Final = re.compile(r"(?P<user>.*@)?(?:\[(?P<ipv6>.*:.*)\]|(?P<name>[^:]+)):(?P<slots>[0-9]+)")
 """``HOST:N``. An IPv6 address needs brackets, because its last group may look like a number."""
 _SSH_PORT: Final = 22
 _KEYS: Final = ("slots", "max_slots")
@@ -72,8 +72,7 @@ def parse_hostfile(data: bytes, source: str) -> list[SshHost]:
     has_repeats = False
     # Comments may be in any encoding.
     for number, line in enumerate(re.split(r"\r\n?|\n", data.decode(detect_encoding(data), "replace")), 1):
-        # Concatenated files have a byte order mark in the middle.
-        words = re.sub(r"\s*=\s*", "=", " ".join(line.lstrip("\ufeff").partition("#")[0].split())).split()
+        words = _split_words(line)
         if not words:
             continue
         location = f"{source}, line {number}:"
@@ -97,12 +96,21 @@ def parse_hostfile(data: bytes, source: str) -> list[SshHost]:
     return [replace(host, slots=host.slots or 1) if has_repeats else host for host in hosts.values()]
 
 
+def _split_words(line: str) -> list[str]:
+    """Return the words before any comment. ``slots = 8`` becomes one word."""
+    # Concatenated files have a byte order mark in the middle.
+    text = line.lstrip("\ufeff").partition("#")[0]
+    # The pattern would take quadratic time on a long run of whitespace.
+    single_spaced = " ".join(text.split())
+    return re.sub(r"\s*=\s*", "=", single_spaced).split()
+
+
 def _parse_line(words: list[str], location: str) -> SshHost:
     found = _COUNTED.fullmatch(words[0])
     if found is None:
         return SshHost(parse_target(words[0], location), words[0], _parse_slots(words[1:], location))
-    target = (found[1] or "") + (found[2] or found[3])
-    slots = parse_value(Integer(1), f"{location} slots", found[4])
+    target = (found["user"] or "") + (found["ipv6"] or found["name"])
+    slots = parse_value(Integer(1), f"{location} slots", found["slots"])
     hint = "write a number of ranks as HOST slots=N, and set a port in ~/.ssh/config"
     if slots == _SSH_PORT or slots > MAX_DEVICES:
         raise SettingError(location, format_value(words[0]), f"{slots} looks like a port, not a number of ranks", hint)

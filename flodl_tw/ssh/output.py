@@ -6,7 +6,7 @@ import re
 import signal
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, globalLogBeginner
 
@@ -32,11 +32,11 @@ def format_hosts(names: list[str]) -> str:
 
 def group_problems(problems: Mapping[str, str]) -> list[tuple[list[str], str]]:
     """Return a few groups of hosts, each with its problem. ``problems`` has the problem of each host."""
-    is_long = len(set(problems.values())) > MAX_LISTED_PROBLEMS
+    has_too_many = len(set(problems.values())) > MAX_LISTED_PROBLEMS
     alike: dict[str, list[str]] = {}
     for name, text in problems.items():
         # ssh's messages contain the host's name or address.
-        key = re.sub("[0-9]+", "", text.replace(name, "")) if is_long else text
+        key = re.sub("[0-9]+", "", text.replace(name, "")) if has_too_many else text
         alike.setdefault(key, []).append(name)
     groups = []
     for names in list(alike.values())[:MAX_LISTED_PROBLEMS]:
@@ -46,6 +46,12 @@ def group_problems(problems: Mapping[str, str]) -> list[tuple[list[str], str]]:
     if others := [name for names in list(alike.values())[MAX_LISTED_PROBLEMS:] for name in names]:
         groups.append((others, "other problems"))
     return groups
+
+
+class _Message(NamedTuple):
+    text: str
+    level: str
+    hosts: set[str]
 
 
 class MergedOutput:
@@ -64,7 +70,7 @@ class MergedOutput:
             on_recovery=recovery.handle_recovery,
         )
         console.write = partial(self._sink.write, STDERR)
-        self._messages: list[tuple[str, str, set[str]]] = []
+        self._messages: list[_Message] = []
         # The position in _messages of the latest entry for each message, and for each host.
         self._latest_by_message: dict[tuple[str, str], int] = {}
         self._latest_by_host: dict[str, int] = {}
@@ -87,7 +93,11 @@ class MergedOutput:
         self._update_pause()
 
     def write(self, descriptor: int, data: bytes) -> None:
-        self._backlog = self._backlog + len(data) if self._sink.paused and self._is_stopping else 0
+        # Hosts are not paused while the job stops, so their output piles up if the reader has stalled.
+        if self._sink.paused and self._is_stopping:
+            self._backlog += len(data)
+        else:
+            self._backlog = 0
         if self._backlog > MAX_BACKLOG_BYTES:
             self._dropped += len(data)
         else:
@@ -100,8 +110,8 @@ class MergedOutput:
         # Keep each host's lines in order, such as those of a stack.
         if position <= self._latest_by_host.get(host, -1):
             position = self._latest_by_message[text, level] = len(self._messages)
-            self._messages.append((text, level, set()))
-        self._messages[position][2].add(host)
+            self._messages.append(_Message(text, level, set()))
+        self._messages[position].hosts.add(host)
         self._latest_by_host[host] = position
 
     def log_problems(self, problems: Mapping[str, str], consequence: str = "") -> None:
@@ -139,7 +149,8 @@ class MergedOutput:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, signal.SIG_DFL)
-        for descriptor in () if self._is_stopping else (STDOUT, STDERR):
-            self._sink.flush(descriptor)
+        if not self._is_stopping:
+            self._sink.flush(STDOUT)
+            self._sink.flush(STDERR)
         self._sink.close(FLUSH_SECS, FLUSH_SECS)
         self._console.write = None

@@ -22,6 +22,7 @@ NCCL_PREFERENCES: Final = ("ib", "^docker,lo,virbr", "docker", "lo", "virbr")
 def predict_gloo(interfaces: Sequence[Interface], environ: Mapping[str, str]) -> Endpoint:
     """Return the first named interface, or else the first local address of the machine's name, or else loopback."""
     if setting := environ.get(VARIABLES[GLOO]):
+        # Reverse the list so that each interface keeps its first address.
         addresses = {interface.name: interface.address for interface in reversed(interfaces)}
         names = setting.rstrip(",").split(",")
         if not all(name in addresses for name in names):
@@ -44,7 +45,9 @@ def predict_nccl(interfaces: Sequence[Interface], environ: Mapping[str, str]) ->
     for pattern in (setting,) if setting else NCCL_PREFERENCES:
         # Whether NCCL skips an interface without a carrier depends on its version, so those come last.
         for name, address, _ in sorted(interfaces, key=lambda interface: not interface.is_running):
-            if needs_ipv6 in (None, ":" in address) and _is_selected(name, pattern):
+            is_ipv6 = ":" in address
+            is_allowed_family = needs_ipv6 is None or needs_ipv6 == is_ipv6
+            if is_allowed_family and _is_selected(name, pattern):
                 return Endpoint(name, address, setting=setting)
     return Endpoint(setting=setting)
 
@@ -69,7 +72,8 @@ def _is_selected(name: str, pattern: str) -> bool:
     """Match a list of prefixes. A leading ``^`` inverts the list, and ``=`` requires exact names."""
     listed = pattern.removeprefix("^")
     items = tuple(filter(None, listed.removeprefix("=").split(",")))
-    return (name in items if listed.startswith("=") else name.startswith(items)) != pattern.startswith("^")
+    is_listed = name in items if listed.startswith("=") else name.startswith(items)
+    return not is_listed if pattern.startswith("^") else is_listed
 
 
 def read_nccl_files(environ: Mapping[str, str]) -> dict[str, str]:

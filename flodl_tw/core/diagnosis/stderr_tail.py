@@ -34,9 +34,11 @@ class StderrTail:
         self._crash_end: int | None = None
         """The offset in ``_text`` after the line that announces the crash."""
         self._crashed = bytearray()
+        """The stack of the thread that crashed."""
         self._oldest = bytearray()
+        """The last stack so far, unless that is ``_crashed``. faulthandler prints the newest thread first."""
         self._stack = bytearray()
-        """The stack that is being printed."""
+        """The stack that is being printed. It is the same object as one of those two, so extend it in place."""
         self._threads = 0
 
     @property
@@ -79,7 +81,8 @@ class StderrTail:
             else:
                 self._crashed = self._stack
                 self._oldest = bytearray()
-        elif not (self.has_crash and self._threads and _FRAME.match(line)):
+        elif self.has_crash and self._threads and _FRAME.match(line):
+            if len(self._stack) + len(line) <= MAX_STACK_BYTES:
+                self._stack.extend(line)
+        else:
             self._text.append(line)
-        elif len(self._stack) + len(line) <= MAX_STACK_BYTES:
-            self._stack += line
