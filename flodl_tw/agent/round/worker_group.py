@@ -521,7 +521,7 @@ class WorkerGroup:
             # Under a lease, the decision may take as long as an outage.
             if not self.link.has_lease:
                 secs = compute_decision_timeout(self.assignment.world_size)
-                self._timers.append(after(self.clock, secs, self._finish))
+                self._timers.append(after(self.clock, secs, self._stop_awaiting_decision, secs))
         elif self._state is GroupState.RUNNING and self._has_coordinator and self._can_restart:
             # flodl ranks also exit with 0 if a peer or the coordinator fails.
             self._enter(GroupState.AWAITING_RESULT)
@@ -535,6 +535,12 @@ class WorkerGroup:
             self.link.release_lease()
         else:
             self._finish()
+
+    def _stop_awaiting_decision(self, secs: float) -> None:
+        self.log(
+            f"leaving: the controller has not decided on a restart within {secs:.0f} s; check its CPU load", "warn"
+        )
+        self._finish()
 
     def _finish(self) -> None:
         self._enter(GroupState.DONE)

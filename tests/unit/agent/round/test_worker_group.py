@@ -289,6 +289,7 @@ class TestRound(HostTestCase):
         self.end_all(5)
         self.reactor.advance(60)
         self.assertEqual(self.outcome(), rank_failed(0, 5))
+        self.assertIn("has not decided on a restart within 60 s", self.lines[-1])
 
     def test_decision_timeout_grows_with_the_world(self) -> None:
         self.host.assignment = replace(self.host.assignment, world_size=100_000)
