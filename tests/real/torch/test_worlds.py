@@ -51,7 +51,9 @@ class Worlds:
         error = f"LabelError: batch 7 has no labels, at {PROGRAMS / 'raises.py'}:{line + 1} in main: raise LabelError"
         self.assertIn(error, controller.log)
         for agent in agents:
-            self.assertRegex(read_cause(agent.err), rf"raises.py:{line + 1} in main: .*\n  LabelError: batch 7 has no")
+            # The tests' fork server is among the callers.
+            place = rf"raises.py:{line + 1} in main: .*\n(    called from .*\n)*"
+            self.assertRegex(read_cause(agent.err), place + "  LabelError: batch 7 has no")
         status = self.command("status", f"{LOOPBACK}:{controller.port}")
         self.assertEqual(status.wait(), 0, status.err)
         self.assertEqual(status.out.decode().count("LabelError: batch 7 has no labels"), 1, status.out)
