@@ -20,7 +20,7 @@ from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.meter import GpuMeter
 from flodl_tw.agent.outcome import ALL_CLEAN, SIGNAL_BASE, Outcome, aborted, rank_failed, signal_name, transient
-from flodl_tw.agent.round.decision_timeout import compute_decision_timeout
+from flodl_tw.agent.round.decision_timeout import MIN_DECISION_SECS, compute_decision_timeout
 from flodl_tw.agent.round.error_reporter import ErrorReporter
 from flodl_tw.agent.round.group_state import TRANSITIONS, GroupState
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
@@ -66,6 +66,7 @@ if TYPE_CHECKING:
 
 RELAY_SECS: Final = 5.0
 """Time for flodl's relay process to exit by itself after the last rank."""
+DECISION_TIMEOUT_SECS: Final = MIN_DECISION_SECS  # The released name.
 EARLY_EXIT_SECS: Final = 5.0
 """Warn if other local ranks are still running this long after one exits with 0."""
 MIN_EXIT_SECS: Final = 10.0

@@ -63,10 +63,13 @@ class ErrorAttribution:
         self._world_size = world_size
         self._counts: Counter[tuple[str, ...]] = Counter()
         self._hosts: defaultdict[tuple[str, ...], set[str]] = defaultdict(set)
+        self._first_rank_by_line: dict[str, int] = {}
         self._first_by_frames: dict[tuple[str, ...], tuple[int, RankError]] = {}
 
     def add(self, host: str, rank: int, error: RankError) -> None:
-        if len(self._first_by_frames) <= MAX_PEER_LINES:
+        if len(self._first_rank_by_line) <= MAX_PEER_LINES:
+            self._first_rank_by_line.setdefault(error.line, rank)
+        if len(self._first_by_frames) <= MAX_PEER_LINES or self._first_rank_by_line.get(error.line) == rank:
             self._first_by_frames.setdefault(error.frames, (rank, error))
         signature = _get_signature(error)
         self._counts[signature] += 1
@@ -102,6 +105,9 @@ class ErrorAttribution:
     def _attribute_mismatch(self, failure: RunFailure, error: RankError) -> RunFailure:
         """Blame nobody, and add the lines at which other ranks failed, one of which has the other collective."""
         peers = [first for frames, first in self._first_by_frames.items() if frames != error.frames]
+        # Other callers of one line must not displace another line.
+        at_other_lines = {rank for line, rank in self._first_rank_by_line.items() if line != error.line}
+        peers.sort(key=lambda peer: peer[0] not in at_other_lines)
         notes = [f"rank {failure.rank} detected the mismatch, but may not have caused it"]
         notes += [f"rank {rank} was at {_format_peer_place(peer, error)}" for rank, peer in peers[:MAX_PEER_LINES]]
         failure = replace(failure, detail="the ranks issued mismatched collectives", is_certain=False)
