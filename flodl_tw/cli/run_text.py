@@ -36,6 +36,9 @@ def to_state(run: Fields) -> Fields:
     failover = run.get_optional("failover", run.get_object)
     away = () if failover is None else failover.get_strs("away")
     for row in members:
+        if row["state"] == "stopping" and window.get_bool("open"):
+            # These are its ranks in a next world, which will not form.
+            row["ranks"] = []
         if row["state"] == "training" and row["host"] in away:
             row["state"] = "away"
         elif isinstance(row["state"], str):

@@ -53,7 +53,7 @@ def _format_row(member: Fields) -> tuple[str, ...]:
     state = make_printable(member.get_optional("state", member.get_str) or "", 20)
     values = (
         make_printable(member.get_str("host")),
-        "-" if state in ("spare", "quarantined", "stopping") else format_ranges(member.get_ints("ranks")) or "-",
+        "-" if state in ("spare", "quarantined") else format_ranges(member.get_ints("ranks")) or "-",
         format_ranges(member.get_ints("local_devices")) or "-",
         ", ".join(collapse_repeats(map(make_printable, member.get_strs("gpus")))) or "-",
         make_printable(member.get_str("libtorch")) or "-",

@@ -124,7 +124,7 @@ class RoundRunner:
                 link.has_feature(Feature.DEPARTURE) and await fetch_window_state(self.reactor, *link.peer, self.wrap)
             ):
                 raise
-        self.log("the world formed without this host; waiting until needed")
+        self.log("this host has no ranks yet; waiting until needed")
         return await link.next(MAX_WAIT)
 
     def _read_assignment(self, link: JoinLink, formed: WorldFormed, device_count: int, tunnel: Tunnel) -> Assignment:

@@ -34,6 +34,8 @@ let current = 0; // The cell that the Tab key reaches.
 
 export function showHosts(run) {
   members = run.members.map((member) => ({ ...member, state: member.status === "starting" ? run.display_status : member.status }));
+  // These are the ranks in a next world, which will not form.
+  for (const member of members) if (member.state === "stopping" && run.window.open) member.ranks = [];
   const section = document.getElementById("hosts");
   section.hidden = !members.length;
   if (!grid.isConnected) section.querySelector(".body").replaceChildren(legend, grid);
@@ -65,7 +67,7 @@ function newCell() {
 }
 
 function isInWorld({ state, ranks }) {
-  return ranks.length > 0 && !["spare", "quarantined", "stopping"].includes(state);
+  return ranks.length > 0 && !["spare", "quarantined"].includes(state);
 }
 
 /** Update a host's cell only if it changed. */

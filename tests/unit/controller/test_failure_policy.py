@@ -42,6 +42,7 @@ WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
     (PAIR, f"{RETURNED} crash:a wait:300", "ab", ""),
     (PAIR, f"{RETURNED} crash:a wait:300 crash:a", "ab", ""),
     (PAIR, f"{RETURNED} crash:a post:include:a", "ab", ""),
+    (PAIR, f"{RETURNED} crash:a post:include:a crash:a crash:a", "ab", ""),
     (PAIR, f"{RETURNED} wait:600 crash:a", "ab", ""),
     (PAIR, f"{RETURNED} crash:b", "ab", ""),
     # The wait keeps out no host of the same name, and does not count toward the join timeout.
@@ -111,6 +112,11 @@ class FailurePolicyTests(InMemoryTestCase):
         cluster.crash("a")
         cluster.harness.turn()
         self.assertEqual(cluster.harness.controller.quarantine, {})
+
+    def test_wait_for_a_replacement_ends_with_its_run(self) -> None:
+        cluster = Cluster(**PAIR).play(f"{RETURNED} crash:a")
+        cluster.run.abort("enough", "here")
+        self.assertEqual(cluster.play("drop:a+drop:b join:a join:b").world, "ab")
 
     def test_worlds(self) -> None:
         for settings, script, world, quarantined in WORLDS:

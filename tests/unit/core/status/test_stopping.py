@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from flodl_tw.cli.run_text import to_state
 from flodl_tw.cli.status_text import format_result, format_round_history
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.report import KilledRanks
@@ -34,6 +35,9 @@ class StoppingTests(WriterTestCase):
     def format_stored(self):
         return "\n".join(format_report(self.read()))
 
+    def list_shown_ranks(self):
+        return [member["ranks"] for member in to_state(Fields(self.world.fetch())).values["members"]]
+
     def kill_launcher(self):
         self.patch(liveness, "read_start_ticks", lambda pid: None)
 
@@ -43,6 +47,7 @@ class StoppingTests(WriterTestCase):
         run = self.world.fetch()
         self.assertEqual((run["round"], run["restarts"], run["restarts_left"]), (0, 0, 3))
         self.assertEqual(format_round_history(run), [])
+        self.assertEqual(self.list_shown_ranks(), [[], [], []])
         self.assertIn("is stopping: the launcher received SIGTERM", format_result("here", Fields(run))[0])
         self.assertEqual(run["members"][0]["status"], "stopping")
         self.advance(5)
@@ -59,6 +64,7 @@ class StoppingTests(WriterTestCase):
         self.assertIn("the job is stopping", self.world.fetch()["details"][-1])
         self.assertIn("the job was stopping", self.format_stored())
         self.assertEqual({member["status"] for member in self.world.fetch()["members"]}, {"stopping"})
+        self.assertEqual(self.list_shown_ranks(), [[0], [1], [2]])
         self.controller.stop()
         self.assertIn("aborted after 30 s", self.controller.finish_summary().lines[0])
         self.advance(20)
