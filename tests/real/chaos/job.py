@@ -71,7 +71,8 @@ class Process:
 class Node(Process):
     def __init__(self, job, host, size, node_rank, wrapper):
         self.host, self.size, self.node_rank, self._job = host, size, node_rank, job
-        self.had_ranks_when_stopped = self.had_crashed_when_stopped = False
+        self.had_ranks_when_stopped = False
+        self.failed_codes_when_stopped = set()
         name, options = f"{host}-{len(job.nodes)}", job.options
         flags = f"--token-file token --host {host} --stop-grace {options.stop_grace}".split()
         flags += ["--warm-restart"] if options.is_warm else []
@@ -93,7 +94,9 @@ class Node(Process):
         super().stop(number)
         self.had_ranks_when_stopped = bool(self._job.find_ranks(self))
         latest = {each.world for each in self._job.read_records("started", self)[-1:]}
-        self.had_crashed_when_stopped = any(each.world in latest for each in self._job.read_records("crashed", self))
+        for kind, code in (("crashed", 3), ("lost-peer", 1)):
+            if any(each.world in latest for each in self._job.read_records(kind, self)):
+                self.failed_codes_when_stopped.add(code)
 
     @property
     def has_joined(self):

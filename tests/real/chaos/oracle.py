@@ -78,7 +78,7 @@ def _check_node(job, node):
                 yield f"rule 2: the job failed, but {_describe(node)}"
     elif node.stop_signal:
         # A node of a failed job may already have been exiting when the signal arrived.
-        is_expected = node.status == 128 + node.stop_signal or (node.status == 3 and node.had_crashed_when_stopped)
+        is_expected = node.status in (128 + node.stop_signal, *node.failed_codes_when_stopped)
         if not is_expected and (has_succeeded or node.had_ranks_when_stopped):
             yield f"rule 2: after {node.stop_signal.name}, {_describe(node)}"
     elif has_succeeded:
