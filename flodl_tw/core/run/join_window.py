@@ -88,9 +88,6 @@ class JoinWindow:
         self._opened = self._seconds()
         self._first_opened = self._opened - age
 
-    def restart_timeouts(self) -> None:
-        self._opened = self._seconds()
-
     def close(self) -> None:
         self._closed = True
         self.barrier.clear_holds()

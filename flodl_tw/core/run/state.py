@@ -57,12 +57,6 @@ class FailureHistory:
     """The failing rank of each host that this run quarantined."""
     replacing: dict[str, int] = field(default_factory=dict)
     """The hosts that were quarantined in this join window, with the world size that spares had to preserve."""
-    returned_at: dict[str, float] = field(default_factory=dict)
-    """The run's age at which each suspect returned because no world could form without it."""
-    awaiting_replacement: dict[str, float] = field(default_factory=dict)
-    """The hosts in ``replacing`` that have no spare yet, with the run's age until which the job waits for one."""
-    unreplaced: list[str] = field(default_factory=list)
-    """The hosts for which that wait was in vain. It is not repeated."""
 
 
 @dataclass(slots=True)

@@ -19,8 +19,6 @@ SPARES = {"hosts": "abst"}
 EVEN = {"hosts": "abcd", "target": 4, "rank_multiple": 2}
 FATAL = {"fatal_exit_codes": frozenset({2, 42})}
 SPOT = {"hosts": "abst", "restarts": 0, "max_preemptions": 1}
-PAIR = {"hosts": "abs", "quorum": 2}
-RETURNED = "crash:a crash:a drop:s wait:10"
 NEXT_RUN = "crash:a crash:a finish:s+finish:b drop:s+drop:b+drop:a"
 
 # Settings, steps, the resulting world in rank order, and the quarantined hosts.
@@ -35,21 +33,6 @@ WORLDS: tuple[tuple[dict[str, Any], str, str, str], ...] = (
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a depart:s drop:s wait:10", "ab", ""),
     ({"hosts": "abs", "quorum": 2}, "crash:a crash:a drop:s wait:10 join:t crash:a", "tb", "a"),
     ({"hosts": "abs", "quorum": 2, "rejoin_secs": 300}, "crash:a crash:a drop:b wait:200 join:b", "sb", "a"),
-    # If it soon fails again, the job waits once for a replacement, for half of the maximum join timeout.
-    (PAIR, f"{RETURNED} crash:a wait:299", "", "a"),
-    (PAIR, f"{RETURNED} crash:a wait:35 join:s", "sb", "a"),
-    (PAIR, f"{RETURNED} crash:a wait:35 join:s drop:s wait:10", "ab", ""),
-    (PAIR, f"{RETURNED} crash:a wait:300", "ab", ""),
-    (PAIR, f"{RETURNED} crash:a wait:300 crash:a", "ab", ""),
-    (PAIR, f"{RETURNED} crash:a post:include:a", "ab", ""),
-    (PAIR, f"{RETURNED} crash:a post:include:a crash:a crash:a", "ab", ""),
-    (PAIR, f"{RETURNED} wait:600 crash:a", "ab", ""),
-    (PAIR, f"{RETURNED} crash:b", "ab", ""),
-    # The wait keeps out no host of the same name, and does not count toward the join timeout.
-    (PAIR, f"{RETURNED} drop:a join:a", "ab", ""),
-    (PAIR, f"{RETURNED} crash:a wait:5 drop:a join:a", "ab", ""),
-    (PAIR, f"{RETURNED} crash:a wait:290 drop:a wait:590 join:a", "ab", ""),
-    (PAIR, f"{RETURNED} crash:a wait:290 drop:b wait:10 wait:580 join:b", "ab", ""),
     # A later run first waits for other hosts.
     ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:100", "", "a"),
     ({"hosts": "abs", "quorum": 2}, f"{NEXT_RUN} join:a join:b wait:300", "ab", ""),
@@ -106,18 +89,6 @@ FAILURES: tuple[tuple[dict[str, Any], str, str], ...] = (
 
 
 class FailurePolicyTests(InMemoryTestCase):
-    def test_no_replacement_is_awaited_if_no_host_can_join(self) -> None:
-        cluster = Cluster(**PAIR).play(RETURNED)
-        self.patch(type(cluster.run.window.expected), "is_complete", True)
-        cluster.crash("a")
-        cluster.harness.turn()
-        self.assertEqual(cluster.harness.controller.quarantine, {})
-
-    def test_wait_for_a_replacement_ends_with_its_run(self) -> None:
-        cluster = Cluster(**PAIR).play(f"{RETURNED} crash:a")
-        cluster.run.abort("enough", "here")
-        self.assertEqual(cluster.play("drop:a+drop:b join:a join:b").world, "ab")
-
     def test_worlds(self) -> None:
         for settings, script, world, quarantined in WORLDS:
             cluster = Cluster(**settings).play(script)
