@@ -218,7 +218,11 @@ class JoinWindow:
 
     def has_quorum(self, members: Iterable[Member], *extra: Member) -> bool:
         """Return whether ``members``, the spares and ``extra`` hosts could form a world, with no new host."""
-        ranks = self.count_with_spares(self.select_eligible(members), self._max_ranks, *extra)
+        max_ranks = self._max_ranks
+        if self._closed and max_ranks is not None:
+            # Unlike the first world, the next one can grow to --max-ranks.
+            max_ranks = max(max_ranks, self.rounds.max_ranks or 0)
+        ranks = self.count_with_spares(self.select_eligible(members), max_ranks, *extra)
         return ranks >= self._initial_settings.min_rank_start
 
     def promote_spares(self) -> None:
