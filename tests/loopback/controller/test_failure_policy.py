@@ -61,6 +61,21 @@ class FailurePolicyTests(AgentTestCase):
             self.assertIn(expected, command.out)
         bad.wait_for_output(b"rank 1 in round 3")
 
+    def test_operator_ends_the_wait_for_a_replacement(self) -> None:
+        port = self.start(*OPTIONS, "--max-restarts=5", "--spare-ranks=1", "--rejoin-timeout=1").port
+        gate = self.create_temp_dir() / "gate"
+        fails = f"until [ -e {gate} ]; do sleep 0.1; done; [ $TORCHELASTIC_RESTART_COUNT -gt 3 ] || exit 1; {HEALTHY}"
+        bad = self.start_host(port, "bad", fails)
+        good, spare = (self.start_host(port, name, HEALTHY) for name in ("good", "spare"))
+        gate.touch()
+        spare.wait_for_output(b"rank 0 in round 2")
+        spare.send_signal(signal.SIGTERM)
+        good.wait_for_log("'bad' failed again after its quarantine")
+        command = self.command("include", f"127.0.0.1:{port}", "bad")
+        self.assertEqual(command.wait(), 0, command.err)
+        self.assertIn(b"no longer waits for a host to replace 'bad'", command.out)
+        bad.wait_for_output(b"rank 0 in round 4")
+
     def test_fatal_exit_code_ends_a_standalone_run(self) -> None:
         options = ("-n", "1", "--max-restarts=10", "--fatal-exit-codes=2,42")
         command = self.command("run", *options, "--", *SH, "echo started; exit 42")
