@@ -81,6 +81,7 @@ class Fleet:
     def __post_init__(self) -> None:
         self.output = MergedOutput(self.reactor, self.console, self._set_paused)
         self._run = self.controller.run
+        self._run.window.can_host_arrive = lambda: self._run.ledger.joined_hosts < len(self.logins)
         self._started_at = self.reactor.seconds()
         self._sessions: dict[str, Session] = {}
         """Each host's latest session."""
@@ -197,6 +198,10 @@ class Fleet:
     def _is_wanted(self, ended: Session, retry_at: float) -> bool:
         """Return whether to log in again: during a restart, or during training once ``retry_at`` has passed."""
         if self._run.latest_round is None:
+            return False
+        is_denied = not (ended.has_answered or ended.is_lost)
+        if is_denied and self._run.window.pause_secs:
+            # Failed logins can lock an account.
             return False
         # Without a restart left, a second loss of the host would end the job.
         can_return = self._run.window.can_admit_spares and self._run.rounds.has_budget and not ended.has_ranks

@@ -69,6 +69,7 @@ TRANSIENT = {
         "_holds": "delays on this controller's clock",
     },
     JoinWindow: {
+        "can_host_arrive": WIRING,
         "paused_for": "set again from the stored history",
         "barrier rounds _seconds _layout _coordinator_secs": WIRING,
         "ledger torchrun departing": "rebuilt from the stored members",

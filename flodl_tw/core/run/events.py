@@ -372,7 +372,7 @@ class ReplacementAwaited(RunEvent):
     def text(self) -> str:
         return (
             f"{self.host!r} failed again after its quarantine; waiting up to {format_timeout(self.secs)} for a host "
-            "to replace it; flodl-tw include ends the wait"
+            "to replace it; to try it again now, run flodl-tw include HOST:PORT NAME"
         )
 
 

@@ -65,6 +65,8 @@ class JoinWindow:
         """Unauthenticated connections, by problem."""
         self.refused_hosts = RefusedHosts()
         self.barrier = Barrier(seconds, settings.rounds.ready_secs)
+        self.can_host_arrive: Callable[[], bool] = lambda: True
+        """Whether a further host could still connect. The code that starts hosts or owns the port can replace it."""
         self.paused_for = ""
         """The host that the latest pause was meant to replace."""
         self.is_probing_model = False
@@ -373,7 +375,8 @@ class JoinWindow:
         self.expected.record(offer, refusal)
         # A late or unhealthy host is not misconfigured, and must not fail a window that has a quorum.
         is_exempt = refusal.code in (RefusalCode.WINDOW_CLOSED, RefusalCode.UNHEALTHY)
-        if is_exempt or self._closed or not self._initial_settings.max_rejects:
+        is_forming = not (self._closed or self.pause_secs)
+        if is_exempt or not is_forming or not self._initial_settings.max_rejects:
             return False
         key = hash((offer.hello.host, offer.address))
         if key in self._refused:

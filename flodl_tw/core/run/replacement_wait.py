@@ -13,6 +13,8 @@ from flodl_tw.core.run.state import FailureHistory
 
 TRIAL_SECS: Final = 600
 """If a suspect fails this soon after it has returned, the job waits for a replacement."""
+MAX_WAIT_SECS: Final = 1800
+"""A join timeout can be days long, but a guess must not keep a whole world idle for that long."""
 
 
 @dataclass(eq=False)
@@ -38,6 +40,9 @@ class ReplacementWait:
         is_on_trial = host in history.returned_at and now < history.returned_at[host] + TRIAL_SECS
         if not is_on_trial or host in history.waited_for or not self._is_useful(host, last):
             return
+        # If an elastic world has grown since, the hosts that were away are already in it.
+        if self.window.has_quorum(member for member in self.window.ledger.world() if member.host != host):
+            return
         history.waited_for.append(host)
         history.host_to_replace = host
         history.wait_ends_at = now + self._max_secs
@@ -51,7 +56,9 @@ class ReplacementWait:
         now = self.window.age
         # After a failover, this controller can have another clock and a shorter timeout.
         history.wait_ends_at = min(history.wait_ends_at, now + self._max_secs)
-        if now < history.wait_ends_at and self._is_useful(history.host_to_replace, last):
+        # A spare that has joined is counted only once the ranks have stopped.
+        is_useful = self._is_useful(history.host_to_replace, last) or bool(self.window.barrier.stopping)
+        if now < history.wait_ends_at and is_useful:
             self.window.pause(history.wait_ends_at - now, history.host_to_replace)
         else:
             self.end()
@@ -68,16 +75,26 @@ class ReplacementWait:
 
     @property
     def _max_secs(self) -> float:
-        return self.window.configured_cap_secs / 2
+        return min(self.window.configured_cap_secs / 2, MAX_WAIT_SECS)
 
-    def _is_useful(self, host: str, last: Round) -> bool:
-        """Return whether the host would train again, and another could still take its place."""
+    def is_suspect(self, host: str, last: Round) -> bool:
+        """Return whether the host would train again, and only a guess speaks against it."""
         window = self.window
         member = window.ledger.member(host)
         # A host that has joined again under this name may already be the replacement.
         if member is None or member not in last.members or not window.select_eligible([member]):
             return False
+        # A host with a proven fault would not return if its replacement left again.
+        return last.first_failure is not None and not last.first_failure.needs_repair
+
+    def _is_useful(self, host: str, last: Round) -> bool:
+        """Return whether another host could still take the suspect's place."""
+        window = self.window
         # torchrun's agents have a join timeout of their own, which the wait could exceed.
-        if window.torchrun.members:
+        if window.torchrun.members or not self.is_suspect(host, last):
             return False
-        return window.can_admit_spares and not window.expected.is_complete
+        # With --nnodes, an open window admits further hosts, even if a running round does not.
+        has_spare_places = bool(window.rounds.spare_ranks or window.torchrun.max_hosts)
+        can_grow = last.world.world_size < (window.rounds.max_ranks or 0)
+        can_arrive = window.can_host_arrive() and not window.expected.is_complete
+        return can_arrive and (has_spare_places or can_grow)

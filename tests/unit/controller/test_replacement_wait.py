@@ -83,6 +83,25 @@ class ReplacementWaitTests(InMemoryTestCase):
         self.check("throw:a+crash:a+throw:b", "ab")
         self.check("throw:a+crash:a+throw:b crash:a", "")
 
+    def test_refusals_do_not_count_toward_the_limit(self):
+        window = play("crash:a join:u:9").run.window
+        self.assertEqual((len(list(window.refused_hosts)), window.refused), (1, 0))
+
+    def test_no_wait_after_an_elastic_world_has_grown(self):
+        self.assertEqual(play("join:s wait:30 crash:a", max_ranks=3).world, "abs")
+
+    def test_last_host_that_can_arrive_replaces_the_suspect(self):
+        for script in ("crash:a join:s", "crash:a+join:s"):
+            cluster = play("")
+            window = cluster.run.window
+            window.can_host_arrive = lambda window=window: window.ledger.joined_hosts < 3
+            self.assertEqual(cluster.play(script).world, "sb")
+
+    def test_wait_has_an_absolute_limit(self):
+        cluster = play("")
+        self.patch(type(cluster.run.window), "configured_cap_secs", 604800)
+        self.assertEqual(cluster.play("crash:a wait:1800").world, "ab")
+
     def test_wait_is_explained(self):
         cluster = play("")
         cluster.crash("a")
