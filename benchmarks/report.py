@@ -182,9 +182,7 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     for row in rows.get("diagnosis", ()):
         if row.name == "right rank":
             ours, theirs = (row.format_median(name) for name in (OURS, "torchrun"))
-            blocks["score"] = (
-                f"On our corpus, an earlier release named the right rank in {ours} cases, and torchrun in {theirs}.\n"
-            )
+            blocks["score"] = f"On our corpus, it named the right rank in {ours} cases, and torchrun in {theirs}.\n"
     for row in rows.get("probe", ()):
         if row.name == "time lost to monitoring":
             blocks["cost"] = (
