@@ -365,6 +365,7 @@ class FleetTests(SynchronousTestCase):
         run.window.pause(300, "a")
         self.advance(20)
         self.assertEqual(len(self.sessions), 4)
+        self.assertFalse(run.window.can_host_arrive())
 
     def test_lost_host_stays_away_if_no_restart_is_left(self):
         *_, spare = self.start_training("abc")
