@@ -88,7 +88,9 @@ class ReplacementWaitTests(InMemoryTestCase):
         self.assertEqual((len(list(window.refused_hosts)), window.refused), (1, 0))
 
     def test_no_wait_after_an_elastic_world_has_grown(self):
-        self.assertEqual(play("join:s wait:30 crash:a", max_ranks=3).world, "abs")
+        cluster = Cluster("ab", quorum=2, max_ranks=3).play("crash:a join:s crash:a")
+        self.assertEqual(cluster.world, "sb")
+        self.assertEqual(cluster.play("drop:s wait:10 join:s wait:30 crash:a").world, "abs")
 
     def test_last_host_that_can_arrive_replaces_the_suspect(self):
         for script in ("crash:a join:s", "crash:a+join:s"):
