@@ -21,7 +21,7 @@ MAX_WORD_CHARS: Final = 20
 _NEGATION: Final = re.compile(r" ((?:no|not|never|without|cannot|\w+n't) (?:\w+ ){0,3})$", re.IGNORECASE)
 _SENTENCE_END: Final = re.compile(r"(?<=[.!?])(?<! vs\.) (?=[A-Z(])|(?<=\)\.) ")
 _ITEM_DETAILS: Final = re.compile(r" for \S+:|[0-9][0-9, ]*")
-"""What varies in a list such as torch's size mismatches: the name of the item, and numbers."""
+"""The parts that vary in a list such as torch's size mismatches: item names and numbers."""
 _ERROR_LINE: Final = re.compile(r"(error|exception):", re.IGNORECASE)
 # A control sequence such as a color, an operating system command such as a hyperlink, or a character set.
 _ESCAPE: Final = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(?:\x07|\x1b\\)|\([0-B])")

@@ -1,4 +1,4 @@
-"""How long a host whose ranks have failed waits for the controller to restart or end the job."""
+"""The time for which a host whose ranks have failed waits for the controller to restart or end the job."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ MAX_LISTED_EXCEPTIONS: Final = 3
 
 
 class RankContext(NamedTuple):
-    """What is known about a rank besides its line."""
+    """The evidence about a rank, other than its line."""
 
     path: CallPath = ()
     handled: str = ""

@@ -79,7 +79,7 @@ class RankPlace:
     hosts: str = ""
     """A short list of their hosts, or an empty string if the job has only one host or one place."""
     branches: tuple[PlaceBranch, ...] = ()
-    """How the ranks got there, if there is evidence of that. The one-line form omits it."""
+    """The ranks' call paths, if they are known. The one-line form omits them."""
 
     @property
     def subject(self) -> str:

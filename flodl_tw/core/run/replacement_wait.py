@@ -78,7 +78,7 @@ class ReplacementWait:
         return min(self.window.configured_cap_secs / 2, MAX_WAIT_SECS)
 
     def is_suspect(self, host: str, last: Round) -> bool:
-        """Return whether the host would train again, and only a guess speaks against it."""
+        """Return whether the host would train again and has no proven fault."""
         window = self.window
         member = window.ledger.member(host)
         # A host that has joined again under this name may already be the replacement.
