@@ -1,12 +1,15 @@
 """The order of lines on stdout and a progress bar on stderr, however the reads fall."""
 
-from itertools import combinations, pairwise
+from functools import partial
+from itertools import combinations, islice, pairwise, repeat
 from unittest import TestCase
+from unittest.mock import Mock
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from flodl_tw.agent.workers.output import BarInterleaver
+from flodl_tw.agent.workers.processes import Child
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
 CLEAR, BAR = b"\r     \r", b"\r  5%|#"
@@ -24,6 +27,39 @@ def replay(batches, order=(STDOUT, STDERR)):
 
 def join(pieces, streams=(STDOUT, STDERR)):
     return b"".join(data for stream, data in pieces if stream in streams)
+
+
+def read_batch(writes, writes_per_read):
+    """Return the pieces that the agent handles in one reactor turn, while a rank writes between its reads."""
+    writes = iter(writes)
+    unread = {STDOUT: b"", STDERR: b""}
+    pieces = []
+
+    def read(stream):
+        for number, data in islice(writes, writes_per_read):
+            unread[number] += data
+        if data := unread[stream]:
+            unread[stream] = b""
+            child.childDataReceived(stream, data)
+
+    child = Child(Mock(bytes_received=0), "", {})
+    child.terminals = dict.fromkeys(unread)
+    child.process = Mock(pipes={stream: Mock(doRead=partial(read, stream)) for stream in unread})
+    child._handle_output = lambda stream, data: pieces.append((stream, data))
+    read(STDERR)
+    return pieces
+
+
+class BatchTests(TestCase):
+    def test_burst_keeps_its_order_while_the_rank_is_still_writing(self):
+        writes = [(STDERR, CLEAR), (STDOUT, b"line\n"), (STDERR, BAR)] * 40
+        for writes_per_read in range(1, 8):
+            self.assertEqual(join(read_batch(writes, writes_per_read)), join(writes), writes_per_read)
+
+    def test_flood_does_not_hold_up_the_reactor(self):
+        for size, limit in ((1, 300), (2048, 40_000)):
+            pieces = read_batch(repeat((STDERR, b"x" * size), 1000), 1)
+            self.assertIn(len(join(pieces)), range(size, limit))
 
 
 class BarOrderTests(TestCase):
