@@ -71,6 +71,17 @@ class ReplacementWaitTests(InMemoryTestCase):
         cluster.harness.turn()
         self.assertEqual((cluster.run.is_open, cluster.run.window.pause_secs), (True, 0))
 
+    def test_wait_ends_when_the_controller_gives_up_its_port(self):
+        cluster = play("crash:a")
+        cluster.harness.server.give_up_port()
+        self.assertEqual(cluster.play("wait:0").world, "ab")
+
+    def test_wait_without_spare_ranks_needs_room_in_the_world(self):
+        for max_ranks, world in ((2, "ab"), (3, "")):
+            cluster = Cluster("ab", quorum=2, spare_ranks=0, max_ranks=max_ranks)
+            cluster.run.state.history.returned_at["a"] = 0
+            self.assertEqual(cluster.play("crash:a crash:a").world, world)
+
     def test_no_wait_if_torchrun_manages_a_host(self):
         cluster = play("")
         peer = cluster.peers["b"]
