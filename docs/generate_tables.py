@@ -45,7 +45,7 @@ def list_rows() -> Iterator[tuple[str, ...]]:
     for heading, differences in SECTIONS.items():
         for difference in differences:
             yield heading, difference.topic, difference.behavior, difference.reason
-    for path in sorted(ROOT.glob("flodl_tw/*/**/__init__.py")):
+    for path in sorted(ROOT.glob("flodl_tw/*/__init__.py")):
         summary = (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n")[0]
         yield "Package", code(f"{path.parent.relative_to(ROOT / 'flodl_tw')}/"), summary
 
