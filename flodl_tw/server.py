@@ -273,8 +273,6 @@ class ControllerServer(MultiService):
         self.replaced = True
         self._listener.close_port()
         self.controller.disable_rearm()
-        self.controller.run.window.can_host_arrive = lambda: False
-        self.controller.schedule_evaluation()
 
     def startService(self) -> None:
         """Open the port. Raise RuntimeError if the server was started before."""

@@ -174,11 +174,8 @@ async def send_exclude(client: ControllerClient, write: LineWriter, *, host: str
 
 
 async def send_include(client: ControllerClient, write: LineWriter, *, host: str) -> int:
-    response = await post(client, "/include", {"host": host})
-    if response.get_optional("ended_wait", response.get_bool):
-        write(f"{client.address} no longer waits for a host to replace {host!r}")
-    else:
-        write(f"released {host!r} from quarantine at {client.address}")
+    await post(client, "/include", {"host": host})
+    write(f"released {host!r} from quarantine at {client.address}")
     return OK
 
 

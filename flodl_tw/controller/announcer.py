@@ -92,8 +92,6 @@ class Announcer:
                 self._announce(STALL, [fault.text], "warn")
             case events.HostQuarantined() | events.HostReleased() as change:
                 self._tell_of_quarantine(change)
-            case events.ReplacementAwaited() if not self.interruption:
-                self._announce(STALL, [event.payload.text], "warn")
             case events.HostSilent() | events.HostResponding() as silence:
                 self._announce_silence(silence)
             case events.RunEnded():

@@ -67,10 +67,6 @@ class FleetSettings:
     is_slurm_job: bool = False
 
 
-def _is_denied(ended: Session) -> bool:
-    return not (ended.has_answered or ended.is_lost)
-
-
 @dataclass(eq=False)
 class Fleet:
     """The agents of a job whose controller is in this process."""
@@ -85,9 +81,6 @@ class Fleet:
     def __post_init__(self) -> None:
         self.output = MergedOutput(self.reactor, self.console, self._set_paused)
         self._run = self.controller.run
-        self._run.window.can_host_arrive = self._can_host_arrive
-        self._denied: set[str] = set()
-        """The hosts that denied their latest login, and have not joined since."""
         self._started_at = self.reactor.seconds()
         self._sessions: dict[str, Session] = {}
         """Each host's latest session."""
@@ -186,10 +179,6 @@ class Fleet:
             if session.outcome is not None and not session.outcome.status:
                 return
             self._record_failure(name, session)
-            self._denied.discard(name)
-            if _is_denied(session):
-                self._denied.add(name)
-                self.controller.schedule_evaluation()
             if session.has_ranks:
                 delay = 0
             elif session.has_answered:
@@ -205,15 +194,9 @@ class Fleet:
             while self._ending_at is None and not self._is_wanted(session, retry_at):
                 await self._sleep(POLL_SECS)
 
-    def _can_host_arrive(self) -> bool:
-        return self._run.ledger.joined_hosts + len(self._denied) < len(self.logins)
-
     def _is_wanted(self, ended: Session, retry_at: float) -> bool:
         """Return whether to log in again: during a restart, or during training once ``retry_at`` has passed."""
         if self._run.latest_round is None:
-            return False
-        if _is_denied(ended) and self._run.window.pause_secs:
-            # Failed logins can lock an account.
             return False
         # Without a restart left, a second loss of the host would end the job.
         can_return = self._run.window.can_admit_spares and self._run.rounds.has_budget and not ended.has_ranks
@@ -337,7 +320,6 @@ class Fleet:
                 self._sessions[name].has_joined = True
                 self._sessions[name].is_silent = False
                 self._failures.pop(name, None)
-                self._denied.discard(name)
                 self._unbroken[name] = self._candidates[name] = self._hosts[name]
                 self._awaited.discard(name)
                 if self._failures and self._run.latest_round is None:

@@ -70,11 +70,10 @@ def exclude_host(run: Run, address: str, body: bytes) -> dict[str, object]:
 
 def include_host(run: Run, address: str, body: bytes) -> dict[str, object]:
     host, _ = _parse_body(_read_host, body)
-    ends_wait = run.is_open and host == run.state.history.host_to_replace
-    if host not in run.window.quarantine and not ends_wait:
+    if host not in run.window.quarantine:
         raise HttpError(409, f"host {host!r} is not quarantined: flodl-tw status lists those that are")
     run.include(host, address)
-    return {"host": host, "ended_wait": True} if ends_wait else {"host": host}
+    return {"host": host}
 
 
 def _parse_body(parse: Callable[[bytes], T], body: bytes) -> T:

@@ -58,7 +58,7 @@ TRANSIENT = {
         "last_spare_joined_at": "a time on this controller's clock",
         "_invited": "invited hosts keep trying to join",
     },
-    QuarantinePolicy: {"state window publish wait": WIRING},
+    QuarantinePolicy: {"state window publish": WIRING},
     FailureRecorder: {"state policy quarantine ending publish": WIRING},
     CoordinatorTracker: {"state ending publish schedule_evaluation": WIRING},
     SpareChecks: {"_ledger _barrier _links": WIRING, "_unchecked _request": "the spares are checked again"},
@@ -69,8 +69,6 @@ TRANSIENT = {
         "_holds": "delays on this controller's clock",
     },
     JoinWindow: {
-        "can_host_arrive": WIRING,
-        "paused_for": "set again from the stored history",
         "barrier rounds _seconds _layout _coordinator_secs": WIRING,
         "ledger torchrun departing": "rebuilt from the stored members",
         "settings _goal _initial_settings _max_ranks _closed _awaits_replacements _surplus _counted_moves": "derived",

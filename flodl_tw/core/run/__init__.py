@@ -7,7 +7,6 @@
     FailureRecorder   a round's cause, through the rules in ``core.diagnosis``
     RestartPolicy     whether a failed round is followed by another
     QuarantinePolicy  which hosts stay out of the next world
-    ReplacementWait   whether the next world first waits for a spare
     Ending            the run's result
 
 A run is in one of these states:

@@ -105,8 +105,6 @@ class RoundCycle:
         window = self.window
         if self.window.barrier.has_hosts:
             self._evict_overdue_hosts()
-        if self.previous is not None:
-            self.quarantine.update_wait(self.previous)
         window.refresh()
         world_size = self.previous.world.world_size if self.previous else 0
         if window.quarantine and not window.barrier.has_hosts and self.quarantine.release_needed(world_size):
@@ -162,7 +160,6 @@ class RoundCycle:
         )
         self.previous = None
         self.state.transition(Phase.FORMING)
-        self.quarantine.wait.end()
         self.window.close()
         if last is not None and last.store is not None:
             last.store.close("a new round has started")

@@ -360,23 +360,6 @@ class RestartDelayed(RunEvent):
 
 
 @dataclass(slots=True)
-class ReplacementAwaited(RunEvent):
-    """The next round waits for a spare, because a host failed again after its quarantine."""
-
-    NAME = "replacement-awaited"
-    LEVEL = Level.WARN
-    host: str
-    secs: float
-
-    @property
-    def text(self) -> str:
-        return (
-            f"{self.host!r} failed again after its quarantine; waiting up to {format_timeout(self.secs)} for a host "
-            "to replace it; to try it again now, run flodl-tw include HOST:PORT NAME"
-        )
-
-
-@dataclass(slots=True)
 class HostDeparting(RunEvent):
     """A host announced that it is stopping its ranks and leaving."""
 

@@ -65,10 +65,6 @@ class JoinWindow:
         """Unauthenticated connections, by problem."""
         self.refused_hosts = RefusedHosts()
         self.barrier = Barrier(seconds, settings.rounds.ready_secs)
-        self.can_host_arrive: Callable[[], bool] = lambda: True
-        """Whether a further host could still connect. The code that starts hosts or owns the port can replace it."""
-        self.paused_for = ""
-        """The host that the latest pause was meant to replace."""
         self.is_probing_model = False
         """Whether the coordinator's model signature is still being determined."""
         self._coordinator_secs = 0 if settings.coordinator is None else settings.coordinator.start_secs
@@ -77,9 +73,7 @@ class JoinWindow:
         self._last_join_at = 0.0
         self._refused: set[int] = set()
         self._seconds = seconds
-        self._first_opened = seconds()
-        self._opened = self._first_opened
-        """The time from which the timeouts count. During a pause, it is in the future."""
+        self._first_opened = self._opened = seconds()
         self._initial_settings = settings.window
         self._max_ranks = settings.window.most_ranks
         self._closed = False
@@ -93,24 +87,6 @@ class JoinWindow:
         """Start the timeouts. ``age`` is the time that the run spent under earlier controllers."""
         self._opened = self._seconds()
         self._first_opened = self._opened - age
-
-    def pause(self, secs: float, host: str) -> None:
-        """Only admit hosts for ``secs``, so that one can replace ``host``. The timeouts start afterward."""
-        self._opened = self._seconds() + secs
-        self.paused_for = host
-
-    def resume(self) -> None:
-        self._opened = min(self._opened, self._seconds())
-
-    @property
-    def pause_secs(self) -> float:
-        """Seconds until the pause ends, or 0."""
-        return max(0.0, self._opened - self._seconds())
-
-    @property
-    def configured_cap_secs(self) -> float:
-        """The maximum join timeout, before any round has adjusted it."""
-        return self._initial_settings.cap_secs
 
     def close(self) -> None:
         self._closed = True
@@ -286,8 +262,8 @@ class JoinWindow:
 
     @property
     def elapsed(self) -> float:
-        """Seconds since the window opened for this round, or since its pause ended."""
-        return max(0.0, self._seconds() - self._opened)
+        """Seconds since the window opened for this round."""
+        return self._seconds() - self._opened
 
     @property
     def age(self) -> float:
@@ -297,7 +273,7 @@ class JoinWindow:
     @property
     def idle_mins(self) -> int:
         """Full minutes since the window opened or a host last joined."""
-        return int(min(self.elapsed, self._seconds() - self._last_join_at)) // 60
+        return int(self._seconds() - max(self._opened, self._last_join_at)) // 60
 
     def snapshot(self) -> WindowStatus:
         return WindowStatus(self.usable_ranks, self.elapsed, self.armed, self.refused)
@@ -318,7 +294,7 @@ class JoinWindow:
     def _decide_without_grace(self) -> WindowDecision:
         # Counting the usable ranks takes linear time, so skip it if even all ranks would leave the window open.
         all_ranks = WindowStatus(self.ledger.world_ranks, self.elapsed, self.armed, self.refused)
-        if decide_window(self.settings, all_ranks) is None or self.pause_secs:
+        if decide_window(self.settings, all_ranks) is None:
             return None
         is_awaiting_model = self.is_probing_model and self.ledger.holders(MODEL_CONSTRAINT)
         if is_awaiting_model and self.elapsed < self.settings.window_secs:
@@ -375,8 +351,7 @@ class JoinWindow:
         self.expected.record(offer, refusal)
         # A late or unhealthy host is not misconfigured, and must not fail a window that has a quorum.
         is_exempt = refusal.code in (RefusalCode.WINDOW_CLOSED, RefusalCode.UNHEALTHY)
-        is_forming = not (self._closed or self.pause_secs)
-        if is_exempt or not is_forming or not self._initial_settings.max_rejects:
+        if is_exempt or self._closed or not self._initial_settings.max_rejects:
             return False
         key = hash((offer.hello.host, offer.address))
         if key in self._refused:
@@ -431,7 +406,7 @@ class JoinWindow:
     def secs_to_deadline(self) -> float | None:
         if self.barrier.has_hosts:
             return self.barrier.secs_to_deadline()
-        if (grace := max(self._torchrun_grace(), self.barrier.hold_secs, self.pause_secs)) > 0:
+        if (grace := max(self._torchrun_grace(), self.barrier.hold_secs)) > 0:
             return grace
         settings = self.settings
         elapsed = self.elapsed
@@ -447,12 +422,12 @@ class JoinWindow:
         if self.rounds.rank_multiple > 1 or is_open_ended:
             # Any host may become a spare when the world forms, and waiting for a lost host can outlast the window.
             return SPARE_WAIT_SECS - 1
-        secs = max(countdown(self.settings.cap_secs, self._seconds() - self._opened) or 0, int(barrier.hold_secs))
+        secs = max(countdown(self.settings.cap_secs, self.elapsed) or 0, int(barrier.hold_secs))
         return secs + self._coordinator_secs
 
     def countdowns(self) -> tuple[int | None, int | None]:
         """Return the seconds until ``--join-timeout`` and ``--max-join-timeout``, each None once expired."""
-        elapsed = self._seconds() - self._opened
+        elapsed = self.elapsed
         return countdown(self.settings.window_secs, elapsed), countdown(self.settings.cap_secs, elapsed)
 
     def format_progress(self) -> str:

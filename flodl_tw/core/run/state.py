@@ -57,14 +57,6 @@ class FailureHistory:
     """The failing rank of each host that this run quarantined."""
     replacing: dict[str, int] = field(default_factory=dict)
     """The hosts that were quarantined in this join window, with the world size that spares had to preserve."""
-    returned_at: dict[str, float] = field(default_factory=dict)
-    """The run's age at which each suspect last returned because no world could form without it."""
-    waited_for: list[str] = field(default_factory=list)
-    """The suspects for whose replacement the run has waited."""
-    host_to_replace: str | None = None
-    """The suspect for whose replacement this join window is waiting."""
-    wait_ends_at: float = 0
-    """The run's age at which that wait ends."""
 
 
 @dataclass(slots=True)

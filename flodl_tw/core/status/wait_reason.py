@@ -26,8 +26,6 @@ class Obstacles:
     joined_ranks: int = 0
     """Includes the ranks that ``rank_multiple`` leaves out of the world."""
     rank_multiple: int = 1
-    pause_secs: int = 0
-    paused_for: str = ""
 
 
 class WaitReason(NamedTuple):
@@ -52,8 +50,6 @@ def explain_wait(settings: WindowSettings, now: WindowStatus, obstacles: Obstacl
         reason = WaitReason(f"waiting for {_format_hosts(obstacles.stopping)} to stop the previous round's ranks")
     elif obstacles.checking:
         reason = WaitReason(f"waiting for {_format_hosts(obstacles.checking)} to pass the health check")
-    elif obstacles.pause_secs:
-        reason = WaitReason("waiting up to ", obstacles.pause_secs, f" s for a host to replace {obstacles.paused_for}")
     elif obstacles.hold_secs:
         reason = WaitReason("waiting ", obstacles.hold_secs, " s before the next round")
     elif now.joined_ranks < min(settings.min_rank_start, obstacles.joined_ranks):

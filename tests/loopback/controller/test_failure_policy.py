@@ -43,19 +43,14 @@ class FailurePolicyTests(AgentTestCase):
     def test_replacement_with_the_same_name_waits(self) -> None:
         self.check_departure("a", "whether a member is leaving", "--max-preemptions=1")
 
-    def quarantine_bad_host(self, *options, first_good_round):
-        """Return the port and the hosts 'bad', 'good' and 'spare', once the spare has replaced 'bad'."""
-        port = self.start(*OPTIONS, "--max-restarts=5", "--spare-ranks=1", *options).port
+    def test_failing_host_is_quarantined_until_the_operator_includes_it(self) -> None:
+        port = self.start(*OPTIONS, "--max-restarts=5", "--spare-ranks=1").port
         gate = self.create_temp_dir() / "gate"
-        fail = f"[ $TORCHELASTIC_RESTART_COUNT -ge {first_good_round} ] || exit 1"
-        bad = self.start_host(port, "bad", f"until [ -e {gate} ]; do sleep 0.1; done; {fail}; {HEALTHY}")
-        good, spare = (self.start_host(port, name, HEALTHY) for name in ("good", "spare"))
+        fails = f"until [ -e {gate} ]; do sleep 0.1; done; [ $TORCHELASTIC_RESTART_COUNT -gt 2 ] || exit 1; {HEALTHY}"
+        bad = self.start_host(port, "bad", fails)
+        _, spare = (self.start_host(port, name, HEALTHY) for name in ("good", "spare"))
         gate.touch()
         spare.wait_for_output(b"rank 0 in round 2")
-        return port, bad, good, spare
-
-    def test_failing_host_is_quarantined_until_the_operator_includes_it(self) -> None:
-        port, bad, _, _ = self.quarantine_bad_host(first_good_round=3)
         for name, arguments, expected in (
             ("status", (), b"quarantined: bad:"),
             ("include", ("bad",), b"released 'bad'"),
@@ -65,15 +60,6 @@ class FailurePolicyTests(AgentTestCase):
             self.assertEqual(command.wait(), 0, command.err)
             self.assertIn(expected, command.out)
         bad.wait_for_output(b"rank 1 in round 3")
-
-    def test_operator_ends_the_wait_for_a_replacement(self) -> None:
-        port, bad, good, spare = self.quarantine_bad_host("--rejoin-timeout=1", first_good_round=4)
-        spare.send_signal(signal.SIGTERM)
-        good.wait_for_log("'bad' failed again after its quarantine")
-        command = self.command("include", f"127.0.0.1:{port}", "bad")
-        self.assertEqual(command.wait(), 0, command.err)
-        self.assertIn(b"no longer waits for a host to replace 'bad'", command.out)
-        bad.wait_for_output(b"rank 0 in round 4")
 
     def test_fatal_exit_code_ends_a_standalone_run(self) -> None:
         options = ("-n", "1", "--max-restarts=10", "--fatal-exit-codes=2,42")

@@ -7,7 +7,7 @@ import sys
 import tempfile
 import unittest
 
-MAX_OWN_MODULES = 186
+MAX_OWN_MODULES = 185
 MAX_OTHER_MODULES = 20
 """Beyond those that twistd and the reactor load. This count varies with the versions of Python and Twisted."""
 DEFERRED = ("klein", "werkzeug", "prometheus_client", "yaml", "twisted.web", "flodl_tw.agent", "flodl_tw.cli")

@@ -352,21 +352,6 @@ class FleetTests(SynchronousTestCase):
         self.advance(20)
         self.assertEqual(len(self.sessions), 4)
 
-    def test_denied_login_is_not_repeated_while_the_job_waits_for_a_spare(self):
-        *_, spare = self.start_training("abc", restarts=1)
-        run = self.fleet.controller.run
-        self.assertFalse(run.window.can_host_arrive())
-        self.dials[2].hang_up()
-        spare.exit(255)
-        self.advance(10)
-        self.assertTrue(run.window.can_host_arrive())
-        self.sessions[3].exit(255, "user@c: Permission denied (publickey).")
-        self.patch(type(run), "is_open", True)
-        run.window.pause(300, "a")
-        self.advance(20)
-        self.assertEqual(len(self.sessions), 4)
-        self.assertFalse(run.window.can_host_arrive())
-
     def test_lost_host_stays_away_if_no_restart_is_left(self):
         *_, spare = self.start_training("abc")
         self.dials[2].hang_up()
