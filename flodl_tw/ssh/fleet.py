@@ -24,6 +24,7 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.run import events
 from flodl_tw.core.sanitize import quote_name
+from flodl_tw.core.wire.notices import INTERRUPT, Notice
 from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.ssh.output import MAX_LISTED_PROBLEMS, MergedOutput, format_hosts, group_problems
 from flodl_tw.ssh.records import KEEPALIVE
@@ -156,6 +157,8 @@ class Fleet:
         if number == signal.SIGTERM and self._stop == stopped(number) and self.settings.is_slurm_job:
             # Slurm repeats SIGTERM when GraceTime ends. Agents on other hosts do not know that they are in its job.
             return
+        if number == signal.SIGINT and self._stop is None:
+            self._announce_interrupt()
         self._stop = self._stop or stopped(number)
         self._stop_count += 1
         self.controller.reporter.interrupt(signal_name(number))
@@ -164,6 +167,12 @@ class Fleet:
                 session.send_signal(number if number in STOP_SIGNALS else signal.SIGTERM)
         self.output.stop_pausing()
         self._end()
+
+    def _announce_interrupt(self) -> None:
+        """Tell the agents to expect SIGINT. The first to receive it ends the round, and that news may overtake ssh."""
+        for member in self._run.links:
+            if member.host in self._sessions:
+                self._run.links.send(member, Notice(INTERRUPT))
 
     async def _supervise(self, login: Login) -> None:
         name = login.host.name

@@ -22,6 +22,24 @@ class SignalTests(SshTestCase):
         self.assertEqual(launcher.stdout.count(b"has saved\n"), 2)
         self.assertEqual(self.list_hosts("start"), BOTH)
 
+    def assert_ctrl_c_overtakes_ssh(self, *options):
+        """Hold up the signal to birch, which then first learns from the controller that alder is leaving."""
+        launcher = self.start_training(*options)
+        ssh = self.find_ssh("birch")
+        self.lab.kill(ssh, signal.SIGSTOP)
+        launcher.press_ctrl("C")
+        self.wait_for_events(2, "signal")
+        self.lab.kill(ssh, signal.SIGCONT)
+        self.assert_ends(launcher, 130)
+        self.assert_saved_after("SIGINT")
+        self.assertNotIn("restarts left", launcher.stderr)
+
+    def test_ctrl_c_stays_sigint_if_the_round_ends_first(self):
+        self.assert_ctrl_c_overtakes_ssh("--max-restarts=3")
+
+    def test_ctrl_c_stays_sigint_if_the_run_ends_first(self):
+        self.assert_ctrl_c_overtakes_ssh()
+
     def test_second_ctrl_c_terminates_and_third_kills(self):
         launcher = self.start_training("--stop-grace=600", environ={"SAVE_SECS": "600"})
         for count in (2, 4):
