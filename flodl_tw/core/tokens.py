@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from flodl_tw.core.errors import SettingError
+from flodl_tw.core.formatting import format_count
 
 SALT_BYTES: Final = 16
 TOKEN_VARIABLE: Final = "FLODL_JOIN_TOKEN"  # noqa: S105  not a secret
@@ -28,7 +29,7 @@ def parse_token(text: str, source: str, display_value: str = REDACTED) -> bytes:
         _known_tokens[token.lower()] = None
         return bytes.fromhex(token)
     detail = ", not all of them hex" if len(token) == TOKEN_DIGITS else ""
-    problem = f"expected {TOKEN_DIGITS} hex digits, got {len(token)} characters{detail}"
+    problem = f"expected {TOKEN_DIGITS} hex digits, got {format_count(len(token), 'character')}{detail}"
     raise SettingError(
         source, display_value, problem, GENERATE_TOKEN_HINT + (", or unset it" if source == TOKEN_VARIABLE else "")
     )

@@ -60,6 +60,7 @@ INVALID_LINES: tuple[tuple[str, str], ...] = (
     ("args: [a, ~]", "[1] (line 4) is '~': expected a string"),
     ('args: ["a\\0b"]', "[0] (line 4) is 'a\\x00b': contains a NUL"),
     ("token: abc", " (not shown): expected 32 hex digits, got 3 characters"),
+    ("token: a", " (not shown): expected 32 hex digits, got 1 character;"),
     ("token: ''", " (not shown): expected 32 hex digits, got 0 characters"),
     ("token: [1]", ": expected a string of"),
     ("controler: gpu-b", ": unknown key; did you mean controller?"),
