@@ -157,10 +157,10 @@ class Fleet:
         if number == signal.SIGTERM and self._stop == stopped(number) and self.settings.is_slurm_job:
             # Slurm repeats SIGTERM when GraceTime ends. Agents on other hosts do not know that they are in its job.
             return
-        if number == signal.SIGINT and self._stop is None:
-            self._announce_interrupt()
         self._stop = self._stop or stopped(number)
         self._stop_count += 1
+        if number == signal.SIGINT and self._stop == stopped(number):
+            self._announce_interrupt()
         self.controller.reporter.interrupt(signal_name(number))
         for session in self._sessions.values():
             if session.has_job:
@@ -169,7 +169,7 @@ class Fleet:
         self._end()
 
     def _announce_interrupt(self) -> None:
-        """Tell the agents to expect SIGINT. The first to receive it ends the round, and that news may overtake ssh."""
+        """Send SIGINT on the control connections too. Otherwise the round's end, and so SIGTERM, could overtake it."""
         for member in self._run.links:
             if member.host in self._sessions:
                 self._run.links.send(member, Notice(INTERRUPT))

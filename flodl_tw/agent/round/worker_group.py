@@ -243,7 +243,8 @@ class WorkerGroup:
     def _escalate(self, name: str) -> None:
         if self._stop_signal_count == 1:
             hint = "" if is_slurm_job(self.environ) else "; send it again to skip the grace period"
-            self.log(f"received {name} while stopping{hint}")
+            is_announced = self._stop_signal == SIGINT
+            self.log(f"received {name} while stopping{hint}", ROUTINE if is_announced else "info")
         elif self._stop_signal == SIGINT:
             self._stop_signal = SIGTERM
             self._request_stop(f"received {name}")
@@ -321,6 +322,7 @@ class WorkerGroup:
     def _on_notice(self, notice: Notice) -> None:
         self._is_explained |= notice.topic in (ROUND_END, INTERRUPT, DRAFT, SUMMARY)
         if notice.topic == INTERRUPT and not self._state.is_stopping:
+            # The agent handles the signal in a later reactor iteration, and the round may end in this one.
             self._stop_signal = SIGINT
         self.notices.handle(notice)
 

@@ -23,7 +23,6 @@ class SignalTests(SshTestCase):
         self.assertEqual(self.list_hosts("start"), BOTH)
 
     def assert_ctrl_c_overtakes_ssh(self, *options):
-        """Hold up the signal to birch, which then first learns from the controller that alder is leaving."""
         launcher = self.start_training(*options)
         ssh = self.find_ssh("birch")
         self.lab.kill(ssh, signal.SIGSTOP)
@@ -34,11 +33,23 @@ class SignalTests(SshTestCase):
         self.assert_saved_after("SIGINT")
         self.assertNotIn("restarts left", launcher.stderr)
 
-    def test_ctrl_c_stays_sigint_if_the_round_ends_first(self):
+    def test_ctrl_c_overtakes_a_stalled_ssh_with_restarts(self):
         self.assert_ctrl_c_overtakes_ssh("--max-restarts=3")
 
-    def test_ctrl_c_stays_sigint_if_the_run_ends_first(self):
+    def test_ctrl_c_overtakes_a_stalled_ssh_without_restarts(self):
         self.assert_ctrl_c_overtakes_ssh()
+
+    def test_each_ctrl_c_overtakes_a_stalled_ssh_while_the_other_host_saves(self):
+        launcher = self.start_training("--stop-grace=600", environ={"SAVE_SECS": "600"})
+        ssh = self.find_ssh("birch")
+        self.lab.kill(ssh, signal.SIGSTOP)
+        for count in (2, 4):
+            launcher.press_ctrl("C")
+            self.wait_for_events(count, "signal")
+        self.lab.kill(ssh, signal.SIGCONT)
+        launcher.press_ctrl("C")
+        self.assert_ends(launcher, 130)
+        self.assertEqual([self.list_signals(host) for host in BOTH], [["SIGINT", "SIGTERM"]] * 2)
 
     def test_second_ctrl_c_terminates_and_third_kills(self):
         launcher = self.start_training("--stop-grace=600", environ={"SAVE_SECS": "600"})

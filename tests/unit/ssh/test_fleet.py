@@ -441,7 +441,7 @@ class FleetTests(SynchronousTestCase):
         self.assertEqual(self.get_status(), 130)
 
     def test_only_a_stop_that_begins_with_sigint_is_announced_to_the_hosts(self):
-        for first, expected in ((signal.SIGINT, [Notice(INTERRUPT)]), (signal.SIGTERM, [])):
+        for first, expected in ((signal.SIGINT, [Notice(INTERRUPT)] * 2), (signal.SIGTERM, [])):
             sessions = self.start("ab")
             self.options = DEFAULT_OPTIONS
             dials = [self.join(session) for session in sessions]

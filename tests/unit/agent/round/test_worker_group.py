@@ -226,7 +226,7 @@ class TestAnnouncedInterrupt(HostTestCase):
             self.host.stop(stopped(number), signalled=number)
         self.assertEqual(self.children.requests, expected)
 
-    def test_notice_alone_stops_nothing(self):
+    def test_notice_leaves_the_stop_to_the_signal(self):
         self.assert_requests([Notice(INTERRUPT)], [], [])
 
     def test_end_of_the_round_sends_sigint_once(self):
