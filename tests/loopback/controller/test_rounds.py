@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from pathlib import Path
 
 from tests.loopback.agents import COMMAND_TIMEOUT, SH, AgentTestCase, Command
 from tests.loopback.process import Twistd, until
@@ -23,6 +24,16 @@ echo "round $TORCHELASTIC_RESTART_COUNT"
 case $TORCHELASTIC_RESTART_COUNT in 9 | 49 | 139) exec sleep 600 ;; esac
 exit 1
 """
+
+
+def count_idle_descriptors(pid: int) -> int | None:
+    """Count an agent's descriptors. Return None while its threads read the machine's state, as when a round starts."""
+    try:
+        files = [os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()]
+    except FileNotFoundError:
+        return None
+    is_reading = any(file.startswith(("/proc", "/sys")) for file in files)
+    return None if is_reading else len(files)
 
 
 class RoundsTests(AgentTestCase):
@@ -66,8 +77,8 @@ class RoundsTests(AgentTestCase):
         )
 
         def count_resources() -> list[int]:
-            descriptors = len(os.listdir(f"/proc/{agent.pid}/fd")), controller.descriptors()
-            return [len(agent.children()), len(os.listdir(temporary)), *descriptors]
+            descriptors = until(lambda: count_idle_descriptors(agent.pid), "the agent to close /proc and /sys files")
+            return [len(agent.children()), len(os.listdir(temporary)), descriptors, controller.descriptors()]
 
         seen = []
         for number in (9, 49, 139):
