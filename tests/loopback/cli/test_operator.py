@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
-from contextlib import suppress
+import re
 from functools import partial
-from pathlib import Path
 
 from flodl_tw.testing import make_hello
 from flodl_tw.web.hello_json import hello_to_json
 from tests.loopback.agents import Command
-from tests.loopback.process import ProcessTestCase, body_of, head_of, until
+from tests.loopback.process import ProcessTestCase, Twistd, body_of, head_of, until
 
 
 def post(path: str, body: bytes, *headers: str) -> bytes:
@@ -25,11 +23,11 @@ class OperatorTests(ProcessTestCase):
         self.addCleanup(command.close)
         return command
 
-    def is_connected(self, command: Command) -> bool:
-        links = Path(f"/proc/{command.pid}/fd").iterdir()
-        with suppress(FileNotFoundError):
-            return any(os.readlink(link).startswith("socket:") for link in links)
-        return False
+    def has_long_poll(self, controller: Twistd) -> bool:
+        """Return whether the controller has received a request, other than this one, and has not answered it."""
+        metrics = controller.http(b"GET /metrics HTTP/1.0\r\n\r\n").decode()
+        values = dict(re.findall(r"(?m)^flodl_(\w+) (\S+)$", metrics))
+        return float(values["connections"]) - float(values["pending_connections"]) > 1
 
     def test_abort_responds_notifies_hosts_and_exits_1(self) -> None:
         controller = self.start("--min-rank-start", "9")
@@ -46,7 +44,7 @@ class OperatorTests(ProcessTestCase):
             controller = self.start("--target-ranks", "1")
             address = f"http://127.0.0.1:{controller.port}/"
             wait = self.command("wait", address)
-            until(partial(self.is_connected, wait), "the connection")
+            until(partial(self.has_long_poll, controller), "the request for the result")
             watch = self.command("status", "--watch", address)
             watch.wait_for_output(b"is waiting")
             host = self.admit_host(controller, "gpu-a", 1)
