@@ -53,6 +53,7 @@ class SpliceOptionTests(ProcessTestCase):
             accepted.sendall(b"here")
             self.assertEqual(read_exactly(client, 4), b"here")
         self.assertRegex(controller.wait_for_log(f"{dead} is unreachable"), "refused.*: 1 .*other backends")
+        controller.wait_for_log("unix:/nowhere/at/all is unreachable")
         # Each dead backend is logged once.
         self.assertEqual(controller.log.count("unreachable"), 2)
 
