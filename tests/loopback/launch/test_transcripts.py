@@ -18,6 +18,8 @@ class Group:
 world = types.SimpleNamespace(pg_names={Group(): "0"}, pg_group_ranks={})
 sys.modules["torch.distributed.distributed_c10d"] = types.SimpleNamespace(_world=world)
 print("started", flush=True)
+while os.path.exists(sys.argv[0] + ".hold"):
+    time.sleep(0.01)
 fault = sys.argv[1 + int(os.environ["TORCHELASTIC_RESTART_COUNT"])]
 if fault == "crash" and os.environ["RANK"] == "1":
     raise RuntimeError("bad batch")
@@ -28,7 +30,7 @@ START = ["dashboard: URL", "job ID: ID"]
 DETAILS = "Details: flodl-tw report --job ID"
 CRASH = [
     "rank 1 on a raised an exception (exit code 1):",
-    '  train.py:11 in <module>: raise RuntimeError("bad batch")',
+    '  train.py:13 in <module>: raise RuntimeError("bad batch")',
     "  RuntimeError: bad batch",
 ]
 STOPPING = "stopping the job: rank 1 on a raised an exception (exit code 1)"
@@ -50,6 +52,15 @@ class TranscriptTests(AgentTestCase):
         environ = {"LOGLEVEL": "", "HOME": str(self.home)}
         return self.command("launch", *shlex.split(options), str(self.script), *faults, environ=environ)
 
+    def start_recorded_node(self, options, *faults):
+        """Hold the ranks until the job ID appears. A thread records the job, so an early fault could come first."""
+        hold = self.script.with_suffix(".py.hold")
+        hold.touch()
+        node = self.start_node(options, *faults)
+        node.wait_for_log("job ID")
+        hold.unlink()
+        return node
+
     def read(self, node, status):
         self.assertEqual(node.wait(), status, node.err)
         self.assertLess(max(map(len, node.lines("flodl-tw: "))), 120, node.err)
@@ -59,18 +70,18 @@ class TranscriptTests(AgentTestCase):
         return text.splitlines()
 
     def test_crash(self):
-        node = self.start_node("--host a --nproc-per-node 2", "crash")
+        node = self.start_recorded_node("--host a --nproc-per-node 2", "crash")
         self.assertEqual(self.read(node, 1), [*START, STOPPING, f"job failed after T. {DETAILS}", *CRASH])
 
     def test_restart(self):
-        node = self.start_node("--host a --nproc-per-node 2 --max-restarts 3", "crash", "none")
+        node = self.start_recorded_node("--host a --nproc-per-node 2 --max-restarts 3", "crash", "none")
         summary = [f"job succeeded after T and 1 restart. {DETAILS}", f"round 0: {CRASH[0]}", *CRASH[1:]]
         self.assertEqual(self.read(node, 0), [*START, *CRASH, "restarting 2 ranks (restart 1 of 3)", *summary])
 
     def test_hang(self):
         lines = self.read(self.start_node("--host a --nproc-per-node 2 --hang-timeout 2", "hang"), 1)
         headline = "the job hung: no progress for T (--hang-timeout)"
-        cause = [headline, "  ranks 0-1 are at   train.py:13 in <module>: time.sleep(600)"]
+        cause = [headline, "  ranks 0-1 are at   train.py:15 in <module>: time.sleep(600)"]
         self.assertEqual(lines, [*START, f"stopping the job: {headline}", f"job failed after T. {DETAILS}", *cause])
 
     def test_ctrl_c(self):
