@@ -147,10 +147,16 @@ class Job:
             abort = self.run("abort", self.selector)
             self._test.assertEqual(abort.wait(), 0, abort.err)
         elif event == "KILL":
+            if self._row.moment == "saving" and self._row.command != "join":
+                # A thread saves the report, possibly after the ranks have received the signal.
+                self.wait_until(self._has_saved_sigterm, "the stored report to name SIGTERM")
             pids = [self.command.pid, *in_sessions(self.command.children())]
             kill_all({pid: start_ticks(pid) for pid in pids})
         else:
             self.command.send_signal(signal.Signals[f"SIG{event}"])
+
+    def _has_saved_sigterm(self) -> bool:
+        return any("SIGTERM" in path.read_text() for path in self.home.rglob("*.report"))
 
     def release_ranks(self) -> None:
         (self.home / "finish").touch()
