@@ -63,6 +63,8 @@ class Announcer:
         self._told_of_quarantine: dict[str, Member] = {}
         self._greeted_count = 0
         self._summary: Notice | None = None
+        self._report_command = ""
+        """The command that ``_summary`` names. A short job may be recorded only after it has ended."""
         self._timer: PendingCall | None = None
 
     @property
@@ -137,6 +139,7 @@ class Announcer:
         if self._summary is None:
             self._cancel_timer()
             self._summary = self._create_summary(SUMMARY)
+            self._report_command = self.get_report_command()
             self._witnesses = None
             self._told = set()
             self._send_once(self._summary)
@@ -146,7 +149,9 @@ class Announcer:
         """Return the final summary. For a job that was asked to stop, its duration now includes the ranks' saves."""
         summary = self.finish()
         report = self._build_report()
-        return self._create_summary(SUMMARY) if report.is_aborted or report.result == INTERRUPTED else summary
+        is_stopped = report.is_aborted or report.result == INTERRUPTED
+        has_new_command = self.get_report_command() != self._report_command
+        return self._create_summary(SUMMARY) if is_stopped or has_new_command else summary
 
     def stop(self) -> None:
         self._cancel_timer()

@@ -54,6 +54,9 @@ class JobReporter:
                 await pending
         if server is None:
             return
+        if not self.registration.report_command:
+            # The job may have been recorded while the controller was stopping.
+            await server.disk.wait_for_callbacks()
         report = server.controller.build_report()
         if (path := self._path) is not None and report.rounds:
             text = "\n".join([*format_report(report), ""])

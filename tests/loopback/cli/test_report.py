@@ -18,6 +18,14 @@ sys.addaudithook(lambda event, args: args and isinstance(args[0], (str, os.PathL
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
+SLOW_HOME = """
+import runpy, sys
+from flodl_tw.util.io_thread import ThreadedFileIoExecutor
+# Every write now stays queued until the controller stops.
+ThreadedFileIoExecutor._wake = lambda self: setattr(self, "_wake_timer", None)
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
 
 
 class ReportTests(FailoverTestCase):
@@ -46,6 +54,12 @@ class ReportTests(FailoverTestCase):
         self.assertEqual((text.wait(), text.out), (0, (job.directory / "logs/report.txt").read_bytes()))
         for path in job.directory.glob("state/jobs/*/runs/*"):
             self.assertNotIn("hunter22", path.read_text())
+
+    def test_job_that_ends_before_it_is_recorded_still_prints_its_id(self):
+        job = self.invoke("launch", "--no-python", *SH, "exit 3", wrapper=(sys.executable, "-c", SLOW_HOME))
+        self.assertEqual(job.wait(), 3, job.err)
+        job_id = self.read()["job_id"]
+        self.assertRegex(job.err, rf"(?s)job ID: {job_id}\n.*Details: flodl-tw report --job {job_id}\n")
 
     def test_report_replaces_a_symlink_instead_of_its_target(self):
         logs = self.create_temp_dir()
