@@ -43,6 +43,7 @@ class LauncherLink(AgentHooks):
         self._has_raised_stop = False
         self._is_dropping = False
         self._is_cut_off = False
+        self._has_ssh_ended = False
         self._ssh_interrupts = 0
         self._announced_interrupts = 0
         self._lock = threading.Lock()
@@ -95,6 +96,9 @@ class LauncherLink(AgentHooks):
     def handle_interrupt(self) -> None:
         """Raise SIGINT, unless its copy has already arrived over ssh."""
         with self._lock:
+            if self._has_ssh_ended:
+                # That has stopped the agent, and another signal would skip the grace period.
+                return
             self._announced_interrupts += 1
             if self._announced_interrupts > self._ssh_interrupts:
                 self._raise_signal(signal.SIGINT)
@@ -109,6 +113,7 @@ class LauncherLink(AgentHooks):
         """Stop the agent. Without a terminal, sshd sends no signal when the connection closes."""
         self._heard_at = -math.inf
         with self._lock:
+            self._has_ssh_ended = True
             self._stop(signal.SIGTERM, is_cut_off=True)
 
     def _stop(self, number: int, *, is_cut_off: bool = False) -> None:

@@ -43,6 +43,7 @@ class SignalTests(SshTestCase):
         launcher = self.start_training("--stop-grace=600", environ={"SAVE_SECS": "600"})
         ssh = self.find_ssh("birch")
         self.lab.kill(ssh, signal.SIGSTOP)
+        # An agent holds each signal for 0.2 s, so the presses are too far apart to be treated as one.
         for count in (2, 4):
             launcher.press_ctrl("C")
             self.wait_for_events(count, "signal")

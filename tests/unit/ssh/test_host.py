@@ -77,6 +77,15 @@ class LauncherLinkTests(unittest.TestCase):
         self.send(SIGINT)
         self.assertEqual(self.raised, [])
 
+    def test_interrupt_after_the_end_of_file_does_not_cut_a_checkpoint_short(self):
+        for is_stopping, expected in ((False, [SIGTERM]), (True, [])):
+            self.link = LauncherLink(has_tunnel=False)
+            self.raised.clear()
+            self.link.is_stopping = is_stopping
+            self.link.handle_eof()
+            self.link.handle_interrupt()
+            self.assertEqual(self.raised, expected)
+
     def test_blocked_output_is_dropped_only_while_the_launcher_is_silent(self):
         for _ in range(3):
             self.send(0)
