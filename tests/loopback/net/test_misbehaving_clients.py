@@ -40,6 +40,7 @@ from tests.loopback.process import (
 )
 
 MAGICS = (RENDEZVOUS_MAGIC, DATA_MAGIC, CONTROL_MAGIC, JOIN_MAGIC, b"GET ", b"POST")
+NEVER_FORMS = ("--target-ranks", "1000000", "--min-rank-start", "1000000")
 LAG = 0.25
 """Scheduling slack in seconds."""
 SLACK_KIB = 1536
@@ -83,7 +84,12 @@ class MisbehavingClientTests(ProcessTestCase):
     host_count = 0
 
     def setUp(self) -> None:
-        self.controller = self.share("--target-ranks", "1000000", "--min-rank-start", "1000000", scale=NO_TIMEOUT_SCALE)
+        self.controller = self.share(*NEVER_FORMS, scale=NO_TIMEOUT_SCALE)
+        self.idle_descriptors = self.wait_until_idle()
+
+    def start_own_controller(self) -> None:
+        """Replace the shared controller, whose log may still receive the lines of earlier tests."""
+        self.controller = self.start(*NEVER_FORMS, scale=NO_TIMEOUT_SCALE)
         self.idle_descriptors = self.wait_until_idle()
 
     def wait_until_idle(self) -> int:
@@ -96,7 +102,7 @@ class MisbehavingClientTests(ProcessTestCase):
 
     def last_status_line(self) -> str:
         """Return the last log line that reports the rank count."""
-        return next(line for line in reversed(self.controller.log.splitlines()) if "(quorum" in line)
+        return next((line for line in reversed(self.controller.log.splitlines()) if "(quorum" in line), "")
 
     def assert_descriptors_released(self) -> None:
         until(lambda: self.controller.descriptors() <= self.idle_descriptors, "the descriptors to close")
@@ -132,6 +138,7 @@ class MisbehavingClientTests(ProcessTestCase):
         self.assertLess(statistics.median(loaded), 4 * statistics.median(baseline) + LAG)
 
     def test_port_scan_leaves_log_state_and_descriptors_unchanged(self) -> None:
+        self.start_own_controller()
         hello = SimulatedClient().hello(make_hello("never"))
         parts = [magic[:size] for magic in MAGICS for size in range(4)]
         parts += [JOIN_MAGIC, b"GET ", b"POST", hello[:28], hello[:-1]]
@@ -146,6 +153,7 @@ class MisbehavingClientTests(ProcessTestCase):
         self.assertEqual(after, before)
 
     def test_600_health_checks_are_counted_and_not_logged(self) -> None:
+        self.start_own_controller()
         lines = log_lines(self.controller)
         before = drop_counts(self.controller).get("before-channel", 0)
         for number in range(600):
