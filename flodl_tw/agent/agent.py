@@ -34,7 +34,7 @@ from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLY_SECS
 from flodl_tw.core.wire.messages import Abort, Accept
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.notices import INTERRUPT, Notice
+from flodl_tw.core.wire.notices import Notice
 from flodl_tw.limits import scaled
 from flodl_tw.net.resolver import ThreadResolver
 from flodl_tw.util.output_writer import OutputWriter
@@ -153,7 +153,7 @@ class Agent:
     async def _take_part(self, link: JoinLink, accept: Accept) -> Outcome:
         """Run the rounds, wait for the run's summary, and leave."""
         try:
-            notices = NoticeReceiver(link, self._handle_notice)
+            notices = NoticeReceiver(link, self._show_notice)
             outcome = await self._run_rounds(link, accept, notices)
             if notices.is_aborted:
                 # A signal ends only the wait, because the outcome is already decided.
@@ -289,12 +289,6 @@ class Agent:
             self.log(line, "info" if outcome == stopped(SIGINT) else "error")
         if self._summary is not None:
             self._show_notice(self._summary)
-
-    def _handle_notice(self, notice: Notice) -> None:
-        if notice.topic == INTERRUPT:
-            self.hooks.handle_interrupt()
-        else:
-            self._show_notice(notice)
 
     def _show_notice(self, notice: Notice) -> None:
         if not self.hooks.has_local_controller:

@@ -47,9 +47,6 @@ class AgentHooks:
     def handle_kill(self, killed: RanksKilled) -> None:
         """Receive the ranks that outlasted the grace period. After an Abort, no control connection can report them."""
 
-    def handle_interrupt(self) -> None:
-        """React to the controller's notice that the launcher of this agent has received SIGINT."""
-
     def describe_stop(self, signal_name: str) -> str:
         """Return the reason that the controller receives when a signal stops this host's ranks."""
         return encode_departure(signal_name)

@@ -24,7 +24,6 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.run import events
 from flodl_tw.core.sanitize import quote_name
-from flodl_tw.core.wire.notices import INTERRUPT, Notice
 from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.ssh.output import MAX_LISTED_PROBLEMS, MergedOutput, format_hosts, group_problems
 from flodl_tw.ssh.records import KEEPALIVE
@@ -159,20 +158,12 @@ class Fleet:
             return
         self._stop = self._stop or stopped(number)
         self._stop_count += 1
-        if number == signal.SIGINT and self._stop == stopped(number):
-            self._announce_interrupt()
         self.controller.reporter.interrupt(signal_name(number))
         for session in self._sessions.values():
             if session.has_job:
                 session.send_signal(number if number in STOP_SIGNALS else signal.SIGTERM)
         self.output.stop_pausing()
         self._end()
-
-    def _announce_interrupt(self) -> None:
-        """Send SIGINT on the control connections too. Otherwise the round's end, and so SIGTERM, could overtake it."""
-        for member in self._run.links:
-            if member.host in self._sessions:
-                self._run.links.send(member, Notice(INTERRUPT))
 
     async def _supervise(self, login: Login) -> None:
         name = login.host.name

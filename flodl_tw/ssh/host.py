@@ -43,11 +43,6 @@ class LauncherLink(AgentHooks):
         self._has_raised_stop = False
         self._is_dropping = False
         self._is_cut_off = False
-        self._has_ssh_ended = False
-        self._ssh_interrupts = 0
-        self._announced_interrupts = 0
-        self._lock = threading.Lock()
-        """Serializes the signals from the reader thread and those from the control connection."""
 
     def handle_assignment(self, assignment: Assignment, settings: AgentSettings) -> None:
         self.has_ranks = True
@@ -86,24 +81,6 @@ class LauncherLink(AgentHooks):
     def handle_line(self, line: bytes) -> None:
         number = int(line)
         self._heard_at = self._seconds()
-        with self._lock:
-            if number == signal.SIGINT:
-                self._ssh_interrupts += 1
-                if self._ssh_interrupts <= self._announced_interrupts:
-                    return
-            self._raise_signal(number)
-
-    def handle_interrupt(self) -> None:
-        """Raise SIGINT, unless its copy has already arrived over ssh."""
-        with self._lock:
-            if self._has_ssh_ended:
-                # That has stopped the agent, and another signal would skip the grace period.
-                return
-            self._announced_interrupts += 1
-            if self._announced_interrupts > self._ssh_interrupts:
-                self._raise_signal(signal.SIGINT)
-
-    def _raise_signal(self, number: int) -> None:
         if number in (signal.SIGINT, signal.SIGTERM) and not self._has_raised_stop:
             self._stop(number)
         elif number != KEEPALIVE:
@@ -112,9 +89,7 @@ class LauncherLink(AgentHooks):
     def handle_eof(self) -> None:
         """Stop the agent. Without a terminal, sshd sends no signal when the connection closes."""
         self._heard_at = -math.inf
-        with self._lock:
-            self._has_ssh_ended = True
-            self._stop(signal.SIGTERM, is_cut_off=True)
+        self._stop(signal.SIGTERM, is_cut_off=True)
 
     def _stop(self, number: int, *, is_cut_off: bool = False) -> None:
         # A scheduler signals the launcher and its local agent together, and a repeat would skip the grace period.

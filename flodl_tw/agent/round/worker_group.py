@@ -56,7 +56,7 @@ from flodl_tw.core.wire.extensions import (
 from flodl_tw.core.wire.kills import MAX_KILLED_RANKS, RanksKilled
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.notices import DRAFT, INTERRUPT, ROUND_END, SUMMARY, Notice
+from flodl_tw.core.wire.notices import DRAFT, ROUND_END, SUMMARY, Notice
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.timers import PendingCall, after
@@ -227,8 +227,7 @@ class WorkerGroup:
             if signalled is not None:
                 self._escalate(signal_name(signalled))
             return
-        if signalled is not None:
-            self._stop_signal = SIGINT if signalled == SIGINT else SIGTERM
+        self._stop_signal = SIGINT if signalled == SIGINT else SIGTERM
         if signalled is not None and self._can_report_errors:
             self._stop_error = RankError("stopped", self.describe_stop(signal_name(signalled)), "")
         self._begin_stop(GroupState.STOPPING, "" if cause.is_abort and self._is_explained else cause.text)
@@ -243,8 +242,7 @@ class WorkerGroup:
     def _escalate(self, name: str) -> None:
         if self._stop_signal_count == 1:
             hint = "" if is_slurm_job(self.environ) else "; send it again to skip the grace period"
-            is_announced = self._stop_signal == SIGINT
-            self.log(f"received {name} while stopping{hint}", ROUTINE if is_announced else "info")
+            self.log(f"received {name} while stopping{hint}")
         elif self._stop_signal == SIGINT:
             self._stop_signal = SIGTERM
             self._request_stop(f"received {name}")
@@ -263,8 +261,7 @@ class WorkerGroup:
                 self.log(f"stopping {processes} {signals}", ROUTINE)
             else:
                 self.log(f"{reason}: stopping {processes}" + ("" if self.is_quiet else f" {signals}"))
-            is_forwarded = self._stop_signal_count > 0 or self._stop_signal == SIGINT
-            self.children.stop(number=self._stop_signal, is_forwarded=is_forwarded)
+            self.children.stop(number=self._stop_signal, is_forwarded=self._stop_signal_count > 0)
 
     def _report_kill(self, overdue: list[Child]) -> None:
         """Name the ranks that outlasted the grace period, because their checkpoint may be incomplete."""
@@ -320,10 +317,7 @@ class WorkerGroup:
                 self._on_unexpected(event)
 
     def _on_notice(self, notice: Notice) -> None:
-        self._is_explained |= notice.topic in (ROUND_END, INTERRUPT, DRAFT, SUMMARY)
-        if notice.topic == INTERRUPT and not self._state.is_stopping:
-            # The agent handles the signal in a later reactor iteration, and the round may end in this one.
-            self._stop_signal = SIGINT
+        self._is_explained |= notice.topic in (ROUND_END, DRAFT, SUMMARY)
         self.notices.handle(notice)
 
     def _on_abort(self, abort: Abort) -> None:

@@ -22,36 +22,6 @@ class SignalTests(SshTestCase):
         self.assertEqual(launcher.stdout.count(b"has saved\n"), 2)
         self.assertEqual(self.list_hosts("start"), BOTH)
 
-    def assert_ctrl_c_overtakes_ssh(self, *options):
-        launcher = self.start_training(*options)
-        ssh = self.find_ssh("birch")
-        self.lab.kill(ssh, signal.SIGSTOP)
-        launcher.press_ctrl("C")
-        self.wait_for_events(2, "signal")
-        self.lab.kill(ssh, signal.SIGCONT)
-        self.assert_ends(launcher, 130)
-        self.assert_saved_after("SIGINT")
-        self.assertNotIn("restarts left", launcher.stderr)
-
-    def test_ctrl_c_overtakes_a_stalled_ssh_with_restarts(self):
-        self.assert_ctrl_c_overtakes_ssh("--max-restarts=3")
-
-    def test_ctrl_c_overtakes_a_stalled_ssh_without_restarts(self):
-        self.assert_ctrl_c_overtakes_ssh()
-
-    def test_each_ctrl_c_overtakes_a_stalled_ssh_while_the_other_host_saves(self):
-        launcher = self.start_training("--stop-grace=600", environ={"SAVE_SECS": "600"})
-        ssh = self.find_ssh("birch")
-        self.lab.kill(ssh, signal.SIGSTOP)
-        # An agent holds each signal for 0.2 s, so the presses are too far apart to be treated as one.
-        for count in (2, 4):
-            launcher.press_ctrl("C")
-            self.wait_for_events(count, "signal")
-        self.lab.kill(ssh, signal.SIGCONT)
-        launcher.press_ctrl("C")
-        self.assert_ends(launcher, 130)
-        self.assertEqual([self.list_signals(host) for host in BOTH], [["SIGINT", "SIGTERM"]] * 2)
-
     def test_second_ctrl_c_terminates_and_third_kills(self):
         launcher = self.start_training("--stop-grace=600", environ={"SAVE_SECS": "600"})
         for count in (2, 4):

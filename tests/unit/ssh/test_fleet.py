@@ -18,8 +18,7 @@ from flodl_tw.core.run import events
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.version import VERSION
 from flodl_tw.core.wire.extensions import CanRestart
-from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, NO_OPTIONS, JoinOptions
-from flodl_tw.core.wire.notices import INTERRUPT, Notice
+from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.ssh import fleet, output
 from flodl_tw.ssh.fleet import Fleet, FleetSettings
@@ -439,17 +438,6 @@ class FleetTests(SynchronousTestCase):
             self.fleet.handle_signal(signal.SIGINT)
         self.advance(fleet.IDLE_EXIT_SECS + 1)
         self.assertEqual(self.get_status(), 130)
-
-    def test_only_a_stop_that_begins_with_sigint_is_announced_to_the_hosts(self):
-        for first, expected in ((signal.SIGINT, [Notice(INTERRUPT)] * 2), (signal.SIGTERM, [])):
-            sessions = self.start("ab")
-            self.options = DEFAULT_OPTIONS
-            dials = [self.join(session) for session in sessions]
-            for dial in dials:
-                dial.messages()
-            self.fleet.handle_signal(first)
-            self.fleet.handle_signal(signal.SIGINT)
-            self.assertEqual([dial.messages() for dial in dials], [expected] * 2)
 
     def test_sigquit_reaches_only_hosts_with_ranks(self):
         sessions = self.start_training("abc")

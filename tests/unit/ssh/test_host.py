@@ -1,7 +1,6 @@
 """A host's reaction to its launcher's signals and silence."""
 
 import unittest
-from itertools import product
 from signal import SIGINT, SIGTERM, SIGUSR1
 from unittest.mock import Mock, patch
 
@@ -58,33 +57,6 @@ class LauncherLinkTests(unittest.TestCase):
         self.assertEqual(self.raised, [])
         self.send(SIGTERM)
         self.assertEqual(self.raised, [SIGTERM])
-
-    def test_only_the_first_copy_of_each_interrupt_counts(self):
-        for order in product(("ssh", "notice"), repeat=5):
-            self.link = LauncherLink(has_tunnel=False)
-            self.raised.clear()
-            for channel in order:
-                if channel == "ssh":
-                    self.send(SIGINT)
-                else:
-                    self.link.handle_interrupt()
-            self.link.handle_eof()
-            self.assertEqual(self.raised, [SIGINT] * max(map(order.count, order)), order)
-
-    def test_announced_interrupt_that_the_agent_has_also_received_counts_once(self):
-        self.link.is_stopping = True
-        self.link.handle_interrupt()
-        self.send(SIGINT)
-        self.assertEqual(self.raised, [])
-
-    def test_interrupt_after_the_end_of_file_does_not_cut_a_checkpoint_short(self):
-        for is_stopping, expected in ((False, [SIGTERM]), (True, [])):
-            self.link = LauncherLink(has_tunnel=False)
-            self.raised.clear()
-            self.link.is_stopping = is_stopping
-            self.link.handle_eof()
-            self.link.handle_interrupt()
-            self.assertEqual(self.raised, expected)
 
     def test_blocked_output_is_dropped_only_while_the_launcher_is_silent(self):
         for _ in range(3):

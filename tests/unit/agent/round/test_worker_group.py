@@ -30,7 +30,6 @@ from flodl_tw.core.wire.assignment import Assignment, Group
 from flodl_tw.core.wire.extensions import CanRestart, HangDeclared, Present, RollCall, RoundEnded
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.messages import Abort
-from flodl_tw.core.wire.notices import INTERRUPT, Notice
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.util.threads import BoundedCaller
 from tests.unit.agent.links import AgentTestCase
@@ -214,32 +213,6 @@ class TestShutdown(HostTestCase):
         self.assertEqual([(rank, error.type) for rank, error in self.link.reports], [(4, "stopped"), (5, "stopped")])
         self.assertIn("SIGTERM", self.link.reports[0][1].message)
         self.assertEqual(self.outcome().status, 143)
-
-
-class TestAnnouncedInterrupt(HostTestCase):
-    rounds = True
-
-    def assert_requests(self, events, signals, expected):
-        for event in events:
-            self.link.deliver(event)
-        for number in signals:
-            self.host.stop(stopped(number), signalled=number)
-        self.assertEqual(self.children.requests, expected)
-
-    def test_notice_leaves_the_stop_to_the_signal(self):
-        self.assert_requests([Notice(INTERRUPT)], [], [])
-
-    def test_end_of_the_round_sends_sigint_once(self):
-        self.assert_requests([Notice(INTERRUPT), RoundEnded(3, "a host is leaving", 1)], [SIGINT], ["2 forwarded"])
-
-    def test_abort_sends_sigint_and_further_signals_escalate(self):
-        self.assert_requests([Notice(INTERRUPT), Abort("over")], [SIGINT] * 3, ["2 forwarded", "15 forwarded", "kill"])
-
-    def test_sigterm_stays_sigterm(self):
-        self.assert_requests([Notice(INTERRUPT)], [SIGTERM], ["15 forwarded"])
-
-    def test_ranks_that_are_already_stopping_get_no_second_sigterm(self):
-        self.assert_requests([RoundEnded(3, "a crash", 1), Notice(INTERRUPT)], [SIGINT] * 2, ["15", "kill"])
 
 
 class TestCause(HostTestCase):
