@@ -50,6 +50,10 @@ class SshTestCase(unittest.TestCase):
         process = self.lab.spawn(*self.lab.on(host), *argv, environ=environ)
         return process.wait(), process.output
 
+    def find_ssh(self, host):
+        (pid,) = [pid for pid, argv in self.lab.list_processes().items() if argv[0].endswith("ssh") and host in argv]
+        return pid
+
     def _read_events(self):
         path = self.work / "events"
         return map(json.loads, path.read_text().split("\n")[:-1] if path.exists() else [])

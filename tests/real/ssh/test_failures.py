@@ -9,10 +9,6 @@ from tests.real.ssh.cases import SshTestCase, slow
 
 
 class LostHostTests(SshTestCase):
-    def find_ssh(self, host):
-        (pid,) = [pid for pid, argv in self.lab.list_processes().items() if argv[0].endswith("ssh") and host in argv]
-        return pid
-
     def assert_blames(self, launcher, host):
         """Check that the job fails, and that its last message names only this host."""
         self.assert_ends(launcher, 1)

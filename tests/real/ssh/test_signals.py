@@ -15,11 +15,29 @@ class SignalTests(SshTestCase):
         self.assertEqual(self.list_hosts("saved"), BOTH)
 
     def test_ctrl_c_reaches_each_rank_once(self):
-        launcher = self.start_training("--max-restarts=3")
+        # Without restarts, the round lasts until a rank exits, so its end cannot overtake the signal.
+        (self.work / "hold").touch()
+        launcher = self.start_training()
         launcher.press_ctrl("C")
+        self.wait_for_events(2, "signal")
+        (self.work / "hold").unlink()
         self.assert_ends(launcher, 130)
         self.assert_saved_after("SIGINT")
         self.assertEqual(launcher.stdout.count(b"has saved\n"), 2)
+
+    def test_ctrl_c_causes_no_restart_and_lets_a_slow_host_save_after_sigterm(self):
+        (self.work / "hold").touch()
+        launcher = self.start_training("--max-restarts=3")
+        ssh = self.find_ssh("birch")
+        self.lab.kill(ssh, signal.SIGSTOP)
+        launcher.press_ctrl("C")
+        self.wait_for_events(2, "signal")
+        self.lab.kill(ssh, signal.SIGCONT)
+        wait_until(lambda: "received SIGINT while stopping" in launcher.stderr, "the late signal")
+        (self.work / "hold").unlink()
+        self.assert_ends(launcher, 130)
+        self.assertEqual([self.list_signals(host) for host in BOTH], [["SIGINT"], ["SIGTERM"]])
+        self.assertEqual(self.list_hosts("saved"), BOTH)
         self.assertEqual(self.list_hosts("start"), BOTH)
 
     def test_second_ctrl_c_terminates_and_third_kills(self):

@@ -1,7 +1,8 @@
 """A rank without torch. It appends its events to ./events, and runs until ./finish exists.
 
-On SIGINT or SIGTERM, it prints while it saves for $SAVE_SECS. If ./crash.RANK exists, it removes the file and exits
-with the status in it. With $OUTPUT_MIB, it first prints that much. With $VERBOSE, it prints 1 MiB per second.
+On SIGINT or SIGTERM, it prints while it saves for $SAVE_SECS, and for as long as ./hold exists. If ./crash.RANK
+exists, it removes the file and exits with the status in it. With $OUTPUT_MIB, it first prints that much.
+With $VERBOSE, it prints 1 MiB per second.
 """
 
 import json
@@ -37,6 +38,8 @@ def handle_signal(number, frame):
 def save():
     print(f"rank {RANK} is saving")
     time.sleep(float(os.environ.get("SAVE_SECS", "0.5")))
+    while Path("hold").exists():
+        time.sleep(0.1)
     print(f"rank {RANK} has saved")
     record("saved")
 
