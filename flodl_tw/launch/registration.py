@@ -7,6 +7,7 @@ import secrets
 import socket
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -53,6 +54,8 @@ class Registration:
         register_secrets(environ, sys.argv[1:])
         self._command = format_command(sys.argv[1:])
         self._joined: JobRecord | None = None
+        self._unreported: deque[tuple[JobDirectory, OSError | None]] = deque()
+        """The result of each write, which the I/O thread appends."""
 
     def configure(self, settings: ControllerSettings) -> ControllerSettings:
         """Return ``settings`` with the job's identity and history directory."""
@@ -93,6 +96,11 @@ class Registration:
             recorder = AttemptRecorder(Attempt(report, self._joined.aliases), self._environ, state_dir)
             recorder.record_failure(outcome.text, is_interrupted=is_interrupted)
 
+    def report_writes(self) -> None:
+        """Print the job ID or the error for each write that has finished since the last call."""
+        while self._unreported:
+            self._report(*self._unreported.popleft())
+
     def close(self, server: ControllerServer) -> None:
         for directory in self._directories:
             server.disk.submit(directory.path, partial(directory.mark_ended, self.identity.job_id))
@@ -119,18 +127,17 @@ class Registration:
             return
         server.controller.record_job(record.job_id, self._command, self.script)
         for directory in self._directories:
-            server.disk.submit(
-                directory.path, partial(self._write, directory, record), partial(self._report, directory)
-            )
+            server.disk.submit(directory.path, partial(self._write, directory, record), lambda _: self.report_writes())
         if server.past_runs is not None:
             server.past_runs.start_recording()
 
-    def _write(self, directory: JobDirectory, record: JobRecord) -> OSError | None:
+    def _write(self, directory: JobDirectory, record: JobRecord) -> None:
         try:
             directory.add(record, self.identity.operator_token)
         except OSError as error:
-            return error
-        return None
+            self._unreported.append((directory, error))
+        else:
+            self._unreported.append((directory, None))
 
     def _report(self, directory: JobDirectory, error: OSError | None) -> None:
         is_default = directory is self._directories[0]

@@ -54,9 +54,8 @@ class JobReporter:
                 await pending
         if server is None:
             return
-        if not self.registration.report_command:
-            # The job may have been recorded while the controller was stopping.
-            await server.disk.wait_for_callbacks()
+        # The job may have been recorded while the controller was stopping.
+        self.registration.report_writes()
         report = server.controller.build_report()
         if (path := self._path) is not None and report.rounds:
             text = "\n".join([*format_report(report), ""])

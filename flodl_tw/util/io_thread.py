@@ -10,7 +10,6 @@ from queue import SimpleQueue
 from typing import Final, NamedTuple, TypeVar
 
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorCore, IReactorFromThreads, IReactorTime
 from twisted.logger import Logger
 
@@ -63,9 +62,6 @@ class FileIoExecutor(Service):
 
     def finish(self) -> None:
         """Wait for queued jobs while they make progress. Later jobs run synchronously."""
-
-    async def wait_for_callbacks(self) -> None:
-        """Wait for the callbacks of the jobs that have finished, but not for the disk."""
 
     def startService(self) -> None:
         super().startService()
@@ -150,11 +146,6 @@ class ThreadedFileIoExecutor(FileIoExecutor):
         if self._wake_timer is not None:
             self._wake_timer.cancel()
             self._wake_timer = None
-
-    async def wait_for_callbacks(self) -> None:
-        done: Deferred[None] = Deferred()
-        self._from_thread(done.callback, None)
-        await done
 
     def _start(self) -> None:
         if self._finished:

@@ -26,6 +26,12 @@ ThreadedFileIoExecutor._wake = lambda self: setattr(self, "_wake_timer", None)
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
+SIGNAL_AT_EXIT = """
+import signal
+from flodl_tw.util.io_thread import ThreadedFileIoExecutor
+finish = ThreadedFileIoExecutor.finish
+ThreadedFileIoExecutor.finish = lambda self: signal.raise_signal(signal.SIGTERM) or finish(self)
+"""
 
 
 class ReportTests(FailoverTestCase):
@@ -60,6 +66,10 @@ class ReportTests(FailoverTestCase):
         self.assertEqual(job.wait(), 3, job.err)
         job_id = self.read()["job_id"]
         self.assertRegex(job.err, rf"(?s)job ID: {job_id}\n.*Details: flodl-tw report --job {job_id}\n")
+
+    def test_signal_while_a_successful_job_is_being_recorded_keeps_its_status(self):
+        job = self.invoke("launch", "--no-python", "true", wrapper=(sys.executable, "-c", SIGNAL_AT_EXIT + SLOW_HOME))
+        self.assertEqual(job.wait(), 0, job.err)
 
     def test_report_replaces_a_symlink_instead_of_its_target(self):
         logs = self.create_temp_dir()
