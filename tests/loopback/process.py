@@ -167,6 +167,12 @@ class Twistd:
         """Return the number of open file descriptors."""
         return len(os.listdir(f"/proc/{self.pid}/fd"))
 
+    def warm_up(self) -> None:
+        """Make the controller import now what it would preload after a few seconds, in the middle of a measurement."""
+        self.http(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n")
+        # Twisted imports the email package for the first POST with a body. This route rejects the request.
+        self.http(b"POST /state.json HTTP/1.0\r\nContent-Type: text/plain\r\nContent-Length: 1\r\n\r\nx")
+
     def resident_kib(self) -> int:
         """Return the anonymous resident memory. File pages are left out, because a fork maps them only on use."""
         lines = Path(f"/proc/{self.pid}/status").read_text().splitlines()

@@ -71,6 +71,7 @@ class RoundsTests(AgentTestCase):
 
     def test_140_rounds_leak_no_processes_descriptors_files_or_memory(self) -> None:
         controller = self.start("--target-ranks", "1", "--max-restarts", "139", "--restart-backoff", "0")
+        controller.warm_up()
         temporary = self.create_temp_dir()
         agent = self.join(
             controller.port, "a", program=(*SH, FAILING_RANK), environ={"TMPDIR": str(temporary)}, fresh=True
@@ -88,7 +89,7 @@ class RoundsTests(AgentTestCase):
             os.kill(rank, signal.SIGKILL)
         self.assertEqual((agent.wait(), controller.wait(COMMAND_TIMEOUT)), (128 + signal.SIGKILL, 1))
         # The agent's heap takes about 50 rounds to reach its working size. The limits allow for the controller's
-        # history, which grows by 15 KiB per round until it is full.
+        # history and uncollected garbage, which grow by 15 KiB per round for about 500 rounds.
         (early, cold), (_, warm), (late, final) = seen
         self.assertEqual(late, early)
         self.assertLess(warm - cold, 3)

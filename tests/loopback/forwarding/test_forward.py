@@ -429,7 +429,7 @@ class UnavailableBackendTests(ProcessTestCase):
     def test_early_data_stays_in_kernel_until_backend_connects(self) -> None:
         backend = self.create_full_backend()
         controller = self.start("--data", endpoint(backend), scale=NO_TIMEOUT_SCALE)
-        controller.state()
+        controller.warm_up()
         before = controller.resident_kib()
         client = self.connect(controller, data=DATA_MAGIC)
         total_sent, digest = push(client, 0.5)

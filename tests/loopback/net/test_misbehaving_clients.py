@@ -85,6 +85,7 @@ class MisbehavingClientTests(ProcessTestCase):
 
     def setUp(self) -> None:
         self.controller = self.share(*NEVER_FORMS, scale=NO_TIMEOUT_SCALE)
+        self.controller.warm_up()
         self.idle_descriptors = self.wait_until_idle()
 
     def start_own_controller(self) -> None:
