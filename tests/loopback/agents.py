@@ -203,9 +203,10 @@ class Command:
         return until(lambda: next(filter(_is_guardian, self.children()), 0), "a guardian", COMMAND_TIMEOUT)
 
     def resident_mib(self) -> float:
+        """Return the anonymous resident memory. The kernel may drop and reload file pages at any time."""
         assert isinstance(self.process, subprocess.Popen), "start the process with fresh=True to measure its memory"
         lines = Path(f"/proc/{self.pid}/status").read_text().splitlines()
-        return int(next(line for line in lines if line.startswith("VmRSS")).split()[1]) / 1024
+        return int(next(line for line in lines if line.startswith("RssAnon")).split()[1]) / 1024
 
     def close(self) -> None:
         """Kill the process and its children's sessions, and remove its directory."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import ctypes
 import os
 import re
 import shutil
@@ -23,6 +24,7 @@ JOB_VARIABLE = re.compile(
 SUITE_VARIABLES = ("FLODL_TESTS", "SLURM_FULL", "SLURM_TESTS")
 """The Makefile selects tests with these."""
 PLAIN_DIRECTORY = re.compile(r"[/\w.-]{1,12}", re.ASCII)
+PR_SET_THP_DISABLE = 41
 
 
 def prepare_process() -> None:
@@ -32,6 +34,7 @@ def prepare_process() -> None:
         os.umask(0o022)
         remove_job_variables()
         choose_temp_directory()
+        disable_huge_pages()
         os.environ["PATH"] = hide_gpus(os.environ.get("PATH", os.defpath))
     restore_signals()
     protect_home()
@@ -65,6 +68,13 @@ def choose_temp_directory() -> None:
             os.environ["TMPDIR"] = path
             tempfile.tempdir = path
             return
+
+
+def disable_huge_pages() -> None:
+    """Disable transparent huge pages, with which resident memory grows in steps larger than the tests' limits."""
+    prctl = ctypes.CDLL(None).prctl
+    prctl.argtypes = [ctypes.c_int, *[ctypes.c_ulong] * 4]
+    prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0)
 
 
 def protect_home() -> None:
