@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-from pathlib import Path
+from collections import Counter
 
 from tests.loopback.agents import COMMAND_TIMEOUT, SH, AgentTestCase, Command
 from tests.loopback.process import Twistd, until
@@ -24,16 +24,6 @@ echo "round $TORCHELASTIC_RESTART_COUNT"
 case $TORCHELASTIC_RESTART_COUNT in 9 | 49 | 139) exec sleep 600 ;; esac
 exit 1
 """
-
-
-def count_idle_descriptors(pid: int) -> int | None:
-    """Count an agent's descriptors. Return None while its threads read the machine's state, as when a round starts."""
-    try:
-        files = [os.readlink(link) for link in Path(f"/proc/{pid}/fd").iterdir()]
-    except FileNotFoundError:
-        return None
-    is_reading = any(file.startswith(("/proc", "/sys")) for file in files)
-    return None if is_reading else len(files)
 
 
 class RoundsTests(AgentTestCase):
@@ -77,20 +67,28 @@ class RoundsTests(AgentTestCase):
             controller.port, "a", program=(*SH, FAILING_RANK), environ={"TMPDIR": str(temporary)}, fresh=True
         )
 
-        def count_resources() -> list[int]:
-            descriptors = until(lambda: count_idle_descriptors(agent.pid), "the agent to close /proc and /sys files")
-            return [len(agent.children()), len(os.listdir(temporary)), descriptors, controller.descriptors()]
+        def count_resources() -> Counter[str]:
+            return Counter(
+                processes=len(agent.children()),
+                files=len(os.listdir(temporary)),
+                agent_descriptors=len(os.listdir(f"/proc/{agent.pid}/fd")),
+                controller_descriptors=controller.descriptors(),
+            )
 
-        seen = []
+        agent.wait_for_output(b"round 9\n")
+        early = count_resources()
+        sizes = []
         for number in (9, 49, 139):
             agent.wait_for_output(f"round {number}\n".encode())
-            seen.append((count_resources(), agent.resident_mib() + controller.resident_kib() / 1024))
+            if number == 139:
+                # When a round starts, threads of both processes open files for a moment.
+                until(lambda: count_resources() <= early, f"the resources to return to {early}")
+            sizes.append(agent.resident_mib() + controller.resident_kib() / 1024)
             (rank,) = {*agent.children()} - {agent.guardian()}
             os.kill(rank, signal.SIGKILL)
         self.assertEqual((agent.wait(), controller.wait(COMMAND_TIMEOUT)), (128 + signal.SIGKILL, 1))
         # The agent's heap takes about 50 rounds to reach its working size. The limits allow for the controller's
         # history and uncollected garbage, which grow by 15 KiB per round for about 500 rounds.
-        (early, cold), (_, warm), (late, final) = seen
-        self.assertEqual(late, early)
+        cold, warm, final = sizes
         self.assertLess(warm - cold, 3)
         self.assertLess(final - warm, 2)

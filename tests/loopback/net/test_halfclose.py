@@ -125,7 +125,8 @@ class HalfCloseTests(ProcessTestCase):
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         client.connect((LOOPBACK, controller.port))
         client.sendall(b"GET /state.json HTTP/1.0\r\n\r\n")
-        until(lambda: controller.descriptors() > baseline, "the client")
+        client.settimeout(WAIT)
+        self.assertEqual(client.recv(1, socket.MSG_PEEK), b"H")
         # TCP_USER_TIMEOUT is 3 s here, but the kernel checks it only at the next window probe.
         # Unscaled it would be 30 s.
         until(lambda: controller.descriptors() <= baseline, "the connection to close", 25)

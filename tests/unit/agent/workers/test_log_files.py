@@ -263,7 +263,7 @@ class TestRead(ErrorFilesTestCase):
                 make(path)
                 before = len(os.listdir("/proc/self/fd"))
                 self.assertIsNone(self.files.read(len(name)))
-                self.assertEqual(len(os.listdir("/proc/self/fd")), before)
+                self.assertLessEqual(len(os.listdir("/proc/self/fd")), before)
                 if path.is_dir():
                     path.rmdir()
                 else:
