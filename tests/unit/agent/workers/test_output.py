@@ -12,6 +12,7 @@ import time
 import tracemalloc
 import unittest
 from collections.abc import Callable
+from functools import partial
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,6 +20,7 @@ from hypothesis import strategies as st
 from flodl_tw.agent.rank_site.flodl_warm_imports import open_anonymous_file
 from flodl_tw.agent.workers.output import MAX_LINE, LinePrefixer
 from flodl_tw.util.output_writer import OutputWriter
+from tests.support.calls import count_calls
 
 PREFIX = b"[gpu-a:r3] "
 SECONDS = 60.0
@@ -247,13 +249,10 @@ class LongLineTests(unittest.TestCase):
             self.assertEqual(prefixer.feed(b"\r" * 1000), b"")
         self.assertEqual(prefixer.feed(b"x\n"), prefixed(b"x\n"))
 
-    def test_large_input_is_fast(self) -> None:
+    def test_large_input_needs_no_call_per_line_or_byte(self) -> None:
         for data in (b"a line of text\n" * 70_000, b"10%\r" * 250_000, b"\n" * 1_000_000, b"x" * 1_000_000):
-            started = time.process_time()
-            prefix_all(data)
             with self.subTest(data=data[:4]):
-                # A loop over bytes takes longer than this on any machine.
-                self.assertLess(time.process_time() - started, 0.5)
+                self.assertLess(count_calls(partial(prefix_all, data)), 10_000)
 
 
 class Owner:
