@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 import tracemalloc
 from collections.abc import Callable
 from typing import Any
@@ -11,7 +12,6 @@ from flodl_tw.core.wire.framing import JOIN_MAGIC
 from flodl_tw.core.wire.messages import Accept, Reject
 from flodl_tw.testing import ClockedController, make_hello
 from tests import SCALE
-from tests.support.calls import count_calls
 from tests.support.in_memory import TOKEN, InMemoryTestCase, window
 
 COUNT = 600 * SCALE
@@ -20,6 +20,23 @@ MAX_GROWTH_BYTES = 1 << 20
 MAX_LINES = 1100
 """Log budget for both floods: one line for each of the first 1,000 addresses, and a few summaries."""
 WRONG_TOKEN = bytes(16)[:-1] + b"\1"
+
+
+def count_calls(body: Callable[[], object]) -> int:
+    """Count function calls, a measure of cost that does not depend on machine load."""
+    count = 0
+
+    def note(frame: object, event: str, argument: object) -> None:
+        nonlocal count
+        count += event in ("call", "c_call")
+
+    before = sys.getprofile()
+    sys.setprofile(note)
+    try:
+        body()
+    finally:
+        sys.setprofile(before)
+    return count
 
 
 def address(number: int) -> str:

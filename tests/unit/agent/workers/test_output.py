@@ -7,6 +7,7 @@ import fcntl
 import os
 import queue
 import re
+import sys
 import threading
 import time
 import tracemalloc
@@ -20,7 +21,6 @@ from hypothesis import strategies as st
 from flodl_tw.agent.rank_site.flodl_warm_imports import open_anonymous_file
 from flodl_tw.agent.workers.output import MAX_LINE, LinePrefixer
 from flodl_tw.util.output_writer import OutputWriter
-from tests.support.calls import count_calls
 
 PREFIX = b"[gpu-a:r3] "
 SECONDS = 60.0
@@ -40,6 +40,23 @@ LONG_PIECES = st.lists(
 def prefix_all(text: bytes) -> bytes:
     prefixer = LinePrefixer(PREFIX)
     return prefixer.feed(text) + prefixer.finish()
+
+
+def count_executed_lines(body: Callable[[], object]) -> int:
+    count = 0
+
+    def trace(frame, event, argument):
+        nonlocal count
+        count += event == "line"
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        body()
+    finally:
+        sys.settrace(previous)
+    return count
 
 
 def prefixed(*lines: bytes) -> bytes:
@@ -249,10 +266,10 @@ class LongLineTests(unittest.TestCase):
             self.assertEqual(prefixer.feed(b"\r" * 1000), b"")
         self.assertEqual(prefixer.feed(b"x\n"), prefixed(b"x\n"))
 
-    def test_large_input_needs_no_call_per_line_or_byte(self) -> None:
+    def test_large_input_needs_no_loop_over_lines_or_bytes(self) -> None:
         for data in (b"a line of text\n" * 70_000, b"10%\r" * 250_000, b"\n" * 1_000_000, b"x" * 1_000_000):
             with self.subTest(data=data[:4]):
-                self.assertLess(count_calls(partial(prefix_all, data)), 10_000)
+                self.assertLess(count_executed_lines(partial(prefix_all, data)), 10_000)
 
 
 class Owner:
