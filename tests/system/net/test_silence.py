@@ -49,9 +49,10 @@ class UnreachablePeerTests(ProcessTestCase):
             self.assertIsInstance(host.join(name, 2), Accept)
 
     def cut(self) -> float:
-        """Start dropping packets silently, and return the current time."""
+        """Start dropping packets silently, and return the time just before that."""
+        started = time.monotonic()
         self.far.ip("link", "set", "far", "down")
-        return time.monotonic()
+        return started
 
     def assert_lost(self, started: float) -> None:
         self.local.socket.settimeout(MAX_DETECTION_SECS)
@@ -137,8 +138,8 @@ class UnreachablePeerTests(ProcessTestCase):
         agent = Command(*argv, wrapper=self.far.enter, environ={"FLODL_NET_TIMEOUT_SCALE": str(SCALE)})
         self.addCleanup(agent.close)
         agent.wait_for_output(b"runs")
-        self.near.ip("link", "set", "near", "down")
         started = time.monotonic()
+        self.near.ip("link", "set", "near", "down")
         agent.wait_for_log("control connection ended", MAX_DETECTION_SECS)
         self.assertGreater(time.monotonic() - started, 1.0)
         self.assertEqual(agent.wait(), 1)
