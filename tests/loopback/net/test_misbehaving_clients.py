@@ -297,8 +297,8 @@ class DeadlineTests(ProcessTestCase):
     def test_trickling_bytes_does_not_extend_request_deadline(self) -> None:
         self.controller.state()
         idle_descriptors = self.controller.descriptors()
-        left = {self.connect(self.controller, data=b"GET / HT") for _ in range(50)}
         started_at = time.monotonic()
+        left = {self.connect(self.controller, data=b"GET / HT") for _ in range(50)}
         joins = 0
         while left:
             self.assertLess(time.monotonic() - started_at, WAIT)
