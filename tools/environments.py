@@ -25,6 +25,33 @@ INTEGRATION = ("loopback", "real", "system")
 TIMEOUT_SECS = 3600
 
 
+def ensure_python(prefix: Path, *specs: str) -> Path:
+    """Return the interpreter of a conda environment with the packages ``specs``, such as ``python=3.11.7``.
+
+    Replace the directory ``prefix`` unless an earlier call completed it with the same specs. Raise OSError if
+    micromamba is missing, and SubprocessError if it fails.
+    """
+    prefix = prefix.absolute()
+    marker = prefix / "complete"
+    recipe = "\n".join(specs)
+    prefix.parent.mkdir(parents=True, exist_ok=True)
+    with prefix.with_name(f"{prefix.name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not marker.exists() or marker.read_text() != recipe:
+            shutil.rmtree(prefix, ignore_errors=True)
+            options = ("--quiet", "--yes", "--override-channels", "--channel=conda-forge", f"--prefix={prefix}")
+            run("micromamba", "create", *options, *specs, directory=prefix.parent)
+            marker.write_text(recipe)
+    return prefix / "bin" / "python"
+
+
+def run(*command: str | Path, directory: Path, **variables: str) -> None:
+    """Run a command without the caller's Python settings. Raise SubprocessError if it fails."""
+    environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+    environ |= {"PYTHONNOUSERSITE": "1", **variables}
+    subprocess.run(command, cwd=directory, env=environ, check=True, timeout=TIMEOUT_SECS)
+
+
 class Environment:
     """A conda environment, and the directory in which its commands run."""
 
@@ -35,11 +62,7 @@ class Environment:
 
     def install(self) -> None:
         """Create or update the environment, and install a new wheel in it."""
-        if not (self._prefix / "complete").exists():
-            shutil.rmtree(self._prefix, ignore_errors=True)
-            options = ("--quiet", "--yes", "--override-channels", "--channel=conda-forge", f"--prefix={self._prefix}")
-            self._run("micromamba", "create", *options, f"python={PYTHONS[self._name]}", "pip>=25.1")
-            (self._prefix / "complete").touch()
+        ensure_python(self._prefix, f"python={PYTHONS[self._name]}", "pip>=25.1")
         pip = (self._python, "-m", "pip", "--quiet", "--disable-pip-version-check")
         install = (*pip, "install", "--root-user-action=ignore", "--no-warn-script-location")
         requirements = read_requirements()
@@ -65,9 +88,7 @@ class Environment:
             self._run(*pytest, "tests", *(f"--ignore=tests/{name}" for name in INTEGRATION), **environ)
 
     def _run(self, *command: str | Path, **variables: str) -> None:
-        environ = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-        environ |= {"PYTHONNOUSERSITE": "1", **variables}
-        subprocess.run(command, cwd=self._directory, env=environ, check=True, timeout=TIMEOUT_SECS)
+        run(*command, directory=self._directory, **variables)
 
 
 def main(name: str = "", *arguments: str) -> str | None:
