@@ -6,6 +6,7 @@ import os
 import shlex
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from itertools import takewhile
 from typing import Final
 
 from flodl_tw.core.sanitize import make_printable
@@ -70,7 +71,8 @@ def _abbreviate(texts: Collection[str], start: int = 0, max_excerpts: int = MAX_
 
 def _find_difference(texts: list[str]) -> int:
     """Return the position of the option, word or path component in which the texts first differ."""
-    common = os.path.commonprefix(texts)  # noqa: RUF071  These are not paths.
+    equal_columns = takewhile(lambda column: len(set(column)) == 1, zip(*texts, strict=False))
+    common = "".join(column[0] for column in equal_columns)
     earliest = max(0, len(common) - MAX_CONTEXT_CHARS)
     for separator in (" -", " ", "/"):
         if (position := common.rfind(separator, earliest)) >= 0:
