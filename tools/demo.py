@@ -23,7 +23,8 @@ from typing import IO, Any
 from tools import torch_env
 
 ROOT = Path(__file__).resolve().parents[1]
-OLDEST = tuple(map(int, torch_env.OLDEST.split(".")[:2]))
+OLDEST = (2, 6)
+"""The oldest torch for the job, which may run in another Python than the demo."""
 CHECK = f"import sys, torch; sys.exit(torch.__version__ < {OLDEST} or not torch.distributed.is_gloo_available())"
 LOOPBACK = "127.0.0.1"
 HOSTS = ("node-a", "node-b")
@@ -165,10 +166,11 @@ def find_torch() -> str:
     for python in filter(None, map(shutil.which, names)):
         if subprocess.run([python, "-c", CHECK], capture_output=True, check=False).returncode == 0:
             return os.path.abspath(python)
-    if cached := next(filter(None, map(torch_env.python_with, (torch_env.NEWEST, torch_env.OLDEST))), None):
+    version = torch_env.NEWEST if torch_env.HAS_PINS else torch_env.UNPINNED
+    if cached := next(filter(None, map(torch_env.python_with, (version, torch_env.OLDEST))), None):
         return str(cached)
     print("No recent torch was found. Installing it without the CUDA packages, which takes a few minutes.", flush=True)
-    return str(torch_env.ensure_environment(torch_env.NEWEST))
+    return str(torch_env.ensure_environment(version))
 
 
 def choose_job() -> tuple[str, list[str]]:

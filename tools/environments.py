@@ -1,4 +1,7 @@
-"""Test the built wheel on conda-forge's Python: 3.10 with the lowest dependencies, and 3.14 with the newest.
+"""Test the built wheel on conda-forge's Python: 3.10 with the lowest dependencies, and 3.15 with the newest.
+
+Both run the end-to-end tests. The lowest then runs the unit tests. The newest runs the README's ``make test`` instead,
+which includes them, and which installs the pinned dependencies.
 
 The environments are kept in the user's cache. The tests run outside the checkout.
 
@@ -18,8 +21,8 @@ from pathlib import Path
 from tools.requirements import ROOT, read_requirements
 from tools.torch_env import CACHE
 
-PYTHONS = {"lowest": "3.10", "newest": "3.14"}
-NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_trial_temp*", "dist", "target", "flodl_tw")
+PYTHONS = {"lowest": "3.10", "newest": "3.15"}
+NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_trial_temp*", "dist", "target")
 INTEGRATION = ("loopback", "real", "system")
 """Directories of integration tests, as in ``tests/conftest.py``."""
 TIMEOUT_SECS = 3600
@@ -76,16 +79,27 @@ class Environment:
         (self._directory / "flodl_tw").symlink_to(package)
 
     def test(self, arguments: list[str]) -> None:
-        """Run pytest with ``arguments``, or else run the end-to-end and unit tests."""
+        """Run pytest with ``arguments``, or else run this environment's default tests."""
         # The torch environments belong to one Python, so they need their own cache.
         environ = {"XDG_CACHE_HOME": str(self._prefix.parent)}
         self._run(self._python, "tools/torch_env.py", *(() if arguments else ("--skip-oldest",)), **environ)
         pytest = (self._python, "-m", "pytest", "--dist=loadscope")
         if arguments:
             self._run(*pytest, *arguments, **environ)
+            return
+        self._run(*pytest, "-rsf", "tests/real/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
+        if self._name == "newest":
+            self._run_make_test()
         else:
-            self._run(*pytest, "-rsf", "tests/real/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
             self._run(*pytest, "tests", *(f"--ignore=tests/{name}" for name in INTEGRATION), **environ)
+
+    def _run_make_test(self) -> None:
+        """Run ``make test`` as a new user would, in a copy of the checkout that has no ``.venv``."""
+        with tempfile.TemporaryDirectory(prefix="flodl-tw-") as directory:
+            shutil.copytree(ROOT, directory, ignore=shutil.ignore_patterns(*NOT_COPIED), dirs_exist_ok=True)
+            path = os.pathsep.join((str(self._python.parent), *os.get_exec_path()))
+            # An outer make passes on its options and variables, such as PYTHON, in MAKEFLAGS.
+            run("make", "test", directory=Path(directory), PATH=path, MAKEFLAGS="", MAKELEVEL="0")
 
     def _run(self, *command: str | Path, **variables: str) -> None:
         run(*command, directory=self._directory, **variables)
@@ -100,7 +114,7 @@ def main(name: str = "", *arguments: str) -> str | None:
     (CACHE / name).mkdir(parents=True, exist_ok=True)
     with (CACHE / name / "lock").open("w") as lock, tempfile.TemporaryDirectory(prefix="flodl-tw-") as directory:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        shutil.copytree(ROOT, directory, ignore=shutil.ignore_patterns(*NOT_COPIED), dirs_exist_ok=True)
+        shutil.copytree(ROOT, directory, ignore=shutil.ignore_patterns(*NOT_COPIED, "flodl_tw"), dirs_exist_ok=True)
         environment = Environment(name, Path(directory))
         try:
             environment.install()

@@ -21,16 +21,23 @@ from contextlib import contextmanager
 from pathlib import Path
 
 IS_PYTHON_3_10 = sys.version_info < (3, 11)
+HAS_PINS = sys.version_info < (3, 16)
+"""Whether the releases below have wheels for this Python."""
 NEWEST = "2.14.1" if IS_PYTHON_3_10 else "2.16.0"
-OLDEST = "2.6.0" if sys.version_info < (3, 14) else "2.9.1"
+OLDEST = "2.6.0" if sys.version_info < (3, 14) else "2.9.1" if sys.version_info < (3, 15) else "2.15.0"
 """The oldest tested release with a wheel for this Python."""
 LEGACY = "2.1.2"
 """A release with the older store protocol, which only the end-to-end tests use."""
 VERSIONS = (LEGACY, OLDEST, NEWEST) if IS_PYTHON_3_10 else (OLDEST, NEWEST)
+UNPINNED = "unpinned"
+"""In place of a version, selects the latest releases that have wheels for this Python."""
+NUMPY = "numpy==2.4.6" if sys.version_info < (3, 15) else "numpy==2.5.5"
+SYMPY = ("sympy==1.13.1", "mpmath==1.3.0")
+"""These are always pinned, because they must match each other, and their wheels install on any Python."""
 DEPENDENCIES = (
     "typing-extensions==4.16.0",
-    *(("numpy==1.26.4", "packaging==24.2") if IS_PYTHON_3_10 else ("numpy==2.4.6",)),
-    *("sympy==1.13.1", "mpmath==1.3.0"),
+    *(("numpy==1.26.4", "packaging==24.2") if IS_PYTHON_3_10 else (NUMPY,)),
+    *SYMPY,
 )
 """The packages that DDP imports. Others, such as triton and the CUDA wheels, are omitted."""
 STUBS = Path(__file__).resolve().parent / "torch_stubs.py"
@@ -61,9 +68,16 @@ class BuildError(Exception):
     """An environment could not be built."""
 
 
+def list_requirements(version: str) -> tuple[str, ...]:
+    """Return the requirement for torch, followed by those for its dependencies."""
+    if version == UNPINNED:
+        return ("torch", "typing-extensions", "numpy", *SYMPY)
+    return (f"torch=={version}", *DEPENDENCIES)
+
+
 def recipe(version: str) -> str:
     """Return the contents of the completion marker. A mismatch triggers a rebuild."""
-    return "\n".join([f"Python {platform.python_version()}", f"torch=={version}", *DEPENDENCIES, ""])
+    return "\n".join([f"Python {platform.python_version()}", *list_requirements(version), ""])
 
 
 def get_directory(version: str) -> Path:
@@ -113,8 +127,9 @@ def build(version: str) -> None:
         steps.run("venv creation", sys.executable, "-m", "venv", "--clear", "--without-pip", str(part))
         python = str(part / "bin" / "python")
         pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--disable-pip-version-check")
-        chosen = ("--no-deps", "--no-compile", "--only-binary=:all:", f"torch=={version}", *DEPENDENCIES)
-        steps.run(f"pip install torch=={version} and {len(DEPENDENCIES)} packages", *pip, *chosen)
+        torch, *dependencies = list_requirements(version)
+        chosen = ("--no-deps", "--no-compile", "--only-binary=:all:", torch, *dependencies)
+        steps.run(f"pip install {torch} and {len(dependencies)} packages", *pip, *chosen)
         site = next(part.glob("lib/python*/site-packages"))
         for name in UNUSED:
             for path in (site / "torch").glob(name):
