@@ -1,4 +1,4 @@
-"""Compatibility with the releases 19d3281, b9d6d33, f0aff18, 39431cf, c26de51e and ee51c976.
+"""Compatibility with the releases 19d3281, b9d6d33, f0aff18, 39431cf, c26de51e, ee51c976 and db8d1c3c.
 
 The files in ``data/RELEASE`` were written by that release (see ``record.py``). If a test here fails, fix the package,
 not the data. Additions pass, and prose is pinned only if a released program parses it. A test of stored data sets up
@@ -11,4 +11,4 @@ refactoring tool cannot update them.
 from pathlib import Path
 
 DATA = Path(__file__).parent / "data"
-RELEASES = ("19d3281", "b9d6d33", "f0aff18", "39431cf", "c26de51e", "ee51c976")
+RELEASES = ("19d3281", "b9d6d33", "f0aff18", "39431cf", "c26de51e", "ee51c976", "db8d1c3c")

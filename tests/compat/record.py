@@ -4,7 +4,7 @@ git archive --prefix=release/ RELEASE flodl_tw twisted | tar -x -C DIRECTORY
 PYTHONPATH=DIRECTORY/release:. python -P -m tests.compat.record RELEASE
 
 The release sees an invented host name and boot ID. It uses a fixed port and directory, so run one recorder at a time,
-preferably in a new network namespace.
+preferably in new network and PID namespaces.
 """
 
 from __future__ import annotations
@@ -77,6 +77,7 @@ NAMES["c26de51e"] = NAMES["39431cf"] | {
     "core.wire.extensions": NAMES["39431cf"]["core.wire.extensions"] + " GpuWarning CheckHost Checked"
 }
 NAMES["ee51c976"] = NAMES["c26de51e"]
+NAMES["db8d1c3c"] = NAMES["ee51c976"]
 COMMANDS = {
     "19d3281": "join run status start abort rehearse token",
     "b9d6d33": "join run status events runs wait start abort restart rehearse replay token tunnel",
@@ -86,6 +87,7 @@ COMMANDS = {
 COMMANDS["39431cf"] = COMMANDS["f0aff18"] + " report"
 COMMANDS["c26de51e"] = COMMANDS["39431cf"] + " controller"
 COMMANDS["ee51c976"] = COMMANDS["c26de51e"] + " jobs"
+COMMANDS["db8d1c3c"] = COMMANDS["ee51c976"]
 ENUMS = {
     "b9d6d33": "core.refusals:RefusalCode core.ends:ConnectionEnd core.ends:ForwardEnd core.ends:LinkEnd",
     "f0aff18": "core.wire.refusals:RefusalCode core.close_reasons:DropReason :FailureKind",
@@ -93,6 +95,7 @@ ENUMS = {
 ENUMS["39431cf"] = ENUMS["f0aff18"]
 ENUMS["c26de51e"] = ENUMS["39431cf"] + " core.wire.features:Feature core.wire.host_changes:ChangeKind"
 ENUMS["ee51c976"] = ENUMS["c26de51e"]
+ENUMS["db8d1c3c"] = ENUMS["ee51c976"]
 STATE_PORT = 29517
 TOKEN = "0f" * 16
 HOSTNAME = "old-host"

@@ -484,6 +484,32 @@ def gpu_drain_reply(observer: Observer) -> None:
     observer.add("frames", to_json(reply.to_json()), "host changes ", exact=True)
 
 
+def kill_and_call_path_frames(observer: Observer) -> None:
+    client = load("testing:SimulatedClient")(4, TOKEN)
+    location = load("core.wire.extensions:RankLocation")(1, 2, "main", "train.py", 3, False)
+    details = {"path": ("train.py:9",), "path_id": 1, "handled": "OSError", "group": "ranks 0-1", "is_changed": True}
+    for name, frame in {
+        "RanksKilled": load("core.wire.kills:RanksKilled")(1, (2, 3), 30, True),
+        "RankLocation with a path": replace(location, **details),
+    }.items():
+        observer.add("frames", client.encode_extension(frame).hex(), name, exact=True)
+    errors = load("core.wire.rank_errors:")
+    report = {
+        **{"rank": 1, "type": "ValueError", "message": "bad batch", "line": "train.py:3"},
+        **{"callees": ["data.py:5"], "callers": ["train.py:9"], "handled": ["OSError"]},
+    }
+    payload = errors.encode_report(*errors.decode_report(json.dumps(report).encode()), includes_path=True)
+    observer.add("frames", json.loads(payload), "error report ", exact=True)
+
+
+def restart_logs(observer: Observer) -> None:
+    """Read the restart logs that the earlier scenarios have written."""
+    for path in observer.directory.glob("*/*.restarts"):
+        for entry in map(json.loads, path.read_text().splitlines()):
+            observer.add("restart log", entry, entry["cause"])
+            observer.add("restart log", {key: entry[key] for key in ("kind", "host")}, entry["cause"], exact=True)
+
+
 SCENARIOS = (
     *(operator_requests, refused_hosts, restart_with_spares, rank_failure, growth_and_eviction, torchrun_restart),
     *(window_timeout, failed_windows, forwarded_channels, parsed_options, encoded_frames),
@@ -492,6 +518,7 @@ ADDED_SCENARIOS = {"b9d6d33": (), "f0aff18": (quarantine_and_departure, negotiat
 ADDED_SCENARIOS["39431cf"] = (*ADDED_SCENARIOS["f0aff18"], roll_call_frames)
 ADDED_SCENARIOS["c26de51e"] = (*ADDED_SCENARIOS["39431cf"], host_check_and_notice_frames)
 ADDED_SCENARIOS["ee51c976"] = (*ADDED_SCENARIOS["c26de51e"], early_exit, import_conflict, gpu_drain_reply)
+ADDED_SCENARIOS["db8d1c3c"] = (*ADDED_SCENARIOS["ee51c976"], kill_and_call_path_frames, restart_logs)
 
 
 def observe(release: str) -> tuple[dict[str, set[str]], str]:

@@ -172,6 +172,20 @@ class Version050Tests(Version040Tests):
             self.assertEqual(status, expected)
 
 
+class Version060Tests(Version050Tests):
+    release = DATA / "db8d1c3c"
+
+    def test_released_restart_log_is_revised_and_continued(self) -> None:
+        jobs = copy_fixture(self.release / "updated-job" / "jobs", self.create_directory())
+        (path,) = jobs.glob("*/runs/*.restarts")
+        *earlier, last = map(json.loads, path.read_text().splitlines())
+        revised = last | {"reason": "a late root cause"}
+        added = last | {"round": last["round"] + 1}
+        for entry in (revised, added):
+            load("storage.restart_log:write_restart")(path, entry)
+        self.assertEqual(list(map(json.loads, path.read_text().splitlines())), [*earlier, revised, added])
+
+
 class ProgramTests(SynchronousTestCase):
     def start(self, **fields: Any) -> None:
         window = load("core.window:WindowSettings")(target_ranks=2)
