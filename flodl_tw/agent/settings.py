@@ -97,6 +97,8 @@ class AgentSettings:
     """The modules that the fork server imports, in order. Empty without warm restarts."""
     startup_failure: Outcome | None = None
     """Why this host cannot run the program. The agent reports it to the controller instead of joining."""
+    has_store_tls: bool = False
+    """Whether the ranks use torch's TLS, so that rank 0 must serve the store wherever the controller would."""
 
     @property
     def is_launched(self) -> bool:

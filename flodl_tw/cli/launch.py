@@ -107,7 +107,7 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         raise options.error(RANK_MULTIPLE, "it does not divide --nproc-per-node", "change one of them")
     for line in (*describe_unused(options), *warnings, *choice.notes):
         warn(line)
-    settings = replace(configure_ranks(options, settings, choice, warn), terminal=can_share_terminal(options))
+    settings = replace(configure_ranks(options, settings, choice, environ, warn), terminal=can_share_terminal(options))
     return _run_node(console, options, job, settings, choice)
 
 

@@ -73,7 +73,7 @@ def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Map
     settings = replace(settings, controller=controller, host=job["host"], run_id=job["run_id"], node_rank=job["index"])
     if is_torchrun_job:
         settings, choice = plan_host(settings, TorchrunDevices(options), warn)
-        settings = _name_host_in_output(configure_ranks(options, settings, choice, warn), options)
+        settings = _name_host_in_output(configure_ranks(options, settings, choice, environ, warn), options)
         settings = replace(settings, nnodes=tuple(job["nnodes"]))
     else:
         source = FlodlDevices(job["devices"] or None, environ, GpuProbe(environ))

@@ -20,6 +20,7 @@ from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.launch.arguments import read_variables
 from flodl_tw.launch.ranks import read_rank_setups
 from flodl_tw.launch.slurm import divide_gpus, read_slurm_defaults
+from flodl_tw.launch.store_tls import detect_store_tls
 
 
 def is_placeholder(name: str, value: object) -> bool:
@@ -55,9 +56,13 @@ def read_options(
 
 
 def configure_ranks(
-    options: OptionReader, settings: AgentSettings, choice: DeviceSelection, warn: Callable[[str], None]
+    options: OptionReader,
+    settings: AgentSettings,
+    choice: DeviceSelection,
+    environ: Mapping[str, str],
+    warn: Callable[[str], None],
 ) -> AgentSettings:
-    """Return ``settings`` with torchrun's GPU visibility and output options for the ranks on ``choice``."""
+    """Return ``settings`` with torchrun's GPU visibility, output and store options for the ranks on ``choice``."""
     # Only detected devices have labels. With a number of ranks, the program selects its instance, as under torchrun.
     has_mig = any(device.label and MIG in device.mask for device in choice.devices)
     inherits_gpus = settings.gpu_view is GpuView.ALL and DEVICES not in options and not has_mig
@@ -65,6 +70,7 @@ def configure_ranks(
         settings,
         gpu_view=GpuView.INHERITED if inherits_gpus else settings.gpu_view,
         rank_setups=read_rank_setups(options, choice.devices, warn),
+        has_store_tls=detect_store_tls(settings.program, environ, warn),
     )
     if settings.log_dir is None and (options[opt.REDIRECTS], options[opt.TEE]) != ("0", "0"):
         settings = replace(settings, log_dir=Path(tempfile.mkdtemp(prefix="flodl-tw-logs-")))

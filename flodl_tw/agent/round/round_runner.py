@@ -22,14 +22,14 @@ from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.outcome import CLEAN, Outcome, aborted, transient
 from flodl_tw.agent.round.worker_group import WorkerGroup
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.agent.workers.environment import find_overridden_variables
+from flodl_tw.agent.workers.environment import OWN_STORE_PORT, find_overridden_variables
 from flodl_tw.agent.workers.log_files import LogFiles
 from flodl_tw.agent.workers.processes import Children
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.environ import inheritable_environ, select_outer_variables
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.redaction import register_secrets
-from flodl_tw.core.wire.assignment import Assignment, parse_assignment
+from flodl_tw.core.wire.assignment import Assignment, Group, parse_assignment
 from flodl_tw.core.wire.extensions import UNNEEDED, CheckHost, RoundEnded
 from flodl_tw.core.wire.messages import Abort, WorldFormed
 from flodl_tw.core.wire.negotiation import Feature
@@ -45,6 +45,9 @@ if TYPE_CHECKING:
     from flodl_tw.agent.warm.starter import WarmStarter
 
 MAX_WAIT: Final = 1 << 31
+STORE_TLS_NOTICE: Final = (
+    "rank 0 serves the store on port {port}, because TORCH_TCPSTORE_TLS_* is set; every host needs these variables"
+)
 
 
 class WorldError(Exception):
@@ -141,7 +144,7 @@ class RoundRunner:
         except ValueError as error:
             raise WorldError(error) from None
         group = assignment.group
-        if group is None or not group.store_by_agent or settings.own_store:
+        if group is None or not group.store_by_agent or settings.own_store or settings.has_store_tls:
             return assignment
         tunnel.preamble = partial(link.talk.encode_preamble, assignment.host, group.round)
         return replace(assignment, store_at=tunnel.open())
@@ -158,7 +161,8 @@ class RoundRunner:
         )
         self.log(line, "info" if again and assignment.world_size != self._world_size else ROUTINE)
         self._world_size = assignment.world_size
-        names = find_overridden_variables(self.environ, assignment, own_store=self.settings.own_store)
+        settings, environ = self._choose_store(assignment, link)
+        names = find_overridden_variables(self.environ, assignment, own_store=settings.own_store)
         if self.settings.is_launched:
             names = sorted(names - select_outer_variables(self.environ).keys())
         if names:
@@ -171,22 +175,22 @@ class RoundRunner:
             link.start_heartbeats()
             if not (link.has_lease or self.hooks.has_local_controller):
                 self.guardian.start_watchdog(link.silence_secs, get_socket(link.transport))
-        if self.settings.own_store and not (assignment.group and assignment.group.rank0_address):
+        if settings.own_store and not (assignment.group and assignment.group.rank0_address):
             self.log("the controller did not send rank 0's address; MASTER_ADDR is unchanged")
-        self.hooks.handle_assignment(assignment, self.settings)
+        self.hooks.handle_assignment(assignment, settings)
         register_secrets({**(group.environ if group else {}), **self.environ}, self.settings.program)
         self.sink.retry_failed()
         started = self.reactor.seconds()
         factory = partial(Children, self.reactor, self.guardian, self.sink, self.settings.stop_grace, log=self.log)
         self.workers = WorkerGroup(
             self.reactor,
-            self.settings,
+            settings,
             devices,
             assignment,
             link,
             factory,
             self._logs,
-            self._add_store_port(assignment),
+            environ,
             self.log,
             notices,
             self.console.is_quiet,
@@ -203,6 +207,24 @@ class RoundRunner:
             self.hooks.handle_output(group.round if group else 0, self.workers.outputs)
             self.workers = None
             self.ran_secs = self.reactor.seconds() - started
+
+    def _choose_store(self, assignment: Assignment, link: JoinLink) -> tuple[AgentSettings, Mapping[str, str]]:
+        """Return the settings and the environment that lead this round's ranks to their store."""
+        group = assignment.group
+        if not (self.settings.has_store_tls and group and group.store):
+            return self.settings, self._add_store_port(assignment)
+        port = self._choose_tls_port(group, link.peer[1])
+        if assignment.num_workers > 1:
+            self.log(STORE_TLS_NOTICE.format(port=port))
+        return replace(self.settings, own_store=True), {**self.environ, "MASTER_PORT": port}
+
+    def _choose_tls_port(self, group: Group, controller_port: int) -> str:
+        """Return the port of rank 0's store. Several hosts must arrive at the same one without communicating."""
+        if group.group_world_size == 1 and (free_port := self.hooks.choose_store_port()):
+            return str(free_port)
+        port = self.environ.get("MASTER_PORT") or group.environ.get("MASTER_PORT") or OWN_STORE_PORT
+        # Scripts for torchrun often export the MASTER_PORT that they pass as --master-port.
+        return str(controller_port + 1) if port == str(controller_port) else port
 
     def _add_store_port(self, assignment: Assignment) -> Mapping[str, str]:
         """Return the environment, with the command's choice of MASTER_PORT if no other host has to agree on it."""

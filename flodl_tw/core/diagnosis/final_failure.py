@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure, format_earlier_cause
 from flodl_tw.core.diagnosis.root_cause import is_consequence
+from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.sanitize import quote_name
+
+STORE_TLS_NOTE: Final = (
+    "torch's TLS needs rank 0 to serve the store: "
+    "set FLODL_TW_MASTER_ADDR=rank0 and matching TORCH_TCPSTORE_TLS_* variables on every host"
+)
 
 
 def blame_missing_host(
@@ -40,7 +47,9 @@ def add_restart_history(
     failure: RunFailure, first_cause: RunFailure | None, *, restarts: int, has_restarts_left: bool
 ) -> RunFailure:
     """Return the failure with a note on the restarts that preceded it, if any."""
-    if is_consequence(failure) and not failure.detail:
+    if failure.raised is not None and Symptom.STORE_TLS in classify(failure.raised):
+        failure = failure.with_notes(STORE_TLS_NOTE)
+    elif is_consequence(failure) and not failure.detail:
         failure = failure.with_notes("this rank only lost a peer, and no other rank reported a cause")
     if not restarts:
         return failure

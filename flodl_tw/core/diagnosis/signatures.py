@@ -28,6 +28,8 @@ class Symptom(Enum):
     GLOO_CONNECT = auto()
     NCCL_CONNECT = auto()
     """During startup, these two call for a connection test between the hosts."""
+    STORE_TLS = auto()
+    """Only one end of a connection to the store seems to use torch's TLS."""
     COMMUNICATOR_ABORTED = auto()
     """NCCL's watchdog has logged the reason."""
     DEVICE = auto()
@@ -86,6 +88,7 @@ SIGNATURES: Final = (
     Signature(Symptom.GLOO_CONNECT, r"connectFullMesh|Unable to find address for|gloo.*\b(connect|refused)\b"),
     Signature(Symptom.NCCL_CONNECT, r"nccl(System|Remote|Internal)Error|no socket interface|socket\w*Connect"),
     Signature(Symptom.NCCL_CONNECT, r"NCCL unique ID|initialize NCCL communicator"),
+    Signature(Symptom.STORE_TLS, r"Is TLS enabled on the peer\?|Server requires TLS\. Set tls_cert"),
     Signature(Symptom.COMMUNICATOR_ABORTED, r"NCCL communicator was aborted"),
     Signature(Symptom.DEVICE, r"(CUDA|HIP) error: "),
     Signature(Symptom.DEVICE, r"CUDA (driver|unknown) error|\bCUDA_ERROR_|CUDNN_STATUS_|ncclUnhandledCudaError"),

@@ -1,0 +1,27 @@
+"""Notes on the failure that ends a run."""
+
+from unittest import TestCase
+
+from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.diagnosis.final_failure import add_restart_history
+from flodl_tw.core.wire.rank_errors import RankError
+
+
+def describe(message: str, error_type: str = "torch.distributed.DistNetworkError") -> str:
+    failure = RunFailure(FailureKind.RANK_EXIT, host="a", rank=0, raised=RankError(error_type, message, ""))
+    return "\n".join(add_restart_history(failure, None, restarts=0, has_restarts_left=False).notes)
+
+
+class StoreTlsTests(TestCase):
+    def test_remedy_replaces_the_note_on_a_lost_peer(self):
+        for message in (
+            "Connection closed during TLS handshake. Is TLS enabled on the peer? Connection reset by peer",
+            "TLS handshake timed out. Is TLS enabled on the peer?",
+            "Server requires TLS. Set tls_cert, tls_key and tls_ca, or tls_psk, or the matching",
+        ):
+            self.assertIn("FLODL_TW_MASTER_ADDR=rank0", describe(message))
+            self.assertNotIn("lost a peer", describe(message))
+
+    def test_other_tls_errors_get_no_remedy(self):
+        self.assertIn("only lost a peer", describe("TLS connection closed by peer"))
+        self.assertEqual(describe("TLS handshake timed out", "ssl.SSLError"), "")
