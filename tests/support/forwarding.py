@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import random
 import select
@@ -9,6 +10,7 @@ import socket
 import tempfile
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from flodl_tw.core.wire.framing import CONTROL_MAGIC, DATA_MAGIC, RENDEZVOUS_MAGIC
@@ -18,6 +20,7 @@ from tests.support.blocking_sockets import MIB, endpoint, listener, read_exactly
 MAGICS = {"rendezvous": RENDEZVOUS_MAGIC, "data": DATA_MAGIC, "control": CONTROL_MAGIC}
 GROWTH_KIB = 20 * 1024
 """Allowed memory growth for a stalled connection."""
+CLOSE_WAIT = "08"
 NO_WORLD = ("--min-rank-start", "1000000", "--target-ranks", "1000000")
 
 
@@ -42,6 +45,30 @@ def push(sock: socket.socket, seconds: float, seed: int = 1) -> tuple[int, str]:
         total_sent, offset = total_sent + sent, (offset + sent) % MIB
     sock.settimeout(WAIT)
     return total_sent, digest.hexdigest()
+
+
+def fill(socks: list[socket.socket]) -> None:
+    """Send until every socket's buffer is full."""
+    block = bytes(MIB)
+    for sock in socks:
+        sock.setblocking(False)
+    while ready := select.select([], socks, [], 0.1)[1]:
+        for sock in ready:
+            with contextlib.suppress(BlockingIOError):
+                sock.send(block)
+    for sock in socks:
+        sock.settimeout(WAIT)
+
+
+def count_close_waits(local: set[int], remote: set[int]) -> int:
+    """Count CLOSE_WAIT sockets with one of these local or remote ports."""
+    found = 0
+    for name in ("tcp", "tcp6"):
+        for row in Path(f"/proc/net/{name}").read_text().splitlines()[1:]:
+            fields = row.split()
+            local_port, remote_port = (int(fields[column].rpartition(":")[2], 16) for column in (1, 2))
+            found += fields[3] == CLOSE_WAIT and (local_port in local or remote_port in remote)
+    return found
 
 
 def read_digest(sock: socket.socket, count: int) -> str:
@@ -113,3 +140,26 @@ class ForwardCase(ProcessTestCase):
         self.addCleanup(client.close)
         self.addCleanup(accepted.close)
         return client, accepted
+
+
+class ForwardOptionCase(ProcessTestCase):
+    """Starts a forwarder with its own options for each test."""
+
+    command: tuple[str, ...] = TWISTD
+
+    def forwarder(self, backends: str, *options: str) -> Twistd:
+        return self.start("--data", backends, *options, scale=NO_TIMEOUT_SCALE, command=self.command)
+
+    def pair(self, controller: Twistd, backend: socket.socket) -> tuple[socket.socket, socket.socket]:
+        """Return connected client and backend sockets, with the magic consumed."""
+        client = self.connect(controller, data=DATA_MAGIC)
+        accepted, _ = backend.accept()
+        self.addCleanup(accepted.close)
+        accepted.settimeout(WAIT)
+        self.assertEqual(read_exactly(accepted, 4), DATA_MAGIC)
+        return client, accepted
+
+    def backend(self) -> socket.socket:
+        sock = listener()
+        self.addCleanup(sock.close)
+        return sock

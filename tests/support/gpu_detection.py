@@ -9,8 +9,25 @@ from pathlib import Path
 from unittest import mock
 
 from flodl_tw.agent.gpu import detection
-from flodl_tw.agent.gpu.detection import GpuProbe
-from flodl_tw.agent.gpu.devices import Inventory
+from flodl_tw.agent.gpu.detection import PIPE_BYTES, GpuProbe
+from flodl_tw.agent.gpu.devices import Gpu, Inventory
+
+UUID = "GPU-8932f937-d72c-4106-c12f-20bd9faed9f6"
+H100_ROW = f"0, {UUID}, NVIDIA H100 80GB HBM3, 81559, 9.0"
+H100 = Gpu(0, UUID, "NVIDIA H100 80GB HBM3 (80GB, sm_90)", "sm90")
+TIMED_OUT = f"nvidia-smi timed out.* {PIPE_BYTES} bytes"
+MI300 = {
+    "Unique ID": "0x18f0d4b5a1c2e3f4",
+    "VRAM Total Memory (B)": "206141652992",
+    "VRAM Total Used Memory (B)": "297652224",
+    "Card Series": "AMD Instinct MI300X OAM",
+    "Card Model": "0x74a1",
+    "Card Vendor": "Advanced Micro Devices, Inc. [AMD/ATI]",
+    "Card SKU": "M3000100",
+    "Node ID": "2",
+    "GFX Version": "gfx942",
+}
+MI300_GPU = Gpu(0, "GPU-18f0d4b5a1c2e3f4", "AMD Instinct MI300X OAM (192GB, gfx942)", "gfx942")
 
 
 class ProbeTestCase(unittest.TestCase):

@@ -4,33 +4,22 @@ from __future__ import annotations
 
 import json
 import os
-import signal
-import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.messages import Abort, WorldFormed
-from flodl_tw.limits import SHUTDOWN_SECS
 from tests.loopback.agents import PYTHON, AgentTestCase
 from tests.loopback.process import (
     LOOPBACK,
-    NO_TIMEOUT_SCALE,
-    SLACK_SECS,
-    WAIT,
-    Client,
-    ProcessTestCase,
-    Twistd,
     body_of,
     is_closed_by_peer,
     until,
 )
-from tests.support.store_client import MIB, PING, PONG, BlockingClient
+from tests.support.running_store import VALUE, StoreTestCase
+from tests.support.store_client import MIB, PING, PONG
 from tests.unit.core.store.queries import HELLO, i64, many, q, text
 
-VALUE = bytes(range(256)) * (8 * MIB // 256)
-"""A value of the maximum size."""
 POST = b"POST /abort HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n"
 NOISE = (
     b"SSH-2.0-scan\r\n",
@@ -61,31 +50,6 @@ with open(sys.argv[1], "w") as file:
 sys.exit(3)
 """
 REASON = "exited with code 3 (ValueError: no such shard: 7, at train.py:12 in main: load(7))"
-
-
-class StoreTestCase(ProcessTestCase):
-    def start_world(self, *options: str, fresh: bool = False) -> Twistd:
-        controller = self.start(
-            "--target-ranks", "1", "--after-run", "hold", *options, scale=NO_TIMEOUT_SCALE, fresh=fresh
-        )
-        self.host = self.form_world(controller)
-        return controller
-
-    def form_world(self, controller: Twistd) -> Client:
-        host = self.admit_host(controller, "gpu-a")
-        self.assertIsInstance(host.next(), WorldFormed)
-        return host
-
-    def client(self, controller: Twistd, buffer: int | None = None) -> BlockingClient:
-        client = BlockingClient(controller.port, buffer)
-        self.addCleanup(client.close)
-        return client
-
-    def store_status(self, controller: Twistd) -> dict[str, Any]:
-        store_status: dict[str, Any] = json.loads(body_of(controller.http(b"GET /store.json HTTP/1.0\r\n\r\n")))[
-            "store"
-        ]
-        return store_status
 
 
 class ValueLimitTests(StoreTestCase):
@@ -121,39 +85,6 @@ class ValueLimitTests(StoreTestCase):
 
 
 class SlowReaderTests(StoreTestCase):
-    def test_slow_client_is_paused_without_data_loss_or_blocking_others(self) -> None:
-        controller = self.start_world()
-        other = self.client(controller)
-        other.socket.sendall(q(Opcode.SET, b"/big", VALUE))
-        self.assertEqual(other.query(PING, 4), PONG)
-        before = controller.resident_kib()
-        slow = self.client(controller, 8192)
-        requests = 40
-        slow.socket.sendall(q(Opcode.GET, b"/big") * requests)
-        # Keep sending until the controller stops reading.
-        slow.socket.settimeout(0.5)
-        pings = 0
-        block = PING * 4096
-        left = memoryview(b"")
-        with self.assertRaises(TimeoutError):
-            while True:
-                left = memoryview(block)
-                while left:
-                    left = left[slow.socket.send(left) :]
-                pings += 4096
-                self.assertLess(pings * len(PING), 64 * MIB)
-        for _ in range(100):
-            self.assertEqual(other.query(PING, 4), PONG)
-        self.assertLess(controller.resident_kib() - before, 48 * 1024)
-        slow.socket.settimeout(WAIT)
-        for _ in range(requests):
-            self.assertEqual(slow.read(8 + len(VALUE)), text(VALUE))
-        self.assertEqual(slow.read(pings * 4), PONG * pings)
-        slow.socket.sendall(left)
-        rest = (len(block) // len(PING)) * 4
-        self.assertEqual(slow.read(rest), PONG * (rest // 4))
-        self.assertEqual(slow.query(q(Opcode.GETNUMKEYS), 8), i64(1))
-
     def test_disconnect_during_a_response_releases_the_client(self) -> None:
         controller = self.start_world()
         other = self.client(controller)
@@ -214,18 +145,6 @@ class LifecycleTests(StoreTestCase):
         controller.wait_for_state(phase="failed")
         self.assertTrue(is_closed_by_peer(self.client(controller).socket))
         self.assertEqual(client.query(PING, 4), PONG)
-
-    def test_waiting_and_slow_clients_do_not_block_shutdown(self) -> None:
-        controller = self.start_world()
-        waiting = self.client(controller)
-        waiting.socket.sendall(many(Opcode.WAIT, b"/k"))
-        slow = self.client(controller, 8192)
-        slow.socket.sendall(q(Opcode.SET, b"/big", VALUE) + q(Opcode.GET, b"/big") * 5)
-        until(lambda: self.store_status(controller)["keys"] == 1, "a key")
-        started = time.monotonic()
-        self.assertEqual(controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started, SHUTDOWN_SECS + SLACK_SECS)
-        self.assertTrue(is_closed_by_peer(waiting.socket))
 
     def test_disabled_store_refuses_clients(self) -> None:
         controller = self.start_world("--store", "off")

@@ -5,18 +5,13 @@ Each test holds both the client and the backend socket.
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import hashlib
 import json
 import random
-import select
-import signal
 import socket
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 from twisted.internet import task
@@ -27,14 +22,13 @@ from flodl_tw.core.wire.framing import CONTROL_MAGIC, DATA_MAGIC
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.forwarding.splice_proxy import SpliceContext, SplicedConnection
-from flodl_tw.limits import SHUTDOWN_SECS, Limits
+from flodl_tw.limits import Limits
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.mux.peeker import IChannel, Peeker
 from flodl_tw.net import sockets
 from tests.loopback.process import (
     LOOPBACK,
     NO_TIMEOUT_SCALE,
-    SLACK_SECS,
     WAIT,
     ProcessTestCase,
     Twistd,
@@ -53,44 +47,19 @@ from tests.support.blocking_sockets import (
     was_reset,
 )
 from tests.support.forwarding import (
-    GROWTH_KIB,
     MAGICS,
     ForwardCase,
-    Forwarder,
     TransportForwarder,
     are_idle,
+    count_close_waits,
+    fill,
     push,
     read_digest,
 )
 from tests.support.ports import free_port
 from tests.support.waiting import ReactorTestCase, waits
 
-CLOSE_WAIT = "08"
 SCALE = 0.1
-
-
-def fill(socks: list[socket.socket]) -> None:
-    """Send until every socket's buffer is full."""
-    block = bytes(MIB)
-    for sock in socks:
-        sock.setblocking(False)
-    while ready := select.select([], socks, [], 0.1)[1]:
-        for sock in ready:
-            with contextlib.suppress(BlockingIOError):
-                sock.send(block)
-    for sock in socks:
-        sock.settimeout(WAIT)
-
-
-def count_close_waits(local: set[int], remote: set[int]) -> int:
-    """Count CLOSE_WAIT sockets with one of these local or remote ports."""
-    found = 0
-    for name in ("tcp", "tcp6"):
-        for row in Path(f"/proc/net/{name}").read_text().splitlines()[1:]:
-            fields = row.split()
-            local_port, remote_port = (int(fields[column].rpartition(":")[2], 16) for column in (1, 2))
-            found += fields[3] == CLOSE_WAIT and (local_port in local or remote_port in remote)
-    return found
 
 
 class TransferTests(ForwardCase):
@@ -282,26 +251,6 @@ class ResetTests(ForwardCase):
 
 
 class BackPressureTests(ForwardCase):
-    def test_stalled_backend_throttles_client_without_data_loss(self) -> None:
-        client, accepted = self.pair()
-        before = self.controller.resident_kib()
-        total_sent, digest = push(client, 1.5)
-        self.assertLess(self.controller.resident_kib() - before, GROWTH_KIB)
-        self.assertGreater(total_sent, 0)
-        self.assertEqual(read_digest(accepted, total_sent), digest)
-        accepted.sendall(b"and now?")
-        self.assertEqual(read_exactly(client, 8), b"and now?")
-
-    def test_stalled_client_throttles_backend_without_data_loss(self) -> None:
-        client, accepted = self.pair()
-        before = self.controller.resident_kib()
-        total_sent, digest = push(accepted, 1.5)
-        self.assertLess(self.controller.resident_kib() - before, GROWTH_KIB)
-        self.assertGreater(total_sent, 0)
-        accepted.close()
-        self.assertEqual(read_digest(client, total_sent), digest)
-        self.assertEqual(client.recv(1), b"")
-
     def test_both_directions_resume_after_stall(self) -> None:
         client, accepted = self.pair()
         up, up_digest = push(client, 0.5, seed=2)
@@ -374,27 +323,6 @@ class TransportBackendCleanupTests(BackendCleanupTests):
 
 
 class UnavailableBackendTests(ProcessTestCase):
-    def create_full_backend(self) -> socket.socket:
-        """Return a backend with a full accept queue, so that connection attempts hang."""
-        backend = listener(0)
-        self.addCleanup(backend.close)
-        self.fillers = []
-        for _ in range(3):
-            filler = socket.socket()
-            filler.setblocking(False)
-            self.assertEqual(filler.connect_ex(backend.getsockname()), errno.EINPROGRESS)
-            self.addCleanup(filler.close)
-            self.fillers.append(filler)
-        self.assertEqual(len(select.select([], self.fillers, [], 0.1)[1]), 1, "the backlog must hold one connection")
-        return backend
-
-    def drain_backlog(self, backend: socket.socket) -> None:
-        """Empty the backend's accept queue."""
-        for filler in self.fillers:
-            filler.close()
-        accepted, _ = backend.accept()
-        accepted.close()
-
     def test_refused_backend_resets_client_and_logs_once(self) -> None:
         nowhere = f"unix:{tempfile.gettempdir()}/flodl-tw-there-is-no-such-socket"
         controller = self.start("--data", f"tcp:{LOOPBACK}:{free_port()}", "--control", nowhere, scale=NO_TIMEOUT_SCALE)
@@ -409,87 +337,6 @@ class UnavailableBackendTests(ProcessTestCase):
         self.assertIn(f"control backend {nowhere} ", lines[1])
         self.assertIn("No such file", lines[1])
 
-    def test_unresponsive_backend_times_out(self) -> None:
-        backend = self.create_full_backend()
-        controller = self.start("--data", endpoint(backend), scale=SCALE)
-        controller.state()
-        before = controller.descriptors()
-        started_at = time.monotonic()
-        self.assertTrue(was_reset(self.connect(controller, data=DATA_MAGIC)))
-        self.assertGreater(time.monotonic() - started_at, 0.9)
-        # Unscaled it would be 5 s.
-        self.assertLess(time.monotonic() - started_at, 5)
-        line = controller.wait_for_log("unreachable")
-        # The message must not contain Python reprs.
-        self.assertNotIn("Address(", line)
-        self.assertNotIn("()", line)
-        self.assertIn("1 s", line)
-        until(lambda: controller.descriptors() <= before, "the descriptors to close")
-
-    def test_early_data_stays_in_kernel_until_backend_connects(self) -> None:
-        backend = self.create_full_backend()
-        controller = self.start("--data", endpoint(backend), scale=NO_TIMEOUT_SCALE)
-        controller.warm_up()
-        before = controller.resident_kib()
-        client = self.connect(controller, data=DATA_MAGIC)
-        total_sent, digest = push(client, 0.5)
-        client.shutdown(socket.SHUT_WR)
-        self.assertGreater(total_sent, 100_000)
-        self.assertLess(controller.resident_kib() - before, 2048)
-        self.drain_backlog(backend)
-        while True:
-            accepted, _ = backend.accept()
-            self.addCleanup(accepted.close)
-            accepted.settimeout(WAIT)
-            # Skip filler connections, which send no data.
-            if accepted.recv(4) == DATA_MAGIC:
-                break
-        self.assertEqual(read_digest(accepted, total_sent), digest)
-        # The early half-close is forwarded too, and the other direction stays open.
-        self.assertEqual(accepted.recv(1), b"")
-        accepted.sendall(b"response")
-        accepted.close()
-        self.assertEqual(read_all(client), b"response")
-
-    def test_no_leak_when_clients_disconnect_before_backend_connects(self) -> None:
-        backend = self.create_full_backend()
-        controller = self.start("--data", endpoint(backend), scale=SCALE)
-        controller.state()
-        before = controller.descriptors()
-        for number in range(40):
-            client = self.connect(controller, data=DATA_MAGIC + b"x" * 1000)
-            controller.state()
-            (reset if number % 2 else socket.socket.close)(client)
-        until(lambda: controller.descriptors() <= before, "the descriptors to close")
-        self.assertEqual(count_close_waits({controller.port}, {backend.getsockname()[1]}), 0)
-
-    def test_full_unix_backend_resets_clients_without_leak(self) -> None:
-        directory = tempfile.TemporaryDirectory(prefix="flodl-tw-")
-        self.addCleanup(directory.cleanup)
-        backend = listener(0, socket.AF_UNIX, f"{directory.name}/full")
-        self.addCleanup(backend.close)
-        filler = socket.socket(socket.AF_UNIX)
-        self.addCleanup(filler.close)
-        filler.connect(backend.getsockname())
-        controller = self.start("--data", endpoint(backend), scale=SCALE)
-        controller.state()
-        before = controller.descriptors()
-        for _ in range(5):
-            self.assertTrue(was_reset(self.connect(controller, data=DATA_MAGIC)))
-        controller.wait_for_log("unreachable")
-        self.assertEqual(controller.log.count("unreachable"), 1)
-        until(lambda: controller.descriptors() <= before, "the descriptors to close")
-
-    def test_pending_backend_connections_do_not_delay_sigterm(self) -> None:
-        backend = self.create_full_backend()
-        controller = self.start("--data", endpoint(backend), scale=NO_TIMEOUT_SCALE)
-        for _ in range(3):
-            self.connect(controller, data=DATA_MAGIC)
-        controller.state()
-        started_at = time.monotonic()
-        self.assertEqual(controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started_at, SHUTDOWN_SECS + SLACK_SECS)
-
     def test_channel_without_a_backend_is_closed_and_the_log_names_it(self) -> None:
         controller = self.start("--rendezvous", "off")
         for number, (name, magic) in enumerate(MAGICS.items(), 2):
@@ -502,26 +349,6 @@ class UnavailableBackendTests(ProcessTestCase):
                 client.sendall(magic)
                 self.assertTrue(is_closed_by_peer(client))
                 controller.wait_for_log(f"{name} channel is not served")
-
-
-class ShutdownTests(ProcessTestCase):
-    def test_stalled_connections_do_not_delay_sigterm(self) -> None:
-        forwarder = Forwarder()
-        self.addCleanup(forwarder.close)
-        pairs = [forwarder.pair(name) for name in ("data", "control", "rendezvous") for _ in range(2)]
-        for pair in pairs:
-            for end in pair:
-                self.addCleanup(end.close)
-        fill([pair[number % 2] for number, pair in enumerate(pairs)])
-        idle = forwarder.pair()
-        for end in idle:
-            self.addCleanup(end.close)
-        started_at = time.monotonic()
-        self.assertEqual(forwarder.controller.stop(signal.SIGTERM), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started_at, SHUTDOWN_SECS + SLACK_SECS)
-        self.assert_no_traceback(forwarder.controller)
-        for end in idle:
-            self.assertTrue(is_closed_by_peer(end))
 
 
 class RelaySpecTests(ProcessTestCase):

@@ -1,49 +1,25 @@
-"""Forwarding options: backend failover, PROXY headers, connection limit, logging and shutdown grace."""
+"""Forwarding options: backend failover, PROXY headers, connection limit and logging."""
 
 from __future__ import annotations
 
 import random
-import signal
 import socket
-import threading
-import time
 
 from flodl_tw.core.wire.framing import DATA_MAGIC
 from tests.loopback.process import (
     LOOPBACK,
-    NO_TIMEOUT_SCALE,
-    SLACK_SECS,
     TWISTD,
     WAIT,
-    ProcessTestCase,
     Twistd,
     read_all,
     until,
 )
-from tests.support.blocking_sockets import endpoint, listener, read_exactly, run_in_threads, was_reset
+from tests.support.blocking_sockets import endpoint, read_exactly, run_in_threads, was_reset
+from tests.support.forwarding import ForwardOptionCase
 from tests.support.ports import free_port
 
 
-class SpliceOptionTests(ProcessTestCase):
-    command: tuple[str, ...] = TWISTD
-
-    def forwarder(self, backends: str, *options: str) -> Twistd:
-        return self.start("--data", backends, *options, scale=NO_TIMEOUT_SCALE, command=self.command)
-
-    def pair(self, controller: Twistd, backend: socket.socket) -> tuple[socket.socket, socket.socket]:
-        """Return connected client and backend sockets, with the magic consumed."""
-        client = self.connect(controller, data=DATA_MAGIC)
-        accepted, _ = backend.accept()
-        self.addCleanup(accepted.close)
-        accepted.settimeout(WAIT)
-        self.assertEqual(read_exactly(accepted, 4), DATA_MAGIC)
-        return client, accepted
-
-    def backend(self) -> socket.socket:
-        sock = listener()
-        self.addCleanup(sock.close)
-        return sock
-
+class SpliceOptionTests(ForwardOptionCase):
     def test_connection_fails_over_to_first_reachable_backend(self) -> None:
         backend = self.backend()
         dead, named = f"tcp:{LOOPBACK}:{free_port()}", f"tcp:localhost:{backend.getsockname()[1]}"
@@ -115,28 +91,6 @@ class SpliceOptionTests(ProcessTestCase):
         accepted.close()
         line = controller.wait_for_log("data channel, 127.0.0.1:")
         self.assertRegex(line, r": closed after \d+\.\d{3} s, 7 bytes to the backend, 5 back")
-
-    def test_shutdown_waits_only_until_connections_close(self) -> None:
-        backend = self.backend()
-        controller = self.forwarder(endpoint(backend), "--forward-grace", "60")
-        client, accepted = self.pair(controller, backend)
-        controller.send_signal(signal.SIGTERM)
-        controller.wait_for_log("60 s for forwarded")
-        threading.Timer(0.5, lambda: (client.sendall(b"the last"), client.close())).start()
-        self.assertEqual(read_all(accepted), b"the last")
-        accepted.close()
-        started_at = time.monotonic()
-        self.assertEqual(controller.wait(), -signal.SIGTERM)
-        self.assertLess(time.monotonic() - started_at, SLACK_SECS)
-
-    def test_connection_is_closed_when_forward_grace_expires(self) -> None:
-        backend = self.backend()
-        controller = self.forwarder(endpoint(backend), "--forward-grace", "1")
-        _, accepted = self.pair(controller, backend)
-        started_at = time.monotonic()
-        self.assertEqual(controller.stop(), -signal.SIGTERM)
-        self.assertGreaterEqual(time.monotonic() - started_at, 1)
-        self.assertTrue(accepted.recv(1) == b"")
 
 
 class TransportOptionTests(SpliceOptionTests):

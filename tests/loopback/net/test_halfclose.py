@@ -114,23 +114,6 @@ class HalfCloseTests(ProcessTestCase):
         until(lambda: self.controller.log.count("refused host 'none-") == before + 10, "the refusals")
         until(lambda: self.controller.descriptors() <= baseline, "the refused connections to close")
 
-    def test_unread_response_hits_write_stall_timeout(self) -> None:
-        controller = self.start("--min-rank-start", "1000000", scale=0.1)
-        for number in range(60):
-            # Join one host at a time, because idle connections time out quickly at this scale.
-            self.admit_host(controller, f"gpu-{number}", gpus=("x" * 255,) * 200)
-        baseline = controller.descriptors()
-        client = socket.socket()
-        self.addCleanup(client.close)
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        client.connect((LOOPBACK, controller.port))
-        client.sendall(b"GET /state.json HTTP/1.0\r\n\r\n")
-        client.settimeout(WAIT)
-        self.assertEqual(client.recv(1, socket.MSG_PEEK), b"H")
-        # TCP_USER_TIMEOUT is 3 s here, but the kernel checks it only at the next window probe.
-        # Unscaled it would be 30 s.
-        until(lambda: controller.descriptors() <= baseline, "the connection to close", 25)
-
 
 class HalfCloseAfterFormationTests(ProcessTestCase):
     def test_half_close_before_ranks_exit_fails_run(self) -> None:

@@ -11,6 +11,7 @@ import unittest
 from pathlib import Path
 
 import flodl_tw
+from tests.loopback.agents import COMMAND_TIMEOUT
 
 IMPORT_ALL = """
 import importlib, json, pkgutil, sys
@@ -26,7 +27,8 @@ print(json.dumps([names, sorted(set(sys.modules) - before)]))
 @functools.cache
 def run_python(program: str, *flags: str) -> str:
     environ = {**os.environ, "PYTHONPATH": str(Path(flodl_tw.__file__).parents[1])}
-    return subprocess.check_output([sys.executable, *flags, "-c", program], env=environ, timeout=30, text=True)
+    argv = [sys.executable, *flags, "-c", program]
+    return subprocess.check_output(argv, env=environ, timeout=COMMAND_TIMEOUT, text=True)
 
 
 class TestCore(unittest.TestCase):

@@ -1,4 +1,4 @@
-"""Checks the README's test commands. ``test_guides`` runs its examples."""
+"""Checks the README's test commands. ``tests/loopback/commands/test_transcripts.py`` runs its examples."""
 
 from __future__ import annotations
 

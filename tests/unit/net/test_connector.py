@@ -251,7 +251,7 @@ class TestResolution(ConnectorTestCase):
         self.addCleanup(release.set)
 
         def slow(*_: Any, **__: Any) -> list[Any]:
-            release.wait(10)
+            release.wait(60)
             return entries("10.0.0.9")
 
         self.connect(attempts=1, is_resolved=False, getaddrinfo=slow)

@@ -135,7 +135,7 @@ class LookUpTests(ResolverTestCase):
         self.addCleanup(release.set)
 
         def slow() -> list[Any]:
-            release.wait(10)
+            release.wait(60)
             return entries("10.0.0.1")
 
         self.response = slow

@@ -9,7 +9,6 @@ import queue
 import re
 import sys
 import threading
-import time
 import tracemalloc
 import unittest
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from hypothesis import strategies as st
 from flodl_tw.agent.rank_site.flodl_warm_imports import open_anonymous_file
 from flodl_tw.agent.workers.output import MAX_LINE, LinePrefixer
 from flodl_tw.util.output_writer import OutputWriter
+from tests.loopback.process import until
 
 PREFIX = b"[gpu-a:r3] "
 SECONDS = 60.0
@@ -362,10 +362,9 @@ class SinkTests(SinkTestCase):
                 owner, (reader, writer) = Owner(self), self.pipe(blocking)
                 # Exceeds both the pipe capacity and the high-water mark.
                 text = b"".join(b"%099d\n" % number for number in range(10_000))
-                started = time.monotonic()
+                # Nothing reads the pipe yet, so a write that blocked would never return.
                 for start in range(0, len(text), 10_000):
                     owner.sink.write(writer, text[start : start + 10_000])
-                self.assertLess(time.monotonic() - started, SECONDS)
                 self.assertEqual(owner.events, ["pause"])
                 self.assertEqual(self.read(reader, len(text)), text)
                 owner.run_callback()
@@ -495,11 +494,7 @@ class CloseTests(SinkTestCase):
     def test_close_timeout_stops_further_writes(self) -> None:
         owner, (reader, writer) = Owner(self), self.pipe()
         owner.sink.write(writer, b"x" * (1 << 18))
-        # Wait until the pipe is full.
-        deadline = time.monotonic() + SECONDS
-        while owner.sink.written < fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ):
-            self.assertLess(time.monotonic(), deadline)
-            time.sleep(0.001)
+        until(lambda: owner.sink.written >= fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ), "the pipe to fill")
         left = owner.sink.close(0.05)
         self.assertEqual(left, (1 << 18) - owner.sink.written)
         self.assertGreater(left, 0)

@@ -1,0 +1,1 @@
+"""Quick process tests of the commands and of the README's transcripts."""
