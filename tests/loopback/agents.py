@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -213,10 +215,24 @@ class Command:
         if self.process.poll() is None:
             left = in_sessions([self.pid, *self.children()])
             seen = {pid: start_ticks(pid) for pid in left}
+            prefixes = set(filter(None, map(_read_error_prefix, left)))
             self.process.kill()
             self.process.wait()
             kill_all(seen)
+            # The guardian would have done this.
+            for prefix in prefixes:
+                for directory in prefix.parent.glob(f"{prefix.name}*"):
+                    shutil.rmtree(directory, ignore_errors=True)
         self._temp_dir.cleanup()
+
+
+def _read_error_prefix(pid: int) -> Path | None:
+    """Return the common prefix of an agent's error directories, if ``pid`` is its guardian."""
+    with suppress(OSError):
+        argv = Path(f"/proc/{pid}/cmdline").read_bytes()
+        if match := re.search(rb"guardian\.py\0[^\0]*\0([^\0]*/flodl-tw-errors-[0-9a-f]+-)\0", argv):
+            return Path(os.fsdecode(match[1]))
+    return None
 
 
 def _is_guardian(pid: int) -> bool:

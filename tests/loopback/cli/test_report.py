@@ -1,9 +1,11 @@
 """The reports and summaries of real jobs."""
 
 import json
+import shutil
 import signal
 import sys
 
+from flodl_tw.storage.job_dir import JobDirectory
 from tests.loopback.agents import SH
 from tests.loopback.process import until
 from tests.support.failover import ENVIRON, RANK, FailoverTestCase
@@ -142,6 +144,8 @@ class ReportTests(FailoverTestCase):
 
     def test_hung_or_unwritable_home_does_not_affect_the_job(self):
         (self.home / "flodl-tw").touch()
+        fallback = JobDirectory({"XDG_STATE_HOME": str(self.home)}).get_fallback()
+        self.addCleanup(shutil.rmtree, fallback.path, ignore_errors=True)
         for wrapper in ((), (sys.executable, "-c", HUNG_HOME)):
             job = self.invoke("launch", "--log-dir=logs", "--no-python", *SH, "echo last; exit 3", wrapper=wrapper)
             self.assertEqual(job.wait(), 3, job.err)
