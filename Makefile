@@ -22,27 +22,40 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST := $(BIN)/python -m pytest --dist loadscope
 # The tests in these directories use no subprocesses or sockets.
 UNIT := tests/unit tests/project tests/compat tests/simulation
+# The paths of `make test`.
+QUICK := $(shell sed -n '/^testpaths/,/]/p' pyproject.toml | grep -o 'tests/[^"]*')
 # These files cover all of the core. The state machines are left out, because tracing makes a test twice as slow.
 TRACED := $(shell find $(addprefix tests/unit/,core channels controller coordinator logs) tests/simulation \
 	-name 'test_*.py' ! -name 'test_*machine.py' | sort)
 BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
 
-.PHONY: unit test test-full test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 unit: $(VENV)/ready
 	$(PYTEST) -n auto $(UNIT)
 
-# The unit and loopback tests, which are what pytest runs by default; see pyproject.toml and tests/conftest.py.
+# The quick tests, which are what pytest runs by default; see pyproject.toml and tests/conftest.py.
 # `make test test-full` runs each test once: it leaves the traced files to test-coverage.
 test: $(VENV)/ready
 	$(PYTEST) $(addprefix --ignore=,$(if $(filter test-full,$(MAKECMDGOALS)),$(TRACED)))
 
-# The rest of the suite.
+# The rest of the suite. The limits come last, so that no other test competes with them.
 test-full: $(VENV)/ready
+	$(MAKE) --jobs=1 --keep-going --no-print-directory IGNORED='$$(TRACED)' test-portable test-slow test-limits
+
+# The other tests that must pass on any machine.
+test-portable: $(VENV)/ready
+	$(PYTEST) -n 4 $(filter-out $(QUICK),$(UNIT)) tests/loopback $(addprefix --ignore=,$(QUICK) $(IGNORED))
+
+test-slow: $(VENV)/ready
 	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory test-system test-coverage test-torch
 
+# Limits on elapsed time and resident memory, one test at a time.
+test-limits: $(VENV)/ready
+	$(PYTEST) -n 0 tests/system/limits
+
 test-system: $(VENV)/ready
-	$(PYTEST) -n 3 tests/real/chaos tests/system
+	$(PYTEST) -n 3 tests/real/chaos tests/system --ignore=tests/system/limits
 
 test-coverage: $(VENV)/ready
 	@$(PYTEST) $(TRACED) --cov
@@ -56,13 +69,15 @@ test-fresh: $(VENV)/ready
 		$(wildcard $(foreach place,loopback/* system/* real/torch,$(patsubst %,tests/$(place)/test_%.py,launch hangs failover))) \
 		tests/loopback/launch/test_console.py tests/loopback/launch/test_node.py
 
-# `make test` from the sdist, on an imitation of someone else's machine. Needs root, micromamba and nftables.
+# `make test test-portable test-limits` from the sdist, on an imitation of someone else's machine.
+# Needs root, micromamba and nftables.
 test-stranger: $(VENV)/ready
 	tools/stranger.sh
 
 # Flood and property tests with 100 times the input and a random seed. Takes over an hour; HOSTILE=10 is faster.
 fuzz: $(VENV)/ready
-	HOSTILE=$(or $(HOSTILE),100) $(PYTEST) -n auto tests/unit/hostile $$(grep -rl --include='test_*.py' '^from hypothesis' tests)
+	HOSTILE=$(or $(HOSTILE),100) $(PYTEST) -n auto -o faulthandler_timeout=7200 \
+		tests/unit/hostile $$(grep -rl --include='test_*.py' '^from hypothesis' tests)
 
 # Check the guarantees in seeded jobs, on a fake clock or with real processes. SEED=N RUNS=1 repeats one job.
 simulation: $(VENV)/ready

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import socket
 import sys
+import unittest
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
@@ -13,8 +15,8 @@ import pytest
 
 INTEGRATION = ("loopback", "real", "system")
 """Directories of integration tests."""
-WORKERS = 4
-"""The loopback tests mostly wait, so four workers keep two cores busy."""
+WORKERS = 3
+"""Enough to keep two cores busy while a test waits. Each worker costs seconds of imports."""
 PROCESS_EVENTS = {"os.exec", "os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"}
 SOCKET_EVENTS = {"socket.bind", "socket.connect", "socket.sendto"}
 
@@ -49,7 +51,18 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, object, object
         if option.dist == "no":
             # The tests of a class may share a process.
             option.dist = "loadscope"
+    if can_start_workers and option.maxworkerrestart is None:
+        # A test that loops or crashes must end the suite. A new worker could run it again.
+        option.maxworkerrestart = "0"
     return (yield)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Keep pytest from parsing Twisted's metadata for every test, which takes longer than most unit tests."""
+    # The result depends on whether trial has been imported, so it cannot be cached earlier.
+    plugin = session.config.pluginmanager.get_plugin("unittest")
+    if hasattr(plugin, "_get_twisted_version"):
+        plugin._get_twisted_version = functools.cache(plugin._get_twisted_version)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -61,6 +74,22 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
+    """Clean up after an interrupted test, and keep the collector from rescanning the objects of earlier files."""
+    try:
+        result = yield
+    except KeyboardInterrupt:
+        # unittest skips the cleanups, and Ctrl-C does not reach processes that have their own sessions.
+        if isinstance(test := getattr(item, "instance", None), unittest.TestCase):
+            test.doCleanups()
+        raise
+    if nextitem is None or nextitem.path != item.path:
+        gc.collect()
+        gc.freeze()
+    return result
 
 
 @pytest.hookimpl(wrapper=True)

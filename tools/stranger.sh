@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run `make test` from the sdist, in namespaces that imitate someone else's machine. Also fail if a test runs that
+# Run the tests from the sdist, in namespaces that imitate someone else's machine. Also fail if a test runs that
 # machine's nvidia-smi or contacts a port that the tests do not use. Needs root, micromamba, iproute2 and nftables.
 set -euo pipefail
 
@@ -71,13 +71,14 @@ ulimit -n 1024
 umask 077
 environment=(env -i HOME="$scratch/home" TMPDIR="$temp" TZ=Asia/Kathmandu COLUMNS=60 PYTEST_ADDOPTS=-rsfE
     FLODL_TW_JOB=7 PET_NNODES=4 SLURM_JOB_ID=7 CUDA_VISIBLE_DEVICES=0 http_proxy=http://127.0.0.1:3128)
-setpriv --reuid 4242 --regid 4242 --clear-groups "${environment[@]}" PATH=/usr/local/bin make test
+setpriv --reuid 4242 --regid 4242 --clear-groups "${environment[@]}" PATH=/usr/local/bin \
+    make --keep-going test test-portable test-limits
 
 # Repeat the tests that check for a privilege or a program, with all programs and as root with Docker's capabilities.
 docker=$(printf ,+%s audit_write chown dac_override fowner fsetid kill mknod net_bind_service net_raw setfcap setgid \
     setpcap setuid sys_chroot)
 checks='can_run|can_change_user|require_other_user|gete?uid|shutil.which|WrapperTestCase'
-grep -rlE --include='test_*.py' "$checks" tests/{unit,loopback} |
+grep -rlE --include='test_*.py' "$checks" tests/{unit,loopback,system/limits} |
     xargs setpriv --inh-caps -all --bounding-set "-all$docker" "${environment[@]}" PATH=/usr/bin:/bin \
         .venv/bin/python -m pytest --dist loadscope -n 4
 

@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import sys
 import unittest
+from pathlib import Path
 
 from tests.loopback.agents import BASE, COMMAND_TIMEOUT, QUOTED_PYTHON, AgentTestCase
 from tests.support.repository import ROOT
@@ -16,6 +17,22 @@ case "$1 $2" in
 esac
 """
 """Reports a version, installs nothing and, like the real venv module, keeps an existing link."""
+LOOPING_TEST = """
+import time
+def test_loop():
+    print("loop", file=open("started", "a"), flush=True)
+    while True:
+        time.sleep(1)
+def test_next():
+    print("next", file=open("started", "a"), flush=True)
+"""
+INTERRUPTED_TEST = """
+import os, unittest
+class Tests(unittest.TestCase):
+    def test(self):
+        self.addCleanup(os.mkdir, "cleaned")
+        raise KeyboardInterrupt
+"""
 
 
 class CheckoutTestCase(AgentTestCase):
@@ -61,15 +78,36 @@ class MakeTests(CheckoutTestCase):
 
 
 class PytestTests(CheckoutTestCase):
-    def test_plain_pytest_runs_the_quick_suites_in_parallel(self):
-        quick = {"unit", "project", "compat", "simulation", "loopback"}
-        for name in (*quick, "system", "real"):
-            path = self.directory / "tests" / name / f"test_{name}.py"
-            path.parent.mkdir(parents=True)
-            path.write_text(f"def test(worker_id): assert worker_id != 'master'; open('{name}.ran', 'x').close()")
+    def add_test(self, name, text):
+        path = self.directory / "tests" / name / f"test_{Path(name).name}.py"
+        path.parent.mkdir(parents=True)
+        path.write_text(text)
+
+    def run_pytest(self, *arguments):
         shutil.copyfile(ROOT / "tests/conftest.py", self.directory / "tests/conftest.py")
         # The other plugins would only make each worker start more slowly.
         plugins = ("--disable-plugin-autoload", "-p", "xdist")
-        result = self.run_command(sys.executable, "-m", "pytest", "--basetemp=temp", *plugins)
+        return self.run_command(sys.executable, "-m", "pytest", "--basetemp=temp", *plugins, *arguments)
+
+    def test_plain_pytest_runs_the_quick_suites_in_parallel(self):
+        subjects = ("commands", "controller", "daemon", "forwarding", "net", "web")
+        quick = {"unit", *(f"loopback/{subject}" for subject in subjects)}
+        for name in (*quick, "project", "simulation", "loopback/agent", "system", "real"):
+            marker = f"{Path(name).name}.ran"
+            self.add_test(name, f"def test(worker_id): assert worker_id != 'master'; open('{marker}', 'x').close()")
+        result = self.run_pytest()
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
-        self.assertEqual({path.stem for path in self.directory.glob("*.ran")}, quick)
+        self.assertEqual({path.stem for path in self.directory.glob("*.ran")}, {Path(name).name for name in quick})
+
+    def test_looping_test_ends_the_suite_with_its_stack(self):
+        self.add_test("unit", LOOPING_TEST)
+        result = self.run_pytest("-n", "1", "-o", "faulthandler_timeout=3")
+        self.assertEqual(result.returncode, 1, result.stdout + result.stderr)
+        self.assertRegex(result.stderr, r'test_unit.py", line \d+ in test_loop')
+        self.assertEqual((self.directory / "started").read_text(), "loop\n")
+
+    def test_interrupted_test_is_cleaned_up(self):
+        self.add_test("unit", INTERRUPTED_TEST)
+        result = self.run_pytest("-n", "0")
+        self.assertEqual(result.returncode, 2, result.stdout + result.stderr)
+        self.assertTrue((self.directory / "cleaned").exists())
