@@ -41,6 +41,17 @@ class FailureTests(ExaminerTestCase):
         self.crash(TIMEOUT)
         self.assertEqual(self.world, "asc")
 
+    def test_older_agent_that_was_lost_is_a_silent_host(self):
+        self.form(rounds(3, spare_ranks=2), "abcst", older="c")
+        first_round = self.job.round
+        self.silent, self.changes["b"] = "b", (DOWN,)
+        self.crash(TIMEOUT)
+        self.peers.pop("c").hang_up()
+        self.silent = ""
+        self.exchange()
+        self.assertEqual((self.world, self.job.window.quarantine), ("abs", {}))
+        self.assertIn("a host that did not reply", first_round.faults[0].verdict.hint)
+
     def test_only_peer_with_an_older_agent_may_have_lost_power(self):
         self.form(rounds(2, spare_ranks=1), older="b")
         self.changes["a"] = (DOWN,)

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 from twisted.internet.testing import MemoryReactorClock
 
@@ -256,6 +257,16 @@ class RequestTests(RunJsonTestCase):
         self.harness.server.stopService()
         self.harness.turn()
         self.assertEqual(json.loads(HttpResponse(second.received()).body)["phase"], "failed")
+
+    @mock.patch("flodl_tw.web.resource.MAX_HELD", 2)
+    def test_finished_long_polls_do_not_change_the_limit(self) -> None:
+        seq = self.fetch(self.harness)["seq"]
+        for _ in range(2):
+            clients = [self.start_request(f"?since={seq}") for _ in range(3)]
+            self.assertEqual([bool(client.received()) for client in clients], [False, False, True])
+            clients[0].reset()
+            self.harness.clock.advance(20)
+            self.assertEqual(HttpResponse(clients[1].received()).code, 200)
 
     def test_stale_since_returns_immediately_and_invalid_since_is_400(self) -> None:
         for query in ("?since=0", "?since=999", "?since="):

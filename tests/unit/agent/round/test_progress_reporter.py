@@ -1,14 +1,18 @@
-"""Which ranks a declared hang kills."""
+"""Which ranks a declared hang kills, and which get a hint about the store's address."""
 
 import math
 from types import SimpleNamespace
 from unittest import TestCase
 from unittest.mock import Mock, call
 
+from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
 
 from flodl_tw.agent.round.progress_reporter import HANG_GRACE_SECS, ProgressReporter
-from flodl_tw.core.wire.extensions import HangDeclared, StallReported
+from flodl_tw.agent.workers.probe_link import StoreAddress
+from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.wire.extensions import HangDeclared, LocateRanks, StallReported
+from flodl_tw.core.wire.progress import RankStack
 
 ROUND, GRACE = 3, 30.0
 
@@ -39,3 +43,28 @@ class HangTests(TestCase):
 
     def test_stall_that_never_became_a_hang_changes_nothing(self):
         self.assertEqual(self.stop_after(StallReported(ROUND, "rank 5 has stalled")), ([], GRACE))
+
+
+class StoreHintTests(TestCase):
+    def locate(self, rank, function):
+        """Return the location that is sent for a rank in ``function``, after rank 4 has changed ``MASTER_PORT``."""
+        link = Mock()
+        monitor = Mock(ranks=[rank])
+        monitor.get_stack.return_value = succeed(RankStack(rank, "probe", (StackFrame(function, "train.py", 1),)))
+        monitor.find_unreachable_stores.return_value = [(4, StoreAddress("head", 12355, is_from_environment=True))]
+        reporter = ProgressReporter(Clock(), link, monitor, Mock(), ROUND, Mock())
+        reporter.store = ("head", 29500)
+        reporter.start(has_probe=False)
+        reporter.handle(LocateRanks(ROUND, reads_recorder=False))
+        return link.send_extension.call_args.args[0]
+
+    def test_rank_that_is_connecting_to_a_replaced_store_gets_the_hint(self):
+        location = self.locate(4, "_create_c10d_store")
+        self.assertEqual(location.store_override, "MASTER_PORT=12355")
+        self.assertIn("MASTER_PORT", location.store_hint)
+
+    def test_rank_that_is_not_connecting_gets_no_hint(self):
+        self.assertFalse(self.locate(4, "load_data").store_hint)
+
+    def test_rank_that_kept_the_address_gets_no_hint(self):
+        self.assertFalse(self.locate(5, "_create_c10d_store").store_hint)

@@ -47,6 +47,11 @@ class SelectionTests(TestCase):
     def test_world_has_the_most_hosts_within_a_host_limit(self):
         self.compare_with_brute_force(len)
 
+    def test_spare_that_fits_exactly_is_chosen_without_a_swap(self):
+        hosts = create_hosts((2, 2, 1))
+        for limits in ((4, None), (None, 2)):
+            self.assertEqual(select_hosts(hosts[:1], hosts[1:], 1, *limits, can_swap=False), hosts[:2], limits)
+
     def test_larger_spare_is_preferred_within_a_host_limit(self):
         for world, spares, expected in (
             ((2,), (1, 2), [2, 2]),
@@ -61,3 +66,12 @@ class SelectionTests(TestCase):
         hosts = create_hosts([2] * 2 * count + [3])
         chosen = select_hosts(hosts[:count], hosts[count:], 1, 2 * count + 1, None, can_swap=True)
         self.assertEqual(chosen, [*hosts[: count - 1], hosts[-1]])
+
+    def test_eight_hosts_of_each_of_three_sizes_can_leave_in_one_swap(self):
+        *world, spare = create_hosts([1, 2, 3] * 8 + [49])
+        self.assertEqual(select_hosts(world, [spare], 1, 49, None, can_swap=True), [spare])
+
+    def test_all_hosts_stay_if_no_selection_reaches_the_rank_multiple(self):
+        hosts = create_hosts([1] * (MAX_SWAPS_PER_SIZE + 1))
+        multiple = len(hosts) + 1
+        self.assertEqual(select_hosts(hosts, [], multiple, None, multiple, can_swap=True), hosts)

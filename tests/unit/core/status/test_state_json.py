@@ -15,6 +15,7 @@ from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.status import state_json
 from flodl_tw.core.status.state_json import StateJson
 from flodl_tw.core.wire.messages import Hello
+from flodl_tw.core.wire.negotiation import JoinOptions
 from tests.support.wire_vectors import VECTOR_DIR
 
 HEAD_KEYS = [
@@ -160,6 +161,17 @@ class TestMembers(unittest.TestCase):
             with self.subTest(step):
                 self.assertEqual(kept.text(), state_json.MembersJson(ledger).text())
         self.assertEqual([member["ranks"] for member in json.loads(kept.text())], [[0, 1], [2, 3]])
+
+    def test_cache_follows_node_ranks_that_are_applied_after_another_move(self) -> None:
+        ledger = Ledger()
+        for host, node_rank in (("a", 1), ("b", 0)):
+            hello = Hello(host, b"\0", (), "", bytes(32))
+            ledger.admit(Offer(hello, 4, "10.0.0.1", options=JoinOptions(node_rank=node_rank)), 0.0)
+        kept = state_json.MembersJson(ledger)
+        self.assertEqual([member["host"] for member in json.loads(kept.text())], ["a", "b"])
+        ledger.arrange(())
+        ledger.apply_node_ranks()
+        self.assertEqual([member["host"] for member in json.loads(kept.text())], ["b", "a"])
 
     def test_labels_are_escaped_as_json_does(self) -> None:
         hello = Hello("h", b"\0", ('"\\/\b\f\n\r\t\0\x1b\x1f\x7fü😀',), "\u2028", bytes(32))
