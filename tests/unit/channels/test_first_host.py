@@ -30,6 +30,12 @@ class FirstHostTests(SynchronousTestCase):
         self.assertEqual([client.messages()[0].ranks for client in (head, early)], [(0,), (1,)])
         self.assertIsInstance(surplus.messages()[0], Reject)
 
+    def test_host_whose_name_sorts_after_the_first_host_waits_too(self):
+        early = self.send_hello("worker")
+        self.assertEqual(early.messages(), [])
+        self.send_hello("head")
+        self.assertEqual(early.messages()[0].ranks, (1,))
+
     def test_others_are_admitted_if_the_first_host_does_not_arrive(self):
         early = self.send_hello("a")
         self.harness.clock.advance(FIRST_HOST_SECS)

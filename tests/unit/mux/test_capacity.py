@@ -7,6 +7,7 @@ from twisted.internet.task import Clock
 from twisted.logger import LogLevel
 from zope.interface import implementer
 
+from flodl_tw.core.addresses import classify
 from flodl_tw.limits import FULL_GRACE, SPARE_DESCRIPTORS
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.testing import FakePort
@@ -96,3 +97,20 @@ class CapacityTests(InMemoryTestCase):
     def test_spare_descriptors_are_kept(self) -> None:
         for descriptors, limit in ((20_000, 20_000 - SPARE_DESCRIPTORS), (300, 150), (64, 32)):
             self.assertEqual(Capacity.from_descriptor_limit(self.clock, descriptors).max_connections, limit)
+
+
+class ReservationTests(InMemoryTestCase):
+    def test_share_that_ranks_cannot_use_is_rounded_down(self) -> None:
+        capacity = Capacity(Clock(), 10)
+        address = classify("127.0.0.1")
+        self.assertIsNone(capacity.reserve("first", address, "data", 8))
+        self.assertIsNotNone(capacity.reserve("second", address, "data", 1))
+
+    def test_release_frees_only_one_connection_of_an_address(self) -> None:
+        capacity = Capacity(Clock(), 32)
+        address = classify("10.0.0.1")
+        for connection in range(capacity.max_per_address):
+            self.assertIsNone(capacity.reserve(connection, address, "data", 1))
+        capacity.release(0)
+        self.assertIsNone(capacity.reserve("replacement", address, "data", 1))
+        self.assertIsNotNone(capacity.reserve("excess", address, "data", 1))

@@ -50,6 +50,11 @@ class TestWorld(unittest.TestCase):
         )
         self.assertRegex(envelope, "^([0-9a-f]{2})+$")
 
+    def test_envelope_announces_a_coordinator(self) -> None:
+        world = world_of_two(LaunchSettings(has_coordinator=True))
+        envelope = json.loads(bytes.fromhex(world.envelope_hex(*world.assignments[0], "h", 1)))
+        self.assertIs(envelope["flodl_tw"]["coordinator"], True)
+
     def test_worker_fields_come_from_the_roster_or_the_default(self) -> None:
         entry = WorkerFields("eth0", "/srv", "precompiled/cu128", "/data", 0.5)
         world = world_of_two(LaunchSettings({"c": entry}, WorkerFields(nccl_socket_ifname="ib0")))
