@@ -6,17 +6,19 @@ agent's one-byte requests with lines of tab-separated fields. Forked DataLoader 
 """
 
 import os
-import sys
 
 TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from flodl_tw.agent.rank_site.flodl_stacks import Snapshot, Stack
 if TYPE_CHECKING or __package__:
-    from flodl_tw.agent.rank_site import flodl_errors, flodl_threads, flodl_torch_state
+    from flodl_tw.agent.rank_site import flodl_errors, flodl_reserve, flodl_snapshot, flodl_threads, flodl_torch_state
 else:
     import flodl_errors
+    import flodl_reserve
+    import flodl_snapshot
     import flodl_threads
     import flodl_torch_state
 
-DEBUGGER_FRAMES = {("interaction", "pdb.py"), ("do_wait_suspend", "pydevd.py")}
 PROCESS_FINDERS = (
     ("loader", flodl_torch_state.find_awaited_worker),
     ("checkpoint", flodl_torch_state.find_checkpoint_process),
@@ -96,28 +98,26 @@ class Probe:
         self._call_socket("sendall", line.encode("utf-8", "replace"), self._sockets.MSG_NOSIGNAL)
 
     def _serve(self) -> None:
+        reserve = flodl_reserve.AllocationReserve()
         try:
             while True:
                 request = self._call_socket("recv", 1)
                 if not request:
                     return
+                reserve.release()
                 try:
                     reply = self._handle(request)
                 except Exception:
                     reply = ["error"]
                 self._send(reply)
+                reserve.refill()
         finally:
             self._call_socket("shutdown", self._sockets.SHUT_RDWR)
             self._running.release()
 
     def _handle(self, request: object) -> "list[str]":
         if request == b"s":
-            self._send(["awaited", *self._find_awaited()])
-            self._send(["handled", *self._read_handled()], flodl_threads.MAX_MESSAGE_CHARS)
-            self._send(["group", *self._find_group()])
-            if flodl_threads.is_exiting():
-                self._send(["exiting"])
-            return ["stack", *flodl_threads.keep_ends(self._read_stack())]
+            return self._report_stack()
         if request == b"f":
             try:
                 return ["recorder", flodl_torch_state.dump_recorder(self._rank), ""]
@@ -131,16 +131,31 @@ class Probe:
         flodl_errors.limit_dump()
         return self._read_counters()
 
-    def _find_awaited(self) -> "list[str]":
+    def _report_stack(self) -> "list[str]":
+        """Send what the main thread is waiting for and handling. Return the reply that has its stack."""
+        snapshot = flodl_snapshot.take_snapshot()
+        stack = snapshot.get_stack(self._main_thread)
+        self._send(["awaited", *self._find_awaited(snapshot)])
+        self._send(["handled", *self._read_handled()], flodl_threads.MAX_MESSAGE_CHARS)
+        self._send(["group", *self._find_group(stack)])
+        if flodl_threads.is_exiting():
+            self._send(["exiting"])
+        fields = flodl_threads.format_frames(stack)
+        if self._is_worker and "_worker_loop" in fields:
+            # A forked worker's outer frames are copies of its parent's.
+            del fields[fields.index("_worker_loop") + 3 :]
+        return ["stack", *flodl_threads.keep_ends(fields)]
+
+    def _find_awaited(self, snapshot: "Snapshot") -> "list[str]":
         """Return the kind and PID of the process that the main thread waits for, or else a thread's frames."""
         try:
-            thread = flodl_threads.find_awaited_thread(self._main_thread)
-            frames = flodl_threads.list_frames(self._main_thread) + thread
+            main = snapshot.get_stack(self._main_thread)
+            awaited = flodl_threads.find_awaited_thread(snapshot, self._main_thread)
             for kind, find in PROCESS_FINDERS:
-                pid = find(frames)
+                pid = find(main) or find(awaited)
                 if pid:
                     return [kind, str(pid)]
-            return ["thread", "0", *flodl_threads.keep_ends(flodl_threads.format_frames(thread))]
+            return ["thread", "0", *flodl_threads.keep_ends(flodl_threads.format_frames(awaited))]
         except Exception:
             return ["thread", "0"]
 
@@ -150,60 +165,58 @@ class Probe:
         except Exception:
             return []
 
-    def _find_group(self) -> "list[str]":
+    def _find_group(self, stack: "Stack") -> "list[str]":
         try:
-            return flodl_torch_state.find_awaited_group(flodl_threads.list_frames(self._main_thread))
+            return flodl_torch_state.find_awaited_group(stack)
         except Exception:
             return []
 
     def _read_counters(self) -> "list[str]":
-        fields, has_device = flodl_torch_state.read_groups()
-        previous = self._counters
-        self._counters = fields
-        if fields == previous and self._is_in_debugger():
-            return ["debugger"]
-        if not fields:
-            store = flodl_torch_state.find_awaited_store(flodl_threads.list_frames(self._main_thread))
-            if store:
-                self._send(["store", *store])
-            return ["counters", ""] if "init_process_group" in self._read_stack() else ["idle"]
-        kind = "loading" if fields == previous and self._is_loading() else "counters"
-        return [kind, self._read_flags(has_device, fields == previous), *fields]
-
-    def _read_flags(self, has_device: bool, is_paused: bool) -> str:
-        """Return whether the rank uses a GPU, may be waiting for it, and made progress that the counters miss."""
+        """Answer a routine poll. It takes one snapshot, or none if the rank has communicated since the last poll."""
+        counters, has_device = flodl_torch_state.read_groups()
+        has_new_counters = counters != self._counters
+        self._counters = counters
+        if not counters:
+            return self._inspect_without_group()
         operations, is_unfinished = flodl_torch_state.read_operations() if has_device else ([], False)
-        previous = self._operations
+        has_new_operations = bool(operations) and operations != self._operations
         self._operations = operations
-        # Waiting for a GPU uses CPU time too.
-        can_use_cpu_time = is_paused and not is_unfinished
-        is_active = can_use_cpu_time and self._activity is not None and self._activity.poll()
         flags = {
             "device": has_device,
-            "recorded": operations,
+            "recorded": bool(operations),
             "waiting": has_device and (is_unfinished or not operations),
-            "working": is_active or (operations and operations != previous),
+            "working": has_new_operations,
         }
-        return " ".join(name for name, is_set in flags.items() if is_set)
+        kind = "counters"
+        if not has_new_counters and not has_new_operations:
+            snapshot = flodl_snapshot.take_snapshot()
+            exemption = self._find_exemption(snapshot)
+            if exemption:
+                return [exemption]
+            stack = snapshot.get_stack(self._main_thread)
+            if flodl_threads.is_importing_library(stack) or flodl_threads.may_be_compiling(snapshot):
+                kind = "loading"
+            # Waiting for a GPU uses CPU time too.
+            if self._activity is not None and not is_unfinished:
+                flags["working"] = self._activity.poll(stack)
+        return [kind, " ".join(name for name, is_set in flags.items() if is_set), *counters]
 
-    def _is_in_debugger(self) -> bool:
-        stack = self._read_stack()
-        return any(
-            (stack[3 * index], os.path.basename(file)) in DEBUGGER_FRAMES for index, file in enumerate(stack[1::3])
-        )
+    def _inspect_without_group(self) -> "list[str]":
+        snapshot = flodl_snapshot.take_snapshot_with_variables(self._main_thread, flodl_torch_state.STORE_FUNCTION)
+        exemption = self._find_exemption(snapshot)
+        if exemption:
+            return [exemption]
+        stack = snapshot.get_stack(self._main_thread)
+        store = flodl_torch_state.find_awaited_store(stack, snapshot.variables)
+        if store:
+            self._send(["store", *store])
+        return ["counters", ""] if stack.find("init_process_group") else ["idle"]
 
-    def _is_loading(self) -> bool:
-        """Return whether the rank is importing a library or compiling code, as is common at startup."""
-        stack = self._read_stack()
-        files = stack[1::3]
-        # The outermost module is the program, which may be installed too.
-        modules = [file for index, file in enumerate(files) if stack[3 * index] == "<module>"][:-1]
-        return any("-packages/" in file for file in modules) or flodl_threads.is_compiling()
-
-    def _read_stack(self) -> "list[str]":
-        fields = flodl_threads.format_frames(flodl_threads.list_frames(self._main_thread))
-        # A forked worker's outer frames are copies of its parent's.
-        return fields[: fields.index("_worker_loop") + 3] if self._is_worker and "_worker_loop" in fields else fields
+    def _find_exemption(self, snapshot: "Snapshot") -> str:
+        """Return the reply that suspends the hang timeouts if the rank is, or could be, in a debugger."""
+        if not snapshot.can_see(self._main_thread):
+            return "error"
+        return "debugger" if flodl_threads.is_in_debugger(snapshot.get_stack(self._main_thread)) else ""
 
     def _stop(self) -> None:
         """End the thread. If it were inside torch during interpreter shutdown, the process would abort."""
@@ -212,13 +225,13 @@ class Probe:
             self._running.acquire(timeout=5)
 
     def _handle_fork(self) -> None:
+        flodl_snapshot.resume_collector_in_child()
         if not self._has_socket():
             return
         self._faulthandler.unregister(self._dump_signal)
         os.close(self._descriptor)
         try:
-            callers = flodl_threads.list_frames(sys.modules["_thread"].get_ident())
-            if not self._is_worker and flodl_torch_state.find_loader_frame(callers, "__init__"):
+            if not self._is_worker and flodl_torch_state.is_starting_loader(flodl_snapshot.read_own_stack()):
                 Probe(self._address, self._rank, is_worker=True)
         except Exception:  # noqa: S110  The worker runs without a probe.
             pass

@@ -1,4 +1,4 @@
-"""Inspects a rank's threads for the probe. Must run on Python 3.6."""
+"""Tells from a snapshot what a rank's threads are doing. Must run on Python 3.6."""
 
 import os
 import sys
@@ -6,7 +6,12 @@ import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from types import FrameType
+    from flodl_tw.agent.rank_site.flodl_stacks import Frame, Snapshot, Stack
+if TYPE_CHECKING or __package__:
+    from flodl_tw.agent.rank_site import flodl_snapshot, flodl_stacks
+else:
+    import flodl_snapshot
+    import flodl_stacks
 
 MIN_THREAD_CPU_SECS = 0.002
 """CPU time between two polls that shows work. A loop that only sleeps uses less."""
@@ -16,6 +21,7 @@ MAX_END_FRAMES = 64
 """The frames that are sent from each end of a deep stack."""
 MAX_MESSAGE_CHARS = 4000
 """Much more than is shown, because the agent cannot recognize a secret that has been cut."""
+DEBUGGER_FRAMES = {("interaction", "pdb.py"), ("do_wait_suspend", "pydevd.py")}
 COMPILER_FILES = (
     "/torch/_dynamo/convert_frame.py",
     "/torch/_inductor/compile_fx.py",
@@ -39,21 +45,11 @@ COMPILER_FUNCTIONS = {
 """The same for single functions, in files whose other code runs during training."""
 
 
-def list_frames(thread: int) -> "list[FrameType]":
-    """Return a thread's frames, innermost first."""
-    frames = []
-    frame = sys._current_frames().get(thread)
-    while frame is not None:
-        frames.append(frame)
-        frame = frame.f_back
-    return frames
-
-
-def format_frames(frames: "list[FrameType]") -> "list[str]":
+def format_frames(stack: "Stack") -> "list[str]":
     """Return the function, file and line of each frame, in one list."""
     fields = []
-    for frame in frames:
-        fields += [frame.f_code.co_name, frame.f_code.co_filename, str(frame.f_lineno or 0)]
+    for frame in stack:
+        fields += [frame.function, frame.file, str(frame.line)]
     return fields
 
 
@@ -64,73 +60,64 @@ def keep_ends(fields: "list[str]") -> "list[str]":
 
 
 def read_handled(thread: int) -> "list[str]":
-    """Return the type, message and frames of the exception that a thread is handling, or nothing before Python 3.10.
-
-    Only the descriptors of built-in types are used, because the program can override any attribute, and ``__str__``.
-    """
-    error = vars(sys).get("_current_exceptions", dict)().get(thread)
-    if type(error) is tuple:  # Before Python 3.12.
-        error = error[1]
-    if error is None:
+    """Return the type, message and frames of the exception that a thread is handling, if it can be read."""
+    found = flodl_snapshot.read_exception(thread, MAX_END_FRAMES)
+    if found is None:
         return []
-    name = str.__str__(vars(type)["__name__"].__get__(type(error)))
-    arguments = vars(BaseException)["args"].__get__(error)
-    message = " ".join(argument[:MAX_MESSAGE_CHARS] for argument in arguments if type(argument) is str)
-    entries = []
-    entry = vars(BaseException)["__traceback__"].__get__(error)
-    while entry is not None:
-        entries.append(entry)
-        entry = entry.tb_next
-    # A cached exception's traceback grows each time that it is raised.
-    del entries[MAX_END_FRAMES:-MAX_END_FRAMES]
-    fields = [name, message[:MAX_MESSAGE_CHARS]]
-    for entry in reversed(entries):
-        code = entry.tb_frame.f_code
-        fields += [code.co_name, code.co_filename, str(entry.tb_lineno or 0)]
-    return fields
+    name, arguments, stack = found
+    message = " ".join(argument[:MAX_MESSAGE_CHARS] for argument in arguments)
+    return [name, message[:MAX_MESSAGE_CHARS], *format_frames(stack)]
 
 
-def _find_instance(frames: "list[FrameType]", method: str, file: str) -> object:
-    # Never read the locals of the program's own frames: the snapshot would keep its tensors alive.
-    calls = (frame for frame in frames if frame.f_code.co_name == method and frame.f_code.co_filename.endswith(file))
-    return next((frame.f_locals.get("self") for frame in calls), None)
+def _is_library(stack: "Stack") -> bool:
+    standard = (os.path.dirname(os.__file__), "<frozen ")
+    return all("-packages/" in frame.file or frame.file.startswith(standard) for frame in stack)
 
 
-def _is_library(frame: "FrameType") -> bool:
-    file = frame.f_code.co_filename
-    return "-packages/" in file or file.startswith((os.path.dirname(os.__file__), "<frozen "))
-
-
-def find_awaited_thread(waiter: int) -> "list[FrameType]":
-    """Return the frames of the thread that ``waiter`` is waiting for, or none if that is unclear."""
-    frames = list_frames(waiter)[:4]
-    if not frames or not frames[0].f_code.co_filename.endswith("/threading.py"):
-        return []
-    if frames[0].f_code.co_name == "_shutdown":
-        return _find_blocking_thread(waiter)
-    joined = _find_instance(frames, "join", "/threading.py")
-    future = _find_instance(frames, "result", "/_base.py")
+def find_awaited_thread(snapshot: "Snapshot", waiter: int) -> "Stack":
+    """Return the stack of the thread that ``waiter`` is waiting for. It is empty if that is unclear."""
+    calls = snapshot.get_stack(waiter).get_innermost(4)
+    if not calls or not calls[0].file.endswith("/threading.py"):
+        return flodl_stacks.NO_STACK
+    joined = flodl_snapshot.read_number(calls.find("join", "/threading.py"), "self", "_ident")
     if joined is not None:
-        return list_frames(getattr(joined, "ident", 0))
-    stacks = [list_frames(thread.ident) for thread in sys.modules["threading"].enumerate() if thread.ident != waiter]
-    for stack in stacks if future is not None else ():
-        if getattr(_find_instance(stack, "run", "/futures/thread.py"), "future", None) is future:
-            return stack
+        return snapshot.get_stack(joined)
+    is_daemon = flodl_snapshot.list_threads()
+    others = [snapshot.get_stack(thread) for thread in is_daemon if thread != waiter]
+    if calls[0].function == "_shutdown":
+        # The interpreter must join these threads before it exits. Prefer the program's own.
+        blocking = [stack for stack in others if not is_daemon[stack.thread]]
+        return min(blocking, key=_is_library, default=flodl_stacks.NO_STACK)
     # A queue or an event has no owner.
-    own = [stack for stack in stacks if not all(map(_is_library, stack))]
-    return own[0] if len(own) == 1 else []
+    own = [stack for stack in others if not _is_library(stack)]
+    default = own[0] if len(own) == 1 else flodl_stacks.NO_STACK
+    if calls.find("result", "/_base.py"):
+        # Reading a task's variables is not free of effects, so skip the thread that would be the answer anyway.
+        return _find_task(calls, [stack for stack in others if stack is not default]) or default
+    return default
 
 
-def _find_blocking_thread(main_thread: int) -> "list[FrameType]":
-    """Return the frames of a thread that the interpreter must join before it exits. Prefer the program's own."""
-    threads = sys.modules["threading"].enumerate()
-    stacks = [list_frames(thread.ident) for thread in threads if not thread.daemon and thread.ident != main_thread]
-    return min(stacks, key=lambda stack: all(map(_is_library, stack)), default=[])
+def _find_task(waiter: "Stack", stacks: "list[Stack]") -> "Stack":
+    """Return the stack of the executor's thread that runs the future for whose result ``waiter`` is waiting."""
+    # The future is known by its condition. A copy of the variables of Future.result would keep a failed future alive.
+    awaited = flodl_snapshot.read_number(waiter.find("wait", "/threading.py"), "self", flodl_snapshot.identify)
+    if awaited is None:
+        return flodl_stacks.NO_STACK
+    for stack in stacks:
+        # From Python 3.14 on, a task calls a second function of this name.
+        task = next((frame for frame in reversed(stack) if _is_task(frame)), None)
+        if flodl_snapshot.read_number(task, "self", "future", "_condition", flodl_snapshot.identify) == awaited:
+            return stack
+    return flodl_stacks.NO_STACK
 
 
-def find_joined_process(frames: "list[FrameType]") -> int:
-    """Return the PID of the multiprocessing child that a thread is joining, or 0."""
-    return getattr(_find_instance(frames, "join", "/multiprocessing/process.py"), "pid", 0)
+def _is_task(frame: "Frame") -> bool:
+    return frame.function == "run" and frame.file.endswith("/futures/thread.py")
+
+
+def find_joined_process(stack: "Stack") -> "int | None":
+    """Return the PID of the multiprocessing child that a thread is joining."""
+    return flodl_snapshot.read_number(stack.find("join", "/multiprocessing/process.py"), "self", "_popen", "pid")
 
 
 def is_exiting() -> bool:
@@ -138,21 +125,28 @@ def is_exiting() -> bool:
     return getattr(sys.modules.get("threading"), "_SHUTTING_DOWN", False)
 
 
-def _is_compiler(frame: "FrameType") -> bool:
-    function = frame.f_code.co_name
-    file = frame.f_code.co_filename
-    return file.endswith(COMPILER_FUNCTIONS.get(function, ())) or file.endswith(COMPILER_FILES)
+def is_in_debugger(stack: "Stack") -> bool:
+    return any((frame.function, frame.file.rpartition("/")[2]) in DEBUGGER_FRAMES for frame in stack)
 
 
-def is_compiling() -> bool:
-    """Return whether any thread is compiling. On a GPU, the backward pass does not run in the main thread."""
-    return any(_is_compiler(frame) for thread in sys._current_frames() for frame in list_frames(thread))
+def is_importing_library(stack: "Stack") -> bool:
+    modules = [frame.file for frame in stack if frame.function == "<module>"]
+    # The outermost module is the program, which may be installed too.
+    return any("-packages/" in file for file in modules[:-1])
 
 
-def _is_waiting_for_build(frames: "list[FrameType]") -> bool:
-    files = [frame.f_code.co_filename for frame in frames]
-    has_lock_frame = any("/filelock/" in file or file.endswith("/file_baton.py") for file in files)
-    return has_lock_frame and any(map(_is_compiler, frames))
+def _is_compiler(frame: "Frame") -> bool:
+    return frame.file.endswith(COMPILER_FUNCTIONS.get(frame.function, ())) or frame.file.endswith(COMPILER_FILES)
+
+
+def may_be_compiling(snapshot: "Snapshot") -> bool:
+    """Return whether any thread may be compiling. On a GPU, the backward pass does not run in the main thread."""
+    return not snapshot.is_complete or any(_is_compiler(frame) for stack in snapshot for frame in stack)
+
+
+def _is_waiting_for_build(stack: "Stack") -> bool:
+    has_lock_frame = any("/filelock/" in frame.file or frame.file.endswith("/file_baton.py") for frame in stack)
+    return has_lock_frame and any(map(_is_compiler, stack))
 
 
 class ActivityMeter:
@@ -164,16 +158,15 @@ class ActivityMeter:
         self._thread_secs = 0.0
         self._process_secs = 0.0
 
-    def poll(self) -> bool:
+    def poll(self, stack: "Stack") -> bool:
         """Return whether the main thread has moved or written output, or the rank has computed, since the last call."""
-        frames = list_frames(self._thread)
-        if _is_waiting_for_build(frames):
+        if _is_waiting_for_build(stack):
             # Polling a lock file uses CPU time, and a stale lock is never released.
             return False
         position = self._position
         thread_secs = self._thread_secs
         process_secs = self._process_secs
-        self._position = format_frames(frames), self._read_written_bytes()
+        self._position = format_frames(stack), self._read_written_bytes()
         self._process_secs = time.process_time()
         if hasattr(time, "pthread_getcpuclockid"):
             self._thread_secs = time.clock_gettime(time.pthread_getcpuclockid(self._thread))

@@ -2,17 +2,31 @@
 
 import os
 import sys
+from _operator import itemgetter, methodcaller
+from _weakref import ref
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from types import FrameType
     from typing import Any
 
+    from flodl_tw.agent.rank_site.flodl_stacks import Stack
+if TYPE_CHECKING or __package__:
+    from flodl_tw.agent.rank_site import flodl_snapshot
+else:
+    import flodl_snapshot
+
 BUFFER_VARIABLE = "TORCH_NCCL_TRACE_BUFFER_SIZE"
-RECORDERS: "tuple[tuple[str, tuple[str, ...]], ...]" = (("_dump_fr_trace", ("nccl2",)), ("_dump_nccl_trace", ()))
+RECORDERS: "tuple[tuple[str, tuple[str, ...]], ...]" = (
+    ("_dump_fr_trace", ("nccl2",)),
+    ("_dump_nccl_trace", ()),
+    ("_dump_fr_trace", ("nccl-lazy",)),
+)
 """The dump function of each NCCL backend's flight recorder, and its last arguments."""
 UNIFORM_COLLECTIVES = ("all_reduce", "broadcast", "reduce", "_all_gather_base", "_reduce_scatter_base", "all_gather")
 """The collectives whose input has the same size and type on every rank."""
+LAZY_BACKEND = "ProcessGroupNCCLLazy"
+"""It has no counter, so only the flight recorder's hook shows its progress."""
+STORE_FUNCTION = "_create_c10d_store"
 
 
 def enable_recorder() -> None:
@@ -29,28 +43,53 @@ def enable_recorder() -> None:
 
 
 def read_groups() -> "tuple[list[str], bool]":
-    """Return each process group's name and number of collectives, and whether any group runs them on a GPU."""
+    """Return each process group's name and number of collectives, and whether any group runs them on a GPU.
+
+    Raise an exception if the progress of any group cannot be read.
+    """
     world: Any = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
     fields = []
     has_device = False
-    for group, name in list(world.pg_names.items()) if world else ():
+    lazy_groups = set()
+    # torch releases the GIL in these calls. Hold one group at a time, so that the program can free the others.
+    for reference in list(map(ref, list(world.pg_names))) if world else ():
+        group: Any = reference()
+        name = world.pg_names.get(group)
         backend_name = str(getattr(world, "pg_map", {}).get(group, [""])[0])
-        if backend_name == "fake":
+        if name is None or backend_name == "fake":
             continue
         # Disjoint groups can share a name, so add the first member.
         first = next(iter(world.pg_group_ranks.get(group, ())), 0)
-        # A group reports only its default backend, which misses half of "cpu:gloo,cuda:nccl".
-        backends = {group._get_backend(device) for device in group._device_types} or {group}
-        total = 0
-        for backend in backends:
-            count = backend._get_sequence_number_for_group()
-            # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps the backend.
-            is_device = "CCL" in type(getattr(backend, "wrapped_pg", backend)).__name__
-            if is_device and not has_device:
+        has_hook = group in getattr(world, "pg_flight_recorder_hooks", ())
+        backends = _read_backends(group, has_hook=has_hook)
+        del group
+        for kind, count in backends:
+            if kind == LAZY_BACKEND and has_hook:
+                lazy_groups.add(name)
+            if "CCL" in kind and not has_device:
                 has_device = count > 0 or len(backends) == 1 or bool(_read_recorders())
-            total += count
-        fields += [f"{name}/{first}", str(total)]
+        fields += [f"{name}/{first}", str(sum(count for _, count in backends))]
+    if lazy_groups and not lazy_groups.issubset(_list_lazy_groups()):
+        raise LookupError("the flight recorder does not record every nccl-lazy group")
     return fields, has_device
+
+
+def _read_backends(group: "Any", *, has_hook: bool) -> "list[tuple[str, int]]":
+    """Return the class name and the number of collectives of each of a group's backends."""
+    counts = []
+    # A group reports only its default backend, which misses half of "cpu:gloo,cuda:nccl".
+    for backend in {group._get_backend(device) for device in group._device_types} or {group}:
+        # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps the backend.
+        kind = type(getattr(backend, "wrapped_pg", backend)).__name__
+        uses_recorder = kind == LAZY_BACKEND and has_hook
+        counts.append((kind, 0 if uses_recorder else backend._get_sequence_number_for_group()))
+    return counts
+
+
+def _list_lazy_groups() -> "list[str]":
+    """Return the names of the groups that the flight recorder of nccl-lazy knows."""
+    dump = _get_binding("_dump_fr_trace_json")(False, False, "nccl-lazy")
+    return list(sys.modules["json"].loads(dump)["pg_config"])
 
 
 def _get_binding(name: str) -> "Any":
@@ -75,8 +114,12 @@ def read_operations() -> "tuple[list[object], bool]":
     """Return each group's last enqueued operation, including sends and receives, and whether any is unfinished."""
     groups = [group for _, _, status in _read_recorders() for group in status.values()]
     enqueued: list[object] = [group.get("last_enqueued_collective") for group in groups]
+    return enqueued, any(map(_has_unfinished, groups))
+
+
+def _has_unfinished(group: "dict[str, str]") -> bool:
     # torch 2.6 numbers sends and collectives separately, so a later operation can have a lower number.
-    return enqueued, enqueued != [group.get("last_completed_collective") for group in groups]
+    return group.get("last_enqueued_collective") != group.get("last_completed_collective")
 
 
 def read_oldest_collective() -> "list[str]":
@@ -84,34 +127,48 @@ def read_oldest_collective() -> "list[str]":
 
     Reading the entries queries their CUDA events while holding the GIL, so this is only for a deadlocked world.
     """
-    for name, arguments, _ in _read_recorders():
-        entries = sys.modules["json"].loads(_get_binding(name + "_json")(True, True, *arguments)).get("entries")
+    for name, arguments, status in _read_recorders():
+        entries = sys.modules["json"].loads(_get_binding(name + "_json")(True, True, *arguments)).get("entries", [])
+        if name == "_dump_fr_trace":
+            entries = [entry for entry in entries if not _is_abandoned(entry, status)]
         # The ranks of a group do not number sends and receives alike, and those may be batched as "coalesced".
         if not entries or entries[0]["is_p2p"] or "coalesced" in entries[0]["profiling_name"]:
             continue
         oldest = entries[0]
         world = sys.modules["torch.distributed.distributed_c10d"]._world
-        for group, group_name in list(world.pg_names.items()):
+        for group, group_name in world.pg_names.copy().items():
             if group_name == oldest["process_group"][0]:
                 ranks = list(world.pg_group_ranks[group])
                 identity = f"{group_name}/{ranks[0]}/{oldest['collective_seq_id']}"
-                return [identity, str(len(ranks)), _describe(oldest), *_list_members(group)]
+                return [identity, str(len(ranks)), _describe(oldest), *_list_members(flodl_snapshot.identify(group))]
     return []
 
 
-def find_awaited_group(frames: "list[FrameType]") -> "list[str]":
+def _is_abandoned(entry: "dict[str, Any]", status: "dict[str, dict[str, str]]") -> bool:
+    """Return whether a later operation of the group has completed. A call that raised stays unfinished forever."""
+    last_completed = status.get(str(entry["pg_id"]), {}).get("last_completed_collective", -1)
+    return int(entry["op_id"]) < int(last_completed)
+
+
+def find_awaited_group(stack: "Stack") -> "list[str]":
     """Return the members of the process group in whose blocking call a thread is, or nothing."""
-    if not frames or not frames[0].f_code.co_filename.endswith("/torch/distributed/distributed_c10d.py"):
+    if not stack or not stack[0].file.endswith("/torch/distributed/distributed_c10d.py"):
         return []
-    return _list_members(frames[0].f_locals.get("group"))
+    # Functions such as all_gather_object and destroy_process_group loop over tensors or groups, and discard them.
+    discards_objects = any(word in stack[0].function for word in ("object", "group", "<"))
+    if discards_objects and flodl_snapshot.COPIES_VARIABLES:
+        return []
+    return _list_members(flodl_snapshot.read_number(stack[0], "group", flodl_snapshot.identify))
 
 
-def _list_members(group: object) -> "list[str]":
+def _list_members(group_id: "int | None") -> "list[str]":
     """Return a group's global ranks, ``all`` if it spans the world, or nothing if it is unknown."""
+    if group_id is None:
+        return []
     world = sys.modules["torch.distributed.distributed_c10d"]._world
-    members = {id(each): ranks for each, ranks in list(world.pg_group_ranks.items())}
-    ranks = members.get(id(group), ())
-    everyone = members.get(id(getattr(world, "default_pg", None)), ())
+    members = {flodl_snapshot.identify(group): ranks for group, ranks in world.pg_group_ranks.copy().items()}
+    ranks = members.get(group_id, ())
+    everyone = members.get(flodl_snapshot.identify(getattr(world, "default_pg", None)), ())
     return ["all"] if ranks and len(ranks) == len(everyone) else list(map(str, ranks))
 
 
@@ -128,7 +185,10 @@ def _describe(entry: "dict[str, Any]") -> str:
 
 def dump_recorder(rank: str) -> str:
     """Write the flight recorder's entries in torch's format. Return the path, or "" if there are none."""
-    for name, arguments, _ in _read_recorders():
+    recorders = _read_recorders()
+    # torch's file holds one recorder, so prefer one that shows the hang.
+    blocked = [recorder for recorder in recorders if any(map(_has_unfinished, recorder[2].values()))]
+    for name, arguments, _ in blocked or recorders:
         cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
         prefix = os.environ.get("TORCH_FR_DUMP_TEMP_FILE") or os.environ.get("TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
         path = os.path.abspath((prefix or os.path.join(cache, "torch", "comm_lib_trace_rank_")) + rank)
@@ -141,38 +201,37 @@ def dump_recorder(rank: str) -> str:
     return ""
 
 
-def find_loader_frame(frames: "list[FrameType]", function: str) -> "FrameType | None":
-    calls = (frame for frame in frames if frame.f_code.co_name == function)
-    return next((frame for frame in calls if frame.f_code.co_filename.endswith("dataloader.py")), None)
+def is_starting_loader(stack: "Stack") -> bool:
+    return stack.find("__init__", "dataloader.py") is not None
 
 
-def find_awaited_worker(frames: "list[FrameType]") -> int:
-    """Return the PID of the DataLoader worker whose batch a thread is waiting for, or 0."""
-    frame = find_loader_frame(frames, "_get_data")
-    if frame is None:
-        return 0
-    loader = frame.f_locals["self"]
-    return int(loader._workers[loader._task_info[loader._rcvd_idx][0]].pid)
+def find_awaited_worker(stack: "Stack") -> "int | None":
+    """Return the PID of the DataLoader worker whose batch a thread is waiting for."""
+    frame = stack.find("_get_data", "dataloader.py")
+    # A program's own file can have this name too, and its variables must not be read.
+    if frame is None or not ("-packages/" in frame.file or frame.file.endswith("/torch/utils/data/dataloader.py")):
+        return None
+    batch = flodl_snapshot.read_number(frame, "self", "_rcvd_idx")
+    worker = flodl_snapshot.read_number(frame, "self", "_task_info", methodcaller("get", batch), itemgetter(0))
+    if worker is None:
+        return None
+    return flodl_snapshot.read_number(frame, "self", "_workers", itemgetter(worker), "_popen", "pid")
 
 
-def find_checkpoint_process(frames: "list[FrameType]") -> int:
-    """Return the PID of the process in which ``async_save`` is writing a checkpoint for a thread, or 0."""
-    for frame in frames:
-        if frame.f_code.co_name == "save" and frame.f_code.co_filename.endswith("/_async_process_executor.py"):
-            return int(frame.f_locals["self"]._save_process.pid)
-    return 0
+def find_checkpoint_process(stack: "Stack") -> "int | None":
+    """Return the PID of the process in which ``async_save`` is writing a checkpoint for a thread."""
+    frame = stack.find("save", "/_async_process_executor.py")
+    return flodl_snapshot.read_number(frame, "self", "_save_process", "_popen", "pid")
 
 
-def find_awaited_store(frames: "list[FrameType]") -> "list[str]":
+def find_awaited_store(stack: "Stack", variables: "dict[str, object]") -> "list[str]":
     """Return the store that a thread is connecting to, if it expects its launcher to serve it.
 
-    The fields are the host, the port, and ``env`` if they come from MASTER_ADDR and MASTER_PORT.
+    ``variables`` are those of STORE_FUNCTION. The fields are the host, the port, and ``env`` if they come from
+    MASTER_ADDR and MASTER_PORT.
     """
-    if not frames or frames[0].f_code.co_name != "_create_c10d_store":
+    # torch sets start_daemon only if rank 0 serves the store.
+    if "port" not in variables or "start_daemon" in variables:
         return []
-    names = frames[0].f_locals
-    # torch sets this variable only if rank 0 serves the store.
-    if "start_daemon" in names:
-        return []
-    is_from_environment = any(frame.f_code.co_name == "_env_rendezvous_handler" for frame in frames)
-    return [str(names.get("hostname")), str(names.get("port")), "env" if is_from_environment else "url"]
+    source = "env" if stack.find("_env_rendezvous_handler") else "url"
+    return [str(variables.get("hostname")), str(variables["port"]), source]

@@ -1,22 +1,21 @@
-"""The probe's detection of compilers, with stand-ins. ``tests/real/frameworks`` builds a real extension."""
+"""What the probe concludes from stacks, with stand-ins. ``tests/real/frameworks`` builds a real extension."""
 
 import sys
 import threading
-from types import SimpleNamespace, TracebackType
+from concurrent.futures import ThreadPoolExecutor
+from types import TracebackType
 from unittest import TestCase
 from unittest.mock import patch
 
-from flodl_tw.agent.rank_site.flodl_threads import ActivityMeter, find_awaited_thread, is_compiling, read_handled
+from flodl_tw.agent.rank_site import flodl_snapshot
+from flodl_tw.agent.rank_site.flodl_snapshot import read_own_stack, take_snapshot
+from flodl_tw.agent.rank_site.flodl_stacks import Snapshot, format_frame
+from flodl_tw.agent.rank_site.flodl_threads import ActivityMeter, find_awaited_thread, may_be_compiling, read_handled
+from tests.support.library_frames import call_from
 
 
-def call_from(frames, callback):
-    """Call ``callback`` inside stand-ins for library functions. Each is ``FILE:FUNCTION``, outermost first."""
-    if not frames:
-        return callback()
-    file, function = frames[0].split(":")
-    namespace = {"inner": lambda: call_from(frames[1:], callback)}
-    exec(compile(f"def {function}(): return inner()", f"/site-packages/{file}", "exec"), namespace)
-    return namespace[function]()
+def is_compiling():
+    return may_be_compiling(take_snapshot())
 
 
 class CompilerTests(TestCase):
@@ -58,7 +57,8 @@ class CompilerTests(TestCase):
             (["filelock/_api.py:acquire"], True),
         ):
             # A new meter finds the thread at a new position.
-            self.assertEqual(call_from(frames, ActivityMeter(threading.get_ident()).poll), is_active, frames)
+            meter = ActivityMeter(threading.get_ident())
+            self.assertEqual(meter.poll(call_from(frames, read_own_stack)), is_active, frames)
 
 
 class ExitTests(TestCase):
@@ -77,12 +77,35 @@ class ExitTests(TestCase):
         threading.Thread(target=beat, daemon=True).start()
         threading.Thread(target=upload, daemon=False).start()
         started.wait()
-        shutdown = SimpleNamespace(
-            f_code=SimpleNamespace(co_name="_shutdown", co_filename="/threading.py"), f_back=None
-        )
+        texts = {stack.thread: [frame.text for frame in stack] for stack in take_snapshot()}
         main = threading.get_ident()
-        with patch("sys._current_frames", return_value=sys._current_frames() | {main: shutdown}):
-            self.assertIn("upload", [frame.f_code.co_name for frame in find_awaited_thread(main)])
+        texts[main] = [format_frame("_shutdown", "/threading.py", 1)]
+        self.assertIn("upload", [frame.function for frame in find_awaited_thread(Snapshot(texts), main)])
+
+
+class FutureTests(TestCase):
+    def setUp(self):
+        self.pool = ThreadPoolExecutor(3)
+        self.addCleanup(self.pool.shutdown)
+        self.released = threading.Event()
+        self.addCleanup(self.released.set)
+
+    def submit(self, name, function):
+        started = threading.Event()
+        future = self.pool.submit(call_from, [f"tasks.py:{name}"], lambda: started.set() or function())
+        started.wait()
+        return future
+
+    def test_task_of_the_awaited_future_is_found_among_others(self):
+        futures = [self.submit(name, self.released.wait) for name in ("prefetch", "save", "upload")]
+        waiter = threading.Thread(target=futures[1].result)
+        waiter.start()
+        # The waiter may not have blocked yet.
+        for _ in range(10000):
+            if stack := find_awaited_thread(take_snapshot(), waiter.ident):
+                break
+            waiter.join(0.001)
+        self.assertEqual([frame.function for frame in stack if frame.file.endswith("tasks.py")], ["save"])
 
 
 class HandledExceptionTests(TestCase):
@@ -97,8 +120,7 @@ class HandledExceptionTests(TestCase):
 
     def test_nothing_is_read_outside_a_handler_or_before_python_3_10(self):
         self.assertEqual(read_handled(threading.get_ident()), [])
-        with patch.dict(vars(sys)):
-            del sys._current_exceptions
+        with patch.object(flodl_snapshot, "_current_exceptions", dict):
             self.assertEqual(self.read(OSError()), [])
 
     def test_only_the_ends_of_a_long_traceback_are_formatted(self):
@@ -106,7 +128,6 @@ class HandledExceptionTests(TestCase):
         for line in range(1, 1001):
             traceback = TracebackType(traceback, sys._getframe(), 0, line)
         with patch("flodl_tw.agent.rank_site.flodl_threads.str", wraps=str, create=True) as convert:
-            convert.__str__ = lambda _, name: name
             lines = self.read(OSError().with_traceback(traceback))[4::3]
         self.assertEqual(list(map(int, lines[:-1])), [*range(1, 65), *range(938, 1001)])
         self.assertEqual(convert.call_count, len(lines))

@@ -2,11 +2,12 @@
 
 import json
 import sys
+import weakref
 from types import SimpleNamespace
 from unittest import TestCase
 from unittest.mock import patch
 
-from flodl_tw.agent.rank_site.flodl_torch_state import read_oldest_collective, read_operations
+from flodl_tw.agent.rank_site.flodl_torch_state import read_groups, read_oldest_collective, read_operations
 
 
 def make_entry(name, sizes=(2, 4), *, is_p2p=False):
@@ -54,3 +55,66 @@ class RecorderTests(TestCase):
 
     def test_polling_never_reads_the_entries(self):
         self.assertEqual((read_operations(), self.entry_reads), ((["8"], True), 0))
+
+
+class ProcessGroupNCCLLazy:
+    _device_types = ()
+
+    def _get_sequence_number_for_group(self):
+        raise RuntimeError("Backend nccl-lazy does not yet support sequence numbers.")
+
+
+class GroupTests(TestCase):
+    def setUp(self):
+        group = ProcessGroupNCCLLazy()
+        self.world = SimpleNamespace(
+            pg_names={group: "1"}, pg_group_ranks={group: [2, 3]}, pg_flight_recorder_hooks={group: object()}
+        )
+        status = {"4": {"last_enqueued_collective": "7", "last_completed_collective": "6"}}
+        self.dump = {"pg_config": {"1": {}}, "pg_status": status}
+        bindings = SimpleNamespace(_dump_fr_trace_json=self.dump_json)
+        modules = {
+            "torch": SimpleNamespace(_C=SimpleNamespace(_distributed_c10d=bindings)),
+            "torch.distributed.distributed_c10d": SimpleNamespace(_world=self.world),
+        }
+        patcher = patch.dict(sys.modules, modules)
+        patcher.start()
+        self.addCleanup(patcher.stop)
+
+    def dump_json(self, includes_entries, only_active, backend):
+        return json.dumps(self.dump if backend == "nccl-lazy" else {"pg_status": {}})
+
+    def test_progress_of_a_lazy_group_comes_from_its_recorder(self):
+        self.assertEqual(read_groups(), (["1/2", "0"], True))
+        self.assertEqual(read_operations(), (["7"], True))
+
+    def test_lazy_group_without_a_hook_is_unreadable(self):
+        self.world.pg_flight_recorder_hooks.clear()
+        self.assertRaises(RuntimeError, read_groups)
+
+    def test_lazy_group_that_the_recorder_does_not_know_is_unreadable(self):
+        self.dump["pg_config"].clear()
+        self.assertRaises(LookupError, read_groups)
+
+    def test_collective_that_raised_is_not_the_oldest_once_a_later_one_has_completed(self):
+        self.dump["entries"] = [
+            make_entry("all_gather") | {"pg_id": 4, "op_id": 5},
+            make_entry("broadcast") | {"pg_id": 4, "op_id": 7},
+        ]
+        self.assertEqual(read_oldest_collective()[2], "broadcast of 8 x Float")
+
+    def test_program_can_free_the_groups_that_are_not_being_read(self):
+        class Group:
+            _device_types = ()
+
+            def _get_sequence_number_for_group(self):
+                if names[self] == "1":
+                    names.clear()
+                    survivors.extend(reference() is not None for reference in references)
+                return 5
+
+        names = self.world.pg_names = {Group(): name for name in "012"}
+        references = list(map(weakref.ref, names))
+        survivors = []
+        self.assertEqual(read_groups(), (["0/0", "5", "1/0", "5"], False))
+        self.assertEqual(survivors, [False, True, False])

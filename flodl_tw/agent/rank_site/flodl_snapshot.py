@@ -1,0 +1,284 @@
+"""Copies plain values out of running threads. No other module may touch their frames. Must run on Python 3.6.
+
+Nothing else may run while the probe holds a frame. If the program returned from that function, its variables would stay
+alive. Before Python 3.12, a garbage collection could also crash or deadlock the process (CPython issue 106883).
+
+Python switches threads only between bytecodes, so each read is one call into C. This loop would be unsafe::
+
+    texts = [repr(frame) for frame in sys._current_frames().values()]
+
+Instead, we describe its steps with lazy built-in iterators, and then consume them all at once::
+
+    read = _AtomicRead()
+    read.pause_collector()
+    by_thread = read.hold(_later(sys._current_frames))
+    texts = read.copy(map(repr, _flatten(map(dict.values, by_thread))))
+    read.run()  # Fills both lists, empties by_thread, and resumes the collector.
+
+A step must never run Python code, so it cannot use a lambda, a generator or a property. It also avoids ``f_code`` and
+``id``, because they call audit hooks, and filelock installs one. Run ``make stress`` after any change.
+"""
+
+import faulthandler
+import gc
+import os
+import sys
+from _operator import attrgetter, is_, is_not, itemgetter, methodcaller
+from itertools import chain, compress, islice, repeat, starmap
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from typing import Any
+if TYPE_CHECKING or __package__:
+    from flodl_tw.agent.rank_site import flodl_stacks
+else:
+    import flodl_stacks
+
+VERSION = sys.version_info[:3]
+COPIES_VARIABLES = VERSION < (3, 13)
+"""Whether reading one variable leaves a copy of all of them in the frame."""
+MAX_THRESHOLD = (1 << 31) - 1
+
+identify = object.__hash__
+"""Like ``id``, but without an audit event."""
+
+# A program could later replace these functions with Python code.
+_current_frames = sys._current_frames
+_current_exceptions = getattr(sys, "_current_exceptions", dict)
+_is_collector_enabled = gc.isenabled
+_disable_collector = gc.disable
+_enable_collector = gc.enable
+
+_has_gil = getattr(sys, "_is_gil_enabled", lambda: True)
+_flatten = chain.from_iterable
+_get_caller = attrgetter("f_back")
+_get_variables = attrgetter("f_locals")
+# Python 3.6 has no useful repr, but it has no audit hooks either.
+_OLD_FORMAT = "<frame, file {0.f_code.co_filename!r}, line {0.f_lineno}, code {0.f_code.co_name}>"
+_describe: "Callable[[Any], str]" = repr if VERSION >= (3, 7) else _OLD_FORMAT.format
+_collector_states: "list[bool]" = []
+"""During a read, whether the collector was enabled before it."""
+
+
+def _later(function: "Callable[..., Any]", *arguments: object) -> "Iterator[Any]":
+    """Return an iterator that calls a built-in function once, and yields the result."""
+    return starmap(function, (arguments,))
+
+
+class _AtomicRead:
+    """Steps that run in the order in which they were added, without a switch to another thread."""
+
+    __slots__ = ("_cleanup", "_held", "_steps")
+
+    def __init__(self) -> None:
+        self._steps: list[Iterable[Any]] = []
+        self._held: list[list[Any]] = []
+        self._cleanup: list[Iterable[Any]] = [map(list.clear, self._held)]
+
+    def copy(self, values: "Iterable[Any]") -> "list[Any]":
+        """Return a list that ``run`` fills. The values must be plain, because they outlive the read."""
+        target: list[Any] = []
+        self.extend(target, values)
+        return target
+
+    def hold(self, objects: "Iterable[Any]") -> "list[Any]":
+        """Return a list that ``run`` fills with the program's objects for later steps, and then empties."""
+        target = self.copy(objects)
+        self._held.append(target)
+        return target
+
+    def extend(self, target: "list[Any]", values: "Iterable[Any]") -> None:
+        self.call(list.extend, target, values)
+
+    def call(self, function: "Callable[..., None]", *arguments: object) -> None:
+        self._steps.append(_later(function, *arguments))
+
+    def pause_collector(self) -> None:
+        """Prevent collections in the remaining steps. Allocations start them, and from Python 3.12 on ``repr`` does."""
+        self.extend(_collector_states, _later(_is_collector_enabled))
+        self.call(_disable_collector)
+        # This makes no call if the program had disabled the collector.
+        self._cleanup.append(starmap(_enable_collector, compress(repeat(()), _collector_states)))
+        self._cleanup.append(_later(list.clear, _collector_states))
+        if (3, 12) <= VERSION < (3, 12, 3):
+            # These releases run a collection that is already due even if it is disabled (CPython issue 116604).
+            thresholds = self.copy(_later(gc.get_threshold))
+            self.call(gc.set_threshold, MAX_THRESHOLD, MAX_THRESHOLD, MAX_THRESHOLD)
+            self._cleanup.append(starmap(gc.set_threshold, thresholds))
+
+    def run(self) -> None:
+        cleanup = _flatten(self._cleanup)
+        try:
+            list(chain(*self._steps, cleanup))
+        finally:
+            list(cleanup)  # It is exhausted unless a step has failed.
+
+
+def resume_collector_in_child() -> None:
+    """Undo the pause of a read during which the process forked. Only an audit hook lets a program do that."""
+    if any(_collector_states):
+        _enable_collector()
+    _collector_states.clear()
+
+
+def _hold_frames(read: _AtomicRead, thread: "int | None") -> "tuple[list[int], list[Any]]":
+    """Return lists for the IDs and the frames of one thread or all: first the innermost frames, then their callers."""
+    # _current_frames begins by calling audit hooks, during which the program can run and would notice a pause.
+    # Only in Python 3.11 can it start a collection while it holds the interpreter's lock.
+    must_pause_first = VERSION[:2] == (3, 11)
+    if must_pause_first:
+        read.pause_collector()
+    by_thread = read.hold(_later(_current_frames))
+    if not must_pause_first:
+        read.pause_collector()
+    if thread is None:
+        threads = read.copy(_flatten(by_thread))
+        frames = read.hold(_flatten(map(dict.values, by_thread)))
+    else:
+        threads = [thread]
+        frames = read.hold(filter(None, map(dict.get, by_thread, threads)))
+    # The list grows while it is being read, until no frame has a caller.
+    read.extend(frames, filter(None, map(_get_caller, frames)))
+    return threads, frames
+
+
+def _omit_none(values: "list[Any]") -> "Iterator[Any]":
+    """Lazily omit None. ``filter`` would call the ``__bool__`` of the program's objects."""
+    return compress(values, map(is_not, values, repeat(None)))
+
+
+def _select_type(values: "list[Any]", kind: type) -> "Iterator[Any]":
+    """Lazily select the values of exactly this type. ``isinstance`` could run the program's code."""
+    return compress(values, map(is_, map(type, values), repeat(kind)))
+
+
+def take_snapshot() -> flodl_stacks.Snapshot:
+    """Return the stacks of all threads."""
+    if not _has_gil():
+        return _dump_stacks()
+    read = _AtomicRead()
+    owners, frames = _hold_frames(read, None)
+    texts = read.copy(map(_describe, frames))
+    has_caller = read.copy(map(bool, map(_get_caller, frames)))
+    read.run()
+    stacks: dict[int, list[str]] = {owner: [] for owner in owners}
+    for index, text in enumerate(texts):
+        stacks[owners[index]].append(text)
+        if has_caller[index]:
+            # This repeats the way in which the list of frames grew.
+            owners.append(owners[index])
+    return flodl_stacks.Snapshot(stacks)
+
+
+def take_snapshot_with_variables(thread: int, function: str) -> flodl_stacks.Snapshot:
+    """Return a thread's stack. If its innermost call is of ``function``, add that call's strings and integers.
+
+    The limits of ``read_number`` apply.
+    """
+    if not _has_gil():
+        return _dump_stacks()
+    read = _AtomicRead()
+    _, frames = _hold_frames(read, thread)
+    texts = read.copy(map(_describe, frames))
+    is_match = map(str.endswith, texts, [flodl_stacks.format_suffix(function)])
+    scopes = read.hold(map(dict, map(_get_variables, compress(frames, is_match))))
+    values = read.hold(_flatten(map(dict.values, scopes)))
+    is_plain = read.copy(map({str, int, bool}.__contains__, map(type, values)))
+    items = read.copy(compress(_flatten(map(dict.items, scopes)), is_plain))
+    read.run()
+    snapshot = flodl_stacks.Snapshot({thread: texts})
+    snapshot.variables.update(items)
+    return snapshot
+
+
+def read_number(frame: "flodl_stacks.Frame | None", variable: str, *path: "str | Callable[[Any], Any]") -> "int | None":
+    """Return the integer that ``path`` reaches from a variable, or None if there is none or the frame has moved on.
+
+    Each part of the path is a built-in function, or the name of an attribute that is not a property.
+
+    Before Python 3.13, the frame keeps a copy of its variables, and a second read frees those that it has replaced.
+    Pass only the frame of a library function that never discards an object with a finalizer, such as a tensor.
+    """
+    if frame is None or not _has_gil():
+        return None
+    read = _AtomicRead()
+    _, frames = _hold_frames(read, frame.thread)
+    matches = compress(frames, map(frame.text.__eq__, map(_describe, frames)))
+    values = map(methodcaller("get", variable), map(_get_variables, islice(matches, 1)))
+    for part in path:
+        if isinstance(part, str):
+            values = map(getattr, values, repeat(part), repeat(None))
+        else:
+            values = map(part, _omit_none(read.hold(values)))
+    numbers: list[int] = read.copy(_select_type(read.hold(values), int))
+    read.run()
+    return numbers[0] if numbers else None
+
+
+def read_exception(thread: int, end_frames: int) -> "tuple[str, list[str], flodl_stacks.Stack] | None":
+    """Return the type, string arguments and traceback of the exception that a thread is handling. Needs Python 3.10.
+
+    Only the descriptors of built-in types are used, because the program can override any attribute, and ``__str__``.
+    """
+    if not _has_gil():
+        return None
+    read = _AtomicRead()
+    current = map(dict.get, _later(_current_exceptions), [thread])
+    if VERSION < (3, 12):
+        read.pause_collector()
+        current = map(itemgetter(1), filter(None, current))
+    errors = read.hold(_omit_none(read.hold(current)))
+    names = read.copy(map(str.__str__, map(vars(type)["__name__"].__get__, map(type, errors))))
+    arguments = read.hold(_flatten(map(vars(BaseException)["args"].__get__, errors)))
+    messages = read.copy(_select_type(arguments, str))
+    entries = read.hold(filter(None, map(vars(BaseException)["__traceback__"].__get__, errors)))
+    read.extend(entries, filter(None, map(attrgetter("tb_next"), entries)))
+    # A cached exception's traceback grows each time that it is raised.
+    read.call(list.__delitem__, entries, slice(end_frames, -end_frames))
+    lines = read.copy(map(attrgetter("tb_lineno"), entries))
+    # There is no way to a traceback's files that does not call audit hooks.
+    codes = read.copy(map(attrgetter("tb_frame.f_code"), entries))
+    read.run()
+    if not names:
+        return None
+    texts = [flodl_stacks.format_frame(code.co_name, code.co_filename, lines[n]) for n, code in enumerate(codes)]
+    return names[0], messages, flodl_stacks.Stack(thread, texts[::-1])
+
+
+def list_threads() -> "dict[int, bool]":
+    """Return whether each thread of the threading module is a daemon. A Thread object would keep its target alive."""
+    active = getattr(sys.modules.get("threading"), "_active", {})
+    read = _AtomicRead()
+    if _has_gil():
+        read.pause_collector()
+    threads = read.hold(_flatten(map(dict.values, _later(dict.copy, active))))
+    items = read.copy(map(attrgetter("_ident", "_daemonic"), threads))
+    read.run()
+    return dict(items)
+
+
+def read_own_stack() -> flodl_stacks.Stack:
+    """Return the calling thread's stack. This needs no precautions, because its functions cannot return meanwhile."""
+    texts = []
+    frame = sys._getframe().f_back
+    while frame is not None:
+        texts.append(_describe(frame))
+        frame = frame.f_back
+    return flodl_stacks.Stack(0, texts)
+
+
+def _dump_stacks() -> flodl_stacks.Snapshot:
+    """Read the stacks without a GIL. Only faulthandler stops the other threads, and only from Python 3.14 on."""
+    unknown = flodl_stacks.Snapshot({}, is_complete=False)
+    if VERSION < (3, 14):
+        return unknown
+    try:
+        # A full pipe would block while all threads are stopped, and conda's Python lacks memfd_create.
+        descriptor = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)  # noqa: S108
+        with open(descriptor, "rb", buffering=0) as file:
+            faulthandler.dump_traceback(descriptor, all_threads=True)
+            file.seek(0)
+            return flodl_stacks.parse_dump(file.read().decode("latin-1"))
+    except OSError:
+        return unknown

@@ -1,0 +1,31 @@
+"""Only send and receive in an nccl-lazy group for 8 s. With ``hang``, rank 1 then stops sending."""
+
+import os
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+
+
+def wait_for_data():
+    time.sleep(600)
+
+
+rank = int(os.environ["RANK"])
+torch.cuda.set_device(rank)
+dist.init_process_group("nccl")
+stages = dist.new_group(backend="nccl-lazy")
+value = torch.empty(1, device="cuda")
+dist.all_reduce(value)
+for _ in range(32):
+    (dist.recv if rank else dist.send)(value, 1 - rank, group=stages)
+    value.item()
+    time.sleep(0.25)
+print("transferred", flush=True)
+if "hang" in sys.argv:
+    if rank == 1:
+        wait_for_data()
+    dist.recv(value, 1, group=stages)
+    value.item()
+os._exit(0)

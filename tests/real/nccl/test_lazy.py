@@ -1,0 +1,17 @@
+"""Hang detection with torch's nccl-lazy backend, which has no collective counter."""
+
+from tests.real.nccl import cases
+from tests.real.torch.cases import LONG
+
+
+class LazyGroupTests(cases.NcclTestCase):
+    def test_transfers_are_progress_and_a_later_hang_is_located(self):
+        command = self.run_world("-n", "2", "--hang-timeout=4", program=self.program("lazy_pipeline.py", "hang"))
+        self.assertNotEqual(command.wait(LONG), 0)
+        self.assertEqual(command.out.count(b"transferred"), 2, command.err)
+        self.assertRegex(command.err, r"(?s)rank 1 (on \S+ )?hung.*wait_for_data")
+
+    def test_rank_without_a_recorder_is_exempt(self):
+        program = ("env", "TORCH_FR_BUFFER_SIZE=0", *self.program("lazy_pipeline.py"))
+        command = self.run_world("-n", "2", "--hang-timeout=4", program=program)
+        self.assertEqual(command.wait(LONG), 0, command.err)

@@ -1,0 +1,82 @@
+"""How much the probe reads to answer a routine poll."""
+
+import sys
+import threading
+from unittest import TestCase
+from unittest.mock import patch
+
+from flodl_tw.agent.rank_site import flodl_snapshot, flodl_threads, flodl_torch_state
+from flodl_tw.agent.rank_site.flodl_probe import Probe
+from flodl_tw.agent.rank_site.flodl_stacks import Snapshot
+from flodl_tw.agent.rank_site.flodl_threads import ActivityMeter
+from tests.support.library_frames import call_from
+
+
+class UnconnectedProbe(Probe):
+    def __init__(self):
+        self._main_thread = threading.get_ident()
+        self._activity = ActivityMeter(self._main_thread)
+        self._counters = []
+        self._operations = []
+        self.sent = []
+        self._send = self.sent.append
+
+
+class PollTests(TestCase):
+    def setUp(self):
+        self.probe = UnconnectedProbe()
+        self.groups = self.replace(flodl_torch_state, "read_groups", return_value=(["0/0", "1"], True))
+        self.operations = self.replace(flodl_torch_state, "read_operations", return_value=(["1"], False))
+        self.frames = self.replace(flodl_snapshot, "_current_frames", wraps=sys._current_frames)
+        # The frames of a test runner can look like an import.
+        self.replace(flodl_threads, "is_importing_library", return_value=False)
+        self.poll()
+
+    def replace(self, module, name, **behavior):
+        patcher = patch.object(module, name, **behavior)
+        self.addCleanup(patcher.stop)
+        return patcher.start()
+
+    def poll(self):
+        """Return the kind of the reply, and the number of snapshots that it took."""
+        self.frames.reset_mock()
+        return self.probe._read_counters()[0], self.frames.call_count
+
+    def test_no_snapshot_is_taken_while_collectives_or_transfers_advance(self):
+        self.groups.return_value = ["0/0", "2"], True
+        self.assertEqual(self.poll(), ("counters", 0))
+        self.operations.return_value = ["2"], False
+        self.assertEqual(self.poll(), ("counters", 0))
+
+    def test_one_snapshot_is_taken_in_a_pause(self):
+        self.assertEqual(self.poll(), ("counters", 1))
+        self.assertEqual(call_from(["pdb.py:interaction"], self.poll), ("debugger", 1))
+        self.assertEqual(call_from(["torch/utils/file_baton.py:wait"], self.poll), ("loading", 1))
+
+    def test_one_snapshot_is_taken_without_a_group(self):
+        self.groups.return_value = [], False
+        self.assertEqual(self.poll(), ("idle", 1))
+        self.assertEqual(call_from(["pdb.py:interaction"], self.poll), ("debugger", 1))
+        self.assertEqual(call_from(["distributed_c10d.py:init_process_group"], self.poll), ("counters", 1))
+
+    def test_address_of_the_store_comes_from_the_same_snapshot(self):
+        def _create_c10d_store(hostname, port):
+            return sys._getframe()
+
+        self.groups.return_value = [], False
+        self.frames.return_value = {threading.get_ident(): _create_c10d_store("head", 80)}
+        self.assertEqual(self.poll(), ("idle", 1))
+        self.assertEqual(self.probe.sent, [["store", "head", "80", "url"]])
+
+    def test_rank_whose_frames_are_partly_hidden_may_be_compiling(self):
+        self.replace(flodl_snapshot, "_has_gil", return_value=False)
+        snapshot = Snapshot({threading.get_ident(): []}, is_complete=False)
+        self.replace(flodl_snapshot, "_dump_stacks", return_value=snapshot)
+        self.assertEqual(self.poll(), ("loading", 0))
+
+    def test_rank_whose_main_thread_is_hidden_is_unmonitored(self):
+        self.replace(flodl_snapshot, "_has_gil", return_value=False)
+        self.replace(flodl_snapshot, "VERSION", new=(3, 13, 0))
+        self.assertEqual(self.poll(), ("error", 0))
+        self.groups.return_value = [], False
+        self.assertEqual(self.poll(), ("error", 0))
