@@ -8,6 +8,8 @@ Each second has three intervals, in random order:
 
 The cost is the time's worth of steps that an interval lacks against the baseline, as a share of the second. It includes
 the agent and the controller if they compete with the ranks for cores. The control shows whether the run resolves 1%.
+
+A second job pauses with 16 threads, so that every poll reads their stacks.
 """
 
 from __future__ import annotations
@@ -31,6 +33,12 @@ from flodl_tw.agent.round.progress_reporter import REPLY_SECS
 ARMS = ("monitored", "baseline", "control")
 INTERVAL_SECS = REPLY_SECS + 0.04
 """Long enough for a poll and its report. A poll is due at the start of each wall-clock second."""
+MAX_PAUSE_SECS = 50
+
+
+def find_rank(output: Path) -> int:
+    """Return the PID of the first rank that took a step."""
+    return int(re.findall(r"process (\d+) stepped", output.read_text())[0])
 
 
 def read_probe_secs(pid: int) -> float:
@@ -69,6 +77,17 @@ def run_intervals(launcher: int, rank: int, secs: int) -> tuple[dict[str, list[f
     return starts, probe_secs
 
 
+def measure_pause(python: str, secs: int) -> float:
+    """Return the percentage of a core that one probe uses while no collective advances."""
+    with process_group() as group:
+        launcher = start_training(group, "cold", python, "paused_threads.py")
+        group.last_time(RANKS)
+        rank = find_rank(launcher.output)
+        before = read_probe_secs(rank)
+        time.sleep(secs)
+        return 100 * (read_probe_secs(rank) - before) / secs
+
+
 def count_steps(times: list[float], moment: float) -> float:
     """Return the steps completed by ``moment``, including a fraction of the current one."""
     index = bisect.bisect(times, moment)
@@ -96,7 +115,7 @@ def main() -> None:
     with process_group() as group:
         launcher = start_training(group, "cold", options.torch_python)
         group.last_time(RANKS)
-        rank = int(re.findall(r"process (\d+) stepped", launcher.output.read_text())[0])
+        rank = find_rank(launcher.output)
         starts, probe_secs = run_intervals(launcher.process.pid, rank, options.secs)
         time.sleep(1)  # Let the last interval's step finish.
         os.kill(rank, signal.SIGUSR2)
@@ -107,6 +126,8 @@ def main() -> None:
         cost, margin = estimate_cost(times, starts[arm], starts["baseline"])
         table.add(name, f"± {margin:.2f} %", OURS, round(cost, 2))
     table.add("CPU of one probe", "%", OURS, 100 * probe_secs / options.secs)
+    pause_share = measure_pause(options.torch_python, min(options.secs, MAX_PAUSE_SECS))
+    table.add("CPU of one probe in a pause, with 16 threads", "%", OURS, pause_share)
     table.print()
 
 

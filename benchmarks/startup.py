@@ -16,7 +16,7 @@ from tests.support.isolation import isolate_network
 RANKS = 2
 
 
-def start_training(group: ProcessGroup, launcher: str, python: str) -> Program:
+def start_training(group: ProcessGroup, launcher: str, python: str, program: str = "ddp_steps.py") -> Program:
     command = {
         "warm": (str(AGENT), "launch", "--warm-restart"),
         "cold": (str(AGENT), "launch"),
@@ -24,7 +24,7 @@ def start_training(group: ProcessGroup, launcher: str, python: str) -> Program:
     }[launcher]
     environ = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "PYTHON_EXEC": python, "XDG_STATE_HOME": str(group.directory)}
     flags = ("--standalone", f"--nproc-per-node={RANKS}", "--max-restarts=1")
-    return group.start(*command, *flags, str(HERE / "programs/ddp_steps.py"), env=environ)
+    return group.start(*command, *flags, str(HERE / "programs" / program), env=environ)
 
 
 def measure_startup(launcher: str, python: str) -> float:
