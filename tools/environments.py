@@ -1,7 +1,7 @@
 """Test the built wheel on conda-forge's Python: 3.10 with the lowest dependencies, and 3.15 with the newest.
 
-Both run the end-to-end tests. The lowest then runs the unit tests. The newest runs the README's ``make test`` instead,
-which includes them, and which installs the pinned dependencies.
+Both run the end-to-end tests and the tests that need no processes. The newest leaves ``tests/unit`` to the README's
+``make test``, which installs the pinned dependencies.
 
 The environments are kept in the user's cache. The tests run outside the checkout.
 
@@ -25,6 +25,8 @@ PYTHONS = {"lowest": "3.10", "newest": "3.15"}
 NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_trial_temp*", "dist", "target")
 INTEGRATION = ("loopback", "real", "system")
 """Directories of integration tests, as in ``tests/conftest.py``."""
+EMBEDDING_GUIDE = "tests/loopback/project/test_guides.py::GuideTests::test_embedding"
+"""Some of trial's ways to load a test fail only on the newest Python."""
 TIMEOUT_SECS = 3600
 
 
@@ -88,10 +90,12 @@ class Environment:
             self._run(*pytest, *arguments, **environ)
             return
         self._run(*pytest, "-rsf", "tests/real/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
+        ignored = [f"--ignore=tests/{name}" for name in INTEGRATION]
         if self._name == "newest":
+            self._run(*pytest, EMBEDDING_GUIDE, **environ)
             self._run_make_test()
-        else:
-            self._run(*pytest, "tests", *(f"--ignore=tests/{name}" for name in INTEGRATION), **environ)
+            ignored.append("--ignore=tests/unit")
+        self._run(*pytest, "tests", *ignored, **environ)
 
     def _run_make_test(self) -> None:
         """Run ``make test`` as a new user would, in a copy of the checkout that has no ``.venv``."""
