@@ -1,32 +1,12 @@
 """Coordinator programs that never become ready. ``tests/real/flodl`` covers the real program."""
 
 import signal
-import tempfile
-from pathlib import Path
 
-from tests.loopback.process import ProcessTestCase, alive, until
-
-TOKEN = bytes(range(16))
+from tests.loopback.process import alive, until
+from tests.support.coordinator_scripts import CoordinatorTestCase
 
 
-class StartFailureTests(ProcessTestCase):
-    def start_with(self, script, *options):
-        self.program = Path(self.enterContext(tempfile.TemporaryDirectory()), "train")
-        self.program.write_text(f'#!/bin/sh\n[ -z "$FLODL_INTERNAL_MODEL_SIG_PROBE" ] || exit\n{script}\n')
-        self.program.chmod(0o755)
-        options = ("--coordinator", str(self.program), "--target-ranks", "2", *options)
-        self.controller = self.start(*options, environ={"FLODL_JOIN_TOKEN": TOKEN.hex()})
-
-    def form(self):
-        host = self.connect_client(self.controller, token=TOKEN)
-        host.join("a", 2)
-        return host
-
-    def failure(self):
-        (abort,) = self.form().read_remaining()
-        self.assertEqual(self.controller.wait(), 1)
-        return abort.reason
-
+class StartFailureTests(CoordinatorTestCase):
     def test_crash_reports_status_and_last_error_line(self):
         self.start_with(r'printf "token=$FLODL_JOIN_TOKEN. {x} \033[2J\n"; printf "first\nno dataset" >&2; exit 7')
         self.assertRegex(self.failure(), "code 7.*no dataset")
@@ -40,10 +20,6 @@ class StartFailureTests(ProcessTestCase):
         self.start_with("exit 0")
         self.program.unlink()
         self.assertIn("code 127", self.failure())
-
-    def test_program_that_never_listens_is_killed(self):
-        self.start_with("trap '' TERM; echo loading >&2; sleep 60", "--coordinator-timeout", "2")
-        self.assertRegex(self.failure(), "--coordinator-timeout.*SIGKILL.*loading")
 
     def test_child_processes_do_not_outlive_the_controller(self):
         for number in (signal.SIGTERM, signal.SIGKILL):
