@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shlex
+import shutil
 import socket
 import sys
 import unittest
@@ -80,6 +81,7 @@ class OwnerTests(JobTestCase):
         self.assertIn("--job ID NAME", self.cli("exclude node-a", 2))
 
     def test_hung_home_does_not_block_the_job(self):
+        self.addCleanup(shutil.rmtree, self.jobs.get_fallback().path, ignore_errors=True)
         site = self.create_temp_dir()
         (site / "sitecustomize.py").write_text(
             "import sys, threading\n"
