@@ -1,7 +1,7 @@
 """Test the built wheel on conda-forge's Python: 3.10 with the lowest dependencies, and 3.15 with the newest.
 
-Both run the end-to-end tests and the tests that need no processes. The newest leaves ``tests/unit`` to the README's
-``make test``, which installs the pinned dependencies.
+Both run the end-to-end tests and the tests that need no processes. The newest also runs the README's ``make test``,
+which installs the pinned dependencies.
 
 The environments are kept in the user's cache. The tests run outside the checkout.
 
@@ -94,7 +94,6 @@ class Environment:
         if self._name == "newest":
             self._run(*pytest, EMBEDDING_GUIDE, **environ)
             self._run_make_test()
-            ignored.append("--ignore=tests/unit")
         self._run(*pytest, "tests", *ignored, **environ)
 
     def _run_make_test(self) -> None:
