@@ -70,6 +70,7 @@ class RedactionTests(unittest.TestCase):
             "DB_PW",
             "GH_PAT",
             "DATASET_TOKEN",
+            "TORCH_TCPSTORE_TLS_PSK",
         ):
             value = f"a\\b  {name}"
             register_secrets({name: value + "\n"})
