@@ -196,6 +196,8 @@ class Probe:
             stack = snapshot.get_stack(self._main_thread)
             if flodl_threads.is_importing_library(stack) or flodl_threads.may_be_compiling(snapshot):
                 kind = "loading"
+            if has_device and not flags["waiting"]:
+                flags["waiting"] = flodl_torch_state.has_unfinished_lazy_operation()
             # Waiting for a GPU uses CPU time too.
             if self._activity is not None and not is_unfinished:
                 flags["working"] = self._activity.poll(stack)

@@ -36,6 +36,8 @@ else:
     import flodl_stacks
 
 VERSION = sys.version_info[:3]
+IS_FREE_THREADED = "t" in sys.abiflags
+"""Such a build may enable the GIL only during an import, so its current state cannot be relied on."""
 COPIES_VARIABLES = VERSION < (3, 13)
 """Whether reading one variable leaves a copy of all of them in the frame."""
 MAX_THRESHOLD = (1 << 31) - 1
@@ -49,16 +51,17 @@ _current_exceptions = getattr(sys, "_current_exceptions", dict)
 _is_collector_enabled = gc.isenabled
 _disable_collector = gc.disable
 _enable_collector = gc.enable
+_get_thresholds = gc.get_threshold
+_set_thresholds = gc.set_threshold
 
-_has_gil = getattr(sys, "_is_gil_enabled", lambda: True)
 _flatten = chain.from_iterable
 _get_caller = attrgetter("f_back")
 _get_variables = attrgetter("f_locals")
 # Python 3.6 has no useful repr, but it has no audit hooks either.
 _OLD_FORMAT = "<frame, file {0.f_code.co_filename!r}, line {0.f_lineno}, code {0.f_code.co_name}>"
 _describe: "Callable[[Any], str]" = repr if VERSION >= (3, 7) else _OLD_FORMAT.format
-_collector_states: "list[bool]" = []
-"""During a read, whether the collector was enabled before it."""
+_saved_thresholds: "list[tuple[int, int, int]]" = []
+"""The program's thresholds, while a read has replaced them."""
 
 
 def _later(function: "Callable[..., Any]", *arguments: object) -> "Iterator[Any]":
@@ -96,16 +99,19 @@ class _AtomicRead:
 
     def pause_collector(self) -> None:
         """Prevent collections in the remaining steps. Allocations start them, and from Python 3.12 on ``repr`` does."""
-        self.extend(_collector_states, _later(_is_collector_enabled))
+        was_enabled = self.copy(_later(_is_collector_enabled))
         self.call(_disable_collector)
-        # This makes no call if the program had disabled the collector.
-        self._cleanup.append(starmap(_enable_collector, compress(repeat(()), _collector_states)))
-        self._cleanup.append(_later(list.clear, _collector_states))
-        if (3, 12) <= VERSION < (3, 12, 3):
-            # These releases run a collection that is already due even if it is disabled (CPython issue 116604).
-            thresholds = self.copy(_later(gc.get_threshold))
-            self.call(gc.set_threshold, MAX_THRESHOLD, MAX_THRESHOLD, MAX_THRESHOLD)
-            self._cleanup.append(starmap(gc.set_threshold, thresholds))
+        enable_if_it_was = starmap(_enable_collector, compress([()], was_enabled))
+        if VERSION >= (3, 13):
+            self._cleanup.append(enable_if_it_was)
+            return
+        # Earlier versions are paused through their thresholds instead. An audit hook could let the program call
+        # gc.enable, and Python 3.12.0 to 3.12.2 run a collection that is due even if the collector is disabled.
+        self.extend(_saved_thresholds, _later(_get_thresholds))
+        self.call(_set_thresholds, MAX_THRESHOLD, MAX_THRESHOLD, MAX_THRESHOLD)
+        self._steps.append(enable_if_it_was)
+        self._cleanup.append(starmap(_set_thresholds, _saved_thresholds))
+        self._cleanup.append(_later(list.clear, _saved_thresholds))
 
     def run(self) -> None:
         cleanup = _flatten(self._cleanup)
@@ -117,16 +123,15 @@ class _AtomicRead:
 
 def resume_collector_in_child() -> None:
     """Undo the pause of a read during which the process forked. Only an audit hook lets a program do that."""
-    if any(_collector_states):
-        _enable_collector()
-    _collector_states.clear()
+    if _saved_thresholds:
+        _set_thresholds(*_saved_thresholds.pop())
 
 
 def _hold_frames(read: _AtomicRead, thread: "int | None") -> "tuple[list[int], list[Any]]":
     """Return lists for the IDs and the frames of one thread or all: first the innermost frames, then their callers."""
     # _current_frames begins by calling audit hooks, during which the program can run and would notice a pause.
-    # Only in Python 3.11 can it start a collection while it holds the interpreter's lock.
-    must_pause_first = VERSION[:2] == (3, 11)
+    # Only in Python 3.11.0 to 3.11.11 can it start a collection while it holds the interpreter's lock.
+    must_pause_first = (3, 11) <= VERSION < (3, 11, 12)
     if must_pause_first:
         read.pause_collector()
     by_thread = read.hold(_later(_current_frames))
@@ -155,7 +160,7 @@ def _select_type(values: "list[Any]", kind: type) -> "Iterator[Any]":
 
 def take_snapshot() -> flodl_stacks.Snapshot:
     """Return the stacks of all threads."""
-    if not _has_gil():
+    if IS_FREE_THREADED:
         return _dump_stacks()
     read = _AtomicRead()
     owners, frames = _hold_frames(read, None)
@@ -176,7 +181,7 @@ def take_snapshot_with_variables(thread: int, function: str) -> flodl_stacks.Sna
 
     The limits of ``read_number`` apply.
     """
-    if not _has_gil():
+    if IS_FREE_THREADED:
         return _dump_stacks()
     read = _AtomicRead()
     _, frames = _hold_frames(read, thread)
@@ -200,7 +205,7 @@ def read_number(frame: "flodl_stacks.Frame | None", variable: str, *path: "str |
     Before Python 3.13, the frame keeps a copy of its variables, and a second read frees those that it has replaced.
     Pass only the frame of a library function that never discards an object with a finalizer, such as a tensor.
     """
-    if frame is None or not _has_gil():
+    if frame is None or IS_FREE_THREADED:
         return None
     read = _AtomicRead()
     _, frames = _hold_frames(read, frame.thread)
@@ -221,7 +226,7 @@ def read_exception(thread: int, end_frames: int) -> "tuple[str, list[str], flodl
 
     Only the descriptors of built-in types are used, because the program can override any attribute, and ``__str__``.
     """
-    if not _has_gil():
+    if IS_FREE_THREADED:
         return None
     read = _AtomicRead()
     current = map(dict.get, _later(_current_exceptions), [thread])
@@ -250,7 +255,7 @@ def list_threads() -> "dict[int, bool]":
     """Return whether each thread of the threading module is a daemon. A Thread object would keep its target alive."""
     active = getattr(sys.modules.get("threading"), "_active", {})
     read = _AtomicRead()
-    if _has_gil():
+    if not IS_FREE_THREADED:
         read.pause_collector()
     threads = read.hold(_flatten(map(dict.values, _later(dict.copy, active))))
     items = read.copy(map(attrgetter("_ident", "_daemonic"), threads))

@@ -48,7 +48,7 @@ class Stack:
     def get_innermost(self, count: int) -> "Stack":
         return Stack(self.thread, self._texts[:count])
 
-    def find(self, function: str, file: str = "") -> "Frame | None":
+    def find(self, function: str, file: "str | tuple[str, ...]" = "") -> "Frame | None":
         """Return the innermost call of a function in a file whose path ends with ``file``."""
         suffix = format_suffix(function)
         calls = (Frame(self.thread, text) for text in self._texts if text.endswith(suffix))

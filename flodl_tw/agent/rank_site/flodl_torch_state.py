@@ -26,6 +26,7 @@ UNIFORM_COLLECTIVES = ("all_reduce", "broadcast", "reduce", "_all_gather_base", 
 """The collectives whose input has the same size and type on every rank."""
 LAZY_BACKEND = "ProcessGroupNCCLLazy"
 """It has no counter, so only the flight recorder's hook shows its progress."""
+LOADER_FILES = ("/torch/utils/data/dataloader.py", "/torchdata/stateful_dataloader/stateful_dataloader.py")
 STORE_FUNCTION = "_create_c10d_store"
 
 
@@ -69,7 +70,7 @@ def read_groups() -> "tuple[list[str], bool]":
             if "CCL" in kind and not has_device:
                 has_device = count > 0 or len(backends) == 1 or bool(_read_recorders())
         fields += [f"{name}/{first}", str(sum(count for _, count in backends))]
-    if lazy_groups and not lazy_groups.issubset(_list_lazy_groups()):
+    if lazy_groups and not lazy_groups.issubset(_read_lazy_recorder()["pg_config"]):
         raise LookupError("the flight recorder does not record every nccl-lazy group")
     return fields, has_device
 
@@ -86,10 +87,21 @@ def _read_backends(group: "Any", *, has_hook: bool) -> "list[tuple[str, int]]":
     return counts
 
 
-def _list_lazy_groups() -> "list[str]":
-    """Return the names of the groups that the flight recorder of nccl-lazy knows."""
-    dump = _get_binding("_dump_fr_trace_json")(False, False, "nccl-lazy")
-    return list(sys.modules["json"].loads(dump)["pg_config"])
+def _read_lazy_recorder(*, includes_unfinished: bool = False) -> "Any":
+    """Return the dump of nccl-lazy's flight recorder. Its entries have no CUDA events, so none is queried."""
+    dump = _get_binding("_dump_fr_trace_json")(includes_unfinished, True, "nccl-lazy")
+    return sys.modules["json"].loads(dump)
+
+
+def has_unfinished_lazy_operation() -> bool:
+    """Return whether any operation of nccl-lazy is unfinished.
+
+    That backend has a stream for each peer, so the completion of a group's last operation does not imply the others'.
+    """
+    try:
+        return bool(_read_lazy_recorder(includes_unfinished=True).get("entries"))
+    except Exception:  # This version lacks the recorder.
+        return False
 
 
 def _get_binding(name: str) -> "Any":
@@ -207,10 +219,7 @@ def is_starting_loader(stack: "Stack") -> bool:
 
 def find_awaited_worker(stack: "Stack") -> "int | None":
     """Return the PID of the DataLoader worker whose batch a thread is waiting for."""
-    frame = stack.find("_get_data", "dataloader.py")
-    # A program's own file can have this name too, and its variables must not be read.
-    if frame is None or not ("-packages/" in frame.file or frame.file.endswith("/torch/utils/data/dataloader.py")):
-        return None
+    frame = stack.find("_get_data", LOADER_FILES)
     batch = flodl_snapshot.read_number(frame, "self", "_rcvd_idx")
     worker = flodl_snapshot.read_number(frame, "self", "_task_info", methodcaller("get", batch), itemgetter(0))
     if worker is None:

@@ -44,7 +44,7 @@ class Loader:
     def _get_data(self):
         time.sleep(600)
 '''
-exec(compile(LOADER, "/site-packages/dataloader.py", "exec"))
+exec(compile(LOADER, "/site-packages/torch/utils/data/dataloader.py", "exec"))
 thread = threading.Thread(target=read_sample)
 [
     lambda: Loader()._get_data(),

@@ -21,11 +21,11 @@ from tools.torch_env import CACHE
 PROGRAMS = Path(__file__).resolve().with_name("programs")
 WITHOUT_TORCH = (
     *("finalizers", "threads", "coroutines", "lifetimes", "handlers"),
-    *("futures", "settings", "forks", "exits", "tracers"),
+    *("futures", "settings", "toggles", "forks", "exits", "tracers"),
 )
 WITH_TORCH = ("groups", "nccl", "loaders", "compiler", "checkpoints")
-VERSIONS = (PYTHONS["lowest"], "3.11.7", PYTHONS["newest"])
-"""Python 3.11 is the most fragile before 3.11.12."""
+VERSIONS = (PYTHONS["lowest"], "3.11.7", "3.12.1", PYTHONS["newest"])
+"""Python 3.11 is the most fragile before 3.11.12, and 3.12 can collect despite ``gc.disable`` before 3.12.3."""
 MIN_REQUESTS = 100
 MAX_REQUESTS_PER_PROCESS = 5000
 """A long run restarts each program, to cover its startup and exit more often."""

@@ -2,7 +2,7 @@
 
 import sys
 import threading
-from unittest import TestCase
+from unittest import TestCase, skipIf
 from unittest.mock import patch
 
 from flodl_tw.agent.rank_site import flodl_snapshot, flodl_threads, flodl_torch_state
@@ -22,6 +22,7 @@ class UnconnectedProbe(Probe):
         self._send = self.sent.append
 
 
+@skipIf(flodl_snapshot.IS_FREE_THREADED, "needs a Python with a GIL")
 class PollTests(TestCase):
     def setUp(self):
         self.probe = UnconnectedProbe()
@@ -68,14 +69,23 @@ class PollTests(TestCase):
         self.assertEqual(self.poll(), ("idle", 1))
         self.assertEqual(self.probe.sent, [["store", "head", "80", "url"]])
 
+    def test_paused_rank_waits_if_an_earlier_lazy_operation_is_unfinished(self):
+        recorder = self.replace(flodl_torch_state, "_read_lazy_recorder", return_value={})
+        self.assertNotIn("waiting", self.probe._read_counters()[1])
+        recorder.return_value = {"entries": [{"profiling_name": "nccl-lazy:recv"}]}
+        self.assertIn("waiting", self.probe._read_counters()[1])
+        self.operations.return_value = ["2"], False
+        self.poll()
+        self.assertEqual(recorder.call_count, 2)
+
     def test_rank_whose_frames_are_partly_hidden_may_be_compiling(self):
-        self.replace(flodl_snapshot, "_has_gil", return_value=False)
+        self.replace(flodl_snapshot, "IS_FREE_THREADED", new=True)
         snapshot = Snapshot({threading.get_ident(): []}, is_complete=False)
         self.replace(flodl_snapshot, "_dump_stacks", return_value=snapshot)
         self.assertEqual(self.poll(), ("loading", 0))
 
     def test_rank_whose_main_thread_is_hidden_is_unmonitored(self):
-        self.replace(flodl_snapshot, "_has_gil", return_value=False)
+        self.replace(flodl_snapshot, "IS_FREE_THREADED", new=True)
         self.replace(flodl_snapshot, "VERSION", new=(3, 13, 0))
         self.assertEqual(self.poll(), ("error", 0))
         self.groups.return_value = [], False

@@ -6,7 +6,7 @@ import threading
 import weakref
 from operator import itemgetter, methodcaller
 from types import SimpleNamespace
-from unittest import TestCase
+from unittest import TestCase, skipIf
 from unittest.mock import patch
 
 from flodl_tw.agent.rank_site import flodl_snapshot
@@ -47,6 +47,10 @@ def read_path(value, *path):
     return read()
 
 
+def can_collect(*_):
+    return gc.isenabled() and gc.get_threshold()[0] < flodl_snapshot.MAX_THRESHOLD
+
+
 def read_everything():
     take_snapshot_with_variables(threading.get_ident(), "run")
     read_path(SimpleNamespace(items=[1]), "items", itemgetter(0))
@@ -63,6 +67,7 @@ class CollectorTestCase(TestCase):
         self.addCleanup(gc.set_threshold, *gc.get_threshold())
 
 
+@skipIf(flodl_snapshot.IS_FREE_THREADED, "needs a Python with a GIL")
 class ValueTests(TestCase):
     def test_each_thread_gets_its_own_frames_in_order(self):
         barrier = threading.Barrier(4)
@@ -108,6 +113,7 @@ class ValueTests(TestCase):
             self.assertEqual(take_snapshot_with_variables(1, self._testMethodName).variables, {})
 
 
+@skipIf(flodl_snapshot.IS_FREE_THREADED, "needs a Python with a GIL")
 class SafetyTests(CollectorTestCase):
     def test_no_step_runs_python_code_other_than_audit_hooks(self):
         def record(frame, event, argument):
@@ -137,7 +143,20 @@ class SafetyTests(CollectorTestCase):
 
     def test_collector_is_paused_while_frames_are_held(self):
         gc.enable()
-        self.assertEqual(read_path(gc, methodcaller("isenabled"), int), 0)
+        self.assertEqual(read_path(1, can_collect, int), 0)
+
+    def test_collector_is_paused_during_audit_hooks_only_where_a_collection_could_deadlock(self):
+        def observe():
+            states.append((gc.isenabled(), can_collect()))
+            return {}
+
+        states = []
+        gc.enable()
+        with patch.multiple(flodl_snapshot, _current_frames=observe, _current_exceptions=observe):
+            take_snapshot()
+            read_exception(1, 4)
+        version = sys.version_info
+        self.assertEqual(states, [(True, not (3, 11) <= version < (3, 11, 12)), (True, version >= (3, 12))])
 
     def test_collector_settings_are_restored_even_if_a_step_fails(self):
         for is_enabled in (True, False):
@@ -147,16 +166,20 @@ class SafetyTests(CollectorTestCase):
             self.assertRaises(IndexError, read_path, [], itemgetter(0))
             self.assertEqual((gc.isenabled(), gc.get_threshold()[0]), (is_enabled, 123))
 
-    def test_child_that_is_forked_during_a_read_gets_the_programs_setting(self):
-        def fork(_):
+    def test_child_that_is_forked_during_an_audit_hook_gets_the_programs_settings(self):
+        def fork():
             flodl_snapshot.resume_collector_in_child()
-            return int(gc.isenabled())
+            thresholds.append(gc.get_threshold()[0])
+            return {}
 
-        for is_enabled in (True, False):
-            (gc.enable if is_enabled else gc.disable)()
-            self.assertEqual(read_path(1, fork), is_enabled)
+        thresholds = []
+        gc.set_threshold(123)
+        with patch.object(flodl_snapshot, "_current_exceptions", fork):
+            read_exception(1, 4)
+        self.assertEqual(thresholds, [123])
 
 
+@skipIf(flodl_snapshot.IS_FREE_THREADED, "needs a Python with a GIL")
 class ReserveTests(CollectorTestCase):
     def test_released_reserve_makes_room_for_a_request(self):
         reserve = AllocationReserve()

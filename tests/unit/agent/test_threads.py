@@ -4,7 +4,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType
-from unittest import TestCase
+from unittest import TestCase, skipIf
 from unittest.mock import patch
 
 from flodl_tw.agent.rank_site import flodl_snapshot
@@ -83,6 +83,7 @@ class ExitTests(TestCase):
         self.assertIn("upload", [frame.function for frame in find_awaited_thread(Snapshot(texts), main)])
 
 
+@skipIf(flodl_snapshot.IS_FREE_THREADED, "needs a Python with a GIL")
 class FutureTests(TestCase):
     def setUp(self):
         self.pool = ThreadPoolExecutor(3)
@@ -108,6 +109,7 @@ class FutureTests(TestCase):
         self.assertEqual([frame.function for frame in stack if frame.file.endswith("tasks.py")], ["save"])
 
 
+@skipIf(flodl_snapshot.IS_FREE_THREADED, "needs a Python with a GIL")
 class HandledExceptionTests(TestCase):
     def read(self, error):
         try:

@@ -160,6 +160,20 @@ def settings():
         yield
 
 
+def toggles():
+    """Switch the collector off and on again, as timeit does."""
+    gc.set_threshold(20)
+    while True:
+        require(gc.isenabled(), "changed settings")
+        gc.disable()
+        nest(60)
+        require(not gc.isenabled(), "changed settings")
+        gc.enable()
+        del Cycle().local
+        nest_widely(35)
+        yield
+
+
 def forks():
     def run_child():
         require((gc.isenabled(), gc.get_threshold()) == expected, "changed settings in a child")
@@ -222,12 +236,24 @@ def tracers():
         yield
 
 
+def audit(event, arguments, sleep=time.sleep):
+    """Let the program run during a read. filelock installs a hook too."""
+    if event == "sys._current_frames":
+        sleep(0.0001)
+
+
+def can_audit():
+    """Return False where the reference describes an effect of audit hooks that the program would notice."""
+    if NAME == "settings":
+        return sys.version_info >= (3, 12)
+    return sys.version_info >= (3, 8) and NAME not in ("handlers", "exits")
+
+
 def change_conditions(heartbeats):
     # The probe reads different things with and without a process group.
     world.pg_names = {PausedGroup(): "0"} if heartbeats % 4 else {}
-    # filelock installs such a hook. The reference describes its effect on a handled exception.
-    if heartbeats == 12 and sys.version_info >= (3, 12) and NAME not in ("handlers", "exits"):
-        sys.addaudithook(lambda *_: None)
+    if heartbeats == 30 and can_audit():
+        sys.addaudithook(audit)
 
 
 sys.modules["torch.distributed.distributed_c10d"] = SimpleNamespace(_world=world)
