@@ -29,7 +29,7 @@ TRACED := $(shell find $(addprefix tests/unit/,core channels controller coordina
 	-name 'test_*.py' ! -name 'test_*machine.py' | sort)
 BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
 
-.PHONY: unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 unit: $(VENV)/ready
 	$(PYTEST) -n auto $(UNIT)
@@ -69,7 +69,7 @@ test-fresh: $(VENV)/ready
 		$(wildcard $(foreach place,loopback/* system/* real/torch,$(patsubst %,tests/$(place)/test_%.py,launch hangs failover))) \
 		tests/loopback/launch/test_console.py tests/loopback/launch/test_node.py
 
-# `make test test-portable test-limits` from the sdist, on an imitation of someone else's machine.
+# `make test test-portable` from the sdist, on an imitation of someone else's machine.
 # Needs root, micromamba and nftables.
 test-stranger: $(VENV)/ready
 	tools/stranger.sh
@@ -85,6 +85,10 @@ simulation: $(VENV)/ready
 
 chaos: $(VENV)/ready
 	$(BIN)/python -m tests.real.chaos --runs $(or $(RUNS),200) --jobs $(or $(JOBS),8) $(if $(SEED),--seed $(SEED))
+
+# Send the probe REQUESTS requests in each of several healthy programs and Pythons. Needs micromamba and gcc.
+stress: framework-env
+	$(BIN)/python -m tests.real.stress $(if $(REQUESTS),--requests $(REQUESTS))
 
 # Firewalls and wrong interfaces, with real gloo in network namespaces.
 network: torch-env

@@ -72,13 +72,13 @@ umask 077
 environment=(env -i HOME="$scratch/home" TMPDIR="$temp" TZ=Asia/Kathmandu COLUMNS=60 PYTEST_ADDOPTS=-rsfE
     FLODL_TW_JOB=7 PET_NNODES=4 SLURM_JOB_ID=7 CUDA_VISIBLE_DEVICES=0 http_proxy=http://127.0.0.1:3128)
 setpriv --reuid 4242 --regid 4242 --clear-groups "${environment[@]}" PATH=/usr/local/bin \
-    make --keep-going test test-portable test-limits
+    make --keep-going test test-portable
 
 # Repeat the tests that check for a privilege or a program, with all programs and as root with Docker's capabilities.
 docker=$(printf ,+%s audit_write chown dac_override fowner fsetid kill mknod net_bind_service net_raw setfcap setgid \
     setpcap setuid sys_chroot)
 checks='can_run|can_change_user|require_other_user|gete?uid|shutil.which|WrapperTestCase'
-grep -rlE --include='test_*.py' "$checks" tests/{unit,loopback,system/limits} |
+grep -rlE --include='test_*.py' "$checks" tests/{unit,loopback} |
     xargs setpriv --inh-caps -all --bounding-set "-all$docker" "${environment[@]}" PATH=/usr/bin:/bin \
         .venv/bin/python -m pytest --dist loadscope -n 4
 
