@@ -67,14 +67,15 @@ class CondaEnvironmentTests(unittest.TestCase):
         specs = [call.args[0][-1] for call in self.run_command.call_args_list]
         self.assertEqual(specs, ["python=3.11", "python=3.11", "python=3.12"])
 
-    def test_newest_python_runs_make_test_instead_of_the_unit_tests(self) -> None:
+    def test_newest_python_runs_make_test_too(self) -> None:
         with mock.patch.dict(os.environ, PYTHON="python3.12", MAKEFLAGS="PYTHON=python3.12"):
             environments.Environment("newest", self.directory).test([])
         _, end_to_end, _, make, others = self.run_command.call_args_list
         python, *arguments = end_to_end.args[0]
         self.assertIn("tests/real/torch/test_end_to_end.py", arguments)
         self.assertEqual(make.args[0], ("make", "test"))
-        self.assertLessEqual({"tests", "--ignore=tests/unit"}, set(others.args[0]))
+        self.assertIn("tests", others.args[0])
+        self.assertNotIn("--ignore=tests/unit", others.args[0])
         environ = make.kwargs["env"]
         self.assertEqual(os.get_exec_path(environ)[0], str(python.parent))
         self.assertFalse(environ.get("PYTHON") or environ.get("MAKEFLAGS"))
