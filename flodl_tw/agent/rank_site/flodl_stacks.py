@@ -6,6 +6,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+MAX_DUMPED_FRAMES = 100
+"""faulthandler's limit for each thread. Some releases do not mark that they have reached it."""
+
 
 class Frame:
     """A parsed ``repr`` of a frame, such as ``<frame at 0x7f00, file 'train.py', line 12, code main>``."""
@@ -102,7 +105,8 @@ def parse_dump(dump: str) -> Snapshot:
             frames.append(format_frame(function, file, number))
         elif line.strip() == "...":
             is_truncated = True
-    return Snapshot(texts, is_complete=not is_truncated)
+    is_deep = any(len(stack) >= MAX_DUMPED_FRAMES for stack in texts.values())
+    return Snapshot(texts, is_complete=not (is_truncated or is_deep))
 
 
 def _unescape(text: str) -> str:

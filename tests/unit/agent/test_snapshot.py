@@ -203,6 +203,7 @@ class DumpTests(TestCase):
         )
 
     def test_omitted_frames_or_threads_make_the_snapshot_incomplete(self):
-        for dump in (DUMP + "  ...\n", DUMP + "\n...\n", DUMP[:-5]):
+        unmarked = DUMP + '  File "/train.py", line 1 in nest\n' * 98
+        for dump in (unmarked, DUMP + "  ...\n", DUMP + "\n...\n", DUMP[:-5]):
             snapshot = parse_dump(dump)
             self.assertEqual((snapshot.is_complete, snapshot.can_see(16), snapshot.can_see(17)), (False, True, False))
