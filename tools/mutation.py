@@ -149,8 +149,15 @@ def main():
         packages = sorted({source.parent for source in sources})
         arguments = [*(f"--cov={package}" for package in packages), "--cov-context=test", "--cov-fail-under=0"]
         command = [sys.executable, "-m", "pytest", *arguments, "--durations=0", "--durations-min=0", *options.tests]
-        output = subprocess.check_output(command, cwd=options.scratch)
-        (options.scratch / "baseline.txt").write_bytes(output)
+        baseline = subprocess.run(command, cwd=options.scratch, stdout=subprocess.PIPE, text=True)
+        if baseline.returncode:
+            shutil.rmtree(options.scratch)
+            sys.exit(f"{baseline.stdout[-2000:]}\nthe tests fail without a mutation; check their paths, or fix them")
+        (options.scratch / "baseline.txt").write_text(baseline.stdout)
+    elif not (options.scratch / "baseline.txt").exists():
+        parser.error(f"{options.scratch} is not the copy of an earlier run: name a directory that does not exist")
+    elif options.tests:
+        print(f"using the tests of the first run in {options.scratch}; for others, name a new directory")
     os.chdir(options.scratch)
     times = re.findall(r"^([0-9.]+)s call +(.*)", Path("baseline.txt").read_text(), re.MULTILINE)
     durations = {test: float(secs) for secs, test in times}
@@ -164,8 +171,8 @@ def main():
     mutants, results = list_mutants(sources, options.seed), Counter()
     numbers = options.mutants or range(min(150, len(mutants)))
     for number in numbers:
-        if number >= len(mutants):
-            parser.error(f"mutant {number} does not exist in these paths: choose a number below {len(mutants)}")
+        if not 0 <= number < len(mutants):
+            parser.error(f"mutant {number} does not exist in these paths: choose from 0 to {len(mutants) - 1}")
     selections = {number: select_tests(*mutants[number][:2], durations) for number in numbers}
     result = run_tests(sorted(set().union(*selections.values())), max(MAX_CPU_SECS, options.max_cpu_secs))
     if result != "survived":

@@ -35,7 +35,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.real.stress", description=__doc__)
     names = WITHOUT_TORCH + WITH_TORCH
     parser.add_argument("programs", nargs="*", default=names, help=f"default: {', '.join(names)}")
-    parser.add_argument("--requests", type=int, default=2000, help="for each program on each Python")
+    parser.add_argument("--requests", type=int, default=2000, help="per program and Python; default: %(default)s")
     parser.add_argument("--python", action="append", help=f"an interpreter; default: conda's {', '.join(VERSIONS)}")
     parser.add_argument("--torch-python", help="the interpreter for the programs that need torch")
     parser.add_argument("--site", type=Path, default=DIRECTORY, help="the rank_site directory of another release")
@@ -51,6 +51,8 @@ def parse_options() -> argparse.Namespace:
         parser.error(f"--site {options.site} has no probe: give the directory flodl_tw/agent/rank_site")
     if options.requests < MIN_REQUESTS:
         parser.error(f"--requests {options.requests} may omit a kind of request: use at least {MIN_REQUESTS}")
+    if options.freeze_secs <= 0:
+        parser.error(f"--freeze-secs {options.freeze_secs:g} would fail every program: use a positive number")
     if options.jobs < 1:
         parser.error(f"--jobs {options.jobs} would run nothing: use at least 1")
     return options
