@@ -19,12 +19,13 @@ _numbers = itertools.count(os.getpid() * 1009)
 _reservations: deque[socket.socket] = deque()
 
 
-def free_port() -> int:
-    """Return an unused port that no other test process is about to use."""
+def free_port(*offsets: int) -> int:
+    """Return an unused port that no other test process is about to use. The ports at ``offsets`` from it are too."""
     ports = _list_candidates()
     for number in itertools.islice(_numbers, len(ports)):
         port = ports[number % len(ports)]
-        if _reserve(port) and _is_unused(port):
+        wanted = [port + offset for offset in (0, *offsets)]
+        if all(each in PORTS and _reserve(each) and _is_unused(each) for each in wanted):
             return port
     raise AssertionError(f"every port from {ports[0]} to {ports[-1]} is in use")
 

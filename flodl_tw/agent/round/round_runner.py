@@ -22,7 +22,7 @@ from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.outcome import CLEAN, Outcome, aborted, transient
 from flodl_tw.agent.round.worker_group import WorkerGroup
 from flodl_tw.agent.settings import AgentSettings
-from flodl_tw.agent.workers.environment import OWN_STORE_PORT, find_overridden_variables
+from flodl_tw.agent.workers.environment import find_overridden_variables
 from flodl_tw.agent.workers.log_files import LogFiles
 from flodl_tw.agent.workers.processes import Children
 from flodl_tw.agent.workers.spawn import Guardian
@@ -45,6 +45,9 @@ if TYPE_CHECKING:
     from flodl_tw.agent.warm.starter import WarmStarter
 
 MAX_WAIT: Final = 1 << 31
+USER_PORTS: Final = range(1024, 1 << 16)
+STORE_TLS_PORT_OFFSET: Final = 1000
+"""From the controller's port. The next port would often be another job's controller."""
 STORE_TLS_NOTICE: Final = (
     "rank 0 serves the store on port {port}, because TORCH_TCPSTORE_TLS_* is set; every host needs these variables"
 )
@@ -222,9 +225,10 @@ class RoundRunner:
         """Return the port of rank 0's store. Several hosts must arrive at the same one without communicating."""
         if group.group_world_size == 1 and (free_port := self.hooks.choose_store_port()):
             return str(free_port)
-        port = self.environ.get("MASTER_PORT") or group.environ.get("MASTER_PORT") or OWN_STORE_PORT
-        # Scripts for torchrun often export the MASTER_PORT that they pass as --master-port.
-        return str(controller_port + 1) if port == str(controller_port) else port
+        # Only the controller's port is unique to this job. With a default port or an inherited MASTER_PORT, a rank
+        # could join another job that has the same certificate.
+        index = (controller_port + STORE_TLS_PORT_OFFSET - USER_PORTS.start) % len(USER_PORTS)
+        return str(USER_PORTS[index])
 
     def _add_store_port(self, assignment: Assignment) -> Mapping[str, str]:
         """Return the environment, with the command's choice of MASTER_PORT if no other host has to agree on it."""

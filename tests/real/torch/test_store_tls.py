@@ -2,6 +2,7 @@
 
 import unittest
 
+from flodl_tw.agent.round.round_runner import STORE_TLS_PORT_OFFSET
 from tests.real.torch.cases import ENVIRON, LONG, Newest, Oldest
 from tests.support.ports import free_port
 from tools.torch_env import IS_PYTHON_3_10
@@ -12,9 +13,10 @@ TLS_ENVIRON = ENVIRON | {"TORCH_TCPSTORE_TLS_PSK": "0123456789abcdef" * 4}
 @unittest.skipIf(IS_PYTHON_3_10, "torch 2.16 needs Python 3.11")
 class StoreTlsTests(Newest):
     def test_two_hosts_train_with_encryption_after_a_restart(self):
-        options = ("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--max-restarts=1", "--no-python")
+        port = free_port(STORE_TLS_PORT_OFFSET)
+        options = ("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{port}", "--max-restarts=1", "--no-python")
         program = self.program("store_tls.py", str(LONG), fresh=True)
-        environ = TLS_ENVIRON | {"MASTER_PORT": str(free_port())}
+        environ = TLS_ENVIRON | {"MASTER_PORT": str(port)}
         cold = self.command("launch", "--host=a", *options, *program, environ=environ)
         warm = self.command("launch", "--host=b", "--warm-restart", *options, *program, environ=environ)
         expected = [{"rank": rank, "round": 1, "sum": 3, "is_encrypted": True} for rank in (0, 1)]
