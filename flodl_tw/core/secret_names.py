@@ -45,7 +45,7 @@ _INDEX_KINDS: Final = (
 )
 """The key of one of these is an index, but its token or pass gives access to it."""
 _CREDENTIAL_NAME: Final = (
-    r"(?:password|passwd|passphrase|secret|credentials?|connection_?string|_(?:pass|pwd|auth|tls_psk)|(?:^|_)pw"
+    r"(?:password|passwd|passphrase|secret|credentials?|connection_?string|_(?:pass|pwd|auth)|(?:^|_)(?:pw|tls_psk)"
     rf"|(?:api|access|secret|private)key|(?:^|_)(?:{_CREDENTIAL_KINDS})_?(?:key|token))$"
 )
 _DATA_NAME: Final = rf"(?:^|_)(?:(?:{_DATA_KINDS})_(?:key|token|pass)|(?:{_INDEX_KINDS})_key)$"

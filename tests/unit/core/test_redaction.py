@@ -71,6 +71,7 @@ class RedactionTests(unittest.TestCase):
             "GH_PAT",
             "DATASET_TOKEN",
             "TORCH_TCPSTORE_TLS_PSK",
+            "tls_psk",
         ):
             value = f"a\\b  {name}"
             register_secrets({name: value + "\n"})
