@@ -10,6 +10,7 @@ import unittest
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -55,6 +56,15 @@ def pytest_cmdline_main(config: pytest.Config) -> Generator[None, object, object
         # A test that loops or crashes must end the suite. A new worker could run it again.
         option.maxworkerrestart = "0"
     return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> Generator[None, object, object]:
+    """Keep the time limit after a failure, because a test continues after a failed subtest."""
+    if node.config.option.usepdb:
+        return (yield)
+    with mock.patch("faulthandler.cancel_dump_traceback_later"):
+        return (yield)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -19,7 +19,7 @@ from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.messages import WorldFormed
 from flodl_tw.daemon.handover import ACTIVE_SOCKET, YES, Handover, PredecessorClient, find_predecessor
 from flodl_tw.storage.state_dir import get_lock, lock_state_dir, state_dir_path
-from tests.loopback.agents import PYTHON, AgentTestCase
+from tests.loopback.agents import PYTHON, AgentTestCase, is_stopped
 from tests.loopback.process import LOOPBACK, TWISTD, WAIT, Twistd, body_of, is_closed_by_peer, read_all, reset, until
 from tests.support.certificates import issue_certificate, read_pin, write_pair
 from tests.support.ports import free_port
@@ -190,6 +190,7 @@ class PlaintextDrainTests(DrainTestCase):
         self.launch_controller().listening()
         # 200 connections overflow the stopped controller's datagram queue.
         old.send_signal(signal.SIGSTOP)
+        until(lambda: is_stopped(old.pid), "the controller to stop")
         late = [BlockingClient(self.port) for _ in range(200)]
         for client in late:
             self.addCleanup(client.close)
@@ -273,6 +274,7 @@ class PlaintextDrainTests(DrainTestCase):
         old = self.launch_controller().listening()
         predecessor = self.request_handover()
         old.send_signal(signal.SIGSTOP)
+        until(lambda: is_stopped(old.pid), "the controller to stop")
         with mock.patch("flodl_tw.daemon.handover.REPLY_TIMEOUT_SECS", 0.1):
             for request in (predecessor.claim, self.request_handover):
                 with self.assertRaisesRegex(SettingError, "within 0.1 s"):

@@ -19,7 +19,9 @@ esac
 """Reports a version, installs nothing and, like the real venv module, keeps an existing link."""
 LOOPING_TEST = """
 import time
-def test_loop():
+def test_loop(subtests):
+    with subtests.test():
+        assert False
     print("loop", file=open("started", "a"), flush=True)
     while True:
         time.sleep(1)
