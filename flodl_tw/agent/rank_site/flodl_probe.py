@@ -51,6 +51,7 @@ class Probe:
         self._dump_signal = _signal.SIGRTMIN + 5
         self._counters: "list[str]" = []  # noqa: UP037
         self._operations: "list[object]" = []  # noqa: UP037
+        self._guard = flodl_torch_state.RecorderGuard()
         self._address = address
         self._rank = rank
         self._is_worker = is_worker
@@ -120,12 +121,14 @@ class Probe:
             return self._report_stack()
         if request == b"f":
             try:
-                return ["recorder", flodl_torch_state.dump_recorder(self._rank), ""]
+                path = flodl_torch_state.dump_recorder(self._rank) if self._guard.can_read() else ""
+                return ["recorder", path, ""]
             except Exception as error:
                 return ["recorder", "", str(error)]
         if request == b"o":
             try:
-                return ["collective", *flodl_torch_state.read_oldest_collective()]
+                fields = flodl_torch_state.read_oldest_collective() if self._guard.can_read() else []
+                return ["collective", *fields]
             except Exception:
                 return ["collective"]
         flodl_errors.limit_dump()
@@ -173,11 +176,14 @@ class Probe:
 
     def _read_counters(self) -> "list[str]":
         """Answer a routine poll. It takes one snapshot, or none if the rank has communicated since the last poll."""
-        counters, has_device = flodl_torch_state.read_groups()
+        counters, has_device = flodl_torch_state.read_groups(self._guard)
         has_new_counters = counters != self._counters
         self._counters = counters
         if not counters:
             return self._inspect_without_group()
+        if (has_device or self._operations) and not self._guard.can_read():
+            # The rank may be sending, receiving or waiting for its GPU, which only the recorder would show.
+            return ["counters", "device waiting working" + (" recorded" if self._operations else ""), *counters]
         operations, is_unfinished = flodl_torch_state.read_operations() if has_device else ([], False)
         has_new_operations = bool(operations) and operations != self._operations
         self._operations = operations
@@ -197,7 +203,7 @@ class Probe:
             if flodl_threads.is_importing_library(stack) or flodl_threads.may_be_compiling(snapshot):
                 kind = "loading"
             if has_device and not flags["waiting"]:
-                flags["waiting"] = flodl_torch_state.has_unfinished_lazy_operation()
+                flags["waiting"] = not self._guard.can_read() or flodl_torch_state.has_unfinished_lazy_operation()
             # Waiting for a GPU uses CPU time too.
             if self._activity is not None and not is_unfinished:
                 flags["working"] = self._activity.poll(stack)

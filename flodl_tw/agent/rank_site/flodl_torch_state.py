@@ -2,6 +2,7 @@
 
 import os
 import sys
+import time
 from _operator import itemgetter, methodcaller
 from _weakref import ref
 
@@ -28,6 +29,39 @@ LAZY_BACKEND = "ProcessGroupNCCLLazy"
 """It has no counter, so only the flight recorder's hook shows its progress."""
 LOADER_FILES = ("/torch/utils/data/dataloader.py", "/torchdata/stateful_dataloader/stateful_dataloader.py")
 STORE_FUNCTION = "_create_c10d_store"
+SETTLE_SECS = 0.5
+"""Less than the interval between polls, so that only the poll that finds new groups skips the recorder."""
+
+
+class RecorderGuard:
+    """Keeps the probe out of the flight recorder while process groups are being created.
+
+    torch adds a group to the recorder's maps when it is created and when it is first used, but dumps those maps
+    without its lock. A dump at that instant crashes the process. Nothing announces the first use of an older group.
+    """
+
+    def __init__(self) -> None:
+        self._groups: object = None
+        self._changed_at = 0.0
+
+    def can_read(self) -> bool:
+        world = _get_world()
+        # torch counts a group before it creates the backend.
+        groups = getattr(world, "group_count", 0), list(map(flodl_snapshot.identify, _list_groups()))
+        now = time.monotonic()
+        if groups != self._groups:
+            self._groups = groups
+            self._changed_at = now
+        return now - self._changed_at >= SETTLE_SECS
+
+
+def _get_world() -> "Any":
+    return getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+
+
+def _list_groups() -> "list[object]":
+    world = _get_world()
+    return list(world.pg_names) if world else []
 
 
 def enable_recorder() -> None:
@@ -43,17 +77,17 @@ def enable_recorder() -> None:
         return
 
 
-def read_groups() -> "tuple[list[str], bool]":
+def read_groups(guard: RecorderGuard) -> "tuple[list[str], bool]":
     """Return each process group's name and number of collectives, and whether any group runs them on a GPU.
 
     Raise an exception if the progress of any group cannot be read.
     """
-    world: Any = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    world = _get_world()
     fields = []
     has_device = False
     lazy_groups = set()
     # torch releases the GIL in these calls. Hold one group at a time, so that the program can free the others.
-    for reference in list(map(ref, list(world.pg_names))) if world else ():
+    for reference in list(map(ref, _list_groups())):
         group: Any = reference()
         name = world.pg_names.get(group)
         backend_name = str(getattr(world, "pg_map", {}).get(group, [""])[0])
@@ -68,9 +102,9 @@ def read_groups() -> "tuple[list[str], bool]":
             if kind == LAZY_BACKEND and has_hook:
                 lazy_groups.add(name)
             if "CCL" in kind and not has_device:
-                has_device = count > 0 or len(backends) == 1 or bool(_read_recorders())
+                has_device = count > 0 or len(backends) == 1 or (guard.can_read() and bool(_read_recorders()))
         fields += [f"{name}/{first}", str(sum(count for _, count in backends))]
-    if lazy_groups and not lazy_groups.issubset(_read_lazy_recorder()["pg_config"]):
+    if lazy_groups and guard.can_read() and not lazy_groups.issubset(_read_lazy_recorder()["pg_config"]):
         raise LookupError("the flight recorder does not record every nccl-lazy group")
     return fields, has_device
 
@@ -147,7 +181,7 @@ def read_oldest_collective() -> "list[str]":
         if not entries or entries[0]["is_p2p"] or "coalesced" in entries[0]["profiling_name"]:
             continue
         oldest = entries[0]
-        world = sys.modules["torch.distributed.distributed_c10d"]._world
+        world = _get_world()
         for group, group_name in world.pg_names.copy().items():
             if group_name == oldest["process_group"][0]:
                 ranks = list(world.pg_group_ranks[group])
@@ -177,7 +211,7 @@ def _list_members(group_id: "int | None") -> "list[str]":
     """Return a group's global ranks, ``all`` if it spans the world, or nothing if it is unknown."""
     if group_id is None:
         return []
-    world = sys.modules["torch.distributed.distributed_c10d"]._world
+    world = _get_world()
     members = {flodl_snapshot.identify(group): ranks for group, ranks in world.pg_group_ranks.copy().items()}
     ranks = members.get(group_id, ())
     everyone = members.get(flodl_snapshot.identify(getattr(world, "default_pg", None)), ())

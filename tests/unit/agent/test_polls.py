@@ -3,7 +3,7 @@
 import sys
 import threading
 from unittest import TestCase, skipIf
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from flodl_tw.agent.rank_site import flodl_snapshot, flodl_threads, flodl_torch_state
 from flodl_tw.agent.rank_site.flodl_probe import Probe
@@ -18,6 +18,7 @@ class UnconnectedProbe(Probe):
         self._activity = ActivityMeter(self._main_thread)
         self._counters = []
         self._operations = []
+        self._guard = Mock(can_read=lambda: True)
         self.sent = []
         self._send = self.sent.append
 
@@ -77,6 +78,12 @@ class PollTests(TestCase):
         self.operations.return_value = ["2"], False
         self.poll()
         self.assertEqual(recorder.call_count, 2)
+
+    def test_rank_counts_as_working_and_waiting_while_its_recorder_must_not_be_read(self):
+        self.probe._guard.can_read = lambda: False
+        self.operations.reset_mock()
+        self.assertEqual(self.probe._read_counters(), ["counters", "device waiting working recorded", "0/0", "1"])
+        self.operations.assert_not_called()
 
     def test_rank_whose_frames_are_partly_hidden_may_be_compiling(self):
         self.replace(flodl_snapshot, "IS_FREE_THREADED", new=True)

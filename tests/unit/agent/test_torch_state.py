@@ -7,7 +7,14 @@ from types import SimpleNamespace
 from unittest import TestCase
 from unittest.mock import patch
 
-from flodl_tw.agent.rank_site.flodl_torch_state import read_groups, read_oldest_collective, read_operations
+from flodl_tw.agent.rank_site.flodl_torch_state import (
+    RecorderGuard,
+    read_groups,
+    read_oldest_collective,
+    read_operations,
+)
+
+SETTLED = SimpleNamespace(can_read=lambda: True)
 
 
 def make_entry(name, sizes=(2, 4), *, is_p2p=False):
@@ -85,16 +92,34 @@ class GroupTests(TestCase):
         return json.dumps(self.dump if backend == "nccl-lazy" else {"pg_status": {}})
 
     def test_progress_of_a_lazy_group_comes_from_its_recorder(self):
-        self.assertEqual(read_groups(), (["1/2", "0"], True))
+        self.assertEqual(read_groups(SETTLED), (["1/2", "0"], True))
         self.assertEqual(read_operations(), (["7"], True))
+
+    def test_recorder_is_avoided_until_the_poll_after_a_change_of_groups(self):
+        guard = RecorderGuard()
+
+        def can_read_at(*times):
+            with patch("flodl_tw.agent.rank_site.flodl_torch_state.time") as clock:
+                clock.monotonic.side_effect = times
+                return [guard.can_read() for _ in times]
+
+        self.assertEqual(can_read_at(1, 1.1, 2), [False, False, True])
+        self.world.group_count = 2
+        self.assertEqual(can_read_at(3, 4), [False, True])
+        self.world.pg_names[ProcessGroupNCCLLazy()] = "2"
+        self.assertEqual(can_read_at(5, 6), [False, True])
+
+    def test_counters_are_read_without_the_recorder_while_groups_change(self):
+        self.dump.clear()
+        self.assertEqual(read_groups(RecorderGuard()), (["1/2", "0"], True))
 
     def test_lazy_group_without_a_hook_is_unreadable(self):
         self.world.pg_flight_recorder_hooks.clear()
-        self.assertRaises(RuntimeError, read_groups)
+        self.assertRaises(RuntimeError, read_groups, SETTLED)
 
     def test_lazy_group_that_the_recorder_does_not_know_is_unreadable(self):
         self.dump["pg_config"].clear()
-        self.assertRaises(LookupError, read_groups)
+        self.assertRaises(LookupError, read_groups, SETTLED)
 
     def test_collective_that_raised_is_not_the_oldest_once_a_later_one_has_completed(self):
         self.dump["entries"] = [
@@ -116,5 +141,5 @@ class GroupTests(TestCase):
         names = self.world.pg_names = {Group(): name for name in "012"}
         references = list(map(weakref.ref, names))
         survivors = []
-        self.assertEqual(read_groups(), (["0/0", "5", "1/0", "5"], False))
+        self.assertEqual(read_groups(SETTLED), (["0/0", "5", "1/0", "5"], False))
         self.assertEqual(survivors, [False, True, False])

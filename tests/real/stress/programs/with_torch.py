@@ -3,7 +3,9 @@
 import gc
 import os
 import sys
+import time
 import weakref
+from itertools import islice
 
 import torch
 import torch.distributed as dist
@@ -37,7 +39,16 @@ def groups():
 def nccl():
     torch.cuda.set_device(0)
     has_lazy = hasattr(torch._C._distributed_c10d, "ProcessGroupNCCLLazy")
-    return recreate_groups("cuda", "nccl", "nccl-lazy" if has_lazy else "nccl")
+    backend = "nccl-lazy" if has_lazy else "nccl"
+    while True:
+        yield from islice(recreate_groups("cuda", "nccl", backend), 20)
+        # The probe reads the recorder only once the groups have stopped changing.
+        init(backend)
+        for _ in range(80):
+            dist.all_reduce(torch.empty(8, device="cuda"))
+            time.sleep(0.01)
+        dist.all_reduce(torch.empty(8, device="cuda"), group=dist.new_group([0]))
+        dist.destroy_process_group()
 
 
 def loaders():

@@ -144,7 +144,8 @@ def futures():
         result = weakref.ref(pool.submit(fetch, Tensor).result())
         # The executor releases a task before it starts the next.
         pool.submit(int).result()
-        require(result() is None, "late object: a future's result")
+        # Without a GIL, Python itself can delay freeing an object that another thread created.
+        require(result() is None or "t" in sys.abiflags, "late object: a future's result")
         yield
 
 
