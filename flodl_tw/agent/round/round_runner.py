@@ -46,8 +46,8 @@ if TYPE_CHECKING:
 
 MAX_WAIT: Final = 1 << 31
 USER_PORTS: Final = range(1024, 1 << 16)
-STORE_TLS_PORT_OFFSET: Final = 1000
-"""From the controller's port. The next port would often be another job's controller."""
+STORE_TLS_PORT_OFFSET: Final = 1500
+"""From the controller's port. Other jobs' controllers are often 1 apart, or about 1000 apart under Slurm."""
 STORE_TLS_NOTICE: Final = (
     "rank 0 serves the store on port {port}, because TORCH_TCPSTORE_TLS_* is set; every host needs these variables"
 )

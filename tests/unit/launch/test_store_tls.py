@@ -72,19 +72,19 @@ class RoundTests(ClusterTestCase):
 
     def test_rank_0_serves_the_store_in_every_round(self):
         self.start_job()
-        self.assert_store("127.0.0.1", "30500")
+        self.assert_store("127.0.0.1", "31000")
         self.hosts[0].exit(1)
         self.advance(15)
         self.assertEqual([host.rounds for host in self.hosts], [[0, 1]] * 2)
-        self.assert_store("127.0.0.1", "30500")
+        self.assert_store("127.0.0.1", "31000")
 
     def test_master_port_is_ignored_because_other_jobs_can_inherit_it(self):
         self.start_job(MASTER_PORT="6000")
-        self.assert_store("127.0.0.1", "30500")
+        self.assert_store("127.0.0.1", "31000")
 
     def test_controllers_port_is_avoided(self):
         self.start_job(MASTER_PORT="29500")
-        self.assert_store("127.0.0.1", "30500")
+        self.assert_store("127.0.0.1", "31000")
 
     def test_single_host_takes_a_free_port(self):
         self.start_job("a", MASTER_PORT="6000")
