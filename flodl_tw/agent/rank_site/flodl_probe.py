@@ -52,6 +52,7 @@ class Probe:
         self._counters: "list[str]" = []  # noqa: UP037
         self._operations: "list[object]" = []  # noqa: UP037
         self._guard = flodl_torch_state.RecorderGuard()
+        self._has_skipped_recorder = False
         self._address = address
         self._rank = rank
         self._is_worker = is_worker
@@ -181,9 +182,9 @@ class Probe:
         self._counters = counters
         if not counters:
             return self._inspect_without_group()
-        if (has_device or self._operations) and not self._guard.can_read():
-            # The rank may be sending, receiving or waiting for its GPU, which only the recorder would show.
-            return ["counters", "device waiting working" + (" recorded" if self._operations else ""), *counters]
+        if has_device and not self._guard.can_read():
+            return ["counters", self._skip_recorder(), *counters]
+        self._has_skipped_recorder = False
         operations, is_unfinished = flodl_torch_state.read_operations() if has_device else ([], False)
         has_new_operations = bool(operations) and operations != self._operations
         self._operations = operations
@@ -208,6 +209,17 @@ class Probe:
             if self._activity is not None and not is_unfinished:
                 flags["working"] = self._activity.poll(stack)
         return [kind, " ".join(name for name, is_set in flags.items() if is_set), *counters]
+
+    def _skip_recorder(self) -> str:
+        """Return the flags of a rank that may be sending, receiving or waiting, which only its recorder would show."""
+        flags = ["device", "waiting"]
+        if self._operations:
+            flags.append("recorded")
+        # The next poll makes up for a single gap. Counting that as progress would let retries of new_group hide a hang.
+        if self._has_skipped_recorder:
+            flags.append("working")
+        self._has_skipped_recorder = True
+        return " ".join(flags)
 
     def _inspect_without_group(self) -> "list[str]":
         snapshot = flodl_snapshot.take_snapshot_with_variables(self._main_thread, flodl_torch_state.STORE_FUNCTION)

@@ -102,7 +102,7 @@ def read_groups(guard: RecorderGuard) -> "tuple[list[str], bool]":
             if kind == LAZY_BACKEND and has_hook:
                 lazy_groups.add(name)
             if "CCL" in kind and not has_device:
-                has_device = count > 0 or len(backends) == 1 or (guard.can_read() and bool(_read_recorders()))
+                has_device = count > 0 or len(backends) == 1 or not guard.can_read() or bool(_read_recorders())
         fields += [f"{name}/{first}", str(sum(count for _, count in backends))]
     if lazy_groups and guard.can_read() and not lazy_groups.issubset(_read_lazy_recorder()["pg_config"]):
         raise LookupError("the flight recorder does not record every nccl-lazy group")

@@ -19,6 +19,7 @@ class UnconnectedProbe(Probe):
         self._counters = []
         self._operations = []
         self._guard = Mock(can_read=lambda: True)
+        self._has_skipped_recorder = False
         self.sent = []
         self._send = self.sent.append
 
@@ -79,11 +80,18 @@ class PollTests(TestCase):
         self.poll()
         self.assertEqual(recorder.call_count, 2)
 
-    def test_rank_counts_as_working_and_waiting_while_its_recorder_must_not_be_read(self):
-        self.probe._guard.can_read = lambda: False
-        self.operations.reset_mock()
-        self.assertEqual(self.probe._read_counters(), ["counters", "device waiting working recorded", "0/0", "1"])
-        self.operations.assert_not_called()
+    def test_only_consecutive_polls_without_the_recorder_count_as_progress(self):
+        def read_flags(can_read):
+            self.probe._guard.can_read = lambda: can_read
+            self.operations.reset_mock()
+            flags = self.probe._read_counters()[1]
+            self.assertEqual(self.operations.called, can_read)
+            return flags
+
+        for _ in range(2):
+            self.assertEqual(read_flags(False), "device waiting recorded")
+            self.assertEqual(read_flags(False), "device waiting recorded working")
+            self.assertNotIn("waiting", read_flags(True))
 
     def test_rank_whose_frames_are_partly_hidden_may_be_compiling(self):
         self.replace(flodl_snapshot, "IS_FREE_THREADED", new=True)

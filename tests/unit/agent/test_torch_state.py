@@ -15,6 +15,7 @@ from flodl_tw.agent.rank_site.flodl_torch_state import (
 )
 
 SETTLED = SimpleNamespace(can_read=lambda: True)
+CHANGING = SimpleNamespace(can_read=lambda: False)
 
 
 def make_entry(name, sizes=(2, 4), *, is_p2p=False):
@@ -111,7 +112,14 @@ class GroupTests(TestCase):
 
     def test_counters_are_read_without_the_recorder_while_groups_change(self):
         self.dump.clear()
-        self.assertEqual(read_groups(RecorderGuard()), (["1/2", "0"], True))
+        self.assertEqual(read_groups(CHANGING), (["1/2", "0"], True))
+
+    def test_mixed_group_may_use_its_gpu_while_the_recorder_must_not_be_read(self):
+        self.dump["pg_status"].clear()
+        backends = [("ProcessGroupGloo", 1), ("ProcessGroupNCCL", 0)]
+        with patch("flodl_tw.agent.rank_site.flodl_torch_state._read_backends", return_value=backends):
+            self.assertFalse(read_groups(SETTLED)[1])
+            self.assertTrue(read_groups(CHANGING)[1])
 
     def test_lazy_group_without_a_hook_is_unreadable(self):
         self.world.pg_flight_recorder_hooks.clear()
