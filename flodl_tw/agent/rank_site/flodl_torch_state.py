@@ -26,7 +26,7 @@ RECORDERS: "tuple[tuple[str, tuple[str, ...]], ...]" = (
 UNIFORM_COLLECTIVES = ("all_reduce", "broadcast", "reduce", "_all_gather_base", "_reduce_scatter_base", "all_gather")
 """The collectives whose input has the same size and type on every rank."""
 LAZY_BACKEND = "ProcessGroupNCCLLazy"
-"""It has no counter, so only the flight recorder's hook shows its progress."""
+"""The class of the nccl-lazy backend, which does not count collectives. Only the flight recorder shows its progress."""
 LOADER_FILES = ("/torch/utils/data/dataloader.py", "/torchdata/stateful_dataloader/stateful_dataloader.py")
 STORE_FUNCTION = "_create_c10d_store"
 SETTLE_SECS = 0.5
@@ -37,7 +37,8 @@ class RecorderGuard:
     """Keeps the probe out of the flight recorder while process groups are being created.
 
     torch adds a group to the recorder's maps when it is created and when it is first used, but dumps those maps
-    without its lock. A dump at that instant crashes the process. Nothing announces the first use of an older group.
+    without its lock. A dump at that instant can crash the process. The guard cannot predict when an older group will
+    first be used.
     """
 
     def __init__(self) -> None:
