@@ -296,8 +296,8 @@ class Agent:
 
     async def _wait_for_orphans(self) -> None:
         """Wait for the ranks of a killed agent to exit, so that they cannot write into the next world."""
-        if self.guardian.find_orphans():
-            self.log("waiting for the ranks of a killed agent to exit before joining")
+        for pid in self.guardian.find_orphans():
+            self.log(f"waiting for the ranks of a killed agent to exit before joining; PID {pid} is stopping them")
         while self.guardian.find_orphans():
             await deferLater(self.reactor, ORPHAN_POLL_SECS)
 

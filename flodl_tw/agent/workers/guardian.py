@@ -311,10 +311,19 @@ def _is_orphan(pid: str, controller: str) -> bool:
             argv = file.read().split(b"\0")[:-1]
         if argv[-1:] != [os.fsencode(controller)] or os.fsencode(os.path.basename(__file__)) not in argv[-5]:
             return False
+        if _read_pid_namespace(pid) != _read_pid_namespace("self"):
+            # A guardian in a container knows its agent by another PID, so it would always look like an orphan.
+            return False
         state, parent = read_proc_stat(pid)[:2]
         return os.stat(f"/proc/{pid}").st_uid == os.geteuid() and state not in (b"Z", b"X") and parent != argv[-2]
     except (OSError, IndexError):
         return False
+
+
+def _read_pid_namespace(pid: str) -> str | None:
+    with suppress(OSError):
+        return os.readlink(f"/proc/{pid}/ns/pid")
+    return None
 
 
 def terminate_sessions(sessions: Sessions, grace: float) -> None:

@@ -539,6 +539,7 @@ class TestOrphans(InMemoryAgentTestCase):
         self.assertEqual(self.timers(), [ORPHAN_POLL_SECS])
         (line,) = self.sink.output
         self.assertIn("killed agent", line)
+        self.assertIn("PID 4711", line)
         NoProcess.orphans = []
         self.reactor.advance(ORPHAN_POLL_SECS)
         self.accept_hello()
