@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,6 +17,7 @@ from flodl_tw.config.failover import STORE_WARNING, read_resume_timeout
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.config.token_file import WarningCallback, load_token, token_permission_warning
 from flodl_tw.core.addresses import DEFAULT_PORT, classify, format_endpoint
+from flodl_tw.core.commands import PROXY_ENDPOINT
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.membership.world import LaunchSettings, RelaySettings, WorkerFields
@@ -85,8 +87,14 @@ class ControllerSettings:
     job: JobIdentity | None = None
     """Set by ``launch`` and ``run``. Among local clients, their controller trusts only the same user and root."""
 
+    def is_proxy(self, address: str) -> bool:
+        """Return whether connections from this IP address must start with a PROXY header."""
+        return any(ip_address(address) in network for network in self.proxies)
+
     def join_endpoint(self, host: str, port: int) -> str:
         """Return the address that hosts should join, as shown in the log and on the dashboard."""
+        if self.advertised is None and classify(host).loopback and self.is_proxy(host):
+            return PROXY_ENDPOINT
         is_wildcard = host in ("::", "0.0.0.0")  # noqa: S104
         bound = socket.gethostname() if is_wildcard else classify(host).text
         return format_endpoint(self.advertised or bound, port)

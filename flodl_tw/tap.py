@@ -28,7 +28,8 @@ from flodl_tw.core.tokens import (
     redact_token_like,
     reject_token_argument,
 )
-from flodl_tw.daemon.startup import StartupBanner, build_services, refuse_start
+from flodl_tw.daemon.banner import StartupBanner
+from flodl_tw.daemon.startup import build_services, refuse_start
 from flodl_tw.daemon.twistd_options import TWISTD_FLAGS, check_twistd_options, find_pidfile, is_twistd
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.platform import require_linux

@@ -13,8 +13,8 @@ from typing import Final
 from flodl_tw.cli.terminal import Printer, log
 from flodl_tw.config.token_file import create_token_file, read_token_file
 from flodl_tw.core.addresses import DEFAULT_PORT, format_endpoint, is_address
+from flodl_tw.core.commands import HostRequirements, format_join_commands
 from flodl_tw.core.errors import SettingError
-from flodl_tw.core.formatting import format_join_commands
 from flodl_tw.core.sanitize import format_value, make_printable
 from flodl_tw.core.tokens import format_path
 
@@ -87,7 +87,7 @@ def format_instructions(
 ) -> tuple[str, ...]:
     """Return instructions for a controller on ``host``, with its TLS files in ``directory``. Never show the token."""
     quoted_path = shlex.quote(path)
-    join, *_ = format_join_commands(format_endpoint(host, DEFAULT_PORT), True, quoted_path, pin)
+    join, *_ = format_join_commands(format_endpoint(host, DEFAULT_PORT), HostRequirements(path, pin))
     tls = ""
     if directory is not None:
         names = (shlex.quote(os.path.join(directory, name)) for name in ("controller.pem", "controller.key"))

@@ -32,13 +32,14 @@ JOIN_TIMEOUT = WINDOW.add(
     "join-timeout",
     Duration(),
     _window.join_timeout,
-    "Start after this long if there is a quorum. Does not apply with --start manual.",
+    "Start after this long if there is a quorum. Counts from startup, or with --after-run rearm from the first "
+    "host's arrival. Does not apply with --start manual.",
 )
 MAX_JOIN_TIMEOUT = WINDOW.add(
     "max-join-timeout",
     Duration(),
     _window.max_join_timeout,
-    "Fail the run if no world has formed after this long.",
+    "Fail the run if no world has formed after this long, counted like --join-timeout.",
     default_help=f"{_window.max_join_timeout}, or --join-timeout if longer",
 )
 START = WINDOW.add(
@@ -48,7 +49,10 @@ START = WINDOW.add(
     "What starts training: the rank target or join timeout (auto), flodl-tw start (manual), or either (hybrid).",
 )
 MAX_REJECTS = WINDOW.add(
-    "max-rejects", Integer(0), _window.max_rejects, "Fail if more joins than this are refused; 0 means no limit."
+    "max-rejects",
+    Integer(0),
+    _window.max_rejects,
+    "Fail if more authenticated hosts than this are refused; 0 means no limit.",
 )
 
 ELASTICITY = Group("Restarts")

@@ -12,7 +12,7 @@ from flodl_tw.core.run.settings import OnLoss
 
 MIN_RESUME_SECS: Final = 5
 STORE_WARNING: Final = (
-    "--resume-timeout: hosts need --master-addr rank0, and the store in rank 0 has no authentication or TLS; "
+    "--resume-timeout: with --master-addr rank0, the store in rank 0 has no authentication or TLS; "
     "allow only the job's hosts to reach its port (MASTER_PORT, default 29501)"
 )
 

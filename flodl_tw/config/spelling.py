@@ -11,6 +11,11 @@ _SYNONYMS: Final = {
     **dict.fromkeys(("stop", "kill", "cancel"), "abort"),
     **dict.fromkeys(("list", "ls", "ps", "history"), "jobs"),
 }
+_OPTION_SYNONYMS: Final = {
+    **dict.fromkeys(("host", "bind", "listen", "address"), "interface"),
+    **dict.fromkeys(("quorum", "min-ranks"), "min-rank-start"),
+    "world-size": "target-ranks",
+}
 
 
 def find_nearest(word: str, names: Collection[str]) -> str | None:
@@ -41,6 +46,8 @@ def suggest_option(arguments: Iterable[str], command: Command) -> str:
     names = ["help", *(option.name for option in command.options)]
     for typed in (argument.partition("=")[0].lstrip("-") for argument in arguments if argument.startswith("-")):
         word = typed.replace("_", "-")
+        if word not in names and _OPTION_SYNONYMS.get(word) in names:
+            return f"did you mean --{_OPTION_SYNONYMS[word]}?"
         owners = [name for name, other in ALL_COMMANDS.items() if any(word == item.name for item in other.options)]
         hints = [f"--{word} belongs to flodl-tw {', '.join(owners)}"] if owners and word not in names else []
         if nearest := find_nearest(word, names):

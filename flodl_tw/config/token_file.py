@@ -19,6 +19,9 @@ from flodl_tw.core.tokens import SALT_BYTES, TOKEN_VARIABLE, format_path, parse_
 
 WarningCallback = Callable[[str], None]
 IGNORE_WARNING: Final[WarningCallback] = lambda line: None  # noqa: E731
+_MISSING_HINT: Final = (
+    "check the path, copy the file from the controller's machine, or create the first with flodl-tw token"
+)
 
 
 def load_token(options: OptionReader, warn: WarningCallback = IGNORE_WARNING) -> tuple[bytes | None, str | None]:
@@ -49,7 +52,8 @@ def read_token_file(
             read_only = bool(os.fstatvfs(file.fileno()).f_flag & os.ST_RDONLY)
             raw = file.read(4096)
     except OSError as error:
-        raise SettingError(option, shown, f"cannot be read ({error.strerror})", "check the path and owner") from None
+        hint = _MISSING_HINT if isinstance(error, FileNotFoundError) else "check the path and owner"
+        raise SettingError(option, shown, f"cannot be read ({error.strerror})", hint) from None
     if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
         problem = f"other users can read the token (mode {stat.S_IMODE(status.st_mode):04o})"
         is_managed = credentials is not None and Path(path).resolve().is_relative_to(Path(credentials).resolve())

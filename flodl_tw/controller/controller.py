@@ -206,15 +206,16 @@ class Controller:
         window = self.settings.window
         # A launched job's nodes bring its size with them.
         is_launched = self.settings.required_run_id is not None
+        formation = describe_formation(window, self.settings.rounds.rank_multiple, rearms=self._rearm)
         opened = WindowOpened(
-            describe_window(window),
+            describe_window(window, rearms=self._rearm),
             window.cap_secs,
             window.start_mode.value,
             self.credentialed,
             window.min_rank_start,
             window.target_ranks,
             self.run.window.format_progress(),
-            "the world forms once the job's nodes have joined" if is_launched else describe_formation(window),
+            "the world forms once the job's nodes have joined" if is_launched else formation,
         )
         self.journal.publish(self.run.run_id, opened)
         self._update_timer()

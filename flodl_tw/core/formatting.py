@@ -81,8 +81,8 @@ def format_duration(secs: int) -> str:
 
 
 def format_timeout(secs: float) -> str:
-    """Format a timeout like the countdowns to it, keeping the fraction of a short one."""
-    return f"{secs:g} s" if secs < 60 else format_duration(round(secs))
+    """Format a timeout as ``0.5 s``, ``5 min`` or ``5 min 30 s``."""
+    return f"{secs:g} s" if secs < 60 else re.sub(" 0 [a-z]+$", "", format_duration(round(secs)))
 
 
 def format_ranges(numbers: Sequence[int]) -> str:
@@ -134,15 +134,6 @@ def describe_foreign_protocols(counts: Mapping[str, int], sources: Sequence[str]
     """Summarize the connections that used an unsupported protocol, if any."""
     summary = ", ".join(f"{protocol} {count}" for protocol, count in counts.items())
     return f"Rejected unsupported protocols: {summary}; recently from {', '.join(sources)}." if summary else ""
-
-
-def format_join_commands(endpoint: str, credentialed: bool, file: str = "FILE", pin: str = "") -> tuple[str, ...]:
-    """Return the flodl-tw and fdl join commands, without the token. A TLS ``pin`` omits fdl, which lacks TLS."""
-    token_file = f" --token-file {file}" if credentialed else ""
-    token = " --token …" if credentialed else ""
-    if pin:
-        return (f"flodl-tw join {endpoint}{token_file} --tls-pin sha256:{pin} -- PROGRAM",)
-    return f"flodl-tw join {endpoint}{token_file} -- PROGRAM", f"fdl join {endpoint} --bin PROGRAM{token}"
 
 
 def describe_kill(ranks: str, grace: float, *, has_shell: bool) -> str:

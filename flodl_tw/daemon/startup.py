@@ -5,10 +5,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-import shlex
 import signal
 import socket
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -18,13 +16,11 @@ from twisted.internet.error import ReactorNotRunning
 from twisted.internet.interfaces import IReactorCore, IReactorFDSet, IReactorTime
 from twisted.logger import Logger
 
-from flodl_tw.config.failover import STORE_WARNING
 from flodl_tw.controller.token_watcher import TokenFile, load_file_token
-from flodl_tw.core.formatting import format_join_commands
-from flodl_tw.core.membership.window_policy import Phase, StartMode, describe_start_conditions
+from flodl_tw.core.membership.window_policy import Phase
 from flodl_tw.core.run.run import RunEnd
 from flodl_tw.core.run.settings import AfterRun
-from flodl_tw.core.tokens import format_path
+from flodl_tw.daemon.banner import StartupBanner, print_to_stderr
 from flodl_tw.net import sockets
 from flodl_tw.net.resolver import use_thread_resolver
 from flodl_tw.settings import ControllerSettings
@@ -69,93 +65,8 @@ class StartRefusedError(SystemExit, Exception):
 
 def refuse_start(line: object) -> SystemExit:
     """Print an error and return the exception that exits the process."""
-    _print_to_stderr(line)
+    print_to_stderr(line)
     return StartRefusedError(line)
-
-
-def _print_to_stderr(line: object) -> None:
-    if sys.stderr is not None:
-        with contextlib.suppress(OSError):
-            print(f"flodl-controller: {line}", file=sys.stderr, flush=True)
-
-
-class StartupBanner(Service):
-    """Logs the listening address, the admission mode and the join command."""
-
-    name = "banner"
-
-    def __init__(
-        self,
-        settings: ControllerSettings,
-        bound: socket.socket,
-        server: ControllerServer,
-        token_file: TokenFile | None = None,
-    ) -> None:
-        self._settings = settings
-        self._bound = bound
-        self._server = server
-        self._token_file = token_file
-
-    def print_summary(self, log_destination: str, pidfile: str | None) -> None:
-        """Print how to use a daemon, before it forks. Standard output stays empty for scripts that capture it."""
-        source = self._settings.token_source
-        _print_to_stderr(f"listening on {sockets.format_binding(self._bound)}")
-        _print_to_stderr("hosts need no token" if source is None else f"hosts need the token in {source}")
-        _print_to_stderr(f"join with: {self._format_join_commands()[0]}")
-        if self._settings.run.rounds.resume_secs:
-            _print_to_stderr(STORE_WARNING)
-        # A restored run has already started.
-        if not self._server.controller.run.is_resumable:
-            self._print_start_conditions()
-        _print_to_stderr(f"logging to {log_destination}")
-        if pidfile is not None:
-            _print_to_stderr(f"stop with: kill $(cat {format_path(shlex.quote(pidfile))})")
-
-    def startService(self) -> None:
-        super().startService()
-        for warning in self._settings.warnings:
-            _log.warn("{warning}", warning=warning)
-        address = sockets.format_binding(self._bound)
-        capacity = self._server.capacity.max_connections
-        _log.info("listening on {where}; file limit allows {capacity} hosts", where=address, capacity=capacity)
-        source = self._settings.token_source
-        if source is None and not sockets.is_bound_to_loopback(self._bound):
-            _log.warn(
-                "--open-admission: anyone who can reach {where} can join or disrupt the run; use a trusted network",
-                where=address,
-            )
-        needs = "" if source is None else f"admission needs the token in {source}; "
-        command, *others = self._format_join_commands()
-        more = "".join(f" (or: {other})" for other in others)
-        _log.info("{needs}join with: {command}{more}", needs=needs, command=command, more=more)
-
-    def _print_start_conditions(self) -> None:
-        window = self._settings.run.window
-        _print_to_stderr(f"training starts when the world forms: {describe_start_conditions(window)}")
-        if window.start_mode is not StartMode.AUTO:
-            _print_to_stderr("the operator starts it with flodl-tw start or POST /start")
-        elif window.target_ranks is None:
-            _print_to_stderr("to start as soon as N ranks have joined, restart this controller with --target-ranks N")
-
-    def _format_join_commands(self) -> tuple[str, ...]:
-        host, port = self._bound.getsockname()[:2]
-        endpoint = self._settings.join_endpoint(host, port)
-        needs_token = self._settings.token_source is not None
-        tls = self._server.front.tls
-        pin = "" if tls is None else tls.identity.pin
-        return format_join_commands(endpoint, needs_token, self._format_token_path(), pin)
-
-    def _format_token_path(self) -> str:
-        """Return the value for ``--token-file``, or a placeholder if the token is in a variable or a cluster file."""
-        if self._token_file is not None:
-            path, load = self._token_file
-            name = os.path.basename(path)
-            can_agent_read = os.path.isfile(path) and not path.startswith(("/dev/fd/", "/dev/stdin", "/proc/"))
-            # A file that is named like a token is redacted.
-            can_show = path.isprintable() and format_path(name) == name
-            if load is load_file_token and can_agent_read and can_show:
-                return shlex.quote(path)
-        return "FILE"
 
 
 def build_services(settings: ControllerSettings, log: LogOutput | None, token_file: TokenFile | None) -> MultiService:

@@ -12,6 +12,7 @@ from importlib.resources import files
 from pathlib import PurePath
 from typing import Any, Final
 
+from flodl_tw.core.commands import HostRequirements, format_join_commands
 from flodl_tw.core.formatting import (
     ACTIVITY_NAMES,
     collapse_repeats,
@@ -20,7 +21,6 @@ from flodl_tw.core.formatting import (
     format_count,
     format_duration,
     format_fraction,
-    format_join_commands,
     format_ranks,
     pluralize,
 )
@@ -31,6 +31,7 @@ from flodl_tw.web.run_json import RunJson
 
 MAX_HOST_ROWS: Final = 500
 MAX_TEXT_CHARS: Final = 300
+_NO_REQUIREMENTS: Final = HostRequirements()
 CONTENT_SECURITY_POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'none'; "
     "frame-ancestors 'none'; base-uri 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
@@ -167,11 +168,12 @@ def _connections(run: Mapping[str, Any]) -> str:
     return dropped + (_tag("p", foreign) if foreign else "")
 
 
-def _join(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
+def _join(run: Mapping[str, Any], endpoint: str, required: HostRequirements) -> str:
     if run["job_id"] or not run["window"]["open"]:
         return ""
-    commands = format_join_commands(endpoint, run["window"]["credentialed"], pin=pin)
-    return "".join(f"<p>{_tag('code', command)}</p>" for command in commands)
+    commands = format_join_commands(endpoint, required)
+    # _tag would truncate a long command.
+    return "".join(f"<p><code>{escape(make_printable(command))}</code></p>" for command in commands)
 
 
 def _header(run: Mapping[str, Any]) -> str:
@@ -195,19 +197,19 @@ class Dashboard:
 
     def __init__(self, run_json: RunJson) -> None:
         self._run_json = run_json
-        self._cache_key = (b"", "", "")
+        self._cache_key = (b"", "", _NO_REQUIREMENTS)
         self._body = b""
 
-    def body(self, endpoint: str, pin: str = "") -> bytes:
-        """Return the HTML. ``endpoint`` and the TLS key hash ``pin`` appear in the join command."""
+    def body(self, endpoint: str, required: HostRequirements = _NO_REQUIREMENTS) -> bytes:
+        """Return the HTML. ``endpoint`` and ``required`` determine the join command."""
         document = self._run_json.body()
-        if self._cache_key[0] is not document or self._cache_key[1:] != (endpoint, pin):
-            self._cache_key = document, endpoint, pin
-            self._body = _render_page(json.loads(document), endpoint, pin).encode()
+        if self._cache_key[0] is not document or self._cache_key[1:] != (endpoint, required):
+            self._cache_key = document, endpoint, required
+            self._body = _render_page(json.loads(document), endpoint, required).encode()
         return self._body
 
 
-def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
+def _render_page(run: Mapping[str, Any], endpoint: str, required: HostRequirements) -> str:
     status = run["display_status"]
     wide = _section("troubles", "Needs attention", _diagnostics(run))
     wide += _section("phases", "Timeline by round", "") + _section("rounds", "Earlier rounds and spares", _rounds(run))
@@ -216,7 +218,7 @@ def _render_page(run: Mapping[str, Any], endpoint: str, pin: str) -> str:
         + _section("ranks", "Ranks", "")
         + _section("gpus", "GPUs", "")
         + _section("facts", "Compatibility", "")
-        + _section("join", "Join a host", _join(run, endpoint, pin))
+        + _section("join", "Join a host", _join(run, endpoint, required))
     )
     right = (
         _section("output", "Output of rank 0", "")

@@ -30,6 +30,7 @@ from flodl_tw.web.actions import abort_run, check_hello, exclude_host, include_h
 from flodl_tw.web.auth import JOB_HEADER, AuthRateLimiter, HttpError, JobIdentity, authorize
 from flodl_tw.web.event_stream import EventStream, EventStreams
 from flodl_tw.web.gpu_json import GpuJson
+from flodl_tw.web.host_requirements import find_host_requirements
 from flodl_tw.web.inspection import collect_stacks, read_logs
 from flodl_tw.web.notifier import EventNotifier
 from flodl_tw.web.page import CONTENT_SECURITY_POLICY, STATIC, Dashboard
@@ -243,10 +244,10 @@ class StatusResource:
         local = request.getHost()
         # The browser may use an address that hosts cannot reach, such as loopback or a tunnel.
         endpoint = self._join_endpoint() or format_endpoint(classify(local.host).text, local.port)
-        pin = "" if self._mux.tls is None else self._mux.tls.identity.pin
+        required = find_host_requirements(self.controller, self._mux)
         request.setHeader(b"content-security-policy", CONTENT_SECURITY_POLICY.encode())
         request.setHeader(b"x-content-type-options", b"nosniff")
-        return await respond(request, 200, self._page.body(endpoint, pin), b"text/html; charset=utf-8")
+        return await respond(request, 200, self._page.body(endpoint, required), b"text/html; charset=utf-8")
 
     @app.route("/static/<name>", methods=["GET"])
     def static(self, request: IRequest, name: str) -> Response:

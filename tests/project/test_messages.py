@@ -51,7 +51,7 @@ PRINTED_BY = {
 }
 NOT_MESSAGES = re.compile(
     r"config/(\w+_options|help):|core/close_reasons:|core/wire/refusals:RefusalCode|web/metrics:"
-    r"|cli/completion:|cli/report_html:_STYLE|cli/token:format_instructions|core/formatting:format_join_commands"
+    r"|cli/completion:|cli/report_html:_STYLE|cli/token:format_instructions|core/commands:"
 )
 """Help text, descriptions for the reference pages, CSS, and parts of shell commands."""
 IN_USE = re.compile(

@@ -137,7 +137,7 @@ class SessionRegistry:
 
     def _summarize(self, round_: Round | None) -> str:
         if round_ is None:
-            return "resumable if every host joins with FLODL_TW_MASTER_ADDR=rank0"
+            return "resumable if every host uses flodl-tw join --master-addr rank0 or FLODL_TW_MASTER_ADDR=rank0"
         return "resumable" if round_.is_resumable else f"not resumable: {self._blocker}"
 
     # SessionOwner
@@ -165,7 +165,8 @@ class SessionRegistry:
 
 def _find_blocker(run: Run, round_: Round) -> str | None:
     if unsupported := [member for member in round_.members if not isinstance(run.links[member], HostSession)]:
-        return f"{format_hosts(unsupported)} must join with a current flodl-tw agent and FLODL_TW_MASTER_ADDR=rank0"
+        option = "flodl-tw join --master-addr rank0 (or FLODL_TW_MASTER_ADDR=rank0)"
+        return f"{format_hosts(unsupported)} must join with a current {option}"
     first = next(iter(round_.members))
     if run.links[first].is_tunnelled:
         return f"{format_hosts([first])} has rank 0 but joined through flodl-tw tunnel, which hides its address"

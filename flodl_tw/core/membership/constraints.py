@@ -9,11 +9,13 @@ from functools import lru_cache
 from typing import Final, Generic, TypeVar
 
 from flodl_tw.core.sanitize import quote_name
-from flodl_tw.core.wire.messages import Hello
+from flodl_tw.core.wire.messages import SIGNATURE_BYTES, Hello
 from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
 from flodl_tw.core.wire.refusals import RefusalCode, short_id
 
 T_co = TypeVar("T_co", covariant=True)
+NO_DATASET_SIG: Final = bytes(SIGNATURE_BYTES)
+"""The signature that a host sends without ``--dataset-sig``."""
 _NVIDIA = re.compile(r"(cu|sm)[0-9]")
 _AMD = re.compile(r"(rocm|gfx)[0-9]")
 
@@ -90,7 +92,8 @@ DATASET_CONSTRAINT = Constraint(
     "dataset signature",
     RefusalCode.DATASET_MISMATCH,
     lambda offer: offer.hello.dataset_sig,
-    "all hosts need identically sharded data: rebuild or refetch it on the host that differs",
+    "pass the same flodl-tw join --dataset-sig on every host (the default is all zeros); "
+    "if a host's data differs, rebuild or refetch it",
 )
 VENDOR_CONSTRAINT = Constraint(
     "GPU vendor",
@@ -104,7 +107,8 @@ RUN_ID_CONSTRAINT = Constraint(
     "run id",
     RefusalCode.RUN_MISMATCH,
     lambda offer: offer.hello.run_id,
-    "use the same run ID on every host (torchrun: --rdzv-id; flodl: rerun fdl join to get the latest published code)",
+    "use the same run ID on every host "
+    "(flodl-tw join --run-id; torchrun: --rdzv-id; flodl: rerun fdl join to get the latest published code)",
 )
 NCCL_CONSTRAINT = Constraint(
     "NCCL version",

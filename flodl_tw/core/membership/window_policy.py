@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from enum import Enum
@@ -142,14 +143,14 @@ def format_cap(settings: WindowSettings) -> str:
     return f"{text}, scaled to {format_timeout(settings.cap_secs)}" if is_scaled else text
 
 
-def describe_window(settings: WindowSettings) -> str:
+def describe_window(settings: WindowSettings, *, rearms: bool = False) -> str:
     """Describe how long the join window stays open, as in ``open for 30 s``."""
     if settings.start_mode is StartMode.MANUAL:
         return "held for the operator's start"
-    return f"open for {format_timeout(settings.window_secs)}"
+    return f"open for {format_timeout(settings.window_secs)}" + (" from the first host's arrival" if rearms else "")
 
 
-def describe_formation(settings: WindowSettings) -> str:
+def describe_formation(settings: WindowSettings, rank_multiple: int = 1, *, rearms: bool = False) -> str:
     """Describe when the world will form, and the option that changes this."""
     mode = settings.start_mode
     target = settings.target_ranks
@@ -158,12 +159,14 @@ def describe_formation(settings: WindowSettings) -> str:
         hint = "; use flodl-tw controller --target-ranks N to start as soon as N ranks have joined"
     elif mode is StartMode.AUTO and target is not None and settings.min_rank_start < target:
         hint = f"; use flodl-tw controller --min-rank-start {target} to wait for all {target} ranks"
-    return f"the world forms {describe_start_conditions(settings)}{hint}"
+    return f"the world forms {describe_start_conditions(settings, rank_multiple, rearms=rearms)}{hint}"
 
 
-def describe_start_conditions(settings: WindowSettings) -> str:
-    """Describe when the join window closes, as in ``after 30 s with 1 or more ranks``."""
-    quorum = settings.min_rank_start
+def describe_start_conditions(settings: WindowSettings, rank_multiple: int = 1, *, rearms: bool = False) -> str:
+    """Describe when the join window closes, as in ``as soon as it has 4 ranks``."""
+    quorum = math.ceil(settings.min_rank_start / rank_multiple) * rank_multiple
+    minimum = f"at least {format_count(quorum, 'rank')}"
+    origin = "the first host joins" if rearms else "startup"
     target = settings.target_ranks
     secs = format_timeout(settings.window_secs)
     mode = settings.start_mode
@@ -171,9 +174,9 @@ def describe_start_conditions(settings: WindowSettings) -> str:
     if target is not None and mode is not StartMode.MANUAL:
         conditions.append(f"as soon as it has {format_count(target, 'rank')}")
     if mode is not StartMode.AUTO:
-        conditions.append(f"at the operator's start with {quorum} or more ranks")
+        conditions.append(f"at the operator's start with {minimum}")
     if mode is not StartMode.MANUAL and quorum != target:
-        conditions.append(f"after {secs} with {quorum} or more ranks")
+        conditions.append(f"{secs} after {origin}, once it has {minimum}")
     return ", or ".join(conditions)
 
 

@@ -8,7 +8,6 @@ import signal
 import sys
 import unittest
 
-from flodl_tw.core.formatting import format_join_commands
 from flodl_tw.core.wire.messages import WorldFormed
 from tests.loopback.agents import COMMAND_TIMEOUT, PYTHON, SH, TOKEN, AgentTestCase, Command, in_sessions
 from tests.loopback.process import LOOPBACK, Twistd, body_of, until
@@ -264,8 +263,7 @@ class OperatorCommandTests(AgentTestCase):
 
     def test_page_and_log_show_a_working_join_command(self) -> None:
         controller = self.start("--min-rank-start", "1", "--after-run", "hold", "--target-ranks", "1")
-        line, _ = format_join_commands(f"{LOOPBACK}:{controller.port}", False)
-        self.assertEqual(line, f"flodl-tw join {LOOPBACK}:{controller.port} -- PROGRAM")
+        line = f"flodl-tw join {LOOPBACK}:{controller.port} -- PROGRAM"
         controller.wait_for_log(line)
         page = body_of(controller.http(b"GET / HTTP/1.0\r\nAccept: text/html\r\n\r\n"))
         self.assertIn(line.encode(), page)

@@ -26,7 +26,7 @@ class BannerTests(AgentTestCase):
     def test_banner_names_the_address_token_log_and_stop_command(self) -> None:
         controller = self.start_daemon("--loopback-needs-token", "--log-format", "json")
         (token_file,) = controller.directory.glob("state/*/token")
-        address, token, _, _, _, log, stop = self.read_banner(controller)
+        address, token, *_, log, stop = self.read_banner(controller)
         self.assertEqual(address, f"listening on 127.0.0.1:{controller.port}")
         self.assertTrue((controller.directory / token.removeprefix("hosts need the token in ")).samefile(token_file))
         self.assertNotIn(token_file.read_text().strip(), controller.stderr)
@@ -39,8 +39,9 @@ class BannerTests(AgentTestCase):
         expected = [
             "hosts need no token",
             f"join with: flodl-tw join 127.0.0.1:{controller.port} -- PROGRAM",
-            "training starts when the world forms: after 5 min 0 s with 1 or more ranks",
+            "training starts when the world forms: 5 min after startup, once it has at least 1 rank",
             "to start as soon as N ranks have joined, restart this controller with --target-ranks N",
+            "this controller exits when the run ends, or after 10 min if training has not started (--max-join-timeout)",
             f"logging to {controller.directory}/other.log",
             f"stop with: kill $(cat {controller.pidfile})",
         ]
@@ -65,9 +66,9 @@ class BannerTests(AgentTestCase):
         agent = self.command(*argv)
         self.assertEqual(agent.wait(), 0, agent.err)
 
-    def test_join_command_is_followed_by_the_option_that_failover_needs(self) -> None:
+    def test_join_command_for_failover_is_followed_by_a_warning(self) -> None:
         controller = self.start_daemon("--resume-timeout", "600", port=free_port())
-        self.assertRegex(controller.stderr, r"join with: .*\n.*hosts need --master-addr rank0")
+        self.assertRegex(controller.stderr, r"join with: .* --master-addr rank0 .*\n.*no authentication")
 
     def test_restored_run_is_not_said_to_start(self) -> None:
         options = ("--target-ranks", "1", "--resume-timeout", "600")

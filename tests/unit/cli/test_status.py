@@ -100,7 +100,7 @@ class StatusTests(OperatorTestCase):
         server = self.create_server()
         server.clock.advance(600)
         self.assertEqual(self.status(self.http(server)), 0)
-        self.assertRegex(self.output[0], "failed.*quorum.*0 of 2 ranks.*10 min 0 s")
+        self.assertRegex(self.output[0], "failed.*quorum.*0 of 2 ranks.*10 min")
 
     def test_errors_that_differ_only_in_numbers_are_grouped(self) -> None:
         errors = [

@@ -49,10 +49,10 @@ class OperatorStartTests(InMemoryTestCase):
         self.assertEqual((state["phase"], state["start_armed"]), ("training", True))
 
     def test_log_describes_the_window_for_each_start_mode(self) -> None:
-        for mode, fragment in ((MANUAL, "held"), (HYBRID, "open for 5 min 0 s")):
+        for mode, fragment in ((MANUAL, "held"), (HYBRID, "open for 5 min")):
             self.clear_log()
             ClockedController(window(start_mode=mode))
-            self.line("join window", fragment, "maximum join timeout of 10 min 0 s", mode.value)
+            self.line("join window", fragment, "maximum join timeout of 10 min", mode.value)
 
     def test_armed_without_a_quorum_until_the_cap_fails_and_stays_armed(self) -> None:
         harness = ClockedController(window(min_rank_start=2, start_mode=MANUAL))

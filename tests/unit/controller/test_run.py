@@ -177,7 +177,7 @@ class FormationTests(InMemoryTestCase):
         harness = ClockedController(settings)
         self.assertEqual(harness.state()["cap_remaining_secs"], 300)
         harness.clock.advance(300)
-        self.line("the run has failed", "join timeout (10 min 0 s, scaled to 5 min 0 s)")
+        self.line("the run has failed", "join timeout (10 min, scaled to 5 min)")
 
     def test_membership_is_frozen_after_formation(self) -> None:
         for on_loss in OnLoss:

@@ -68,24 +68,9 @@ class SentenceTests(unittest.TestCase):
         self.assertEqual(formatting.format_goal(4, 8, " (met)"), "quorum 4 (met), target 8")
         self.assertRegex(formatting.describe_hard_cap("1 min"), "fails.*1 min")
 
-    def test_join_command_has_the_port_and_no_token(self) -> None:
-        self.assertEqual(
-            formatting.format_join_commands("gpu-head:29500", False),
-            ("flodl-tw join gpu-head:29500 -- PROGRAM", "fdl join gpu-head:29500 --bin PROGRAM"),
-        )
-        self.assertEqual(
-            formatting.format_join_commands("[fd00::1]:1", True),
-            (
-                "flodl-tw join [fd00::1]:1 --token-file FILE -- PROGRAM",
-                "fdl join [fd00::1]:1 --bin PROGRAM --token …",
-            ),
-        )
-
-    def test_tls_pin_omits_the_plaintext_command(self) -> None:
-        self.assertEqual(
-            formatting.format_join_commands("gpu-head:1", True, pin="ab"),
-            ("flodl-tw join gpu-head:1 --token-file FILE --tls-pin sha256:ab -- PROGRAM",),
-        )
+    def test_timeout_omits_a_zero_unit(self) -> None:
+        for secs, text in ((0, "0 s"), (300, "5 min"), (330, "5 min 30 s"), (3600, "1 h")):
+            self.assertEqual(formatting.format_timeout(secs), text)
 
     def test_rounds_and_spares_are_described_only_if_present(self) -> None:
         self.assertEqual(formatting.describe_rounds(0, 0, 2, [], []), [])

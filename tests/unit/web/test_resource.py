@@ -751,11 +751,13 @@ class PageTests(StatusTestCase):
 
     def test_join_command_has_port_and_token_option_if_needed(self) -> None:
         page = self.page(ClockedController())
-        self.assertIn("<code>flodl-tw join 10.0.0.100:29500 -- PROGRAM</code>", page)
+        self.assertIn("<code>flodl-tw join 10.0.0.100:29500 --master-addr rank0 -- PROGRAM</code>", page)
         self.assertIn("<code>fdl join 10.0.0.100:29500 --bin PROGRAM</code>", page)
         self.assertNotIn("--token", page)
         page = self.page(ClockedController(token=TOKEN))
-        self.assertIn("<code>flodl-tw join 10.0.0.100:29500 --token-file FILE -- PROGRAM</code>", page)
+        self.assertIn(
+            "<code>flodl-tw join 10.0.0.100:29500 --token-file FILE --master-addr rank0 -- PROGRAM</code>", page
+        )
         self.assertIn("<code>fdl join 10.0.0.100:29500 --bin PROGRAM --token …</code>", page)
         self.assertNotIn(TOKEN.hex(), page)
 
@@ -764,7 +766,8 @@ class PageTests(StatusTestCase):
             files = write_pair(Path(directory), "controller", issue_certificate(None, "controller"))
             harness = ClockedController(tls=ServerTls(*files))
             for _ in range(2):
-                command = f"flodl-tw join 10.0.0.100:29500 --tls-pin sha256:{read_pin(files[0])} -- PROGRAM"
+                pin = read_pin(files[0])
+                command = f"flodl-tw join 10.0.0.100:29500 --tls-pin sha256:{pin} --master-addr rank0 -- PROGRAM"
                 self.assertIn(f"<code>{command}</code>", self.page(harness))
                 self.assertNotIn("fdl join", self.page(harness))
                 write_pair(Path(directory), "controller", issue_certificate(None, "controller"))
@@ -772,7 +775,9 @@ class PageTests(StatusTestCase):
 
     def test_advertised_host_is_shown_and_allowed(self) -> None:
         harness = ClockedController(window(start_mode=MANUAL), advertised="Head.example")
-        self.assertIn("<code>flodl-tw join Head.example:29500 -- PROGRAM</code>", self.page(harness))
+        self.assertIn(
+            "<code>flodl-tw join Head.example:29500 --master-addr rank0 -- PROGRAM</code>", self.page(harness)
+        )
         harness.dial().join()
         harness.turn()
         for host, known in (("head.example", True), ("other.example", False)):

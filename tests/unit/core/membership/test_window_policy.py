@@ -37,7 +37,7 @@ def window(**fields: Any) -> WindowSettings:
 
 
 def short(joined: int) -> Failed:
-    return Failed(f"quorum not met: {joined} of 4 ranks joined within the maximum join timeout (10 min 0 s)")
+    return Failed(f"quorum not met: {joined} of 4 ranks joined within the maximum join timeout (10 min)")
 
 
 # name, settings, joined ranks, elapsed, armed, decision
@@ -122,7 +122,7 @@ class TestDecision(unittest.TestCase):
     def test_unstarted_manual_window_fails_at_the_cap(self) -> None:
         decision = decide_window(window(start_mode=MANUAL), WindowStatus(5, CAP))
         assert isinstance(decision, Failed)
-        for part in ("not started", "5 ranks", "(10 min 0 s)", "--max-join-timeout"):
+        for part in ("not started", "5 ranks", "(10 min)", "--max-join-timeout"):
             self.assertIn(part, decision.why)
 
     def test_hint_does_not_suggest_fdl_start_without_a_port(self) -> None:
@@ -133,10 +133,10 @@ class TestDecision(unittest.TestCase):
 
     def test_scaled_cap_is_shown_only_if_different(self) -> None:
         for cap_secs, formatted in (
-            (600, "(10 min 0 s)"),
-            (600.0, "(10 min 0 s)"),
-            (60, "(10 min 0 s, scaled to 1 min 0 s)"),
-            (1500, "25 min 0 s)"),
+            (600, "(10 min)"),
+            (600.0, "(10 min)"),
+            (60, "(10 min, scaled to 1 min)"),
+            (1500, "25 min)"),
         ):
             for mode, joined in ((AUTO, 3), (MANUAL, 4)):
                 with self.subTest(cap_secs=cap_secs, mode=mode):
@@ -150,7 +150,7 @@ class TestDecision(unittest.TestCase):
     def test_quorum_failure_includes_counts_and_cap(self) -> None:
         decision = decide_window(window(min_rank_start=16, cap_secs=60), WindowStatus(11, CAP))
         self.assertIsInstance(decision, Failed)
-        self.assertRegex(decision.why, "11 of 16 ranks.*10 min 0 s.* 1 min 0 s")
+        self.assertRegex(decision.why, "11 of 16 ranks.*10 min.* 1 min")
 
 
 # name, settings, fragments of the error or None if valid
@@ -238,23 +238,28 @@ COUNTDOWNS = (
 
 # mode, quorum, target, the log's line
 FORMING = (
-    (AUTO, 1, None, "after 5 min 0 s with 1 or more ranks; use flodl-tw controller --target-ranks N"),
+    (AUTO, 1, None, "5 min after startup, once it has at least 1 rank; use flodl-tw controller --target-ranks N"),
     (AUTO, 4, 4, "4 ranks"),
     (AUTO, 1, 1, "1 rank"),
-    (HYBRID, 4, 4, "4 ranks, or at the operator's start with 4 or more ranks"),
+    (HYBRID, 4, 4, "4 ranks, or at the operator's start with at least 4 ranks"),
     (
         AUTO,
         1,
         16,
-        "16 ranks, or after 5 min 0 s with 1 or more ranks; use flodl-tw controller --min-rank-start 16",
+        "16 ranks, or 5 min after startup, once it has at least 1 rank; use flodl-tw controller --min-rank-start 16",
     ),
-    (MANUAL, 2, None, "at the operator's start with 2 or more ranks"),
-    (HYBRID, 2, None, "at the operator's start with 2 or more ranks, or after 5 min 0 s with 2 or more ranks"),
+    (MANUAL, 2, None, "at the operator's start with at least 2 ranks"),
+    (
+        HYBRID,
+        2,
+        None,
+        "at the operator's start with at least 2 ranks, or 5 min after startup, once it has at least 2 ranks",
+    ),
     (
         HYBRID,
         1,
         2,
-        "2 ranks, or at the operator's start with 1 or more ranks, or after 5 min 0 s with 1 or more ranks",
+        "2 ranks, or at the operator's start with at least 1 rank, or 5 min after startup, once it has at least 1 rank",
     ),
 )
 
