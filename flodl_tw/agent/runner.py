@@ -155,9 +155,10 @@ class AgentRunner:
         return self.has_ranks and all(group.can_survive_hangup for group in self.groups)
 
     def call_on_fatal_hangup(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` if a current rank dies of SIGHUP, before that counts as its failure."""
+        """Call ``callback`` if a current rank exits because of this hang-up, before that counts as its failure."""
         for group in self.groups:
             group.on_fatal_hangup = callback
+            group.hung_up_at = self._reactor.seconds()
 
     def hang_up(self) -> None:
         """Stop as after SIGTERM, because the terminal has closed."""

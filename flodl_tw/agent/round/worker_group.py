@@ -133,6 +133,8 @@ class WorkerGroup:
         self.children.on_overdue = self._report_kill
         self.on_kill: Callable[[RanksKilled], None] = lambda killed: None
         self.on_fatal_hangup: Callable[[], None] = lambda: None
+        self.hung_up_at = -math.inf
+        """The time at which the command's terminal closed."""
         self.monitor = RankMonitor(self.clock, self.children, self.environ)
         self._reporter: ErrorReporter = ErrorReporter(
             self.clock, self._errors, self.environ, self._send_error, self.monitor.get_pid, self._await_exit
@@ -287,6 +289,15 @@ class WorkerGroup:
         if self._state in (GroupState.STOPPING, GroupState.AWAITING_DECISION):
             return False
         return not any(child.running and is_fatal(child.session, SIGHUP) for child in self._ranks)
+
+    def _is_caused_by_hangup(self, code: int) -> bool:
+        if code in (-SIGHUP, SIGNAL_BASE + SIGHUP):
+            return True
+        if self._state.is_stopping or self.children.is_fenced:
+            return False
+        # A program with one handler for all stop signals saves, and then exits as it does after SIGTERM.
+        is_recent = self.clock.seconds() <= self.hung_up_at + self.settings.stop_grace
+        return is_recent and code in (-SIGTERM, SIGNAL_BASE + SIGTERM)
 
     def restore_files(self) -> None:
         """Recreate the round's log files and error directory if they were removed."""
@@ -443,7 +454,7 @@ class WorkerGroup:
         if child is self._relay:
             self._relay_exited(code)
             return
-        if code in (-SIGHUP, SIGNAL_BASE + SIGHUP):
+        if self._is_caused_by_hangup(code):
             self.on_fatal_hangup()
         index = self._ranks.get(child)
         # A child has no index if its startup failed partway.

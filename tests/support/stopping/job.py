@@ -25,6 +25,7 @@ trap 'echo TERM >> $log' TERM
 trap 'echo INT >> $log' INT
 case $2 in
     handles) trap 'echo HUP >> $log' HUP ;;
+    exits) trap 'echo HUP >> $log; exit 143' HUP ;;
     ignores) trap '' HUP ;;
     reraises) trap 'echo HUP >> $log; trap - HUP; kill -HUP $$' HUP ;;
 esac

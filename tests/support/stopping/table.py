@@ -9,7 +9,7 @@ command   ``join`` has a separate controller, and ``launch`` runs its own. ``hea
           and without the controller, beside a second launcher. ``hostfile`` is ``launch --hostfile``.
 variant   The rank dies of SIGHUP, unless it ``handles`` or ``ignores`` it. One that ``reraises`` it has a handler, but
           dies anyway. ``once`` allows no restarts, and a ``slow`` save outlasts ``--stop-grace``. ``nohup`` and
-          ``setsid`` start the command as those programs do.
+          ``setsid`` start the command as those programs do. A rank that ``exits`` does so with 143 at SIGHUP.
 moment    The command waits for a missing host, ``alone`` or ``with peer``; is ``training``; is ``saving`` after
           SIGTERM; or is ``between`` rounds, in the health check that follows a crash.
 event     A signal to the command, ``close`` for its terminal, or ``flodl-tw abort``. KILL also reaches its children,
@@ -64,6 +64,7 @@ TABLE = """\
   | launch   | handles  | training  | close | HUP        | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
   | launch   | ignores  | training  | close | -          | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
   | launch   | reraises | training  | close | HUP        | ended         | -    | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
+  | launch   | exits    | training  | close | HUP        | ended         | -    | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
 * | launch   | nohup    | training  | close | -          | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
   | launch   | setsid   | training  | close | -          | running       | end  | 0    | -    | free | -           | succeeded   | succeeded
   | launch   |          | saving    | TERM  | TERM       | ended         | -    | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
