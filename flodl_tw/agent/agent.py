@@ -279,7 +279,9 @@ class Agent:
         is_signalled = outcome in (stopped(SIGINT), stopped(SIGTERM))
         # The command that has the controller prints the summary itself, once the other hosts have left.
         has_local_summary = is_local and (outcome.is_rank_status or is_signalled)
-        is_summarized = self._summary is not None or has_local_summary
+        # So does a launcher that has relayed its Ctrl-C.
+        is_relayed = is_signalled and self._stop is None
+        is_summarized = self._summary is not None or has_local_summary or is_relayed
         is_job_result = outcome.is_rank_status or outcome.is_abort or is_signalled
         if not outcome.status:
             self.log(line, ROUTINE)

@@ -24,6 +24,8 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.run import events
 from flodl_tw.core.sanitize import quote_name
+from flodl_tw.core.wire.departure import decode_departure
+from flodl_tw.core.wire.notices import INTERRUPT, Notice
 from flodl_tw.core.wire.refusals import RefusalCode
 from flodl_tw.ssh.output import MAX_LISTED_PROBLEMS, MergedOutput, format_hosts, group_problems
 from flodl_tw.ssh.records import KEEPALIVE
@@ -106,6 +108,7 @@ class Fleet:
         self._ending_at: float | None = None
         self._stop: Outcome | None = None
         self._stop_count = 0
+        self._has_relayed_interrupt = False
         self._is_hopeless = False
 
     def show_log(self, min_level: str) -> None:
@@ -158,6 +161,8 @@ class Fleet:
             return
         self._stop = self._stop or stopped(number)
         self._stop_count += 1
+        # A host that has yet to receive the signal must not start a round. No host's arrival ends a hold for "".
+        self._run.barrier.hold(self.settings.exit_secs, "")
         self.controller.reporter.interrupt(signal_name(number))
         for session in self._sessions.values():
             if session.has_job:
@@ -347,10 +352,25 @@ class Fleet:
                     self._report_absent_hosts("; continuing without it")
                     for name in self._hosts:
                         self._send_job(name)
+            case events.HostDeparting(reason=reason) if decode_departure(reason) == "SIGINT":
+                self._relay_interrupt()
             case events.RunEnded():
                 if self._run.latest_round is None and not self._is_hopeless:
                     self._report_absent_hosts("")
                 after(self.reactor, 0, self._end)
+
+    def _relay_interrupt(self) -> None:
+        """Pass Ctrl-C on once a host has acted on it, before the end of the round stops the others with SIGTERM.
+
+        It must not be passed on sooner. If it has also ended the ssh clients, every host stops with SIGTERM instead.
+        """
+        if self._stop != stopped(signal.SIGINT) or self._has_relayed_interrupt:
+            return
+        self._has_relayed_interrupt = True
+        for member in self._run.links:
+            session = self._sessions.get(member.host)
+            if session is not None and session.has_ranks and not session.has_exited:
+                self._run.links.send(member, Notice(INTERRUPT))
 
     def _report_absent_hosts(self, consequence: str) -> None:
         problems = {

@@ -19,7 +19,16 @@ from flodl_tw.agent.control.link import JoinLink, LinkEnded, LinkEvent
 from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.meter import GpuMeter
-from flodl_tw.agent.outcome import ALL_CLEAN, SIGNAL_BASE, Outcome, aborted, rank_failed, signal_name, transient
+from flodl_tw.agent.outcome import (
+    ALL_CLEAN,
+    SIGNAL_BASE,
+    Outcome,
+    aborted,
+    rank_failed,
+    signal_name,
+    stopped,
+    transient,
+)
 from flodl_tw.agent.round.decision_timeout import MIN_DECISION_SECS, compute_decision_timeout
 from flodl_tw.agent.round.error_reporter import ErrorReporter
 from flodl_tw.agent.round.group_state import TRANSITIONS, GroupState
@@ -56,7 +65,7 @@ from flodl_tw.core.wire.extensions import (
 from flodl_tw.core.wire.kills import MAX_KILLED_RANKS, RanksKilled
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.notices import DRAFT, ROUND_END, SUMMARY, Notice
+from flodl_tw.core.wire.notices import DRAFT, INTERRUPT, ROUND_END, SUMMARY, Notice
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.timers import PendingCall, after
@@ -113,6 +122,8 @@ class WorkerGroup:
         self._has_notices = self.link.has_feature(Feature.NOTICES)
         self._failure_level = REPEATED if self._has_notices else "info"
         self._stop_signal_count = 0
+        self._expects_signal = False
+        """Whether the controller has relayed a Ctrl-C that has yet to arrive over ssh."""
         self.describe_stop = encode_departure
         self._stop_signal = SIGTERM
         group = self.assignment.group
@@ -216,6 +227,10 @@ class WorkerGroup:
         ``signalled`` is the signal the agent received, if any. SIGINT is forwarded unchanged, others as SIGTERM. A
         second signal escalates from SIGINT to SIGTERM, or from SIGTERM to SIGKILL.
         """
+        if signalled is not None and self._expects_signal:
+            # This is the same Ctrl-C, or the end of its ssh connection. Escalating would cut the save short.
+            self._expects_signal = False
+            return
         # This runs the queued exits, which can finish the group. DONE counts as stopping below.
         self._reporter.release()
         self._stop_signal_count += signalled is not None
@@ -329,7 +344,11 @@ class WorkerGroup:
 
     def _on_notice(self, notice: Notice) -> None:
         self._is_explained |= notice.topic in (ROUND_END, DRAFT, SUMMARY)
-        self.notices.handle(notice)
+        if notice.topic != INTERRUPT:
+            self.notices.handle(notice)
+        elif not self._state.is_stopping:
+            self.stop(stopped(SIGINT), signalled=SIGINT)
+            self._expects_signal = True
 
     def _on_abort(self, abort: Abort) -> None:
         self._reporter.flush()

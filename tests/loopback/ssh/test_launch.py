@@ -83,8 +83,7 @@ class SshLaunchTests(AgentTestCase):
     def test_ctrl_c_lets_the_ranks_save(self):
         status, signals = self.stop_job(signal.SIGINT)
         self.assertEqual(status, 130)
-        # A host that is slow to act on the signal may first learn that its peer has stopped.
-        self.assertIn(signal.SIGINT, signals)
+        self.assertEqual(signals, [signal.SIGINT] * 2)
 
     def test_hint_for_missing_gpus_names_an_option_of_launch(self):
         job = self.start_job("localhost\n", "finish", options=["--devices=all"], CUDA_VISIBLE_DEVICES="")

@@ -15,7 +15,6 @@ class SignalTests(SshTestCase):
         self.assertEqual(self.list_hosts("saved"), BOTH)
 
     def test_ctrl_c_reaches_each_rank_once(self):
-        # Without restarts, the round lasts until a rank exits, so its end cannot overtake the signal.
         (self.work / "hold").touch()
         launcher = self.start_training()
         launcher.press_ctrl("C")
@@ -25,7 +24,7 @@ class SignalTests(SshTestCase):
         self.assert_saved_after("SIGINT")
         self.assertEqual(launcher.stdout.count(b"has saved\n"), 2)
 
-    def test_ctrl_c_causes_no_restart_and_lets_a_slow_host_save_after_sigterm(self):
+    def test_ctrl_c_causes_no_restart_and_reaches_a_slow_host_as_sigint(self):
         (self.work / "hold").touch()
         launcher = self.start_training("--max-restarts=3")
         ssh = self.find_ssh("birch")
@@ -33,11 +32,11 @@ class SignalTests(SshTestCase):
         launcher.press_ctrl("C")
         self.wait_for_events(2, "signal")
         self.lab.kill(ssh, signal.SIGCONT)
-        wait_until(lambda: "received SIGINT while stopping" in launcher.stderr, "the late signal")
+        # The late signal must have no effect, so there is nothing to wait for.
+        time.sleep(1)
         (self.work / "hold").unlink()
         self.assert_ends(launcher, 130)
-        self.assertEqual([self.list_signals(host) for host in BOTH], [["SIGINT"], ["SIGTERM"]])
-        self.assertEqual(self.list_hosts("saved"), BOTH)
+        self.assert_saved_after("SIGINT")
         self.assertEqual(self.list_hosts("start"), BOTH)
 
     def test_second_ctrl_c_terminates_and_third_kills(self):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from tests.loopback.agents import AGENT_MODULES, BASE, AgentTestCase, Command, in_sessions, kill_all, start_ticks
 from tests.loopback.forking import start_server
 from tests.loopback.process import LOOPBACK, TWISTD_MODULES, WAIT, until
-from tests.support.fake_ssh import SSH
+from tests.support.fake_ssh import SSH, STALLED_SSH
 from tests.support.leftovers import kill_processes_in
 from tests.support.ports import free_port
 from tests.support.stopping import in_terminal
@@ -69,8 +69,10 @@ class Job:
             # With two hosts, one rank's crash would race with the other's SIGTERM.
             hosts = 1 if row.moment == "between" else 2
             (self.home / "hosts").write_text("\n".join(["a", "b"][:hosts]))
-            (self.home / "ssh").write_text(SSH)
-            (self.home / "ssh").chmod(0o755)
+            scripts = {"ssh": STALLED_SSH, "ssh.direct": SSH} if row.variant == "stalled" else {"ssh": SSH}
+            for name, text in scripts.items():
+                (self.home / name).write_text(text)
+                (self.home / name).chmod(0o755)
         if row.command == "worker":
             self._start_peer(hosts)
         self._start_in_terminal(self._build_argv("a", hosts))

@@ -10,6 +10,7 @@ command   ``join`` has a separate controller, and ``launch`` runs its own. ``hea
 variant   The rank dies of SIGHUP, unless it ``handles`` or ``ignores`` it. One that ``reraises`` it has a handler, but
           dies anyway. ``once`` allows no restarts, and a ``slow`` save outlasts ``--stop-grace``. ``nohup`` and
           ``setsid`` start the command as those programs do. A rank that ``exits`` does so with 143 at SIGHUP.
+          A ``stalled`` ssh connection withholds Ctrl-C from the second host.
 moment    The command waits for a missing host, ``alone`` or ``with peer``; is ``training``; is ``saving`` after
           SIGTERM; or is ``between`` rounds, in the health check that follows a crash.
 event     A signal to the command, ``close`` for its terminal, or ``flodl-tw abort``. KILL also reaches its children,
@@ -89,6 +90,7 @@ TABLE = """\
 * | hostfile | once     | training  | HUP   | TERM, TERM | stopping      | end  | 129  | -    | free | interrupted | interrupted | interrupted: SIGHUP
   | hostfile |          | training  | close | TERM, TERM | stopping      | end  | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
   | hostfile |          | training  | abort | TERM, TERM | aborted       | end  | 1    | -    | free | aborted     | aborted     | aborted: operator
+  | hostfile | stalled  | training  | INT   | INT, INT   | stopping      | end  | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
   | hostfile |          | saving    | HUP   | TERM, TERM | stopping      | end  | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
   | hostfile |          | between   | INT   | -          | ended         | -    | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
 """  # noqa: E501  One line per row keeps the rows comparable.

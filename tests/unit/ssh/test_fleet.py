@@ -17,8 +17,10 @@ from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run import events
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
 from flodl_tw.core.version import VERSION
-from flodl_tw.core.wire.extensions import CanRestart
-from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
+from flodl_tw.core.wire.departure import encode_departure
+from flodl_tw.core.wire.extensions import CanRestart, Departing
+from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, NO_OPTIONS, JoinOptions
+from flodl_tw.core.wire.notices import INTERRUPT, Notice
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.ssh import fleet, output
 from flodl_tw.ssh.fleet import Fleet, FleetSettings
@@ -438,6 +440,39 @@ class FleetTests(SynchronousTestCase):
             self.fleet.handle_signal(signal.SIGINT)
         self.advance(fleet.IDLE_EXIT_SECS + 1)
         self.assertEqual(self.get_status(), 130)
+
+    def is_interrupt_relayed(self, sent, confirmed, *, has_ssh=True):
+        sessions = self.start("ab", restarts=1)
+        self.options = DEFAULT_OPTIONS
+        fast, slow = map(self.join, sessions)
+        fast.messages()
+        self.fleet.handle_signal(sent)
+        self.advance()
+        self.assertNotIn(Notice(INTERRUPT), slow.messages())
+        if not has_ssh:
+            sessions[1].exit(255)
+        fast.send(fast.talk.encode_extension(Departing(encode_departure(confirmed))))
+        self.advance()
+        return slow.messages()[:1] == [Notice(INTERRUPT)]
+
+    def test_ctrl_c_is_relayed_once_a_host_confirms_it(self):
+        self.assertTrue(self.is_interrupt_relayed(signal.SIGINT, "SIGINT"))
+
+    def test_ctrl_c_that_has_ended_the_ssh_clients_is_not_relayed(self):
+        self.assertFalse(self.is_interrupt_relayed(signal.SIGINT, "SIGTERM"))
+        self.assertFalse(self.is_interrupt_relayed(signal.SIGINT, "SIGINT", has_ssh=False))
+
+    def test_sigint_to_one_agent_is_not_relayed(self):
+        self.assertFalse(self.is_interrupt_relayed(signal.SIGUSR1, "SIGINT"))
+
+    def test_slow_spares_start_no_round_after_a_stop_signal(self):
+        for number, last_round in ((signal.SIGINT, 0), (signal.SIGTERM, 0), (signal.SIGUSR1, 1)):
+            self.start_training("abcd", restarts=3)
+            self.fleet.handle_signal(number)
+            for dial in self.dials[:2]:
+                dial.hang_up()
+            self.advance(20)
+            self.assertEqual(self.harness.controller.run.latest_round.world.round, last_round)
 
     def test_sigquit_reaches_only_hosts_with_ranks(self):
         sessions = self.start_training("abc")
