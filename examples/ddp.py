@@ -1,6 +1,6 @@
-"""A small DDP training script that saves on SIGTERM, and resumes from its checkpoint after a stop or a failure.
+"""A small DDP training script that saves on SIGTERM or Ctrl-C, and resumes after a stop or a failure.
 
-It extends ddp_minimal.py with a resumable DataLoader, and exits early if a dead peer blocks it after SIGTERM.
+It extends ddp_minimal.py with a resumable DataLoader, and exits early if a dead peer blocks it during a stop.
 
 usage: flodl-tw run -n 4 --hosts 2 --max-restarts 2 -- python examples/ddp.py [--die-at STEP] [--checkpoint DIR]
        torchrun --standalone --nproc-per-node 4 examples/ddp.py
@@ -31,8 +31,9 @@ from torch.utils.data.distributed import DistributedSampler
 EPOCHS = 5
 SAVE_EVERY = 20
 """Steps between checkpoints."""
+STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 STOPPED = 128 + signal.SIGTERM
-"""The exit status after SIGTERM. Status 0 would mean that training has finished."""
+"""The exit status after either signal. Status 0 would mean that training has finished."""
 
 
 class ResumableSampler(DistributedSampler):
@@ -45,7 +46,7 @@ class ResumableSampler(DistributedSampler):
 
 
 class StopRequest:
-    """Lets all ranks stop after the same step when any of them receives SIGTERM.
+    """Lets all ranks stop after the same step when any of them receives SIGTERM or SIGINT.
 
     Saving inside a signal handler could capture a half-finished optimizer step.
     """
@@ -62,19 +63,20 @@ class StopRequest:
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        signal.signal(signal.SIGTERM, self._handle_signal)
+        for stop_signal in STOP_SIGNALS:
+            signal.signal(stop_signal, self._handle_signal)
         threading.Thread(target=self._watch, args=(reader, max_step_secs), daemon=True).start()
 
     def _handle_signal(self, number: int, frame: object) -> None:
         self._is_signaled = True
 
     def _watch(self, reader: int, max_step_secs: float) -> None:
-        while signal.SIGTERM not in os.read(reader, 64):
+        while STOP_SIGNALS.isdisjoint(os.read(reader, 64)):
             pass
         while self.saving.wait(max_step_secs):
             time.sleep(0.1)
         # The step is probably blocked on a dead peer. Waiting for SIGKILL would only delay the restart.
-        os.write(2, b"the step did not finish within --max-step-secs of SIGTERM; exiting without saving\n")
+        os.write(2, b"the step did not finish within --max-step-secs of the signal; exiting without saving\n")
         os._exit(STOPPED)
 
     def poll(self) -> bool:
@@ -84,18 +86,18 @@ class StopRequest:
 
 
 def protect_worker(worker_id: int) -> None:
-    """Keep a DataLoader worker alive if the scheduler signals every process. Its death would interrupt the save.
+    """Keep a DataLoader worker alive if a stop signal reaches every process. Its death would interrupt the save.
 
     With SIG_IGN, a crashed rank would hang at exit, when multiprocessing terminates and joins its workers.
     """
     rank_pid = os.getppid()
 
     def exit_with_rank() -> None:
-        while signal.sigwaitinfo([signal.SIGTERM]).si_pid != rank_pid and os.getppid() == rank_pid:
+        while signal.sigwaitinfo(STOP_SIGNALS).si_pid != rank_pid and os.getppid() == rank_pid:
             pass
         os._exit(0)
 
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     threading.Thread(target=exit_with_rank, daemon=True).start()
 
 
@@ -138,7 +140,7 @@ def load(path: Path) -> dict[str, Any] | None:
 
 
 def train(device: torch.device, checkpoint: Path, die_at: int | None, workers: int, max_step_secs: float) -> int:
-    """Train until the last epoch or SIGTERM, and return the exit status."""
+    """Train until the last epoch, SIGTERM or Ctrl-C, and return the exit status."""
     rank, world_size = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
     layers = torch.nn.Sequential(torch.nn.Linear(2, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1)).to(device)
@@ -184,7 +186,7 @@ def train(device: torch.device, checkpoint: Path, die_at: int | None, workers: i
                 dist.barrier()
             if should_stop:
                 if rank == 0:
-                    print(f"saved step {step} after SIGTERM", flush=True)
+                    print(f"saved step {step} before stopping", flush=True)
                 return STOPPED
             stop.saving.clear()
         sampler.used = 0
@@ -201,7 +203,7 @@ def main() -> None:
     parser.add_argument("--die-at", type=int, metavar="STEP", help="make one rank fail at this step of the first round")
     parser.add_argument("--checkpoint", type=Path, metavar="DIR", help="default: a temporary directory per run")
     parser.add_argument("--workers", type=int, default=0, help="DataLoader workers per rank")
-    parser.add_argument("--max-step-secs", type=float, default=2, help="time to finish the current step after SIGTERM")
+    parser.add_argument("--max-step-secs", type=float, default=2, help="time to finish the current step at a stop")
     arguments = parser.parse_args()
     # Each run has its own ID, so a new run starts from scratch.
     default_directory = Path(tempfile.gettempdir(), f"ddp-{os.environ.get('TORCHELASTIC_RUN_ID')}")

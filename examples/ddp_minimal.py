@@ -31,7 +31,7 @@ def save(state: dict[str, object], path: Path) -> None:
 
 
 def train(device: str, path: Path, steps: int) -> bool:
-    """Train until the last step or SIGTERM. Return whether training has finished."""
+    """Train until the last step, SIGTERM or Ctrl-C. Return whether training has finished."""
     rank, world_size = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
     layers = torch.nn.Sequential(torch.nn.Linear(2, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1)).to(device)
@@ -45,7 +45,8 @@ def train(device: str, path: Path, steps: int) -> bool:
         step = saved["step"]
     stop_group = dist.new_group(backend="gloo")  # Reading a flag from the GPU would synchronize its stream.
     signals = []
-    signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
+    for stop_signal in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(stop_signal, lambda number, frame: signals.append(number))
     while step < steps and not should_stop:
         # Deriving the batch from the step makes the data resumable at any world size.
         batch = torch.rand(GLOBAL_BATCH, 2, generator=torch.Generator().manual_seed(step))
@@ -56,7 +57,7 @@ def train(device: str, path: Path, steps: int) -> bool:
         optimizer.step()
         step += 1
         should_stop.fill_(len(signals))
-        dist.all_reduce(should_stop, group=stop_group)  # If any rank has received SIGTERM, all stop after this step.
+        dist.all_reduce(should_stop, group=stop_group)  # If any rank was signaled, all stop after this step.
         if rank == 0 and (should_stop or step % SAVE_EVERY == 0 or step == steps):
             save({"model": layers.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, path)
             print(f"step {step}: loss {loss.item():.6f}", flush=True)

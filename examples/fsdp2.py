@@ -36,7 +36,7 @@ def resume(model: torch.nn.Module, optimizer: torch.optim.Optimizer, directory: 
 
 
 def train(device: str, directory: Path, steps: int) -> bool:
-    """Train until the last step or SIGTERM. Return whether training has finished."""
+    """Train until the last step, SIGTERM or Ctrl-C. Return whether training has finished."""
     rank, world_size = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(2, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
@@ -46,7 +46,8 @@ def train(device: str, directory: Path, steps: int) -> bool:
     # The saving thread issues collectives too, so it needs a group of its own.
     stop_group, save_group = dist.new_group(backend="gloo"), dist.new_group(backend="gloo")
     signals, should_stop, saving = [], False, None
-    signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
+    for stop_signal in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(stop_signal, lambda number, frame: signals.append(number))
     while step < steps and not should_stop:
         # Deriving the batch from the step makes the data resumable at any world size.
         batch = torch.rand(GLOBAL_BATCH, 2, generator=torch.Generator().manual_seed(step))
@@ -57,7 +58,7 @@ def train(device: str, directory: Path, steps: int) -> bool:
         optimizer.step()
         step += 1
         should_stop = torch.tensor(len(signals))
-        dist.all_reduce(should_stop, group=stop_group)  # If any rank has received SIGTERM, all stop after this step.
+        dist.all_reduce(should_stop, group=stop_group)  # If any rank was signaled, all stop after this step.
         if should_stop or step % SAVE_EVERY == 0 or step == steps:
             if saving:
                 saving.result()

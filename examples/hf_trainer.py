@@ -18,12 +18,13 @@ SAVE_EVERY = 20
 
 
 class AgreedStop(TrainerCallback):
-    """Saves and exits after the same step on all ranks if any receives SIGTERM, and marks complete checkpoints."""
+    """Saves and exits after the same step on all ranks if any is signaled, and marks complete checkpoints."""
 
     def on_train_begin(self, args, state, control, **kwargs) -> None:
         self.signals, self.should_stop = [], False
         self.group = dist.new_group(backend="gloo")  # Reading a flag from the GPU would synchronize its stream.
-        signal.signal(signal.SIGTERM, lambda number, frame: self.signals.append(number))
+        for stop_signal in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(stop_signal, lambda number, frame: self.signals.append(number))
 
     def on_step_end(self, args, state, control, **kwargs) -> None:
         count = torch.tensor(len(self.signals))

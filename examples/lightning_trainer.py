@@ -41,14 +41,15 @@ class Regression(lightning.LightningModule):
 
 
 class AgreedStop(lightning.pytorch.callbacks.Checkpoint):
-    """Saves regularly. If any rank receives SIGTERM, all save and exit after the same step."""
+    """Saves regularly. If any rank receives SIGTERM or SIGINT, all save and exit after the same step."""
 
     def __init__(self, path: Path) -> None:
         self.path, self.signals = path, []
 
     def on_train_start(self, trainer: lightning.Trainer, module: lightning.LightningModule) -> None:
-        # This replaces Lightning's handler, which issues a collective wherever the signal happens to arrive.
-        signal.signal(signal.SIGTERM, lambda number, frame: self.signals.append(number))
+        # This replaces Lightning's SIGTERM handler, which issues a collective wherever the signal happens to arrive.
+        for stop_signal in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(stop_signal, lambda number, frame: self.signals.append(number))
         self.step = trainer.global_step
         if trainer.is_global_zero:
             for part in self.path.parent.glob(f"{self.path.stem}.*.part"):

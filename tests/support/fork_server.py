@@ -30,9 +30,10 @@ def request_fork(path: str, streams: list[int], **request: object) -> tuple[sock
 
 
 def run_stand_in(path: str, args: list[str]) -> None:
-    """Exit as the program does. It receives only SIGTERM, and is killed if another signal ends this process."""
+    """Exit as the program does. It receives SIGTERM and SIGINT, and is killed if another signal ends this process."""
     connection, pid = request_fork(path, [0, 1, 2], args=args, cwd=os.getcwd(), env=dict(os.environ))
-    signal.signal(signal.SIGTERM, lambda number, frame: os.kill(pid, number))
+    for stop_signal in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(stop_signal, lambda number, frame: os.kill(pid, number))
     status = int(connection.recv(16))
     if status < 0:
         with suppress(OSError):

@@ -84,6 +84,30 @@ class ExampleTests(FrameworkTestCase):
         for actual, expected in zip(reports, self.train_to_the_end(), strict=True):
             self.assertAlmostEqual(actual["gradient"] / expected["gradient"], 1, places=3, msg=actual)
 
+    def interrupt(self, action, step):
+        """Send SIGINT to the launcher of two ranks during a step, and return it once it has exited."""
+        node = self.start_node("--standalone --nproc-per-node 2 --stop-grace 100", [(action, step)])
+
+        def is_paused():
+            self.assertIsNone(node.process.poll(), node.err)
+            return len(find_reports([node], event="pause")) == 2
+
+        until(is_paused, f"step {step}", LONG / 4)
+        node.send_signal(signal.SIGINT)
+        self.assertIn(node.wait(LONG), (130, -signal.SIGINT), node.err)
+        return node
+
+    def assert_saves_on_sigint(self, *example):
+        """Check that SIGINT saves the current step, and that the error of a failed save ends the rank."""
+        self.example = example
+        self.directory = self.create_temp_dir()
+        saved = self.interrupt("interrupt", 7)
+        self.assertEqual([report["status"] for report in find_reports([saved], event="exit")], [143, 143], saved.err)
+        failed = self.interrupt("fill-disk", 9)
+        self.assertEqual([report["step"] for report in find_reports([failed], event="step", rank=0)], [8, 9])
+        self.assertEqual(find_reports([failed], event="exit", rank=0), [])
+        self.assertIn("File too large", failed.err)
+
     def test_ddp(self):
         reports = self.train_through_stops("ddp.py", "--max-step-secs=100")
         # Its global batch grows with the world, so count the samples of its five epochs instead.
@@ -101,3 +125,18 @@ class ExampleTests(FrameworkTestCase):
 
     def test_lightning(self):
         self.assert_matches_undisturbed_training("lightning_trainer.py")
+
+    def test_ddp_saves_on_sigint(self):
+        self.assert_saves_on_sigint("ddp.py", "--max-step-secs=100", "--workers=1")
+
+    def test_minimal_ddp_saves_on_sigint(self):
+        self.assert_saves_on_sigint("ddp_minimal.py")
+
+    def test_fsdp2_saves_on_sigint(self):
+        self.assert_saves_on_sigint("fsdp2.py")
+
+    def test_trainer_saves_on_sigint(self):
+        self.assert_saves_on_sigint("hf_trainer.py")
+
+    def test_lightning_saves_on_sigint(self):
+        self.assert_saves_on_sigint("lightning_trainer.py")

@@ -19,6 +19,17 @@ sync, os.fsync = os.fsync, sync_slowly
 runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """
 
+BLOCKED_STEP = """
+import runpy, signal, sys, time, torch
+
+def block(optimizer):
+    signal.raise_signal(signal.SIGINT)
+    time.sleep(60)
+
+torch.optim.Adam.step = block
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
+
 
 class ResumeTests(Newest):
     """Two hosts of one rank each, so that an epoch has 32 steps."""
@@ -46,4 +57,12 @@ class ResumeTests(Newest):
         script.write_text(SLOW_SAVE)
         run = self.run_world("-n", "2", program=self.program(script, str(EXAMPLE), f"--checkpoint={script.parent}"))
         self.assertEqual(run.wait(LONG), 143, run.err)
-        self.assertIn(b"saved step 21 after SIGTERM", run.out)
+        self.assertIn(b"saved step 21 before stopping", run.out)
+
+    def test_step_time_limit_applies_after_sigint(self) -> None:
+        script = self.create_temp_dir() / "blocked_step.py"
+        script.write_text(BLOCKED_STEP)
+        program = self.program(script, str(EXAMPLE), f"--checkpoint={script.parent}", "--max-step-secs=0.1")
+        run = self.run_world("-n", "1", program=program)
+        self.assertEqual(run.wait(LONG), 143, run.err)
+        self.assertIn("exiting without saving", run.err)

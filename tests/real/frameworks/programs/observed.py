@@ -2,6 +2,7 @@
 
 PLAN is a JSON list of each round's action and step. At "pause", the last rank waits for SIGTERM, and the others
 ignore it, so that they must learn of it from their peer. After "crash", rank 0 is killed while it writes a checkpoint.
+"interrupt" is a pause that waits for SIGINT. So is "fill-disk", after which rank 0 cannot write a checkpoint.
 
 usage: observed.py PLAN EXAMPLE [ARGUMENT...]
 """
@@ -25,9 +26,9 @@ def report(**fields):
     os.write(1, f"\nREPORT {json.dumps({'rank': RANK, 'size': WORLD_SIZE, 'round': ROUND, **fields})}\n".encode())
 
 
-def pause():
+def pause(stop_signal):
     is_last, signals = RANK == WORLD_SIZE - 1, []
-    handler = signal.signal(signal.SIGTERM, (lambda *args: signals.append(args)) if is_last else signal.SIG_IGN)
+    handler = signal.signal(stop_signal, (lambda *args: signals.append(args)) if is_last else signal.SIG_IGN)
     report(event="pause")
     if is_last:
         while not signals:
@@ -35,11 +36,15 @@ def pause():
         handler(*signals[0])
 
 
+def limit_file_size():
+    resource.setrlimit(resource.RLIMIT_FSIZE, (2000, 2000))
+
+
 def die_in_next_write():
     """Have the kernel kill this process partway through a file. As with SIGKILL, no cleanup runs."""
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    resource.setrlimit(resource.RLIMIT_FSIZE, (2000, 2000))
+    limit_file_size()
 
 
 def observe_step(optimizer, args, kwargs):
@@ -50,9 +55,13 @@ def observe_step(optimizer, args, kwargs):
     gradient = weight.grad.full_tensor() if hasattr(weight.grad, "full_tensor") else weight.grad
     step = int(optimizer.state[weight]["step"])
     report(event="step", step=step, gradient=gradient.norm().item())
-    if step == ACTION_STEP and ACTION == "pause":
-        pause()
-    elif step == ACTION_STEP and RANK == 0:
+    if step != ACTION_STEP:
+        return
+    if ACTION == "fill-disk" and RANK == 0:
+        limit_file_size()
+    if ACTION != "crash":
+        pause(signal.SIGTERM if ACTION == "pause" else signal.SIGINT)
+    elif RANK == 0:
         die_in_next_write()
 
 
@@ -64,4 +73,8 @@ def disable_dropout(parent, name, module):
 register_optimizer_step_post_hook(observe_step)
 torch.nn.modules.module.register_module_module_registration_hook(disable_dropout)
 del sys.argv[:2]
-runpy.run_path(sys.argv[0], run_name="__main__")
+try:
+    runpy.run_path(sys.argv[0], run_name="__main__")
+except SystemExit as error:
+    report(event="exit", status=error.code)
+    raise
