@@ -111,7 +111,10 @@ class StoppingTestCase(AgentTestCase):
         if differences:
             self.fail(f"{differences}\n{job.read_console()}")
         self.assertNotRegex(job.read_console(), "Traceback|Unhandled|internal error")
-        if row.command == "hostfile" and row.moment == "training":
+        if row.variant == "stalled":
+            # The other host prints this line as a routine message, which these tests show.
+            self.assertNotIn("b: interrupted by SIGINT (status", job.read_console())
+        elif row.command == "hostfile" and row.moment == "training":
             # The summary replaces the exit line of each host.
             self.assertNotIn("(status", job.read_console())
         job.wait_until(lambda: not list_processes_in(job.home), "the ranks to exit")
