@@ -195,7 +195,11 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
         blocks["chart"] = f"[![Benchmark results relative to each baseline]({CHART})](docs/performance.md)\n"
 
     def fill(match: re.Match[str]) -> str:
-        return f"<!-- {match[1]} -->\n\n{blocks[match[1]]}\n<!-- end -->" if match[1] in blocks else match[0]
+        if match[1] not in blocks:
+            return match[0]
+        # These blocks are sentences in a list, which a blank line would end.
+        text = blocks[match[1]].strip() if match[1] in ("score", "cost") else f"\n\n{blocks[match[1]]}\n"
+        return f"<!-- {match[1]} -->{text}<!-- end -->"
 
     for page in (ROOT / name for name in PAGES):
         pages[page] = re.sub(r"<!-- (\w+) -->.*?<!-- end -->", fill, page.read_text(), flags=re.DOTALL)
