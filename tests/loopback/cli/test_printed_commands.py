@@ -112,6 +112,22 @@ class PrintedCommandTests(AgentTestCase):
         self.assertEqual(self.run_line(find_command("abort", second.stderr)).wait(), 0)
         second.wait_for_server_exit()
 
+    def test_wait_for_the_ranks_of_an_aborted_run_is_announced(self) -> None:
+        place = {"port": free_port(), "directory": self.create_temp_dir()}
+        options = "--target-ranks 1 --resume-timeout 600 --after-run hold"
+        first = self.start_daemon(options, **place)
+        self.assertNotIn("no world forms", first.stderr)
+        agent = self.run_line(find_command("join", first.stderr))
+        agent.wait_for_output(b"started")
+        first.send_signal(signal.SIGTERM)
+        first.wait_for_server_exit()
+        agent.process.kill()
+        second = self.start_daemon(options, **place)
+        self.assertEqual(self.run_line(find_command("abort", second.stderr)).wait(), 0)
+        second.send_signal(signal.SIGTERM)
+        second.wait_for_server_exit()
+        self.assertIn("no world forms", self.start_daemon(options, **place).stderr)
+
     def test_startup_lines_and_log_say_what_follows_the_run(self) -> None:
         for mode, origin, ending in (
             ("exit", "startup", "exits when the run ends, or after 10 min"),
