@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from itertools import dropwhile
 from typing import Final
 
 from flodl_tw.core.diagnosis.rich_text import convert_tracebacks
@@ -20,6 +21,7 @@ from flodl_tw.core.diagnosis.traceback_text import (
     parse_frames,
     parse_traceback,
 )
+from flodl_tw.core.diagnosis.warning_text import omit_warnings
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.json_fields import ShapeError, decode_object
 from flodl_tw.core.sanitize import strip_escapes
@@ -44,10 +46,8 @@ _NATIVE_ERRORS: Final = tuple(
 _PROGRESS_BAR: Final = re.compile(r"[0-9]%\||[0-9?] ?(it/s|s/it)[\],]|\[[0-9:]{5,9}<[0-9:?]|━━━", re.IGNORECASE)
 _FAULT = re.compile(FAULT)
 _FAULT_STACK = re.compile(r"^(Stack|Current thread|Thread) .*most recent call first\):\r?\n((?:  .*\n)*)", re.MULTILINE)
-_EXIT_NOISE: Final = re.compile(
-    r"\[W[0-9]* |wandb:(?! ERROR)|COMET (INFO|WARNING)|\[neptune\]|\S+:[0-9]+: \w*Warning: | +_?warnings\.warn\("
-)
-"""A warning or an experiment tracker's summary, which often follows a program's last words."""
+_EXIT_NOISE: Final = re.compile(r"wandb:(?! ERROR)|COMET INFO|\[neptune\]")
+"""An experiment tracker's summary, which often follows a program's last words."""
 _COMMAND_ERROR: Final = re.compile(r"(?:Error|ERROR|\S+: error): (\S.*)")
 """An error of click, fire or argparse, which a usage message or an exit handler's output can follow."""
 _MAX_TRAILING_LINES: Final = 12
@@ -168,7 +168,7 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
     # Only an uncaught exception has torch's prefix.
     if crash is not None and (raised is None or "]: Traceback" not in text):
         return crash
-    last = _find_last_message(lines)
+    last = _find_last_message(lines if raised is None else _skip_traceback(lines))
     if raised is not None:
         # The program may have survived this exception, and then exited with a message. Logs start with a bracket.
         has_later_message = last and not last.startswith("[") and last.strip() not in str(raised)
@@ -178,15 +178,21 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
     if panic := _PANIC.search(text):
         # Rust prints a note or a backtrace after the message.
         return _create_error("panic", panic["message"], Location(panic["location"]))
-    usage = next(filter(None, map(_COMMAND_ERROR.match, reversed(lines[-_MAX_TRAILING_LINES:]))), None)
+    trailing = omit_warnings(lines)[-_MAX_TRAILING_LINES:]
+    usage = next(filter(None, map(_COMMAND_ERROR.match, reversed(trailing))), None)
     if usage and usage.string != last and not has_crashed:
         return _create_error("error", usage[1]).with_remark(f"followed by: {last}")
     return _create_error(NO_EXCEPTION, last or "none", location) if last or location.line else None
 
 
+def _skip_traceback(lines: list[str]) -> list[str]:
+    """Return the lines from the last exception's type on, so that no frame passes for a message."""
+    return list(dropwhile(lambda line: line.startswith(" "), lines[max(find_headers(lines)) + 1 :]))
+
+
 def _find_last_message(lines: list[str]) -> str | None:
-    """Return the last line that is not a progress bar, preferring one that is not routinely printed at exit."""
-    messages = list(filter(None, map(_strip_progress_bar, reversed(lines))))
+    """Return the last line that is neither a progress bar nor a warning, preferring one that is not a tracker's."""
+    messages = omit_warnings(list(filter(None, map(_strip_progress_bar, lines))))[::-1]
     return next((line for line in messages if not _EXIT_NOISE.match(line)), messages[0] if messages else None)
 
 
