@@ -16,6 +16,7 @@ from twisted.internet.defer import Deferred
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.report_evidence import omit_handled_messages
 from flodl_tw.core.status.report_text import format_report
 from flodl_tw.launch.error_file import ERROR_FILE_VARIABLE, format_error_file
 from flodl_tw.launch.registration import Registration, find_script_name
@@ -58,7 +59,8 @@ class JobReporter:
         self.registration.report_writes()
         report = server.controller.build_report()
         if (path := self._path) is not None and report.rounds:
-            text = "\n".join([*format_report(report), ""])
+            # Like the ranks' logs, this file can be readable by other users.
+            text = "\n".join([*format_report(omit_handled_messages(report)), ""])
             await self._write(path, partial(write_atomically, path, text), "check the disk")
         if (summary := server.controller.finish_summary()) is not None:
             self.console.show_block(summary.lines, summary.level)

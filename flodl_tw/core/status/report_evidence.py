@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 
 from flodl_tw.core.formatting import MAX_LISTED_RANGES, format_count, format_duration, format_ranks
 from flodl_tw.core.status.report import (
@@ -49,6 +50,16 @@ def format_group(group: SharedStack | KilledRanks) -> str:
         ranks = ranks[: range_ends[MAX_LISTED_RANGES - 1]]
     unlisted = group.rank_count - len(ranks)
     return format_ranks(ranks) + (f" and {unlisted} more" if unlisted > 0 else "")
+
+
+def omit_handled_messages(report: Report) -> Report:
+    """Return a copy without the messages of the exceptions that stalled ranks were handling, and may never print."""
+    rounds = [replace(entry, stacks=list(map(_omit_message, entry.stacks))) for entry in report.rounds]
+    return replace(report, rounds=rounds)
+
+
+def _omit_message(stack: SharedStack) -> SharedStack:
+    return replace(stack, handled=stack.handled and stack.handled.partition(": ")[0])
 
 
 def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:
