@@ -10,10 +10,11 @@ from functools import cached_property
 from itertools import islice
 from typing import Final
 
+from flodl_tw.core.chains import OMITTED, divide_rows, format_row
+from flodl_tw.core.diagnosis.call_paths import find_fork
 from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, FailureKind, RunFailure
 from flodl_tw.core.diagnosis.root_cause import is_consequence
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
-from flodl_tw.core.error_path import OMITTED
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, RankError
 
@@ -39,12 +40,27 @@ def _identify_frame(frame: str) -> str:
     return frame.partition(" in ")[0].rpartition("/")[2]
 
 
+def _list_own_callees(error: RankError, other: RankError) -> tuple[str, ...]:
+    """Return the callees from the one at which the path parts from the other's, outermost first."""
+    path = error.path.callees[::-1]
+    fork = find_fork(path, other.path.callees[::-1]) if other.path.callees else 0
+    return () if fork is None else path[fork:]
+
+
+def _has_same_line(error: RankError, other: RankError) -> bool:
+    return _identify_frame(error.line) == _identify_frame(other.line)
+
+
 def _format_peer_place(peer: RankError, error: RankError) -> str:
-    """Return a peer's line, with its innermost callee and caller that ``error`` lacks."""
+    """Return a peer's line, with the callees and the innermost caller that ``error`` lacks."""
     shared = {OMITTED, *map(_identify_frame, error.frames)}
     parts = [peer.line]
-    for label, frames in ((INSIDE, peer.path.callees), (CALLED_FROM, peer.path.callers)):
-        parts += [f"{label} {frame}" for frame in frames if _identify_frame(frame) not in shared][:1]
+    callees = _list_own_callees(peer, error)
+    # The fork and the innermost frame that differs keep their lines.
+    last = max((index for index, frame in enumerate(callees) if _identify_frame(frame) not in shared), default=-1)
+    rows = divide_rows(last + 1, range(1, last))
+    parts += [f"{INSIDE} {format_row(callees, row)}" for row in rows]
+    parts += [f"{CALLED_FROM} {frame}" for frame in peer.path.callers if _identify_frame(frame) not in shared][:1]
     parts += [f"while handling {handled}" for handled in peer.path.handled[-1:]]
     return ", ".join(parts)
 
@@ -110,7 +126,9 @@ class ErrorAttribution:
         peers.sort(key=lambda peer: peer[0] not in at_other_lines)
         notes = [f"rank {failure.rank} detected the mismatch, but may not have caused it"]
         notes += [f"rank {rank} was at {_format_peer_place(peer, error)}" for rank, peer in peers[:MAX_PEER_LINES]]
-        failure = replace(failure, detail="the ranks issued mismatched collectives", is_certain=False)
+        at_same_line = [peer for _, peer in peers[:MAX_PEER_LINES] if _has_same_line(peer, error)]
+        forks = tuple(fork for peer in at_same_line for fork in _list_own_callees(error, peer)[:1])
+        failure = replace(failure, detail="the ranks issued mismatched collectives", is_certain=False, forks=forks)
         return failure.with_notes(*(note for note in notes if note not in failure.notes))
 
     def _attribute_checkpoint(self, failure: RunFailure, error: RankError) -> RunFailure:

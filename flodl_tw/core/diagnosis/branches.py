@@ -44,7 +44,7 @@ def add_branches(
         branches = []
         for ranks in parts:
             distinct = list(dict.fromkeys(contexts[rank] for rank in ranks))
-            details = _list_details(distinct, places[index].frame, paths, MAX_LINES // len(paths) - 1)
+            details = _list_details(distinct, places[index], paths, MAX_LINES // len(paths) - 1)
             branches.append(PlaceBranch(name_ranks(sorted(ranks)), len(ranks), details))
         if any(branch.details for branch in branches):
             result[index] = replace(places[index], branches=tuple(branches))
@@ -74,7 +74,7 @@ def _split(ranks: Sequence[int], contexts: Contexts, suspect: int | None, *, use
 
 
 def _list_details(
-    contexts: Sequence[RankContext], frame: str, paths: Sequence[CallPath], max_lines: int
+    contexts: Sequence[RankContext], place: RankPlace, paths: Sequence[CallPath], max_lines: int
 ) -> tuple[PlaceDetail, ...]:
     """Return the lines under the ranks that have these contexts."""
     first = contexts[0]
@@ -90,7 +90,9 @@ def _list_details(
     distinct = {context.path for context in contexts}
     if len(distinct) == 1:
         max_frames = min(MAX_SHOWN_FRAMES, max(1, max_lines - len(facts)))
-        frames = describe_path(first.path, frame, paths, max_frames, is_collective=first.is_collective)
+        frames = describe_path(
+            first.path, place.frame, paths, max_frames, is_collective=first.is_collective, is_waiting=place.is_waiting
+        )
     else:
         count = len(distinct - {()})
         frames = [PlaceDetail("on", f"{count} different paths")] if count > 1 else []

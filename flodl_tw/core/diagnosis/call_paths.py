@@ -11,8 +11,16 @@ from itertools import pairwise
 from typing import Final
 from zlib import crc32
 
+from flodl_tw.core.chains import (
+    OMITTED,
+    divide_rows,
+    find_library_frames,
+    format_row,
+    is_callback,
+    merge_gaps,
+    strip_code,
+)
 from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, PlaceDetail
-from flodl_tw.core.error_path import OMITTED
 from flodl_tw.core.frames import (
     GAP,
     StackFrame,
@@ -49,11 +57,7 @@ def build_path(frames: Sequence[StackFrame]) -> CallPath:
         lines[index] = strip_code(lines[index])
     while expendable and _is_too_long(lines.values()):
         lines[expendable.pop(0)] = OMITTED
-    return tuple(_merge_gaps(reversed(lines.values())))
-
-
-def _merge_gaps(lines: Iterable[str]) -> list[str]:
-    return [line for previous, line in pairwise(["", *lines]) if not previous == line == OMITTED]
+    return tuple(merge_gaps(reversed(lines.values())))
 
 
 def _format_frame(frame: StackFrame) -> str:
@@ -64,12 +68,7 @@ def _format_frame(frame: StackFrame) -> str:
 
 
 def _is_too_long(lines: Iterable[str]) -> bool:
-    return len(encode_json(_merge_gaps(lines)).encode()) > MAX_PATH_BYTES
-
-
-def strip_code(line: str) -> str:
-    """Return a formatted frame without its source line, which not every host may have been able to read."""
-    return line.partition(": ")[0]
+    return len(encode_json(merge_gaps(lines)).encode()) > MAX_PATH_BYTES
 
 
 def identify_path(path: CallPath) -> int:
@@ -81,44 +80,58 @@ def identify_path(path: CallPath) -> int:
 
 
 def describe_path(
-    path: CallPath, frame: str, others: Iterable[CallPath], max_frames: int, *, is_collective: bool = False
+    path: CallPath,
+    frame: str,
+    others: Iterable[CallPath],
+    max_frames: int,
+    *,
+    is_collective: bool = False,
+    is_waiting: bool = False,
 ) -> list[PlaceDetail]:
     """Return the frames that tell ``path`` from the ``others``, apart from its location, ``frame``.
 
     ``is_collective`` means that the location calls torch.distributed directly, as a general helper would.
+    ``is_waiting`` means that the rank waits for its peers, so a library's innermost line would add nothing.
     """
     names = list(map(strip_code, path))
     matches = [index for index, name in enumerate(names) if f"/{name}".endswith(f"/{strip_code(frame)}")]
     if not matches:
         return []
     location = matches[-1]
-    forks = {fork for other in others if (fork := _find_fork(path, other)) is not None}
+    forks = {fork for other in others if (fork := find_fork(path, other)) is not None}
     if forks:
         candidates = _rank_frames(forks, location, len(path))
     else:
         candidates = _find_context(names, location, is_collective=is_collective)
+    chained = find_library_frames(path) - forks - {location}
+    callbacks = [index for index in sorted(chained) if index > max([location, *forks]) and is_callback(path, index)]
+    has_room = len(forks - {location}) + 2 <= max_frames
+    if has_room and not is_waiting:
+        chained.discard(len(path) - 1)
+    # The user's callers say more than the libraries between them.
+    candidates = sorted([*candidates, *callbacks], key=lambda index: index in chained and index < location)
+    rows = {index: row for row in divide_rows(len(path), chained) for index in row}
     # Recursion, nested modules and decorators repeat their frames.
-    distinct: dict[str, int] = {}
-    for index in candidates:
-        if names[index] not in (OMITTED, names[location]):
-            distinct.setdefault(names[index], index)
-    chosen = sorted(list(distinct.values())[:max_frames])
-    callees = [index for index in chosen if index > location]
-    callers = [index for index in reversed(chosen) if index < location]
-    return _label_frames(INSIDE, path, location, callees) + _label_frames(CALLED_FROM, path, location, callers)
+    distinct: dict[tuple[str, ...], range] = {}
+    for row in (rows[index] for index in candidates if names[index] not in (OMITTED, names[location])):
+        distinct.setdefault(tuple(names[row.start : row.stop]), row)
+    chosen = sorted(list(distinct.values())[:max_frames], key=min)
+    callees = [row for row in chosen if row.start > location]
+    callers = [row for row in reversed(chosen) if row.start < location]
+    return _label_rows(INSIDE, path, rows[location], callees) + _label_rows(CALLED_FROM, path, rows[location], callers)
 
 
-def _label_frames(label: str, path: CallPath, location: int, indexes: Sequence[int]) -> list[PlaceDetail]:
-    """Return the frames that lead away from the location. A gap is marked in the label, which saves a line."""
+def _label_rows(label: str, path: CallPath, location: range, rows: Sequence[range]) -> list[PlaceDetail]:
+    """Return the rows that lead away from the location. A gap is marked in the label, which saves a line."""
     details = []
-    for previous, index in pairwise([location, *indexes]):
-        start, end = sorted((previous, index))
-        has_gap = len(set(map(strip_code, path[start : end + 1]))) > 2
-        details.append(PlaceDetail(f"{label} {OMITTED}" if has_gap else label, path[index]))
+    for previous, row in pairwise([location, *rows]):
+        outer, inner = sorted((previous, row), key=min)
+        has_gap = len(set(map(strip_code, path[outer[-1] : inner.start + 1]))) > 2
+        details.append(PlaceDetail(f"{label} {OMITTED}" if has_gap else label, format_row(path, row)))
     return details
 
 
-def _find_fork(path: CallPath, other: CallPath) -> int | None:
+def find_fork(path: CallPath, other: CallPath) -> int | None:
     """Return the index of the first frame that another path lacks."""
     names = list(map(strip_code, path))
     other_names = list(map(strip_code, other))

@@ -135,6 +135,8 @@ class RunFailure:
     """Whether the host has a proven hardware fault, so that one failure suffices for its quarantine."""
     early_exit_ranks: tuple[int, ...] = ()
     """The first of the ranks that had exited with code 0 when a peer failed because it still needed them."""
+    forks: tuple[str, ...] = ()
+    """The callees of ``raised`` at which its path parts from those of other ranks, after mismatched collectives."""
 
     @property
     def remarks(self) -> tuple[str, ...]:

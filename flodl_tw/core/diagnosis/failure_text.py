@@ -9,7 +9,7 @@ from typing import Final
 
 from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, MAX_LISTED_PLACES, PlaceBranch, RankPlace, RunFailure
 from flodl_tw.core.diagnosis.signatures import Symptom
-from flodl_tw.core.error_path import ErrorPath
+from flodl_tw.core.error_path import ErrorPath, format_callees
 from flodl_tw.core.formatting import format_count, format_duration, format_signal
 from flodl_tw.core.sanitize import abbreviate
 from flodl_tw.core.wire.rank_errors import RankError
@@ -109,13 +109,19 @@ def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[st
     if raised is not None and raised.line:
         if not is_brief:
             raised = _merge_handled(raised)
-        yield raised.line
-        yield from _format_path(raised.path, is_brief=is_brief)
+        yield f"rank {failure.rank} was at {raised.line}" if _involves_peers(failure) else raised.line
+        yield from _format_path(raised.path, failure.forks, is_brief=is_brief)
     message = failure.error if raised is None else replace(raised, line="").text
     if message:
         yield abbreviate(message, MAX_BRIEF_CHARS) if is_brief else message
     if not is_brief:
         yield from (note for note in failure.notes if note not in failure.history)
+
+
+def _involves_peers(failure: RunFailure) -> bool:
+    """Return whether the message is also about ranks other than the one whose error it shows."""
+    has_peers = Symptom.MISMATCH in failure.symptoms or bool(failure.early_exit_ranks)
+    return has_peers and failure.is_from_rank and failure.rank is not None and bool(failure.detail)
 
 
 def _merge_handled(error: RankError) -> RankError:
@@ -131,11 +137,11 @@ def _merge_handled(error: RankError) -> RankError:
     return replace(error, message=message, path=replace(error.path, handled=error.path.handled[1:]))
 
 
-def _format_path(path: ErrorPath, *, is_brief: bool) -> list[str]:
+def _format_path(path: ErrorPath, forks: Sequence[str], *, is_brief: bool) -> list[str]:
     if is_brief:
         # A line such as sys.exit(main()) locates nothing by itself.
         path = ErrorPath(callees=path.callees[:1])
-    sections = {INSIDE: path.callees[::-1], CALLED_FROM: path.callers, "while handling": path.handled}
+    sections = {INSIDE: format_callees(path, forks), CALLED_FROM: path.callers, "while handling": path.handled}
     return _align([(f"  {label}", text) for label, texts in sections.items() for text in texts])
 
 

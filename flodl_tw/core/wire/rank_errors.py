@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 from typing import Final
 
-from flodl_tw.core.error_path import MAX_HANDLED, MAX_SHOWN_FRAMES, NO_PATH, ErrorPath, sanitize_entry
+from flodl_tw.core.error_path import MAX_CALLEES, MAX_HANDLED, MAX_SHOWN_FRAMES, NO_PATH, ErrorPath, sanitize_entry
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
 from flodl_tw.core.redaction import redact_secrets
@@ -27,7 +27,7 @@ CRASH: Final = "crash"
 CHECKPOINT_ERROR: Final = "CheckpointException"
 """The ``type`` of a failed distributed checkpoint. The failed ranks follow it, if they are known."""
 MAX_REMARK_CHARS: Final = 240
-MAX_PATH_ENTRIES: Final = {"callees": MAX_SHOWN_FRAMES, "callers": MAX_SHOWN_FRAMES, "handled": MAX_HANDLED}
+MAX_PATH_ENTRIES: Final = {"callees": MAX_CALLEES, "callers": MAX_SHOWN_FRAMES, "handled": MAX_HANDLED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,9 +79,10 @@ def encode_report(rank: int, error: RankError, *, includes_path: bool = False) -
     """Encode a rank's exception as a REPORT payload. ``rank`` is the number assigned at admission."""
     values = {"rank": rank, **error.to_json()}
     if includes_path and error.path != NO_PATH:
-        payload = encode_json(values | asdict(error.path)).encode("utf-8", "replace")
-        if len(payload) <= MAX_LATER_BYTES:
-            return payload
+        for path in (error.path, replace(error.path, callees=error.path.callees[:1])):
+            payload = encode_json(values | asdict(path)).encode("utf-8", "replace")
+            if len(payload) <= MAX_LATER_BYTES:
+                return payload
     return encode_json(values).encode("utf-8", "replace")
 
 

@@ -91,7 +91,8 @@ def omit_impossible(trials: list[Trial], is_strict: bool) -> list[Trial]:
     return trials
 
 
-def run_trial(trial: Trial, python: Path, output: Path) -> Score:
+def run_trial(trial: Trial, python: Path, output: Path) -> tuple[Score, int]:
+    """Return the score, and the number of lines in the final message."""
     case, version, launcher, repetition = trial
     directory, started_at = output / f"{case.name}.{version}.{launcher}.{repetition}", time.monotonic()
     outcome = run_case(case, launcher, python, directory)
@@ -108,10 +109,10 @@ def run_trial(trial: Trial, python: Path, output: Path) -> Score:
     row = f"{row} {time.monotonic() - started_at:3.0f} s  {'; '.join(notes)}".rstrip()
     (directory / "score.txt").write_text(f"{row}\n{outcome.message}\n")
     print(f"{row}\n", end="", flush=True)
-    return result
+    return result, len(outcome.message.splitlines())
 
 
-def print_totals(scores: dict[Trial, Score]) -> None:
+def print_totals(scores: dict[Trial, Score], lengths: dict[Trial, int]) -> None:
     launchers = sorted({trial.launcher for trial in scores})
     print(f"\n{'':22}", *(f"{launcher:>10}" for launcher in launchers))
     for name, label in LABELS.items():
@@ -121,6 +122,8 @@ def print_totals(scores: dict[Trial, Score]) -> None:
             total = len(values) - values.count(None)
             cells.append(f"{values.count(True)}/{total}" if total else "-")
         print(f"{label:22}", *(f"{cell:>10}" for cell in cells))
+    totals = [sum(count for trial, count in lengths.items() if trial.launcher == launcher) for launcher in launchers]
+    print(f"{'lines of messages':22}", *(f"{total:>10}" for total in totals))
 
 
 def main() -> int:
@@ -139,8 +142,9 @@ def main() -> int:
     print(f"output: {output}", flush=True)
     with ThreadPoolExecutor(options.jobs) as pool:
         results = pool.map(lambda trial: run_trial(trial, pythons[trial.version], output), trials)
-        scores = dict(zip(trials, results, strict=True))
-    print_totals(scores)
+        finished = dict(zip(trials, results, strict=True))
+    scores = {trial: result for trial, (result, _) in finished.items()}
+    print_totals(scores, {trial: length for trial, (_, length) in finished.items()})
     return int(any(each.is_miss if trial.launcher == LAUNCH else each.not_injected for trial, each in scores.items()))
 
 

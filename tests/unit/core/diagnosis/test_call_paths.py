@@ -10,13 +10,13 @@ PACKAGES = "/env/lib/python3.11/site-packages"
 
 
 def make_path(names):
-    return tuple(f"{name}.py:1 in f: g()" for name in names.split())
+    return tuple(f"{name}.py:1 in f: f()" for name in names.split())
 
 
 def describe(names, location, *others, max_frames=3, **options):
     path = make_path(names)
     details = describe_path(path, *make_path(location), [path, *map(make_path, others)], max_frames, **options)
-    return [f"{detail.label} {detail.text.partition('.')[0]}" for detail in details]
+    return [f"{detail.label} {detail.text.partition('.py')[0]}" for detail in details]
 
 
 class FrameTests(unittest.TestCase):
@@ -88,7 +88,7 @@ class DescribePathTests(unittest.TestCase):
 
     def test_fork_in_installed_package_is_shown(self):
         found = describe("main p/loop p/evaluate p/a p/b p/gather", "main", "main p/loop p/step")
-        self.assertEqual(found, ["inside … p/evaluate", "inside p/a", "inside … p/gather"])
+        self.assertEqual(found, ["inside … p/evaluate", "inside a.f > b.f", "inside p/gather"])
 
     def test_location_may_be_installed(self):
         self.assertEqual(describe("p/a p/reduce", "reduce", "p/b p/reduce"), ["called from p/a"])

@@ -78,7 +78,7 @@ class CallerTests(TestCase):
     def test_abort_in_an_installed_package(self):
         error = abort_at(SCRIPT, *install(MAIN, STEP, HELPER), TORCH)
         expected = [
-            "/job/train.py:7 in <module>",
+            "rank 0 was at /job/train.py:7 in <module>",
             "  inside   lab/cli.py:10 in main",
             "  inside   lab/trainer.py:35 in step",
             "  inside   lab/utils.py:19 in reduce_mean",
@@ -95,9 +95,31 @@ class CallerTests(TestCase):
 
     def test_deep_stack_keeps_both_ends_and_the_users_line(self):
         own = [StackFrame("f", "/job/a.py", line) for line in range(200)]
-        inner = ("lab/a.py:199 in f", "lab/a.py:198 in f", "…")
-        outer = ("a.py:198 in f", "…", "a.py:0 in f")
-        self.assertEqual(raise_at(*own, *install(*own)).frames, (*inner, "/job/a.py:199 in f", *outer))
+        error = raise_at(*own, *install(*own))
+        expected = [
+            "/job/a.py:199 in f",
+            "  inside        a.f > …",
+            "  inside        lab/a.py:199 in f",
+            *(f"  called from   {each}" for each in ("a.py:198 in f", "a.py:197 in f", "…", "a.py:0 in f")),
+        ]
+        self.assertEqual(format_error_place(error), expected)
+
+    def test_library_is_a_chain_above_the_line_that_raised(self):
+        lines = format_error_place(raise_at(SCRIPT, *install(VALIDATE, STEP, HELPER)))
+        self.assertEqual(lines[1:], ["  inside   trainer.validate > trainer.step", f"  inside   lab/{str(HELPER)[5:]}"])
+
+    def test_library_does_not_displace_an_installed_programs_callers(self):
+        library = [StackFrame(name, f"{PACKAGES}/coach/loop.py", 1) for name in "abcde"]
+        callers = raise_at(*install(MAIN), *library, *install(STEP, HELPER)).path.callers
+        chain = "loop.a > loop.b > loop.c > loop.d > loop.e"
+        self.assertEqual(callers, (f"lab/{CALLERS[0]}", chain, f"lab/{CALLERS[1]}"))
+
+    def test_long_path_fits_in_a_report(self):
+        frames = [StackFrame("é" * 60, "/job/a.py", line, "x" * 60) for line in range(90)]
+        error = raise_at(MAIN, *install(*frames, HELPER))
+        self.assertEqual(decode_report(encode_report(0, error, includes_path=True))[1].path, error.path)
+        crowded = encode_report(0, replace(error, message="😀" * 580), includes_path=True)
+        self.assertEqual(decode_report(crowded)[1].path.callees, (f"lab/{str(HELPER)[5:]}",))
 
     def test_handler_is_not_a_caller(self):
         handler = STEP._replace(line=37, code="raise error")
@@ -145,6 +167,25 @@ class PeerTests(TestCase):
         )
         self.assertEqual(failure.notes[1], f"rank 1 was at {HELPER}")
         self.assertEqual(failure.notes[2], f"rank 2 was at {HELPER}, called from {CALLERS[0]}")
+
+    def test_mismatch_in_a_library_keeps_the_lines_at_which_the_paths_part(self):
+        outer = [StackFrame(name, "/job/loop.py", 1) for name in ("fit", "run")]
+        failure = attribute(
+            abort_at(SCRIPT, *install(*outer, VALIDATE, HELPER)), raise_at(SCRIPT, *install(*outer, STEP, HELPER))
+        )
+        lines = list_cause_lines(failure)
+        expected = [
+            "rank 0 was at /job/train.py:7 in <module>",
+            "  inside   loop.fit > loop.run",
+            "  inside   lab/trainer.py:50 in validate",
+            "  inside   lab/utils.py:19 in reduce_mean",
+        ]
+        self.assertEqual(lines[1:5], expected)
+        self.assertEqual(lines[-1], f"rank 1 was at {SCRIPT}, inside lab/{CALLERS[0]}")
+
+    def test_stack_is_labeled_if_the_headline_names_a_rank_that_exited(self):
+        failure = replace(attribute(raise_at(HELPER)), detail="rank 1 exited", early_exit_ranks=(1,))
+        self.assertEqual(list_cause_lines(failure)[1], f"rank 0 was at {HELPER}")
 
     def test_peer_in_a_library_keeps_the_users_line(self):
         failure = attribute(abort_at(VALIDATE), raise_at(STEP, *install(MAIN, HELPER)))
