@@ -35,6 +35,7 @@ from flodl_tw.core.wire.framing import (
 from flodl_tw.core.wire.proxy_protocol import Endpoint, read_header, write_header
 from flodl_tw.limits import Limits
 from flodl_tw.mux.interfaces import DivertCallback, IChannel, IChannelContext, IChannelFactory, Mux, TlsTerminator
+from flodl_tw.net.peer_rank import is_rank_process
 from flodl_tw.net.peer_uid import is_other_local_user, is_same_user
 from flodl_tw.net.sockets import get_local_address, has_hung_up, is_encrypted
 
@@ -340,7 +341,4 @@ class Peeker(Protocol):
             is_allowed = not self.is_other_user()
         if is_allowed:
             return True
-        # Imported here to keep it out of the controller's startup time.
-        from flodl_tw.net.peer_rank import is_rank_process
-
         return is_rank_process(self.transport)

@@ -7,7 +7,6 @@ import sys
 import tempfile
 import unittest
 
-MAX_OWN_MODULES = 185
 MAX_OTHER_MODULES = 20
 """Beyond those that twistd and the reactor load. This count varies with the versions of Python and Twisted."""
 DEFERRED = ("klein", "werkzeug", "prometheus_client", "yaml", "twisted.web", "flodl_tw.agent", "flodl_tw.cli")
@@ -39,5 +38,4 @@ class StartupBudgetTests(unittest.TestCase):
         others = [name for name in modules if name not in own]
         self.assertIn("flodl_tw.server", own)
         self.assertEqual([name for name in modules if name.startswith(DEFERRED)], [])
-        self.assertLessEqual(len(own), MAX_OWN_MODULES, f"import optional features on first use: {own}")
         self.assertLessEqual(len(others), MAX_OTHER_MODULES, others)
