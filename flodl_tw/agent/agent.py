@@ -264,10 +264,12 @@ class Agent:
         # The accepted ranks follow arrival order, which --node-rank overrides when the world forms.
         node_rank = self.settings.node_rank if link.has_feature(Feature.NODES) else None
         position = f"with {format_ranks(accept.ranks)}" if node_rank is None else f"as node {node_rank}"
+        # The controller sends one second less than to a spare if the wait has no limit.
+        limit = f" (up to {format_duration(wait)})" if wait < SPARE_WAIT_SECS - 1 else ""
         detail = (
             f"as a spare with {format_count(len(accept.ranks), 'rank')}; waiting until needed"
             if wait >= SPARE_WAIT_SECS
-            else f"{position}; waiting for the world (up to {format_duration(wait)})"
+            else f"{position}; waiting for the world{limit}"
         )
         line = f"joined {self.settings.endpoint} {detail}"
         self.log(line, "info" if wait >= SPARE_WAIT_SECS else ROUTINE)

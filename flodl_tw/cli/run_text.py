@@ -19,7 +19,7 @@ def includes_state(run: Fields) -> bool:
 
 
 def to_state(run: Fields) -> Fields:
-    """Convert ``run.json`` to the format of ``state.json``, plus ``blocking_on``, ``more_members`` and host states."""
+    """Convert ``run.json`` to the format of ``state.json``, plus the other facts whose changes ``--watch`` prints."""
     window = run.get_object("window")
     display_status = run.get_optional("display_status", run.get_str)
     members = [
@@ -51,13 +51,22 @@ def to_state(run: Fields) -> Fields:
         "start_mode": "start",
         "start_armed": "armed",
         "blocking_on": "blocking_on",
+        "idle": "idle",
+        "auth_problems": "auth_problems",
     }
+    refusals = run.get_optional("refusals", run.get_objects) or ()
     state = {
         **{key: run.values.get(key) for key in ("phase", "status", "joined_ranks", "joined_hosts", "more_members")},
         **{key: window.values.get(name) for key, name in keys.items()},
         "members": members,
         "display_status": display_status,
+        # Times and counts are omitted, so that a host that keeps retrying is printed once.
+        "refused": {(item.get_str("host"), item.get_str("code")) for item in refusals},
+        **{key: run.values.get(key) for key in ("round", "quarantine", "silent_hosts")},
     }
+    if state["idle"]:
+        # This countdown starts again with the first host, so its expiry is no change.
+        state["window_remaining_secs"] = None
     return Fields(state, "run.json's ")
 
 

@@ -58,7 +58,9 @@ def _format_row(run: Fields, job_id: str | None) -> tuple[str, ...]:
     )
     result = run.get_optional("phase", run.get_str) or "running"
     reason = run.get_optional("failure", run.get_str)
-    if reason is not None:
+    if interruption := run.get_optional("interruption", run.get_str):
+        result = f"interrupted: {interruption}"
+    elif reason is not None:
         # The reason for an abort starts with its result.
         result = reason if run.get_optional("is_aborted", run.get_bool) else f"{result}: {reason}"
     return (

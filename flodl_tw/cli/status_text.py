@@ -69,6 +69,23 @@ def format_table(rows: Sequence[Sequence[str]], states: Sequence[object]) -> Ite
         yield StyledLine("  ".join(map(str.ljust, row, widths)).rstrip(), color, is_row=True)
 
 
+def _describe_closing(state: Fields, *, is_manual: bool, is_idle: bool) -> str:
+    """Describe when the join window closes, with a countdown only if ``--join-timeout`` can close it."""
+    ranks = state.get_int("joined_ranks")
+    min_ranks = state.get_int("min_rank_start")
+    target = state.get_optional("target_ranks", state.get_int)
+    if not is_manual:
+        if target is not None and ranks >= target:
+            return "closes as soon as the hosts are ready"
+        if target == min_ranks:
+            return "closes as soon as quorum is met"
+        if is_idle:
+            return "its countdown starts when the first host joins"
+    left = state.get_optional("window_remaining_secs", state.get_int)
+    remaining = None if left is None else format_duration(left)
+    return describe_window(remaining, manual=is_manual, quorum=ranks >= min_ranks)
+
+
 def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
     ranks = state.get_int("joined_ranks")
     min_ranks = state.get_int("min_rank_start")
@@ -80,10 +97,12 @@ def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
     # Launchers before flodl 0.8 do not report the start mode.
     mode = state.get_optional("start_mode", state.get_str)
     if state.get_str("phase") in OPEN_PHASES:
-        left, cap = (state.get_optional(key, state.get_int) for key in COUNTDOWNS)
-        remaining = None if left is None else format_duration(left)
-        yield "window", describe_window(remaining, manual=mode == "manual", quorum=quorum)
-        if cap is not None:
+        is_idle = bool(state.get_optional("idle", state.get_bool))
+        yield "window", _describe_closing(state, is_manual=mode == "manual", is_idle=is_idle)
+        cap = state.get_optional("cap_remaining_secs", state.get_int)
+        if cap is not None and is_idle:
+            yield "timeout", f"a new run replaces this one in {format_duration(cap)}, unless a host joins"
+        elif cap is not None:
             yield "timeout", describe_hard_cap(format_duration(cap))
         if mode is not None and mode != "auto":
             request = "requested" if state.get_bool("start_armed") else "not requested yet (flodl-tw start)"

@@ -206,7 +206,9 @@ class Controller:
         window = self.settings.window
         # A launched job's nodes bring its size with them.
         is_launched = self.settings.required_run_id is not None
-        formation = describe_formation(window, self.settings.rounds.rank_multiple, rearms=self._rearm)
+        formation = describe_formation(
+            window, self.settings.rounds.rank_multiple, rearms=self._rearm, has_hint=not self.settings.is_job
+        )
         opened = WindowOpened(
             describe_window(window, rearms=self._rearm),
             window.cap_secs,

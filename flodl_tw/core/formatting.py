@@ -57,9 +57,9 @@ def format_signal(number: int) -> str:
         return f"signal {number}"
 
 
-def format_kill(code: int) -> str:
-    """Describe a negative exit code. flodl's agent reports -1 for every signal, so that need not be SIGHUP."""
-    return f"killed by {'a signal' if code == -1 else format_signal(-code)}"
+def format_kill(code: int, *, is_signal_unknown: bool = False) -> str:
+    """Describe a negative exit code."""
+    return f"killed by {'a signal' if is_signal_unknown else format_signal(-code)}"
 
 
 def format_exit_code(code: int) -> str:
@@ -171,5 +171,5 @@ def describe_rounds(
             lines += [f"{headline}, as above"] if is_repeated else [headline, *(f"  {line}" for line in details)]
             known.update(details)
     for host, ranks in waiting[:MAX_LISTED_SPARES]:
-        lines.append(f"{host} is a spare with {format_count(ranks, 'rank')}, available for replacement or scale-up")
+        lines.append(f"{host} is a spare with {format_count(ranks, 'rank')}")
     return lines

@@ -46,7 +46,8 @@ def build_controller_settings(
             # Parse the value here, so that an error names the variable that set it.
             options.get(option, None)
             values[option.name] = options.get_text(option)
-    return ControllerSettings.from_options(values, {SCALE_VARIABLE: options.get_env(SCALE_VARIABLE) or ""})
+    settings = ControllerSettings.from_options(values, {SCALE_VARIABLE: options.get_env(SCALE_VARIABLE) or ""})
+    return replace(settings, run=replace(settings.run, is_job=True))
 
 
 def build_run_settings(options: OptionReader, ranks: int, expected_hosts: int = 0) -> ControllerSettings:

@@ -33,7 +33,7 @@ from flodl_tw.core.run.events import (
     WorldForming,
 )
 from flodl_tw.core.status.json_log import EVENT_LOGGER, format_event_line, format_json_line
-from flodl_tw.core.status.report import CUT_OFF
+from flodl_tw.core.status.report import CUT_OFF, INTERRUPTED
 from flodl_tw.core.status.run_json import constraints_view, host_view
 from flodl_tw.core.version import VERSION
 from flodl_tw.logs.event_log import LineFile
@@ -193,6 +193,9 @@ class RunArchive(Service):
                 summary.update(phase=payload.phase, failure=payload.why, ended_at=round(event.at, 3))
                 if payload.is_aborted:
                     summary["is_aborted"] = True
+                report = self._controller.reporter.report
+                if report.result == INTERRUPTED:
+                    summary["interruption"] = report.reason
             case RunEnded():
                 # Empty join windows would evict real runs from the history.
                 self._delete_run(event.run_id)

@@ -12,6 +12,7 @@ from flodl_tw.core.membership.ledger import check_version
 from flodl_tw.core.membership.quarantine import MAX_QUARANTINED
 from flodl_tw.core.membership.window_policy import Phase, StartMode
 from flodl_tw.core.redaction import redact_secrets
+from flodl_tw.core.run.advice import advise_operator_start
 from flodl_tw.core.run.run import NO_REASON, Run
 from flodl_tw.core.sanitize import MAX_TEXT_BYTES, format_value, is_too_long
 from flodl_tw.limits import MAX_REASON_BYTES
@@ -25,9 +26,7 @@ def start_run(run: Run, address: str, body: bytes) -> dict[str, object]:
     """Close the join window with the ranks that have joined. The body is ignored."""
     window = run.window.settings
     if run.settings.window.start_mode is StartMode.AUTO:
-        raise HttpError(
-            409, "the start mode is auto: run a separate flodl-tw controller with --start manual or --start hybrid"
-        )
+        raise HttpError(409, f"the start mode is auto: {advise_operator_start(run.settings)}")
     if not run.is_open:
         raise HttpError(409, f"the join window is not open: the run is {run.phase.value}")
     joined = run.window.usable_ranks

@@ -126,9 +126,9 @@ def detect_cross_site(attempt: AuthRequest, token_is_valid: bool, own_names: fro
     if name is not None and is_address(name) and "%" not in name:
         return None
     return (
-        f"its Host {host!r} is not allowed (use the controller's IP address, "
-        f"start a separate flodl-tw controller with --allowed-host {name or 'NAME'}, "
-        "or send the token as Authorization: Bearer TOKEN)"
+        f"its Host {host!r} is not allowed (use localhost or the controller's IP address, "
+        "or send the token as Authorization: Bearer TOKEN; "
+        f"if you run flodl-tw controller, you can add --allowed-host {name or 'NAME'})"
     )
 
 
@@ -163,4 +163,6 @@ def authorize(
         problem = "the one sent is wrong" if attempt.tokens else "none was sent"
         qualifier = f" {remote_reason}" if remote_reason else ""
         error = f"{noun}{qualifier} needs the token, and {problem}: send Authorization: Bearer TOKEN"
+        if remote_reason:
+            error += ", or connect to localhost on the controller's machine"
         raise HttpError(403, error, needs_token=True)

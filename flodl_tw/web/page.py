@@ -99,8 +99,8 @@ def _stats(run: Mapping[str, Any]) -> str:
     stats.append(("quorum", window["quorum"]))
     if window["target"] is not None:
         stats.append(("target", window["target"]))
-    if window["open"]:
-        left = window["window_secs_left"]
+    if window["open"] and not window["idle"]:
+        left = None if window["target"] == window["quorum"] else window["window_secs_left"]
         if window["start"] != "manual":
             stats.append(("window closes in", format_duration(left)) if left else ("window closes", "with a quorum"))
         stats.append(("until the maximum join timeout", format_duration(window["cap_secs_left"] or 0)))

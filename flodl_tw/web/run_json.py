@@ -159,7 +159,9 @@ class RunJson:
             "began_at": round(controller.started_at, 3),
             "now": round(controller.journal.wall_clock(), 3),
             "phases": controller.timeline.phases(now),
-            "window": run_json.window_view(run.window, is_open=run.is_open, credentialed=controller.credentialed),
+            "window": run_json.window_view(
+                run.window, is_open=run.is_open, credentialed=controller.credentialed, is_idle=run.is_idle
+            ),
             "joined_ranks": ledger.world_ranks,
             "joined_hosts": ledger.joined_hosts - len(ledger.spares),
             "curve": controller.timeline.curve(),

@@ -46,7 +46,7 @@ PRINTED_BY = {
         config/cluster_file: config/coordinator: config/failover: config/listener: controller/failover: coordinator/
         core/membership/window_policy:WindowSettings core/status/diagnostics:_check_failover core/store/world_store:
         daemon/ forwarding/ logs/event_log: logs/observers: mux/peeker: net/sockets: settings: storage/state_
-        tap: torchrun/ core/membership/window_policy:describe_formation
+        core/run/advice: tap: torchrun/ core/membership/window_policy:describe_formation
     """,
 }
 NOT_MESSAGES = re.compile(
@@ -61,7 +61,7 @@ IN_USE = re.compile(
     r"\(--persist\)|refused with --tls-required|ignores --node-rank and --nnodes|\S+ \(or --nproc\)"
 )
 """Phrases that are printed only where the option applies, or that give each command's spelling."""
-HAS_WAY_OUT = re.compile(r"separate flodl-tw controller|the cluster file's")
+HAS_WAY_OUT = re.compile(r"(separate|if you run) flodl-tw controller|the cluster file's")
 """Phrases that tell a user of ``launch`` how to get the effect of a controller's option."""
 OTHER_PROGRAM = re.compile(r"\b(docker|fdl|nvidia-smi|srun|torchrun)\b[^;,)]*")
 

@@ -19,7 +19,7 @@ from twisted.internet.task import deferLater
 from flodl_tw.agent.control.exchange import exchange
 from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.core.addresses import format_endpoint
-from flodl_tw.core.formatting import format_duration, format_fraction
+from flodl_tw.core.formatting import format_count, format_duration, format_fraction
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.wire.framing import HEARTBEAT_HEADER
 from flodl_tw.net.connector import EndpointWrapper, create_endpoint, plaintext
@@ -45,22 +45,33 @@ class WindowState:
     window_secs: int | None
     cap_secs: int | None
     heartbeats: bool
+    start_mode: str | None = None
 
     @property
     def text(self) -> str:
         if self.phase == "training":
             return "training is in progress and this host is a spare"
-        if self.target is None:
-            status = f"ranks joined: {self.joined}, needed: {self.min_ranks}"
-        elif self.joined > self.target:
-            status = f"ranks joined: {self.joined}, target: {self.target}"
+        goal = self.min_ranks if self.target is None else self.target
+        if self.joined < goal:
+            status = f"{format_fraction(self.joined, goal, 'rank')} joined, {goal - self.joined} missing"
         else:
-            missing = self.target - self.joined
-            status = f"{format_fraction(self.joined, self.target, 'rank')} joined"
-            if missing > 0:
-                status += f", {missing} missing"
-        left = self.cap_secs if self.window_secs is None else self.window_secs
-        return status + ("" if left is None else f", {format_duration(left)} left")
+            status = f"{format_count(self.joined, 'rank')} joined"
+        return status + self._format_countdown()
+
+    def _format_countdown(self) -> str:
+        """Return the timeout that will end the wait, if any, as a suffix for the status."""
+        has_target = self.target is not None and self.joined >= self.target
+        if self.cap_secs is None or self.phase == "forming" or has_target:
+            return ""
+        has_quorum = self.joined >= self.min_ranks
+        if has_quorum and self.start_mode == "manual":
+            return f"; needs flodl-tw start within {format_duration(self.cap_secs)}"
+        if not has_quorum or self.window_secs is None:
+            return f", {format_duration(self.cap_secs)} left"
+        left = f", {format_duration(self.window_secs)} left"
+        if self.target is None:
+            left += " for more hosts"
+        return f"{left}, or until flodl-tw start" if self.start_mode == "hybrid" else left
 
 
 def read_state(data: bytes) -> WindowState | None:
@@ -80,6 +91,7 @@ def read_state(data: bytes) -> WindowState | None:
             window_secs=fields.get_optional("window_remaining_secs", fields.get_int),
             cap_secs=fields.get_optional("cap_remaining_secs", fields.get_int),
             heartbeats=HEARTBEAT_HEADER.lower() in names,
+            start_mode=fields.get_optional("start_mode", fields.get_str),
         )
     except ShapeError:
         return None

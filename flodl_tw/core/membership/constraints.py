@@ -99,8 +99,8 @@ VENDOR_CONSTRAINT = Constraint(
     "GPU vendor",
     RefusalCode.VENDOR_MISMATCH,
     lambda offer: gpu_vendor(offer.hello.libtorch),
-    "NCCL and RCCL cannot form one communicator: use hosts of one vendor, "
-    "or a separate flodl-tw controller --backend cpu",
+    "NCCL and RCCL cannot form one communicator: use hosts of one vendor "
+    "or, if you run flodl-tw controller, give the controller --backend cpu",
     nccl_only=True,
 )
 RUN_ID_CONSTRAINT = Constraint(

@@ -150,8 +150,10 @@ def describe_window(settings: WindowSettings, *, rearms: bool = False) -> str:
     return f"open for {format_timeout(settings.window_secs)}" + (" from the first host's arrival" if rearms else "")
 
 
-def describe_formation(settings: WindowSettings, rank_multiple: int = 1, *, rearms: bool = False) -> str:
-    """Describe when the world will form, and the option that changes this."""
+def describe_formation(
+    settings: WindowSettings, rank_multiple: int = 1, *, rearms: bool = False, has_hint: bool = True
+) -> str:
+    """Describe when the world will form and, with ``has_hint``, the option that changes this."""
     mode = settings.start_mode
     target = settings.target_ranks
     hint = ""
@@ -159,7 +161,9 @@ def describe_formation(settings: WindowSettings, rank_multiple: int = 1, *, rear
         hint = "; use flodl-tw controller --target-ranks N to start as soon as N ranks have joined"
     elif mode is StartMode.AUTO and target is not None and settings.min_rank_start < target:
         hint = f"; use flodl-tw controller --min-rank-start {target} to wait for all {target} ranks"
-    return f"the world forms {describe_start_conditions(settings, rank_multiple, rearms=rearms)}{hint}"
+    return f"the world forms {describe_start_conditions(settings, rank_multiple, rearms=rearms)}" + (
+        hint if has_hint else ""
+    )
 
 
 def describe_start_conditions(settings: WindowSettings, rank_multiple: int = 1, *, rearms: bool = False) -> str:

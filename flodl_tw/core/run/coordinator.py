@@ -14,7 +14,7 @@ MIN_WORLD_SIZE: Final = 2
 """flodl's launcher panics in a world of one rank."""
 MISSING_HINT: Final = (
     "a flodl Trainer program needs a coordinator: "
-    "use flodl-tw launch --cluster FILE, or a separate flodl-tw controller --coordinator PROGRAM"
+    "use flodl-tw launch --cluster FILE or, if you run flodl-tw controller, add --coordinator PROGRAM"
 )
 _RELAY_UNREACHABLE = re.compile(r"connect to 127\.0\.0\.1:[0-9]+ failed after [0-9]+ attempts")
 

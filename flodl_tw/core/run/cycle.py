@@ -15,6 +15,7 @@ from flodl_tw.core.diagnosis.host_faults import is_script_error
 from flodl_tw.core.membership.ledger import Member, describe_patch_mismatch
 from flodl_tw.core.membership.window_policy import DecisionInputs, Formed, Phase
 from flodl_tw.core.run import events
+from flodl_tw.core.run.advice import advise_exact_size
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.coordinator_tracker import CoordinatorTracker
 from flodl_tw.core.run.ending import Ending
@@ -170,7 +171,7 @@ class RoundCycle:
         digest = round_.world.receipt
         self.publish(events.WorldForming(round_.world.round, size, hosts, secs, reason, digest, inputs))
         if target is not None and size > target:
-            self.publish(events.TargetExceeded(target))
+            self.publish(events.TargetExceeded(target, advise_exact_size(self.settings, target)))
         if versions := describe_patch_mismatch(self.window.ledger):
             self.publish(events.NcclVersionsDiffer(versions))
         moves = format_rank_moves(round_.world.assignments, None if last is None else last.members)

@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 
 from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.diagnosis.failure import Pause
-from flodl_tw.core.formatting import format_count, format_exit_code, format_ranks, format_timeout
+from flodl_tw.core.formatting import format_count, format_exit_code, format_kill, format_ranks, format_timeout
 from flodl_tw.core.membership.window_policy import DecisionInputs
 from flodl_tw.core.run.coordinator import CoordinatorState
 
@@ -151,8 +151,9 @@ class HostLeft(RunEvent):
 
     @property
     def text(self) -> str:
-        when = "as a spare" if self.waited else "during the join window"
-        return f"{self.host!r} left {when} ({describe_link_close(self.end)}): {self.standing}"
+        # ``waited`` does not imply a spare: any host gives up its ranks when it announces its departure.
+        when = "" if self.waited else " during the join window"
+        return f"{self.host!r} left{when} ({describe_link_close(self.end)}): {self.standing}"
 
 
 @dataclass(slots=True)
@@ -202,14 +203,12 @@ class TargetExceeded(RunEvent):
     NAME = "target-passed"
     LEVEL = Level.WARN
     target: int
+    hint: str = ""
 
     @property
     def text(self) -> str:
-        hint = (
-            "for an exact size, use a separate flodl-tw controller "
-            f"--min-rank-start {self.target} --target-ranks {self.target}"
-        )
-        return f"the last host took the world over its target of {format_count(self.target, 'rank')}; {hint}"
+        problem = f"the last host took the world over its target of {format_count(self.target, 'rank')}"
+        return f"{problem}; {self.hint}" if self.hint else problem
 
 
 @dataclass(slots=True)
@@ -259,12 +258,16 @@ class RankExitReported(RunEvent):
     accepted_rank: int
     code: int
     error: str
+    is_signal_unknown: bool = False
 
     @property
     def text(self) -> str:
-        status = format_exit_code(self.code) + (f" ({self.error})" if self.error else "")
+        if self.code < 0:
+            status = f"was {format_kill(self.code, is_signal_unknown=self.is_signal_unknown)}"
+        else:
+            status = f"exited with code {self.code}"
         alias = "" if self.rank == self.accepted_rank else f" (rank {self.accepted_rank} to its agent)"
-        return f"{self.host!r}: rank {self.rank}{alias} exited with {status}"
+        return f"{self.host!r}: rank {self.rank}{alias} {status}" + (f" ({self.error})" if self.error else "")
 
     @property
     def level(self) -> Level:

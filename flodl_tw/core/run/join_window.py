@@ -26,6 +26,7 @@ from flodl_tw.core.membership.window_policy import (
     decide_window,
     open_phase,
 )
+from flodl_tw.core.run.advice import advise_late_host
 from flodl_tw.core.run.barrier import Barrier
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import RunSettings
@@ -42,8 +43,15 @@ class JoinWindow:
     """Admits or refuses hosts and decides when to close. ``seconds`` is a monotonic clock."""
 
     def __init__(
-        self, settings: RunSettings, seconds: Callable[[], float], quarantine: Quarantine | None = None
+        self,
+        settings: RunSettings,
+        seconds: Callable[[], float],
+        quarantine: Quarantine | None = None,
+        *,
+        rearms: bool = False,
     ) -> None:
+        self._advise_late_host = partial(advise_late_host, settings, rearms=rearms)
+        self.is_job = settings.is_job
         self.quarantine = {} if quarantine is None else quarantine
         self.departing: set[Member] = set()
         """Connected members that have announced their departure."""
@@ -326,7 +334,7 @@ class JoinWindow:
         if refusal := self.torchrun.check_job(offer, is_admitting=is_admitting):
             return refusal
         if phase is not None and not is_admitting:
-            return create_closed_refusal(phase, has_nnodes=self.torchrun.nodes is not None)
+            return self._create_closed_refusal(phase)
         self._update_rank_limit(full=phase is not None)
         if offer.hello.host in self.quarantine:
             # It gets no ranks, so it needs no capacity.
@@ -338,6 +346,11 @@ class JoinWindow:
         return refusal
 
     check_offer = update_limit_and_check  # The released name.
+
+    def _create_closed_refusal(self, phase: Phase) -> Refusal:
+        state = "has failed" if phase is Phase.FAILED else f"is {phase.value}"
+        hint = self._advise_late_host(phase, has_nnodes=self.torchrun.nodes is not None)
+        return Refusal(RefusalCode.WINDOW_CLOSED, f"the run {state}, and its join window is closed", hint)
 
     def _can_displace(self, offer: Offer) -> bool:
         """Return whether the world would grow if this host took the place of smaller ones."""
@@ -437,7 +450,11 @@ class JoinWindow:
         text = f"{format_count(ledger.world_ranks, 'rank')} joined ({goal})"
         if stopping := self.barrier.stopping:
             text += f"; {format_count(len(stopping), 'host')} from the previous round not ready yet"
-        return text + (f"; {format_count(len(ledger.spares), 'spare host')}" if ledger.spares else "")
+        if not ledger.spares:
+            return text
+        # The ledger also lists departing and quarantined hosts as spares.
+        spares = len(ledger.spares) - sum(member in ledger.spares for member in self._find_barred())
+        return text + (f"; {format_count(spares, 'spare host')}" if spares else "")
 
     @property
     def can_admit_spares(self) -> bool:
@@ -466,16 +483,9 @@ class JoinWindow:
         else:
             # Spares must not use up the capacity that the world needs to form.
             ledger.max_ranks = max(max_ranks + ledger.joined_ranks - world, world + spare + barred)
-        if self.can_admit_spares or max_ranks != self._initial_settings.most_ranks:
+        if self.is_job:
+            ledger.max_ranks_source = "the size of this job"
+        elif self.can_admit_spares:
             ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
-
-
-def create_closed_refusal(phase: Phase, *, has_nnodes: bool = False) -> Refusal:
-    hint = "wait for the next run"
-    if phase not in (Phase.DONE, Phase.FAILED):
-        hint += "; to admit late hosts, " + (
-            "start the job with --max-restarts, and a larger MAX in --nnodes MIN:MAX"
-            if has_nnodes
-            else "use a separate flodl-tw controller with --max-ranks or --spare-ranks"
-        )
-    return Refusal(RefusalCode.WINDOW_CLOSED, f"the run is {phase.value}, and its join window is closed", hint)
+        elif max_ranks != self._initial_settings.most_ranks:
+            ledger.max_ranks_source = "a restart keeps the world's size"

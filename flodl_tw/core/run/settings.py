@@ -91,6 +91,8 @@ class RunSettings:
 
     If it is set, the other hosts of the first world follow by name instead of in order of admission.
     """
+    is_job: bool = False
+    """Whether ``launch`` or ``run`` started the controller. They lack most of its options, so advice differs."""
 
 
 @dataclass(frozen=True, slots=True)

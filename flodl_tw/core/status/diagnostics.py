@@ -256,9 +256,11 @@ def _check_final_failure(run: Document) -> Iterator[Diagnostic]:
             (), "the job has ended and will not restart", hint, harmless=is_interrupted(run) or is_aborted(run)
         )
         return
-    hint = "start the job again; flodl-tw controller --after-run rearm and join --persist automate this"
+    hint = (
+        "restart the controller and its agents; flodl-tw controller --after-run rearm and join --persist automate this"
+    )
     died = any(member["state"] in ("failed", "lost") for member in run["members"])
-    if died and run["on_loss"] == "abort" and not run["restarts"]:
+    if died and run["on_loss"] == "abort" and not (run["restarts"] or run["restarts_left"]):
         hint += "; with --max-restarts, flodl-tw agents recover from such failures"
     yield Diagnostic((), "the run has ended and will not restart", hint, harmless=is_aborted(run))
 
@@ -267,11 +269,13 @@ def _check_previous_run(run: Document) -> Iterator[Diagnostic]:
     if run["window"]["open"] and run["previous"] and run["previous"][-1]["lines"]:
         reason, *details = run["previous"][-1]["lines"]
         kind = run["previous"][-1]["failure_kind"]
-        # Empty join windows are normal for an idle controller.
-        idle = kind == FailureKind.NO_HOSTS.value
+        if kind == FailureKind.NO_HOSTS.value:
+            # Empty join windows are normal for an idle controller.
+            problem = f"the previous run expired: {reason}"
+            yield Diagnostic((), problem, "nothing, unless you expected hosts", harmless=True, details=details)
+            return
         verb = "was" if kind == FailureKind.ABORTED.value else "failed:"
-        problem = f"the previous run {verb} {reason}"
-        yield Diagnostic((), problem, "fix this before the world forms", harmless=idle, details=details)
+        yield Diagnostic((), f"the previous run {verb} {reason}", "fix this before the world forms", details=details)
 
 
 def _needs_hosts(run: Document) -> bool:

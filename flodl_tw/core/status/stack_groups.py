@@ -16,7 +16,8 @@ class StackGroup:
     stack: RankStack | None
     error: str | None
     ranks: list[int] = field(default_factory=list)
-    hosts: set[str] = field(default_factory=set)
+    hosts: dict[str, int] = field(default_factory=dict)
+    """One rank of each host, by which the hosts are listed in the order of their ranks."""
     has_other_messages: bool = False
     """Whether the messages of the ranks' exceptions differ, as the amounts in out-of-memory errors do."""
 
@@ -52,7 +53,7 @@ class StackGroups:
         if ranks:
             group = self._groups.setdefault(key, new)
             group.ranks.extend(ranks)
-            group.hosts.add(host)
+            group.hosts[host] = min(ranks)
             if group.stack and new.stack and group.stack.handled_message != new.stack.handled_message:
                 group.has_other_messages = True
 
@@ -67,7 +68,7 @@ class StackGroups:
         return [
             {
                 "ranks": sorted(group.ranks),
-                "hosts": sorted(group.hosts),
+                "hosts": sorted(group.hosts, key=group.hosts.__getitem__),
                 "suspected": self.suspect in group.ranks,
                 "source": group.stack and group.stack.source,
                 "frames": [frame.to_json() for frame in (group.stack.frames if group.stack else ())],

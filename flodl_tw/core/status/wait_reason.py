@@ -44,7 +44,10 @@ class WaitReason(NamedTuple):
         return self.before + format_duration(self.secs) + self.after.removeprefix(" s")
 
 
-def explain_wait(settings: WindowSettings, now: WindowStatus, obstacles: Obstacles) -> WaitReason:
+def explain_wait(
+    settings: WindowSettings, now: WindowStatus, obstacles: Obstacles, *, is_idle: bool = False, is_job: bool = False
+) -> WaitReason:
+    """Explain the wait. With ``is_idle``, the timeouts will start again when a host joins."""
     parts = []
     if obstacles.stopping:
         reason = WaitReason(f"waiting for {_format_hosts(obstacles.stopping)} to stop the previous round's ranks")
@@ -59,7 +62,7 @@ def explain_wait(settings: WindowSettings, now: WindowStatus, obstacles: Obstacl
         )
         reason = WaitReason(f"{status}: add more hosts, ", countdown(settings.cap_secs, now.elapsed) or 0, " s left")
     elif now.joined_ranks < settings.min_rank_start:
-        reason = _describe_missing_quorum(settings, now)
+        reason = _describe_missing_quorum(settings, now, is_idle=is_idle, is_job=is_job)
         has_refusals = obstacles.refused or obstacles.auth_failures
         if now.joined_ranks and obstacles.idle_mins and not has_refusals:
             parts.append(f"no host was refused, and none has joined for {obstacles.idle_mins} min")
@@ -79,12 +82,14 @@ def explain_holds(holds: Collection[Hold]) -> str | None:
     return "waiting for " + " and ".join(hold.value for hold in Hold if hold in holds) if holds else None
 
 
-def _describe_missing_quorum(settings: WindowSettings, now: WindowStatus) -> WaitReason:
+def _describe_missing_quorum(settings: WindowSettings, now: WindowStatus, *, is_idle: bool, is_job: bool) -> WaitReason:
     left = countdown(settings.cap_secs, now.elapsed) or 0
     quorum = settings.min_rank_start
     if not now.joined_ranks:
         status = f"no host has joined, and the quorum is {format_count(quorum, 'rank')}"
-        return WaitReason(f"{status}: run flodl-tw join on each host, ", left, " s left")
+        if not is_job:
+            status += ": run flodl-tw join on each host"
+        return WaitReason(status) if is_idle else WaitReason(f"{status}, ", left, " s left")
     missing = format_count(quorum - now.joined_ranks, "rank")
     return WaitReason(f"{missing} short of quorum {quorum}: add more hosts, ", left, " s left")
 

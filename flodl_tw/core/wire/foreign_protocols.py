@@ -16,7 +16,7 @@ class ForeignProtocol:
     reason: str
 
 
-_PROXY_HINT: Final = "add the sender to a separate flodl-tw controller's --proxy-protocol-from, or turn off"
+_PROXY_HINT: Final = "if you run flodl-tw controller, add the sender to --proxy-protocol-from; or turn off"
 _OLD_TORCH: Final = ForeignProtocol(
     "old torch", "it uses an old store protocol: use torch 2.2 or newer, or set FLODL_TW_MASTER_ADDR=rank0"
 )
@@ -27,7 +27,7 @@ _BY_PREFIX: Final = (
         TLS_PREFIXES,
         "TLS hello",
         "TLS",
-        "use http://, start a separate flodl-tw controller with --tls-cert, or terminate TLS in a proxy",
+        "use http://, terminate TLS in a proxy or, if you run flodl-tw controller, add --tls-cert",
     ),
     ((b"PRI ",), "HTTP/2", "HTTP/2", "configure the client or proxy to use HTTP/1.1"),
     ((b"CONN",), "CONNECT", "HTTP CONNECT", "this port is not a proxy; check the client's proxy settings"),

@@ -41,9 +41,11 @@ export function showStats(run, age) {
   if (isJoining || !report.rounds.length) figures.push(["quorum", window.quorum.toLocaleString("en")]);
   if (isJoining) {
     if (window.target !== null) figures.push(["target", window.target.toLocaleString("en")]);
-    if (window.window_secs_left === null) figures.push(["window closes", "with a quorum"]);
-    else if (window.start !== "manual") figures.push(["window closes in", left(window.window_secs_left)]);
-    figures.push(["until the maximum join timeout", left(window.cap_secs_left)]);
+    if (window.start !== "manual" && !window.idle) {
+      const hasCountdown = window.window_secs_left !== null && window.target !== window.quorum;
+      figures.push(hasCountdown ? ["window closes in", left(window.window_secs_left)] : ["window closes", "with a quorum"]);
+    }
+    if (!window.idle) figures.push(["until the maximum join timeout", left(window.cap_secs_left)]);
   } else {
     figures.push(["elapsed", formatSecs(report.secs + age)]);
     if (run.exited_ranks && !hasEnded(run)) figures.push(count(run.exited_ranks, "rank", " exited"));

@@ -15,7 +15,7 @@ export function showTimeline(run, age) {
   const whole = sums.reduce((sum, [, total]) => sum + total, 0);
   const keys = sums.filter(([, total]) => total >= 0.05).map(([kind, total]) => [kind, `${nameActivity(kind)} ${formatSecs(total)} (${Math.round((100 * total) / whole)}%)`]);
   if (parts[0]?.[0] === "mixed") keys.push(["mixed", "earlier time, merged"]);
-  for (const [kind, left, label] of run.window.open && !rounds.length ? listCountdowns(run, age) : []) {
+  for (const [kind, left, label] of run.window.open && !run.window.idle && !rounds.length ? listCountdowns(run, age) : []) {
     parts.push([kind, left]);
     keys.push([kind, `${duration(left)} ${label}`]);
   }
@@ -50,7 +50,7 @@ function describeRound(run, { round, start, end, result, cause }) {
 function listCountdowns({ window, joined_ranks: joined }, age) {
   const isManual = window.start === "manual";
   const hasQuorum = joined >= window.quorum;
-  const closes = isManual ? 0 : Math.max(0, (window.window_secs_left ?? 0) - age);
+  const closes = isManual || window.target === window.quorum ? 0 : Math.max(0, (window.window_secs_left ?? 0) - age);
   const more = hasQuorum && !isManual ? 0 : (window.cap_secs_left ?? 0) - age - closes;
   const countdowns = [["left", closes, "until the window closes"], ["late", more, hasQuorum ? "left to start" : closes ? "more to reach a quorum" : "left to reach a quorum"]];
   return countdowns.filter(([, secs]) => secs >= 1);

@@ -315,9 +315,13 @@ class TestJoinReplies(InMemoryAgentTestCase):
         for secs in (FIRST_POLL_SECS, REDRAW_INTERVAL_SECS):
             self.reactor.advance(secs)
             self.respond(STATE.replace(b'"joined_ranks":6', b'"joined_ranks":9'))
-        self.assertIn("ranks joined: 9, target: 8, 3 min 59 s left", self.sink.output[-1])
+        self.assertIn("world: 9 ranks joined", self.sink.output[-1])
         self.send(transport, Abort("x"))
         self.assert_outcome(1, "aborted: x")
+
+    def test_wait_without_a_limit_logs_no_deadline(self) -> None:
+        self.send(self.accept_hello(), Accept((4, 5), None, SPARE_WAIT_SECS - 1))
+        self.assertRegex(self.sink.output[-1], "with ranks 4-5; waiting for the world$")
 
     def test_spare_logs_no_deadline_or_rank_numbers(self) -> None:
         transport = self.accept_hello()
@@ -386,7 +390,7 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
         self.assertEqual(self.transport.value(), b"")
         without_state, with_state = self.sink.output[1:]
         self.assertNotRegex(without_state, "[0-9]")
-        self.assertRegex(with_state, "joined.* 6.*needed.* 4.* 8 min 59 s")
+        self.assertRegex(with_state, "6 ranks joined, 8 min 59 s")
 
     def test_abort_cancels_status_request(self) -> None:
         self.reactor.advance(FIRST_POLL_SECS)

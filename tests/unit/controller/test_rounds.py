@@ -403,7 +403,7 @@ class SpareHostTests(RoundsTestCase):
         spare.join(host="spare")
         spare.reset()
         harness.turn()
-        self.line("'spare' left as a spare")
+        self.line("'spare' left (")
         self.assertEqual((peers[0].messages(), harness.state()["joined_hosts"]), ([], 1))
 
     def test_larger_spare_is_promoted_unless_the_size_is_exact(self) -> None:

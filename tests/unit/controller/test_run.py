@@ -398,25 +398,25 @@ class FailureTests(InMemoryTestCase):
 
     def test_failed_rank_aborts_every_host_its_own_included(self) -> None:
         table = (
-            (1, "code 1"),
-            (-1, "code -1 (killed by a signal)"),
-            (-9, "code -9 (killed by SIGKILL)"),
-            (-11, "code -11 (killed by SIGSEGV)"),
-            (-200, "code -200 (killed by signal 200)"),
-            (139, "code 139"),
-            (-(2**31), "code -2147483648"),
-            (2**31 - 1, "code 2147483647"),
+            (1, "exited with code 1"),
+            (-1, "killed by a signal"),
+            (-9, "killed by SIGKILL"),
+            (-11, "killed by SIGSEGV"),
+            (-200, "killed by signal 200"),
+            (139, "exited with code 139"),
+            (-(2**31), "killed by signal 2147483648"),
+            (2**31 - 1, "exited with code 2147483647"),
         )
         for code, text in table:
             harness, peers = self.world(devices=2)
             peers[1].send(peers[1].talk.encode_exit(3, code))
-            self.line("'h1': rank 3 exited with " + text, level=LogLevel.warn)
+            self.line("'h1': rank 3 ", text, level=LogLevel.warn)
             self.assertEqual(harness.state()["phase"], "failed", code)
             harness.turn()
             for peer in peers:
                 (abort,) = peer.messages()
                 self.assertIsInstance(abort, Abort, code)
-                self.assertIn("rank 3 of host 'h1' exited with " + text, abort.reason)
+                self.assertRegex(abort.reason, f"rank 3 of host 'h1' .*{text}")
                 self.assertTrue(peer.closed)
 
     def test_log_line_of_an_exit_has_host_rank_and_code(self) -> None:

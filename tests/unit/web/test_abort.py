@@ -76,7 +76,7 @@ class EffectTests(AbortTestCase):
         self.assertEqual(self.hosts[0].messages(), [])
         self.assertEqual(harness.state()["phase"], "failed")
         late = harness.dial(token=TOKEN).join(host="late")
-        self.assertTrue(late.reason.startswith("window-closed: the run is failed"), late)
+        self.assertTrue(late.reason.startswith("window-closed: the run has failed"), late)
         harness.turn()
         self.assert_aborted(harness)
 

@@ -124,7 +124,7 @@ class ResponseTests(CheckTestCase):
             for hello in (VALID, make_hello("gpu-a"), make_hello("gpu-c", 0)):
                 code, result = self.send(harness, post(body_of(hello)))
                 self.assertEqual((code, result["word"], result["retry"]), (200, "window-closed", True))
-                self.assertIn(f"the run is {phase}", result["reason"])
+                self.assertIn(f"{phase}, and its join window is closed", result["reason"])
                 self.assertEqual(harness.dial().join(hello), Reject(result["reason"]))
 
     def test_version_error_precedes_window_closed(self) -> None:
