@@ -52,6 +52,7 @@ def to_state(run: Fields) -> Fields:
         "start_armed": "armed",
         "blocking_on": "blocking_on",
         "idle": "idle",
+        "usable_ranks": "usable_ranks",
         "auth_problems": "auth_problems",
     }
     refusals = run.get_optional("refusals", run.get_objects) or ()

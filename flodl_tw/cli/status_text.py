@@ -69,9 +69,15 @@ def format_table(rows: Sequence[Sequence[str]], states: Sequence[object]) -> Ite
         yield StyledLine("  ".join(map(str.ljust, row, widths)).rstrip(), color, is_row=True)
 
 
+def _get_usable_ranks(state: Fields) -> int:
+    """Return the ranks that count toward the quorum. ``--rank-multiple`` can leave some out."""
+    usable = state.get_optional("usable_ranks", state.get_int)
+    return state.get_int("joined_ranks") if usable is None else usable
+
+
 def _describe_closing(state: Fields, *, is_manual: bool, is_idle: bool) -> str:
     """Describe when the join window closes, with a countdown only if ``--join-timeout`` can close it."""
-    ranks = state.get_int("joined_ranks")
+    ranks = _get_usable_ranks(state)
     min_ranks = state.get_int("min_rank_start")
     target = state.get_optional("target_ranks", state.get_int)
     if not is_manual:
@@ -89,7 +95,7 @@ def _describe_closing(state: Fields, *, is_manual: bool, is_idle: bool) -> str:
 def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
     ranks = state.get_int("joined_ranks")
     min_ranks = state.get_int("min_rank_start")
-    quorum = ranks >= min_ranks
+    quorum = _get_usable_ranks(state) >= min_ranks
     goal = format_goal(
         min_ranks, state.get_optional("target_ranks", state.get_int), " (met)" if quorum else " (not met)"
     )

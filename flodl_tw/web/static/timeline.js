@@ -47,9 +47,9 @@ function describeRound(run, { round, start, end, result, cause }) {
   return create("li", {}, create("details", { open }, create("summary", {}, ...title), body));
 }
 
-function listCountdowns({ window, joined_ranks: joined }, age) {
+function listCountdowns({ window }, age) {
   const isManual = window.start === "manual";
-  const hasQuorum = joined >= window.quorum;
+  const hasQuorum = window.usable_ranks >= window.quorum;
   const closes = isManual || window.target === window.quorum ? 0 : Math.max(0, (window.window_secs_left ?? 0) - age);
   const more = hasQuorum && !isManual ? 0 : (window.cap_secs_left ?? 0) - age - closes;
   const countdowns = [["left", closes, "until the window closes"], ["late", more, hasQuorum ? "left to start" : closes ? "more to reach a quorum" : "left to reach a quorum"]];

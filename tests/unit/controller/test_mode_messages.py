@@ -15,7 +15,7 @@ from flodl_tw.cli.runs import show_runs
 from flodl_tw.cli.status import show_status, watch
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.membership.window_policy import StartMode
-from flodl_tw.core.run.settings import AfterRun, OnLoss
+from flodl_tw.core.run.settings import AfterRun, OnLoss, RoundSettings
 from flodl_tw.core.status.stack_groups import StackGroups
 from flodl_tw.core.wire.extensions import Departing
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, NO_OPTIONS
@@ -68,6 +68,11 @@ class ModeTests(OperatorTestCase):
                 self.assertEqual("maximum join timeout" in text, not is_idle, text)
                 if is_idle:
                     self.assertNotIn("s left", text)
+
+    def test_ranks_that_no_world_can_use_do_not_meet_the_quorum(self):
+        server = ClockedController(replace(window(), rounds=RoundSettings(rank_multiple=2)))
+        join_hosts(server, 1)
+        self.assertRegex(self.read_displays(server)[0], r"quorum 1 \(not met\)\n.*if quorum is met by then")
 
     def test_whole_run_in_each_mode(self):
         for mode, after_run in product(StartMode, AfterRun):
