@@ -1,4 +1,4 @@
-"""Compatibility with the releases 19d3281, b9d6d33, f0aff18, 39431cf, c26de51e, ee51c976 and db8d1c3c.
+"""Compatibility with the commits in ``RELEASES``.
 
 The files in ``data/RELEASE`` were written by that release (see ``record.py``). If a test here fails, fix the package,
 not the data. Additions pass, and prose is pinned only if a released program parses it. A test of stored data sets up
@@ -11,4 +11,12 @@ refactoring tool cannot update them.
 from pathlib import Path
 
 DATA = Path(__file__).parent / "data"
-RELEASES = ("19d3281", "b9d6d33", "f0aff18", "39431cf", "c26de51e", "ee51c976", "db8d1c3c")
+RELEASES = (
+    "19d3281",  # 0.1.0
+    "b9d6d33",  # Also 0.1.0
+    "f0aff18",  # 0.2.0
+    "39431cf",  # 0.3.0
+    "c26de51e",  # 0.4.0
+    "ee51c976",  # 0.5.0
+    "db8d1c3c",  # 0.6.0
+)
