@@ -1,1 +1,31 @@
-"""Code that runs in the ranks' Python, which may lack flodl-tw. It imports only the standard library."""
+"""Code that runs in the ranks' Python, which may lack flodl-tw. It imports only the standard library.
+
+Read ``sitecustomize.py`` first. The agent puts this directory on ``PYTHONPATH``, so Python runs that module before the
+user's program. It loads the parts that the agent has enabled through environment variables:
+
+    flodl_probe                a thread that answers ``agent/workers/probe_link.py`` with progress and stacks
+    flodl_errors, flodl_exits  hooks that write why the rank failed, to files that the agent's ``ErrorFiles`` reads
+    flodl_import_observer      a record of what the rank imports, for ``--warm-restart``
+    flodl_warm_server          the process that preloads those imports and forks ranks, driven by ``agent.warm``
+
+In a rank, these are top-level modules, and their prefix keeps them from hiding the program's. The agent and the tests
+import them from this package instead, which is why they import each other in two ways. Everything but the fork server
+and its ``flodl_warm_imports`` must run on Python 3.6.
+
+The order in ``sitecustomize.main``
+    1. ``flodl_warm_exit`` registers its exit handler first, so that it runs last.
+    2. The fork server starts, and returns only in a forked rank. It precedes the probe, whose thread would not survive
+       the fork.
+    3. The environment is restored, so that the rank's subprocesses load none of this.
+    4. The observer, the probe and the hooks are installed. If the probe or a hook fails, the rank runs without it.
+    5. This directory leaves ``sys.path``, and the user's own ``sitecustomize`` runs. A module must therefore import its
+       siblings at the top, not on first use.
+
+The probe must not disturb the program
+    It only reports; the controller decides whether a rank has hung. ``flodl_torch_state`` finds torch in
+    ``sys.modules``, and never imports it or initializes CUDA. Only ``flodl_snapshot`` may touch another thread's
+    frames, because holding one can keep its tensors alive or crash the interpreter. It returns plain values
+    (``flodl_stacks``), which ``flodl_threads`` interprets.
+
+Mistakes here show only under load, so run ``make stress`` after any change.
+"""
