@@ -14,6 +14,7 @@ from twisted.python import usage
 
 from flodl_tw._compat import OPTION_DEFAULTS
 from flodl_tw.config.controller_options import CLUSTER, CONTROLLER, OPEN_ADMISSION, SCOPED, START
+from flodl_tw.config.option import AnyOption
 from flodl_tw.config.reader import OptionReader, environment_name, normalize_flags
 from flodl_tw.config.shared_options import LOG_FORMAT, TOKEN_FILE
 from flodl_tw.config.spelling import suggest_option
@@ -38,6 +39,8 @@ from flodl_tw.util.stdio import open_standard_descriptors
 if TYPE_CHECKING:
     from flodl_tw.logs.observers import LogOutput
 
+_REPEATED = tuple(item for item in CONTROLLER.options if isinstance(item.type, Repeated))
+
 
 class Options(usage.Options):
     """The options of ``twistd flodl-controller``, built from ``config/controller_options.py``."""
@@ -59,7 +62,8 @@ class Options(usage.Options):
 
     def __init__(self) -> None:
         super().__init__()
-        self["allowed-host"] = []
+        for item in _REPEATED:
+            self[item.name] = []
 
     def __getitem__(self, name: str) -> Any:
         value = super().__getitem__(name)
@@ -69,10 +73,6 @@ class Options(usage.Options):
         from flodl_tw.config.help import format_help
 
         return format_help(self.command, CONTROLLER, "--help")
-
-    def opt_allowed_host(self, name: str) -> None:
-        """Add an allowed host name."""
-        self["allowed-host"].append(name)
 
     def parseArgs(self, *args: str) -> None:  # noqa: N802  Twisted's name
         """Reject positional arguments. Unlike Twisted's error, this one shows the argument."""
@@ -113,6 +113,20 @@ class Options(usage.Options):
         if is_twistd(runner):
             return TwistdLog(runner, json=reader[LOG_FORMAT])
         return TwistLog(runner, json=reader.get(LOG_FORMAT, None))
+
+
+def _add_repeated_option(option: AnyOption) -> None:
+    """Give ``Options`` a method such as ``opt_allowed_host``. Twisted keeps only the last value of a parameter."""
+
+    def append(self: Options, name: str) -> None:
+        self[option.name].append(name)
+
+    append.__doc__ = option.help
+    setattr(Options, f"opt_{option.name.replace('-', '_')}", append)
+
+
+for _option in _REPEATED:
+    _add_repeated_option(_option)
 
 
 def makeService(options: Options) -> MultiService:
