@@ -28,168 +28,191 @@ QUICK := $(shell sed -n '/^testpaths/,/]/p' pyproject.toml | grep -o 'tests/[^"]
 TRACED := $(shell find $(addprefix tests/unit/,core channels controller coordinator logs) tests/simulation \
 	-name 'test_*.py' ! -name 'test_*machine.py' | sort)
 BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
+# `make help` lists these first.
+COMMON := demo unit check test test-portable test-full docs clean
 
-.PHONY: unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
+## Run the tests that need no processes or sockets (the default).
 unit: $(VENV)/ready
 	$(PYTEST) -n auto $(UNIT)
 
-# The quick tests, which are what pytest runs by default; see pyproject.toml and tests/conftest.py.
+## Run the quick tests.
+# They are what pytest runs by default; see pyproject.toml and tests/conftest.py.
 # `make test test-full` runs each test once: it leaves the traced files to test-coverage.
 test: $(VENV)/ready
 	$(PYTEST) $(addprefix --ignore=,$(if $(filter test-full,$(MAKECMDGOALS)),$(TRACED)))
 
-# The rest of the suite. The limits come last, so that no other test competes with them.
+## Run test-portable, test-slow and test-limits.
+# The limits come last, so that no other test competes with them.
 test-full: $(VENV)/ready
 	$(MAKE) --jobs=1 --keep-going --no-print-directory IGNORED='$$(TRACED)' test-portable test-slow test-limits
 
-# The other tests that must pass on any machine.
+## Run the other tests that must pass on any machine.
 test-portable: $(VENV)/ready
 	$(PYTEST) -n 4 $(filter-out $(QUICK),$(UNIT)) tests/loopback $(addprefix --ignore=,$(QUICK) $(IGNORED))
 
+## Run test-system, test-coverage and test-torch.
 test-slow: $(VENV)/ready
 	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory test-system test-coverage test-torch
 
-# Limits on elapsed time and resident memory, one test at a time.
+## Check the limits on elapsed time and resident memory, one test at a time.
 test-limits: $(VENV)/ready
 	$(PYTEST) -n 0 tests/system/limits
 
+## Run the slow process tests.
 test-system: $(VENV)/ready
 	$(PYTEST) -n 3 tests/real/chaos tests/system --ignore=tests/system/limits
 
+## Check the branch coverage of flodl_tw/core.
 test-coverage: $(VENV)/ready
 	@$(PYTEST) $(TRACED) --cov
 
+## Test with real PyTorch, if it is available.
 test-torch: $(VENV)/ready
 	$(PYTEST) tests/real/torch
 
+## Run the main process tests without the fork server.
 # Forked test processes skip interpreter teardown and have extra modules loaded, which can hide a missing import.
 test-fresh: $(VENV)/ready
 	FRESH_PROCESSES=1 $(PYTEST) -n 2 \
 		$(wildcard $(foreach place,loopback/* system/* real/torch,$(patsubst %,tests/$(place)/test_%.py,launch hangs failover))) \
 		tests/loopback/launch/test_console.py tests/loopback/launch/test_node.py
 
-# `make test test-portable` from the sdist, on an imitation of someone else's machine.
+## Run test and test-portable from the sdist, on an imitation of someone else's machine.
 # Needs root, micromamba and nftables.
 test-stranger: $(VENV)/ready
 	tools/stranger.sh
 
-# Flood and property tests with 100 times the input and a random seed. Takes over an hour; HOSTILE=10 is faster.
+## Run the flood and property tests with 100 times the input and a random seed.
+# Takes over an hour; HOSTILE=10 is faster.
 fuzz: $(VENV)/ready
 	HOSTILE=$(or $(HOSTILE),100) $(PYTEST) -n auto -o faulthandler_timeout=7200 \
 		tests/unit/hostile $$(grep -rl --include='test_*.py' '^from hypothesis' tests)
 
-# Check the guarantees in seeded jobs, on a fake clock or with real processes. SEED=N RUNS=1 repeats one job.
+## Check the guarantees in seeded jobs on a fake clock. SEED=N RUNS=1 repeats one job.
 simulation: $(VENV)/ready
 	$(BIN)/python -m tests.simulation --runs $(or $(RUNS),20000) $(if $(SEED),--seed $(SEED))
 
+## Check the guarantees with real processes. SEED=N RUNS=1 repeats one job.
 chaos: $(VENV)/ready
 	$(BIN)/python -m tests.real.chaos --runs $(or $(RUNS),200) --jobs $(or $(JOBS),8) $(if $(SEED),--seed $(SEED))
 
-# Send the probe REQUESTS requests in each of several healthy programs and Pythons. Needs micromamba and gcc.
+## Send the probe REQUESTS requests in each of several healthy programs and Pythons.
+# Needs micromamba and gcc.
 stress: framework-env
 	$(BIN)/python -m tests.real.stress $(if $(REQUESTS),--requests $(REQUESTS))
 
-# Firewalls and wrong interfaces, with real gloo in network namespaces.
+## Test firewalls and wrong interfaces, with real gloo in network namespaces.
 network: torch-env
 	NETWORK_TESTS=1 $(PYTEST) -n 2 --dist load tests/real/torch/test_network.py
 
-# torch's NCCL process groups on a simulated device.
+## Test torch's NCCL process groups on a simulated device.
 nccl: torch-env
 	NCCL_TESTS=1 $(PYTEST) -n 2 tests/real/nccl
 
-# Run the same jobs under real torchrun and under `flodl-tw launch`, and compare the results.
+## Compare the same jobs under real torchrun and under `flodl-tw launch`.
 differential: torch-env
 	DIFFERENTIAL_TESTS=1 $(PYTEST) -n 2 tests/real/differential
 
-# Crashes and planned stops of the examples, with real FSDP2, Trainer and Lightning.
+## Crash and stop the examples, with real FSDP2, Trainer and Lightning.
 frameworks: framework-env
 	FRAMEWORK_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks
 
-# Score the final message of each job in the corpus beside torchrun's, or only the launcher's on a subset.
+## Score the final message of each job in the fault corpus beside torchrun's.
 diagnosis: $(VENV)/ready
 	$(BIN)/python -m tests.real.diagnosis --torchrun --jobs 2
 
+## Score only the launcher's messages, on a subset of the corpus.
 diagnosis-ci: $(VENV)/ready
 	$(BIN)/python -m tests.real.diagnosis --ci --jobs 3
 
-# Train through a crash and a hang. Unless the development tools are already there, install only what the job needs.
+## Train through a crash and a hang.
+# Unless the development tools are already there, install only what the job needs.
 demo: $(or $(wildcard $(VENV)/ready),$(VENV)/runtime)
 	@$(BIN)/python -m tools.demo
 
-# Regenerate the documentation tables that come from code.
+## Regenerate the documentation tables that come from code.
 docs: $(VENV)/ready
 	$(BIN)/python docs/generate_options.py
 	$(BIN)/python -m docs.generate_tables
 	$(BIN)/python -m benchmarks.report --render
 
+## Check formatting, lint and types.
 check: $(VENV)/ready
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 
+## Test with the real fdl.
 peers: $(VENV)/ready
 	$(BIN)/python tools/check_fdl.py
 
+## Install the PyTorch environments.
 # Once these environments exist, `make test-full` also runs the torch tests.
 torch-env: $(VENV)/ready
 	$(BIN)/python tools/torch_env.py
 
+## Install the training frameworks.
 framework-env: $(VENV)/ready
 	$(BIN)/python -m tools.framework_env
 
+## Test a current and an old PyTorch without the fork server.
 torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/real/torch
 
-# Test the wheel on conda-forge's Python. TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.
+## Test the wheel on conda-forge's Python.
+# TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.
 environments:
 	$(MAKE) --jobs=2 --keep-going --output-sync=target --no-print-directory environment-lowest environment-newest
 
+## Test the wheel in only this environment.
 environment-lowest environment-newest: environment-%:
 	$(CHECK_PYTHON)
 	$(PYTHON) -m tools.environments $* $(TESTS)
 
-# Build fdl and examples/flodl into the cache. The first build takes several minutes.
+## Build fdl and examples/flodl into the cache. The first build takes several minutes.
 flodl-build: $(VENV)/ready
 	$(BIN)/python tools/flodl_build.py
 	$(BIN)/python -c 'from tools.check_fdl import built; built()'
 
-# Train the example in network namespaces. Other targets skip these tests; here a missing prerequisite is a failure.
+## Train the flodl example in network namespaces.
+# Other targets skip these tests; here a missing prerequisite is a failure.
 flodl: flodl-build
 	FLODL_TESTS=1 $(PYTEST) -n 2 tests/real/flodl
 
-# Run jobs on a real Slurm in namespaces. Needs root and tests/real/slurm/install.sh. FULL=1 adds the slow cases.
-# Each test has its own cluster and mostly waits.
+## Run jobs on a real Slurm in namespaces. FULL=1 adds the slow cases.
+# Needs root and tests/real/slurm/install.sh. Each test has its own cluster and mostly waits.
 slurm: torch-env
 	SLURM_TESTS=1 SLURM_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
 
-# Start jobs through the real sshd in namespaces. Needs root, OpenSSH, tcsh and fish. FULL=1 adds the slow cases.
-# Each test has its own hosts, and many wait for a timeout.
+## Start jobs through the real sshd in namespaces. FULL=1 adds the slow cases.
+# Needs root, OpenSSH, tcsh and fish. Each test has its own hosts, and many wait for a timeout.
 ssh: torch-env flodl-build
 	SSH_TESTS=1 SSH_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 6 tests/real/ssh
 
-# The tests of `make test` and `make test-full` under Twisted's runner, one at a time.
+## Run the tests of test and test-full under Twisted's runner, one at a time.
 trial: $(VENV)/ready
 	$(BIN)/python -m twisted.trial tests
 
-# Benchmark joins. AGAINST="REV ..." interleaves git revisions in the same run.
+## Benchmark joins. AGAINST="REV ..." interleaves git revisions in the same run.
 bench: $(VENV)/ready
 	$(BIN)/python -m benchmarks.join --against "$(AGAINST)"
 
-# Run every benchmark at its smallest size, without judging times. bench-smoke-NAME runs one.
-# Needs root, chromium, haproxy and OpenSSH.
+## Run every benchmark at its smallest size, without judging times.
+# bench-smoke-NAME runs one. Needs root, chromium, haproxy and OpenSSH.
 bench-smoke: framework-env flodl-build
 	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory $(addprefix bench-smoke-,$(BENCHMARKS))
 
 bench-smoke-%: $(VENV)/ready
 	timeout 600 $(BIN)/python -m benchmarks.$* --smoke </dev/null
 
-# Measure the tables of docs/performance.md and benchmarks/README.md, or only SECTIONS="joins store".
-# Use an idle machine.
+## Measure the tables of docs/performance.md and benchmarks/README.md.
+# Use an idle machine. SECTIONS="joins store" measures only those.
 figures: $(VENV)/ready
 	$(BIN)/python -m benchmarks.report $(SECTIONS)
 
-# Build an sdist, a wheel and an SBOM in dist/.
+## Build an sdist, a wheel and an SBOM in dist/.
 dist: $(VENV)/ready
 	$(PIP) --group release
 	$(BIN)/python -m build
@@ -211,16 +234,36 @@ $(VENV)/ready $(VENV)/runtime: pyproject.toml constraints.txt
 	$(PIP) --no-deps --no-build-isolation --editable .
 	touch $@
 
-# Regenerate the pins after changing dependencies, or to upgrade them.
+## Regenerate the pins after changing dependencies, or to upgrade them.
 constraints: $(VENV)/ready
 	$(PIP) --group release
 	echo pip | $(BIN)/uv pip compile - pyproject.toml --group test --group check --universal --python-version 3.10 \
 		--upgrade --generate-hashes --no-emit-index-url --no-annotate --no-header --output-file constraints.txt
 
-# Check the pinned dependencies for known vulnerabilities.
+## Check the pinned dependencies for known vulnerabilities.
 audit: $(VENV)/ready
 	$(PIP) --group release
 	$(BIN)/pip-audit --strict --disable-pip --require-hashes --requirement constraints.txt
 
+## Remove .venv, dist and the checkout's test and lint caches.
 clean:
 	rm -rf $(VENV) dist _trial_temp* .coverage .pytest_cache .mypy_cache .ruff_cache
+
+## List the targets.
+# A target's summary is the line above it that starts with ##.
+help:
+	@awk -F: -v common='$(COMMON)' ' \
+		function show(name) { if (!shown[name]++) printf "  %-20s%s\n", name, summaries[name] } \
+		/^## / { summary = substr($$0, 4) } \
+		/^[a-z]/ && summary { \
+			count = split($$1, names, " "); \
+			for (i = 1; i <= count; i++) { targets[++total] = names[i]; summaries[names[i]] = summary } \
+			summary = "" \
+		} \
+		END { \
+			print "Common targets:"; \
+			count = split(common, names, " "); \
+			for (i = 1; i <= count; i++) show(names[i]); \
+			print "\nOther targets (CONTRIBUTING.md says what they need):"; \
+			for (i = 1; i <= total; i++) show(targets[i]) \
+		}' Makefile
