@@ -14,9 +14,19 @@ from flodl_tw.core.diagnosis.xid import XIDS
 from flodl_tw.core.run.events import EVENT_TYPES
 from flodl_tw.core.wire.refusals import RefusalCode
 from tests.real.differential.differences import SECTIONS
+from tests.support.layers import LAYER_INDEX
 from tests.support.web_views import everything
 
 ROOT = Path(__file__).parent.parent
+PARTS = {
+    **dict.fromkeys(("core", "util", "config", "net", "cli"), "Shared"),
+    **dict.fromkeys(("logs", "controller", "storage", "mux", "channels"), "Controller"),
+    **dict.fromkeys(("forwarding", "coordinator", "web", "daemon"), "Controller"),
+    **dict.fromkeys(("launch", "ssh"), "Launcher"),
+    **dict.fromkeys(("torchrun", "testing"), "Library"),
+    "agent": "Agent",
+}
+"""The part of the product to which each package belongs."""
 
 
 def code(*names: str) -> str:
@@ -45,9 +55,9 @@ def list_rows() -> Iterator[tuple[str, ...]]:
     for heading, differences in SECTIONS.items():
         for difference in differences:
             yield heading, difference.topic, difference.behavior, difference.reason
-    for path in sorted(ROOT.glob("flodl_tw/*/__init__.py")):
+    for path in sorted(ROOT.glob("flodl_tw/*/__init__.py"), key=lambda path: LAYER_INDEX[path.parent.name]):
         summary = (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n")[0]
-        yield "Package", code(f"{path.parent.relative_to(ROOT / 'flodl_tw')}/"), summary
+        yield "Package", code(f"{path.parent.name}/"), PARTS[path.parent.name], summary
 
 
 def format_pages() -> dict[Path, str]:
