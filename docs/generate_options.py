@@ -31,14 +31,15 @@ If a command is in bold, its help lists the option first, as a common one.
 
 
 def format_commands() -> list[str]:
-    """Return a short section per command, and the description of each distinct argument."""
-    lines = ["## Commands"]
+    """Return a table of the commands, and the description of each distinct argument."""
+    lines = ["## Commands", "", "| Command | Purpose | Example arguments |", "| --- | --- | --- |"]
     arguments = defaultdict(list)
     for name, command in ORDERED.items():
         prog = "twistd flodl-controller" if name == "controller" else f"flodl-tw {name}"
         usage = format_usage("", command).replace(" [options]", "").strip()
-        text = f"{command.summary} Example: `{command.example}`"
-        lines += ["", f"### {prog}", "", f"`{usage}`: {text}" if usage else text]
+        synopsis = f"{prog} {usage}".strip()
+        anchor = prog.replace(" ", "-")
+        lines.append(f'| <a id="{anchor}"></a>`{synopsis}` | {command.summary} | `{command.example}` |')
         for argument in filter(None, (command.argument, command.operand)):
             arguments[argument.metavar, argument.help].append(name)
     lines += ["", "## Arguments", ""]

@@ -20,9 +20,11 @@ from flodl_tw.web.resource import ENDPOINTS, StatusResource
 from tests.support.repository import ROOT, table
 
 
-def headings(document: Path) -> set[str]:
-    """Return the page's GitHub heading anchors."""
-    found = re.findall(r"^#+ (.+)$", document.read_text(), re.MULTILINE)
+def list_anchors(document: Path) -> set[str]:
+    """Return the page's anchors: those that GitHub gives to headings, and explicit ones."""
+    text = document.read_text()
+    found = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
+    found += re.findall(r'<a id="([^"]+)">', text)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in found}
 
 
@@ -41,7 +43,7 @@ class DocumentationTests(unittest.TestCase):
             for link in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text()):
                 name, _, heading = link.partition("#")
                 target = page.parent / name if name else page
-                if not target.exists() or (heading and heading not in headings(target)):
+                if not target.exists() or (heading and heading not in list_anchors(target)):
                     broken.append(f"{page.relative_to(ROOT)}: {link}")
         self.assertEqual(broken, [])
 
