@@ -13,7 +13,7 @@ import flodl_tw
 from tests.loopback.agents import Command, children_of
 from tests.loopback.process import LOOPBACK, read_all, until
 from tests.real.torch.cases import ENVIRON, LONG, Newest, Oldest
-from tests.support.world_reports import expected_reports
+from tests.real.torch.world_reports import expected_reports
 from tests.unit.core.store.queries import HELLO, Opcode, q
 from tools.torch_env import get_directory
 

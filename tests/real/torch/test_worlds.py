@@ -7,8 +7,8 @@ from typing import Any
 
 from tests.loopback.process import LOOPBACK, Twistd, body_of, until
 from tests.real.torch.cases import LONG, PROGRAMS, Newest, Oldest
+from tests.real.torch.world_reports import expected_reports
 from tests.support.transcripts import read_cause
-from tests.support.world_reports import expected_reports
 from tests.unit.core.store.queries import HELLO, Opcode, q
 
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from flodl_tw.core.wire.messages import Accept, Reject
 from tests.loopback.process import LOOPBACK, Client, Twistd
-from tests.support.page import REMOTE_NAME, PageTestCase
 from tests.support.ports import free_port
+from tests.system.web.page import REMOTE_NAME, PageTestCase
 
 TOKEN = "00112233445566778899aabbccddeeff"
 RECORD_BODIES = """

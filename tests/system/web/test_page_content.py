@@ -12,9 +12,9 @@ from tests.loopback.process import LOOPBACK
 from tests.support.displays import hang_twice, restart
 from tests.support.examiner import CUDA, FULL, RESET, ExaminerTestCase
 from tests.support.in_memory import MANUAL, window
-from tests.support.page import PageTestCase
 from tests.support.ports import free_port
 from tests.support.restarts import rounds
+from tests.system.web.page import PageTestCase
 from tests.unit.core.run.reporting import ReportingWorld
 
 LOCATION = "a.py:7 in step"

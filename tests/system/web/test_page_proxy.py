@@ -10,9 +10,9 @@ from http.client import HTTPConnection
 
 from tests.loopback.agents import BASE, SH
 from tests.loopback.process import LOOPBACK, WAIT, until
-from tests.support.page import REMOTE_NAME, PageTestCase
 from tests.support.ports import free_port
 from tests.support.repository import DEPLOY
+from tests.system.web.page import REMOTE_NAME, PageTestCase
 
 NGINX = shutil.which("nginx", path=os.pathsep.join((BASE["PATH"], "/usr/sbin")))
 # Without a master process nginx runs as the job's owner, so only the recipe withholds the owner's rights.

@@ -9,7 +9,7 @@ from flodl_tw.agent.rank_site import flodl_snapshot, flodl_threads, flodl_torch_
 from flodl_tw.agent.rank_site.flodl_probe import Probe
 from flodl_tw.agent.rank_site.flodl_stacks import Snapshot
 from flodl_tw.agent.rank_site.flodl_threads import ActivityMeter
-from tests.support.library_frames import call_from
+from tests.unit.agent.library_frames import call_from
 
 
 class UnconnectedProbe(Probe):

@@ -20,7 +20,7 @@ from flodl_tw.agent.rank_site.flodl_snapshot import (
     take_snapshot_with_variables,
 )
 from flodl_tw.agent.rank_site.flodl_stacks import parse_dump
-from tests.support.library_frames import call_from
+from tests.unit.agent.library_frames import call_from
 
 DUMP = """\
 Current thread 0x00000000000000ff [python] (most recent call first):

@@ -11,7 +11,7 @@ from flodl_tw.agent.rank_site import flodl_snapshot
 from flodl_tw.agent.rank_site.flodl_snapshot import read_own_stack, take_snapshot
 from flodl_tw.agent.rank_site.flodl_stacks import Snapshot, format_frame
 from flodl_tw.agent.rank_site.flodl_threads import ActivityMeter, find_awaited_thread, may_be_compiling, read_handled
-from tests.support.library_frames import call_from
+from tests.unit.agent.library_frames import call_from
 
 
 def is_compiling():

@@ -9,7 +9,7 @@ from flodl_tw.core.store.wire import Opcode
 from flodl_tw.core.wire.negotiation import JoinOptions
 from flodl_tw.testing import ClockedController, make_hello
 from tests.support.in_memory import window
-from tests.support.store_channel import MIB, StoreTestCase
+from tests.unit.channels.store_channel import MIB, StoreTestCase
 from tests.unit.core.store.queries import q
 
 

@@ -10,7 +10,7 @@ from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.store.wire import Opcode
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.testing import ClockedController
-from tests.support.store_channel import MIB, StoreTestCase, store_settings
+from tests.unit.channels.store_channel import MIB, StoreTestCase, store_settings
 from tests.unit.core.store.queries import i64, many, q, text
 
 HOSTS = [f"10.0.0.{number}" for number in range(1, 5)]

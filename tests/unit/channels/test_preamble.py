@@ -10,7 +10,7 @@ from twisted.logger import LogLevel
 from flodl_tw.core.wire.extensions import Advertised, Torchrun
 from flodl_tw.core.wire.preamble import encode_rank_preamble, encode_tunnel_preamble
 from flodl_tw.testing import ClockedController, FakeDial
-from tests.support.store_channel import PING, PONG, StoreTestCase, store_settings
+from tests.unit.channels.store_channel import PING, PONG, StoreTestCase, store_settings
 from tests.unit.core.store.queries import HELLO
 
 OTHER_ADDRESS = "192.168.7.7"

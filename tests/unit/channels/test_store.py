@@ -23,7 +23,7 @@ from flodl_tw.mux.capacity import Capacity
 from flodl_tw.testing import ClockedController, FakeDial, FakeTransport
 from tests.support.certificates import self_signed
 from tests.support.in_memory import run_iterations
-from tests.support.store_channel import MIB, PING, PONG, StoreTestCase, store_settings
+from tests.unit.channels.store_channel import MIB, PING, PONG, StoreTestCase, store_settings
 from tests.unit.core.store.queries import HELLO, i64, listed, many, q, text
 
 OK = b"\0"

@@ -10,7 +10,7 @@ from typing import Any
 
 from flodl_tw.channels.store import CHUNK_BYTES
 from flodl_tw.core.store.wire import Opcode, StoreLimits
-from tests.support.store_channel import StoreTestCase
+from tests.unit.channels.store_channel import StoreTestCase
 from tests.unit.core.store.queries import many, q
 
 STORE_PACKAGES = ("flodl_tw.channels.store", "flodl_tw.core.store.", "flodl_tw.mux.", "flodl_tw.net.")

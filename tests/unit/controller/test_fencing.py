@@ -1,8 +1,8 @@
 """The next world waits for ranks that may still run on a host whose connection broke."""
 
 from flodl_tw.core.run.cycle import FENCE_MARGIN_SECS
-from tests.support.agent_cluster import STOP_GRACE, AgentCluster
 from tests.support.in_memory import InMemoryTestCase
+from tests.unit.controller.agent_cluster import STOP_GRACE, AgentCluster
 
 
 class FencingTests(InMemoryTestCase):

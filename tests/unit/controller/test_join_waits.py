@@ -5,9 +5,9 @@ from dataclasses import replace
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.wire.extensions import CanRestart, Ready
 from flodl_tw.testing import ClockedController
-from tests.support.agent_cluster import AgentCluster
 from tests.support.in_memory import InMemoryTestCase, join_hosts
 from tests.support.restarts import Cluster, rounds
+from tests.unit.controller.agent_cluster import AgentCluster
 
 
 class FormationWaitTests(InMemoryTestCase):

@@ -4,8 +4,8 @@ from flodl_tw.core.membership.window_policy import Phase
 from flodl_tw.core.run.settings import OnLoss
 from flodl_tw.core.wire.extensions import Present
 from flodl_tw.testing import ClockedController, make_hello
-from tests.support.agent_cluster import AgentCluster
 from tests.support.in_memory import InMemoryTestCase, window
+from tests.unit.controller.agent_cluster import AgentCluster
 
 
 class RollCallTests(InMemoryTestCase):

@@ -10,8 +10,8 @@ from flodl_tw.core.wire.messages import Accept
 from flodl_tw.core.wire.proxy_protocol import parse_networks
 from flodl_tw.testing import ClockedController, make_hello
 from tests.support.in_memory import InMemoryTestCase
-from tests.support.port_requests import REQUESTS, RUN
 from tests.unit.hostile import corpus
+from tests.unit.hostile.port_requests import REQUESTS, RUN
 
 HOST, PROXY = "10.0.0.1", "10.0.0.7"
 

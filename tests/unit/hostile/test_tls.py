@@ -14,8 +14,8 @@ from flodl_tw.core.tls import RANK_ALPN, ServerTls
 from flodl_tw.testing import ClockedController, FakeDial
 from tests.support.certificates import self_signed, write_pair
 from tests.support.in_memory import InMemoryTestCase
-from tests.support.port_requests import REQUESTS, RUN
 from tests.unit.hostile import corpus
+from tests.unit.hostile.port_requests import REQUESTS, RUN
 
 GET = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 BROKEN = b"\x17\x03\x03\x00\x20" + b"z" * 32

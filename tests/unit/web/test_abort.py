@@ -14,7 +14,7 @@ from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.testing import ClockedController, make_hello
 from tests.support.in_memory import MANUAL, TOKEN, join_hosts, run_iterations, window
-from tests.support.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, AbortTestCase, post
+from tests.unit.web.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, AbortTestCase, post
 
 ABORT_REASON = "aborted by the operator: wrong data set"
 

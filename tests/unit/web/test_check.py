@@ -12,8 +12,8 @@ from flodl_tw.core.wire.messages import Accept, Hello, Reject
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.hello_json import hello_to_json
 from tests.support.in_memory import TOKEN, window
-from tests.support.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
-from tests.support.web_actions import post as abort_request
+from tests.unit.web.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
+from tests.unit.web.web_actions import post as abort_request
 
 VALID = make_hello("gpu-b", 2)
 FIRST = make_hello("gpu-a", 2, nccl_version=(2, 27, 3), run_id="publish-7", model_sig=bytes(range(32)))

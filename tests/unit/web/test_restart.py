@@ -12,7 +12,7 @@ from flodl_tw.core.wire.extensions import CanRestart, Ready, RoundEnded
 from flodl_tw.testing import ClockedController
 from tests.support.http_messages import HttpResponse, build_request
 from tests.support.in_memory import TOKEN, join_hosts, window
-from tests.support.web_actions import BODY, LOOPBACK, REMOTE, WRONG_TOKEN, AbortTestCase, post
+from tests.unit.web.web_actions import BODY, LOOPBACK, REMOTE, WRONG_TOKEN, AbortTestCase, post
 
 
 def restart_request(body: bytes = BODY, **options: Any) -> bytes:

@@ -14,7 +14,7 @@ from flodl_tw.limits import MAX_WRONG_TOKENS
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.auth import PROXY_HEADERS, AuthRateLimiter, AuthRequest, detect_cross_site, parse_host_header
 from tests.support.in_memory import HYBRID, MANUAL, TOKEN, InMemoryTestCase, window
-from tests.support.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
+from tests.unit.web.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
 
 AUTO = StartMode.AUTO
 HOSTNAME = "node-a"

@@ -17,7 +17,7 @@ from flodl_tw.agent.gpu.devices import (
     select_devices,
 )
 from flodl_tw.core.errors import SettingError, TemporaryError
-from tests.support.gpus import CUDA, EIGHT, H100, MIG_A, MIG_B, UUIDS
+from tests.unit.agent.gpu.gpus import CUDA, EIGHT, H100, MIG_A, MIG_B, UUIDS
 
 HIP = "HIP_VISIBLE_DEVICES"
 ROCR = "ROCR_VISIBLE_DEVICES"

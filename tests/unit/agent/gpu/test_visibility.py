@@ -7,7 +7,7 @@ import unittest
 from flodl_tw.agent.gpu.devices import Device, Gpu, Inventory, select_cpu_devices, select_devices
 from flodl_tw.agent.gpu.visibility import GpuView, distribute_devices, rank_view, split
 from flodl_tw.core.errors import SettingError
-from tests.support.gpus import CUDA, EIGHT, H100, MIG_A, MIG_B, UUIDS
+from tests.unit.agent.gpu.gpus import CUDA, EIGHT, H100, MIG_A, MIG_B, UUIDS
 
 
 class ViewTests(unittest.TestCase):
