@@ -9,6 +9,7 @@ from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.core.wire.departure import encode_departure
 from flodl_tw.core.wire.kills import RanksKilled
+from flodl_tw.core.wire.stop_failures import StopFailed
 
 
 class UnusableEndpointError(Exception):
@@ -17,6 +18,9 @@ class UnusableEndpointError(Exception):
 
 class AgentHooks:
     """Callbacks through which a command customizes its agent. The default implementations have no effect."""
+
+    shows_stop_failures = False
+    """Whether ``handle_stop_failure`` tells the user, so that the agent does not."""
 
     @property
     def has_local_controller(self) -> bool:
@@ -46,6 +50,9 @@ class AgentHooks:
 
     def handle_kill(self, killed: RanksKilled) -> None:
         """Receive the ranks that outlasted the grace period. After an Abort, no control connection can report them."""
+
+    def handle_stop_failure(self, failed: StopFailed) -> None:
+        """Receive a rank that died during a planned stop, which may also be after an Abort."""
 
     def describe_stop(self, signal_name: str) -> str:
         """Return the reason that the controller receives when a signal stops this host's ranks."""

@@ -60,6 +60,7 @@ from flodl_tw.core.wire.progress import decode_progress
 from flodl_tw.core.wire.rank_errors import decode_report
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.core.wire.requests import UPLOAD_SECS, OutputChunk, ReplyChunk
+from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.limits import HEARTBEAT_SECS, MISSED_HEARTBEATS
 from flodl_tw.mux.interfaces import IChannelContext, IChannelFactory
 from flodl_tw.mux.peeker import Peeker
@@ -352,10 +353,17 @@ class JoinProtocol(FramedProtocol):
             self._factory.controller.imports.record(member, message)
         elif isinstance(message, RanksKilled):
             self._factory.controller.record_kill(member, message)
+        elif isinstance(message, StopFailed):
+            self._record_stop_failure(member, message)
         elif message == SUMMARY_REQUEST:
             self._factory.controller.announcer.mark_evidence_complete(member)
         else:
             self.run.handle_extension(member, message)
+
+    def _record_stop_failure(self, member: Member, failed: StopFailed) -> None:
+        round_ = self.run.latest_round
+        if round_ is not None and failed.rank in round_.members.get(member, ()):
+            self._factory.controller.reporter.record_stop_failure(failed)
 
     def _handle_heartbeat(self) -> None:
         self._factory.final_heartbeats.stop(self)

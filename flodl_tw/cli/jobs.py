@@ -99,7 +99,9 @@ def _describe_cause(report: Report) -> str | None:
     frames = {frame for entry in report.rounds for frame in entry.stack}
     lines = [line for line in report.reason_lines if line not in frames and not line.startswith(" ")]
     reason = "; ".join(lines) or report.reason
-    if report.rounds and (killed := report.rounds[-1].killed):
+    if report.rounds and report.rounds[-1].stop_failures:
+        reason = f"{reason}; a checkpoint may be incomplete"
+    elif report.rounds and (killed := report.rounds[-1].killed):
         reason = f"{reason}; {format_group(killed)} outlasted the grace period"
     stop = describe_stop(report)
     if stop is None:

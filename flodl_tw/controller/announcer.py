@@ -12,6 +12,7 @@ from flodl_tw.controller.job_hooks import JobHooks
 from flodl_tw.core.diagnosis import failure_text
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.host_faults import is_script_error
+from flodl_tw.core.diagnosis.root_cause import is_stop_signal
 from flodl_tw.core.diagnosis.xid import Severity
 from flodl_tw.core.formatting import format_duration, format_fraction
 from flodl_tw.core.membership.ledger import Member
@@ -55,6 +56,7 @@ class Announcer:
         self._shown: RunFailure | None = None
         """The latest round's stall or cause, as the hosts have printed it."""
         self._has_new_stall = False
+        self._has_departure = False
         self._told: set[Member] = set()
         """The hosts that know of the current wait, or have the final summary."""
         self._witnesses: set[Member] | None = None
@@ -80,6 +82,9 @@ class Announcer:
                 self._cancel_timer()
                 self._shown = None
                 self._told = set()
+                self._has_departure = False
+            case events.HostDeparting(host=host) if self._run.round is not None:
+                self._has_departure |= self._run.ledger.member(host) in self._run.round.members
             case events.ProgressStalled():
                 self._has_new_stall = True
             case events.ProgressResumed():
@@ -223,7 +228,7 @@ class Announcer:
         limit = run.rounds.max_restarts if ended.cause is RestartCause.FAILURE else run.rounds.settings.max_preemptions
         ranks = round_.world.world_size if is_intact else None
         lines.append(failure_text.format_restart(ranks, run.state.causes[ended.cause], limit))
-        self._announce(ROUND_END, lines, "warn")
+        self._announce(ROUND_END, lines, "warn", is_unplanned=self._is_unplanned(ended.reason))
 
     def _is_part_of_cause(self, fault: events.HostFaultFound) -> bool:
         """Return whether the fault will be printed with its round's cause, rather than during a stall or afterward."""
@@ -251,19 +256,25 @@ class Announcer:
             return
         if self._build_report().result == FAILED:
             # The ranks may take their whole grace period to stop.
-            self._announce(ROUND_END, [f"stopping the job: {failure_text.format_headline(failure)}"], "error")
+            line = f"stopping the job: {failure_text.format_headline(failure)}"
+            self._announce(ROUND_END, [line], "error", is_unplanned=self._is_unplanned(failure))
         self._send(run.links, self._create_summary(DRAFT))
         self._cancel_timer()
         self._witnesses = {member for member in round_.members if round_.has_assigned(member)}
         self._timer = after(self._clock, EVIDENCE_SECS, self.finish)
+
+    def _is_unplanned(self, failure: RunFailure) -> bool:
+        # Without a restart left, a host's departure ends the round only through the failures that follow it.
+        is_requested = failure.kind in (FailureKind.PREEMPTED, FailureKind.ABORTED) or self._has_departure
+        return not (is_requested or is_stop_signal(failure))
 
     def _create_summary(self, topic: str) -> Notice:
         report = self._build_report()
         lines = format_summary(report, self._run.state, self.get_report_command(), self.interruption)
         return Notice(topic, sanitize_lines(lines), "error" if report.result == FAILED else "info")
 
-    def _announce(self, topic: str, lines: Iterable[str], level: str) -> None:
-        notice = Notice(topic, sanitize_lines(lines), level)
+    def _announce(self, topic: str, lines: Iterable[str], level: str, *, is_unplanned: bool = False) -> None:
+        notice = Notice(topic, sanitize_lines(lines), level, is_unplanned)
         self.on_notice(notice)
         self._send(self._run.links, notice)
 

@@ -27,6 +27,7 @@ from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.wire.departure import decode_departure
 from flodl_tw.core.wire.notices import INTERRUPT, Notice
 from flodl_tw.core.wire.refusals import RefusalCode
+from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.ssh.output import MAX_LISTED_PROBLEMS, MergedOutput, format_hosts, group_problems
 from flodl_tw.ssh.records import KEEPALIVE
 from flodl_tw.ssh.session import Login, Session
@@ -219,6 +220,7 @@ class Fleet:
             session = self.create_session(self.reactor, login, self.output.write, log, partial(self._send_job, name))
             self._sessions[name] = session
             session.on_kill = self.controller.reporter.record_kill
+            session.on_stop_failure = partial(self._report_stop_failure, name)
             session.start()
             problem = (
                 f"no answer within {secs:g} s; check that ssh {login.host.target} true finishes without a prompt, "
@@ -237,6 +239,10 @@ class Fleet:
     async def _sleep(self, secs: float) -> None:
         with suppress(defer.TimeoutError):
             await self._ending.wait().addTimeout(secs, self.reactor)
+
+    def _report_stop_failure(self, name: str, failed: StopFailed) -> None:
+        self.output.log_stop_failure(name, failed)
+        self.controller.reporter.record_stop_failure(failed)
 
     def _send_job(self, name: str) -> None:
         """Let a host join if it is ready. Spares wait for the first world, which the controller fills by arrival."""

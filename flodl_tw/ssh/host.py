@@ -18,8 +18,9 @@ from flodl_tw.core.output_tail import OutputTail
 from flodl_tw.core.wire.assignment import Assignment
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.refusals import RefusalCode
+from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.limits import scaled
-from flodl_tw.ssh.records import KEEPALIVE, KILLED, LOG, format_record
+from flodl_tw.ssh.records import KEEPALIVE, KILLED, LOG, STOP_FAILED, format_record
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ TUNNEL_SECS: Final = 30
 
 
 class LauncherLink(AgentHooks):
+    shows_stop_failures = True
+
     def __init__(self, *, has_tunnel: bool, seconds: Callable[[], float] = time.monotonic) -> None:
         self.is_stopping = False
         self.has_ranks = False
@@ -52,6 +55,9 @@ class LauncherLink(AgentHooks):
 
     def handle_kill(self, killed: RanksKilled) -> None:
         self.send_record(format_record(KILLED, **asdict(killed)))
+
+    def handle_stop_failure(self, failed: StopFailed) -> None:
+        self.send_record(format_record(STOP_FAILED, **asdict(failed)))
 
     def describe_stop(self, signal_name: str) -> str:
         if self._is_cut_off:

@@ -13,7 +13,9 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, global
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.output_recovery import OutputRecovery
 from flodl_tw.agent.runner import FLUSH_SECS
+from flodl_tw.core.diagnosis.stop_errors import describe_stop_failure
 from flodl_tw.core.formatting import join_truncated
+from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.util.timers import after
@@ -77,6 +79,8 @@ class MergedOutput:
         self._is_stopping = False
         self._backlog = 0
         self._dropped = 0
+        self._stop_round = 0
+        self._stop_lines: set[str] = set()
 
     @property
     def is_paused(self) -> bool:
@@ -119,6 +123,21 @@ class MergedOutput:
         for names, text in group_problems(problems):
             for name in names:
                 self.log(name, text + consequence, "warn")
+
+    def log_stop_failure(self, host: str, failed: StopFailed) -> None:
+        """Warn of a round's first few failed saves. A full file server fails every rank of the job."""
+        if failed.round > self._stop_round:
+            self._stop_round = failed.round
+            self._stop_lines.clear()
+        line = describe_stop_failure(f"rank {failed.rank}", failed.error, is_shared=failed.is_shared)
+        if line in self._stop_lines or len(self._stop_lines) > MAX_LISTED_PROBLEMS:
+            return
+        self._stop_lines.add(line)
+        if len(self._stop_lines) > MAX_LISTED_PROBLEMS:
+            self.flush_messages()
+            self._console.show("more ranks failed during the stop; see flodl-tw report", "warn")
+        else:
+            self.log("" if failed.is_shared else host, line, "warn")
 
     def flush_messages(self) -> None:
         messages, self._messages = self._messages, []

@@ -27,6 +27,7 @@ from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.version import VERSION
 from flodl_tw.core.wire.extensions import read_grace
 from flodl_tw.core.wire.kills import RanksKilled
+from flodl_tw.core.wire.stop_failures import StopFailed, sanitize_error
 from flodl_tw.ssh import records
 from flodl_tw.ssh.command import SSH_FAILED, explain_failure, is_denied, is_dropped, remove_disconnect_notices
 from flodl_tw.util.one_shot import OneShot
@@ -81,6 +82,7 @@ class Session(ProcessProtocol):
         """Whether the controller has stopped receiving the agent's heartbeats."""
         self.outcome: Outcome | None = None
         self.on_kill: Callable[[RanksKilled], None] = lambda killed: None
+        self.on_stop_failure: Callable[[StopFailed], None] = lambda failed: None
         self.last_output_at = self.reactor.seconds()
         self._error = ""
         self._status = 0
@@ -227,6 +229,8 @@ class Session(ProcessProtocol):
                 self.log(make_printable(text, MAX_TEXT_CHARS), "info" if level == "info" else "warn")
             case {"kind": records.KILLED}:
                 self._handle_kill(Fields(record))
+            case {"kind": records.STOP_FAILED}:
+                self._handle_stop_failure(Fields(record))
             case {"kind": records.DONE}:
                 self.is_done = True
             case {"kind": records.OUTCOME, "status": int(status), "is_rank_status": bool(is_rank), "record": str(text)}:
@@ -237,6 +241,12 @@ class Session(ProcessProtocol):
             grace = read_grace(record, "grace")
             has_shell = record.get_bool("has_shell")
             self.on_kill(RanksKilled(record.get_int("round"), record.get_ints("ranks"), grace, has_shell))
+
+    def _handle_stop_failure(self, record: Fields) -> None:
+        with suppress(ShapeError):
+            error = sanitize_error(record.get_str("error"))
+            is_shared = record.get_bool("is_shared")
+            self.on_stop_failure(StopFailed(record.get_int("round"), record.get_int("rank"), error, is_shared))
 
     def processExited(self, reason: Failure) -> None:
         self.set_paused(False)

@@ -2,7 +2,7 @@
 
 import math
 import random
-from signal import SIGHUP, SIGTERM, SIGUSR1
+from signal import SIGHUP, SIGKILL, SIGTERM, SIGUSR1
 
 from twisted.internet.defer import Deferred
 
@@ -61,6 +61,16 @@ class Scenarios:
         a.terminate(math.inf)
         faults.signal_agent(self, a, 0.1)
         self.assert_statuses(143, 0, 0)
+
+    def test_failed_save_is_reported_and_costs_no_restart(self):
+        a, b = self.start(options={"max-restarts": 1}, on_term="shares")
+        a.stop_secs = b.stop_secs = 3
+        controller = self.process.server.controller
+        controller.run.restart("new code", "here")
+        self.run_for(1)
+        b.ranks[0].code = -SIGKILL
+        self.assert_statuses(0, 0)
+        self.assertEqual([each.rank_count for each in controller.build_report().rounds[0].stop_failures], [1])
 
     def test_one_preemption_costs_one_restart(self):
         a, _, _ = self.start(options={"max-restarts": 1}, spares=[1], on_peer_loss="raises")

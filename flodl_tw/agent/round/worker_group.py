@@ -35,6 +35,7 @@ from flodl_tw.agent.round.group_state import TRANSITIONS, GroupState
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.agent.round.rank_command import build_rank_command
 from flodl_tw.agent.round.responder import Responder
+from flodl_tw.agent.round.stop_watcher import StopWatcher
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.environment import relay_environ
 from flodl_tw.agent.workers.exit_cause import describe_sigkill, explain_exit, explain_killed_worker
@@ -45,7 +46,9 @@ from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.shells import is_fatal
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
+from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
+from flodl_tw.core.diagnosis.stop_errors import describe_peer_kill
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.formatting import describe_kill, format_count, format_exit_code, format_ranks
 from flodl_tw.core.output_tail import OutputTail
@@ -67,6 +70,7 @@ from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.notices import DRAFT, INTERRUPT, ROUND_END, SUMMARY, Notice
 from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.wire.stop_failures import StopFailed, sanitize_error
 from flodl_tw.util.process_limit import describe_spawn_error
 from flodl_tw.util.timers import PendingCall, after
 
@@ -146,6 +150,11 @@ class WorkerGroup:
         self.on_fatal_hangup: Callable[[], None] = lambda: None
         self.hung_up_at = -math.inf
         """The time at which the command's terminal closed."""
+        self.on_stop_failure: Callable[[StopFailed], None] = lambda failed: None
+        self._stop_watcher = StopWatcher(self._errors, self._describe_sigkill, self._report_stop_failure)
+        self._is_unplanned = False
+        """Whether the controller has said that a failure ends this round."""
+        self._has_killed = False
         self.monitor = RankMonitor(self.clock, self.children, self.environ)
         self._reporter: ErrorReporter = ErrorReporter(
             self.clock, self._errors, self.environ, self._send_error, self.monitor.get_pid, self._await_exit
@@ -250,11 +259,29 @@ class WorkerGroup:
         self._begin_stop(GroupState.STOPPING, "" if cause.is_abort and self._is_explained else cause.text)
 
     def _begin_stop(self, state: GroupState, reason: str) -> None:
+        self._watch_stop()
         if self._state.is_waiting:
             self._finish()
         else:
             self._enter(state)
             self._request_stop(reason)
+
+    def _watch_stop(self) -> None:
+        """Watch for failed saves, unless a failure has ended the round and may recur on the other ranks."""
+        if self._is_unplanned or self.progress.max_grace < math.inf:
+            return
+        for child, index in self._ranks.items():
+            if child.running:
+                rank = self.assignment.ranks[index]
+                self._stop_watcher.watch(child, rank, self.monitor.get_pid(rank))
+        is_announced = self._is_explained and self.link.has_feature(Feature.STOP_FAILURES)
+        if is_announced or self._stop_signal_count:
+            self._stop_watcher.report_early_errors(self.clock.seconds())
+
+    def _report_stop_failure(self, rank: int, error: RankError) -> None:
+        failed = StopFailed(self._round, rank, sanitize_error(error.text), Symptom.CHECKPOINT in classify(error))
+        self.link.send_extension(failed)
+        self.on_stop_failure(failed)
 
     def _escalate(self, name: str) -> None:
         if self._stop_signal_count == 1:
@@ -265,6 +292,7 @@ class WorkerGroup:
             self._request_stop(f"received {name}")
         else:
             self.log("received another signal; sending SIGKILL to the remaining processes")
+            self._has_killed = True
             self.children.kill()
 
     def _request_stop(self, reason: str) -> None:
@@ -282,6 +310,7 @@ class WorkerGroup:
 
     def _report_kill(self, overdue: list[Child]) -> None:
         """Name the ranks that outlasted the grace period, because their checkpoint may be incomplete."""
+        self._has_killed = True
         ranks = tuple(self.assignment.ranks[index] for child, index in self._ranks.items() if child in overdue)
         grace = self.settings.stop_grace
         # Hung ranks cannot save, and --stop-grace does not extend their grace period.
@@ -289,7 +318,10 @@ class WorkerGroup:
         if not ranks or is_hung or not self._state.is_stopping:
             return
         has_shell = any(child.is_shell for child in overdue)
-        self.log(describe_kill(format_ranks(ranks), grace, has_shell=has_shell), "warn")
+        if self._stop_watcher.has_failure:
+            self.log(describe_peer_kill(grace), "warn")
+        else:
+            self.log(describe_kill(format_ranks(ranks), grace, has_shell=has_shell), "warn")
         killed = RanksKilled(self._round, ranks[:MAX_KILLED_RANKS], grace, has_shell)
         self.link.send_extension(killed)
         self.on_kill(killed)
@@ -343,6 +375,7 @@ class WorkerGroup:
                 self._on_unexpected(event)
 
     def _on_notice(self, notice: Notice) -> None:
+        self._is_unplanned |= notice.is_unplanned
         self._is_explained |= notice.topic in (ROUND_END, DRAFT, SUMMARY)
         if notice.topic != INTERRUPT:
             self.notices.handle(notice)
@@ -442,6 +475,7 @@ class WorkerGroup:
         index = self._ranks[child]
         if not self._state.is_stopping:
             self.rank_errors[index] = error
+            self._stop_watcher.record_early_error(child, self.assignment.ranks[index], error, self.clock.seconds())
             error = explain_killed_worker(error, child.stderr_tail, self._describe_sigkill)
         if self._can_report_errors:
             self.link.report_error(self.link.talk.ranks[index], error)
@@ -475,6 +509,7 @@ class WorkerGroup:
             return
         if self._is_caused_by_hangup(code):
             self.on_fatal_hangup()
+        self._stop_watcher.handle_exit(child, code, is_killed=self._has_killed or self.children.is_fenced)
         index = self._ranks.get(child)
         # A child has no index if its startup failed partway.
         if index is None or self._state is GroupState.RESTARTING:
@@ -547,6 +582,7 @@ class WorkerGroup:
 
     def _on_all_exited(self) -> None:
         self._input_modes.restore()
+        self._stop_watcher.finish()
         if self._state is GroupState.FAILING and self._can_restart:
             self._enter(GroupState.AWAITING_DECISION)
             # Under a lease, the decision may take as long as an outage.

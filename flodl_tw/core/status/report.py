@@ -69,6 +69,22 @@ class KilledRanks:
 
 
 @dataclass(slots=True)
+class StopFailure:
+    """An error of which ``rank_count`` ranks died during a planned stop. ``ranks`` lists the first of them.
+
+    No rank is listed if healthy ranks raise the error too.
+    """
+
+    error: str
+    ranks: tuple[int, ...] = ()
+    rank_count: int = 0
+
+    @classmethod
+    def from_json(cls, body: Fields) -> StopFailure:
+        return cls(body.get_str("error"), body.get_ints("ranks"), body.get_int("rank_count"))
+
+
+@dataclass(slots=True)
 class RoundReport:
     """One round. ``host`` and ``rank`` are to blame for its failure, if the evidence names them."""
 
@@ -104,6 +120,7 @@ class RoundReport:
     early_exit_ranks: tuple[int, ...] = ()
     """The first of the ranks that exited with code 0 while a peer still needed them."""
     killed: KilledRanks | None = None
+    stop_failures: list[StopFailure] = field(default_factory=list)
 
     @property
     def display_result(self) -> str:
@@ -234,6 +251,7 @@ def _read_round(body: Fields) -> RoundReport:
         {name: unread.get_int(name) for name in unread.values},
         body.get_optional("early_exit_ranks", body.get_ints) or (),
         body.get_optional("killed", lambda key: KilledRanks.from_json(body.get_object(key))),
+        list(map(StopFailure.from_json, body.get_optional("stop_failures", body.get_objects) or ())),
     )
 
 

@@ -9,6 +9,7 @@ from typing import Final
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.host_faults import MAX_NOTES, HostFault
 from flodl_tw.core.diagnosis.progress import MAX_REPORT_GAP_SECS, MAX_STEP_SECS, WorldProgress
+from flodl_tw.core.formatting import mask_numbers
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.run import events
@@ -28,6 +29,7 @@ from flodl_tw.core.status.report import (
     Report,
     RoundReport,
     Stop,
+    StopFailure,
 )
 from flodl_tw.core.status.timeline import PROGRESSING, RESTARTING, STALLED, STARTING, UNKNOWN, Timeline
 from flodl_tw.core.wire.departure import decode_departure
@@ -35,9 +37,13 @@ from flodl_tw.core.wire.extensions import STOP_GRACE
 from flodl_tw.core.wire.kills import MAX_KILLED_RANKS, RanksKilled
 from flodl_tw.core.wire.progress import NO_SIGNAL
 from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.wire.stop_failures import StopFailed
 
 MAX_ROUNDS: Final = 32
 MAX_HOSTS: Final = 256
+MAX_STOP_ERRORS: Final = 4
+MAX_STOP_RANKS: Final = 64
+OTHER_ERRORS: Final = "other errors; see the output of these ranks"
 MIN_SAMPLE_SECS: Final = 0.5
 MAX_IMPORT_SECS: Final = 120
 """Maximum time for which Python ranks count as starting before there is any sign that they use torch.distributed."""
@@ -80,6 +86,7 @@ class ReportBuilder:
         self._failure: RunFailure | None = None
         self._faults: list[HostFault] = []
         self._killed: set[int] = set()
+        self._failed_in_stop: set[int] = set()
         self._sampled_at = 0.0
         self._elapsed_secs = 0.0
         self._pause_start = 0.0
@@ -137,6 +144,22 @@ class ReportBuilder:
             killed.grace,
             earlier.has_shell or killed.has_shell,
         )
+
+    def record_stop_failure(self, failed: StopFailed) -> None:
+        """Record a rank of the latest round that died during a planned stop. A repeated report has no effect."""
+        if failed.rank in self._failed_in_stop or not self.report.rounds or failed.round != self.report.restarts:
+            return
+        self._failed_in_stop.add(failed.rank)
+        groups = self.report.rounds[-1].stop_failures
+        # Each rank's error may name its own file.
+        group = next((each for each in groups if mask_numbers(each.error) == mask_numbers(failed.error)), None)
+        if group is None:
+            if len(groups) <= MAX_STOP_ERRORS:
+                groups.append(StopFailure(failed.error if len(groups) < MAX_STOP_ERRORS else OTHER_ERRORS))
+            group = groups[-1]
+        if not failed.is_shared:
+            group.ranks = tuple(sorted((*group.ranks, failed.rank))[:MAX_STOP_RANKS])
+            group.rank_count += 1
 
     def record_launcher_failure(self, reason: str) -> None:
         """Record why the launcher is giving up. This is the run's reason if it fails only because it is stopped."""
@@ -344,6 +367,7 @@ class ReportBuilder:
             self.errors.pop(rounds.pop(2 if is_last_failure else 1).round, None)
         rounds.append(RoundReport(number, at))
         self._killed = set()
+        self._failed_in_stop = set()
         self._failure = None
         self._remote_signal = None
         self._elapsed_secs = 0.0

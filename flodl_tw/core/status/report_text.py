@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind
+from flodl_tw.core.diagnosis.stop_errors import describe_peer_kill, describe_stop_failure
 from flodl_tw.core.formatting import ACTIVITY_NAMES, describe_kill, format_count, format_duration
 from flodl_tw.core.sanitize import make_printable, truncate
-from flodl_tw.core.status.report import DONE, FAILED, Report, RoundReport
+from flodl_tw.core.status.report import DONE, FAILED, KilledRanks, Report, RoundReport
 from flodl_tw.core.status.report_evidence import describe_signal, describe_stop, format_group, list_evidence
 
 MAX_LISTED_HOSTS: Final = 16
@@ -94,7 +95,12 @@ def list_causes(entry: RoundReport) -> Iterator[tuple[str, ...]]:
         yield tuple(line for line in entry.stall_lines if line not in entry.cause_lines) or (entry.stall,)
     if entry.cause:
         yield *(entry.cause_lines or (entry.cause,)), *entry.late_faults
-    if killed := entry.killed:
+    for failure in entry.stop_failures:
+        ranks = format_group(KilledRanks(failure.ranks, failure.rank_count))
+        yield (describe_stop_failure(ranks, failure.error, is_shared=not failure.ranks),)
+    if entry.killed and entry.stop_failures:
+        yield (describe_peer_kill(entry.killed.grace),)
+    elif killed := entry.killed:
         yield (describe_kill(format_group(killed), killed.grace, has_shell=killed.has_shell),)
     if entry.result == FAILED and entry.unread_sources:
         sources = (f"{name} ({format_count(count, 'host')})" for name, count in entry.unread_sources.items())

@@ -31,5 +31,7 @@ class Feature(str, Enum):
     """The controller accepts RanksKilled."""
     CALL_PATHS = "call-paths"
     """The controller accepts a rank's callers, the exception that it is handling, and its process group."""
+    STOP_FAILURES = "stop-failures"
+    """The controller accepts StopFailed, and the host accepts ``is_unplanned`` in Notice."""
 
     __str__ = str.__str__

@@ -76,6 +76,7 @@ class FrameKind(IntEnum):
     CHECKED = 0x5E
     RANKS_KILLED = 0x5F  # See kills.py.
     IMPORTS = 0x60  # See imports.py.
+    STOP_FAILED = 0x61  # See stop_failures.py.
     RESUME = 0x68  # This and the following kinds are in resume.py.
     RENEW = 0x69
     ACK = 0x6A

@@ -50,6 +50,8 @@ class Notice(ControllerFrame):
     topic: Annotated[str, lambda body, key: make_printable(body.get_str(key), MAX_TOPIC_CHARS)]
     lines: Annotated[tuple[str, ...], lambda body, key: sanitize_lines(body.get_strs(key))] = ()
     level: Annotated[str, _read_level] = "info"
+    is_unplanned: Annotated[bool, Fields.get_bool, Feature.STOP_FAILURES] = False
+    """Whether a failure ends the round, so that the host does not report the ranks that die while it stops them."""
 
 
 SUMMARY_REQUEST: Final = Notice(SUMMARY)

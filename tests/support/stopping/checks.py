@@ -14,6 +14,7 @@ from tests.support.stopping.job import Job
 from tests.support.stopping.table import ROWS, Row
 
 NOTHING = "-"
+FAILED_SAVE = "a checkpoint may be incomplete"
 SURVIVAL_SECS = 0.5
 """How long a command must stay alive for its exit status to count as ``runs``."""
 
@@ -70,7 +71,7 @@ def describe_report(job: Job, row: Row) -> str:
     selector = f"--state-dir={job.home}/state" if row.command == "join" else job.selector
     text = job.run("report", selector).out.decode()
     result = find(r"\A\w+ \w+: (?:result )?(\w+)", text)
-    if result in (NOTHING, "unknown", "running", "succeeded"):
+    if result in (NOTHING, "unknown", "running", "succeeded") and FAILED_SAVE not in text:
         return result
     reason = find(r"^  reason +(.*)", text)
     fragment = row.report.partition(": ")[2]
@@ -111,6 +112,7 @@ class StoppingTestCase(AgentTestCase):
         if differences:
             self.fail(f"{differences}\n{job.read_console()}")
         self.assertNotRegex(job.read_console(), "Traceback|Unhandled|internal error")
+        self.assertEqual(job.read_console().count(FAILED_SAVE), int(row.variant == "dies"), job.read_console())
         if row.variant == "stalled":
             # The other host prints this line as a routine message, which these tests show.
             self.assertNotIn("b: interrupted by SIGINT (status", job.read_console())

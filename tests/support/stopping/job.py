@@ -36,6 +36,7 @@ until [ -e finish ]; do
     [ ! -e crash ] || exit 7
     read -r tick <&3
 done
+case $2.$log in dies.rank.a | dies.rank.0) grep -q again $log || kill -KILL $$ ;; esac
 echo end >> $log
 """
 """The rank blocks on a FIFO, because the rule for wrapper scripts would apply to a child such as ``sleep``."""
@@ -146,9 +147,9 @@ class Job:
         if event == "close":
             self.read_console()
             self.terminal.close()
-        elif event == "abort":
-            abort = self.run("abort", self.selector)
-            self._test.assertEqual(abort.wait(), 0, abort.err)
+        elif event in ("abort", "restart"):
+            action = self.run(event, self.selector)
+            self._test.assertEqual(action.wait(), 0, action.err)
         elif event == "KILL":
             if self._row.moment == "saving" and self._row.command != "join":
                 # A thread saves the report, possibly after the ranks have received the signal.

@@ -2,7 +2,7 @@
 
 from flodl_tw.controller.announcer import EVIDENCE_SECS
 from flodl_tw.core.json_fields import encode_json
-from flodl_tw.core.wire.extensions import decode_extension
+from flodl_tw.core.wire.extensions import Departing, decode_extension
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.core.wire.notices import DRAFT, MAX_LINE_CHARS, MAX_LINES, SUMMARY, SUMMARY_REQUEST, Notice
@@ -39,6 +39,21 @@ class AnnouncerTests(InMemoryTestCase):
             *_, draft, abort = peer.messages()
             self.assertEqual((draft.topic, type(abort)), (DRAFT, Abort))
         return cluster
+
+    def test_hosts_learn_whether_a_failure_ends_the_round(self):
+        for restarts in (0, 3):
+            for ending in ("crash", "abort", "departure"):
+                cluster, notices = CurrentCluster("ab", restarts=restarts), []
+                cluster.harness.controller.announcer.on_notice = notices.append
+                peer = cluster.peers["a"]
+                if ending == "departure":
+                    peer.send(peer.talk.encode_extension(Departing("a signal")))
+                if ending == "abort":
+                    cluster.harness.controller.run.abort("enough", "here")
+                else:
+                    cluster.crash("a")
+                cluster.wait(1)
+                self.assertEqual(notices[0].is_unplanned, ending == "crash", (restarts, ending))
 
     def test_error_that_follows_the_abort_is_in_every_summary(self):
         cluster = self.fail_run()

@@ -24,7 +24,7 @@ from flodl_tw.core.wire.notices import INTERRUPT, Notice
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.ssh import fleet, output
 from flodl_tw.ssh.fleet import Fleet, FleetSettings
-from flodl_tw.ssh.records import DONE, HELLO, KILLED, LOG, OUTCOME, READY, format_record
+from flodl_tw.ssh.records import DONE, HELLO, KILLED, LOG, OUTCOME, READY, STOP_FAILED, format_record
 from flodl_tw.ssh.session import Login, Session
 from flodl_tw.testing import ClockedController, make_hello
 
@@ -107,6 +107,18 @@ class FleetTests(SynchronousTestCase):
             dial.send(dial.talk.encode_extension(CanRestart(1)))
         self.advance()
         return sessions
+
+    def test_failed_saves_after_an_abort_reach_the_report_and_fill_few_lines(self):
+        _, session = self.start_training()
+        self.harness.controller.run.abort("enough", "here")
+        self.advance(5)
+        session.say(STOP_FAILED, round=0, rank="damaged")
+        for rank in range(100):
+            session.say(STOP_FAILED, round=0, rank=rank, error="OSError: full", is_shared=False)
+        self.advance(1)
+        self.assertEqual(self.harness.controller.build_report().rounds[0].stop_failures[0].rank_count, 100)
+        self.assertEqual(b"".join(self.written).count(b"OSError: full"), 8)
+        self.assertEqual(b"".join(self.written).count(b"more ranks failed"), 1)
 
     def test_ranks_that_a_host_kills_after_an_abort_reach_the_report(self):
         _, session = self.start_training()

@@ -30,7 +30,9 @@ from flodl_tw.core.wire.assignment import Assignment, Group
 from flodl_tw.core.wire.extensions import CanRestart, HangDeclared, Present, RollCall, RoundEnded
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.messages import Abort
+from flodl_tw.core.wire.notices import ROUND_END, Notice
 from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.util.threads import BoundedCaller
 from tests.unit.agent.links import AgentTestCase
 
@@ -171,6 +173,53 @@ class TestOverdueRanks(HostTestCase):
         self.assertEqual(self.expire_grace(), "")
 
 
+class TestFailedSaves(HostTestCase):
+    rounds = True
+
+    def list_failed_ranks(self, code=-9, errors=b""):
+        return [each.rank for each in self.exit_first_rank(code, errors) if isinstance(each, StopFailed)]
+
+    def test_external_kill_is_reported(self):
+        self.link.deliver(RoundEnded(3, "new code", 1))
+        self.assertEqual(self.list_failed_ranks(), [0])
+
+    def test_kill_after_the_grace_period_is_not(self):
+        self.link.deliver(RoundEnded(3, "new code", 1))
+        self.children.on_overdue(self.children.started)
+        self.assertEqual(self.list_failed_ranks(), [])
+
+    def test_kill_after_a_second_signal_is_not(self):
+        for _ in range(2):
+            self.host.stop(Outcome(143, "stopped"), signalled=SIGTERM)
+        self.assertEqual(self.list_failed_ranks(), [])
+
+    def list_failures_before_signal(self, secs):
+        self.exit_first_rank(-SIGKILL)
+        self.reactor.advance(secs)
+        self.host.stop(Outcome(143, "stopped"), signalled=SIGTERM)
+        return [each.rank for each in self.link.reports if isinstance(each, StopFailed)]
+
+    def test_rank_can_fail_before_its_agent_learns_of_the_stop(self):
+        self.assertEqual(self.list_failures_before_signal(1), [0])
+
+    def test_old_failure_is_not_a_failed_save(self):
+        self.assertEqual(self.list_failures_before_signal(60), [])
+
+    def test_stop_after_a_failure_is_not_watched(self):
+        self.link.deliver(Notice(ROUND_END, is_unplanned=True))
+        self.link.deliver(RoundEnded(3, "a crash", 1))
+        self.assertEqual(self.list_failed_ranks(), [])
+
+    def test_traceback_counts_without_the_probe(self):
+        self.link.deliver(RoundEnded(3, "new code", 1))
+        self.assertEqual(self.list_failed_ranks(1, f"{STACK}no\n".encode()), [0])
+
+    def test_traceback_from_before_the_stop_does_not(self):
+        self.children.started[0].stderr_tail = f"{STACK}no\n".encode()
+        self.link.deliver(RoundEnded(3, "new code", 1))
+        self.assertEqual(self.list_failed_ranks(1, f"{STACK}no\nsaved\n".encode()), [])
+
+
 class TestShutdown(HostTestCase):
     def signalled(self, number: int) -> None:
         self.host.stop(stopped(number), signalled=number)
@@ -236,6 +285,7 @@ class TestCause(HostTestCase):
 
     def test_own_sigkill_does_not_suggest_oom(self) -> None:
         self.link.deliver(Abort("over"))
+        self.children.on_overdue([])
         self.assertEqual(self.exit_first_rank(-SIGKILL, b"a warning\n"), [(4, -9)])
 
     def test_no_error_report_without_controller_support(self) -> None:

@@ -65,6 +65,7 @@ class Rank:
     code: int = 0
     stderr_tail: bytes = b""
     session: int = 0
+    is_shell: bool = False
     output: OutputTail = field(default_factory=OutputTail)
 
 

@@ -5,11 +5,12 @@ from dataclasses import replace
 from flodl_tw.cli.run_text import to_state
 from flodl_tw.cli.status_text import format_result, format_round_history
 from flodl_tw.core.json_fields import Fields
-from flodl_tw.core.status.report import KilledRanks
+from flodl_tw.core.status.report import KilledRanks, StopFailure
 from flodl_tw.core.status.report_text import format_report
 from flodl_tw.core.wire.extensions import Departing
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.negotiation import JoinOptions
+from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.storage import liveness
 from flodl_tw.testing import ClockedController, make_hello
 from tests.support.in_memory import InMemoryTestCase
@@ -96,6 +97,39 @@ class StoppingTests(WriterTestCase):
         self.advance(5)
         self.assertEqual(self.read().rounds[0].killed, KilledRanks((0, 2), 2, 3, has_shell=True))
         self.assertRegex(self.format_stored(), r"ranks 0, 2 after --stop-grace \(3 s\).*exec python")
+
+    def test_failed_saves_are_grouped_by_error(self):
+        self.world.run.restart("new code", "here")
+        self.advance(1)
+        for rank in (2, 1, 1):
+            self.send(rank, StopFailed(0, rank, f"OSError: https://me:hunter2secret@store/{rank}.pt"))
+        self.advance(5)
+        self.assertRegex(self.format_stored(), "ranks 1-2 failed during the stop.*incomplete: OSError")
+        self.assertNotIn("hunter2secret", self.format_stored())
+
+    def test_peer_that_waits_for_a_failed_save_is_not_named(self):
+        self.send(1, StopFailed(0, 1, "OSError"))
+        self.send(2, RanksKilled(0, (2,), 3))
+        self.advance(5)
+        self.assertIn("killed the remaining ranks", self.format_stored())
+        self.assertNotIn("rank 2", self.format_stored())
+
+    def test_shared_error_does_not_name_its_sender(self):
+        self.send(0, StopFailed(0, 0, "CheckpointException on rank 2", is_shared=True))
+        self.advance(5)
+        self.assertEqual(self.read().rounds[0].stop_failures, [StopFailure("CheckpointException on rank 2")])
+        self.assertIn("a distributed save failed", self.format_stored())
+
+    def test_failed_saves_of_a_large_job_are_bounded(self):
+        for rank in range(2048):
+            self.controller.reporter.record_stop_failure(StopFailed(0, rank, f"OSError: {chr(0x4E00 + rank)}"))
+        groups = self.controller.build_report().rounds[0].stop_failures
+        self.assertEqual([(len(each.ranks), each.rank_count) for each in groups], [(1, 1)] * 4 + [(64, 2044)])
+
+    def test_failed_save_of_another_host_or_round_is_ignored(self):
+        self.send(1, StopFailed(0, 0, "OSError"))
+        self.send(0, StopFailed(7, 0, "OSError"))
+        self.assertEqual(self.controller.build_report().rounds[0].stop_failures, [])
 
     def test_kill_of_another_host_or_round_is_ignored(self):
         killed = RanksKilled(0, (0,), 3)
