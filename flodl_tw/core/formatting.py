@@ -64,6 +64,9 @@ def format_kill(code: int, *, is_signal_unknown: bool = False) -> str:
 
 def format_exit_code(code: int) -> str:
     """Format an exit code as ``code N``, followed by the signal, if any."""
+    if code == -1:
+        # "code -1" would read as the program's own exit(-1).
+        return "signal SIGHUP"
     if code < 0:
         return f"code {code} ({format_kill(code)})"
     return f"code {code}"

@@ -69,7 +69,7 @@ class TestExits(unittest.TestCase):
         for code, expected in (
             (0, "code 0"),
             (7, "code 7"),
-            (-1, "code -1 (killed by SIGHUP)"),
+            (-1, "signal SIGHUP"),
             (-11, "code -11 (killed by SIGSEGV)"),
             (-4000, "code -4000 (killed by signal 4000)"),
         ):
