@@ -8,7 +8,7 @@ from enum import Enum
 from typing import Final
 
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
-from flodl_tw.core.formatting import format_exit_code, format_ranks, join_truncated
+from flodl_tw.core.formatting import format_duration, format_exit_code, format_ranks, join_truncated
 from flodl_tw.core.wire.rank_errors import RankError
 
 
@@ -43,6 +43,8 @@ _TEMPLATES: Final = {
 
 
 MAX_LISTED_PLACES: Final = 5
+MAX_CURRENT_SECS: Final = 15
+"""A place that was read longer ago is shown with its age."""
 CALLED_FROM: Final = "called from"
 INSIDE: Final = "inside"
 """The label of a frame in an installed package that the program's line has called."""
@@ -80,6 +82,17 @@ class RankPlace:
     """A short list of their hosts, or an empty string if the job has only one host or one place."""
     branches: tuple[PlaceBranch, ...] = ()
     """The ranks' call paths, if they are known. The one-line form omits them."""
+    age_secs: int = 0
+    """The age of the ranks' oldest stack, or 0 if all are current."""
+
+    @property
+    def text(self) -> str:
+        text = self.frame or "an unknown line"
+        if self.remark:
+            text += f", {self.remark}"
+        if self.age_secs:
+            text += f" (read {format_duration(self.age_secs)} ago)"
+        return text
 
     @property
     def subject(self) -> str:
@@ -87,8 +100,7 @@ class RankPlace:
 
     def __str__(self) -> str:
         position = "waiting at" if self.is_waiting else "at"
-        text = f"{self.subject} {position} {self.frame or 'an unknown line'}"
-        return f"{text}, {self.remark}" if self.remark else text
+        return f"{self.subject} {position} {self.text}"
 
 
 def format_places(places: Sequence[RankPlace]) -> str:

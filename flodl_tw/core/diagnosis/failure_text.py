@@ -153,10 +153,9 @@ def _format_places(places: Sequence[RankPlace], *, is_brief: bool) -> Iterator[s
 
 def _list_rows(place: RankPlace, *, is_brief: bool) -> Iterator[tuple[str, str]]:
     singular, plural = ("waits", "wait") if place.is_waiting else ("is", "are")
-    text = (place.frame or "an unknown line") + (f", {place.remark}" if place.remark else "")
     branches = () if is_brief else place.branches
     for branch in branches or [PlaceBranch(place.subject, len(place.ranks))]:
-        yield f"{branch.subject} {singular if branch.rank_count == 1 else plural} at", text
+        yield f"{branch.subject} {singular if branch.rank_count == 1 else plural} at", place.text
         yield from ((f"  {detail.label}", detail.text) for detail in branch.details)
 
 

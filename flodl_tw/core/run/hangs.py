@@ -10,11 +10,12 @@ from typing import Final, NamedTuple
 
 from flodl_tw.core.diagnosis.blame import StallEvidence, Verdict, find_verdict
 from flodl_tw.core.diagnosis.counters import Samples, select_responsive
-from flodl_tw.core.diagnosis.failure import FailureKind, RankPlace, RunFailure, format_places
+from flodl_tw.core.diagnosis.failure import MAX_CURRENT_SECS, FailureKind, RankPlace, RunFailure, format_places
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.events import ProgressResumed, ProgressStalled, RunEvent, StragglerFound
+from flodl_tw.core.run.rank_snapshot import RankSnapshot
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import HangSettings
 from flodl_tw.core.run.stall_text import explain_missing_group, explain_unread_ranks, group_places
@@ -38,6 +39,10 @@ SLOW_IMPORT_SECS: Final = 120
 """The time of that warning if a rank was still importing at the first check."""
 EXIT_QUERY_SECS: Final = 10
 """The interval at which ranks that have left their process groups are checked for being unable to exit."""
+REFRESH_SECS: Final = 10
+"""The interval at which the ranks of a reported stall are located again."""
+REFRESHED_RANKS_PER_SEC: Final = 128
+"""Lengthens that interval in a large world."""
 
 
 class _Purpose(Enum):
@@ -46,6 +51,8 @@ class _Purpose(Enum):
     """The pause is too short to report."""
     EXIT = auto()
     UNMONITORED = auto()
+    REFRESH = auto()
+    """The stall has been reported. Its places are updated, but not its verdict."""
 
 
 @dataclass(slots=True)
@@ -57,25 +64,21 @@ class _StackQuery:
     replied_at: float = -inf
 
 
-class _Snapshot(NamedTuple):
-    """The ranks during a pause."""
-
-    pause_secs: float
-    samples: Samples
-    locations: dict[int, RankLocation]
-
-
 class _Diagnosis(NamedTuple):
     stall: ProgressStalled
     verdict: Verdict | None
+    shown: RankSnapshot
+    """The source of ``places``, which can be newer than that of the verdict."""
     places: tuple[RankPlace, ...] = ()
+    read_at: tuple[float, ...] = ()
+    """The time of each place's oldest stack."""
 
 
 class HangDetector:
     """Detects stalls and hangs in one round.
 
-    It locates the ranks before it reports a stall, and again before it fails the round. It also locates them during
-    any pause of record length, because they exit if torch's own timeout expires first.
+    It locates the ranks before it reports a stall, while that lasts, and again before it fails the round. It also
+    locates them during any pause of record length, because they exit if torch's own timeout expires first.
     """
 
     def __init__(
@@ -94,15 +97,25 @@ class HangDetector:
         self._has_warned = False
         self._unmonitored_secs = MIN_UNMONITORED_SECS
         self._early_query_secs: float = MIN_TORCH_TIMEOUT_SECS
-        self._snapshot: _Snapshot | None = None
-        self._previous_pause: _Snapshot | None = None
+        self._snapshot: RankSnapshot | None = None
+        self._previous_pause: RankSnapshot | None = None
         self._next_exit_query_at = 0.0
+        self._next_refresh_at = 0.0
         self._exiting_since: float | None = None
         self._examined_ranks = 0
 
     @property
     def stall(self) -> ProgressStalled | None:
         return None if self._found is None else self._found.stall
+
+    @property
+    def current_stall(self) -> ProgressStalled | None:
+        """The stall with its duration so far, and with the age of any old place."""
+        found = self._found
+        if found is None:
+            return None
+        secs = max(found.stall.secs, round(self._progress.pause_secs))
+        return replace(found.stall, secs=secs, locations=format_places(self._create_failure(found).locations) or None)
 
     def describe_stall(self) -> RunFailure | None:
         """Return the current stall, if any, as the failure that it would become."""
@@ -156,8 +169,17 @@ class HangDetector:
             self._next_exit_query_at = progress.elapsed_secs + EXIT_QUERY_SECS
             if {sample.probe for sample in self._get_running_samples().values()} == {FINISHED}:
                 self._locate(now, _Purpose.EXIT)
+        elif self._can_refresh and progress.elapsed_secs + JITTER_SECS >= self._next_refresh_at:
+            self._locate(now, _Purpose.REFRESH)
+
+    @property
+    def _can_refresh(self) -> bool:
+        # After a failure, the stacks would show how the ranks exit, and no longer where they were stuck.
+        return self._found is not None and self._round.first_failure is None
 
     def _locate(self, now: float, purpose: _Purpose) -> None:
+        interval = max(REFRESH_SECS, self._progress.world_size / REFRESHED_RANKS_PER_SEC)
+        self._next_refresh_at = self._progress.elapsed_secs + interval
         samples = self._get_running_samples()
         self._query = _StackQuery(now, set(samples), purpose)
         # Reading the recorder calls CUDA while holding the GIL. Spare a job in which any rank may still be working.
@@ -213,26 +235,36 @@ class HangDetector:
         if query is None or now < self.deadlines()[0]:
             return None
         self._query = None
+        read_at = dict.fromkeys(query.locations, self._progress.elapsed_secs)
         if self.is_hang_declared:
             assert self._found is not None
-            assert self._snapshot is not None
-            locations = self._snapshot.locations | query.locations
-            self._found = self._add_locations(self._found, self._snapshot.samples, locations)
+            shown = self._found.shown
+            shown = shown._replace(locations=shown.locations | query.locations, read_at={**shown.read_at, **read_at})
+            self._found = self._add_locations(self._found, shown)
             return self.describe_stall()
         samples = self._get_unfinished_samples()
+        snapshot = RankSnapshot(self._progress.pause_secs, samples, query.locations, read_at)
         if query.purpose is _Purpose.UNMONITORED:
             self._warn_unless_importing(samples, query.locations)
+        elif query.purpose is _Purpose.REFRESH:
+            self._refresh(snapshot)
         elif query.purpose is _Purpose.EXIT:
-            self._check_exit(samples, query.locations)
+            self._refresh(snapshot)
+            self._check_exit(snapshot)
         # Once the hosts are examined, the round has already failed.
         elif query.purpose is _Purpose.STALL and not self._round.is_examined:
-            self._check_stall(_Snapshot(self._progress.pause_secs, samples, query.locations), now)
+            self._check_stall(snapshot, now)
         # Ranks that are exiting after torch's timeout no longer show what they waited for.
         elif self._snapshot is None or all(sample.probe != FINISHED for sample in samples.values()):
-            self._snapshot = _Snapshot(self._progress.pause_secs, samples, query.locations)
+            self._snapshot = snapshot
         return None
 
-    def _check_stall(self, snapshot: _Snapshot, now: float) -> None:
+    def _refresh(self, snapshot: RankSnapshot) -> None:
+        if self._can_refresh:
+            assert self._found is not None
+            self._found = self._add_locations(self._found, self._found.shown.merge(snapshot))
+
+    def _check_stall(self, snapshot: RankSnapshot, now: float) -> None:
         is_new = self._found is None
         self._snapshot = snapshot
         self._found = self._diagnose(snapshot)
@@ -247,9 +279,11 @@ class HangDetector:
             self._query = _StackQuery(now, pending if suspect is None else pending | {suspect})
             self._broadcast(HangDeclared(self._round.world.round, suspect))
 
-    def _check_exit(self, samples: Samples, locations: dict[int, RankLocation]) -> None:
+    def _check_exit(self, snapshot: RankSnapshot) -> None:
         """Report, but never stop, ranks whose programs ended long ago. They may be uploading their results."""
         elapsed_secs = self._progress.elapsed_secs
+        samples = snapshot.samples
+        locations = snapshot.locations
         is_exiting = all(rank in locations and locations[rank].is_exiting for rank in samples)
         if not samples or not is_exiting:
             return
@@ -258,7 +292,7 @@ class HangDetector:
         secs = elapsed_secs - self._exiting_since
         if secs + JITTER_SECS >= self._settings.stall_secs:
             self.is_exit_blocked = True
-            found = self._diagnose(_Snapshot(secs, samples, locations))
+            found = self._diagnose(snapshot._replace(pause_secs=secs))
             self._found = found._replace(stall=replace(found.stall, startup=False))
             self._report(self._found.stall)
 
@@ -297,7 +331,7 @@ class HangDetector:
         """Diagnose the current pause as it was before the rank ``waiter`` timed out."""
         if self._snapshot is None and not self._has_paused_for(MIN_TORCH_TIMEOUT_SECS):
             return None
-        snapshot = self._snapshot or _Snapshot(0, {}, {})
+        snapshot = self._snapshot or RankSnapshot(0, {}, {}, {})
         samples = self._get_unfinished_samples()
         locations = {}
         for rank, current in samples.items():
@@ -310,10 +344,24 @@ class HangDetector:
             has_arrived = earlier.probe == IDLE and samples[rank].probe != IDLE
             if (location := snapshot.locations.get(rank)) and not has_arrived:
                 locations[rank] = replace(location, is_waiting=True) if rank == waiter else location
-        found = self._diagnose(_Snapshot(snapshot.pause_secs, samples, locations), waiter)
+        found = self._diagnose(snapshot._replace(samples=samples, locations=locations), waiter)
+        found = self._prefer_refreshed_places(found, waiter)
         # If no rank is missing at startup, the connection error is the better lead.
         is_unexplained_startup = found.verdict is None and found.stall.startup
         return None if is_unexplained_startup and self.stall is None else found
+
+    def _prefer_refreshed_places(self, found: _Diagnosis, waiter: int | None) -> _Diagnosis:
+        """Show the latest places, unless they may have been read after the rank ``waiter`` timed out."""
+        if self._found is None or self._found.shown is self._snapshot:
+            return found
+        shown = self._found.shown
+        if waiter is None or waiter not in shown.locations.keys() & shown.samples.keys():
+            return found
+        location = shown.locations[waiter]
+        is_waiting = location.is_waiting or shown.samples[waiter].probe == WAITING
+        if not is_waiting or location.handled or location.is_exiting:
+            return found
+        return self._add_locations(found, shown)
 
     def _has_paused_for(self, secs: float) -> bool:
         return self._progress.pause_secs + JITTER_SECS >= max(1, secs)
@@ -342,7 +390,7 @@ class HangDetector:
         finished = set(self._round.exits.successful_ranks())
         return {rank: sample for rank, sample in self._progress.get_samples().items() if rank not in finished}
 
-    def _diagnose(self, snapshot: _Snapshot, waiter: int | None = None) -> _Diagnosis:
+    def _diagnose(self, snapshot: RankSnapshot, waiter: int | None = None) -> _Diagnosis:
         progress = self._progress
         samples = snapshot.samples
         locations = snapshot.locations
@@ -360,23 +408,29 @@ class HangDetector:
             stall = replace(stall, rank=rank, host=progress.find_member(rank).host, evidence=evidence)
         elif verdict is not None:
             stall = replace(stall, evidence=verdict.evidence)
-        return self._add_locations(_Diagnosis(stall, verdict), samples, locations)
+        return self._add_locations(_Diagnosis(stall, verdict, snapshot), snapshot)
 
-    def _add_locations(self, found: _Diagnosis, samples: Samples, locations: dict[int, RankLocation]) -> _Diagnosis:
-        places = group_places(samples, locations, found.stall.rank, self._round.members)
+    def _add_locations(self, found: _Diagnosis, shown: RankSnapshot) -> _Diagnosis:
+        places = group_places(shown.samples, shown.locations, found.stall.rank, self._round.members)
         stall = replace(found.stall, locations=format_places(places) or None)
-        if stall.rank is not None and (own := locations.get(stall.rank)):
+        if stall.rank is not None and (own := shown.locations.get(stall.rank)):
             stall = replace(stall, function=own.function, file=own.file, line=own.line)
-        return found._replace(stall=stall, places=places)
+        read_at = tuple(shown.find_oldest_read(place.ranks) for place in places)
+        return found._replace(stall=stall, shown=shown, places=places, read_at=read_at)
+
+    def _add_age(self, place: RankPlace, read_at: float) -> RankPlace:
+        secs = self._progress.elapsed_secs - read_at
+        return replace(place, age_secs=round(secs)) if secs > MAX_CURRENT_SECS else place
 
     def _create_failure(self, found: _Diagnosis) -> RunFailure:
+        places = tuple(map(self._add_age, found.places, found.read_at))
         stall = replace(found.stall, secs=max(found.stall.secs, round(self._progress.pause_secs)))
         failure = RunFailure(FailureKind.HANG, f"hang: {stall.summary}", stall.host, stall.rank)
         verdict = found.verdict or Verdict([], "")
         notes = (verdict.hint,) if verdict.hint else ()
         option = "--hang-startup-timeout" if stall.startup else "--hang-timeout"
         pause = stall.get_pause(option if self.is_hang_declared else "")
-        return replace(failure, notes=notes, is_certain=verdict.is_certain, locations=found.places, pause=pause)
+        return replace(failure, notes=notes, is_certain=verdict.is_certain, locations=places, pause=pause)
 
     def _report_straggler(self) -> None:
         previous = self.straggler

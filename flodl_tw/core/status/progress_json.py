@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -24,8 +23,7 @@ def progress_view(run: Run) -> dict[str, object] | None:
         return None
     progress = run.round.progress
     straggler = run.hangs.straggler
-    stall = run.hangs.stall if progress.monitored_ranks or run.hangs.is_exit_blocked else None
-    stall = stall and replace(stall, secs=max(stall.secs, round(progress.pause_secs)))
+    stall = run.hangs.current_stall if progress.monitored_ranks or run.hangs.is_exit_blocked else None
     suspects = [found.rank for found in (stall, straggler) if found is not None and found.rank is not None]
     rows = sorted(islice(_list_ranks(progress, suspects), MAX_LISTED_RANKS), key=lambda row: row[0] not in suspects)
     share = progress.progressing_secs / max(1, progress.elapsed_secs)

@@ -121,6 +121,8 @@ class RoundReport:
     """The first of the ranks that exited with code 0 while a peer still needed them."""
     killed: KilledRanks | None = None
     stop_failures: list[StopFailure] = field(default_factory=list)
+    stack_age_secs: float = 0.0
+    """The time for which the stall went on after ``stacks`` were read."""
 
     @property
     def display_result(self) -> str:
@@ -252,6 +254,7 @@ def _read_round(body: Fields) -> RoundReport:
         body.get_optional("early_exit_ranks", body.get_ints) or (),
         body.get_optional("killed", lambda key: KilledRanks.from_json(body.get_object(key))),
         list(map(StopFailure.from_json, body.get_optional("stop_failures", body.get_objects) or ())),
+        body.get_optional("stack_age_secs", lambda key: read_secs(body, key)) or 0.0,
     )
 
 

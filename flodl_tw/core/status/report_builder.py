@@ -271,7 +271,10 @@ class ReportBuilder:
         at = now - self.timeline.started_at
         is_training = entry.end is None
         if is_training and round_.progress.elapsed_secs >= self._elapsed_secs + MIN_SAMPLE_SECS:
+            if entry.stall:
+                entry.stack_age_secs += round_.progress.elapsed_secs - self._elapsed_secs
             self._sample(round_.progress, at)
+            self._describe_stall(run)
         if round_.faults is not self._faults:
             self._faults = round_.faults
             entry.unread_sources = round_.unread_sources
@@ -344,11 +347,13 @@ class ReportBuilder:
 
     def _describe_stall(self, run: Run) -> None:
         entry = self.report.rounds[-1]
-        if entry.stall and run.hangs is not None:
+        if entry.stall and run.hangs is not None and (stall := run.hangs.current_stall):
+            entry.stall = _clean(stall.text)
             entry.stall_lines = tuple(map(_clean, list_stall_lines(run.hangs.describe_stall(), self._faults)))
 
     def _set_stall(self, text: str | None) -> None:
         for entry in self.report.rounds[-1:]:
+            entry.stack_age_secs = 0.0
             entry.stall = text
             entry.stall_lines = ()
 

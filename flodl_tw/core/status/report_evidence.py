@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from dataclasses import replace
 
+from flodl_tw.core.diagnosis.failure import MAX_CURRENT_SECS
 from flodl_tw.core.formatting import MAX_LISTED_RANGES, format_count, format_duration, format_ranks
 from flodl_tw.core.status.report import (
     CUT_OFF,
@@ -62,12 +63,17 @@ def _omit_message(stack: SharedStack) -> SharedStack:
     return replace(stack, handled=stack.handled and stack.handled.partition(": ")[0])
 
 
+def _format_age(entry: RoundReport) -> str:
+    secs = round(entry.stack_age_secs)
+    return f", read {format_duration(secs)} earlier" if secs > MAX_CURRENT_SECS else ""
+
+
 def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:
     if entry.stack and all(entry.stack != group.frames for group in entry.stacks):
         yield f"stack of rank {entry.stack_rank}, innermost call last", entry.stack
     for group in entry.stacks:
         handled = (f"while handling {group.handled}",) if group.handled else ()
-        yield f"stack of {format_group(group)}, innermost call last", group.frames + handled
+        yield f"stack of {format_group(group)}{_format_age(entry)}, innermost call last", group.frames + handled
     if entry.omitted_stacks:
         yield "not kept", (format_count(entry.omitted_stacks, "other stack"),)
     if entry.output:

@@ -131,7 +131,8 @@ class ModeTests(OperatorTestCase):
             host.send(host.talk.encode_exit(0, -1))
             server.turn()
             for text in (*self.read_displays(server), self.line("': rank 0"), self.line("the run has failed")):
-                self.assertIn(f"killed by {name}", text)
+                self.assertIn(name, text)
+                self.assertNotIn("code -1", text)
                 self.assertNotRegex(text, f"killed by (?!{name})")
 
     def test_watch_prints_each_problem_once(self):
