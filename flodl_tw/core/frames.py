@@ -51,12 +51,16 @@ class StackFrame(NamedTuple):
     def __str__(self) -> str:
         if self.file == GAP.file:
             return GAP.file
+        if self == SHUTDOWN:
+            return "the end of Python's shutdown, where destructors run"
         mark = " [file has changed]" if self.is_changed else ""
         return f"{self.file}:{self.line} in {self.function}" + (f": {self.code}{mark}" if self.code else "")
 
 
 GAP: Final = StackFrame("", "<frames omitted>", 0)
 """Replaces the middle of a deep stack."""
+SHUTDOWN: Final = StackFrame("shutdown", "<python>", 0)
+"""Stands for the stack of an interpreter that has run its exit handlers, and so has stopped its probe."""
 
 
 def limit_frames(frames: Sequence[StackFrame]) -> tuple[StackFrame, ...]:

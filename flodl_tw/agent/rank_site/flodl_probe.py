@@ -241,6 +241,8 @@ class Probe:
     def _stop(self) -> None:
         """End the thread. If it were inside torch during interpreter shutdown, the process would abort."""
         if os.getpid() == self._pid and self._has_socket():
+            # The connection also closes if the program calls exec, which is no exit.
+            self._call_socket("send", b"exiting\n", self._sockets.MSG_NOSIGNAL | self._sockets.MSG_DONTWAIT)
             self._call_socket("shutdown", self._sockets.SHUT_RDWR)
             self._running.acquire(timeout=5)
 

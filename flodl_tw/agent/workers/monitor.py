@@ -21,6 +21,7 @@ from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import Collective, Frames, ProbeLink, StoreAddress
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.source_lines import add_source_lines
+from flodl_tw.core.frames import SHUTDOWN
 from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.util.one_shot import OneShot
@@ -86,6 +87,19 @@ class _Rank:
     @property
     def pid(self) -> int:
         return self.probe.pid if self.probe is not None and self.probe.is_open else self.child.session
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the interpreter is still alive after its exit handlers. A wrapper script can outlive it."""
+        probe = self.probe
+        if probe is None or probe.is_open or not probe.is_exiting:
+            return False
+        try:
+            state, _, _, session = read_proc_stat(probe.pid)[:4]
+        except (OSError, ValueError):
+            return False
+        # An unrelated process may have reused the PID.
+        return state not in (b"Z", b"X") and int(session) == self.child.session
 
     def sample(self, now: float) -> tuple[int, RankSample]:
         state, cpu_secs, rss = read_process(self.pid) if self.child.running else ("X", 0, 0)
@@ -294,6 +308,8 @@ class RankMonitor:
                 summary, message = probe.handled
                 return stack._replace(handled=summary, handled_message=message, group=probe.group)
         frames = await py_spy.read_stack(self._clock, self._children.guardian, self._environ, rank.pid)
+        if rank.is_shutting_down:
+            return RankStack(number, "py-spy" if frames else "probe", frames or (SHUTDOWN,), is_exiting=True)
         return RankStack(number, "py-spy" if frames else None, frames)
 
     async def _read_worker(self, rank: _Rank, pid: int) -> Frames:

@@ -130,8 +130,8 @@ class ProbeLink(LineOnlyReceiver):
         self.awaited = Awaited()
         self.handled = HandledError()
         self.group = ""
+        """With the previous two, the state of the main thread when its stack was last read."""
         self.is_exiting = False
-        """With the previous three, the state of the main thread when its stack was last read."""
         self.store_polls: Counter[StoreAddress] = Counter()
         """The store address that the rank last tried to connect to, with the number of polls that showed it."""
         self._collective: OneShot[Collective] | None = None
