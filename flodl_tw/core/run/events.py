@@ -500,17 +500,19 @@ class ProgressResumed(RunEvent):
 
 @dataclass(slots=True)
 class HangTimeoutInactive(RunEvent):
-    """A hang timeout is set, but cannot apply to this round's ranks."""
+    """A hang timeout is set, but cannot apply to this round's ranks, or not yet."""
 
     NAME = "hang-timeout-inactive"
     LEVEL = Level.WARN
     IS_NOTICE = True
     problem: str
     hint: str
+    may_apply_later: bool = False
 
     @property
     def text(self) -> str:
-        return f"--hang-timeout does not apply: {self.problem}; {self.hint}"
+        yet = " yet" if self.may_apply_later else ""
+        return f"--hang-timeout does not apply{yet}: {self.problem}; {self.hint}"
 
 
 @dataclass(slots=True)

@@ -96,7 +96,8 @@ def explain_missing_group(samples: Samples, locations: Mapping[int, RankLocation
     """Return the warning about a program that has no process group, or none yet."""
     places = format_places(group_places(samples, locations, None))
     return HangTimeoutInactive(
-        "no rank has called init_process_group yet" + (f" ({places})" if places else ""),
+        "no rank has called init_process_group" + (f" ({places})" if places else ""),
         "only torch.distributed's collectives count as progress, so a program that uses JAX or RPC instead, "
         "or trains in a subprocess, is not monitored; flodl-tw stacks shows where the ranks are at any time",
+        may_apply_later=True,
     )

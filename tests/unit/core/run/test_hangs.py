@@ -276,7 +276,9 @@ class HangTests(InMemoryTestCase):
         ReportingWorld().report(*[sample(0, probe=IDLE)] * 3, secs=50)
         ReportingWorld(5, 600).train().report(3, 3, sample(3, probe=FINISHED), secs=50)
         ReportingWorld(5, 600).report(*[sample(0, probe=IDLE)] * 3, secs=50)
-        self.line("--hang-timeout does not apply: no rank has called init_process_group", "ranks 0-2 at a.py:7 in step")
+        self.line(
+            "--hang-timeout does not apply yet: no rank has called init_process_group", "ranks 0-2 at a.py:7 in step"
+        )
         ReportingWorld(5, 600, old=[2]).report(1, sample(0, probe=NO_SIGNAL), secs=50)
         self.line("--hang-timeout does not apply: the progress of ranks 1-2 cannot be read")
 
