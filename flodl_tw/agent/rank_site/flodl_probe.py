@@ -57,6 +57,7 @@ class Probe:
         self._rank = rank
         self._is_worker = is_worker
         self._activity = flodl_threads.ActivityMeter(self._main_thread) if os.environ.get("WORLD_SIZE") == "1" else None
+        self._batches = flodl_threads.BatchMeter()
         self._running = _thread.allocate_lock()
         self._running.acquire()
         # The thread inherits the mask, so it never takes a signal that the program blocks or waits for.
@@ -196,7 +197,8 @@ class Probe:
         }
         kind = "counters"
         if not has_new_counters and not has_new_operations:
-            snapshot = flodl_snapshot.take_snapshot()
+            snapshot = flodl_snapshot.take_snapshot(counts_batches=self._batches.is_active)
+            flags["yielding"] = self._batches.poll(snapshot.batch_counts)
             exemption = self._find_exemption(snapshot)
             if exemption:
                 return [exemption]
@@ -208,6 +210,8 @@ class Probe:
             # Waiting for a GPU uses CPU time too.
             if self._activity is not None and not is_unfinished:
                 flags["working"] = self._activity.poll(stack)
+        if has_new_counters or flags["working"]:
+            self._batches.record_progress()
         return [kind, " ".join(name for name, is_set in flags.items() if is_set), *counters]
 
     def _skip_recorder(self) -> str:

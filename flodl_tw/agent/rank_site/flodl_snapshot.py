@@ -23,7 +23,7 @@ import faulthandler
 import gc
 import os
 import sys
-from _operator import attrgetter, is_, is_not, itemgetter, methodcaller
+from _operator import and_, attrgetter, is_, is_not, itemgetter, methodcaller
 from itertools import chain, compress, islice, repeat, starmap
 
 TYPE_CHECKING = False
@@ -158,14 +158,28 @@ def _select_type(values: "list[Any]", kind: type) -> "Iterator[Any]":
     return compress(values, map(is_, map(type, values), repeat(kind)))
 
 
-def take_snapshot() -> flodl_stacks.Snapshot:
-    """Return the stacks of all threads."""
+def _copy_batch_counts(read: _AtomicRead, frames: "list[Any]", texts: "list[str]") -> "list[int]":
+    """Return a list for the number of batches that each DataLoader in these frames has yielded.
+
+    The limits of ``read_number`` apply. torch's ``__next__`` discards nothing: it returns its only batch.
+    """
+    is_next = map(str.endswith, texts, repeat(flodl_stacks.format_suffix("__next__")))
+    is_loader = map(str.__contains__, texts, repeat("/torch/utils/data/dataloader.py"))
+    scopes = map(_get_variables, compress(frames, map(and_, is_next, is_loader)))
+    iterators = map(methodcaller("get", "self"), scopes)
+    counts = read.hold(map(getattr, iterators, repeat("_num_yielded"), repeat(None)))
+    return read.copy(_select_type(counts, int))
+
+
+def take_snapshot(*, counts_batches: bool = False) -> flodl_stacks.Snapshot:
+    """Return the stacks of all threads, and optionally the batch counts of the DataLoaders that they are in."""
     if IS_FREE_THREADED:
         return _dump_stacks()
     read = _AtomicRead()
     owners, frames = _hold_frames(read, None)
     texts = read.copy(map(_describe, frames))
     has_caller = read.copy(map(bool, map(_get_caller, frames)))
+    batch_counts = _copy_batch_counts(read, frames, texts) if counts_batches else []
     read.run()
     stacks: dict[int, list[str]] = {owner: [] for owner in owners}
     for index, text in enumerate(texts):
@@ -173,7 +187,9 @@ def take_snapshot() -> flodl_stacks.Snapshot:
         if has_caller[index]:
             # This repeats the way in which the list of frames grew.
             owners.append(owners[index])
-    return flodl_stacks.Snapshot(stacks)
+    snapshot = flodl_stacks.Snapshot(stacks)
+    snapshot.batch_counts = batch_counts
+    return snapshot
 
 
 def take_snapshot_with_variables(thread: int, function: str) -> flodl_stacks.Snapshot:

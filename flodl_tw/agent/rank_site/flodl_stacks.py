@@ -69,6 +69,7 @@ class Snapshot:
         self.is_complete = is_complete
         """False if frames or whole threads could not be read."""
         self.variables: "dict[str, object]" = {}  # noqa: UP037
+        self.batch_counts: "list[int]" = []  # noqa: UP037
 
     def __iter__(self) -> "Iterator[Stack]":
         return map(self.get_stack, self._texts)

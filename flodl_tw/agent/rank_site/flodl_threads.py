@@ -17,6 +17,8 @@ MIN_THREAD_CPU_SECS = 0.002
 """CPU time between two polls that shows work. A loop that only sleeps uses less."""
 MIN_PROCESS_CPU_SECS = 0.2
 """The same for the whole process, whose background threads stay active during a hang."""
+MAX_SETUP_POLLS = 30
+"""After this many polls with progress, a rank is training, and no longer setting up its model or resuming."""
 MAX_END_FRAMES = 64
 """The frames that are sent from each end of a deep stack."""
 MAX_MESSAGE_CHARS = 4000
@@ -147,6 +149,28 @@ def may_be_compiling(snapshot: "Snapshot") -> bool:
 def _is_waiting_for_build(stack: "Stack") -> bool:
     has_lock_frame = any("/filelock/" in frame.file or frame.file.endswith("/file_baton.py") for frame in stack)
     return has_lock_frame and any(map(_is_compiler, stack))
+
+
+class BatchMeter:
+    """Detects DataLoaders that keep yielding near the start of a round, as when a resumed job skips old batches."""
+
+    def __init__(self) -> None:
+        self._progressing_polls = 0
+        self._counts: "list[int]" = []  # noqa: UP037
+
+    @property
+    def is_active(self) -> bool:
+        return self._progressing_polls < MAX_SETUP_POLLS
+
+    def record_progress(self) -> None:
+        self._progressing_polls += 1
+
+    def poll(self, counts: "list[int]") -> bool:
+        """Return whether a loader has yielded since the last poll that found one."""
+        has_yielded = any(count > 0 and count not in self._counts for count in counts)
+        if counts:
+            self._counts = counts
+        return has_yielded
 
 
 class ActivityMeter:

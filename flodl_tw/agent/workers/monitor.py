@@ -208,6 +208,14 @@ class RankMonitor:
         """Return each rank's number of collectives since the last call, and its process state and resource use."""
         return [rank.sample(self._clock.seconds()) for rank in self._ranks.values()]
 
+    def take_yields(self) -> bool:
+        """Return whether any rank's DataLoader has yielded since the last call, in a pause near the round's start."""
+        has_yielded = False
+        for probe in self._list_probes():
+            has_yielded |= probe.has_yielded
+            probe.has_yielded = False
+        return has_yielded
+
     def get_stack(self, rank: int) -> Deferred[RankStack]:
         """Return a rank's stack within 2 s, without disturbing it. The stack is empty if it cannot be read."""
         reading = Deferred.fromCoroutine(self._read_stack(rank))

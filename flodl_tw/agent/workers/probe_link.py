@@ -123,6 +123,8 @@ class ProbeLink(LineOnlyReceiver):
         self.counters: dict[int, int] = {}
         self.collectives = 0
         """Collectives issued since the monitor last reset this."""
+        self.has_yielded = False
+        """Whether a DataLoader has yielded in an early pause since the monitor last reset this."""
         self.unanswered_polls = 0
         self.dumped_frames: list[StackFrame] = []
         self.is_worker = False
@@ -238,6 +240,7 @@ class ProbeLink(LineOnlyReceiver):
             # A counter falls if its group was recreated, which is progress too.
             self.collectives += sum(abs(count - self.counters.get(group, 0)) for group, count in counters.items())
             self.collectives = max(self.collectives, int("working" in self._flags))
+            self.has_yielded |= "yielding" in self._flags
             has_started = any(counters.values()) or "recorded" in self._flags
             self.state = ACTIVE if kind == "counters" and has_started else STARTING
             self.counters = counters

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
+from math import inf
 from typing import Final
 
 from flodl_tw.core.diagnosis.counters import GroupCounters, StragglerDetector
@@ -46,6 +47,8 @@ class WorldProgress:
         self.elapsed_secs = 0.0
         self.pause_secs = 0.0
         self.longest_pause_secs = 0.0
+        self.yielded_at = -inf
+        """The ``elapsed_secs`` of the last batch in this pause. Ranks report batches only near the round's start."""
         self.progressing_secs = 0.0
         self.series: deque[tuple[int, float]] = deque(maxlen=MAX_SERIES_POINTS)
         """Pairs of elapsed seconds and collectives per second."""
@@ -80,7 +83,10 @@ class WorldProgress:
             self._tick_started_at = self.elapsed_secs
             self._highest_tick = max(self._highest_tick, report.tick)
         self.reports[self._members[member][report.first]] = member, self.elapsed_secs, report
+        if report.has_yielded:
+            self.yielded_at = self.elapsed_secs
         if report.collectives:
+            self.yielded_at = -inf
             self._collectives = max(self._collectives, report.collectives)
             if self.has_started and self.pause_secs <= MAX_STEP_SECS:
                 self.progressing_secs += self.pause_secs

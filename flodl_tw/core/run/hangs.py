@@ -380,10 +380,19 @@ class HangDetector:
             # The remaining ranks may be saving results for any length of time.
             return False
         progress = self._progress
-        limit = self._settings.timeout_secs if progress.has_started else self._settings.startup_secs
+        limit = self._settings.startup_secs if self._uses_startup_limit else self._settings.timeout_secs
         # A rank whose progress is unknown may still be making progress.
         is_fully_monitored = progress.monitored_ranks == progress.world_size
         return limit is not None and is_fully_monitored and self._has_paused_for(limit)
+
+    @property
+    def _uses_startup_limit(self) -> bool:
+        progress = self._progress
+        timeout = self._settings.timeout_secs
+        if timeout is not None and progress.elapsed_secs - progress.yielded_at + JITTER_SECS < timeout:
+            # A resumed job may be skipping old batches, so the longer limit applies.
+            return (self._settings.startup_secs or inf) > timeout
+        return not progress.has_started
 
     def _get_unfinished_samples(self) -> dict[int, RankSample]:
         # A rank that failed with a timeout is evidence, but one that finished only looks unresponsive.
@@ -428,7 +437,7 @@ class HangDetector:
         failure = RunFailure(FailureKind.HANG, f"hang: {stall.summary}", stall.host, stall.rank)
         verdict = found.verdict or Verdict([], "")
         notes = (verdict.hint,) if verdict.hint else ()
-        option = "--hang-startup-timeout" if stall.startup else "--hang-timeout"
+        option = "--hang-startup-timeout" if self._uses_startup_limit else "--hang-timeout"
         pause = stall.get_pause(option if self.is_hang_declared else "")
         return replace(failure, notes=notes, is_certain=verdict.is_certain, locations=places, pause=pause)
 

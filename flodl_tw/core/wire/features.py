@@ -33,5 +33,7 @@ class Feature(str, Enum):
     """The controller accepts a rank's callers, the exception that it is handling, and its process group."""
     STOP_FAILURES = "stop-failures"
     """The controller accepts StopFailed, and the host accepts ``is_unplanned`` in Notice."""
+    BATCHES = "batches"
+    """The controller accepts ``has_yielded`` in progress reports."""
 
     __str__ = str.__str__

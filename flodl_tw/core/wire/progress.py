@@ -39,6 +39,8 @@ ASYNC_WAIT: Final = "wait"
 """The call of a rank that waits for an asynchronous operation, which may be a collective, a send or a receive."""
 
 _HEADER: Final = struct.Struct("<IIBBI")
+_HAS_YIELDED: Final = 0x80
+"""A flag in the header's number of ranks. Needs Feature.BATCHES."""
 _RANK: Final = struct.Struct("<IIQIIIB")
 _COUNTER: Final = struct.Struct("<IQ")
 _STATES: Final = re.compile(rb"(?:[-isuawf][A-Za-z?])+")
@@ -74,6 +76,8 @@ class ProgressReport(NamedTuple):
     probes: str
     states: str
     records: bytes
+    has_yielded: bool = False
+    """Whether a DataLoader on the host has yielded a batch, in a pause near the start of the round."""
 
     @property
     def has_debugger(self) -> bool:
@@ -88,8 +92,17 @@ class ProgressReport(NamedTuple):
             yield RankSample(probe, state, dict(islice(counters, groups)), pid, cpu, rss, idle, silent, in_state)
 
 
-def encode_progress(round_number: int, tick: int, first: int, collectives: int, ranks: Sequence[RankSample]) -> bytes:
-    parts = [_HEADER.pack(round_number, tick & MAX_U32, first, len(ranks), min(collectives, MAX_U32))]
+def encode_progress(
+    round_number: int,
+    tick: int,
+    first: int,
+    collectives: int,
+    ranks: Sequence[RankSample],
+    *,
+    has_yielded: bool = False,
+) -> bytes:
+    flags = _HAS_YIELDED if has_yielded else 0
+    parts = [_HEADER.pack(round_number, tick & MAX_U32, first, len(ranks) | flags, min(collectives, MAX_U32))]
     parts += [(rank.probe + rank.state).encode() for rank in ranks]
     parts += [_RANK.pack(*rank[3:], min(len(rank.counters), MAX_GROUPS)) for rank in ranks]
     parts += [_COUNTER.pack(*item) for rank in ranks for item in islice(rank.counters.items(), MAX_GROUPS)]
@@ -100,13 +113,15 @@ def decode_progress(payload: bytes) -> ProgressReport:
     """Return the report in a payload, or raise WireError."""
     if len(payload) >= _HEADER.size:
         number, tick, first, count, collectives = _HEADER.unpack_from(payload)
+        has_yielded = bool(count & _HAS_YIELDED)
+        count &= ~_HAS_YIELDED
         start = _HEADER.size + 2 * count
         letters = payload[_HEADER.size : start]
         end = start + count * _RANK.size
         groups = sum(payload[start + _RANK.size - 1 : end : _RANK.size])
         if len(payload) == end + groups * _COUNTER.size and _STATES.fullmatch(letters):
             text = letters.decode()
-            return ProgressReport(number, tick, first, collectives, text[::2], text[1::2], payload[start:])
+            return ProgressReport(number, tick, first, collectives, text[::2], text[1::2], payload[start:], has_yielded)
     raise WireError(f"invalid progress frame of {len(payload)} bytes")
 
 

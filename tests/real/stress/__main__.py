@@ -23,7 +23,7 @@ WITHOUT_TORCH = (
     *("finalizers", "threads", "coroutines", "lifetimes", "handlers"),
     *("futures", "settings", "toggles", "forks", "exits", "tracers"),
 )
-WITH_TORCH = ("groups", "nccl", "loaders", "compiler", "checkpoints")
+WITH_TORCH = ("groups", "nccl", "loaders", "skips", "compiler", "checkpoints")
 VERSIONS = (PYTHONS["lowest"], "3.11.7", "3.12.1", PYTHONS["newest"])
 """Python 3.11 is the most fragile before 3.11.12, and 3.12 can collect despite ``gc.disable`` before 3.12.3."""
 MIN_REQUESTS = 100

@@ -8,7 +8,7 @@ from unittest.mock import Mock, patch
 from flodl_tw.agent.rank_site import flodl_snapshot, flodl_threads, flodl_torch_state
 from flodl_tw.agent.rank_site.flodl_probe import Probe
 from flodl_tw.agent.rank_site.flodl_stacks import Snapshot
-from flodl_tw.agent.rank_site.flodl_threads import ActivityMeter
+from flodl_tw.agent.rank_site.flodl_threads import MAX_SETUP_POLLS, ActivityMeter, BatchMeter
 from tests.unit.agent.library_frames import call_from
 
 
@@ -16,6 +16,7 @@ class UnconnectedProbe(Probe):
     def __init__(self):
         self._main_thread = threading.get_ident()
         self._activity = ActivityMeter(self._main_thread)
+        self._batches = BatchMeter()
         self._counters = []
         self._operations = []
         self._guard = Mock(can_read=lambda: True)
@@ -55,6 +56,26 @@ class PollTests(TestCase):
         self.assertEqual(self.poll(), ("counters", 1))
         self.assertEqual(call_from(["pdb.py:interaction"], self.poll), ("debugger", 1))
         self.assertEqual(call_from(["torch/utils/file_baton.py:wait"], self.poll), ("loading", 1))
+
+    def is_yielding(self, count, file="/site-packages/torch/utils/data/dataloader.py"):
+        namespace = {"poll": self.probe._read_counters}
+        exec(compile("def __next__(self): return poll()", file, "exec"), namespace)
+        self.frames.reset_mock()
+        flags = namespace["__next__"](Mock(_num_yielded=count))[1]
+        self.assertEqual(self.frames.call_count, 1)
+        return "yielding" in flags
+
+    def test_new_batches_of_torchs_loader_come_from_the_same_snapshot(self):
+        self.assertEqual(list(map(self.is_yielding, (0, 3, 3, 4, None, 4))), [False, True, False, True, False, False])
+        self.assertFalse(self.is_yielding(9, "/home/dataloader.py"))
+
+    def test_batches_are_counted_only_until_the_rank_is_training(self):
+        self.probe._activity = None
+        for count in range(2, MAX_SETUP_POLLS + 1):
+            self.assertTrue(self.is_yielding(count))
+            self.groups.return_value = ["0/0", str(count)], True
+            self.poll()
+        self.assertFalse(self.is_yielding(1000))
 
     def test_one_snapshot_is_taken_without_a_group(self):
         self.groups.return_value = [], False

@@ -5,7 +5,7 @@ import os
 import sys
 import time
 import weakref
-from itertools import islice
+from itertools import cycle, islice
 
 import torch
 import torch.distributed as dist
@@ -64,6 +64,23 @@ def loaders():
     run_epoch()
     while True:
         require(all(reference() is None for reference in run_epoch()), "late object: a DataLoader or its batch")
+        yield
+
+
+def skips():
+    def skip_batches(workers):
+        context = "fork" if workers else None
+        batches = iter(torch.utils.data.DataLoader(range(512), 2, num_workers=workers, multiprocessing_context=context))
+        is_freed = [weakref.ref(next(batches))() is None for _ in range(200)]
+        return all(is_freed), weakref.ref(batches)
+
+    # The probe would otherwise stop counting batches within the first second.
+    sys.modules["flodl_threads"].MAX_SETUP_POLLS = float("inf")
+    init()
+    skip_batches(1)
+    for workers in cycle((0, 0, 0, 1)):
+        are_freed, iterator = skip_batches(workers)
+        require(are_freed and iterator() is None, "late object: a DataLoader or a skipped batch")
         yield
 
 

@@ -1,5 +1,6 @@
 """The places of a stall that has several phases."""
 
+from flodl_tw.core.frames import SHUTDOWN
 from flodl_tw.core.status.report import SharedStack
 from flodl_tw.core.status.report_evidence import list_evidence
 from flodl_tw.core.wire.extensions import LocateRanks
@@ -83,9 +84,13 @@ class RefreshTests(InMemoryTestCase):
         finished = [sample(3, probe=FINISHED)] * 3
         world.details = {rank: {"is_exiting": True} for rank in range(3)}
         world.report(*finished, secs=75)
-        world.function = "flush"
+        for details in world.details.values():
+            details.update(SHUTDOWN._asdict())
         world.hosts[2].send(world.hosts[2].talk.encode_exit(2))
-        self.assertEqual(world.report(*finished, secs=12).run.hangs.stall.locations, "ranks 0-1 at a.py:7 in flush")
+        self.assertEqual(
+            world.report(*finished, secs=12).run.hangs.stall.locations,
+            "ranks 0-1 at the end of Python's shutdown, where destructors run",
+        )
 
     def test_whole_stacks_say_when_they_were_read(self):
         for secs, age in ((5, ""), (26, ", read 30 s earlier")):

@@ -1,0 +1,51 @@
+"""What the agent concludes from a probe's lines."""
+
+from unittest.mock import AsyncMock, Mock
+
+from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
+
+from flodl_tw.agent.round.progress_reporter import ProgressReporter
+from flodl_tw.agent.workers import monitor, py_spy
+from flodl_tw.agent.workers.probe_link import ProbeLink
+from flodl_tw.core.frames import SHUTDOWN
+from flodl_tw.core.wire.features import Feature
+from flodl_tw.core.wire.progress import decode_progress
+
+
+class MonitorTests(SynchronousTestCase):
+    def setUp(self):
+        self.patch(py_spy, "read_stack", AsyncMock(return_value=()))
+        self.patch(monitor, "read_process", lambda pid: ("S", 0, 0))
+        self.monitor = monitor.RankMonitor(Clock(), Mock(), {})
+        self.monitor.add(0, Mock(session=7))
+        self.probe = ProbeLink(self.monitor._register)
+        self.probe.lineReceived(b"rank\t0")
+
+    def read_closed_stack(self, stat):
+        self.patch(monitor, "read_proc_stat", Mock(side_effect=[stat]))
+        self.probe.connectionLost()
+        stack = self.successResultOf(self.monitor._read_stack(0))
+        return stack.is_exiting, stack.frames
+
+    def test_interpreter_that_outlives_its_exit_handlers_is_exiting(self):
+        self.probe.lineReceived(b"exiting")
+        self.assertEqual(self.read_closed_stack(b"S 1 7 7".split()), (True, (SHUTDOWN,)))
+
+    def test_program_that_called_exec_is_not_exiting(self):
+        self.assertEqual(self.read_closed_stack(b"S 1 7 7".split()), (False, ()))
+
+    def test_wrapper_that_outlives_its_interpreter_is_not_exiting(self):
+        self.probe.lineReceived(b"exiting")
+        for stat in (FileNotFoundError(), b"Z 1 7 7".split(), b"S 1 9 9".split()):
+            self.assertEqual(self.read_closed_stack(stat), (False, ()))
+
+    def test_batch_is_reported_once_and_only_to_a_controller_that_accepts_it(self):
+        for features, expected in (({Feature.BATCHES}, [True, False]), (set(), [False, False])):
+            payloads = []
+            link = Mock(has_feature=features.__contains__, send_progress=payloads.append)
+            reporter = ProgressReporter(Clock(), link, self.monitor, Mock(), 0, Mock())
+            self.probe.lineReceived(b"counters\tyielding\t0/0\t1")
+            reporter._report(1)
+            reporter._report(2)
+            self.assertEqual([decode_progress(payload).has_yielded for payload in payloads], expected)
