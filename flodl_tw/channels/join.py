@@ -354,16 +354,11 @@ class JoinProtocol(FramedProtocol):
         elif isinstance(message, RanksKilled):
             self._factory.controller.record_kill(member, message)
         elif isinstance(message, StopFailed):
-            self._record_stop_failure(member, message)
+            self._factory.controller.record_stop_failure(member, message)
         elif message == SUMMARY_REQUEST:
             self._factory.controller.announcer.mark_evidence_complete(member)
         else:
             self.run.handle_extension(member, message)
-
-    def _record_stop_failure(self, member: Member, failed: StopFailed) -> None:
-        round_ = self.run.latest_round
-        if round_ is not None and failed.rank in round_.members.get(member, ()):
-            self._factory.controller.reporter.record_stop_failure(failed)
 
     def _handle_heartbeat(self) -> None:
         self._factory.final_heartbeats.stop(self)

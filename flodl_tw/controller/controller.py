@@ -36,6 +36,7 @@ from flodl_tw.core.status.timeline import Timeline
 from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.notices import Notice
+from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.logs.journal import Journal
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import PendingCall, after, call_guarded
@@ -151,6 +152,12 @@ class Controller:
         own = () if round_ is None else round_.members.get(member, ())
         if all(rank in own for rank in killed.ranks):
             self.reporter.record_kill(killed)
+
+    def record_stop_failure(self, member: Member, failed: StopFailed) -> None:
+        """Add a rank that died during a planned stop to the report. Ignore it unless it is the host's own."""
+        round_ = self.run.latest_round
+        if round_ is not None and failed.rank in round_.members.get(member, ()):
+            self.reporter.record_stop_failure(failed)
 
     def _report_event(self, events: Sequence[Event]) -> None:
         # Only joins are batched. The report needs neither them nor the exits, which are the most frequent events.

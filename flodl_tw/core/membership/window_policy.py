@@ -161,9 +161,8 @@ def describe_formation(
         hint = "; use flodl-tw controller --target-ranks N to start as soon as N ranks have joined"
     elif mode is StartMode.AUTO and target is not None and settings.min_rank_start < target:
         hint = f"; use flodl-tw controller --min-rank-start {target} to wait for all {target} ranks"
-    return f"the world forms {describe_start_conditions(settings, rank_multiple, rearms=rearms)}" + (
-        hint if has_hint else ""
-    )
+    text = f"the world forms {describe_start_conditions(settings, rank_multiple, rearms=rearms)}"
+    return text + hint if has_hint else text
 
 
 def describe_start_conditions(settings: WindowSettings, rank_multiple: int = 1, *, rearms: bool = False) -> str:

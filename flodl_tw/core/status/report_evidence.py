@@ -17,6 +17,7 @@ from flodl_tw.core.status.report import (
     Report,
     RoundReport,
     SharedStack,
+    StopFailure,
 )
 
 
@@ -43,7 +44,7 @@ def describe_stop(report: Report) -> str | None:
     return f"when last recorded, the job was stopping{cause}, and its ranks had up to {stop.grace:g} s to exit"
 
 
-def format_group(group: SharedStack | KilledRanks) -> str:
+def format_group(group: SharedStack | KilledRanks | StopFailure) -> str:
     """Return the first ranges of ranks, and one count of the others, whether or not the report has kept them."""
     ranks = group.ranks
     range_ends = [index for index in range(1, len(ranks)) if ranks[index] != ranks[index - 1] + 1]

@@ -11,7 +11,7 @@ from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.diagnosis.stop_errors import describe_peer_kill, describe_stop_failure
 from flodl_tw.core.formatting import ACTIVITY_NAMES, describe_kill, format_count, format_duration
 from flodl_tw.core.sanitize import make_printable, truncate
-from flodl_tw.core.status.report import DONE, FAILED, KilledRanks, Report, RoundReport
+from flodl_tw.core.status.report import DONE, FAILED, Report, RoundReport
 from flodl_tw.core.status.report_evidence import describe_signal, describe_stop, format_group, list_evidence
 
 MAX_LISTED_HOSTS: Final = 16
@@ -96,7 +96,7 @@ def list_causes(entry: RoundReport) -> Iterator[tuple[str, ...]]:
     if entry.cause:
         yield *(entry.cause_lines or (entry.cause,)), *entry.late_faults
     for failure in entry.stop_failures:
-        ranks = format_group(KilledRanks(failure.ranks, failure.rank_count))
+        ranks = format_group(failure)
         yield (describe_stop_failure(ranks, failure.error, is_shared=not failure.ranks),)
     if entry.killed and entry.stop_failures:
         yield (describe_peer_kill(entry.killed.grace),)
