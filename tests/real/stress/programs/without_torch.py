@@ -222,6 +222,25 @@ def exits():
         yield
 
 
+def batches():
+    """Discard the batches of a loader whose count the probe reads. It pauses both before and after it has a batch."""
+    source = "def __next__(self): pause(); data = self.fetch(); self._num_yielded += 1; pause(); return data"
+    get_next = define("torch/utils/data/dataloader.py", source)
+    # The probe would otherwise stop counting batches within the first second.
+    sys.modules["flodl_threads"].MAX_SETUP_POLLS = float("inf")
+    while True:
+        loader = Tensor()
+        loader.fetch = Tensor
+        loader._num_yielded = 0
+        for _ in range(3):
+            Cycle()
+            batch = weakref.ref(get_next(loader))
+            require(batch() is None, "late object: a skipped batch")
+        loader = weakref.ref(loader)
+        require(loader() is None, "late object: a loader")
+        yield
+
+
 def tracers():
     """Run under a tracer, which before Python 3.13 writes the copy of a frame's variables back to the frame."""
 
