@@ -21,7 +21,7 @@ from flodl_tw.core.diagnosis.traceback_text import (
     parse_frames,
     parse_traceback,
 )
-from flodl_tw.core.diagnosis.warning_text import omit_warnings
+from flodl_tw.core.diagnosis.warning_text import is_logged_warning, omit_warnings
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.json_fields import ShapeError, decode_object
 from flodl_tw.core.sanitize import strip_escapes
@@ -172,7 +172,10 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
     if raised is not None:
         # The program may have survived this exception, and then exited with a message. Logs start with a bracket.
         has_later_message = last and not last.startswith("[") and last.strip() not in str(raised)
-        is_final = "]: Traceback" in text or not has_later_message
+        is_uncaught = "]: Traceback" in text
+        is_final = is_uncaught or not has_later_message
+        if is_final and not is_uncaught and location.line and _has_later_warning(lines):
+            return _create_error(NO_EXCEPTION, "none", location)
         if is_final or not location.line:
             return _summarize(raised, "" if is_final else f"followed by: {last}")
     if panic := _PANIC.search(text):
@@ -188,6 +191,12 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False) -> RankError 
 def _skip_traceback(lines: list[str]) -> list[str]:
     """Return the lines from the last exception's type on, so that no frame passes for a message."""
     return list(dropwhile(lambda line: line.startswith(" "), lines[max(find_headers(lines)) + 1 :]))
+
+
+def _has_later_warning(lines: list[str]) -> bool:
+    """Return whether the program logged a warning after its last exception, and so survived it."""
+    later = [line for line in _skip_traceback(lines)[1:] if not line.startswith("[") and not _EXIT_NOISE.match(line)]
+    return any(map(is_logged_warning, later))
 
 
 def _find_last_message(lines: list[str]) -> str | None:

@@ -22,19 +22,21 @@ _PYTHON: Final = re.compile(
 _WARN_CALL: Final = re.compile(r" +(return )?[\w.]{0,80}warn\w{0,80}\(")
 _CODE: Final = re.compile(r"\w[(\[]| [-+*/|]?= |^  ((import|from|return|yield|assert|del) |[a-z]+ .*:$)")
 _PROSE: Final = re.compile(r"  ([-*]|[0-9]+\.|[\w']+:?) /?\w")
-_NATIVE: Final = re.compile(r"\[W[0-9]* ")
+_NATIVE: Final = re.compile(r"(\[rank[0-9]+\]:)?\[W[0-9]* ")
 _NATIVE_END: Final = re.compile(r"\(function \S{1,200}\)$")
 _NATIVE_STACK: Final = re.compile(r"Exception raised from |frame #[0-9]+: |<omitting python frames>")
 _ONE_LINE: Final = re.compile(
     r"\w+Warning: Enable tracemalloc"
     # Lightning prints neither the category nor the source line.
-    r"|\S{0,300}/(site|dist)-packages/\S{1,300}\.py:[0-9]+: "
+    r"|\S{0,300}/(site|dist)-packages/\S{1,300}\.py:[0-9]+: (?!ERROR|CRITICAL|FATAL)"
 )
 _LOG_START: Final = re.compile(r"W[0-9]{4,8} [0-9]{2}:|[-0-9]{10} [0-9:.]+: W |\W{0,4}[Ww]arning[:!\]]")
 # NCCL reports its errors as "NCCL WARN".
 _LOG_LEVEL: Final = re.compile(r"\bWARNING\b|(?<!NCCL )\bWARN\b|\[[Ww]arn(ing)? *\]")
-_NOT_A_PREFIX: Final = re.compile(r"\b(ERROR|CRITICAL|FATAL)\b|[Ee]rror: |(^| )[A-Za-z]+ [a-z]+:? ")
+_ERROR_LEVEL: Final = re.compile(r"\b(ERROR|CRITICAL|FATAL)\b")
+_NOT_A_PREFIX: Final = re.compile(rf"{_ERROR_LEVEL.pattern}|[Ee]rror: |(^| )[A-Za-z]+ [a-z]+:? ")
 """Another level, or the start of a sentence that only mentions a warning."""
+_PEER_FAULTS: Final = (Symptom.LOST_PEER, Symptom.NETWORK, Symptom.MISMATCH)
 
 
 def omit_warnings(lines: Sequence[str]) -> list[str]:
@@ -51,11 +53,17 @@ def omit_warnings(lines: Sequence[str]) -> list[str]:
 
 def _measure_warning(line: str, following: Sequence[str]) -> int:
     """Return the number of lines of the warning that starts with ``line``, or 0 if none does."""
-    if header := _PYTHON.search(line):
+    header = _PYTHON.search(line)
+    if header and not _is_logged_error(header):
         return 1 if header["no_source"] else 1 + _count_python_lines(following)
     if _NATIVE.match(line):
         return 1 if _NATIVE_END.search(line) else 1 + _count_native_lines(following)
-    return int(bool(_ONE_LINE.match(line) or _WARN_CALL.match(line)) or _is_logged_warning(line))
+    return int(bool(_ONE_LINE.match(line) or _WARN_CALL.match(line)) or is_logged_warning(line))
+
+
+def _is_logged_error(header: re.Match[str]) -> bool:
+    """Return whether the supposed category is only the first word of a logger's error."""
+    return "Warning" not in header[0] and bool(_ERROR_LEVEL.search(header.string, 0, header.start()))
 
 
 def _count_python_lines(following: Sequence[str]) -> int:
@@ -81,13 +89,14 @@ def _count_native_lines(following: Sequence[str]) -> int:
 
 
 def _can_continue(line: str) -> bool:
-    return not (_PYTHON.search(line) or _NATIVE.match(line) or line.startswith("Traceback "))
+    is_error = line.startswith("Traceback ") or _ERROR_LEVEL.match(line)
+    return not (is_error or _PYTHON.search(line) or _NATIVE.search(line))
 
 
-def _is_logged_warning(line: str) -> bool:
+def is_logged_warning(line: str) -> bool:
     level = _LOG_LEVEL.search(line, 0, MAX_PREFIX_CHARS)
     has_level = level is not None and not _NOT_A_PREFIX.search(line, 0, level.start())
     if not (has_level or _LOG_START.match(line)):
         return False
     # Without this line, a rank that logs a peer's failure and exits would be blamed for it.
-    return Symptom.LOST_PEER not in classify(RankError(NO_EXCEPTION, sanitize_field("message", line), ""))
+    return classify(RankError(NO_EXCEPTION, sanitize_field("message", line), "")).isdisjoint(_PEER_FAULTS)

@@ -4,6 +4,7 @@ from textwrap import indent
 from unittest import TestCase
 
 from flodl_tw.core.diagnosis.root_cause import has_lost_peer
+from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
 
 WARNINGS = (
@@ -56,3 +57,25 @@ class WarningTests(TestCase):
 
     def test_rank_that_logs_a_lost_peer_is_not_the_cause(self):
         self.assertTrue(has_lost_peer(parse("WARNING:root:giving up: Connection closed by peer\n")))
+
+    def test_logged_fault_that_may_be_a_peers_keeps_its_symptom(self):
+        for text, symptom in (("ncclSystemError", Symptom.NETWORK), ("DDP expects same model", Symptom.MISMATCH)):
+            self.assertIn(symptom, classify(parse(f"step 1\nWARNING:root:giving up: {text}\n")))
+
+    def test_logged_error_is_no_part_of_a_warning(self):
+        for message in ("10:00:00 ERROR a.py:3: ImageNet: no files", "/env/site-packages/lab/a.py:3: ERROR: no data"):
+            self.assertEqual(parse(f"step 1\n{message}\n").message, message)
+        error = parse("step 1\na.py:3: UserWarning: no source\nERROR: bad config\n  lr = -1\n")
+        self.assertEqual(error.message, "bad config (followed by: lr = -1)")
+
+    def test_message_survives_between_torchs_warnings(self):
+        first = "[W1228 10:00:00.1 socket.cpp:1] no hostname\n"
+        last = "[rank0]:[W1228 10:00:00.1 a.cpp:1] Warning: not destroyed (function operator())\n"
+        self.assertEqual(parse(f"{first}no data\n 0%| | 0/1 [00:00<?, ?it/s]{last}").message, "no data")
+        self.assertIn("no data", parse(f"{first}no data{last}").message)
+
+    def test_survived_exception_does_not_explain_an_abort(self):
+        abort = 'Fatal Python error: Aborted\nStack (most recent call first):\n  File "a.py", line 9 in h\n'
+        text = f"{TRACEBACK}OSError: bad image\nWARNING:root:skipping it\n{abort}"
+        error = parse_stderr_tail(text.encode(), has_crashed=True)
+        self.assertEqual((error.message, error.line), ("none", "a.py:9 in h"))
