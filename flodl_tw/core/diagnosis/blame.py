@@ -197,7 +197,9 @@ def find_silent(stall: StallEvidence) -> Verdict | None:
 
 
 def find_busy(stall: StallEvidence) -> Verdict | None:
-    return _accuse(stall.busy if stall.is_complete else (), "is not waiting for its peers", is_certain=not stall.silent)
+    # A destructor may be waiting for a peer, which the rank's location does not show.
+    is_certain = not stall.silent and not any(stall.locations[rank].is_exiting for rank in stall.busy)
+    return _accuse(stall.busy if stall.is_complete else (), "is not waiting for its peers", is_certain=is_certain)
 
 
 def find_odd_stack(stall: StallEvidence) -> Verdict | None:

@@ -165,3 +165,9 @@ class HandledExceptionTests(TestCase):
         self.assertEqual(decide(BARRIER, BARRIER, self.handling(BROADCAST))[0], [2])
         self.assertEqual(decide(*map(self.handling, (BARRIER, BARRIER, BROADCAST)))[0], [2])
         self.assertIsNone(decide(BARRIER, BARRIER, self.handling(BARRIER)))
+
+
+class BlockedExitTests(TestCase):
+    def test_exiting_rank_is_no_certain_suspect_while_another_is_busy(self):
+        self.assertTrue(find_verdict(gather(BUSY, BUSY, BARRIER, BARRIER)).is_certain)
+        self.assertFalse(find_verdict(gather(replace(BUSY, is_exiting=True), BUSY, BARRIER, BARRIER)).is_certain)
