@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from flodl_tw.core.diagnosis.counters import Samples, differ_with_subgroups, select_responsive
 from flodl_tw.core.formatting import format_count, format_ranks
+from flodl_tw.core.frames import SHUTDOWN
 from flodl_tw.core.store.key_owners import find_key_owner
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.wire.extensions import RankLocation
@@ -72,7 +73,11 @@ class StallEvidence:
 
     @cached_property
     def busy(self) -> set[int]:
-        return self.locations.keys() - self.waiting
+        ranks = self.locations.keys() - self.waiting
+        if all(self.locations[rank].is_exiting for rank in ranks):
+            return ranks
+        # A destructor's line is unknown, so it may be waiting for the rank that is still working.
+        return {rank for rank in ranks if self.locations[rank].frame != SHUTDOWN}
 
     @property
     def is_complete(self) -> bool:
@@ -197,9 +202,7 @@ def find_silent(stall: StallEvidence) -> Verdict | None:
 
 
 def find_busy(stall: StallEvidence) -> Verdict | None:
-    # A destructor may be waiting for a peer, which the rank's location does not show.
-    is_certain = not stall.silent and not any(stall.locations[rank].is_exiting for rank in stall.busy)
-    return _accuse(stall.busy if stall.is_complete else (), "is not waiting for its peers", is_certain=is_certain)
+    return _accuse(stall.busy if stall.is_complete else (), "is not waiting for its peers", is_certain=not stall.silent)
 
 
 def find_odd_stack(stall: StallEvidence) -> Verdict | None:

@@ -4,7 +4,7 @@ from dataclasses import replace
 from unittest import TestCase
 
 from flodl_tw.core.diagnosis.blame import SECOND_INIT, StallEvidence, find_verdict
-from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.frames import SHUTDOWN, StackFrame
 from flodl_tw.core.run.stall_text import group_places
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.store.world_store import WorldStore
@@ -168,6 +168,7 @@ class HandledExceptionTests(TestCase):
 
 
 class BlockedExitTests(TestCase):
-    def test_exiting_rank_is_no_certain_suspect_while_another_is_busy(self):
-        self.assertTrue(find_verdict(gather(BUSY, BUSY, BARRIER, BARRIER)).is_certain)
-        self.assertFalse(find_verdict(gather(replace(BUSY, is_exiting=True), BUSY, BARRIER, BARRIER)).is_certain)
+    def test_rank_in_a_destructor_is_a_suspect_only_if_no_other_is_busy(self):
+        exiting = replace(BUSY, is_exiting=True, **SHUTDOWN._asdict())
+        self.assertEqual(find_verdict(gather(exiting, BARRIER, BARRIER, BARRIER)).ranks, [0])
+        self.assertIsNone(find_verdict(gather(exiting, BUSY, BARRIER, BARRIER)))
