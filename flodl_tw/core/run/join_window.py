@@ -91,44 +91,12 @@ class JoinWindow:
         """Ranks that members offer beyond those in the cluster file."""
         self._counted_moves = -1
 
+    # Opening, and the goal for the world size
+
     def open(self, age: float = 0) -> None:
         """Start the timeouts. ``age`` is the time that the run spent under earlier controllers."""
         self._opened = self._seconds()
         self._first_opened = self._opened - age
-
-    def close(self) -> None:
-        self._closed = True
-        self.barrier.clear_holds()
-
-    def find_eligible_spares(self) -> list[Member]:
-        return self.select_eligible(self.ledger.spares)
-
-    def find_suspects(self) -> list[Member]:
-        """Return the members that are quarantined on a guess, and could train if the job needs them."""
-        members = (self.ledger.member(host) for host, entry in self.quarantine.items() if entry.is_guess)
-        return [member for member in members if member is not None and member not in self.departing]
-
-    def select_eligible(self, members: Iterable[Member]) -> list[Member]:
-        barred = self._find_barred()
-        return [member for member in members if member not in barred]
-
-    def _find_barred(self) -> set[Member]:
-        """Return the members that are quarantined or departing."""
-        return self.departing.union(filter(None, map(self.ledger.member, self.quarantine)))
-
-    def _demote_barred(self) -> bool:
-        """Take quarantined and departing members out of the world, and return whether it had any."""
-        barred = self._find_barred().difference(self.ledger.spares)
-        for member in sorted(barred, key=lambda member: member.host):
-            self.ledger.demote(member)
-        return bool(barred)
-
-    @property
-    def usable_ranks(self) -> int:
-        """The size of the world if it formed now."""
-        ranks = self.ledger.world_ranks
-        multiple = self.rounds.rank_multiple
-        return count_usable_ranks(list(self.ledger.world()), multiple) if ranks % multiple else ranks
 
     def reopen(self, previous_size: int, *, after_failure: bool) -> None:
         """Reopen after a round of ``previous_size`` ranks. Wait for replacement hosts only if some may be missing."""
@@ -144,13 +112,6 @@ class JoinWindow:
         # torchrun's last-call timeout waits for missing hosts, which exist only after a failure.
         self.torchrun.reopen(has_last_call=self._awaits_replacements)
         self.refill()
-
-    def refill(self) -> None:
-        """Fill a later round's world with spares. After a planned restart, wait for no other host."""
-        self.promote_spares()
-        self._recount_surplus()
-        if not self._awaits_replacements:
-            self._set_goal(replace(self._goal, restart_target=max(1, self.usable_ranks)))
 
     def refresh(self) -> None:
         """Promote spares and apply torchrun's ``--nnodes``, before deciding whether the window closes."""
@@ -184,140 +145,12 @@ class JoinWindow:
                 goal = replace(goal, restart_target=self._layout.shift_goal(self.settings, ranks).target_ranks)
             self._set_goal(goal)
 
-    def register_torchrun(self, member: Member, nodes: Torchrun, round_: Round | None) -> Refusal | None:
-        refusal = self.torchrun.register(member, nodes, round_)
-        self.rounds = self.torchrun.derive_rounds(self.rounds)
-        return refusal
-
-    def arm(self) -> bool:
-        """Record the operator's start request, and return whether it is the first in this round."""
-        # An explicit start also skips the restart backoff.
-        self.barrier.clear_holds()
-        is_first = not self.armed
-        self.armed = True
-        has_operator_start = self._initial_settings.start_mode is not StartMode.AUTO
-        if has_operator_start and self.settings.start_mode is StartMode.AUTO:
-            # Later rounds open in auto mode, which ignores the flag.
-            self._set_goal(replace(self._goal, is_started=True))
-            return True
-        return is_first
-
-    def _has_room(self, size: int, max_ranks: int | None) -> bool:
-        """Return whether a host fits into the world. A maximum from ``--nnodes`` overrides ``max_ranks``."""
-        if self.torchrun.max_hosts is not None:
-            return self.ledger.world_hosts < self.torchrun.max_hosts
-        return max_ranks is None or self.ledger.world_ranks + size <= max_ranks
-
-    def _select(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> list[Member]:
-        spares = (*self.find_eligible_spares(), *extra)
-        multiple = self.rounds.rank_multiple
-        # Without a limit, an oversized host is added instead.
-        can_swap = self._has_size_limit or multiple > 1
-        return select_hosts(members, spares, multiple, max_ranks, self.torchrun.max_hosts, can_swap=can_swap)
-
-    def count_with_spares(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> int:
-        """Return the size of the world that ``members`` would form with the spares and ``extra`` hosts."""
-        chosen = self._select(members, max_ranks, *extra)
-        multiple = self.rounds.rank_multiple
-        nodes = self.torchrun.nodes
-        if nodes is not None and len(chosen) - len(find_surplus(chosen, multiple)) < nodes.min_nodes:
-            return 0
-        return count_usable_ranks(chosen, multiple)
-
-    def has_quorum(self, members: Iterable[Member], *extra: Member) -> bool:
-        """Return whether ``members``, the spares and ``extra`` hosts could form a world, with no new host."""
-        max_ranks = self._max_ranks
-        if self._closed and max_ranks is not None:
-            # Unlike the first world, the next one can grow to --max-ranks.
-            max_ranks = max(max_ranks, self.rounds.max_ranks or 0)
-        ranks = self.count_with_spares(self.select_eligible(members), max_ranks, *extra)
-        return ranks >= self._initial_settings.min_rank_start
-
-    def promote_spares(self) -> None:
-        """Move spares into the world, preferring those that fit its size limit."""
-        ledger = self.ledger
-        target = self.settings.target_ranks or 0
-        if self._has_room(1, self._max_ranks) or ledger.world_ranks % self.rounds.rank_multiple:
-            chosen = dict.fromkeys(self._select(ledger.world(), self._max_ranks))
-            for member in [member for member in ledger.world() if member not in chosen]:
-                ledger.demote(member)
-            for member in [member for member in chosen if member in ledger.spares]:
-                ledger.promote_spare(member)
-        if self.torchrun.max_hosts:
-            return
-        for member in sorted(self.find_eligible_spares(), key=lambda member: member.size):
-            # An oversized host is better than none, unless the world size must be exact.
-            can_take_oversized = ledger.world_ranks < target and self._initial_settings.most_ranks is None
-            if can_take_oversized and self._has_room(0, None):
-                ledger.promote_spare(member)
-
-    def prefer_larger_spare(self, previous: Container[Member]) -> bool:
-        """Give a place that a small host has just filled to a larger one that came later. Return whether it did.
-
-        This applies only to ``--nnodes``, which limits the number of hosts, and only to hosts not in ``previous``.
-        """
-        if self.torchrun.max_hosts is None or not self.ledger.spares:
-            return False
-        world = list(self.ledger.world())
-        smallest = min((member for member in world if member not in previous), key=lambda each: each.size, default=None)
-        others = [member for member in world if member is not smallest]
-        # refill() can select that host again. The count must include it, or this method could be called forever.
-        if smallest is None or self.count_with_spares(others, self._max_ranks, smallest) <= self.usable_ranks:
-            return False
-        self.ledger.demote(smallest)
-        self.refill()
-        return True
-
     @property
-    def elapsed(self) -> float:
-        """Seconds since the window opened for this round."""
-        return self._seconds() - self._opened
+    def _has_size_limit(self) -> bool:
+        """Whether the user requested an exact or maximum world size."""
+        return bool(self._initial_settings.most_ranks or self.rounds.max_ranks or self.torchrun.nodes)
 
-    @property
-    def age(self) -> float:
-        """Seconds since the window first opened."""
-        return self._seconds() - self._first_opened
-
-    @property
-    def idle_mins(self) -> int:
-        """Full minutes since the window opened or a host last joined."""
-        return int(self._seconds() - max(self._opened, self._last_join_at)) // 60
-
-    def snapshot(self) -> WindowStatus:
-        return WindowStatus(self.usable_ranks, self.elapsed, self.armed, self.refused)
-
-    @property
-    def phase(self) -> Phase:
-        return open_phase(self.settings, self.snapshot())
-
-    def decide(self) -> WindowDecision:
-        """Return the decision to form a world or fail the run, or None to keep the join window open.
-
-        It stays open while the previous round's ranks are stopping, and briefly after a join, in case the new host is a
-        torchrun agent that has yet to send its ``--nnodes``.
-        """
-        decision = self._decide_without_grace()
-        return None if decision is None or self._torchrun_grace() > 0 else decision
-
-    def _decide_without_grace(self) -> WindowDecision:
-        # Counting the usable ranks takes linear time, so skip it if even all ranks would leave the window open.
-        all_ranks = WindowStatus(self.ledger.world_ranks, self.elapsed, self.armed, self.refused)
-        if decide_window(self.settings, all_ranks) is None:
-            return None
-        is_awaiting_model = self.is_probing_model and self.ledger.holders(MODEL_CONSTRAINT)
-        if is_awaiting_model and self.elapsed < self.settings.window_secs:
-            return None
-        return None if self.barrier.is_closed else decide_window(self.settings, self.snapshot())
-
-    def _decide_for_admission(self) -> WindowDecision:
-        """Decide whether the window is about to close, and so cannot add a joining host to the world.
-
-        Unlike ``decide``, do not wait for the newest member's torchrun settings if ``--nnodes`` is already known.
-        """
-        return self.decide() if self.torchrun.nodes is None else self._decide_without_grace()
-
-    def _torchrun_grace(self) -> float:
-        return self.torchrun.grace_remaining(self.settings, self._opened, self._last_join_at, self._seconds())
+    # Admission
 
     def update_limit_and_check(self, offer: Offer, phase: Phase | None = None) -> Refusal | None:
         """Update the ledger's rank limit for this host, and return why it may not join, or None.
@@ -347,10 +180,41 @@ class JoinWindow:
 
     check_offer = update_limit_and_check  # The released name.
 
+    def _decide_for_admission(self) -> WindowDecision:
+        """Decide whether the window is about to close, and so cannot add a joining host to the world.
+
+        Unlike ``decide``, do not wait for the newest member's torchrun settings if ``--nnodes`` is already known.
+        """
+        return self.decide() if self.torchrun.nodes is None else self._decide_without_grace()
+
     def _create_closed_refusal(self, phase: Phase) -> Refusal:
         state = "has failed" if phase is Phase.FAILED else f"is {phase.value}"
         hint = self._advise_late_host(phase, has_nnodes=self.torchrun.nodes is not None)
         return Refusal(RefusalCode.WINDOW_CLOSED, f"the run {state}, and its join window is closed", hint)
+
+    def _update_rank_limit(self, *, full: bool) -> None:
+        """Set the ledger's rank limit, including spares. If ``full``, new hosts can only be spares."""
+        spare = self.rounds.spare_ranks
+        ledger = self.ledger
+        barred = sum(m.size for m in self._find_barred() if m in ledger.spares) if ledger.spares else 0
+        max_ranks = self._max_ranks
+        world = ledger.world_ranks
+        target = self.settings.target_ranks or 0
+        if self.torchrun.max_hosts is not None:
+            ledger.max_ranks = None
+        elif full:
+            ledger.max_ranks = max(world, self.rounds.max_ranks or 0, target if spare else 0) + spare + barred
+        elif max_ranks is None or (world < target and not self._has_size_limit):
+            ledger.max_ranks = None
+        else:
+            # Spares must not use up the capacity that the world needs to form.
+            ledger.max_ranks = max(max_ranks + ledger.joined_ranks - world, world + spare + barred)
+        if self.is_job:
+            ledger.max_ranks_source = "the size of this job"
+        elif self.can_admit_spares:
+            ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
+        elif max_ranks != self._initial_settings.most_ranks:
+            ledger.max_ranks_source = "a restart keeps the world's size"
 
     def _can_displace(self, offer: Offer) -> bool:
         """Return whether the world would grow if this host took the place of smaller ones."""
@@ -393,6 +257,12 @@ class JoinWindow:
         self.expected.record(offer)
         return member
 
+    def _has_room(self, size: int, max_ranks: int | None) -> bool:
+        """Return whether a host fits into the world. A maximum from ``--nnodes`` overrides ``max_ranks``."""
+        if self.torchrun.max_hosts is not None:
+            return self.ledger.world_hosts < self.torchrun.max_hosts
+        return max_ranks is None or self.ledger.world_ranks + size <= max_ranks
+
     def restore_member(self, member: Member) -> None:
         """Add a member that an earlier controller admitted."""
         self.ledger.add(member)
@@ -400,30 +270,10 @@ class JoinWindow:
             self.torchrun.adopt_nnodes(member, member.offer.options.nnodes)
             self.rounds = self.torchrun.derive_rounds(self.rounds)
 
-    def create_failure(self, failed: Failed) -> RunFailure:
-        """Return the failure of this window, with notes on refused and unauthenticated connections."""
-        if self.expected.is_complete:
-            absent = self.expected.describe_absent(self.ledger)
-            return RunFailure(FailureKind.JOIN_WINDOW, f"too few nodes, and no other node can join: {absent}")
-        counts = ", ".join(f"{count} had {problem}" for problem, count in self.auth_failures.most_common())
-        notes = self.refused_hosts.summarize(), f"unauthenticated connections: {counts}" if counts else ""
-        kind = FailureKind.NO_HOSTS if failed.is_empty else FailureKind.JOIN_WINDOW
-        return RunFailure(kind, failed.why, notes=tuple(filter(None, notes)))
-
-    @property
-    def has_join_attempts(self) -> bool:
-        """Whether any host joined, was refused or failed to authenticate."""
-        has_admitted = self.ledger.joined_hosts or self.ledger.moves
-        return bool(has_admitted or self.auth_failures or any(self.refused_hosts))
-
-    def secs_to_deadline(self) -> float | None:
-        if self.barrier.has_hosts:
-            return self.barrier.secs_to_deadline()
-        if (grace := max(self._torchrun_grace(), self.barrier.hold_secs)) > 0:
-            return grace
-        settings = self.settings
-        elapsed = self.elapsed
-        return max(0.0, (settings.window_secs if elapsed < settings.window_secs else settings.cap_secs) - elapsed)
+    def register_torchrun(self, member: Member, nodes: Torchrun, round_: Round | None) -> Refusal | None:
+        refusal = self.torchrun.register(member, nodes, round_)
+        self.rounds = self.torchrun.derive_rounds(self.rounds)
+        return refusal
 
     def formation_wait(self, member: Member) -> int:
         """Return the maximum number of seconds until the member receives its assignment."""
@@ -437,6 +287,200 @@ class JoinWindow:
             return SPARE_WAIT_SECS - 1
         secs = max(countdown(self.settings.cap_secs, self.elapsed) or 0, int(barrier.hold_secs))
         return secs + self._coordinator_secs
+
+    # Spares
+
+    @property
+    def can_admit_spares(self) -> bool:
+        """Whether a host may join during training."""
+        return bool(self.rounds.spare_ranks or self.rounds.max_ranks or self.expected.missing)
+
+    def find_eligible_spares(self) -> list[Member]:
+        return self.select_eligible(self.ledger.spares)
+
+    def find_suspects(self) -> list[Member]:
+        """Return the members that are quarantined on a guess, and could train if the job needs them."""
+        members = (self.ledger.member(host) for host, entry in self.quarantine.items() if entry.is_guess)
+        return [member for member in members if member is not None and member not in self.departing]
+
+    def select_eligible(self, members: Iterable[Member]) -> list[Member]:
+        barred = self._find_barred()
+        return [member for member in members if member not in barred]
+
+    def _find_barred(self) -> set[Member]:
+        """Return the members that are quarantined or departing."""
+        return self.departing.union(filter(None, map(self.ledger.member, self.quarantine)))
+
+    def _select(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> list[Member]:
+        spares = (*self.find_eligible_spares(), *extra)
+        multiple = self.rounds.rank_multiple
+        # Without a limit, an oversized host is added instead.
+        can_swap = self._has_size_limit or multiple > 1
+        return select_hosts(members, spares, multiple, max_ranks, self.torchrun.max_hosts, can_swap=can_swap)
+
+    def count_with_spares(self, members: Iterable[Member], max_ranks: int | None, *extra: Member) -> int:
+        """Return the size of the world that ``members`` would form with the spares and ``extra`` hosts."""
+        chosen = self._select(members, max_ranks, *extra)
+        multiple = self.rounds.rank_multiple
+        nodes = self.torchrun.nodes
+        if nodes is not None and len(chosen) - len(find_surplus(chosen, multiple)) < nodes.min_nodes:
+            return 0
+        return count_usable_ranks(chosen, multiple)
+
+    def has_quorum(self, members: Iterable[Member], *extra: Member) -> bool:
+        """Return whether ``members``, the spares and ``extra`` hosts could form a world, with no new host."""
+        max_ranks = self._max_ranks
+        if self._closed and max_ranks is not None:
+            # Unlike the first world, the next one can grow to --max-ranks.
+            max_ranks = max(max_ranks, self.rounds.max_ranks or 0)
+        ranks = self.count_with_spares(self.select_eligible(members), max_ranks, *extra)
+        return ranks >= self._initial_settings.min_rank_start
+
+    def _demote_barred(self) -> bool:
+        """Take quarantined and departing members out of the world, and return whether it had any."""
+        barred = self._find_barred().difference(self.ledger.spares)
+        for member in sorted(barred, key=lambda member: member.host):
+            self.ledger.demote(member)
+        return bool(barred)
+
+    def refill(self) -> None:
+        """Fill a later round's world with spares. After a planned restart, wait for no other host."""
+        self.promote_spares()
+        self._recount_surplus()
+        if not self._awaits_replacements:
+            self._set_goal(replace(self._goal, restart_target=max(1, self.usable_ranks)))
+
+    def promote_spares(self) -> None:
+        """Move spares into the world, preferring those that fit its size limit."""
+        ledger = self.ledger
+        target = self.settings.target_ranks or 0
+        if self._has_room(1, self._max_ranks) or ledger.world_ranks % self.rounds.rank_multiple:
+            chosen = dict.fromkeys(self._select(ledger.world(), self._max_ranks))
+            for member in [member for member in ledger.world() if member not in chosen]:
+                ledger.demote(member)
+            for member in [member for member in chosen if member in ledger.spares]:
+                ledger.promote_spare(member)
+        if self.torchrun.max_hosts:
+            return
+        for member in sorted(self.find_eligible_spares(), key=lambda member: member.size):
+            # An oversized host is better than none, unless the world size must be exact.
+            can_take_oversized = ledger.world_ranks < target and self._initial_settings.most_ranks is None
+            if can_take_oversized and self._has_room(0, None):
+                ledger.promote_spare(member)
+
+    def prefer_larger_spare(self, previous: Container[Member]) -> bool:
+        """Give a place that a small host has just filled to a larger one that came later. Return whether it did.
+
+        This applies only to ``--nnodes``, which limits the number of hosts, and only to hosts not in ``previous``.
+        """
+        if self.torchrun.max_hosts is None or not self.ledger.spares:
+            return False
+        world = list(self.ledger.world())
+        smallest = min((member for member in world if member not in previous), key=lambda each: each.size, default=None)
+        others = [member for member in world if member is not smallest]
+        # refill() can select that host again. The count must include it, or this method could be called forever.
+        if smallest is None or self.count_with_spares(others, self._max_ranks, smallest) <= self.usable_ranks:
+            return False
+        self.ledger.demote(smallest)
+        self.refill()
+        return True
+
+    # Closing
+
+    def arm(self) -> bool:
+        """Record the operator's start request, and return whether it is the first in this round."""
+        # An explicit start also skips the restart backoff.
+        self.barrier.clear_holds()
+        is_first = not self.armed
+        self.armed = True
+        has_operator_start = self._initial_settings.start_mode is not StartMode.AUTO
+        if has_operator_start and self.settings.start_mode is StartMode.AUTO:
+            # Later rounds open in auto mode, which ignores the flag.
+            self._set_goal(replace(self._goal, is_started=True))
+            return True
+        return is_first
+
+    def decide(self) -> WindowDecision:
+        """Return the decision to form a world or fail the run, or None to keep the join window open.
+
+        It stays open while the previous round's ranks are stopping, and briefly after a join, in case the new host is a
+        torchrun agent that has yet to send its ``--nnodes``.
+        """
+        decision = self._decide_without_grace()
+        return None if decision is None or self._torchrun_grace() > 0 else decision
+
+    def _decide_without_grace(self) -> WindowDecision:
+        # Counting the usable ranks takes linear time, so skip it if even all ranks would leave the window open.
+        all_ranks = WindowStatus(self.ledger.world_ranks, self.elapsed, self.armed, self.refused)
+        if decide_window(self.settings, all_ranks) is None:
+            return None
+        is_awaiting_model = self.is_probing_model and self.ledger.holders(MODEL_CONSTRAINT)
+        if is_awaiting_model and self.elapsed < self.settings.window_secs:
+            return None
+        return None if self.barrier.is_closed else decide_window(self.settings, self.snapshot())
+
+    def _torchrun_grace(self) -> float:
+        return self.torchrun.grace_remaining(self.settings, self._opened, self._last_join_at, self._seconds())
+
+    def secs_to_deadline(self) -> float | None:
+        if self.barrier.has_hosts:
+            return self.barrier.secs_to_deadline()
+        if (grace := max(self._torchrun_grace(), self.barrier.hold_secs)) > 0:
+            return grace
+        settings = self.settings
+        elapsed = self.elapsed
+        return max(0.0, (settings.window_secs if elapsed < settings.window_secs else settings.cap_secs) - elapsed)
+
+    def close(self) -> None:
+        self._closed = True
+        self.barrier.clear_holds()
+
+    def create_failure(self, failed: Failed) -> RunFailure:
+        """Return the failure of this window, with notes on refused and unauthenticated connections."""
+        if self.expected.is_complete:
+            absent = self.expected.describe_absent(self.ledger)
+            return RunFailure(FailureKind.JOIN_WINDOW, f"too few nodes, and no other node can join: {absent}")
+        counts = ", ".join(f"{count} had {problem}" for problem, count in self.auth_failures.most_common())
+        notes = self.refused_hosts.summarize(), f"unauthenticated connections: {counts}" if counts else ""
+        kind = FailureKind.NO_HOSTS if failed.is_empty else FailureKind.JOIN_WINDOW
+        return RunFailure(kind, failed.why, notes=tuple(filter(None, notes)))
+
+    # Status
+
+    @property
+    def usable_ranks(self) -> int:
+        """The size of the world if it formed now."""
+        ranks = self.ledger.world_ranks
+        multiple = self.rounds.rank_multiple
+        return count_usable_ranks(list(self.ledger.world()), multiple) if ranks % multiple else ranks
+
+    @property
+    def elapsed(self) -> float:
+        """Seconds since the window opened for this round."""
+        return self._seconds() - self._opened
+
+    @property
+    def age(self) -> float:
+        """Seconds since the window first opened."""
+        return self._seconds() - self._first_opened
+
+    @property
+    def idle_mins(self) -> int:
+        """Full minutes since the window opened or a host last joined."""
+        return int(self._seconds() - max(self._opened, self._last_join_at)) // 60
+
+    def snapshot(self) -> WindowStatus:
+        return WindowStatus(self.usable_ranks, self.elapsed, self.armed, self.refused)
+
+    @property
+    def phase(self) -> Phase:
+        return open_phase(self.settings, self.snapshot())
+
+    @property
+    def has_join_attempts(self) -> bool:
+        """Whether any host joined, was refused or failed to authenticate."""
+        has_admitted = self.ledger.joined_hosts or self.ledger.moves
+        return bool(has_admitted or self.auth_failures or any(self.refused_hosts))
 
     def countdowns(self) -> tuple[int | None, int | None]:
         """Return the seconds until ``--join-timeout`` and ``--max-join-timeout``, each None once expired."""
@@ -455,37 +499,3 @@ class JoinWindow:
         # The ledger also lists departing and quarantined hosts as spares.
         spares = len(ledger.spares) - sum(member in ledger.spares for member in self._find_barred())
         return text + (f"; {format_count(spares, 'spare host')}" if spares else "")
-
-    @property
-    def can_admit_spares(self) -> bool:
-        """Whether a host may join during training."""
-        return bool(self.rounds.spare_ranks or self.rounds.max_ranks or self.expected.missing)
-
-    @property
-    def _has_size_limit(self) -> bool:
-        """Whether the user requested an exact or maximum world size."""
-        return bool(self._initial_settings.most_ranks or self.rounds.max_ranks or self.torchrun.nodes)
-
-    def _update_rank_limit(self, *, full: bool) -> None:
-        """Set the ledger's rank limit, including spares. If ``full``, new hosts can only be spares."""
-        spare = self.rounds.spare_ranks
-        ledger = self.ledger
-        barred = sum(m.size for m in self._find_barred() if m in ledger.spares) if ledger.spares else 0
-        max_ranks = self._max_ranks
-        world = ledger.world_ranks
-        target = self.settings.target_ranks or 0
-        if self.torchrun.max_hosts is not None:
-            ledger.max_ranks = None
-        elif full:
-            ledger.max_ranks = max(world, self.rounds.max_ranks or 0, target if spare else 0) + spare + barred
-        elif max_ranks is None or (world < target and not self._has_size_limit):
-            ledger.max_ranks = None
-        else:
-            # Spares must not use up the capacity that the world needs to form.
-            ledger.max_ranks = max(max_ranks + ledger.joined_ranks - world, world + spare + barred)
-        if self.is_job:
-            ledger.max_ranks_source = "the size of this job"
-        elif self.can_admit_spares:
-            ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
-        elif max_ranks != self._initial_settings.most_ranks:
-            ledger.max_ranks_source = "a restart keeps the world's size"
