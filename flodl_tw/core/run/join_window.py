@@ -1,4 +1,18 @@
-"""The join window. It opens once per round; during training it admits only spares, if enabled."""
+"""The join window. It opens once per round; during training it admits only spares, if enabled.
+
+Four values limit the number of ranks:
+
+    settings.most_ranks  The exact world size, if the target equals the quorum. ``_initial_settings`` has the size that
+                         the user asked for, and ``settings`` the one derived for this round.
+    rounds.max_ranks     ``--max-ranks``, or its equivalent from ``--nnodes``: the size to which a later world may grow.
+    _max_ranks           The limit for this round's world. It starts as ``most_ranks``, and ``reopen`` sets it to the
+                         largest of the target, the previous world's size and ``rounds.max_ranks``.
+    ledger.max_ranks     The limit for the world and the spares together. It depends on the joining host, so
+                         ``update_limit_and_check`` sets it for each offer.
+
+In general, a host that exceeds ``_max_ranks`` becomes a spare, and one that exceeds ``ledger.max_ranks`` is refused.
+If ``--nnodes`` has a maximum, that limit on hosts replaces both.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +114,8 @@ class JoinWindow:
 
     def reopen(self, previous_size: int, *, after_failure: bool) -> None:
         """Reopen after a round of ``previous_size`` ranks. Wait for replacement hosts only if some may be missing."""
-        self._awaits_replacements = self._demote_barred() or after_failure
+        has_demoted = self._demote_barred()
+        self._awaits_replacements = has_demoted or after_failure
         self._recount_surplus()
         target = self._initial_settings.target_ranks or previous_size
         self._max_ranks = max(target, previous_size, self.rounds.max_ranks or 0)
@@ -168,10 +183,8 @@ class JoinWindow:
             return refusal
         if phase is not None and not is_admitting:
             return self._create_closed_refusal(phase)
-        self._update_rank_limit(full=phase is not None)
-        if offer.hello.host in self.quarantine:
-            # It gets no ranks, so it needs no capacity.
-            self.ledger.max_ranks = None
+        self.ledger.max_ranks = self._compute_rank_limit(offer, is_world_formed=phase is not None)
+        self.ledger.max_ranks_source = self._describe_rank_limit()
         refusal = self.ledger.check_offer(offer, self.age)
         is_over_limit = refusal is not None and refusal.code is RefusalCode.TOO_MANY_RANKS
         if is_over_limit and phase is None and self._can_displace(offer):
@@ -192,29 +205,39 @@ class JoinWindow:
         hint = self._advise_late_host(phase, has_nnodes=self.torchrun.nodes is not None)
         return Refusal(RefusalCode.WINDOW_CLOSED, f"the run {state}, and its join window is closed", hint)
 
-    def _update_rank_limit(self, *, full: bool) -> None:
-        """Set the ledger's rank limit, including spares. If ``full``, new hosts can only be spares."""
-        spare = self.rounds.spare_ranks
-        ledger = self.ledger
-        barred = sum(m.size for m in self._find_barred() if m in ledger.spares) if ledger.spares else 0
-        max_ranks = self._max_ranks
-        world = ledger.world_ranks
-        target = self.settings.target_ranks or 0
+    def _compute_rank_limit(self, offer: Offer, *, is_world_formed: bool) -> int | None:
+        """Return how many ranks the ledger may hold with this host, including spares, or None for no limit."""
+        if offer.hello.host in self.quarantine:
+            return None  # It gets no ranks, so it needs no capacity.
         if self.torchrun.max_hosts is not None:
-            ledger.max_ranks = None
-        elif full:
-            ledger.max_ranks = max(world, self.rounds.max_ranks or 0, target if spare else 0) + spare + barred
-        elif max_ranks is None or (world < target and not self._has_size_limit):
-            ledger.max_ranks = None
-        else:
-            # Spares must not use up the capacity that the world needs to form.
-            ledger.max_ranks = max(max_ranks + ledger.joined_ranks - world, world + spare + barred)
+            return None  # --nnodes limits hosts instead.
+        ledger = self.ledger
+        world_ranks = ledger.world_ranks
+        target = self.settings.target_ranks or 0
+        spare_room = self.rounds.spare_ranks
+        if ledger.spares:
+            # A barred spare cannot replace anyone, so it does not count toward --spare-ranks.
+            spare_room += sum(member.size for member in self._find_barred() if member in ledger.spares)
+        if is_world_formed:
+            largest_world = max(world_ranks, self.rounds.max_ranks or 0)
+            if self.rounds.spare_ranks:
+                largest_world = max(largest_world, target)
+            return largest_world + spare_room
+        if self._max_ranks is None or (world_ranks < target and not self._has_size_limit):
+            return None
+        # Spares must not use up the capacity that the world needs to form.
+        waiting_ranks = ledger.joined_ranks - world_ranks
+        return max(self._max_ranks + waiting_ranks, world_ranks + spare_room)
+
+    def _describe_rank_limit(self) -> str:
+        """Return the origin of the ledger's limit, as a refusal states it."""
         if self.is_job:
-            ledger.max_ranks_source = "the size of this job"
-        elif self.can_admit_spares:
-            ledger.max_ranks_source = "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
-        elif max_ranks != self._initial_settings.most_ranks:
-            ledger.max_ranks_source = "a restart keeps the world's size"
+            return "the size of this job"
+        if self.can_admit_spares:
+            return "flodl-tw controller --target-ranks, --max-ranks and --spare-ranks"
+        if self._max_ranks != self._initial_settings.most_ranks:
+            return "a restart keeps the world's size"
+        return self.ledger.max_ranks_source
 
     def _can_displace(self, offer: Offer) -> bool:
         """Return whether the world would grow if this host took the place of smaller ones."""
