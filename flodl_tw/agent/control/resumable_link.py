@@ -63,6 +63,7 @@ class ResumableLink(JoinLink):
     """Reconnects, resends unacknowledged frames and drops duplicate messages, so that the agent sees one connection.
 
     If the controller is unreachable for ``--resume-timeout`` while ranks run, the agent receives RoundEnded.
+    ``ClientSession`` owns the state, and lists its transitions.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class ResumableLink(JoinLink):
         super().send_hello(replace(options, lease_grace=self._grace))
 
     def has_lost_lease(self) -> bool:
+        """Expire the lease if it is overdue, since its timer may not have run yet. Return whether it has expired."""
         self._lease.check()
         return self._lease.has_expired
 
@@ -128,16 +130,16 @@ class ResumableLink(JoinLink):
             self._lease.secs = self.talk.controller_options.resume_secs
             self._renew()
         state = self._session.connection
-        if state is Connection.PLAIN or (state is Connection.CONNECTED and self._filter(message)):
+        if state is Connection.PLAIN or (state is Connection.CONNECTED and self._update_session(message)):
             super()._handle_message(message)
 
-    def _filter(self, message: ControllerMessage) -> bool:
+    def _update_session(self, message: ControllerMessage) -> bool:
         """Update the session from a controller message, and return whether the agent should receive the message."""
         match message:
             case Ack():
                 self._handle_ack(message)
             case Lease():
-                self._session.terms = message
+                self._session.store_terms(message)
             case WorldFormed():
                 return self._start_round()
             case RoundEnded() if self._session.is_resumable:
@@ -160,9 +162,9 @@ class ResumableLink(JoinLink):
 
     def _start_round(self) -> bool:
         session = self._session
-        terms, session.terms = session.terms, None
+        terms = session.take_terms()
         if terms is None:
-            session.round_kind = RoundKind.PLAIN
+            session.start_plain_round()
             return True
         if not session.is_new_round(terms.round):
             return False
@@ -197,13 +199,14 @@ class ResumableLink(JoinLink):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         session = self._session
+        # Decide first, because disconnect() makes a plain connection look like a session.
         can_resume = session.is_resumable and not (session.is_aborted and session.round < 0)
-        session.connection = Connection.RECONNECTING
+        session.disconnect()
         if self.ended or not can_resume:
             self._end(reason)
             return
         self._fault = None
-        session.terms = None
+        session.discard_terms()
         left = f"; the ranks keep running for up to {max(0, self._lease.secs_left):.0f} s" if self.has_lease else ""
         if not session.is_aborted:
             self._log(f"the control connection ended; reconnecting{left}")
@@ -238,7 +241,7 @@ class ResumableLink(JoinLink):
             if connection.successor is None:
                 connection.transport.abortConnection()
         self.talk = client
-        self._session.connection = Connection.CONNECTED
+        self._session.resume()
         self._reconnecting = None
         self.makeConnection(connection.transport)
         self._log("the control connection has resumed")
@@ -250,7 +253,7 @@ class ResumableLink(JoinLink):
 
     def _drop_connection(self) -> None:
         if self._session.connection is Connection.CONNECTED:
-            self._session.connection = Connection.RECONNECTING
+            self._session.disconnect()
             self.transport.abortConnection()
 
     # Closing
@@ -259,13 +262,13 @@ class ResumableLink(JoinLink):
         self._lease.release()
 
     def release_ranks(self) -> None:
-        self._session.round_kind = RoundKind.NONE
+        self._session.leave_round()
         self._lease.release()
 
     def close(self) -> None:
         """Close the connection. Keep a resumable session, so that the agent can still report that its ranks exited."""
         if not self._session.is_resumable:
-            self._session.connection = Connection.PLAIN
+            self._session.abandon()
             super().close()
         elif self._fault is not None:
             self._drop_connection()
@@ -275,7 +278,7 @@ class ResumableLink(JoinLink):
         if self._session.connection is Connection.PLAIN or self.ended:
             await super().shut_down(is_urgent=is_urgent)
             return
-        self._session.is_closing = True
+        self._session.start_closing()
         self.send_extension(Goodbye())
         has_result = self._session.has_open_round and not is_urgent
         secs = self._lease.secs + self.talk.controller_options.reconnect_secs if has_result else GOODBYE_SECS

@@ -28,6 +28,25 @@ class RoundKind(Enum):
 
 
 class ClientSession:
+    """The state of a ``ResumableLink``, which changes it only through these methods.
+
+    ``connection`` starts as PLAIN:
+
+        open               -> CONNECTED     A controller with ``--resume-timeout`` has accepted the host.
+        disconnect         -> RECONNECTING  The connection was lost or dropped. An ended link also stays here.
+        resume             -> CONNECTED     The controller has acknowledged a new connection.
+        abandon            -> PLAIN         The agent is closing a link that cannot resume.
+
+    ``round_kind`` starts as NONE:
+
+        start_round        -> RESUMABLE     WorldFormed has followed a Lease.
+        start_plain_round  -> PLAIN         WorldFormed has arrived without one.
+        leave_round        -> NONE          The agent has released its ranks.
+
+    ``end_round`` and ``abort`` change neither, because the ranks may still be running. ``abort`` and ``start_closing``
+    are final.
+    """
+
     def __init__(self) -> None:
         self.connection = Connection.PLAIN
         self.round_kind = RoundKind.NONE
@@ -59,6 +78,19 @@ class ClientSession:
         self.key = key
         self.connection = Connection.CONNECTED
 
+    def disconnect(self) -> None:
+        self.connection = Connection.RECONNECTING
+
+    def resume(self) -> None:
+        self.connection = Connection.CONNECTED
+
+    def abandon(self) -> None:
+        self.connection = Connection.PLAIN
+
+    def start_closing(self) -> None:
+        """Ignore the start and end of resumable rounds from now on, because the agent is sending Goodbye."""
+        self.is_closing = True
+
     def enqueue(self, encode: Callable[[], bytes]) -> int:
         """Keep a frame until it is acknowledged, and return its sequence number."""
         self._last_number += 1
@@ -75,12 +107,30 @@ class ClientSession:
         self._unanswered += 1
         return self._unanswered > MAX_UNANSWERED_RENEWALS and self.is_resumable and self.round >= 0
 
+    def store_terms(self, terms: Lease) -> None:
+        self.terms = terms
+
+    def take_terms(self) -> Lease | None:
+        """Return the stored lease and forget it, because it applies to only one WorldFormed."""
+        terms = self.terms
+        self.discard_terms()
+        return terms
+
+    def discard_terms(self) -> None:
+        self.terms = None
+
     def is_new_round(self, number: int) -> bool:
         return number > self.round and not self.is_closing
 
     def start_round(self, number: int) -> None:
         self.round = number
         self.round_kind = RoundKind.RESUMABLE
+
+    def start_plain_round(self) -> None:
+        self.round_kind = RoundKind.PLAIN
+
+    def leave_round(self) -> None:
+        self.round_kind = RoundKind.NONE
 
     def end_round(self, number: int) -> bool:
         """Record a RoundEnded, and return False if it is a repeat."""

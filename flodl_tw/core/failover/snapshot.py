@@ -26,8 +26,8 @@ def capture_run(run: Run, started_at: float) -> RunRecord:
             member,
             dict(exits.exit_codes(member)),
             round_.close_reasons.get(member),
-            member in departing,
-            exits.is_clean(member) and member not in round_.unconfirmed,
+            is_departing=member in departing,
+            is_confirmed=exits.is_clean(member) and member not in round_.unconfirmed,
         )
         for member in round_.members
     )
@@ -56,10 +56,13 @@ def restore_state(record: RunRecord, session_salt: bytes) -> RunState:
 
 def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now: float) -> None:
     """Add the recorded members and their round to a run that was created from ``restore_state``."""
+    # Ranks follow from the order of the members, so even the lost ones are added at first.
     for entry in record.members:
         run.window.restore_member(entry.member)
     assignments = tuple(run.ledger.roster())
-    number = run.rounds.number - run.is_open
+    number = run.rounds.number
+    if run.is_open:
+        number -= 1  # The window already counts the next round.
     world = World(
         assignments,
         record.salt,
@@ -79,26 +82,35 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
     round_.unsent.clear()
     round_.assignments_sent_at = now
     round_.exits.errors.update(record.errors)
+    _replay_members(run, round_, record, live_hosts, now)
+    run.adopt_round(round_)
+
+
+def _replay_members(run: Run, round_: Round, record: RunRecord, live_hosts: Collection[str], now: float) -> None:
+    """Repeat the errors, exits, departures and joins that followed the forming of the world."""
+    # A waiting host with a member's name has joined in that member's place.
     replaced = {member.host for member in record.waiting}
-    for entry, (member, ranks) in zip(record.members, assignments, strict=True):
+    for entry, (member, ranks) in zip(record.members, round_.world.assignments, strict=True):
         for rank in ranks:
             if (error := record.errors.get(rank)) and error.line:
                 round_.evidence.attribution.add(member.host, rank, error)
         for rank, code in entry.exits.items():
+            # The record has final ranks, but record_exit() takes the numbers from the host's Accept.
             round_.record_exit(member, member.accepted_from + ranks.index(rank), code)
             round_.last_exit_at = now
         if entry.is_confirmed and member in round_.unconfirmed:
             round_.confirm(member)
         if entry.close_reason is not None:
             round_.record_disconnect(member, entry.close_reason)
-        if run.is_open and (member.host not in live_hosts or member.host in replaced):
+        is_gone = member.host not in live_hosts or member.host in replaced
+        # A lost member keeps its ranks until its round ends.
+        if run.is_open and is_gone:
             run.ledger.remove(member)
         elif entry.is_departing:
             run.window.departing.add(member)
     for member in record.waiting:
         if member.host in live_hosts:
             run.ledger.add(member, is_spare=True)
-    run.adopt_round(round_)
 
 
 def _restore_failure(record: RunRecord) -> RunFailure | None:
