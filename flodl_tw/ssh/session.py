@@ -1,4 +1,9 @@
-"""One login to a host: the ssh process, the dialogue with the agent, and the agent's output."""
+"""One login to a host: the ssh process, the dialogue with the agent, and the agent's output.
+
+The host sends ``HELLO`` (``has_answered``) and receives ``Login.setup``. Its agent then sends ``READY`` (``is_ready``),
+and waits until ``send_job`` delivers ``Login.job`` (``has_job``). The agent's ``OUTCOME`` gives its exit status, which
+that of ssh cannot tell from a lost connection.
+"""
 
 from __future__ import annotations
 
@@ -96,6 +101,7 @@ class Session(ProcessProtocol):
         argv = [os.fsencode(word) for word in (sys.executable, "-I", "-S", exec_wrapper.__file__, *self.login.argv)]
         environ = {os.fsencode(name): os.fsencode(text) for name, text in self.login.environ.items()}
         fds: dict[int, int | str] = {0: "w", STDOUT: "r", STDERR: "r", exec_wrapper.GO: "w"}
+        # The child inherits the mask, which protects it from Ctrl-C until it has called setsid().
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         try:
             self._process = cast(Process, self.reactor.spawnProcess(self, sys.executable, argv, environ, childFDs=fds))
@@ -178,6 +184,7 @@ class Session(ProcessProtocol):
             end = len(data)
         lines = data[:end]
         self._partial[number] = data[end:]
+        # Records share the stream with other output, so one can start in the middle of a line.
         while _MARKER in lines:
             output, _, rest = lines.partition(_MARKER)
             record, _, lines = rest.partition(b"\n")

@@ -37,6 +37,7 @@ def list_runs(directory: Path) -> dict[Path, float]:
     runs = {}
     for path in (*directory.glob("*.jsonl"), *directory.glob(f"*{SUFFIX}")):
         with suppress(OSError, ValueError):
+            # The modification time remains if the summary cannot be read.
             runs[path.with_suffix("")] = path.stat().st_mtime
             runs[path.with_suffix("")] = read_secs(read_object(path.with_suffix(".json")), "began_at")
     return runs
@@ -60,14 +61,11 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
             report.stop = replace(report.stop, state=CUT_OFF)
         if report.result == RUNNING and result != RUNNING:
             # A full disk may have had room for the last event, but not for a new report.
-            with suppress(OSError, ValueError):
-                # Searching is much faster than replaying, which matters in a list of many killed jobs.
-                if RunEnded.NAME in read_text(run.with_suffix(".jsonl")):
-                    replayed = _replay_events(run.with_suffix(".jsonl"), warn)
-                    if replayed.result != RUNNING:
-                        result = replayed.result
-                        reason = replayed.reason
-                        report.is_aborted = replayed.is_aborted
+            replayed = _replay_if_ended(run.with_suffix(".jsonl"), warn)
+            if replayed is not None and replayed.result != RUNNING:
+                result = replayed.result
+                reason = replayed.reason
+                report.is_aborted = replayed.is_aborted
     if report.result == RUNNING:
         report.result = result
         report.reason = reason
@@ -102,6 +100,15 @@ def read_job_report(directory: JobDirectory, job: JobRecord, warn: Callable[[str
         f"job {job.job_id} has no history in {history}: an earlier release started it, it could not write there, "
         f"or the files are only on {job.hostname}; see its output for the result"
     )
+
+
+def _replay_if_ended(path: Path, warn: Callable[[str], None]) -> Report | None:
+    """Return the report that the events show, or None if they are unreadable or do not mention the run's end."""
+    with suppress(OSError, ValueError):
+        # Searching is much faster than replaying, which matters in a list of many killed jobs.
+        if RunEnded.NAME in read_text(path):
+            return _replay_events(path, warn)
+    return None
 
 
 def _replay_events(path: Path, warn: Callable[[str], None]) -> Report:

@@ -80,16 +80,8 @@ class KernelLog:
             self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
             with suppress(OSError):
                 os.lseek(self._descriptor, 0, os.SEEK_END)
-        rest = b""
-        with suppress(BlockingIOError):
-            for _ in range(MAX_READS):
-                # EPIPE means that the kernel has overwritten unread records.
-                with suppress(BrokenPipeError):
-                    if not (data := os.read(self._descriptor, RECORD_BYTES)):
-                        break
-                    *lines, rest = (rest[:RECORD_BYTES] + data).split(b"\n")
-                    for line in lines:
-                        self._add_record(line.decode("ascii", "replace"))
+        self._read_records(self._descriptor)
+        # Bound the memory by forgetting the events that first occurred longest ago.
         self._events = Counter(dict(list(self._events.items())[-MAX_EVENTS:]))
         self._logged_at = {event: self._logged_at[event] for event in self._events}
         return self._events.copy()
@@ -97,6 +89,19 @@ class KernelLog:
     def find_changes(self, before: Counter[KernelEvent] | None, job: LocalJob) -> list[KernelEvent]:
         now = self.read(job)
         return [] if before is None else [event._replace(age_secs=self._get_age(event)) for event in now - before]
+
+    def _read_records(self, descriptor: int) -> None:
+        """Add the unread records. ``/dev/kmsg`` returns one per read, and then fails with EAGAIN."""
+        rest = b""
+        with suppress(BlockingIOError):
+            for _ in range(MAX_READS):
+                # EPIPE means that the kernel has overwritten unread records.
+                with suppress(BrokenPipeError):
+                    if not (data := os.read(descriptor, RECORD_BYTES)):
+                        break
+                    *lines, rest = (rest[:RECORD_BYTES] + data).split(b"\n")
+                    for line in lines:
+                        self._add_record(line.decode("ascii", "replace"))
 
     def _add_record(self, line: str) -> None:
         if (event := parse_record(line)) and (record := _RECORD.match(line)):

@@ -34,6 +34,7 @@ def install() -> None:
 def _prepare_exit() -> None:
     if not hasattr(gc, "freeze"):
         return
+    # Only a rank that has crashed skips the collection, because a restart may be waiting for its exit.
     if flodl_errors.find_uncaught() is not None and _flush_files():
         # Collecting a framework's objects takes longer than the rest of a restart.
         gc.freeze()
@@ -46,6 +47,7 @@ def _flush_files() -> bool:
     """Flush the open files. Return False if some other object has a finalizer that may save data."""
     objects = gc.get_objects()
     try:
+        # Frozen objects in reference cycles are never finalized, so every __del__ must be safe to skip.
         kinds = [kind for kind in set(map(type, objects)) if any("__del__" in vars(base) for base in kind.__mro__)]
         if not all(f"{kind.__module__}.".startswith(HARMLESS_FINALIZERS) for kind in kinds):
             return False

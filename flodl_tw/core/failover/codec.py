@@ -49,6 +49,7 @@ def build_reader(kind: Any) -> Reader:
         read_key, read_item = (*readers, build_reader(int))[:2]
         return lambda pairs: origin({read_key(key): read_item(item) for key, item in _expect(list, pairs)})
     if origin is not None:
+        # Any other generic is a collection with one item type, so tuple[int, str] is not supported.
         return lambda items: origin(map(readers[0], _expect(list, items)))
     if is_dataclass(kind):
         hints = get_type_hints(kind)
@@ -65,6 +66,7 @@ def _read_dataclass(kind: Any, readers: dict[str, Reader], value: Any) -> Any:
 
 
 def _read_union(readers: list[Reader], value: Any) -> Any:
+    """Return the first alternative that matches. The JSON names no type, so the order of a union matters."""
     for read in readers[:-1]:
         with suppress(TypeError, ValueError):
             return read(value)

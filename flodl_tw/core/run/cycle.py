@@ -113,6 +113,7 @@ class RoundCycle:
         self.spare_checks.update()
         decision = window.decide()
         if decision is not None:
+            # A host may have disconnected unnoticed, and a world that included it would fail at once.
             self.links.poll_eof()
             decision = window.decide()
         if decision is None:
@@ -215,8 +216,11 @@ class RoundCycle:
         match self.policy.evaluate(round_, self.links, now):
             case RestartDecision() as decision:
                 cause = decision.reason
-                # The restart after a script error does not wait for the hosts' replies.
-                if not (isinstance(cause, RunFailure) and round_.examine_hosts(cause)) or is_script_error(cause):
+                # The hosts are examined after a script error too, but the restart does not wait for their replies.
+                is_waiting = (
+                    isinstance(cause, RunFailure) and round_.examine_hosts(cause) and not is_script_error(cause)
+                )
+                if not is_waiting:
                     self._start_next_round(round_, decision)
             case RunFailure() as failure:
                 if not round_.examine_hosts(failure):
@@ -257,7 +261,8 @@ class RoundCycle:
         """End the run once no host has running ranks and the coordinator, if any, has exited."""
         round_ = self.current
         assert round_ is not None
-        if len(self.links) != len(self.window.ledger.spares) + len(round_.awaiting_result) + len(round_.idle):
+        hosts_without_ranks = len(self.window.ledger.spares) + len(round_.awaiting_result) + len(round_.idle)
+        if len(self.links) != hosts_without_ranks:
             return
         if self.ending.pending or (round_.first_failure is not None and not self.policy.continues_on_failure):
             return  # The restart policy decides.

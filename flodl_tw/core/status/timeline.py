@@ -68,9 +68,11 @@ class Timeline:
     def _add(self, point: tuple[float, int]) -> None:
         points = self._points
         if len(points) > 1 and points[-1][0] - points[-2][0] <= self._min_interval:
+            # The last point was kept only because it was the newest.
             points.pop()
         points.append(point)
         if len(points) == MAX_POINTS:
+            # At this interval only about half of the points fit, so adding them again cannot refill the list.
             self._min_interval = 2 * point[0] / MAX_POINTS
             self._points = []
             for sample in points:
