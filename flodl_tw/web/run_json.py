@@ -6,7 +6,7 @@ import math
 import os
 from dataclasses import asdict
 from itertools import islice
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
 from twisted.internet.defer import Deferred, succeed
 
@@ -26,6 +26,9 @@ from flodl_tw.forwarding.factory import ForwardFactory
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import PendingCall, after
+
+if TYPE_CHECKING:
+    from flodl_tw.core.status.run_types import DiagnosedRunView, RunView
 
 MAX_LISTED_HOSTS: Final = 2000
 WAIT_STEP_SECS: Final = 5
@@ -123,8 +126,9 @@ class RunJson:
                 for member, _ in roster
             ]
         }
-        head |= summarize_diagnostics(head | hosts)
-        for view, status in zip(views.values(), list_host_statuses(head | hosts), strict=True):
+        head |= summarize_diagnostics(cast("RunView", head | hosts))
+        statuses = list_host_statuses(cast("DiagnosedRunView", head | hosts))
+        for view, status in zip(views.values(), statuses, strict=True):
             view["status"] = status
         parts = zip(self._hosts.values(), views.values(), strict=True)
         members = (f"{static[:-1]},{encode_json(view)[1:]}" for static, view in parts)

@@ -11,6 +11,7 @@ The order in ``run.json``
     ``summarize_diagnostics`` derives the run's status, headline and diagnostics. ``list_host_statuses`` comes last,
     because it reads both. Deriving these on the controller makes the dashboard and ``flodl-tw status`` agree. The last
     two steps read the document, not the run, and of a member's ``host_view`` they see only its name and join time.
+    ``run_types.py`` declares the keys that they read.
 
 State
     A run forgets most of its past, so the ``Controller`` owns the objects that collect it. Each run gets a new

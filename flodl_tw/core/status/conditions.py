@@ -6,24 +6,28 @@ The ``training`` phase means only that the assignments were sent, so displays us
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.status.report import RUNNING, STOPPING
 from flodl_tw.core.wire.refusals import RefusalCode
 
+if TYPE_CHECKING:
+    from flodl_tw.core.status.run_types import CauseView, DiagnosedRunView, ExitView, MemberView, RunView
+
 Document = Mapping[str, Any]
+"""A section whose keys are computed, so that mypy cannot check them."""
 
 
-def is_interrupted(run: Document) -> bool:
+def is_interrupted(run: RunView) -> bool:
     return bool(run["report"]["result"] == "interrupted")
 
 
-def is_aborted(run: Document) -> bool:
+def is_aborted(run: RunView) -> bool:
     return (run["failure_cause"] or {}).get("kind") == FailureKind.ABORTED.value
 
 
-def is_stopping(run: Document) -> bool:
+def is_stopping(run: RunView) -> bool:
     """Return whether the job's launcher is waiting for its ranks to exit. The run may already have a result."""
     return (run["report"].get("stop") or {}).get("state") == STOPPING
 
@@ -35,7 +39,7 @@ def is_refusal_current(code: str, refused_at: float, joined_at: float | None) ->
     return code == RefusalCode.DUPLICATE_HOST.value and refused_at >= joined_at
 
 
-def get_run_status(run: Document, *, is_stalled: bool) -> str:
+def get_run_status(run: RunView, *, is_stalled: bool) -> str:
     phase = str(run["phase"])
     activity = run["report"]["activity"]
     progress = run.get("progress")
@@ -53,7 +57,7 @@ def get_run_status(run: Document, *, is_stalled: bool) -> str:
     return "paused" if progress["monitored"] and activity != "progressing" else phase
 
 
-def get_display_status(run: Document, status: str) -> str:
+def get_display_status(run: RunView, status: str) -> str:
     """Return the word that displays use for ``status``, whose released values do not tell these cases apart."""
     if is_stopping(run) and run["report"]["result"] == RUNNING:
         return STOPPING
@@ -67,7 +71,7 @@ def name_host_status(status: str, display_status: str | None) -> str:
     return "restarting" if (status, display_status) == ("starting", "restarting") else status
 
 
-def find_own_failures(run: Document, member: Document) -> list[Document]:
+def find_own_failures(run: RunView, member: MemberView) -> list[ExitView]:
     """Return the host's failed exits, except those caused by an interruption, a host fault or another host."""
     cause = run["failure_cause"] or {}
     if member["state"] != "failed" or is_interrupted(run) or cause.get("kind") == FailureKind.HOST_FAULT.value:
@@ -76,7 +80,7 @@ def find_own_failures(run: Document, member: Document) -> list[Document]:
     return [item for item in member["exits"] if item["code"] and not (is_bystander and item["has_lost_peer"])]
 
 
-def list_host_statuses(run: Document) -> Iterator[str]:
+def list_host_statuses(run: DiagnosedRunView) -> Iterator[str]:
     """Yield each member's status. ``run`` must include its own status and diagnostics."""
     stall = (run["progress"] or {}).get("stall") or {}
     troubled = [host for item in run["troubles"] if not item["harmless"] for host in item["who"]]
@@ -100,8 +104,8 @@ def list_host_statuses(run: Document) -> Iterator[str]:
             yield "suspected" if member["host"] in awaited and run["status"] == "stalled" else run["status"]
 
 
-def _get_status_after_failure(run: Document, member: Document) -> str:
-    cause = run["failure_cause"]
+def _get_status_after_failure(run: RunView, member: MemberView) -> str:
+    cause = cast("CauseView", run["failure_cause"])  # A failed run has a cause.
     state = str(member["state"])
     if is_interrupted(run):
         return "stopped"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import chain, islice
-from typing import Final
+from typing import TYPE_CHECKING, Final, Literal, cast, overload
 
 from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.diagnosis.failure import FailureKind
@@ -24,6 +24,20 @@ from flodl_tw.core.status.conditions import (
 )
 from flodl_tw.core.store.key_owners import find_key_owner
 from flodl_tw.core.store.keyspace import WARNING_SHARE
+
+if TYPE_CHECKING:
+    from flodl_tw.core.status.run_types import (
+        CauseView,
+        ExitView,
+        MemberView,
+        ProgressView,
+        RefusalView,
+        RunView,
+        StallView,
+        StopView,
+        StragglerView,
+        WaitView,
+    )
 
 MAX_LISTED_HOSTS: Final = 8
 MAX_DIAGNOSTICS: Final = 20
@@ -49,7 +63,7 @@ class Diagnostic:
     """Whether the run's headline states this problem, so that a display need not repeat it."""
 
 
-def summarize_diagnostics(run: Document) -> dict[str, object]:
+def summarize_diagnostics(run: RunView) -> dict[str, object]:
     diagnostics = list(islice(find_diagnostics(run), MAX_DIAGNOSTICS))
     secs = stalled_secs(run)
     status = get_run_status(run, is_stalled=secs is not None)
@@ -68,7 +82,7 @@ def summarize_diagnostics(run: Document) -> dict[str, object]:
     }
 
 
-def stalled_secs(run: Document) -> int | None:
+def stalled_secs(run: RunView) -> int | None:
     """Return the seconds for which training has stalled, or None if it has not.
 
     A stall is a long pause between collectives, or a long wait by at least half of the ranks for one TCPStore key.
@@ -79,8 +93,8 @@ def stalled_secs(run: Document) -> int | None:
     return max((item["seconds"] for item in _long_waits(run) if 2 * item["clients"] >= size > 0), default=None)
 
 
-def _explain_end_or_wait(run: Document, status: str) -> Sequence[str]:
-    stop = run["report"].get("stop")
+def _explain_end_or_wait(run: RunView, status: str) -> Sequence[str]:
+    stop = cast("StopView", run["report"].get("stop"))  # It is read only if the job is stopping.
     grace = f"its ranks were given {stop['grace']:g} s to exit" if is_stopping(run) else ""
     pending = [f"the job is stopping; {grace}"] if grace else []
     if status == "interrupted":
@@ -92,7 +106,7 @@ def _explain_end_or_wait(run: Document, status: str) -> Sequence[str]:
     return [run["window"]["blocking_on"]] if run["window"]["blocking_on"] else []
 
 
-def _find_obstacle(run: Document) -> Diagnostic | None:
+def _find_obstacle(run: RunView) -> Diagnostic | None:
     """Return the worst problem that the ranks have now. Refused and quarantined hosts are not part of the world."""
     checks = [] if _is_continuing(run) else [_check_failed_ranks, _check_lost_hosts]
     if run["phase"] != "done":
@@ -101,7 +115,7 @@ def _find_obstacle(run: Document) -> Diagnostic | None:
     return next((item for check in checks for item in check(run) if not item.harmless), None)
 
 
-def _is_continuing(run: Document) -> bool:
+def _is_continuing(run: RunView) -> bool:
     """Return whether the ranks are training although others have failed or were lost."""
     has_losses = any(member["state"] in ("failed", "lost") for member in run["members"])
     return has_losses and run["on_loss"] == "continue" and run["phase"] == "training"
@@ -113,7 +127,7 @@ def _format_problem(item: Diagnostic) -> str:
     return f"{noun} {hosts}: {item.what}" if item.who else item.what
 
 
-def _describe_activity(run: Document, status: str, diagnostics: Sequence[Diagnostic]) -> str:
+def _describe_activity(run: RunView, status: str, diagnostics: Sequence[Diagnostic]) -> str:
     state = (run.get("coordinator") or {}).get("state")
     if state == "finishing":
         return "all ranks have exited; waiting for the coordinator to exit"
@@ -126,7 +140,7 @@ def _describe_activity(run: Document, status: str, diagnostics: Sequence[Diagnos
     return _describe_training(run, status, has_diagnostics=bool(diagnostics))
 
 
-def _describe_training(run: Document, status: str, *, has_diagnostics: bool) -> str:
+def _describe_training(run: RunView, status: str, *, has_diagnostics: bool) -> str:
     progress = run.get("progress")
     if status == "starting":
         return "no training step yet; the ranks may be importing, connecting or compiling"
@@ -141,7 +155,7 @@ def _describe_training(run: Document, status: str, *, has_diagnostics: bool) -> 
     return "the ranks are making progress" + ("" if has_diagnostics else "; no problems detected")
 
 
-def find_diagnostics(run: Document) -> Iterator[Diagnostic]:
+def find_diagnostics(run: RunView) -> Iterator[Diagnostic]:
     """Iterate over the diagnostics, most severe first."""
     parts = (
         _check_failed_ranks,
@@ -166,9 +180,9 @@ def _create_diagnostic(hosts: Sequence[str], problem: str, hint: str) -> Diagnos
     return Diagnostic(hosts[:MAX_LISTED_HOSTS], problem, hint, max(0, len(hosts) - MAX_LISTED_HOSTS))
 
 
-def _check_failed_ranks(run: Document) -> Iterator[Diagnostic]:
+def _check_failed_ranks(run: RunView) -> Iterator[Diagnostic]:
     cause = run["failure_cause"] or {}
-    groups: dict[tuple[int, str], dict[str, Document]] = {}
+    groups: dict[tuple[int, str], dict[str, ExitView]] = {}
     for member in run["members"]:
         if failed := find_own_failures(run, member):
             shown = next((item for item in failed if _is_cause(item, cause)), failed[0])
@@ -185,14 +199,14 @@ def _check_failed_ranks(run: Document) -> Iterator[Diagnostic]:
             yield replace(diagnostic, what=f"a rank on each host failed as rank {cause['rank']} did")
 
 
-def _is_cause(rank_exit: Document, cause: Document) -> bool:
+def _is_cause(rank_exit: ExitView, cause: CauseView) -> bool:
     """Return whether the run's cause, and therefore its headline, describes this exit."""
     has_same_status = cause.get("exit_code") == rank_exit["code"]
     return rank_exit["rank"] == cause.get("rank") and (has_same_status or bool(cause.get("error")))
 
 
-def _check_lost_hosts(run: Document) -> Iterator[Diagnostic]:
-    hosts: dict[str, list[Document]] = {}
+def _check_lost_hosts(run: RunView) -> Iterator[Diagnostic]:
+    hosts: dict[str, list[MemberView]] = {}
     for member in run["members"]:
         if member["state"] == "lost" and not is_interrupted(run):
             hosts.setdefault(member["link"], []).append(member)
@@ -205,13 +219,18 @@ def _check_lost_hosts(run: Document) -> Iterator[Diagnostic]:
         )
 
 
-def _get_finding(run: Document, key: str) -> Document | None:
+@overload
+def _get_finding(run: RunView, key: Literal["stall"]) -> StallView | None: ...
+@overload
+def _get_finding(run: RunView, key: Literal["straggler"]) -> StragglerView | None: ...
+def _get_finding(run: RunView, key: Literal["stall", "straggler"]) -> StallView | StragglerView | None:
     return (run.get("progress") or {}).get(key) if run["phase"] == "training" else None
 
 
-def _check_progress(run: Document) -> Iterator[Diagnostic]:
+def _check_progress(run: RunView) -> Iterator[Diagnostic]:
     if stall := _get_finding(run, "stall"):
-        hint = "" if run["progress"]["hang_timeout_secs"] else "; --hang-timeout ends hangs automatically"
+        progress = cast("ProgressView", run["progress"])  # It contains the stall.
+        hint = "" if progress["hang_timeout_secs"] else "; --hang-timeout ends hangs automatically"
         problem, *details = stall["lines"]
         hint = f"unless this pause is expected, inspect it with the All stacks button{hint}"
         yield Diagnostic((), problem, hint, details=details)
@@ -219,7 +238,7 @@ def _check_progress(run: Document) -> Iterator[Diagnostic]:
         yield Diagnostic((), straggler["lines"][0], "check that rank's GPU, data loading and CPU load")
 
 
-def _check_failover(run: Document) -> Iterator[Diagnostic]:
+def _check_failover(run: RunView) -> Iterator[Diagnostic]:
     failover = run.get("failover")
     if not failover:
         return
@@ -236,7 +255,7 @@ def _check_failover(run: Document) -> Iterator[Diagnostic]:
         yield Diagnostic((), "this round is not resumable", failover["blocker"], harmless=True)
 
 
-def _check_silent_hosts(run: Document) -> Iterator[Diagnostic]:
+def _check_silent_hosts(run: RunView) -> Iterator[Diagnostic]:
     away = set((run.get("failover") or {}).get("away", ()))
     silent = [host for host in run.get("silent_hosts", ()) if host not in away]
     spares = {item["host"] for item in run.get("waiting", ())}
@@ -247,7 +266,7 @@ def _check_silent_hosts(run: Document) -> Iterator[Diagnostic]:
         yield replace(_create_diagnostic(hosts, "not responding, but not part of the world", hint), harmless=True)
 
 
-def _check_final_failure(run: Document) -> Iterator[Diagnostic]:
+def _check_final_failure(run: RunView) -> Iterator[Diagnostic]:
     if run["phase"] != "failed" or run["next_run"]:
         return
     if run["job_id"]:
@@ -265,7 +284,7 @@ def _check_final_failure(run: Document) -> Iterator[Diagnostic]:
     yield Diagnostic((), "the run has ended and will not restart", hint, harmless=is_aborted(run))
 
 
-def _check_previous_run(run: Document) -> Iterator[Diagnostic]:
+def _check_previous_run(run: RunView) -> Iterator[Diagnostic]:
     if run["window"]["open"] and run["previous"] and run["previous"][-1]["lines"]:
         reason, *details = run["previous"][-1]["lines"]
         kind = run["previous"][-1]["failure_kind"]
@@ -278,17 +297,17 @@ def _check_previous_run(run: Document) -> Iterator[Diagnostic]:
         yield Diagnostic((), f"the previous run {verb} {reason}", "fix this before the world forms", details=details)
 
 
-def _needs_hosts(run: Document) -> bool:
+def _needs_hosts(run: RunView) -> bool:
     """Return whether the run is waiting for hosts, or failed for lack of them."""
     kind = (run["failure_cause"] or {}).get("kind")
     return bool(run["window"]["open"]) or kind in (FailureKind.JOIN_WINDOW.value, FailureKind.NO_HOSTS.value)
 
 
-def _check_refusals(run: Document) -> Iterator[Diagnostic]:
+def _check_refusals(run: RunView) -> Iterator[Diagnostic]:
     """Report by code the hosts that are kept out. Once the world has formed, this is harmless and omits members."""
     joined_at = {quote_name(member["host"])[1:-1]: member["joined_at_secs"] for member in run["members"]}
     needs_hosts = _needs_hosts(run)
-    hosts: dict[str, list[Document]] = {}
+    hosts: dict[str, list[RefusalView]] = {}
     for item in run["refusals"]:
         since = joined_at.get(item["host"])
         if is_refusal_current(item["code"], item["at_secs"], since) and (needs_hosts or since is None):
@@ -299,7 +318,7 @@ def _check_refusals(run: Document) -> Iterator[Diagnostic]:
         yield replace(diagnostic, harmless=not needs_hosts)
 
 
-def _format_hint(run: Document, refused: Sequence[Document]) -> str:
+def _format_hint(run: RunView, refused: Sequence[RefusalView]) -> str:
     """Return one hint for hosts that were refused with the same code."""
     first = refused[0]
     constraint = CONSTRAINTS_BY_CODE.get(first["code"])
@@ -317,11 +336,11 @@ def _format_hint(run: Document, refused: Sequence[Document]) -> str:
         return hint
     # The members are not a majority, so they may be the misconfigured ones.
     if expectation["stated"] == 1:
-        return hint + format_setter_hint(expectation["set_by"])
+        return hint + format_setter_hint(cast("str", expectation["set_by"]))
     return f"{hint}; if the {expectation['stated']} joined hosts have the wrong value, stop their agents and reconnect"
 
 
-def _check_auth_failures(run: Document) -> Iterator[Diagnostic]:
+def _check_auth_failures(run: RunView) -> Iterator[Diagnostic]:
     for end, (problem, hint) in _AUTH_FAILURES.items():
         count = run["connections"]["ended"].get(end, 0)
         if count and _needs_hosts(run):
@@ -330,14 +349,14 @@ def _check_auth_failures(run: Document) -> Iterator[Diagnostic]:
             )
 
 
-def _check_store_waits(run: Document) -> Iterator[Diagnostic]:
+def _check_store_waits(run: RunView) -> Iterator[Diagnostic]:
     for wait in _long_waits(run):
         diagnostic = _describe_wait(run, wait)
         yield replace(diagnostic, todo=f"{diagnostic.todo}; killing it {_describe_kill_effect(run)}")
 
 
-def _check_store_usage(run: Document) -> Iterator[Diagnostic]:
-    store = run["store"] or {}
+def _check_store_usage(run: RunView) -> Iterator[Diagnostic]:
+    store: Document = run["store"] or {}
     for unit, extra in (("keys", "queue_items"), ("bytes", "held_bytes")):
         limit = store.get(f"max_{unit}")
         if limit and (used := store[unit] + store[extra]) > WARNING_SHARE * limit:
@@ -345,11 +364,11 @@ def _check_store_usage(run: Document) -> Iterator[Diagnostic]:
             yield Diagnostic((), problem, f"delete unused keys or raise --store-max-{unit} where the controller runs")
 
 
-def _long_waits(run: Document) -> list[Document]:
+def _long_waits(run: RunView) -> list[WaitView]:
     return [item for item in (run["store"] or {"waiting": ()})["waiting"] if item["seconds"] >= LONG_WAIT_SECS]
 
 
-def _describe_kill_effect(run: Document) -> str:
+def _describe_kill_effect(run: RunView) -> str:
     if run["on_loss"] == "continue":
         return "does not stop other ranks"
     if run["on_loss"] == "restart":
@@ -358,7 +377,7 @@ def _describe_kill_effect(run: Document) -> str:
     return "ends the run" + ("" if run["no_round"] else "; use the dashboard's Restart button for a new round")
 
 
-def _describe_wait(run: Document, wait: Document) -> Diagnostic:
+def _describe_wait(run: RunView, wait: WaitView) -> Diagnostic:
     waits = f"{format_count(wait['clients'], 'rank')} {'waits' if wait['clients'] == 1 else 'wait'}"
     late = find_key_owner(wait["key"])
     if late is None:
@@ -370,7 +389,7 @@ def _describe_wait(run: Document, wait: Document) -> Diagnostic:
     return Diagnostic(hosts[:1], problem, hint)
 
 
-def _check_backends(run: Document) -> Iterator[Diagnostic]:
+def _check_backends(run: RunView) -> Iterator[Diagnostic]:
     for name, channel in run["channels"].items():
         unreachable = "; ".join(channel["unreachable"])
         if unreachable and len(channel["unreachable"]) == channel["backends"]:
@@ -381,14 +400,14 @@ def _check_backends(run: Document) -> Iterator[Diagnostic]:
             yield Diagnostic((), problem, f"start it, or correct --{name}", harmless=True)
 
 
-def _check_quarantine(run: Document) -> Iterator[Diagnostic]:
+def _check_quarantine(run: RunView) -> Iterator[Diagnostic]:
     for entry in run.get("quarantine", ()):
         hint = "repair it, then release it with flodl-tw include"
         problem = f"quarantined: {describe_quarantine(entry['reason'], entry.get('round'))}"
         yield Diagnostic((entry["host"],), problem, hint, harmless=entry["by_operator"])
 
 
-def _check_early_exits(run: Document) -> Iterator[Diagnostic]:
+def _check_early_exits(run: RunView) -> Iterator[Diagnostic]:
     """Report ranks that exited with 0 while others train, which is normal near the end of a run."""
     if run["phase"] == "failed" or not any(member["state"] == "training" for member in run["members"]):
         return

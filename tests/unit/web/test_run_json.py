@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
-from collections.abc import Iterator
+import unittest
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 from unittest import mock
 
 from twisted.internet.testing import MemoryReactorClock
@@ -14,6 +16,8 @@ from twisted.internet.testing import MemoryReactorClock
 from flodl_tw.core.failover.registry import SessionRegistry
 from flodl_tw.core.run.events import CoordinatorChanged
 from flodl_tw.core.run.settings import AfterRun, RoundSettings, RunSettings
+from flodl_tw.core.status import conditions, diagnostics
+from flodl_tw.core.status.run_types import DiagnosedRunView
 from flodl_tw.core.store.wire import Opcode, StoreLimits
 from flodl_tw.core.wire.extensions import CanRestart
 from flodl_tw.core.wire.framing import DATA_MAGIC
@@ -73,6 +77,40 @@ def paths(value: object, path: str) -> Iterator[tuple[str, object]]:
             yield from paths(part, f"{path}[]")
 
 
+def list_declared(hint: Any, path: str = "") -> Iterator[tuple[str, str]]:
+    """Yield each path of an annotation with its type, in the notation of ``read_schema``."""
+    suffix = ""
+    if type(None) in get_args(hint):
+        hint, _ = get_args(hint)
+        suffix = "?"
+    if is_typeddict(hint):
+        if path and not path.endswith("[]"):
+            yield path, f"dict{suffix}"
+        for key, part in get_type_hints(hint).items():
+            yield from list_declared(part, f"{path}.{key}".lstrip("."))
+    elif get_origin(hint) is Sequence:
+        yield path, f"list{suffix}"
+        yield from list_declared(get_args(hint)[0], f"{path}[]")
+    elif get_origin(hint) is Mapping:
+        yield path, f"dict{suffix}"
+        yield from list_declared(get_args(hint)[1], f"{path}.*")
+    else:
+        yield path, hint.__name__ + suffix
+
+
+class DeclaredTypeTests(unittest.TestCase):
+    def test_types_match_the_documented_schema(self) -> None:
+        known = read_schema()
+        compared = [(path, kind, known.get(path)) for path, kind in list_declared(DiagnosedRunView)]
+        self.assertEqual([f"{path} is {real}, not {kind}" for path, kind, real in compared if kind != real], [])
+
+    def test_keys_passed_to_get_are_declared(self) -> None:
+        # mypy rejects an unknown key in a subscript, but not in get().
+        source = inspect.getsource(conditions) + inspect.getsource(diagnostics)
+        declared = {path.rpartition(".")[2] for path, _ in list_declared(DiagnosedRunView)}
+        self.assertEqual(set(re.findall(r'\.get\("(\w+)"', source)) - declared, set())
+
+
 class SchemaTests(RunJsonTestCase, ExaminerTestCase):
     def every_phase(self) -> Iterator[tuple[str, Any]]:
         """Yield the expected phase and the document at each step of a run."""
@@ -94,6 +132,7 @@ class SchemaTests(RunJsonTestCase, ExaminerTestCase):
         harness.controller.run.arm("10.0.0.1")
         harness.turn()
         harness.dial("10.0.0.7", token=TOKEN).join(host="spare")
+        harness.controller.run.exclude("broken", "a bad fan", "10.0.0.1")
         harness.dial("10.0.0.1").send(HELLO + many(Opcode.WAIT, b"/k"))
         harness.clock.advance(1)
         yield "training", self.fetch(harness)
@@ -134,6 +173,7 @@ class SchemaTests(RunJsonTestCase, ExaminerTestCase):
             document["coordinator"] = {"program": "train", **CoordinatorChanged().as_json()}
             document["failover"] = failover
             document["host_faults"] = faults
+            document["silent_hosts"].append("a")
             self.assertEqual(document["phase"], phase)
             self.assertEqual(set(document), always)
             for path, value in paths(document, ""):
