@@ -12,9 +12,11 @@ from flodl_tw.core.wire.rank_errors import RankError
 _LOCAL_FAULTS: Final = (Symptom.WRITE_FAILED, Symptom.STORAGE_FAILED, Symptom.DEVICE, Symptom.OUT_OF_MEMORY)
 _PEER_FAULTS: Final = (Symptom.LOST_PEER, Symptom.NETWORK, Symptom.MISMATCH, Symptom.GLOO_CONNECT)
 _STOP_TYPE: Final = re.compile(
-    r"interrupt|sig(nal|term|int)|terminat|preempt|shutdown|cancel|(exit|stop)$", re.IGNORECASE
+    r"interrupt|sig(nal|term|int)|terminat|preempt|shutdown|cancel|^stop|(exit|stop|stopped)$", re.IGNORECASE
 )
-_STOP_MESSAGE: Final = re.compile(r"(^|[ (]|Signals\.)(SIGTERM|SIGINT|KeyboardInterrupt|[Ss]ignal:? (2|15))\b")
+_STOP_MESSAGE: Final = re.compile(
+    r"(^|[ (]|Signals\.)(SIGTERM|SIGINT|KeyboardInterrupt|[Ss]ignal:? (2|15)|exit status (130|143))\b"
+)
 _STOP_PHRASE: Final = re.compile(r"(\w+ ){0,3}(terminated|interrupted|preempted)( by .*|\W*)", re.IGNORECASE)
 _CRASHED_WORKER: Final = re.compile(r"killed by signal: (Killed|Segmentation)")
 _PIPE_ERRORS: Final = (

@@ -8,6 +8,10 @@ from flodl_tw.core.wire.rank_errors import RankError
 ORDINARY = (
     "KeyboardInterrupt",
     "TimeIsUp",
+    "StopTraining: at step 7",
+    "TrainingStopped: at step 7",
+    "subprocess.CalledProcessError: Command 'train.py' returned non-zero exit status 143.",
+    "subprocess.CalledProcessError: Command 'train.py' returned non-zero exit status 130.",
     "torch.distributed.elastic.multiprocessing.api.SignalException: Process 7 got signal: 15",
     "RuntimeError: received SIGTERM",
     "RuntimeError: [gloo/transport/tcp/pair.cc:534] Connection closed by peer",
@@ -18,6 +22,7 @@ ORDINARY = (
 )
 FAILURES = (
     "MemoryError",
+    "subprocess.CalledProcessError: Command 'train.py' returned non-zero exit status 137.",
     "OSError: [Errno 28] No space left on device (while handling RuntimeError: Connection closed by peer)",
     "TypeError: cannot pickle 'generator' object (while handling KeyboardInterrupt)",
     "PermissionError: [Errno 13] Permission denied: 'SIGTERM.pt'",
