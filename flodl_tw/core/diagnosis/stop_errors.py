@@ -18,6 +18,7 @@ _STOP_MESSAGE: Final = re.compile(
     r"(^|[ (]|Signals\.)(SIGTERM|SIGINT|KeyboardInterrupt|[Ss]ignal:? (2|15)|exit status (130|143))\b"
 )
 _STOP_PHRASE: Final = re.compile(r"(\w+ ){0,3}(terminated|interrupted|preempted)( by .*|\W*)", re.IGNORECASE)
+_FAILED_SAVE: Final = re.compile(r"(not|failed to|unable to) save|(save|saving|checkpoint) ?failed", re.IGNORECASE)
 _CRASHED_WORKER: Final = re.compile(r"killed by signal: (Killed|Segmentation)")
 _PIPE_ERRORS: Final = (
     "EOFError",
@@ -47,6 +48,9 @@ def is_caused_by_stop(error: RankError, stderr: bytes) -> bool:
 
 def _is_stop_request(error: RankError) -> bool:
     name = error.type.rpartition(".")[2]
+    if _FAILED_SAVE.search(f"{name}: {error.message}"):
+        # Such an error often names the signal too.
+        return False
     is_control_flow = not error.message and not name.endswith("Error")
     has_stop_message = _STOP_MESSAGE.search(error.message) or _STOP_PHRASE.fullmatch(error.message)
     return is_control_flow or bool(_STOP_TYPE.search(name) or has_stop_message)

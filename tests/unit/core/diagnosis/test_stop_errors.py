@@ -8,6 +8,7 @@ from flodl_tw.core.wire.rank_errors import RankError
 ORDINARY = (
     "KeyboardInterrupt",
     "TimeIsUp",
+    "RuntimeError: saved a checkpoint after SIGTERM",
     "StopTraining: at step 7",
     "TrainingStopped: at step 7",
     "subprocess.CalledProcessError: Command 'train.py' returned non-zero exit status 143.",
@@ -22,6 +23,8 @@ ORDINARY = (
 )
 FAILURES = (
     "MemoryError",
+    "CheckpointFailed",
+    "RuntimeError: could not save after SIGTERM",
     "subprocess.CalledProcessError: Command 'train.py' returned non-zero exit status 137.",
     "OSError: [Errno 28] No space left on device (while handling RuntimeError: Connection closed by peer)",
     "TypeError: cannot pickle 'generator' object (while handling KeyboardInterrupt)",
