@@ -311,7 +311,7 @@ def _is_orphan(pid: str, controller: str) -> bool:
             argv = file.read().split(b"\0")[:-1]
         if argv[-1:] != [os.fsencode(controller)] or os.fsencode(os.path.basename(__file__)) not in argv[-5]:
             return False
-        if _read_pid_namespace(pid) != _read_pid_namespace("self"):
+        if not _is_in_own_pid_namespace(pid):
             # A guardian in a container knows its agent by another PID, so it would always look like an orphan.
             return False
         state, parent = read_proc_stat(pid)[:2]
@@ -320,10 +320,17 @@ def _is_orphan(pid: str, controller: str) -> bool:
         return False
 
 
-def _read_pid_namespace(pid: str) -> str | None:
-    with suppress(OSError):
-        return os.readlink(f"/proc/{pid}/ns/pid")
-    return None
+def _is_in_own_pid_namespace(pid: str) -> bool:
+    try:
+        return os.readlink(f"/proc/{pid}/ns/pid") == os.readlink("/proc/self/ns/pid")
+    except OSError:
+        # Reading the link needs ptrace access, which is denied across user namespaces, as under Apptainer.
+        return _count_pid_namespaces(pid) == _count_pid_namespaces("self")
+
+
+def _count_pid_namespaces(pid: str) -> int:
+    with open(f"/proc/{pid}/status", "rb") as file:
+        return sum(len(line.split()[1:]) for line in file if line.startswith(b"NSpid:"))
 
 
 def terminate_sessions(sessions: Sessions, grace: float) -> None:
