@@ -520,5 +520,5 @@ class JoinWindow:
         if not ledger.spares:
             return text
         # The ledger also lists departing and quarantined hosts as spares.
-        spares = len(ledger.spares) - sum(member in ledger.spares for member in self._find_barred())
+        spares = len(ledger.spares) - len(ledger.spares.keys() & self._find_barred())
         return text + (f"; {format_count(spares, 'spare host')}" if spares else "")
