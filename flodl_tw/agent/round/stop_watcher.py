@@ -63,6 +63,12 @@ class StopWatcher:
         for at, child, rank, error in self._early:
             if now - at < RECENT_SECS:
                 self._report(child, rank, error)
+        noticed = {child for _, child, _, _ in self._early}
+        for child, watched in list(self._ranks.items()):
+            # A rank that is still exiting may have raised so recently that the agent has yet to notice.
+            uncaught = watched.earlier_uncaught
+            if uncaught is not None and child not in noticed and uncaught.pid in (child.session, watched.trainer):
+                self._report(child, watched.number, uncaught.error)
 
     def handle_exit(self, child: Child, code: int, *, is_killed: bool) -> None:
         """Examine a rank that has exited. ``is_killed`` means that the agent or its guardian has killed it."""

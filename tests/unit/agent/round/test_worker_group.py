@@ -202,6 +202,12 @@ class TestFailedSaves(HostTestCase):
     def test_rank_can_fail_before_its_agent_learns_of_the_stop(self):
         self.assertEqual(self.list_failures_before_signal(1), [0])
 
+    def test_exception_just_before_the_stop_counts_while_the_rank_is_still_exiting(self):
+        uncaught = SimpleNamespace(pid=Child.session, error=RankError("OSError", "no space", "a.py:1 in save"))
+        self.patch(self.host._errors, "read_traceback", {1: uncaught}.get)
+        self.host.stop(stopped(SIGTERM), signalled=SIGTERM)
+        self.assertEqual([each.rank for each in self.link.reports if isinstance(each, StopFailed)], [1])
+
     def test_old_failure_is_not_a_failed_save(self):
         self.assertEqual(self.list_failures_before_signal(60), [])
 
