@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, TextIO
 
 from flodl_tw.cli.screen import BOLD, DIM, PHASE_COLORS, RED, YELLOW, StyledLine
+from flodl_tw.core.commands import format_command
 from flodl_tw.core.formatting import (
     PHASE_DESCRIPTIONS,
     collapse_repeats,
@@ -92,7 +93,7 @@ def _describe_closing(state: Fields, *, is_manual: bool, is_idle: bool) -> str:
     return describe_window(remaining, manual=is_manual, quorum=ranks >= min_ranks)
 
 
-def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
+def _summarize_window(address: str, state: Fields) -> Iterator[tuple[str, str]]:
     ranks = state.get_int("joined_ranks")
     min_ranks = state.get_int("min_rank_start")
     quorum = _get_usable_ranks(state) >= min_ranks
@@ -111,7 +112,8 @@ def _summarize_window(state: Fields) -> Iterator[tuple[str, str]]:
         elif cap is not None:
             yield "timeout", describe_hard_cap(format_duration(cap))
         if mode is not None and mode != "auto":
-            request = "requested" if state.get_bool("start_armed") else "not requested yet (flodl-tw start)"
+            command = format_command("start", address)
+            request = "requested" if state.get_bool("start_armed") else f"not requested yet ({command})"
             yield "start", f"{make_printable(mode, 40)}, {request}"
 
 
@@ -172,7 +174,8 @@ def format_state(address: str, state: Fields, failure: str | None = None) -> lis
         format_headline(address, state.get_str("phase"), failure or state.get_optional("blocking_on", state.get_str))
     ]
     if state.values.get("display_status") != "stopping":
-        lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in _summarize_window(state)]
+        rows = _summarize_window(address, state)
+        lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in rows]
     members = state.get_objects("members")
     if members:
         rows = list(map(_format_row, members[:MAX_HOSTS]))
@@ -239,6 +242,8 @@ def format_round_history(body: Mapping[str, object]) -> list[str]:
     ]
     quarantined = {entry.get_str("host") for entry in fields.get_optional("quarantine", fields.get_objects) or ()}
     spares = [(entry.get_str("host"), entry.get_int("ranks")) for entry in fields.get_objects("waiting")]
+    if body.get("phase") in ("done", "failed"):
+        spares = []
     silent = set(fields.get_optional("silent_hosts", fields.get_strs) or ())
     waiting = [(host, ranks) for host, ranks in spares if host not in quarantined and host not in silent]
     left = fields.get_optional("restarts_left", fields.get_int)

@@ -86,7 +86,9 @@ def store_exposure_warnings(options: OptionReader) -> tuple[str, ...]:
     if not options[opt.LOOPBACK_NEEDS_TOKEN] or not options[opt.STORE] or options[opt.STORE_ADMISSION]:
         return ()
     problem = "if hosts join through a local proxy, all of its clients can use the store without the token"
-    return (f"--loopback-needs-token: {problem}; add --store-admission agent",)
+    # Failover rules out --store-admission agent, and its hosts do not use the controller's store.
+    fix = "--store off" if options[opt.RESUME_TIMEOUT] else "--store-admission agent"
+    return (f"--loopback-needs-token: {problem}; add {fix}",)
 
 
 def read_backends(options: OptionReader, rendezvous: str) -> dict[str, tuple[str, ...]]:

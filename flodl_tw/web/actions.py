@@ -42,7 +42,9 @@ def abort_run(run: Run, address: str, body: bytes) -> dict[str, object]:
         raise HttpError(409, f"cannot abort: the run has already ended ({run.phase.value})")
     run.abort(reason, address)
     response: dict[str, object] = {"aborted": True, "joined_hosts": run.ledger.joined_hosts}
-    if disconnected := sum(member not in run.links for member, _ in run.ledger.roster()):
+    # With failover, a host that is away keeps its link.
+    away = set(run.barrier.awaited)
+    if disconnected := sum(member not in run.links or member.host in away for member, _ in run.ledger.roster()):
         response["disconnected_hosts"] = disconnected
     return response
 

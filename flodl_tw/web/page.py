@@ -156,6 +156,8 @@ def _rounds(run: Mapping[str, Any]) -> str:
     ended = [(item["round"], item["lines"], int(item["ended_at_secs"])) for item in run["rounds"]]
     unavailable = {*(entry["host"] for entry in run["quarantine"]), *run.get("silent_hosts", ())}
     waiting = [(item["host"], item["ranks"]) for item in run["waiting"] if item["host"] not in unavailable]
+    if run["phase"] in ("done", "failed"):
+        waiting = []
     lines = describe_rounds(run["round"], run["restarts"], run["restarts_left"], ended, waiting, run["details"])
     return "".join(_tag("p", line) for line in lines)
 

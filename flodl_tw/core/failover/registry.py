@@ -127,13 +127,17 @@ class SessionRegistry:
             "epoch": self.epoch,
             "resumable": round_ and round_.is_resumable,
             "blocker": round_ and self._blocker,
-            "summary": self._summarize(round_),
+            "summary": self._describe_end() if run.state.has_ended else self._summarize(round_),
             "away": away[:MAX_LISTED_HOSTS],
             "away_count": len(away),
             "fenced": [session.state.host for session in fenced[:MAX_LISTED_HOSTS]],
             "fence_secs_left": max((int(session.fence_deadline - now) for session in fenced), default=None),
             "record_error": self.save_error,
         }
+
+    def _describe_end(self) -> str:
+        wait = "; waiting for its disconnected hosts to return or time out" if self.awaited else ""
+        return f"the run has ended{wait}"
 
     def _summarize(self, round_: Round | None) -> str:
         if round_ is None:

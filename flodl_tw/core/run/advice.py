@@ -8,11 +8,12 @@ from flodl_tw.core.run.settings import OnLoss, RunSettings
 
 def advise_late_host(settings: RunSettings, phase: Phase, *, has_nnodes: bool, rearms: bool) -> str:
     """Return the hint for a host that arrives after the join window has closed."""
+    retry = "try again when the next run opens" + ("" if has_nnodes else ", as flodl-tw join --persist does")
     if phase not in (Phase.DONE, Phase.FAILED):
         hint = _advise_admission(settings, has_nnodes=has_nnodes)
-        return f"wait for the next run; {hint}" if rearms else hint
+        return f"{retry}; {hint}" if rearms else hint
     if rearms:
-        return "wait for the next run"
+        return retry
     if settings.is_job:
         return "try again once this job has exited"
     return "restart the controller; with --after-run rearm, it serves one run after another"

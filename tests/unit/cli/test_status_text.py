@@ -13,6 +13,7 @@ from flodl_tw.cli.status_text import (
     escape_json,
     format_headline,
     format_rank_errors,
+    format_round_history,
     format_state,
     format_store,
 )
@@ -67,6 +68,11 @@ def render(**fields: Any) -> list[str]:
 
 
 class StateLinesTests(unittest.TestCase):
+    def test_ended_run_has_no_spare(self) -> None:
+        run = {"round": 0, "restarts": 0, "rounds": [], "waiting": [{"host": "a", "ranks": 1}]}
+        self.assertIn("a is a spare with 1 rank", format_round_history(run | {"phase": "training"}))
+        self.assertEqual(format_round_history(run | {"phase": "failed"}), [])
+
     def test_layout(self) -> None:
         self.assertEqual(
             render(),
@@ -75,7 +81,7 @@ class StateLinesTests(unittest.TestCase):
                 "  joined    9 ranks on 2 hosts; quorum 4 (met)",
                 "  window    open until the operator starts the run",
                 "  timeout   the run fails in 9 min 52 s, at the maximum join timeout, if no world has formed",
-                "  start     manual, not requested yet (flodl-tw start)",
+                "  start     manual, not requested yet (flodl-tw start ctl:29500)",
                 "",
                 "HOST                   RANKS  DEVICES  GPUS                           LIBTORCH           JOINED AFTER",
                 "gpu-a                  0-7    0-7      8 x NVIDIA H100 (80GB, sm_90)  precompiled/cu128  12 s",

@@ -16,6 +16,7 @@ from flodl_tw.core.wire.progress import encode_progress
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.core.wire.resume import Resume
 from flodl_tw.testing.memory import FakeDial
+from flodl_tw.web.actions import abort_run
 from tests.support.in_memory import TOKEN
 from tests.unit.controller.failover.cluster import FENCE, GRACE, LEASE, ClusterTestCase, Host
 from tests.unit.core.run.reporting import sample
@@ -185,6 +186,15 @@ class ShortOutageTests(FaultTestCase):
         self.assert_training([0], a, b)
         report(15, 0)
         self.assertIs(self.current.state.first_restart_cause.kind, FailureKind.HANG)
+
+    def test_abort_of_a_resumed_run_says_that_a_host_is_away(self) -> None:
+        a, _ = self.train()
+        a.is_partitioned = True
+        self.restart_controller()
+        self.advance(3)
+        self.assertEqual(abort_run(self.current, "here", b"")["disconnected_hosts"], 1)
+        summary = self.process.server.controller.sessions.view(self.current)["summary"]
+        self.assertRegex(summary, "^the run has ended; waiting for")
 
     def test_abort_reaches_a_host_that_was_away(self) -> None:
         a, b = self.train()
