@@ -174,8 +174,8 @@ def format_state(address: str, state: Fields, failure: str | None = None) -> lis
         format_headline(address, state.get_str("phase"), failure or state.get_optional("blocking_on", state.get_str))
     ]
     if state.values.get("display_status") != "stopping":
-        rows = _summarize_window(address, state)
-        lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in rows]
+        summary = _summarize_window(address, state)
+        lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in summary]
     members = state.get_objects("members")
     if members:
         rows = list(map(_format_row, members[:MAX_HOSTS]))
