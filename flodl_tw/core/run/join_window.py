@@ -97,6 +97,7 @@ class JoinWindow:
         self._seconds = seconds
         self._first_opened = self._opened = seconds()
         self._initial_settings = settings.window
+        self._initial_rounds = settings.rounds
         self._max_ranks = settings.window.most_ranks
         self._closed = False
         self._awaits_replacements = False
@@ -111,6 +112,15 @@ class JoinWindow:
         """Start the timeouts. ``age`` is the time that the run spent under earlier controllers."""
         self._opened = self._seconds()
         self._first_opened = self._opened - age
+
+    def forget_cancelled_job(self) -> None:
+        """Drop the ``--nnodes`` of a job whose hosts have all left. Call this only while the first world is empty."""
+        torchrun = self.torchrun
+        if torchrun.nodes is None or torchrun.members or any(each.offer.options.nnodes for each in self.ledger.spares):
+            return
+        torchrun.forget_nnodes()
+        self.rounds = self._initial_rounds
+        self._set_goal(replace(self._goal, nodes=None))
 
     def reopen(self, previous_size: int, *, after_failure: bool) -> None:
         """Reopen after a round of ``previous_size`` ranks. Wait for replacement hosts only if some may be missing."""

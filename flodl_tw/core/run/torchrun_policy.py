@@ -104,6 +104,11 @@ class TorchrunPolicy:
             self.nodes = self.nodes or Torchrun(*nnodes, member.size, "")
             self.max_hosts = self.nodes.max_nodes
 
+    def forget_nnodes(self) -> None:
+        self.nodes = None
+        self.max_hosts = None
+        self._quorum_at = None
+
     def check_job(self, offer: Offer, *, is_admitting: bool) -> Refusal | None:
         """Return a refusal if the host belongs to another job, or disagrees about this job's size."""
         if self._settings.required_run_id not in (None, offer.hello.run_id):

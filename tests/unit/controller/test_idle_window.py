@@ -1,7 +1,9 @@
 """The join window of a controller that has been idle before a job's hosts arrive."""
 
 from flodl_tw.core.run.settings import AfterRun
-from flodl_tw.testing import ClockedController
+from flodl_tw.core.wire.extensions import Torchrun
+from flodl_tw.core.wire.negotiation import JoinOptions
+from flodl_tw.testing import ClockedController, make_hello
 from tests.support.in_memory import MANUAL, InMemoryTestCase, window
 
 
@@ -17,6 +19,18 @@ class IdleWindowTests(InMemoryTestCase):
     def join(self, host):
         peer = self.harness.dial()
         peer.join(host=host)
+        self.harness.turn()
+        return peer
+
+    def join_torchrun(self, host, nnodes):
+        peer = self.join(host)
+        peer.send(peer.talk.encode_extension(Torchrun(*nnodes, 1, "job")))
+        self.harness.turn()
+        return peer
+
+    def join_launch(self, host, nnodes):
+        peer = self.harness.dial()
+        peer.send(peer.talk.hello(make_hello(host), JoinOptions(nnodes=nnodes)))
         self.harness.turn()
         return peer
 
@@ -73,3 +87,26 @@ class IdleWindowTests(InMemoryTestCase):
             self.idle(360, after_run, target_ranks=2)
             self.join("a")
             self.assert_state(phase="training", joined_hosts=1)
+
+    def test_cancelled_job_does_not_impose_its_nnodes(self):
+        for join in (self.join_torchrun, self.join_launch):
+            self.idle(0)
+            join("a", (2, 4)).reset()
+            self.wait(60)
+            join("a", (1, 1))
+            self.assert_state(phase="training", joined_hosts=1)
+            self.assertIsNone(self.harness.controller.run.window.rounds.max_ranks)
+
+    def test_cancelled_job_does_not_leave_its_quorum(self):
+        self.idle(0)
+        self.join_launch("a", (2, 2)).reset()
+        self.join("b")
+        self.assert_state(min_rank_start=1, target_ranks=None, window_remaining_secs=300)
+
+    def test_excluded_host_keeps_its_nnodes(self):
+        for join in (self.join_torchrun, self.join_launch):
+            self.idle(0)
+            self.harness.controller.run.exclude("a", "broken", "127.0.0.1")
+            join("a", (2, 2))
+            self.join("b")
+            self.assert_state(min_rank_start=2)
