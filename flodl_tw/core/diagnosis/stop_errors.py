@@ -18,7 +18,9 @@ _STOP_MESSAGE: Final = re.compile(
     r"(^|[ (]|Signals\.)(SIGTERM|SIGINT|KeyboardInterrupt|[Ss]ignal:? (2|15)|exit status (130|143))\b"
 )
 _STOP_PHRASE: Final = re.compile(r"(\w+ ){0,3}(terminated|interrupted|preempted)( by .*|\W*)", re.IGNORECASE)
-_FAILED_SAVE: Final = re.compile(r"(not|failed to|unable to) save|(save|saving|checkpoint) ?failed", re.IGNORECASE)
+_FAILED_SAVE: Final = re.compile(
+    r"(not|failed to|unable to) (save|write)|(save|saving|checkpoint) ?failed", re.IGNORECASE
+)
 _CRASHED_WORKER: Final = re.compile(r"killed by signal: (Killed|Segmentation)")
 _PIPE_ERRORS: Final = (
     "EOFError",

@@ -24,6 +24,7 @@ ORDINARY = (
 FAILURES = (
     "MemoryError",
     "CheckpointFailed",
+    "RuntimeError: failed to write the checkpoint after SIGTERM",
     "RuntimeError: could not save after SIGTERM",
     "subprocess.CalledProcessError: Command 'train.py' returned non-zero exit status 137.",
     "OSError: [Errno 28] No space left on device (while handling RuntimeError: Connection closed by peer)",
