@@ -69,7 +69,7 @@ TRANSIENT = {
         "_holds": "delays on this controller's clock",
     },
     JoinWindow: {
-        "barrier rounds _seconds _layout _coordinator_secs is_job _advise_late_host": WIRING,
+        "barrier rounds _initial_rounds _seconds _layout _coordinator_secs is_job _advise_late_host": WIRING,
         "ledger torchrun departing": "rebuilt from the stored members",
         "settings _goal _initial_settings _max_ranks _closed _awaits_replacements _surplus _counted_moves": "derived",
         "_first_opened _opened _last_join_at": "times on this controller's clock",
