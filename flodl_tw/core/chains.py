@@ -22,7 +22,7 @@ _CALLBACK: Final = re.compile("callback|hook|handler|listener")
 
 
 class _Weight(IntEnum):
-    """How much a name tells the reader. A callback tells most, because no source line leads to it."""
+    """The priority of a name in a shortened chain. Callbacks rank highest, because no source line names them."""
 
     PRIVATE = 0
     SAME_FILE = 1

@@ -12,7 +12,7 @@ PROXY_ENDPOINT: Final = "PROXY_HOST:PROXY_PORT"
 
 @dataclass(frozen=True, slots=True)
 class HostRequirements:
-    """What a controller requires of a host. Each string is a value, a placeholder in capitals, or empty if unused.
+    """The options that a host needs to join. Each string is a value, a placeholder in capitals, or empty if unused.
 
     A model signature, an NCCL version and a run ID are absent, because a host that omits them is admitted.
     """

@@ -21,7 +21,7 @@ Constraints
     leaves, so one misconfigured host cannot keep the others out for the rest of the run.
 
 Two numberings of ranks
-    A host is told its ``accepted_ranks`` on admission, and reports exits by those numbers. Its final ranks follow from
+    A host receives its ``accepted_ranks`` on admission, and reports exits by those numbers. Its final ranks follow from
     its position in the ledger, and can differ. ``RestartPolicy.create_round`` sorts the ledger in several steps, each
     of which overrides the earlier ones; ``--node-rank`` comes last. A method that can change a member's ranks must
     increment ``Ledger.moves``, or ``state.json`` keeps showing the old ones.

@@ -1,4 +1,4 @@
-"""What the controller knows about the ranks during a pause."""
+"""A snapshot of the ranks' samples and locations during a pause."""
 
 from __future__ import annotations
 
