@@ -34,6 +34,10 @@ PROCESS_FINDERS = (
 )
 
 
+def _format_line(fields: "list[str]", max_chars: int = 300) -> str:
+    return "\t".join(" ".join(field[-max_chars:].split()) for field in fields) + "\n"
+
+
 class Probe:
     def __init__(self, address: str, rank: str, *, is_worker: bool = False) -> None:
         import _signal  # type: ignore[import-not-found]
@@ -105,9 +109,11 @@ class Probe:
         except OSError:
             return None
 
-    def _send(self, fields: "list[str]", max_chars: int = 300) -> None:
-        line = "\t".join(" ".join(field[-max_chars:].split()) for field in fields) + "\n"
-        self._call_socket("sendall", line.encode("utf-8", "replace"), self._sockets.MSG_NOSIGNAL)
+    def _send(self, fields: "list[str]") -> None:
+        self._write(_format_line(fields))
+
+    def _write(self, text: str) -> None:
+        self._call_socket("sendall", text.encode("utf-8", "replace"), self._sockets.MSG_NOSIGNAL)
 
     def _serve(self) -> None:
         reserve = flodl_reserve.AllocationReserve()
@@ -149,13 +155,17 @@ class Probe:
         """Send what the main thread is waiting for and handling. Return the reply that has its stack."""
         snapshot = flodl_snapshot.take_snapshot()
         stack = snapshot.get_stack(self._main_thread)
-        self._send(["awaited", *self._find_awaited(snapshot)])
-        self._send(["handled", *self._read_handled()], flodl_threads.MAX_MESSAGE_CHARS)
-        self._send(["group", *self._find_group(stack)])
+        lines = [
+            _format_line(["awaited", *self._find_awaited(snapshot)]),
+            _format_line(["handled", *self._read_handled()], flodl_threads.MAX_MESSAGE_CHARS),
+            _format_line(["group", *self._find_group(stack)]),
+        ]
         for other in flodl_threads.find_active_threads(snapshot, (self._main_thread, self._get_thread())):
-            self._send(["thread", *flodl_threads.keep_ends(flodl_threads.format_frames(other))])
+            lines.append(_format_line(["thread", *flodl_threads.keep_ends(flodl_threads.format_frames(other))]))
         if flodl_threads.is_exiting():
-            self._send(["exiting"])
+            lines.append(_format_line(["exiting"]))
+        # Each write releases the GIL several times. Beside busy threads, a write per line would make the reply late.
+        self._write("".join(lines))
         fields = flodl_threads.format_frames(stack)
         if self._is_worker and "_worker_loop" in fields:
             # A forked worker's outer frames are copies of its parent's.

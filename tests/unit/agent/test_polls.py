@@ -1,4 +1,4 @@
-"""How much the probe reads to answer a routine poll."""
+"""How much the probe reads and writes to answer a request."""
 
 import sys
 import threading
@@ -130,3 +130,19 @@ class PollTests(TestCase):
         self.assertEqual(self.poll(), ("error", 0))
         self.groups.return_value = [], False
         self.assertEqual(self.poll(), ("error", 0))
+
+
+@skipIf(flodl_snapshot.IS_FREE_THREADED, "needs a Python with a GIL")
+class StackRequestTests(TestCase):
+    def test_details_of_all_threads_take_one_write(self):
+        probe = UnconnectedProbe()
+        probe._get_thread = threading.get_ident
+        probe._is_worker = False
+        probe._write = Mock()
+        stack = flodl_snapshot.take_snapshot().get_stack(threading.get_ident())
+        with patch.object(flodl_threads, "find_active_threads", return_value=[stack] * 3):
+            self.assertEqual(probe._report_stack()[0], "stack")
+        self.assertEqual(probe.sent, [])
+        probe._write.assert_called_once()
+        kinds = [line.partition("\t")[0] for line in probe._write.call_args.args[0].splitlines()]
+        self.assertEqual(kinds, ["awaited", "handled", "group", "thread", "thread", "thread"])
