@@ -16,16 +16,19 @@ MAX_MESSAGE_CHARS: Final = 90
 """The limit for the child's message, which leaves room in the remark for its source line."""
 _CHILD_HEADER: Final = re.compile(r"Process \S.{0,200}:$")
 """The header that multiprocessing prints before the traceback of a failed child process."""
+_PIPE_ERROR: Final = re.compile(
+    r"\b(EOFError|BrokenPipeError|ConnectionResetError|_?queue\.Empty)\b|pickle data was truncated"
+)
+"""A truncated file causes these errors too. With a ``Symptom``, they would no longer count as the script's own."""
 _PRINTED_EOF: Final = re.compile(rb"^(\[rank[0-9]+\]: )?EOFError\s", re.MULTILINE)
 """An EOFError in stderr. It has no message, so a RankError omits it if the program raised another error from it."""
 
 
 def explain_broken_pipe(error: RankError, stderr: bytes, recent_bytes: int) -> RankError:
     """If a rank has lost a pipe, add the exception that another process printed in the last ``recent_bytes``."""
-    symptoms = classify(error)
-    has_pipe_error = Symptom.PIPE in symptoms
+    has_pipe_error = _is_pipe_error(error)
     has_printed_eof = _PRINTED_EOF.search(stderr, len(stderr) - recent_bytes)
-    if not (has_pipe_error or has_printed_eof) or Symptom.LOST_PEER in symptoms:
+    if not (has_pipe_error or has_printed_eof) or Symptom.LOST_PEER in classify(error):
         return error
     printed = [(title, each) for title, each in list_recent_errors(stderr, recent_bytes) if _may_be_cause(each, error)]
     for title, each in printed:
@@ -37,10 +40,14 @@ def explain_broken_pipe(error: RankError, stderr: bytes, recent_bytes: int) -> R
     return error
 
 
+def _is_pipe_error(error: RankError) -> bool:
+    return bool(_PIPE_ERROR.search(f"{error.type}: {error.message}"))
+
+
 def _may_be_cause(printed: RankError, error: RankError) -> bool:
     """Return False for the rank's own error, and for those that follow from another process's failure."""
     is_own = (printed.type, printed.line) == (error.type, error.line)
-    is_consequence = not classify(printed).isdisjoint((Symptom.PIPE, Symptom.LOST_PEER))
+    is_consequence = _is_pipe_error(printed) or Symptom.LOST_PEER in classify(printed)
     return not (is_own or is_consequence or printed.type == "KeyboardInterrupt")
 
 

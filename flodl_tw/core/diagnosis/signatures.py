@@ -47,8 +47,6 @@ class Symptom(Enum):
     """torch.distributed.checkpoint raises on every rank if one of them fails."""
     SUBPROCESS = auto()
     """A process that the rank started has failed, and may have printed why."""
-    PIPE = auto()
-    """A pipe or a queue failed, as it does if the process at its other end has died."""
     LOGGED = auto()
     """The rank printed the exception, and may have survived it."""
     EXITED = auto()
@@ -110,8 +108,6 @@ SIGNATURES: Final = (
     Signature(Symptom.OUT_OF_MEMORY, r"CUDA( error:|\]:)? out of memory"),
     Signature(Symptom.INVALID_DEVICE, r"invalid device ordinal|Duplicate GPU detected|ranks .*the same GPU"),
     Signature(Symptom.SUBPROCESS, r"^[\w.]*(CalledProcessError|BrokenProcessPool|ProcessExitedException): "),
-    Signature(Symptom.PIPE, r"\b(EOFError|BrokenPipeError|ConnectionResetError|_?queue\.Empty)\b"),
-    Signature(Symptom.PIPE, r"pickle data was truncated"),
     # These types are part of the wire protocol.
     Signature(Symptom.CHECKPOINT, rf"^{CHECKPOINT_ERROR}"),
     Signature(Symptom.LOGGED, rf"^{LOGGED}"),

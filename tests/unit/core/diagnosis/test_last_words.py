@@ -2,7 +2,9 @@
 
 from unittest import TestCase
 
+from flodl_tw.core.diagnosis.attribution import describe_error
 from flodl_tw.core.diagnosis.child_errors import explain_broken_pipe
+from flodl_tw.core.diagnosis.host_faults import is_script_error
 from flodl_tw.core.diagnosis.recent_output import MAX_SECONDS, RecentOutput
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
 from flodl_tw.core.wire.rank_errors import RankError
@@ -103,6 +105,10 @@ class ChildErrorTests(TestCase):
             self.assertEqual(explain(stderr), self.REMARK)
         for kind in ("BrokenPipeError", "ConnectionResetError", "_queue.Empty", "handled EOFError"):
             self.assertEqual(explain(self.CHILD, RankError(kind, "", "")), self.REMARK)
+
+    def test_pipe_error_is_still_the_scripts_own(self):
+        for error in (EOF, RankError("UnpicklingError", "pickle data was truncated", EOF.line)):
+            self.assertTrue(is_script_error(describe_error("a", 0, error)))
 
     def test_pipe_error_may_be_wrapped(self):
         stderr = self.CHILD + format_traceback("EOFError")
