@@ -16,7 +16,7 @@ from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, FailureKind, Ru
 from flodl_tw.core.diagnosis.root_cause import is_consequence
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.membership.ledger import Member
-from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, RankError
+from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, NO_EXCEPTION, RankError
 
 CHECKPOINT_RANKS: Final = re.compile(rf"{CHECKPOINT_ERROR} on ranks? ([0-9]{{1,9}})(?:-([0-9]{{1,9}}))?")
 """The type that an agent reports for a failed checkpoint, if the failed ranks are known and consecutive."""
@@ -65,11 +65,19 @@ def _format_peer_place(peer: RankError, error: RankError) -> str:
     return ", ".join(parts)
 
 
-def _get_signature(error: RankError) -> tuple[str, ...]:
-    """Identify an error without the directories, numbers and hints that can differ between ranks."""
-    location = _identify_frame(error.line)
-    words = islice(re.finditer(r"[^\W\d]+", error.message), 3)
-    return error.type.rpartition(".")[2], location, *(word[0] for word in words)
+def _list_signatures(error: RankError) -> list[tuple[str, ...]]:
+    """Identify an error without the directories, numbers and remarks that can differ between ranks.
+
+    Two errors are the same if they have a signature in common.
+    """
+    message = error.message.partition("(")[0] if error.message.endswith(")") else error.message
+    words = [word[0] for word in islice(re.finditer(r"[^\W\d]+", message), 3)]
+    signatures = [(error.type.rpartition(".")[2], _identify_frame(error.line), *words)]
+    is_bare_exit = error.type == NO_EXCEPTION or (error.type == "SystemExit" and not words)
+    if is_bare_exit and error.line:
+        # All ranks can exit at one place, although only rank 0 logs the reason.
+        signatures.append(("", *map(_identify_frame, error.frames)))
+    return signatures
 
 
 class ErrorAttribution:
@@ -87,9 +95,9 @@ class ErrorAttribution:
             self._first_rank_by_line.setdefault(error.line, rank)
         if len(self._first_by_frames) <= MAX_PEER_LINES or self._first_rank_by_line.get(error.line) == rank:
             self._first_by_frames.setdefault(error.frames, (rank, error))
-        signature = _get_signature(error)
-        self._counts[signature] += 1
-        self._hosts[signature].add(host)
+        for signature in _list_signatures(error):
+            self._counts[signature] += 1
+            self._hosts[signature].add(host)
 
     @cached_property
     def _member_by_rank(self) -> dict[int, Member]:
@@ -109,12 +117,12 @@ class ErrorAttribution:
         return failure if revised == failure else revised
 
     def _attribute_shared(self, failure: RunFailure, error: RankError) -> RunFailure:
-        signature = _get_signature(error)
+        signatures = _list_signatures(error)
         notes = tuple(note for note in failure.notes if note != SHARED_NOTE)
-        if self._counts[signature] == self._world_size > 1:
+        if max(self._counts[each] for each in signatures) == self._world_size > 1:
             detail = f"all {self._world_size} ranks failed with the same error"
             return replace(failure, detail=detail, notes=notes, is_certain=False)
-        if len(self._hosts[signature]) > 1 and failure.is_certain:
+        if any(len(self._hosts[each]) > 1 for each in signatures) and failure.is_certain:
             return replace(failure, notes=(SHARED_NOTE, *notes), is_certain=False)
         return failure
 
