@@ -3,6 +3,8 @@
 It runs in the rank's interpreter (Python 3.6 or newer), where flodl-tw may not be installed. It imports only modules
 that are built in or already loaded, so it never imports torch or hides a module of the program's. A thread answers the
 agent's one-byte requests with lines of tab-separated fields. Forked DataLoader workers run a probe too, for stacks.
+
+The tests are in ``tests/unit/agent/test_polls.py``, and ``tests/loopback/agent/test_hangs.py`` runs it in real ranks.
 """
 
 import os
