@@ -113,9 +113,12 @@ def _run_for_launcher(
     with without_openssl_or_gc():
         from flodl_tw.agent.runner import AgentRunner
         from flodl_tw.agent.workers.spawn import SIGNALS
+        from flodl_tw.ssh.handover import HandoverFactory, format_address, wait_for_previous_agent
         from flodl_tw.util.timers import create_loop
 
         reactor = prepare_reactor()
+    address = format_address(settings.controller, settings.node_rank or 0)
+    wait_for_previous_agent(address, console.show)
     agents = AgentRunner(reactor, environ, settings.stop_grace, console)
     agent = agents.add(settings, choice, link)
     agents.show_log("critical")
@@ -125,6 +128,7 @@ def _run_for_launcher(
         agents.handle_signal(number)
 
     async def run() -> int:
+        HandoverFactory(lambda: agent.workers, partial(handle_signal, signal.SIGTERM)).listen(reactor, address)
         create_loop(reactor, link.check_silence, agent, agents.sink).start(1)
         if link.sends_keepalives:
             create_loop(reactor, send_keepalive, agents.sink).start(HOST_KEEPALIVE_SECS)

@@ -40,6 +40,7 @@ _RTT_OFFSET: Final = 8 + 15 * 4
 _TCP_STATUS: Final = struct.Struct("@2x3B3x36xI4x2I")
 """tcpi_retransmits, tcpi_probes and tcpi_backoff, then the ms since the last data sent, data received and ACK."""
 _MAX_KEEPALIVE_PROBES: Final = 127
+_CREDENTIALS: Final = struct.Struct("iII")
 _PEEK_FLAGS: Final = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)
 
 
@@ -158,6 +159,12 @@ def has_local_peer(sock: socket.socket) -> bool:
         return True
     peer = sock.getpeername()[0]
     return bool(peer == sock.getsockname()[0]) or classify(peer).loopback
+
+
+def get_peer_credentials(sock: socket.socket) -> tuple[int, int]:
+    """Return the PID and the user ID of a Unix socket's peer. The PID is 0 if it is outside this PID namespace."""
+    pid, uid, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    return pid, uid
 
 
 def limit_local_buffers(source: socket.socket, target: socket.socket) -> None:

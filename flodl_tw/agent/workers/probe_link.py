@@ -8,8 +8,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
-import struct
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -46,12 +44,12 @@ from flodl_tw.core.wire.progress import (
     UNKNOWN,
     WAITING,
 )
+from flodl_tw.net.sockets import get_peer_credentials
 from flodl_tw.util.one_shot import OneShot
 
 Frames = tuple[StackFrame, ...]
 MAX_LABEL_CHARS: Final = 100
 MAX_SUMMARY_CHARS: Final = 160
-_CREDENTIALS: Final = struct.Struct("iII")
 _DUMP_LINE: Final = re.compile(r'  File "(?P<file>.*)", line (?P<line>\d+) in (?P<function>.*)')
 
 
@@ -165,14 +163,11 @@ class ProbeLink(LineOnlyReceiver):
 
     def connectionMade(self) -> None:
         try:
-            credentials = self.transport.getHandle().getsockopt(
-                socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size
-            )
+            self.pid, uid = get_peer_credentials(self.transport.getHandle())
         except (OSError, AttributeError):
             self.transport.loseConnection()
             return
-        self.pid, uid, _ = _CREDENTIALS.unpack(credentials)
-        # An abstract socket has no file permissions. The PID is 0 if the peer is outside this PID namespace.
+        # An abstract socket has no file permissions.
         # A sandbox may return the caller's own credentials, which say nothing about the peer.
         if uid != os.geteuid() or self.pid <= 0 or self.pid == os.getpid():
             self.transport.loseConnection()

@@ -34,6 +34,19 @@ class OutageTests(SshTestCase):
         self.assert_survives_outage(self.start_training("--max-restarts=1"))
 
     @slow
+    def test_host_that_returns_kills_its_paused_rank_before_it_joins(self):
+        launcher = self.start_training("--nnodes=1:2", "--max-restarts=3")
+        ranks = {pid for pid, argv in self.lab.list_processes().items() if argv[1:] == ["-u", "rank.py"]}
+        self.lab.begin_outage("birch")
+        launcher.wait_for("birch: it was unreachable; disconnecting", timeout=40)
+        # Let one of the agent's retransmissions get lost, so that the next is over 15 s away.
+        time.sleep(9)
+        self.lab.end_outage("birch")
+        wait_until(lambda: len(self.find_events("start", host="birch")) == 2, "birch's new rank")
+        self.assertEqual(ranks & self.lab.list_processes().keys(), set())
+        self.assert_completes(launcher, *BOTH)
+
+    @slow
     def test_host_is_not_lost_if_its_keepalive_process_is_killed(self):
         launcher = self.start_training()
         processes = self.lab.list_processes().items()

@@ -1,0 +1,105 @@
+"""Frees a host's GPUs from the paused ranks of its previous agent, before the next agent joins.
+
+When an outage ends, the launcher logs in again at once. The previous agent learns that it has been removed only at its
+next TCP retransmission, up to two minutes later. Each agent therefore listens on an abstract Unix socket. When its
+successor connects, an agent with paused ranks sends ``BUSY``, stops, and closes the connection once they have exited.
+Any other agent closes it at once, because its ranks may be saving.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from twisted.internet.defer import maybeDeferred
+from twisted.internet.error import CannotListenError
+from twisted.internet.interfaces import IReactorUNIX
+from twisted.internet.protocol import Factory, Protocol
+
+from flodl_tw.net.sockets import get_peer_credentials
+from flodl_tw.util.reactor import IReactor
+
+if TYPE_CHECKING:
+    from flodl_tw.agent.round.worker_group import WorkerGroup
+
+BUSY: Final = b"b"
+REPLY_SECS: Final = 5.0
+"""An agent that does not reply is frozen, and its guardian has killed the ranks."""
+
+
+def format_address(controller: tuple[str, int], index: int) -> str:
+    """Return the address for a line of the hostfile. Several lines can name one machine."""
+    host, port = controller
+    return f"\0flodl-tw-agent-{os.geteuid()}-{zlib.crc32(host.encode()):08x}-{port}-{index}"
+
+
+def wait_for_previous_agent(address: str, log: Callable[[str], None]) -> None:
+    """Block until the previous agent, if there is one, has no paused ranks."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as sock:
+        sock.settimeout(REPLY_SECS)
+        sock.connect(address)
+        if _has_own_peer(sock) and sock.recv(1) == BUSY:
+            log("waiting for its previous agent to kill the ranks that were paused during the outage")
+            sock.settimeout(None)
+            sock.recv(1)
+
+
+def _has_own_peer(sock: socket.socket) -> bool:
+    """Return whether the peer belongs to this user. An abstract socket has no file permissions."""
+    try:
+        _, uid = get_peer_credentials(sock)
+    except OSError:
+        return False
+    return uid == os.geteuid()
+
+
+@dataclass(eq=False)
+class HandoverFactory(Factory):
+    """Waits for one successor. ``stop`` must stop the agent, which kills paused ranks."""
+
+    get_workers: Callable[[], WorkerGroup | None]
+    stop: Callable[[], None]
+    noisy = False
+
+    def listen(self, reactor: IReactor, address: str) -> None:
+        # A frozen agent keeps the address, and the job can run without a handover.
+        with suppress(CannotListenError):
+            self._port = cast(IReactorUNIX, reactor).listenUNIX(address, self, 1, 0o600, False)
+
+    def buildProtocol(self, address: object) -> Protocol:
+        return _SuccessorLink(self._hand_over)
+
+    def _hand_over(self, transport: Any) -> None:
+        # The successor needs the address as soon as the connection closes.
+        maybeDeferred(self._port.stopListening).addCallback(lambda _: self._release_ranks(transport))
+
+    def _release_ranks(self, transport: Any) -> None:
+        workers = self.get_workers()
+        if workers is None or not workers.children.is_paused:
+            transport.loseConnection()
+            return
+
+        def close(result: object) -> object:
+            transport.loseConnection()
+            return result
+
+        transport.write(BUSY)
+        workers.done.addBoth(close)
+        self.stop()
+
+
+class _SuccessorLink(Protocol):
+    def __init__(self, hand_over: Callable[[Any], None]) -> None:
+        self._hand_over = hand_over
+
+    def connectionMade(self) -> None:
+        transport: Any = self.transport
+        if _has_own_peer(transport.getHandle()):
+            self._hand_over(transport)
+        else:
+            transport.loseConnection()

@@ -1,0 +1,69 @@
+"""An agent's successor waits for the paused ranks, and for no others."""
+
+import secrets
+import socket
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
+
+from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThread
+from twisted.trial.unittest import TestCase
+
+from flodl_tw.ssh import handover
+from flodl_tw.ssh.handover import HandoverFactory, format_address, wait_for_previous_agent
+
+
+class HandoverTests(TestCase):
+    def setUp(self):
+        from twisted.internet import reactor
+
+        self.reactor = reactor
+        self.address = format_address((secrets.token_hex(), 29500), 0)
+        self.stop = Mock()
+        self.has_logged = Deferred()
+        self.patch(handover, "REPLY_SECS", 60)
+
+    def listen(self, workers):
+        HandoverFactory(lambda: workers, self.stop).listen(self.reactor, self.address)
+
+    def start_successor(self):
+        def log(line):
+            self.reactor.callFromThread(self.has_logged.callback, line)
+
+        return deferToThread(wait_for_previous_agent, self.address, log)
+
+    def assert_address_is_free(self):
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.bind(self.address)
+
+    async def test_successor_waits_until_paused_ranks_have_exited(self):
+        workers = SimpleNamespace(children=Mock(is_paused=True), done=Deferred())
+        self.listen(workers)
+        waiting = self.start_successor()
+        await self.has_logged
+        self.stop.assert_called_once()
+        self.assertNoResult(waiting)
+        workers.done.callback(None)
+        await waiting
+        self.assert_address_is_free()
+
+    async def test_agent_whose_ranks_may_be_saving_is_left_alone(self):
+        for workers in (None, SimpleNamespace(children=Mock(is_paused=False))):
+            self.listen(workers)
+            await self.start_successor()
+            self.stop.assert_not_called()
+            self.assertNoResult(self.has_logged)
+            self.assert_address_is_free()
+
+    def test_frozen_agent_does_not_keep_its_successor_out(self):
+        log = Mock()
+        with socket.socket(socket.AF_UNIX) as frozen, patch.object(handover, "REPLY_SECS", 0.01):
+            frozen.bind(self.address)
+            frozen.listen()
+            wait_for_previous_agent(self.address, log)
+            self.listen(None)
+        log.assert_not_called()
+
+    def test_each_line_of_the_hostfile_and_each_controller_has_its_own_address(self):
+        places = ((("a", 1), 0), (("a", 1), 1), (("a", 2), 0), (("b", 1), 0))
+        self.assertEqual(len({format_address(*place) for place in places}), 4)
