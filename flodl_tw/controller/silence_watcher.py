@@ -51,7 +51,8 @@ class SilenceWatcher:
             event = events.HostSilent(member.host, round(now - since), is_idle)
             if member in run.window.unreachable:
                 event.wait_secs = run.settings.outage_secs
-                event.early_secs = run.settings.rounds.early_loss_secs if run.rounds.restarts_left else 0
+                may_end_early = run.rounds.restarts_left and not run.outages.is_isolated()
+                event.early_secs = run.settings.rounds.early_loss_secs if may_end_early else 0
             self._publish(event)
 
     def _publish(self, event: events.RunEvent) -> None:

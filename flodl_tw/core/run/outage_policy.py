@@ -120,7 +120,7 @@ class OutagePolicy:
         """Return the unreachable hosts to give up on. Call this regularly while there are any."""
         now = self.seconds()
         round_ = self._round
-        if self._is_isolated():
+        if self.is_isolated():
             self._isolated_at = now
         settings = self.window.rounds
         # The remaining facts take a pass over the world, and no limit is shorter than this one.
@@ -163,7 +163,8 @@ class OutagePolicy:
         secs = math.ceil(max(deadlines.values()) - now)
         return RanksMayRemain(tuple(hosts[:MAX_LISTED_HOSTS]), len(hosts), secs, self.can_replace_hosts)
 
-    def _is_isolated(self) -> bool:
+    def is_isolated(self) -> bool:
+        """Return whether the controller itself may be cut off, so that it gives up on no host early."""
         reached = list(islice(filter(self._is_reached, self.window.ledger.world()), 2))
         if len(reached) == 2:
             return False

@@ -200,6 +200,10 @@ class AnnouncementTests(OutageTestCase):
         self.start(restarts=1).cut("b").wait(10)
         self.line("b has not responded", "up to 1 min", f"or {EARLY_SECS} s if the job can restart without it")
 
+    def test_early_limit_is_not_promised_while_the_controller_may_be_cut_off(self):
+        self.start(restarts=1).cut("ab").wait(10)
+        self.assertNotIn("can restart", self.line("b has not responded", "up to 1 min"))
+
     def test_nobody_is_said_to_wait_for_a_spare(self):
         self.start(spares="s", restarts=1).cut("s", is_control_only=True).wait(10)
         self.assertNotIn("waiting", self.line("s has not responded"))
