@@ -16,7 +16,7 @@ from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, FailureKind, Ru
 from flodl_tw.core.diagnosis.root_cause import is_consequence
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.membership.ledger import Member
-from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, NO_EXCEPTION, RankError
+from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, NO_EXCEPTION, RankError, remove_remarks
 
 CHECKPOINT_RANKS: Final = re.compile(rf"{CHECKPOINT_ERROR} on ranks? ([0-9]{{1,9}})(?:-([0-9]{{1,9}}))?")
 """The type that an agent reports for a failed checkpoint, if the failed ranks are known and consecutive."""
@@ -70,7 +70,7 @@ def _list_signatures(error: RankError) -> list[tuple[str, ...]]:
 
     Two errors are the same if they have a signature in common.
     """
-    message = error.message.partition("(")[0] if error.message.endswith(")") else error.message
+    message = remove_remarks(error.message)
     words = [word[0] for word in islice(re.finditer(r"[^\W\d]+", message), 3)]
     signatures = [(error.type.rpartition(".")[2], _identify_frame(error.line), *words)]
     is_bare_exit = error.type == NO_EXCEPTION or (error.type == "SystemExit" and not words)

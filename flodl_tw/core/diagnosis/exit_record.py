@@ -8,7 +8,7 @@ from typing import Final
 
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr import read_traceback_file
-from flodl_tw.core.wire.rank_errors import HANDLED, RankError, sanitize_field
+from flodl_tw.core.wire.rank_errors import HANDLED, RankError, remove_remarks, sanitize_field
 
 _HEADER: Final = re.compile(rb"([0-9]{1,9}) ([0-9]{1,3})(?=\n)")
 
@@ -46,9 +46,10 @@ class ExitRecord:
         if has_traceback and (error is None or Symptom.SUBPROCESS in classify(error)):
             return printed
         if error is not None:
-            if printed is not None and _is_plain_message(printed) and not self.message:
+            words = "" if printed is None or self.message else _find_last_words(printed)
+            if words and error.message not in words:
                 # The exception may be a harmless one, and the program's last words the real reason.
-                error = error.with_remark("" if error.message in printed.message else f"followed by: {printed.message}")
+                error = error.with_remark(f"followed by: {words}")
             is_implied = code == 1 or self.handled is None
             return error if is_implied else replace(error, type=sanitize_field("type", HANDLED + error.type))
         if " in <module>" in self.call.line and not re.search(r"exit\([0-9]+\)", self.call.line):
@@ -59,6 +60,12 @@ class ExitRecord:
         if Symptom.NO_EXCEPTION in classify(printed):
             return replace(printed, line=self.call.line, path=self.call.path)
         return printed
+
+
+def _find_last_words(printed: RankError) -> str:
+    """Return a plain message, without its remarks if they have a symptom, or else an empty string."""
+    candidates = (printed, replace(printed, message=remove_remarks(printed.message)))
+    return next((each.message for each in candidates if _is_plain_message(each)), "")
 
 
 def _is_plain_message(error: RankError) -> bool:

@@ -70,6 +70,11 @@ def add_remarks(message: str, *remarks: str) -> str:
     return (sanitize_field("message", message, MAX_FIELD_CHARS["message"] - len(suffix)) + suffix).lstrip()
 
 
+def remove_remarks(message: str) -> str:
+    """Return a message without its remarks. If it has any, this also cuts it at a parenthesis of its own."""
+    return message.partition("(")[0].rstrip() if message.endswith(")") else message
+
+
 def sanitize_field(name: str, text: str, max_chars: int | None = None) -> str:
     """Collapse text to one printable line without secrets, shortened to ``max_chars`` or the field's limit."""
     text = redact_secrets(strip_escapes(text))

@@ -66,6 +66,10 @@ class ExitRecordTests(TestCase):
         text = f"7 5\n{format_traceback('    sys.exit(5)', '<module>')}SystemExit: 5\n\0"
         self.assertEqual(read_exit_file(text.encode()).explain(None, 5).line, "a.py:1 in <module>: sys.exit(5)")
 
+    def test_warning_with_a_symptom_does_not_hide_the_last_words(self):
+        printed = RankError(NO_EXCEPTION, "no dataset (followed by a warning: upload timed out)", "")
+        self.assertEqual(explain(1, "ImportError: apex", printed).message, "apex (followed by: no dataset)")
+
     def test_last_words_follow_a_handled_exception_unless_they_repeat_it(self):
         self.assertEqual(explain(1, "ImportError: apex", LAST).message, "apex (followed by: closed)")
         self.assertEqual(explain(1, "OSError: closed", LAST).message, "closed")
