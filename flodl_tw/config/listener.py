@@ -32,7 +32,8 @@ def read_allowed_hosts(options: OptionReader) -> tuple[str, ...]:
     names = options.get_all(shared.ALLOWED_HOST)
     for name in names:
         if not _HOST_NAME.fullmatch(name):
-            raise SettingError("--allowed-host", repr(name), "not a host name", "omit the scheme and port")
+            fix = "repeat the option for each host, and omit schemes, ports and wildcards"
+            raise SettingError("--allowed-host", repr(name), "not a host name", fix)
     return names
 
 

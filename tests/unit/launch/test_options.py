@@ -84,7 +84,7 @@ class OptionTests(unittest.TestCase):
             self.assertEqual((settings.allowed_hosts, settings.own_names), (names, ("head",)))
             self.assertEqual(build_run_settings(self.options, 1).allowed_hosts, names)
         self.read("--allowed-host https://a")
-        with self.assertRaisesRegex(SettingError, "^--allowed-host 'https://a'.*omit the scheme"):
+        with self.assertRaisesRegex(SettingError, "^--allowed-host 'https://a'.*omit schemes"):
             build_run_settings(self.options, 1)
 
     def test_srun_describes_the_whole_job(self) -> None:
