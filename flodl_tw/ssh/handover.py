@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 BUSY: Final = b"b"
 REPLY_SECS: Final = 5.0
 """An agent that does not reply is frozen, and its guardian has killed the ranks."""
+EXIT_SECS: Final = 120.0
+"""A rank can take long to free its GPU, but an agent that freezes after its reply must not keep the host out."""
 
 
 def format_address(controller: tuple[str, int], index: int) -> str:
@@ -45,7 +47,7 @@ def wait_for_previous_agent(address: str, log: Callable[[str], None]) -> None:
         sock.connect(address)
         if _has_own_peer(sock) and sock.recv(1) == BUSY:
             log("waiting for its previous agent to kill the ranks that were paused during the outage")
-            sock.settimeout(None)
+            sock.settimeout(EXIT_SECS)
             sock.recv(1)
 
 
