@@ -59,12 +59,22 @@ def explain_exit(
         error = RankError("killed externally", describe_kill(), "")
         return error, f"was {error.text}"
     has_crashed = any(code in (-number, 128 + number) for number in (SIGSEGV, SIGABRT, SIGFPE, SIGILL))
-    has_chosen_exit = code > 0 and not has_crashed
-    printed = parse_stderr_tail(stderr, has_crashed=has_crashed, recent_bytes=recent_bytes if has_chosen_exit else 0)
+    plain = _apply_record(parse_stderr_tail(stderr, has_crashed=has_crashed), record, code, has_crashed=has_crashed)
+    if code <= 0 or has_crashed or not recent_bytes:
+        return plain, ""
+    quoted = _apply_record(parse_stderr_tail(stderr, recent_bytes=recent_bytes), record, code, has_crashed=False)
+    if quoted is None or plain is None or quoted == plain:
+        return quoted, ""
+    return replace(quoted, without_warning=(plain.type, plain.message, plain.line)), ""
+
+
+def _apply_record(
+    printed: RankError | None, record: ExitRecord | None, code: int, *, has_crashed: bool
+) -> RankError | None:
     if record is None:
-        return printed, ""
+        return printed
     # A library can crash during shutdown, after the program has failed.
     has_crashed_after_error = has_crashed and record.error is not None
     if code == record.code or has_crashed_after_error:
-        return record.explain(printed, code), ""
-    return printed, ""
+        return record.explain(printed, code)
+    return printed

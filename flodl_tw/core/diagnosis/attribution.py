@@ -13,11 +13,10 @@ from typing import Final
 from flodl_tw.core.chains import OMITTED, divide_rows, format_row
 from flodl_tw.core.diagnosis.call_paths import find_fork
 from flodl_tw.core.diagnosis.failure import CALLED_FROM, INSIDE, FailureKind, RunFailure
-from flodl_tw.core.diagnosis.root_cause import has_lost_peer, is_consequence
+from flodl_tw.core.diagnosis.root_cause import is_consequence
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
-from flodl_tw.core.diagnosis.warning_text import is_logged_warning, is_routine_log
 from flodl_tw.core.membership.ledger import Member
-from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, NO_EXCEPTION, RankError
+from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, RankError
 
 CHECKPOINT_RANKS: Final = re.compile(rf"{CHECKPOINT_ERROR} on ranks? ([0-9]{{1,9}})(?:-([0-9]{{1,9}}))?")
 """The type that an agent reports for a failed checkpoint, if the failed ranks are known and consecutive."""
@@ -68,20 +67,12 @@ def _format_peer_place(peer: RankError, error: RankError) -> str:
 
 def _get_signature(error: RankError) -> tuple[str, ...]:
     """Identify an error without the directories, numbers and hints that can differ between ranks."""
+    if error.without_warning:
+        # Often only rank 0 logs the warning with which all ranks give up.
+        error = RankError(*error.without_warning)
     location = _identify_frame(error.line)
     words = islice(re.finditer(r"[^\W\d]+", error.message), 3)
     return error.type.rpartition(".")[2], location, *(word[0] for word in words)
-
-
-def _identify_quiet_exit(error: RankError) -> tuple[str, ...]:
-    """Return the place of an exit that has no message, or only a log below the level ERROR. Otherwise, return ()."""
-    if error.type == NO_EXCEPTION:
-        is_quiet = is_logged_warning(error.message) or is_routine_log(error.message)
-    else:
-        is_quiet = error.type == "SystemExit" and error.message.isdecimal()
-    if not is_quiet or not error.line or has_lost_peer(error):
-        return ()
-    return (_identify_frame(error.line),)
 
 
 class ErrorAttribution:
@@ -91,8 +82,6 @@ class ErrorAttribution:
         self._world_size = world_size
         self._counts: Counter[tuple[str, ...]] = Counter()
         self._hosts: defaultdict[tuple[str, ...], set[str]] = defaultdict(set)
-        self._warned_exits: set[tuple[str, ...]] = set()
-        """The places at which a rank has exited just after a warning."""
         self._first_rank_by_line: dict[str, int] = {}
         self._first_by_frames: dict[tuple[str, ...], tuple[int, RankError]] = {}
 
@@ -101,12 +90,9 @@ class ErrorAttribution:
             self._first_rank_by_line.setdefault(error.line, rank)
         if len(self._first_by_frames) <= MAX_PEER_LINES or self._first_rank_by_line.get(error.line) == rank:
             self._first_by_frames.setdefault(error.frames, (rank, error))
-        place = _identify_quiet_exit(error)
-        for signature in filter(None, (_get_signature(error), place)):
-            self._counts[signature] += 1
-            self._hosts[signature].add(host)
-        if place and is_logged_warning(error.message):
-            self._warned_exits.add(place)
+        signature = _get_signature(error)
+        self._counts[signature] += 1
+        self._hosts[signature].add(host)
 
     @cached_property
     def _member_by_rank(self) -> dict[int, Member]:
@@ -126,9 +112,7 @@ class ErrorAttribution:
         return failure if revised == failure else revised
 
     def _attribute_shared(self, failure: RunFailure, error: RankError) -> RunFailure:
-        place = _identify_quiet_exit(error)
-        # Often only rank 0 logs the warning with which all ranks give up.
-        signature = place if place in self._warned_exits else _get_signature(error)
+        signature = _get_signature(error)
         notes = tuple(note for note in failure.notes if note != SHARED_NOTE)
         if self._counts[signature] == self._world_size > 1:
             detail = f"all {self._world_size} ranks failed with the same error"

@@ -39,5 +39,7 @@ class Feature(str, Enum):
     """The controller accepts ``has_written`` in progress reports."""
     THREADS = "threads"
     """The controller accepts ``threads`` in RankLocation."""
+    WARNINGS = "warnings"
+    """The controller accepts ``without_warning`` in a rank's error, so that a quoted warning changes no blame."""
 
     __str__ = str.__str__

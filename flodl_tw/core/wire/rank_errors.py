@@ -43,6 +43,8 @@ class RankError:
     message: str
     line: str
     path: ErrorPath = field(default=NO_PATH, compare=False)
+    without_warning: tuple[str, str, str] | None = field(default=None, compare=False)
+    """If the message quotes a final warning, the type, message and line by which errors are compared instead."""
 
     @property
     def frames(self) -> tuple[str, ...]:
@@ -88,6 +90,10 @@ def sanitize_field(name: str, text: str, max_chars: int | None = None) -> str:
 def encode_report(rank: int, error: RankError, *, includes_path: bool = False) -> bytes:
     """Encode a rank's exception as a REPORT payload. ``rank`` is the number assigned at admission."""
     values = {"rank": rank, **error.to_json()}
+    if error.without_warning:
+        extended = values | {"without_warning": error.without_warning}
+        if len(encode_json(extended).encode("utf-8", "replace")) <= MAX_LATER_BYTES:
+            values = extended
     if includes_path and error.path != NO_PATH:
         for path in (error.path, replace(error.path, callees=error.path.callees[:1])):
             payload = encode_json(values | asdict(path)).encode("utf-8", "replace")
@@ -100,12 +106,23 @@ def decode_report(payload: bytes) -> tuple[int, RankError]:
     """Return the rank and exception in a REPORT payload, or raise WireError."""
     try:
         fields = Fields(decode_object(payload, "it"))
-        fields.check_keys(("rank", *MAX_FIELD_CHARS), MAX_PATH_ENTRIES)
+        fields.check_keys(("rank", *MAX_FIELD_CHARS), (*MAX_PATH_ENTRIES, "without_warning"))
         texts = {name: sanitize_field(name, fields.get_str(name)) for name in MAX_FIELD_CHARS}
         entries = {name: fields.get_strs(name) for name in MAX_PATH_ENTRIES if name in fields.values}
-        return fields.get_int("rank", 0, MAX_U32), RankError(**texts, path=_sanitize_path(**entries))
+        error = RankError(**texts, path=_sanitize_path(**entries), without_warning=_read_without_warning(fields))
+        return fields.get_int("rank", 0, MAX_U32), error
     except ShapeError as error:
         raise WireError(f"invalid rank error report: {error}") from None
+
+
+def _read_without_warning(fields: Fields) -> tuple[str, str, str] | None:
+    if "without_warning" not in fields.values:
+        return None
+    texts = fields.get_strs("without_warning")
+    if len(texts) != len(MAX_FIELD_CHARS):
+        raise ShapeError("'without_warning' must have a type, a message and a line")
+    kind, message, line = map(sanitize_field, MAX_FIELD_CHARS, texts)
+    return kind, message, line
 
 
 @lru_cache(maxsize=64)

@@ -30,6 +30,7 @@ from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.core.wire.assignment import Assignment, Group
 from flodl_tw.core.wire.extensions import CanRestart, HangDeclared, Present, RollCall, RoundEnded
+from flodl_tw.core.wire.features import Feature
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.notices import INTERRUPT, ROUND_END, Notice
@@ -623,7 +624,8 @@ class ErrorReporterTests(ErrorTestCase):
         self.link.deliver(RollCall(1, has_failed))
         self.reactor.advance(1)
 
-    def exit_after(self, text, secs, code=1):
+    def exit_after(self, text, secs, code=1, features=(Feature.WARNINGS,)):
+        self.link.has_feature = features.__contains__
         self.child.stderr_tail = text.encode()
         self.child.on_stderr(self.child.stderr_tail)
         self.wait(secs)
@@ -632,6 +634,9 @@ class ErrorReporterTests(ErrorTestCase):
 
     def test_warning_just_before_the_exit_is_reported(self):
         self.assertIn("nan (a warning", self.exit_after("INFO: loaded\nWARNING: nan\n", 2))
+
+    def test_warning_is_not_quoted_to_a_controller_that_would_compare_it(self):
+        self.assertEqual(self.exit_after("INFO: loaded\nWARNING: nan\n", 2, features=()), "INFO: loaded")
 
     def test_old_warning_is_not_reported(self):
         self.assertEqual(self.exit_after("INFO: loaded\nWARNING: nan\n", 7), "INFO: loaded")

@@ -2,12 +2,15 @@
 
 from unittest import TestCase
 
+from flodl_tw.agent.workers.exit_cause import explain_exit
 from flodl_tw.core.diagnosis.attribution import describe_error
 from flodl_tw.core.diagnosis.child_errors import explain_broken_pipe
 from flodl_tw.core.diagnosis.host_faults import is_script_error
 from flodl_tw.core.diagnosis.recent_output import MAX_SECONDS, RecentOutput
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
-from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.errors import WireError
+from flodl_tw.core.wire.framing import MAX_LATER_BYTES
+from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_report
 
 NAN = "WARNING:root:loss is nan"
 QUOTED = f"{NAN} (a warning just before the exit)"
@@ -89,6 +92,24 @@ class WarningTests(TestCase):
         logged = format_traceback("KeyError: 1")
         self.assertEqual(quote(f"{NAN}\n", logged), f"1 (followed by a warning: {NAN})")
         self.assertEqual(quote(f"bye\n{NAN}\n", logged), f"1 (followed by: bye) (followed by a warning: {NAN})")
+
+    def test_error_records_what_it_would_be_without_the_warning(self):
+        for old in ("INFO:root:step 7\n", "no shards\n", format_traceback("KeyError: 1")):
+            stderr = f"{old}{NAN}\n".encode()
+            plain, _ = explain_exit(1, stderr, str)
+            quoted, _ = explain_exit(1, stderr, str, None, len(NAN) + 1)
+            _, received = decode_report(encode_report(0, quoted))
+            self.assertIn(NAN, received.message)
+            self.assertEqual(received.without_warning, (plain.type, plain.message, plain.line))
+            self.assertIsNone(plain.without_warning)
+
+    def test_long_error_still_fits_in_a_frame(self):
+        texts = tuple("\N{GRINNING FACE}" * size for size in MAX_FIELD_CHARS.values())
+        self.assertLessEqual(len(encode_report(0, RankError(*texts, without_warning=texts))), MAX_LATER_BYTES)
+
+    def test_incomplete_record_is_refused(self):
+        with self.assertRaisesRegex(WireError, "a type, a message and a line"):
+            decode_report(encode_report(0, RankError("a", "b", "c", without_warning=("a",))))
 
     def test_no_line_is_called_the_last(self):
         self.assertEqual(parse_stderr_tail(f"loaded\n{NAN}\n".encode()).text, "message on stderr: loaded")
