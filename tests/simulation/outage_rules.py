@@ -210,6 +210,8 @@ class OutageRules:
         # An agent that has not read its admission tries again.
         if node.lost_at is None and node.starts:
             self.excuses.add("lost in an outage" if self._is_covered(wire) else "lost without --outage-timeout")
+            # Where the option does not apply, an outage looks like a power failure.
+            self.faults[node.name] += not self._is_covered(wire)
             self.job.record_loss(node)
 
     def check_world(self):
