@@ -27,6 +27,7 @@ class Injector:
         self._failures = Counter()
         self._preemption_times, self._outage_times = [], []
         self._excluded = set()
+        self._included = set()
         self._late_replacements = []
         self._is_recovering = False
         self._fence_secs = 0
@@ -222,6 +223,9 @@ class Injector:
         if self.job.controller.process.wait() == -signal.SIGKILL:
             self.job.start_controller()
             self._outage_times.append(time.monotonic())
+            # The controller replies before it saves, so an operator would have to repeat the request too.
+            for host in self._included - self._excluded:
+                self.job.post("/include", host=host)
 
     def _exclude(self, host):
         if self.job.post("/exclude", host=host):
@@ -230,6 +234,7 @@ class Injector:
                 time.sleep(PAUSE_SECS)
                 self.job.post("/include", host=host)
                 self._excluded.remove(host)
+                self._included.add(host)
 
     def _stop(self, node, fault):
         job = self.job
