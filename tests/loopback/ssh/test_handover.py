@@ -7,13 +7,13 @@ from unittest.mock import Mock, patch
 
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
-from twisted.trial.unittest import TestCase
 
 from flodl_tw.ssh import handover
 from flodl_tw.ssh.handover import HandoverFactory, format_address, wait_for_previous_agent
+from tests.support.waiting import ReactorTestCase, waits
 
 
-class HandoverTests(TestCase):
+class HandoverTests(ReactorTestCase):
     def setUp(self):
         from twisted.internet import reactor
 
@@ -36,6 +36,7 @@ class HandoverTests(TestCase):
         with socket.socket(socket.AF_UNIX) as sock:
             sock.bind(self.address)
 
+    @waits
     async def test_successor_waits_until_paused_ranks_have_exited(self):
         workers = SimpleNamespace(children=Mock(is_paused=True), done=Deferred())
         self.listen(workers)
@@ -47,6 +48,7 @@ class HandoverTests(TestCase):
         await waiting
         self.assert_address_is_free()
 
+    @waits
     async def test_agent_whose_ranks_may_be_saving_is_left_alone(self):
         for workers in (None, SimpleNamespace(children=Mock(is_paused=False))):
             self.listen(workers)
