@@ -101,9 +101,7 @@ class Server:
         self.start_secs = time.perf_counter() - started
 
     def cpu_secs(self) -> float:
-        """Return the CPU time of all threads, with nanosecond resolution."""
-        # This is the clock ID that clock_getcpuclockid(3) returns on Linux.
-        return time.clock_gettime(~self.process.pid << 3 | 2)
+        return precise_cpu_secs(self.process.pid)
 
     def rss_kib(self) -> float:
         return memory(self.process.pid)[0] * 1024
@@ -150,6 +148,12 @@ def memory(pid: int) -> tuple[float, float]:
 def cpu_secs(pid: int) -> float:
     """Return the CPU time of all of a process's threads, with 10 ms resolution."""
     return sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13])) / 100
+
+
+def precise_cpu_secs(pid: int) -> float:
+    """Return the CPU time of all of a process's threads, with nanosecond resolution."""
+    # This is the clock ID that clock_getcpuclockid(3) returns on Linux.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def raise_descriptor_limit() -> int:

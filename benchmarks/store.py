@@ -28,6 +28,7 @@ from typing import Final
 from twisted.internet.task import Clock
 
 from benchmarks.shared import (
+    ROOT,
     TIMEOUT_SECS,
     BenchmarkParser,
     Server,
@@ -156,10 +157,10 @@ class Results:
 
 
 @contextlib.contextmanager
-def our_store() -> Iterator[Server]:
+def our_store(tree: Path = ROOT) -> Iterator[Server]:
     """Run a controller and form a local world, so that the store admits loopback clients."""
     options = ("--target-ranks=1", "--interface=127.0.0.1")
-    with controller(*options) as server, socket.create_connection(("127.0.0.1", server.port)) as host:
+    with controller(*options, tree=tree) as server, socket.create_connection(("127.0.0.1", server.port)) as host:
         host.settimeout(TIMEOUT_SECS)
         host.sendall(hello(0))
         client = SimulatedClient()
