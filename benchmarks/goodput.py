@@ -11,15 +11,14 @@ A new node starts as soon as the old one's launcher has exited. There is no spar
 because neither launcher survives that. A fault's cost is the time from it to the next fault's step, minus the time that
 an undisturbed run under torchrun takes for those steps.
 
-Both launchers keep their default heartbeat interval of 5 s. torchrun uses c10d, a new store for each round, and the
-hang timeout as torch's collective timeout. `launch` has no restart backoff, which applies only to faults less than a
-minute apart.
+Both launchers keep their default heartbeat interval and timeout for a silent node. torchrun uses c10d, a new store for
+each round, and the hang timeout as torch's collective timeout. `launch` has no restart backoff, which applies only to
+faults less than a minute apart.
 
 With --spares, an extra node with the same command line is waiting when a node is preempted or lost. Before each fault,
 training is held, at no cost, until every launcher is idle: torchrun's spare in its rendezvous, and our fork servers
 with their imports done. No spare waits during a crash or hang, because torchrun's would compete for a place and cause
-further restarts. Both launchers give up on a silent node after 15 s. That is torchrun's default; `launch` gets
-FLODL_NET_TIMEOUT_SCALE=0.6.
+further restarts.
 """
 
 from __future__ import annotations
@@ -36,13 +35,10 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from benchmarks.shared import HERE, LAUNCHERS, ROOT, BenchmarkParser, Comparison
-from flodl_tw.limits import SCALE_VARIABLE, Limits
 from tests.real.flodl.network import SUBNET, Network, Process
 
 KINDS = ("crash", "hang", "preemption", "lost-node")
 NODE_FAULTS = ("preemption", "lost-node")
-TORCHRUN_SILENCE_SECS = 15
-"""Three missed heartbeats."""
 IDLE_LINES = {
     "warm": r"the fork server is ready.*transformers",
     "cold": r"joined .*; waiting",
@@ -140,7 +136,6 @@ class Job:
             argv = ["flodl-tw", "launch", f"--host={host}", f"--hang-timeout={timeout}", "--restart-backoff=0"]
             argv += ["--warm-restart"] if self.launcher == "warm" else []
             environ |= {"PYTHON_EXEC": python, "XDG_STATE_HOME": str(self.network.directory / host), "LOGLEVEL": "INFO"}
-            environ |= {SCALE_VARIABLE: str(TORCHRUN_SILENCE_SECS / Limits().link_stall)} if self.options.spares else {}
         # With a fixed number, `launch` would refuse the extra node until a place is free.
         argv += ["--nnodes=1:2" if self.options.spares else "--nnodes=2"]
         argv += ["--nproc-per-node=1", "--max-restarts=100", f"--shutdown-timeout={timeout}"]
