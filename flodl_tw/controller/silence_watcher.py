@@ -49,9 +49,9 @@ class SilenceWatcher:
             since = run.links.silent.setdefault(member, now - self._secs)
             is_idle = member in run.ledger.spares and not run.is_open
             event = events.HostSilent(member.host, round(now - since), is_idle)
-            if member in run.window.unreachable:
+            if (outage := run.window.unreachable.get(member)) is not None:
                 event.wait_secs = run.settings.outage_secs
-                may_end_early = run.rounds.restarts_left and not run.outages.is_isolated()
+                may_end_early = run.rounds.restarts_left and not run.outages.was_isolated_during(outage)
                 event.early_secs = run.settings.rounds.early_loss_secs if may_end_early else 0
             self._publish(event)
 

@@ -120,7 +120,7 @@ class OutagePolicy:
         """Return the unreachable hosts to give up on. Call this regularly while there are any."""
         now = self.seconds()
         round_ = self._round
-        if self.is_isolated():
+        if self._is_isolated():
             self._isolated_at = now
         settings = self.window.rounds
         # The remaining facts take a pass over the world, and no limit is shorter than this one.
@@ -163,8 +163,11 @@ class OutagePolicy:
         secs = math.ceil(max(deadlines.values()) - now)
         return RanksMayRemain(tuple(hosts[:MAX_LISTED_HOSTS]), len(hosts), secs, self.can_replace_hosts)
 
-    def is_isolated(self) -> bool:
-        """Return whether the controller itself may be cut off, so that it gives up on no host early."""
+    def was_isolated_during(self, outage: Outage) -> bool:
+        """Return whether the controller itself may have been cut off. This reads the result of the regular check."""
+        return outage.began_at <= self._isolated_at
+
+    def _is_isolated(self) -> bool:
         reached = list(islice(filter(self._is_reached, self.window.ledger.world()), 2))
         if len(reached) == 2:
             return False
