@@ -10,7 +10,7 @@ from twisted.internet.task import LoopingCall
 
 from flodl_tw.agent.console import Log
 from flodl_tw.core.formatting import format_timeout
-from flodl_tw.core.outage import Outage, compute_max_wait
+from flodl_tw.core.outage import Outage, TcpStatus, compute_max_wait
 from flodl_tw.core.wire.negotiation import JoinOptions
 from flodl_tw.limits import Limits
 from flodl_tw.net import sockets
@@ -19,6 +19,8 @@ from flodl_tw.util.timers import create_loop
 POLL_SECS: Final = 1.0
 POLLS_BEFORE_PAUSE: Final = 20
 """Shortens the interval if the controller's timeouts are scaled down."""
+JIFFY_SECS: Final = 0.05
+"""Allowance for the resolution of the kernel's timestamps."""
 
 
 class ContactWatcher:
@@ -38,6 +40,8 @@ class ContactWatcher:
         self._clock = clock
         self._notice_secs = limits.keepalive_idle
         self._outage: Outage | None = None
+        self._unanswered_at = 0.0
+        """The latest poll that found no contact."""
         self._has_logged = False
         self._loop: LoopingCall | None = None
 
@@ -75,7 +79,7 @@ class ContactWatcher:
         if self._outage is None:
             return
         status = sockets.read_tcp_status(self._transport)
-        if status is not None and not status.is_unanswered:
+        if status is not None and self._has_contact(status):
             self._end_outage()
             self.on_poll()
 
@@ -84,17 +88,30 @@ class ContactWatcher:
         status = sockets.read_tcp_status(self._transport)
         if status is None:
             return
-        if not status.is_unanswered:
+        if self._has_contact(status):
             self._end_outage()
-        elif self._outage is None:
-            self._outage = Outage.begin(status, now)
         else:
-            self._outage.record_silence(status, now)
-            self._log_outage(now - self._outage.began_at)
-            if self._outage.has_outlasted(self.timeout_secs):
-                self.has_timed_out = True
-                self._transport.abortConnection()
+            self._record_silence(status, now)
         self.on_poll()
+
+    def _has_contact(self, status: TcpStatus) -> bool:
+        if status.is_unanswered:
+            return False
+        # The kernel's counters of unanswered transmissions have eight bits. A router's ICMP errors undo the back-off,
+        # so they can wrap to 0 within five minutes. A real reply would have arrived since the previous poll.
+        heard_at = self._clock.seconds() - status.quiet_secs
+        return self._outage is None or heard_at >= self._unanswered_at - JIFFY_SECS
+
+    def _record_silence(self, status: TcpStatus, now: float) -> None:
+        self._unanswered_at = now
+        if self._outage is None:
+            self._outage = Outage.begin(status, now)
+            return
+        self._outage.record_silence(status, now)
+        self._log_outage(now - self._outage.began_at)
+        if self._outage.has_outlasted(self.timeout_secs):
+            self.has_timed_out = True
+            self._transport.abortConnection()
 
     def _log_outage(self, secs: float) -> None:
         if secs >= self._notice_secs and not self._has_logged:

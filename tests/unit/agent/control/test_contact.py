@@ -123,3 +123,27 @@ class ContactTests(LinkTestCase):
         self.restore()
         self.wait(10)
         self.assertEqual(self.lines, [])
+
+    def wrap_counter(self):
+        """Make the kernel report no unanswered transmission, although nothing has been acknowledged."""
+        read = sockets.read_tcp_status
+        self.patch(sockets, "read_tcp_status", lambda transport: TcpStatus(quiet_secs=read(transport).quiet_secs))
+
+    def test_counter_that_wraps_does_not_end_an_outage(self):
+        self.cut(30)
+        cut_off_at = self.contact.cut_off_at
+        self.wrap_counter()
+        self.wait(2)
+        self.contact.check_return()
+        self.assertEqual(self.contact.cut_off_at, cut_off_at)
+        self.restore()
+        self.wait(1)
+        self.assertFalse(self.contact.is_cut_off)
+
+    def test_earlier_data_from_the_controller_does_not_make_a_wrapped_counter_credible(self):
+        self.cut(8)
+        self.tcp.receive()
+        self.wait(22)
+        self.wrap_counter()
+        self.wait(2)
+        self.assertTrue(self.contact.is_cut_off)
