@@ -24,6 +24,10 @@ MIN_QUIET_SECS: Final = 2 * PROBE_SECS
 """A host that has responded more recently is reachable."""
 BACKOFF_FACTOR: Final = 4
 """An agent retransmits within twice the length of an outage. This also covers the next attempt, if that one is lost."""
+STANDSTILL_SECS: Final = HEARTBEAT_SECS
+"""A check that is this late shows that the controller has stood still, as a paused virtual machine does."""
+WAKING_SECS: Final = 1.5
+"""Time for the heartbeats of agents that were suspended together with the controller."""
 
 
 class WatchedLink(Hashable, Protocol):
@@ -48,9 +52,13 @@ class WatchedLink(Hashable, Protocol):
 @dataclass(slots=True)
 class _Suspect:
     member: Member
+    heartbeat_at: float
+    checked_at: float
+    """When the host was last polled or, before the first poll, when its heartbeat became late."""
     outage: Outage | None = None
     unanswered_at: float = 0
-    """The latest poll at which the host's machine had not responded."""
+    """The latest poll at which the host's machine had not responded, or that followed a standstill."""
+    has_stood_still: bool = False
 
 
 class OutageWatcher:
@@ -66,6 +74,8 @@ class OutageWatcher:
         self._silence = silence
         self._limits = mux.limits
         self._suspects: dict[WatchedLink, _Suspect] = {}
+        self._heartbeat_times: dict[WatchedLink, float] = {}
+        """The latest heartbeat of each host whose connection has the long timeout."""
         # An outage must be recognized before the kernel's timeout, and before a hang would be blamed on a rank.
         secs = min(LATE_SECS, mux.limits.keepalive_idle, (controller.settings.hangs.timeout_secs or 2 * LATE_SECS) / 2)
         self._heartbeats: DeadlineQueue[WatchedLink] = mux.create_deadline_queue(secs, self._start_probing)
@@ -78,10 +88,10 @@ class OutageWatcher:
     def expect_heartbeat(self, link: WatchedLink) -> None:
         """Watch a host that starts its heartbeats now, because an outage can keep even the first from arriving."""
         if link not in self._suspects and link not in self._heartbeats:
-            self._heartbeats.start(link)
+            self._await_heartbeat(link)
 
     def record_heartbeat(self, link: WatchedLink) -> None:
-        self._heartbeats.start(link)
+        self._await_heartbeat(link)
         suspect = self._suspects.pop(link, None)
         if suspect is not None:
             sockets.set_keepalive(link.peeker.transport, self._limits.keepalive_idle, self._limits.keepalive_interval)
@@ -89,7 +99,17 @@ class OutageWatcher:
 
     def forget(self, link: WatchedLink) -> None:
         self._heartbeats.stop(link)
+        self._heartbeat_times.pop(link, None)
         self._suspects.pop(link, None)
+
+    def _await_heartbeat(self, link: WatchedLink) -> None:
+        self._heartbeats.start(link)
+        if link.run.latest_round is None:
+            return
+        if link not in self._heartbeat_times:
+            # A controller that stands still could not do this when an outage begins.
+            _extend_timeout(link)
+        self._heartbeat_times[link] = self._controller.clock.seconds()
 
     def _start_probing(self, link: WatchedLink) -> None:
         if link.member is None or link.run.state.has_ended:
@@ -98,10 +118,11 @@ class OutageWatcher:
             # The first join window leaves it to the kernel's timeout, but a world may form before that.
             self._heartbeats.start(link)
             return
-        transport = link.peeker.transport
-        sockets.set_timeout(transport, compute_max_wait(link.run.settings.outage_secs))
-        sockets.set_keepalive(transport, PROBE_SECS, PROBE_SECS)
-        self._suspects[link] = _Suspect(link.member)
+        _extend_timeout(link)
+        sockets.set_keepalive(link.peeker.transport, PROBE_SECS, PROBE_SECS)
+        late_secs = self._heartbeats.seconds
+        heartbeat_at = self._heartbeat_times.setdefault(link, self._controller.clock.seconds() - late_secs)
+        self._suspects[link] = _Suspect(link.member, heartbeat_at, heartbeat_at + late_secs)
         if self not in self._polls:
             self._polls.start(self)
 
@@ -124,6 +145,7 @@ class OutageWatcher:
         status = sockets.read_tcp_status(link.peeker.transport)
         if status is None:
             return
+        self._check_standstill(link, suspect, now)
         outage = suspect.outage
         if outage is not None:
             outage.heard_at = now - status.quiet_secs
@@ -133,15 +155,34 @@ class OutageWatcher:
                 suspect.outage = Outage.begin(status, now)
                 return
             outage.record_silence(status, now)
-            if not link.is_unreachable:
-                link.hold_messages()
-                link.run.start_outage(suspect.member, outage)
-                self._silence.record_outage(suspect.member)
+            self._start_outage(link, suspect.member, outage)
         elif outage is None or not link.is_unreachable:
             suspect.outage = None
         elif now >= outage.began_at + self._compute_freeze_secs(link, suspect.unanswered_at - outage.began_at):
             self._end_outage(link, suspect)
             link.heartbeat_timed_out()
+
+    def _check_standstill(self, link: WatchedLink, suspect: _Suspect, now: float) -> None:
+        """Count the time in which the controller stood still as an outage, because its packets may have been lost.
+
+        The host's machine then responds at once, but its agent's frames wait for their next retransmission.
+        """
+        if now >= suspect.checked_at + STANDSTILL_SECS:
+            suspect.has_stood_still = True
+            suspect.unanswered_at = now
+        suspect.checked_at = now
+        if suspect.has_stood_still and now >= suspect.unanswered_at + WAKING_SECS:
+            suspect.has_stood_still = False
+            # An agent that has waited for longer was suspended too, and must not count as frozen at once.
+            began_at = max(suspect.heartbeat_at, now - link.run.settings.outage_secs)
+            suspect.outage = suspect.outage or Outage(began_at, now)
+            self._start_outage(link, suspect.member, suspect.outage)
+
+    def _start_outage(self, link: WatchedLink, member: Member, outage: Outage) -> None:
+        if not link.is_unreachable:
+            link.hold_messages()
+            link.run.start_outage(member, outage)
+            self._silence.record_outage(member)
 
     def _compute_freeze_secs(self, link: WatchedLink, outage_secs: float) -> float:
         """Return the time from the start of an outage until a running agent has got through or given up.
@@ -156,3 +197,7 @@ class OutageWatcher:
         if link.is_unreachable:
             link.release_messages()
             link.run.end_outage(suspect.member)
+
+
+def _extend_timeout(link: WatchedLink) -> None:
+    sockets.set_timeout(link.peeker.transport, compute_max_wait(link.run.settings.outage_secs))

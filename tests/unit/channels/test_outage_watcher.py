@@ -157,6 +157,56 @@ class FrozenAgentTests(OutageTestCase):
         self.assert_undisturbed(job)
 
 
+class StandstillTests(OutageTestCase):
+    def stand_still(self, job, secs):
+        """Let time pass in which the controller does not run, and its packets are lost."""
+        job.cut("ab")
+        for host in job.hosts.values():
+            host.report(0)
+        job.harness.clock.rightNow += secs
+        self.assertEqual([host.name for host in job.hosts.values() if host.controller_end.has_timed_out], [])
+        return job.restore("ab")
+
+    def test_job_continues_after_the_controllers_machine_has_stood_still(self):
+        for secs, options in ((35, {}), (55, {}), (55, {"restarts": 1, "quorum": 1})):
+            with self.subTest(secs=secs, **options):
+                self.assert_undisturbed(self.stand_still(self.start(**options), secs).wait(90))
+
+    def test_job_continues_if_the_controller_stands_still_while_it_probes(self):
+        job = self.start()
+        for host in "ab":
+            job[host].is_frozen = True
+        job.wait(8)
+        for host in "ab":
+            job[host].is_frozen = False
+        self.assert_undisturbed(self.stand_still(job, 27).wait(90))
+
+    def test_heartbeats_that_arrived_meanwhile_are_no_outage(self):
+        job = self.start()
+        job.harness.clock.rightNow += 35
+        for host in job.hosts.values():
+            host.report(0)
+        self.assertEqual(job.wait(5).run.round.outages.list_recent(), [])
+
+    def test_agents_that_were_suspended_too_may_continue_a_little_later(self):
+        for delay, has_outage in ((1.5, False), (10, True)):
+            with self.subTest(delay=delay):
+                job = self.start(has_probe=False)
+                job["b"].is_frozen = True
+                job.harness.clock.rightNow += 600
+                job["a"].report(0)
+                job.wait(delay)["b"].is_frozen = False
+                job["b"].report(0)
+                self.assert_undisturbed(job.wait(40))
+                self.assertEqual(bool(job.run.round.outages.list_recent()), has_outage)
+
+    def test_agent_that_stays_frozen_afterward_is_lost(self):
+        job = self.stand_still(self.start(), 35)
+        job["b"].freeze()
+        self.assertLess(35 + job.measure(lambda: job.run.failure), compute_max_wait(OUTAGE_SECS))
+        self.assertEqual(job.cause.host, "b")
+
+
 class HeldMessageTests(OutageTestCase):
     def setUp(self):
         super().setUp()
