@@ -324,6 +324,8 @@ class JoinProtocol(FramedProtocol):
 
     def _can_wait_for_outages(self, options: JoinOptions) -> bool:
         """Return False if a proxy may be in between. Each side would see only the outages of its own leg."""
+        if self.run.is_controller_leaving:
+            return False
         peeker = self.peeker
         has_proxy = peeker.target is not None or options.source_port not in (None, peeker.port)
         return self._factory.outage_options is not None and not has_proxy

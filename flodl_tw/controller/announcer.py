@@ -23,6 +23,7 @@ from flodl_tw.core.status.report import FAILED, INTERRUPTED, Report
 from flodl_tw.core.status.summary import format_summary
 from flodl_tw.core.wire.notices import (
     DRAFT,
+    FENCE,
     REVISION,
     ROUND_END,
     SILENCE,
@@ -65,6 +66,8 @@ class Announcer:
         self._warnings: list[str] = []
         """Lines for the summary."""
         self._told_of_quarantine: dict[str, Member] = {}
+        self._told_of_fence: set[Member] | None = None
+        """The hosts that know why the next world is delayed. None unless it is."""
         self._greeted_count = 0
         self._summary: Notice | None = None
         self._report_command = ""
@@ -84,6 +87,7 @@ class Announcer:
                 self._cancel_timer()
                 self._shown = None
                 self._told = set()
+                self._told_of_fence = None
                 self._has_departure = False
             case events.HostDeparting(host=host) if self._run.round is not None:
                 self._has_departure |= self._run.ledger.member(host) in self._run.round.members
@@ -103,6 +107,9 @@ class Announcer:
                 self._tell_of_quarantine(change)
             case events.HostSilent() | events.HostResponding() as silence:
                 self._announce_silence(silence)
+            case events.WorldDelayed() as delay:
+                self._told_of_fence = set()
+                self.on_notice(self._tell_of_fence(delay, self._told_of_fence))
             case events.RanksMayRemain():
                 self._warnings.append(event.payload.text)
             case events.RunEnded():
@@ -118,7 +125,7 @@ class Announcer:
     handle_request = mark_evidence_complete  # The released name.
 
     def greet_late_hosts(self) -> None:
-        """Tell new hosts of their quarantine, or of the run's end. Call between their Accept and their Abort."""
+        """Tell new hosts of a fence, their quarantine or the run's end. Call between their Accept and their Abort."""
         run = self._run
         if run.links.added_count == self._greeted_count:
             return
@@ -126,6 +133,8 @@ class Announcer:
         if self._summary is not None:
             self._send_once(self._summary)
             return
+        if self._told_of_fence is not None and (delay := run.outages.describe_fence()):
+            self._tell_of_fence(delay, self._told_of_fence)
         for host, entry in run.window.quarantine.items():
             if run.ledger.member(host) is not self._told_of_quarantine.get(host):
                 self._tell_of_quarantine(events.HostQuarantined(host, entry.reason))
@@ -186,6 +195,15 @@ class Announcer:
         if not self._told:
             self.on_notice(notice)
         self._send_once(notice)
+
+    def _tell_of_fence(self, delay: events.WorldDelayed, told: set[Member]) -> Notice:
+        """Send the notice about a fence to the hosts that are not in ``told``, and add them. Return the notice."""
+        notice = Notice(FENCE, sanitize_lines([delay.text]), delay.level.value)
+        members = [member for member in self._run.links if member not in told]
+        told.update(members)
+        # By the time that an unreachable host reads it, the time would be wrong.
+        self._send([member for member in members if member not in self._run.window.unreachable], notice)
+        return notice
 
     def _tell_of_quarantine(self, event: events.HostQuarantined | events.HostReleased) -> None:
         """Tell a connected host that it has been quarantined or released."""

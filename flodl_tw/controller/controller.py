@@ -135,6 +135,7 @@ class Controller:
             self.reporter.interrupt(name)
             self.reporter.begin_stop(self.run, self.clock.seconds(), name)
             self.announcer.interruption = self.announcer.interruption or f"the launcher on {host} received {name}"
+            self.run.announce_controller_leaving()
 
     def record_launcher_failure(self, reason: str) -> None:
         """Record why the launcher is giving up. Call this before ``stop``."""
@@ -330,6 +331,8 @@ class Controller:
         self.results.append(last.result)
         self._cancel_timer()
         self.create_run()
+        for member, secs in last.outages.list_unpaused_hosts().items():
+            self.run.barrier.fence(member, secs)
         self.start()
         # Free the store, because log events can keep the old run alive.
         if last.round is not None:

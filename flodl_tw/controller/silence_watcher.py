@@ -39,7 +39,7 @@ class SilenceWatcher:
     def record_outage(self, member: Member) -> None:
         """Say how long the run will wait for a host that was reported before it became unreachable."""
         run = self._controller.run
-        if member in run.links.silent and member not in run.ledger.spares:
+        if member in run.links.silent and member not in run.ledger.spares and member not in run.window.departing:
             self._report(member)
 
     def _report(self, member: Member) -> None:
@@ -49,7 +49,8 @@ class SilenceWatcher:
             since = run.links.silent.setdefault(member, now - self._secs)
             is_idle = member in run.ledger.spares and not run.is_open
             event = events.HostSilent(member.host, round(now - since), is_idle)
-            if (outage := run.window.unreachable.get(member)) is not None:
+            outage = run.window.unreachable.get(member)
+            if outage is not None and member not in run.window.departing:
                 event.wait_secs = run.settings.outage_secs
                 may_end_early = run.rounds.restarts_left and not run.outages.was_isolated_during(outage)
                 event.early_secs = run.settings.rounds.early_loss_secs if may_end_early else 0

@@ -52,6 +52,7 @@ TRANSIENT = {
         "settings state window links policy quarantine spare_checks coordinators ending": WIRING,
         "seconds publish schedule_evaluation disconnect expects_world on_formed": WIRING,
         "current previous": "compared as Round",
+        "is_controller_leaving": OUTAGES,
         "_hangs": "the hosts report their progress every second",
     },
     Ending: {
@@ -64,7 +65,10 @@ TRANSIENT = {
         "last_spare_joined_at": "a time on this controller's clock",
         "_invited": "invited hosts keep trying to join",
     },
-    OutagePolicy: {"window links restarts cycle seconds rearms": WIRING, "_isolated_at _lost reset_members": OUTAGES},
+    OutagePolicy: {
+        "window links restarts cycle seconds rearms": WIRING,
+        "_isolated_at _lost reset_members _reported_fence_end": OUTAGES,
+    },
     QuarantinePolicy: {"state window publish": WIRING},
     FailureRecorder: {"state policy quarantine ending publish": WIRING},
     CoordinatorTracker: {"state ending publish schedule_evaluation": WIRING},
@@ -72,6 +76,7 @@ TRANSIENT = {
     Barrier: {
         "_seconds _ready_secs": WIRING,
         "awaited _stopping": "restored from the sessions",
+        "fences": "a session has its own fence",
         "_checking": "the spares are checked again",
         "_holds": "delays on this controller's clock",
     },
@@ -95,7 +100,7 @@ TRANSIENT = {
         "progress": "the hosts report it every second",
         "assignments_sent_at last_exit_at": "times on this controller's clock",
         "roll_call": "called again",
-        "outages abandoned": OUTAGES,
+        "outages abandoned stops": OUTAGES,
         "is_examined faults unread_sources": "the hosts are examined again",
         "request_changes request_connection_test _cleanups": WIRING,
     },

@@ -21,6 +21,7 @@ POLLS_BEFORE_PAUSE: Final = 20
 """Shortens the interval if the controller's timeouts are scaled down."""
 JIFFY_SECS: Final = 0.05
 """Allowance for the resolution of the kernel's timestamps."""
+RECENT_SECS: Final = 2.0
 
 
 class ContactWatcher:
@@ -38,12 +39,13 @@ class ContactWatcher:
         self.has_timed_out = False
         self.on_poll: Callable[[], None] = lambda: None
         self._clock = clock
-        self._notice_secs = limits.keepalive_idle
         self._outage: Outage | None = None
         self._unanswered_at = 0.0
         """The latest poll that found no contact."""
         self._has_logged = False
         self._loop: LoopingCall | None = None
+        self._limits = limits
+        self._is_controller_leaving = False
 
     @property
     def cut_off_at(self) -> float | None:
@@ -55,9 +57,15 @@ class ContactWatcher:
     def is_cut_off(self) -> bool:
         return self.cut_off_at is not None
 
+    @property
+    def has_recent_contact(self) -> bool:
+        """Whether the controller has just been heard. An agent that was frozen can read a message much later."""
+        status = sockets.read_tcp_status(self._transport)
+        return not self.is_cut_off and status is not None and status.quiet_secs < RECENT_SECS
+
     def start(self, transport: ITCPTransport, options: JoinOptions, log: Log) -> None:
         """Wait for outages from now on, if the controller's ``options`` ask for that."""
-        if self._loop is not None or not options.outage_secs:
+        if self._loop is not None or self._is_controller_leaving or not options.outage_secs:
             return
         self.timeout_secs = options.outage_secs
         self.pause_secs = options.pause_secs
@@ -73,6 +81,17 @@ class ContactWatcher:
         if self._loop is not None and self._loop.running:
             self._loop.stop()
             self.on_poll()
+
+    def stop_waiting(self) -> None:
+        """Return to the kernel's usual timeout, because the controller is leaving, and no other world can form."""
+        self._is_controller_leaving = True
+        if self._loop is None:
+            return
+        self.timeout_secs = 0
+        self.pause_secs = 0
+        self._outage = None
+        sockets.tune_control_connection(self._transport, self._limits)
+        self.stop()
 
     def check_return(self) -> None:
         """Find out at once whether an outage has ended, because the controller's next message may stop the ranks."""
@@ -114,7 +133,7 @@ class ContactWatcher:
             self._transport.abortConnection()
 
     def _log_outage(self, secs: float) -> None:
-        if secs >= self._notice_secs and not self._has_logged:
+        if secs >= self._limits.keepalive_idle and not self._has_logged:
             self._has_logged = True
             wait = f"waiting for it for up to {format_timeout(self.timeout_secs)}"
             self._log(f"the controller has been unreachable for {secs:.0f} s; {wait}", "warn")

@@ -119,6 +119,8 @@ class JoinProgress:
     jitter: Callable[[], float] = random.random
     show: Callable[[str], None] | None = None
     wrap: EndpointWrapper = plaintext
+    is_explained: Callable[[], bool] = lambda: False
+    """Returns whether the user knows why a world with enough hosts has not formed."""
 
     def __post_init__(self) -> None:
         self._running = Deferred.fromCoroutine(self._run(FIRST_POLL_SECS * (0.5 + self.jitter())))
@@ -133,6 +135,9 @@ class JoinProgress:
             while True:
                 await deferLater(self.reactor, interval)
                 state = await self._fetch()
+                has_quorum = state is not None and state.joined >= state.min_ranks
+                if has_quorum and self.show is None and self.is_explained():
+                    continue
                 report("still waiting for the world" + ("" if state is None else f": {state.text}"))
 
     async def _fetch(self) -> WindowState | None:

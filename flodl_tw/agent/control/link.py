@@ -23,6 +23,7 @@ from flodl_tw.core.wire.extensions import Departing, ExtensionFrame, Ready, adap
 from flodl_tw.core.wire.framing import FrameKind
 from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.join_client import ControllerMessage, JoinClient
+from flodl_tw.core.wire.known_stops import ControllerLeaving
 from flodl_tw.core.wire.messages import Hello
 from flodl_tw.core.wire.negotiation import NO_OPTIONS, Feature, JoinOptions
 from flodl_tw.core.wire.rank_errors import RankError
@@ -89,6 +90,11 @@ class JoinLink(Protocol):
         """Return whether the controller announced support for ``feature`` when it admitted this host."""
         return feature in self.talk.controller_options.features
 
+    @property
+    def applies_outage_timeout(self) -> bool:
+        """Whether the controller waits for this host during an outage."""
+        return bool(self.talk.controller_options.outage_secs)
+
     def dataReceived(self, data: bytes) -> None:
         if self._fault is not None:
             return
@@ -109,6 +115,8 @@ class JoinLink(Protocol):
             self.on_request(message)
         elif isinstance(message, Imports):
             self.on_imports(message.imports)
+        elif isinstance(message, ControllerLeaving):
+            self.contact.stop_waiting()
         else:
             self._dispatch(message)
 
@@ -232,7 +240,7 @@ class JoinLink(Protocol):
             log = partial(_log_as_repeated, log)
         if not self.ended:
             self.contact.start(self.transport, self.talk.controller_options, log)
-        if self.contact.timeout_secs:
+        if self.applies_outage_timeout:
             # The controller notices an outage only by a late heartbeat.
             self.start_heartbeats()
 

@@ -10,7 +10,7 @@ from typing import Final
 from twisted.internet import defer
 
 from flodl_tw.agent.control.link import JoinLink, LinkEnded
-from flodl_tw.core.wire.notices import DRAFT, SUMMARY, SUMMARY_REQUEST, Notice
+from flodl_tw.core.wire.notices import DRAFT, FENCE, SUMMARY, SUMMARY_REQUEST, Notice
 
 SUMMARY_SECS: Final = 2.0
 """Time limit for the final summary once the ranks have stopped. Normally it has arrived by then."""
@@ -26,10 +26,13 @@ class NoticeReceiver:
     def __post_init__(self) -> None:
         self.summary: Notice | None = None
         self.is_aborted = False
+        self.is_world_delayed = False
+        """Whether the controller has said how long the next world waits for the ranks of other hosts."""
         self.is_waiting = False
         """Whether the connection stays open only for the final summary."""
 
     def handle(self, notice: Notice) -> None:
+        self.is_world_delayed |= notice.topic == FENCE
         if notice.topic not in (DRAFT, SUMMARY):
             self.show(notice)
             return

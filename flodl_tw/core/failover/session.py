@@ -15,8 +15,8 @@ from flodl_tw.core.failover.record import SessionState
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.world import World
 from flodl_tw.core.run import events
+from flodl_tw.core.run.barrier import FENCE_MARGIN_SECS
 from flodl_tw.core.run.control_links import ControlLink
-from flodl_tw.core.run.cycle import FENCE_MARGIN_SECS
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.wire.extensions import UNNEEDED, ExtensionFrame, RoundEnded
 from flodl_tw.core.wire.framing import Frame

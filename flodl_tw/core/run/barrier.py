@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, KeysView
 from itertools import chain
 from math import inf
+from typing import Final
 
 from flodl_tw.core.membership.ledger import Member
+
+FENCE_MARGIN_SECS: Final = 5
+"""Allowance for clock drift and for SIGKILL to take effect."""
 
 
 class Barrier:
@@ -15,6 +19,8 @@ class Barrier:
     def __init__(self, seconds: Callable[[], float], ready_secs: float) -> None:
         self.awaited: Collection[str] = ()
         """A live view of the hosts that may reconnect, or that have left and may still have running ranks."""
+        self.fences: dict[Member, float] = {}
+        """The stopping hosts that have disconnected, with the time until which their ranks may run."""
         self._seconds = seconds
         self._ready_secs = ready_secs
         self._stopping: dict[Member, float] = {}
@@ -45,6 +51,11 @@ class Barrier:
         return max(0.0, max(self._holds.values()) - self._seconds()) if self._holds else 0.0
 
     @property
+    def fence_secs(self) -> float:
+        """The time until the ranks of every disconnected host have stopped."""
+        return max(0.0, max(self.fences.values()) - self._seconds()) if self.fences else 0.0
+
+    @property
     def max_delay_secs(self) -> float:
         """The time until every hold has ended, and every stopping host is overdue."""
         deadline = max(chain(self._holds.values(), self._stopping.values()), default=None)
@@ -56,14 +67,15 @@ class Barrier:
 
     def expect_ready(self, member: Member, secs: float) -> None:
         """Wait until the member, which needs up to ``secs`` from now, has stopped its ranks."""
-        self.fence(member, secs + self._ready_secs)
+        self._stopping[member] = self._seconds() + secs + self._ready_secs
 
     def fence(self, member: Member, secs: float) -> None:
-        """Wait ``secs`` for the member's ranks to stop, or until it is released."""
-        self._stopping[member] = self._seconds() + secs
+        """Wait ``secs`` for a disconnected member's ranks to stop, or until it is released. Replace its deadline."""
+        self._stopping[member] = self.fences[member] = self._seconds() + secs
 
     def release(self, member: Member) -> bool:
         """Stop waiting for the member. Return whether it was stopping its ranks."""
+        self.fences.pop(member, None)
         return self._stopping.pop(member, None) is not None
 
     def expect_check(self, member: Member, secs: float) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Final
 
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.diagnosis.failure import RunFailure
@@ -18,6 +17,7 @@ from flodl_tw.core.membership.ledger import Member, describe_patch_mismatch
 from flodl_tw.core.membership.window_policy import DecisionInputs, Formed, Phase
 from flodl_tw.core.run import events
 from flodl_tw.core.run.advice import advise_exact_size
+from flodl_tw.core.run.barrier import FENCE_MARGIN_SECS
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.coordinator_tracker import CoordinatorTracker
 from flodl_tw.core.run.ending import Ending
@@ -34,9 +34,6 @@ from flodl_tw.core.wire.extensions import (
     UNNEEDED,
     RoundEnded,
 )
-
-FENCE_MARGIN_SECS: Final = 5
-"""Allowance for clock drift and for SIGKILL to take effect."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -64,6 +61,8 @@ class RoundCycle:
         """The current round, or None while the join window is open."""
         self.previous: Round | None = None
         """The previous round, kept until the next one forms, because late reports can still change its cause."""
+        self.is_controller_leaving = False
+        """Whether the hosts have been told that no other world will form."""
         self._hangs: HangDetector | None = None
 
     @property
@@ -118,7 +117,7 @@ class RoundCycle:
             # A host may have disconnected unnoticed, and a world that included it would fail at once.
             self.links.poll_eof()
             decision = window.decide()
-        if decision is None:
+        if decision is None or (isinstance(decision, Formed) and self.is_controller_leaving):
             return
         # The clock has advanced slightly, but these inputs yield the same decision.
         inputs = DecisionInputs(window.settings, window.snapshot())

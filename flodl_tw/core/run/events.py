@@ -701,9 +701,29 @@ class RanksMayRemain(RunEvent):
 
     @property
     def text(self) -> str:
-        others = f" and {format_count(self.host_count - 1, 'other host')}" if self.host_count > 1 else ""
+        hosts = _format_first_host(self.hosts, self.host_count)
         paused = ", unless they are paused" if self.can_pause else ""
-        return f"the ranks on {self.hosts[0]}{others} may run until {format_duration(self.secs)} after the end{paused}"
+        return f"the ranks on {hosts} may run until {format_duration(self.secs)} after the end{paused}"
+
+
+@dataclass(slots=True)
+class WorldDelayed(RunEvent):
+    """The next world waits up to ``secs`` for the ranks of disconnected hosts, which may still be running."""
+
+    NAME = "world-delayed"
+    LEVEL = Level.WARN
+    hosts: tuple[str, ...]
+    host_count: int
+    secs: int
+
+    @property
+    def text(self) -> str:
+        hosts = _format_first_host(self.hosts, self.host_count)
+        return f"the ranks on {hosts} may still be running; the next world waits up to {format_duration(self.secs)}"
+
+
+def _format_first_host(hosts: tuple[str, ...], count: int) -> str:
+    return hosts[0] + (f" and {format_count(count - 1, 'other host')}" if count > 1 else "")
 
 
 @dataclass(slots=True)

@@ -8,6 +8,10 @@ An outage takes this path:
    ``should_give_up`` decides from them. ``RoundOutages`` remembers the outage for the diagnosis.
 3. On the host, ``ContactWatcher`` measures the same outage, and ``RankPauser`` pauses the ranks before the controller
    may give up.
+
+A stop that both sides know of takes a shorter path. ``StopAgreement`` tells the controller when the ranks' grace period
+ends, and exempts them from the pause. ``KnownStops`` records that time, and the next world waits for it. A host that
+has announced its departure is given up on early, but one that stays for the next round is still worth waiting for.
 """
 
 from __future__ import annotations
@@ -22,10 +26,12 @@ from flodl_tw.core.addresses import classify
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.outage import Outage, compute_max_wait
+from flodl_tw.core.run.barrier import FENCE_MARGIN_SECS
 from flodl_tw.core.run.control_links import ControlLinks
-from flodl_tw.core.run.cycle import FENCE_MARGIN_SECS, RoundCycle
-from flodl_tw.core.run.events import RanksMayRemain
+from flodl_tw.core.run.cycle import RoundCycle
+from flodl_tw.core.run.events import RanksMayRemain, WorldDelayed
 from flodl_tw.core.run.join_window import JoinWindow
+from flodl_tw.core.run.known_stops import get_grace
 from flodl_tw.core.run.outage_rule import JobStatus, compute_pause_secs, is_isolated, should_give_up
 from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.run.round import Round
@@ -46,6 +52,7 @@ class OutagePolicy:
 
     def __post_init__(self) -> None:
         self._isolated_at = -math.inf
+        self._reported_fence_end = -math.inf
         self._lost: set[Member] = set()
         """The latest result of ``find_lost_hosts``."""
         self.reset_members: dict[tuple[str, str], Member] = {}
@@ -63,10 +70,17 @@ class OutagePolicy:
         settings = self.window.rounds
         return bool(settings.max_restarts or settings.max_preemptions or self.rearms)
 
+    def record_departure(self, member: Member) -> None:
+        round_ = self.cycle.current or self.cycle.previous
+        if round_ is not None and self._is_awaited(member):
+            round_.stops.record_departure(member)
+
     def record_start(self, member: Member, outage: Outage) -> None:
         self.window.unreachable[member] = outage
         if member in self._round.members:
             self._round.outages.record_start(member)
+        if member in self.window.barrier.stopping:
+            self._round.stops.record_later_outage(member, outage)
 
     def record_end(self, member: Member) -> None:
         """Record that a host's frames arrive again, or that they no longer can be expected to."""
@@ -101,14 +115,59 @@ class OutagePolicy:
         is_unseen = all(each in self.window.unreachable or each in round_.abandoned for each in round_.members)
         if member not in self._lost:
             # A reset that follows a long silence looks like a timeout. Usually the host has rebooted, and joins again.
-            self.window.barrier.fence(member, _get_grace(member) + FENCE_MARGIN_SECS)
+            self.window.barrier.fence(member, get_grace(member) + FENCE_MARGIN_SECS)
             self.reset_members[member.host, member.offer.address] = member
         elif not self.can_replace_hosts or (is_unseen and len(round_.members) > 1):
             # Such ranks never pause, or not while they complete collectives that no host can report.
             self.window.barrier.fence(member, round_.abandoned[member] - now)
         elif now < round_.progress.progressed_at + early_secs:
             # Its agent has not paused the ranks, and it may still stop them with a grace period.
-            self.window.barrier.fence(member, early_secs + _get_grace(member) + FENCE_MARGIN_SECS)
+            self.window.barrier.fence(member, early_secs + get_grace(member) + FENCE_MARGIN_SECS)
+
+    def fence_stop(self, member: Member) -> None:
+        """Delay the next world until the grace period of a host whose connection broke during a stop has ended."""
+        round_ = self.cycle.current or self.cycle.previous
+        if round_ is None:
+            return
+        barrier = self.window.barrier
+        now = self.seconds()
+        deadline = round_.stops.deadlines.get(member)
+        if deadline is None:
+            # If RoundEnded was lost too, the ranks are as in any other outage, so their earlier fence stays.
+            deadline = max(round_.stops.find_presumed_deadline(member), barrier.fences.get(member, now))
+        if deadline > now:
+            barrier.fence(member, deadline - now)
+        else:
+            barrier.release(member)
+
+    def list_unpaused_hosts(self) -> dict[Member, float]:
+        """Return the lost hosts whose ranks are exempt from the pause, with the seconds for which they may run."""
+        # The fences of a run without a world are those that it has inherited.
+        deadlines = self.window.barrier.fences
+        if round_ := self.cycle.current or self.cycle.previous:
+            stops = round_.stops
+            deadlines = {each: stops.deadlines.get(each, stops.find_presumed_deadline(each)) for each in deadlines}
+        now = self.seconds()
+        return {member: deadline - now for member, deadline in deadlines.items() if deadline > now}
+
+    def report_fence(self) -> WorldDelayed | None:
+        """Return the event about the ranks that the next world waits for, unless that wait has been reported."""
+        barrier = self.window.barrier
+        ends_at = self.seconds() + barrier.fence_secs
+        if ends_at <= self._reported_fence_end + FENCE_MARGIN_SECS or self.cycle.is_controller_leaving:
+            return None
+        # Hosts that are preempted together are given up on within seconds of each other.
+        if not self.window.departing.isdisjoint(self.window.unreachable):
+            return None
+        self._reported_fence_end = ends_at
+        return self.describe_fence()
+
+    def describe_fence(self) -> WorldDelayed | None:
+        barrier = self.window.barrier
+        if not (secs := math.ceil(barrier.fence_secs)):
+            return None
+        hosts = tuple(member.host for member in islice(barrier.fences, MAX_LISTED_HOSTS))
+        return WorldDelayed(hosts, len(barrier.fences), secs)
 
     def host_joined(self, member: Member) -> None:
         """Stop waiting for the earlier ranks of a machine that has rebooted."""
@@ -133,17 +192,16 @@ class OutagePolicy:
         with_ranks = JobStatus(can_do_without, has_failed, round_.progress.progressed_at, self._isolated_at, started_at)
         # A host without ranks delays nothing, unless it has the name or the node rank of its replacement.
         without_ranks = JobStatus(bool(self.restarts.list_replacements()), isolated_at=self._isolated_at)
-        lost = [
-            member
-            for member, outage in self.window.unreachable.items()
-            if should_give_up(
-                outage,
-                with_ranks if self._is_awaited(member) else without_ranks,
-                now,
-                timeout_secs=settings.outage_secs,
-                early_secs=settings.early_loss_secs,
-            )
-        ]
+        # A departing host never trains again, even if it is the controller that is cut off.
+        departing = JobStatus(can_do_without=True, has_failed=True, progressed_at=round_.progress.progressed_at)
+        lost = []
+        for member, outage in self.window.unreachable.items():
+            if member in self.window.departing:
+                job = departing
+            else:
+                job = with_ranks if self._is_awaited(member) else without_ranks
+            if should_give_up(outage, job, now, timeout_secs=settings.outage_secs, early_secs=settings.early_loss_secs):
+                lost.append(member)
         self._lost = set(lost)
         return lost
 
@@ -157,11 +215,13 @@ class OutagePolicy:
             if self._may_have_ranks(member):
                 deadlines[member] = self._find_last_moment(member, outage)
         now = self.seconds()
-        hosts = [member.host for member, deadline in deadlines.items() if deadline > now]
-        if not hosts:
+        members = [member for member, deadline in deadlines.items() if deadline > now]
+        if not members:
             return None
+        hosts = [member.host for member in members]
+        can_pause = self.can_replace_hosts and not all(member in round_.stops.deadlines for member in members)
         secs = math.ceil(max(deadlines.values()) - now)
-        return RanksMayRemain(tuple(hosts[:MAX_LISTED_HOSTS]), len(hosts), secs, self.can_replace_hosts)
+        return RanksMayRemain(tuple(hosts[:MAX_LISTED_HOSTS]), len(hosts), secs, can_pause)
 
     def was_isolated_during(self, outage: Outage) -> bool:
         """Return whether the controller itself may have been cut off. This reads the result of the regular check."""
@@ -173,7 +233,8 @@ class OutagePolicy:
             return False
         # A host that has left is no sign that the controller is cut off.
         round_ = self._round
-        hosts = sum(member in self.links or member in round_.abandoned for member in round_.members)
+        staying = (member for member in round_.members if member not in round_.stops.departed)
+        hosts = sum(member in self.links or member in round_.abandoned for member in staying)
         return is_isolated(hosts, len(reached), reaches_own_host=any(map(_is_own_host, reached)))
 
     def _is_reached(self, member: Member) -> bool:
@@ -205,12 +266,10 @@ class OutagePolicy:
         return self.window.has_quorum(reached, *suspects, *self.restarts.list_replacements())
 
     def _find_last_moment(self, member: Member, outage: Outage) -> float:
-        """Return the time by which the host's agent has given up too, and has stopped its ranks."""
-        return outage.began_at + compute_max_wait(self.window.rounds.outage_secs) + _get_grace(member)
-
-
-def _get_grace(member: Member) -> float:
-    return member.offer.options.stop_grace or 0
+        """Return the time by which the host's ranks have stopped. Without a stop, its agent must give up first."""
+        if (deadline := self._round.stops.deadlines.get(member)) is not None:
+            return deadline
+        return outage.began_at + compute_max_wait(self.window.rounds.outage_secs) + get_grace(member)
 
 
 def _is_own_host(member: Member) -> bool:

@@ -26,6 +26,9 @@ class Obstacles:
     joined_ranks: int = 0
     """Includes the ranks that ``rank_multiple`` leaves out of the world."""
     rank_multiple: int = 1
+    fenced: Sequence[str] = ()
+    """The stopping hosts that have disconnected. Their ranks may run for ``fence_secs``."""
+    fence_secs: int = 0
 
 
 class WaitReason(NamedTuple):
@@ -49,7 +52,10 @@ def explain_wait(
 ) -> WaitReason:
     """Explain the wait. With ``is_idle``, the timeouts will start again when a host joins."""
     parts = []
-    if obstacles.stopping:
+    if obstacles.fence_secs:
+        status = f"the ranks on {_format_hosts(obstacles.fenced)} may still be running"
+        reason = WaitReason(f"{status}; the next world waits up to ", obstacles.fence_secs, " s")
+    elif obstacles.stopping:
         reason = WaitReason(f"waiting for {_format_hosts(obstacles.stopping)} to stop the previous round's ranks")
     elif obstacles.checking:
         reason = WaitReason(f"waiting for {_format_hosts(obstacles.checking)} to pass the health check")

@@ -10,6 +10,7 @@ extensions that only flodl-tw uses are documented where they are declared:
     rank_errors.py, progress.py  a rank's error, and the binary progress reports
     requests.py                  requests and their replies, with ``startup.py`` and ``host_changes.py``
     notices.py                   lines for the hosts to print, and the exchange of the final summary
+    known_stops.py               the stops that are not outages
     resume.py                    sessions, for failover
     preamble.py                  the start of a tunneled connection
 

@@ -41,5 +41,7 @@ class Feature(str, Enum):
     """The controller accepts ``threads`` in RankLocation."""
     WARNINGS = "warnings"
     """The controller accepts ``without_warning`` in a rank's error, so that a quoted warning changes no blame."""
+    KNOWN_STOPS = "known-stops"
+    """Ranks whose stop the controller knows of do not pause, and the controller holds the next world for them."""
 
     __str__ = str.__str__

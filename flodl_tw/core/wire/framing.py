@@ -77,6 +77,9 @@ class FrameKind(IntEnum):
     RANKS_KILLED = 0x5F  # See kills.py.
     IMPORTS = 0x60  # See imports.py.
     STOP_FAILED = 0x61  # See stop_failures.py.
+    STOPPING = 0x62  # This and the next two are in known_stops.py.
+    STOP_ACKNOWLEDGED = 0x63
+    CONTROLLER_LEAVING = 0x64
     RESUME = 0x68  # This and the following kinds are in resume.py.
     RENEW = 0x69
     ACK = 0x6A

@@ -23,6 +23,8 @@ MAX_TOPIC_CHARS: Final = 32
 LEVELS: Final = ("info", "warn", "error")
 
 WAITING: Final = "waiting"
+FENCE: Final = "fence"
+"""Says how long the next world waits for the ranks of disconnected hosts."""
 STALL: Final = "stall"
 SILENCE: Final = "silence"
 ROUND_END: Final = "round-end"
