@@ -118,7 +118,7 @@ def _run_for_launcher(
 
         reactor = prepare_reactor()
     address = format_address(settings.controller, settings.node_rank or 0)
-    wait_for_previous_agent(address, console.show)
+    wait_for_previous_agent(address, console.show, settings.stop_grace)
     agents = AgentRunner(reactor, environ, settings.stop_grace, console)
     agent = agents.add(settings, choice, link)
     agents.show_log("critical")
@@ -127,8 +127,13 @@ def _run_for_launcher(
         link.is_stopping |= number in STOP_SIGNALS
         agents.handle_signal(number)
 
+    def stop_for_successor() -> None:
+        # A second signal would kill ranks that are saving.
+        if not link.is_stopping:
+            handle_signal(signal.SIGTERM)
+
     async def run() -> int:
-        HandoverFactory(lambda: agent.workers, partial(handle_signal, signal.SIGTERM)).listen(reactor, address)
+        HandoverFactory(lambda: agent.workers, stop_for_successor).listen(reactor, address)
         create_loop(reactor, link.check_silence, agent, agents.sink).start(1)
         if link.sends_keepalives:
             create_loop(reactor, send_keepalive, agents.sink).start(HOST_KEEPALIVE_SECS)

@@ -52,7 +52,8 @@ class SilenceWatcher:
             outage = run.window.unreachable.get(member)
             if outage is not None and member not in run.window.departing:
                 event.wait_secs = run.settings.outage_secs
-                may_end_early = run.rounds.restarts_left and not run.outages.was_isolated_during(outage)
+                can_do_without = run.rounds.restarts_left and run.outages.can_replace_hosts
+                may_end_early = can_do_without and not run.outages.was_isolated_during(outage)
                 event.early_secs = run.settings.rounds.early_loss_secs if may_end_early else 0
             self._publish(event)
 

@@ -1,9 +1,9 @@
-"""Frees a host's GPUs from the paused ranks of its previous agent, before the next agent joins.
+"""Frees a host's GPUs from the ranks of its previous agent, before the next agent joins.
 
 When an outage ends, the launcher logs in again at once. The previous agent learns that it has been removed only at its
 next TCP retransmission, up to two minutes later. Each agent therefore listens on an abstract Unix socket. When its
-successor connects, an agent with paused ranks sends ``BUSY``, stops, and closes the connection once they have exited.
-Any other agent closes it at once, because its ranks may be saving.
+successor connects, an agent that has ranks but no contact with the controller sends ``BUSY``, stops, and closes the
+connection once they have exited. Any other agent closes it at once, because the controller waits for its ranks.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ BUSY: Final = b"b"
 REPLY_SECS: Final = 5.0
 """An agent that does not reply is frozen, and its guardian has killed the ranks."""
 EXIT_SECS: Final = 120.0
-"""A rank can take long to free its GPU, but an agent that freezes after its reply must not keep the host out."""
+"""Time for the ranks to free their GPUs after the grace period. An agent that freezes must not keep the host out."""
 
 
 def format_address(controller: tuple[str, int], index: int) -> str:
@@ -40,14 +40,14 @@ def format_address(controller: tuple[str, int], index: int) -> str:
     return f"\0flodl-tw-agent-{os.geteuid()}-{zlib.crc32(host.encode()):08x}-{port}-{index}"
 
 
-def wait_for_previous_agent(address: str, log: Callable[[str], None]) -> None:
-    """Block until the previous agent, if there is one, has no paused ranks."""
+def wait_for_previous_agent(address: str, log: Callable[[str], None], grace: float = 0) -> None:
+    """Block until the previous agent, if there is one, has no ranks that the controller has lost."""
     with suppress(OSError), socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(REPLY_SECS)
         sock.connect(address)
         if _has_own_peer(sock) and sock.recv(1) == BUSY:
-            log("waiting for its previous agent to kill the ranks that were paused during the outage")
-            sock.settimeout(EXIT_SECS)
+            log("waiting for its previous agent to stop the ranks from before the outage")
+            sock.settimeout(grace + EXIT_SECS)
             sock.recv(1)
 
 
@@ -62,7 +62,7 @@ def _has_own_peer(sock: socket.socket) -> bool:
 
 @dataclass(eq=False)
 class HandoverFactory(Factory):
-    """Waits for one successor. ``stop`` must stop the agent, which kills paused ranks."""
+    """Waits for one successor. ``stop`` must stop the agent, unless it is already stopping."""
 
     get_workers: Callable[[], WorkerGroup | None]
     stop: Callable[[], None]
@@ -82,7 +82,7 @@ class HandoverFactory(Factory):
 
     def _release_ranks(self, transport: Any) -> None:
         workers = self.get_workers()
-        if workers is None or not workers.children.is_paused:
+        if workers is None or not (workers.link.ended or workers.link.contact.is_cut_off):
             transport.loseConnection()
             return
 

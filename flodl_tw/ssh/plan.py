@@ -143,8 +143,8 @@ def _read_hostfile_plan(options: OptionReader, warn: Callable[[str], None]) -> P
         warn(f"{source} has no effect, because the hostfile sets every host's number of ranks. Change it there.")
     _check_rank_multiple(options, [host.slots or default for host in hosts], min_hosts, max_hosts)
     spare_ranks = sum(host.slots or MAX_DEVICES for host in hosts[max_hosts:])
-    run = replace(settings.run, rounds=replace(settings.run.rounds, spare_ranks=spare_ranks))
-    settings = replace(settings, run=run, port=port)
+    rounds = replace(settings.run.rounds, spare_ranks=spare_ranks, needs_same_hosts=min_hosts == len(hosts))
+    settings = replace(settings, run=replace(settings.run, rounds=rounds), port=port)
     return Plan(hosts, settings, address, max_hosts, lambda left: len(left) >= min_hosts, (min_hosts, max_hosts))
 
 

@@ -20,12 +20,14 @@ def compute_decision_timeout(world_size: int) -> float:
     return MIN_DECISION_SECS + world_size // RANKS_PER_EXTRA_SEC
 
 
-def compute_outage_allowance(contact: ContactWatcher, errors: Collection[RankError], *, has_peers: bool) -> int:
+def compute_outage_allowance(
+    contact: ContactWatcher, errors: Collection[RankError], *, has_peers: bool, has_restarts: bool = False
+) -> int:
     """Return the seconds to wait after that, because this host or another one may be cut off from the controller."""
     if not contact.timeout_secs or not (has_peers or contact.is_cut_off):
         return 0
     has_only_lost_peers = bool(errors) and all(map(has_lost_peer, errors))
-    if contact.is_cut_off and has_only_lost_peers and not contact.pause_secs:
+    if contact.is_cut_off and has_only_lost_peers and not (has_restarts or contact.pause_secs):
         # The job cannot restart, and this host has no cause to report.
         return 0
     return compute_max_wait(contact.timeout_secs)

@@ -20,6 +20,8 @@ class RoundTerms:
     """Whether the ranks' success is final only once the controller has confirmed it."""
     has_notices: bool
     """Whether the controller sends the messages about failures, so that the agent need not print its own."""
+    has_restarts: bool = False
+    """Whether the job has ``--max-restarts``."""
 
     @classmethod
     def read(cls, assignment: Assignment, link: JoinLink) -> RoundTerms:
@@ -31,4 +33,5 @@ class RoundTerms:
             has_coordinator=has_coordinator,
             needs_confirmation=link.has_feature(Feature.ROLL_CALL) and not has_coordinator,
             has_notices=link.has_feature(Feature.NOTICES),
+            has_restarts=group is not None and bool(group.max_restarts),
         )

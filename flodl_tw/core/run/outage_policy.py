@@ -56,7 +56,7 @@ class OutagePolicy:
         self._lost: set[Member] = set()
         """The latest result of ``find_lost_hosts``."""
         self.reset_members: dict[tuple[str, str], Member] = {}
-        """The members whose connections were reset during an outage, by host name and address."""
+        """The members whose fence ends when their machine joins again, by host name and address."""
 
     @property
     def _round(self) -> Round:
@@ -67,6 +67,10 @@ class OutagePolicy:
     @property
     def can_replace_hosts(self) -> bool:
         """Whether the agents pause their ranks during an outage. Nothing else would keep them from a later world."""
+        return self._has_next_world and not self.window.rounds.needs_same_hosts
+
+    @property
+    def _has_next_world(self) -> bool:
         settings = self.window.rounds
         return bool(settings.max_restarts or settings.max_preemptions or self.rearms)
 
@@ -113,10 +117,11 @@ class OutagePolicy:
         now = self.seconds()
         early_secs = self.window.rounds.early_loss_secs
         is_unseen = all(each in self.window.unreachable or each in round_.abandoned for each in round_.members)
+        if member not in self._lost or self.window.rounds.needs_same_hosts:
+            self.reset_members[member.host, member.offer.address] = member
         if member not in self._lost:
             # A reset that follows a long silence looks like a timeout. Usually the host has rebooted, and joins again.
             self.window.barrier.fence(member, get_grace(member) + FENCE_MARGIN_SECS)
-            self.reset_members[member.host, member.offer.address] = member
         elif not self.can_replace_hosts or (is_unseen and len(round_.members) > 1):
             # Such ranks never pause, or not while they complete collectives that no host can report.
             self.window.barrier.fence(member, round_.abandoned[member] - now)
@@ -170,7 +175,7 @@ class OutagePolicy:
         return WorldDelayed(hosts, len(barrier.fences), secs)
 
     def host_joined(self, member: Member) -> None:
-        """Stop waiting for the earlier ranks of a machine that has rebooted."""
+        """Stop waiting for the earlier ranks of a machine that has rebooted, or whose new agent has waited for them."""
         earlier = self.reset_members.pop((member.host, member.offer.address), None)
         if earlier is not None:
             self.window.barrier.release(earlier)
@@ -252,7 +257,7 @@ class OutagePolicy:
     def _can_do_without_unreachable(self, reached: list[Member]) -> bool:
         round_ = self.cycle.current
         if round_ is None:
-            return self.can_replace_hosts and self._can_form_world(reached)
+            return self._has_next_world and self._can_form_world(reached)
         has_restart = self.restarts.restarts_left != 0 and self.restarts.restart_blocker(round_, set(reached)) is None
         if round_.first_failure is not None:
             # An older agent would leave if the decision took as long as an outage.

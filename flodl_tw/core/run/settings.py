@@ -52,6 +52,8 @@ class RoundSettings:
     """The length of the outage that a job survives. ``RunSettings.outage_secs`` tells whether it applies."""
     early_loss_secs: int = 25
     """The time after which an unreachable host is given up on instead, if that helps the job."""
+    needs_same_hosts: bool = False
+    """Whether every world needs the same machines, on which a new agent waits for its predecessor's ranks."""
 
 
 @dataclass(frozen=True, slots=True)

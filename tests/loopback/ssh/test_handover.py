@@ -1,4 +1,4 @@
-"""An agent's successor waits for the paused ranks, and for no others."""
+"""An agent's successor waits for the ranks that the controller has lost, and for no others."""
 
 import secrets
 import socket
@@ -11,6 +11,11 @@ from twisted.internet.threads import deferToThread
 from flodl_tw.ssh import handover
 from flodl_tw.ssh.handover import HandoverFactory, format_address, wait_for_previous_agent
 from tests.support.waiting import ReactorTestCase, waits
+
+
+def create_workers(*, is_cut_off=False, has_link_ended=False):
+    link = SimpleNamespace(ended=has_link_ended, contact=SimpleNamespace(is_cut_off=is_cut_off))
+    return SimpleNamespace(link=link, done=Deferred())
 
 
 class HandoverTests(ReactorTestCase):
@@ -36,9 +41,7 @@ class HandoverTests(ReactorTestCase):
         with socket.socket(socket.AF_UNIX) as sock:
             sock.bind(self.address)
 
-    @waits
-    async def test_successor_waits_until_paused_ranks_have_exited(self):
-        workers = SimpleNamespace(children=Mock(is_paused=True), done=Deferred())
+    async def assert_successor_waits(self, workers):
         self.listen(workers)
         waiting = self.start_successor()
         await self.has_logged
@@ -49,8 +52,16 @@ class HandoverTests(ReactorTestCase):
         self.assert_address_is_free()
 
     @waits
-    async def test_agent_whose_ranks_may_be_saving_is_left_alone(self):
-        for workers in (None, SimpleNamespace(children=Mock(is_paused=False))):
+    async def test_successor_waits_until_the_ranks_of_a_cut_off_agent_have_exited(self):
+        await self.assert_successor_waits(create_workers(is_cut_off=True))
+
+    @waits
+    async def test_successor_waits_for_ranks_that_are_saving_after_the_agent_has_given_up(self):
+        await self.assert_successor_waits(create_workers(has_link_ended=True))
+
+    @waits
+    async def test_agent_whose_ranks_the_controller_waits_for_is_left_alone(self):
+        for workers in (None, create_workers()):
             self.listen(workers)
             await self.start_successor()
             self.stop.assert_not_called()

@@ -156,12 +156,12 @@ class FakeChildren:
 
 
 class RoundTestCase(LinkTestCase):
-    def start(self, *, hosts=2, pause_secs=PAUSE_SECS, outage_secs=OUTAGE_SECS):
+    def start(self, *, hosts=2, pause_secs=PAUSE_SECS, outage_secs=OUTAGE_SECS, max_restarts=None):
         """Start a round in which this host has one rank. It issues no collectives until ``is_training`` is set."""
         self.connect(outage_secs, pause_secs)
         self.patch(progress_reporter, "time", SimpleNamespace(time=self.clock.seconds))
         self.patch(monitor, "read_process", lambda pid: ("S", 0, 0))
-        group = Group(0, hosts, "id", reports=True, rounds=True)
+        group = Group(0, hosts, "id", reports=True, rounds=True, max_restarts=max_restarts)
         self.group = WorkerGroup(
             self.clock,
             AgentSettings(("head", 1), "gpu-a", ("true",), has_probe=False),

@@ -46,6 +46,9 @@ class AnnouncementTests(NegotiationTestCase):
             with self.subTest(case):
                 self.assertEqual(self.join(settings, after_run=after_run), (300, 20))
 
+    def test_ranks_never_pause_if_every_world_needs_their_machine(self):
+        self.assertEqual(self.join(rounds(2, restarts=1, needs_same_hosts=True)), (300, 0))
+
     def test_scaled_times_are_announced(self):
         self.assertEqual(self.join(rounds(2, restarts=1, outage_secs=600, early_loss_secs=50)), (600, 40))
 

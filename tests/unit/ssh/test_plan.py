@@ -190,6 +190,11 @@ class HostfilePlanTests(PlanTestCase):
         for options in ("--outage-timeout 0", "--rdzv-endpoint 127.0.0.1:7", "--rdzv-endpoint localhost:7"):
             self.assertEqual(self.read_alive_limits(options), (30, False), options)
 
+    def test_only_a_job_that_needs_every_listed_host_has_the_same_hosts_in_each_world(self):
+        for nnodes, expected in (("", True), ("2", True), ("2:4", True), ("1", False), ("1:2", False)):
+            plan = self.plan(f"--max-restarts 3 --nnodes {nnodes}" if nnodes else "--max-restarts 3", hosts="a\nb")
+            self.assertEqual(plan.controller.run.rounds.needs_same_hosts, expected, nnodes)
+
     def test_this_machine_sends_no_keepalives(self):
         self.plan(hosts="localhost\na")
         self.assertEqual([login.has_keepalives for login in self.logins], [False, True])

@@ -98,6 +98,13 @@ class DecisionTests(RoundTestCase):
         self.assertEqual(self.measure_wait(), DECISION_SECS)
         self.assertEqual(self.lines[-1], "leaving: the ranks have failed, and the controller is still unreachable")
 
+    def test_cut_off_host_that_never_pauses_stays_for_a_restart(self):
+        self.start(pause_secs=0, outage_secs=300, max_restarts=3)
+        self.cut(3)
+        self.children.exit(1, LOST_PEER)
+        self.wait(DECISION_SECS + 30)
+        self.assertNoResult(self.group.done)
+
     def test_reachable_host_of_a_job_without_restarts_stays_for_the_cause(self):
         self.start(pause_secs=0)
         self.children.exit(1, LOST_PEER)

@@ -373,6 +373,14 @@ class FenceTests(OutageTestCase):
                     job.join(name)
                 self.assertEqual((job.wait(5).world, job.run.state.round_number), ("ab", 1))
 
+    def test_job_that_needs_the_same_machines_waits_only_until_the_lost_one_joins_again(self):
+        for address, has_formed in ((None, True), ("10.0.1.1", False)):
+            with self.subTest(address=address):
+                job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut("b")
+                self.assert_late(job.measure_loss("b"))
+                job.wait(1).join("b", address=address)
+                self.assertEqual(bool(job.wait(5).world), has_formed)
+
     def test_invitation_does_not_shorten_the_wait_after_a_reset(self):
         job = self.start(spares="s", restarts=1).cut("b").wait(17)
         job.join("b", address="10.0.1.1")
