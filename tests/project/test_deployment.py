@@ -30,6 +30,14 @@ def documents() -> list[dict[str, Any]]:
     return [each for path in sorted(DEPLOY.glob("kubernetes/*.yaml")) for each in yaml.safe_load_all(path.read_text())]
 
 
+def load_objects(name: str) -> list[dict[str, Any]]:
+    return list(yaml.safe_load_all((DEPLOY / "kubernetes" / name).read_text()))
+
+
+def omit(mapping: dict[str, Any], *keys: str) -> dict[str, Any]:
+    return {key: value for key, value in mapping.items() if key not in keys}
+
+
 def pods() -> Iterator[dict[str, Any]]:
     """Yield the pod templates."""
     yield from (each["spec"]["template"] for each in documents() if "template" in each["spec"])
@@ -41,7 +49,7 @@ def commands() -> Iterator[tuple[str, list[str]]]:
     for pod in pods():
         (container,) = pod["spec"]["containers"]
         texts.append(shlex.join([*container.get("command", CONTROLLER.split()), *container.get("args", ())]))
-    trainjob = yaml.safe_load((DEPLOY / "kubernetes/kubeflow/trainjob.yaml").read_text())
+    _, trainjob = load_objects("kubeflow/trainjob.yaml")
     texts.append(shlex.join(trainjob["spec"]["trainer"]["command"]))
     for text in texts:
         for found in COMMAND.finditer(re.sub(r"^ *#.*\n", "", text.replace("\\\n", ""), flags=re.MULTILINE)):
@@ -66,7 +74,7 @@ class DeploymentTests(unittest.TestCase):
         self.assertEqual(count, {"flodl-controller": 3, "join": 2, "launch": 3, "token": 1, "abort": 1})
 
     def test_launch_job_finds_its_first_pod(self) -> None:
-        job, service, _ = yaml.safe_load_all((DEPLOY / "kubernetes/launch.yaml").read_text())
+        job, service, _ = load_objects("launch.yaml")
         pod = job["spec"]["template"]["spec"]
         command = pod["containers"][0]["command"]
         self.assertEqual(pod["subdomain"], service["metadata"]["name"])
@@ -84,13 +92,37 @@ class DeploymentTests(unittest.TestCase):
             self.assertEqual(job["maxFailedIndexes"], 0)
 
     def test_launch_job_keeps_its_reports_private_on_a_volume(self) -> None:
-        job, *_ = yaml.safe_load_all((DEPLOY / "kubernetes/launch.yaml").read_text())
+        job, *_ = load_objects("launch.yaml")
         pod = job["spec"]["template"]["spec"]
         (container,) = pod["containers"]
         (volume,) = (each["name"] for each in pod["volumes"] if "persistentVolumeClaim" in each)
         (path,) = (each["mountPath"] for each in container["volumeMounts"] if each["name"] == volume)
         self.assertIn(f"--state-dir={path}/flodl-tw", container["command"])
         self.assertEqual(pod["securityContext"]["fsGroupChangePolicy"], "OnRootMismatch")
+
+    def test_trainjob_follows_the_runtime_that_it_names(self) -> None:
+        runtime, trainjob = load_objects("kubeflow/trainjob.yaml")
+        self.assertEqual(trainjob["spec"]["runtimeRef"], {"name": runtime["metadata"]["name"], "kind": runtime["kind"]})
+
+    def test_training_runtime_has_the_settings_of_the_launch_job(self) -> None:
+        """The omitted fields come from the TrainJob or the operators."""
+        launch, *_ = load_objects("launch.yaml")
+        pod = omit(launch["spec"]["template"]["spec"], "subdomain")
+        (container,) = pod["containers"]
+        pod["containers"] = [{**omit(container, "image", "command", "resources"), "name": "node"}]
+        expected = {**omit(launch["spec"], "completionMode", "completions", "parallelism"), "template": {"spec": pod}}
+        runtime, _ = load_objects("kubeflow/trainjob.yaml")
+        (job,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
+        self.maxDiff = None
+        self.assertEqual(job["template"]["spec"], expected)
+
+    def test_trainjob_has_the_options_of_the_launch_job(self) -> None:
+        launch, *_ = load_objects("launch.yaml")
+        (container,) = launch["spec"]["template"]["spec"]["containers"]
+        # Trainer's PET_* variables replace these options.
+        expected = [word for word in container["command"] if not word.startswith(("--nnodes", "--nproc", "--rdzv"))]
+        _, trainjob = load_objects("kubeflow/trainjob.yaml")
+        self.assertEqual(trainjob["spec"]["trainer"]["command"], expected)
 
     def test_files_use_default_port(self) -> None:
         named = {int(port) for path in FILES for port in re.findall(r"\b29\d\d\d\b", path.read_text())}

@@ -2,6 +2,7 @@
 
 import yaml
 
+from tests.real.kubernetes.cases import INDEX, create_object
 from tests.support.repository import DEPLOY, ROOT
 
 TEMPLATES = DEPLOY / "kubernetes"
@@ -9,11 +10,15 @@ GUIDE = ROOT / "docs/schedulers.md"
 IMAGE = "lab.invalid/train:1"
 
 
-class Manifest:
-    """The objects of one file. The first is a Job or a Deployment."""
+def load_objects(name):
+    return list(yaml.safe_load_all((TEMPLATES / name).read_text()))
 
-    def __init__(self, name):
-        self.objects = list(yaml.safe_load_all((TEMPLATES / name).read_text()))
+
+class Manifest:
+    """Objects to apply together. The first is a Job or a Deployment."""
+
+    def __init__(self, objects):
+        self.objects = objects
         self.spec = self.objects[0]["spec"]
         self.pod = self.spec["template"]["spec"]
         self.container = self.pod["containers"][0]
@@ -41,7 +46,7 @@ def adapt_command(command, options=(), *, has_torch=False):
 
 
 def _load_job(name, pods, options, has_torch):
-    job = Manifest(name)
+    job = Manifest(load_objects(name))
     job.spec.update(completions=pods, parallelism=pods)
     job.container["image"] = IMAGE
     del job.container["resources"]
@@ -68,8 +73,47 @@ def load_workers(*options, pods=2, has_torch=False):
     return job
 
 
+def _list_trainer_variables(name, pods):
+    """Return the environment that Trainer's torch policy adds to a container without GPUs."""
+    values = {"NNODES": pods, "NPROC_PER_NODE": 1, "MASTER_ADDR": f"{name}-node-0-0.{name}", "MASTER_PORT": 29500}
+    index = {"fieldRef": {"fieldPath": f"metadata.annotations['{INDEX}']"}}
+    variables = [{"name": f"PET_{key}", "value": str(value)} for key, value in values.items()]
+    return [*variables, {"name": "PET_NODE_RANK", "valueFrom": index}]
+
+
+def load_trainjob(pods=2, *, has_torch=False):
+    """Return the Job and the Service that Kubeflow Trainer and JobSet create from trainjob.yaml."""
+    runtime, trainjob = load_objects("kubeflow/trainjob.yaml")
+    assert trainjob["spec"].keys() == {"runtimeRef", "trainer"}, "this function ignores a TrainJob's other fields"
+    name = trainjob["metadata"]["name"]
+    (replicated_job,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
+    template = replicated_job["template"]
+    labels = {"jobset.sigs.k8s.io/jobset-name": name}
+    job_object = create_object(
+        "Job", f"{name}-{replicated_job['name']}-0", apiVersion="batch/v1", spec=template["spec"]
+    )
+    service = {"clusterIP": "None", "selector": labels, "publishNotReadyAddresses": True}
+    job = Manifest([job_object, create_object("Service", name, spec=service)])
+
+    # Trainer fills in only the Job with this label, and the container with this name.
+    assert template["metadata"]["labels"]["trainer.kubeflow.org/trainjob-ancestor-step"] == "trainer"
+    assert job.container["name"] == "node"
+    job.spec.update(completions=pods, parallelism=pods)
+    job.container["image"] = IMAGE
+    job.container["command"] = adapt_command(trainjob["spec"]["trainer"]["command"], has_torch=has_torch)
+    if "torch" in runtime["spec"]["mlPolicy"]:
+        job.container.setdefault("env", []).extend(_list_trainer_variables(name, pods))
+
+    # JobSet adds its defaults, and gives each pod a DNS name.
+    job.spec.setdefault("completionMode", "Indexed")
+    job.pod.setdefault("restartPolicy", "OnFailure")
+    job.pod["subdomain"] = name
+    job.spec["template"].setdefault("metadata", {}).setdefault("labels", {}).update(labels)
+    return job
+
+
 def load_controller(ranks=2):
-    controller = Manifest("controller.yaml")
+    controller = Manifest(load_objects("controller.yaml"))
     controller.container["image"] = "lab.invalid/flodl-tw:1"
     controller.container["args"] = [word.replace("=16", f"={ranks}") for word in controller.container["args"]]
     return controller

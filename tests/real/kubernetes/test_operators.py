@@ -1,11 +1,9 @@
-"""The guide's commands, in plain pods with the names and variables that each operator sets. No operator runs."""
+"""trainjob.yaml and the guide's commands, in the Job or pods that each operator would create. No operator runs."""
 
 import re
 
-import yaml
-
 from tests.real.kubernetes.cases import KubernetesTestCase, create_object, get_ending, slow
-from tests.real.kubernetes.manifests import GUIDE, IMAGE, TEMPLATES, adapt_command, load_launch
+from tests.real.kubernetes.manifests import GUIDE, adapt_command, load_launch, load_trainjob
 
 PET_SIZE = {"PET_NNODES": 2, "PET_NPROC_PER_NODE": 1}
 
@@ -19,12 +17,21 @@ def load_guide_pod(operator):
     return job.pod
 
 
-def load_trainjob_pod():
-    spec = yaml.safe_load((TEMPLATES / "kubeflow/trainjob.yaml").read_text())["spec"]
-    (job,) = spec["runtimePatches"][0]["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
-    pod = job["template"]["spec"]["template"]["spec"]
-    pod["containers"][0].update(image=IMAGE, command=adapt_command(spec["trainer"]["command"], has_torch=True))
-    return {**pod, "restartPolicy": "Never"}
+@slow
+class TrainJobTests(KubernetesTestCase):
+    def test_torch_trains_through_a_crash_in_the_same_pods(self):
+        self.start(load_trainjob(has_torch=True))
+        self.inject("crash")
+        self.wait_for_events(4, "start")
+        self.assert_completes(2)
+        self.assertEqual(len(self.list_pods()), 2)
+
+    def test_eviction_of_the_first_of_seven_pods(self):
+        """The other six pods fail too, which ends a Job of Kubeflow's stock runtime."""
+        self.start(load_trainjob(pods=7))
+        self.evict(self.list_pods(0)[0])
+        self.wait_for_events(14, "start")
+        self.assert_completes(7)
 
 
 @slow
@@ -51,11 +58,6 @@ class OperatorTests(KubernetesTestCase):
         self.wait_until(lambda: all(map(get_ending, self.list_pods())))
         self.assertEqual([get_ending(pod)["exitCode"] for pod in self.list_pods()], [0, 0])
         self.assertEqual(self.list_events().count("done"), 2)
-
-    def test_trainjob(self):
-        common = {**PET_SIZE, "PET_MASTER_ADDR": "train-node-0-0.train", "PET_MASTER_PORT": 29500}
-        pods = {f"train-node-0-{rank}": {**common, "PET_NODE_RANK": rank} for rank in (0, 1)}
-        self.assert_trains_through_a_crash(load_trainjob_pod(), pods, "train")
 
     def test_pytorchjob(self):
         master = {"MASTER_ADDR": "train-master-0", "MASTER_PORT": 23456}
