@@ -19,6 +19,7 @@ def play(seed):
         counts = {result: 1, "worlds": len(job.worlds), "faults": sum("FAULT" in line for line in job.trace)}
         counts["with an excused host"] = any(rules.is_excused(job, node) for node in job.hosts)
         counts["with outages"] = job.plan.has_outages
+        counts["with preemptions"] = job.plan.has_preemptions
         counts |= dict.fromkeys(sorted(job.outages.excuses), 1)
         return violations, counts, job.describe()
     except Exception:

@@ -55,6 +55,8 @@ def kill_agent(job, node):
         job.crash()
         job.ending = job.ending or Ending.without_controller(job)
     node.is_dead = True
+    for rank in node.alive:
+        job.worlds[rank.world].cancel_kill(rank)
     node.run_guardian(node.deadlines.get_grace(job.now))
     job.failures += 1
     record_loss(job, node)

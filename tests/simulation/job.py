@@ -9,6 +9,7 @@ from twisted.internet.task import Clock, deferLater
 
 from flodl_tw.agent.checks.health import HealthChecker, UnhealthyError
 from flodl_tw.agent.control import foreign_server, joiner
+from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.agent.control.resumable_link import RECONNECT_SECS
 from flodl_tw.agent.round import progress_reporter, round_runner, worker_group
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
@@ -20,7 +21,7 @@ from flodl_tw.core.wire.progress import ProgressReport
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.timers import CaughtErrors, after
-from tests.simulation import faults, rules
+from tests.simulation import faults, preemptions, rules
 from tests.simulation.launcher import Launcher
 from tests.simulation.machines import Children, Monitor, Node, World
 from tests.simulation.outage_rules import OutageRules
@@ -34,6 +35,7 @@ MAX_OUTAGE_SECS = {True: LEASE - 1 - RECONNECT_SECS * 1.5, False: 25}
 # A long run never undoes its patches, so the originals are saved before the first job.
 START_REPORTS = ProgressReporter.start
 LINK_CLOSED, HANDLE_FREEZE, RECORD_PROGRESS = Run.link_closed, Run.handle_freeze, Run.record_progress
+HANDLE_MESSAGE = JoinLink._handle_message
 
 
 async def check_health(checker):
@@ -94,7 +96,7 @@ class SimulationTestCase(ClusterTestCase):
         )
 
     def _watch_run(self):
-        """Show the rules the run's inputs that cause no event, or cause it too late."""
+        """Show the rules the inputs of the run and its agents that cause no event, or cause it too late."""
 
         def check_loss(run, member, end):
             self.outages.check_loss(member, end)
@@ -109,6 +111,11 @@ class SimulationTestCase(ClusterTestCase):
                 run.links[member].peeker.transport.host.reported_at = self.now
             RECORD_PROGRESS(run, member, message)
 
+        def record_message(link, message):
+            self.outages.preemptions.record_message(link.transport.kernel.connection.host, message)
+            HANDLE_MESSAGE(link, message)
+
+        self.patch(JoinLink, "_handle_message", record_message)
         self.patch(Run, "link_closed", check_loss)
         self.patch(Run, "handle_freeze", check_freeze)
         self.patch(Run, "record_progress", record_report)
@@ -126,6 +133,8 @@ class SimulationTestCase(ClusterTestCase):
         for index in range(fault_count):
             is_outage = plan.has_outages and (index == outage_index or rng.random() < 0.15)
             weights = faults.OUTAGE_WEIGHTS if is_outage else faults.WEIGHTS
+            if plan.has_preemptions and index == outage_index:
+                weights = preemptions.WEIGHTS
             if self.outages.has_outage and rng.random() < 0.6:
                 # Aim at the moments when the outage is noticed, the ranks pause, and either side gives up.
                 self.run_for(rng.choice((6, 12, 18, 23, plan.outage_secs)))
@@ -304,6 +313,9 @@ class SimulationTestCase(ClusterTestCase):
                 self.outages.check_cause(self.current.state.ended_rounds[-1].reason)
             case events.RunEnded():
                 self.outages.check_cause(self.current.state.failure)
+            case events.HostDeparting():
+                link = self.current.links[self.current.ledger.member(event.host)]
+                self.outages.preemptions.departed.add(link.peeker.transport.host)
             case events.HostQuarantined():
                 self.outages.check_quarantine(event.host)
 

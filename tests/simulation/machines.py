@@ -10,6 +10,7 @@ from twisted.internet.error import ConnectError
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from flodl_tw.agent.workers.guardian import Deadlines
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
 from flodl_tw.core.wire.join_policy import REPLY_SECS
@@ -17,7 +18,7 @@ from flodl_tw.core.wire.progress import ACTIVE, FINISHED, NO_SIGNAL, STARTING, R
 from tests.simulation.network import Connection, find_recovery_secs
 from tests.simulation.outage_rules import NOT_PAUSED
 from tests.support.evidence import IdleCollector
-from tests.unit.controller.failover.cluster import GRACE, FakeChildren, Host
+from tests.unit.controller.failover.cluster import FakeChildren, Host
 
 TCP_TIMEOUT_SECS = 25
 COLLECTIVES_PER_SEC = 20
@@ -36,6 +37,8 @@ class World:
         self.paused = {}
         """Each paused rank, with the time from its resumption to its exit, its exit code and its stderr."""
         self._kill_at = {}
+        self._own_exits = {}
+        """The time, exit code and stderr with which each rank exits unless it is killed."""
         self.worked_secs = self.pause_secs = self.longest_pause_secs = 0
         self.worked_at = -math.inf
         self.split_at = None
@@ -62,11 +65,20 @@ class World:
         elif rank in self.paused:
             self.paused[rank] = min(self.paused[rank], (delay, code, stderr))
             return
+        else:
+            own_exit = self.job.now + delay, code, stderr
+            self._own_exits[rank] = min(own_exit, self._own_exits.get(rank, own_exit))
         if self.job.now + delay < rank.exit_at:
             rank.exit_at, rank.code, rank.stderr_tail = self.job.now + delay, code, stderr
 
+    def cancel_kill(self, rank):
+        """Forget a SIGKILL that has yet to be sent, because its sender has died."""
+        if rank not in self.paused and self._kill_at.pop(rank, None) is not None:
+            rank.exit_at, rank.code, rank.stderr_tail = self._own_exits.get(rank, (math.inf, 0, b""))
+
     def pause(self, rank):
         if rank not in self.paused:
+            self._own_exits.pop(rank, None)
             delay = math.inf if rank.code == -SIGKILL else rank.exit_at - self.job.now
             self.paused[rank] = delay, rank.code, rank.stderr_tail
             rank.exit_at = self._kill_at.get(rank, math.inf)
@@ -141,8 +153,11 @@ class World:
 
 
 class Children(FakeChildren):
-    grace = GRACE
     sink = SimpleNamespace(is_waiting_for_reader=False)
+
+    def __init__(self, clock, host, *rest, **callbacks):
+        super().__init__(clock, host, *rest, **callbacks)
+        self.grace = host.cluster.plan.grace
 
     @property
     def guardian(self):
@@ -157,6 +172,7 @@ class Children(FakeChildren):
         job.failures += True in [job.worlds[rank.world].forward(rank, number) for rank in self.host.alive]
 
     def stop(self, *args, **kwargs):
+        self.host.cluster.outages.preemptions.record_stop(self.host)
         self.host.terminate(self.grace)
 
     def pause(self):
@@ -266,12 +282,17 @@ class Node(Host):
         self.started_at, self.exited_at = job.now, None
         self.is_early = job.current.latest_round is None
         self.signals = []
+        self.stop_signal_count = 0
         self.has_forwarded = False
         self.hardware = Hardware(self, job.rng.choice(job.plan.reply_secs))
         self.size, self.node_rank = size, node_rank
         fields = {"nnodes": job.plan.nnodes, "node_rank": node_rank, "own_store": job.plan.has_failover}
+        fields["stop_grace"] = grace = job.plan.grace
         super().__init__(job, name, size, health_check="check" if job.plan.health_secs else None, **fields)
-        self.stop_secs = job.rng.choice((0, 0, 1, GRACE - 1))
+        self.deadlines = Deadlines(grace)
+        self.stop_secs = job.rng.choice(
+            (1, 24, grace - 1, grace - 1) if job.plan.has_preemptions else (0, 0, 1, grace - 1)
+        )
         self.finish_secs = job.rng.choice((0, 0, 0.1, 3))
         self._fenced_ranks = set()
         self._has_fenced = self._is_overdue = False
@@ -324,17 +345,18 @@ class Node(Host):
     def has_fenced(self, session):
         return self._has_fenced
 
-    def terminate(self, grace=GRACE):
+    def terminate(self, grace):
         for rank in self.alive:
             world = self.cluster.worlds[rank.world]
             world.signal(rank)
             world.end(rank, grace, -SIGKILL)
 
-    def run_guardian(self, grace=GRACE):
+    def run_guardian(self, grace):
         """Stop the ranks as the guardian does, which never wakes a paused one."""
         for rank in self.paused:
             self.cluster.worlds[rank.world].end(rank, 0, -SIGKILL)
-        if self.alive and self.connection.cut_at is not None:
+        is_exempt = self.cluster.outages.preemptions.is_exempt(self)
+        if self.alive and self.connection.cut_at is not None and not is_exempt:
             self.overlap_excuse = self.overlap_excuse or NOT_PAUSED
         self.terminate(grace)
 
@@ -366,6 +388,7 @@ class Node(Host):
         while self.signals:
             self.has_forwarded = False
             self.handle_signal(number := self.signals.pop())
+            self.stop_signal_count += number == SIGTERM
             if number in (SIGHUP, SIGQUIT) and not self.has_forwarded:
                 self.cluster.record_departure(self)
         self.clock.advance(0)

@@ -5,7 +5,7 @@ from collections import Counter
 
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
-from tests.unit.controller.failover.cluster import GRACE
+from tests.simulation.preemption_rules import PreemptionRules
 
 FREE_SECS = 17
 """An outage of this length never costs a restart."""
@@ -33,6 +33,7 @@ class OutageRules:
         self.faults = Counter()
         """The faults other than outages, by host name."""
         self.has_outage = False
+        self.preemptions = PreemptionRules(job, self._add)
         self._formed_at = self._isolated_at = self._may_help_at = -math.inf
         self._helps_since = {}
         self._judged = set()
@@ -60,7 +61,9 @@ class OutageRules:
         world = (links[member] for member in self.job.current.ledger.world() if member in links)
         reached = [wire.host for wire in world if is_reached(wire)]
         round_ = self.job.current.latest_round
-        hosts = sum(member in links or member in round_.abandoned for member in round_.members) if round_ else 0
+        departed = {node.name for node in self.preemptions.departed.intersection(self.members)}
+        staying = [member for member in round_.members if member.host not in departed] if round_ else []
+        hosts = sum(member in links or member in round_.abandoned for member in staying)
         return (not reached and hosts > 1) or (reached == [self.job.launcher] and hosts > 2)
 
     def _is_awaited(self, member):
@@ -105,7 +108,11 @@ class OutageRules:
     def observe(self):
         """Check that nothing is overdue. The scheduler calls this before it advances the time."""
         job = self.job
-        if job.plan.has_failover or not self.has_outage:
+        if job.plan.has_failover:
+            return
+        if job.plan.has_outages:
+            self.preemptions.observe(self._list_links(), self.members)
+        if not self.has_outage:
             return
         for node in job.hosts:
             self._observe_agent(node)
@@ -184,10 +191,13 @@ class OutageRules:
         if wire.outage_secs >= job.plan.outage_secs:
             return None
         round_ = job.current.round
-        if wire.outage_secs <= FREE_SECS and round_ is not None and round_.first_failure is None:
+        has_departed = wire.host in self.preemptions.departed
+        if wire.outage_secs <= FREE_SECS and round_ is not None and round_.first_failure is None and not has_departed:
             return "that must cost no restart"
         if job.now < wire.controller.heard_at + EARLY_SECS - 1e-6:
             return "it was in contact since"
+        if has_departed:
+            return None
         if self._is_isolated(links, lambda each: not self._is_known_cut(each)):
             return "the controller itself may be cut off"
         if not self._is_awaited(member):
@@ -203,7 +213,7 @@ class OutageRules:
         node.was_cut_off = True
         if not self._is_covered(wire):
             node.overlap_excuse = "--outage-timeout does not apply"
-        elif node.is_frozen and not node.paused:
+        elif (node.is_frozen or node.is_dead) and not (node.paused or self.preemptions.is_exempt(node)):
             node.overlap_excuse = NOT_PAUSED
         # Even a host that was preempted counts as lost if it could not say so.
         self.job.failures += node in self.members and (node.lost_at is None or node.is_signalled)
@@ -251,7 +261,7 @@ class OutageRules:
             return
         # Only SIGTERM and SIGINT stop a launcher's controller too.
         is_stopping = node.has_agent or node.agent.hooks.stop_status
-        if is_stopping and job.now > max(node.signalled_at, job.calm_at) + GRACE + SLACK_SECS:
+        if is_stopping and job.now > max(node.signalled_at, job.calm_at) + job.plan.grace + SLACK_SECS:
             self._add("stop", f"{node.name} is still there {job.now - node.signalled_at:.0f} s after its signal")
         if wire.cut_at is None:
             if node.paused and job.now > max(wire.agent.heard_at, job.calm_at) + SLACK_SECS:
@@ -259,15 +269,18 @@ class OutageRules:
         elif node.has_agent and node.starts:
             self._check_missing_pause(node, wire)
             silent_secs = job.now - max(wire.agent.heard_at, job.calm_at)
-            if silent_secs > job.plan.outage_secs + BACKOFF_SECS + GRACE + SLACK_SECS:
+            if silent_secs > job.plan.outage_secs + BACKOFF_SECS + job.plan.grace + SLACK_SECS:
                 self._add("late exit", f"{node.name} still waits after {silent_secs:.0f} s")
 
     def _check_missing_pause(self, node, wire):
         job = self.job
         if not (job.plan.can_replace_hosts and node.alive and self._is_covered(wire)) or node.paused:
             return
-        if wire.agent.was_reset:
-            # As without an outage, the ranks get their grace period.
+        if wire.agent.is_gone or self.preemptions.may_skip_pause(node):
+            # As without an outage, the ranks get their grace period if the connection ends first.
+            return
+        if node in self.preemptions.departed:
+            # The acknowledgment was lost, but the next world waits as if it had arrived.
             return
         world = job.worlds[node.ranks[-1].world]
         is_reported = world.has_peers and job.plan.has_outages and job.plan.has_probes
@@ -286,7 +299,8 @@ class OutageRules:
             return
         if node.lost_at is not None:
             return
-        limit = job.plan.outage_secs if self._is_covered(wire) else OLD_FREE_SECS
+        waits_for_outages = self._is_covered(wire) and node not in self.preemptions.abandoned
+        limit = job.plan.outage_secs if waits_for_outages else OLD_FREE_SECS
         has_nothing_to_report = not job.plan.can_replace_hosts and node.has_only_lost_peers
         if wire.outage_secs < limit and not (has_nothing_to_report or node.was_frozen):
             self._add("early exit", f"{node.name} left after an outage of {wire.outage_secs:.1f} s")

@@ -6,12 +6,14 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 from itertools import combinations
 
-from tests.unit.controller.failover.cluster import LEASE
+from tests.unit.controller.failover.cluster import GRACE, LEASE
 
 JOIN_SECS = 80
 NEVER = 1e6
 OUTAGE_SHARE = 0.7
 """The share of the jobs without failover that have outages."""
+PREEMPTION_SHARE = 0.4
+"""The share of those that also have preemptions with a slow save."""
 
 
 @dataclass
@@ -43,6 +45,8 @@ class Plan:
     """The hosts, numbered by their start, whose agents lack ``--outage-timeout``."""
     peer_timeout_secs: float = math.inf
     """The time after which ranks fail if they cannot reach each other."""
+    has_preemptions: bool = False
+    grace: float = GRACE
 
     @property
     def has_failover(self):
@@ -130,6 +134,8 @@ def draw_job(seed, outage_share=OUTAGE_SHARE):
     outage_rng = random.Random(f"outages {seed}")
     if not plan.has_failover and outage_rng.random() < outage_share:
         _add_outages(plan, outage_rng)
+        if outage_rng.random() < PREEMPTION_SHARE:
+            _add_preemptions(plan, outage_rng)
     return plan, rng
 
 
@@ -142,3 +148,11 @@ def _add_outages(plan, rng):
     plan.work_secs = rng.choice((6, 6, 15, 45))
     if plan.has_probes and rng.random() < 0.3:
         plan.options["hang-timeout"] = rng.choice((10, 40))
+
+
+def _add_preemptions(plan, rng):
+    """Give the ranks a save that outlasts the time after which they would pause."""
+    plan.has_preemptions = True
+    plan.grace = rng.choice((30, 60))
+    plan.on_term = rng.choice(("saves", "shares", "ignores"))
+    plan.work_secs = max(plan.work_secs, 15)

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 
 from flodl_tw.agent.control.resumable_link import RECONNECT_SECS
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
-from tests.unit.controller.failover.cluster import GRACE
 
-PROMPT_SECS = GRACE + 5
+PROMPT_SECS = 5
+"""The time in which a host must exit, in addition to its ranks' grace period."""
 
 
 @dataclass
@@ -176,5 +176,5 @@ def _check_node(job, ending, node):
     elif _needs_result(node) and not is_excused(job, node):
         if node.status and ending.failure is None:
             yield f"status: {node.name} exited with {node.status}, but the run is done"
-        if node.exited_at > max(ending.at, job.calm_at, node.connection.recovered_at) + PROMPT_SECS:
+        if node.exited_at > max(ending.at, job.calm_at, node.connection.recovered_at) + job.plan.grace + PROMPT_SECS:
             yield f"status: {node.name} exited late"

@@ -3,8 +3,10 @@
 from twisted.internet.defer import succeed
 
 from flodl_tw.agent.round.rank_pauser import RankPauser
+from flodl_tw.agent.round.stop_agreement import StopAgreement
 from flodl_tw.core.membership import selection
 from flodl_tw.core.run import outage_policy
+from flodl_tw.core.run.known_stops import KnownStops
 from flodl_tw.core.run.outage_policy import OutagePolicy
 from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.run.roll_call import RollCaller
@@ -37,7 +39,7 @@ class SeededTests(SimulationTestCase):
 
     def test_finds_exits_that_are_confirmed_without_every_hosts_reply(self):
         self.patch(RollCaller, "excuse", lambda caller, member: caller._awaited.clear())
-        self.assert_found("already finished", lambda plan: plan.has_failover and plan.on_term == "shares", 87)
+        self.assert_found("already finished", lambda plan: plan.has_failover and plan.on_term == "shares", 122)
 
     def test_finds_a_replacement_that_is_turned_away(self):
         self.patch(RestartPolicy, "_may_lose_host", lambda *args: False)
@@ -51,11 +53,11 @@ class SeededTests(SimulationTestCase):
 
     def test_finds_a_small_spare_that_blocks_a_larger_one(self):
         self.patch(selection, "MAX_SWAPS", 0)
-        self.assert_found("quorum not met", lambda plan: len(set(plan.spares)) > 1 and not plan.nnodes, 288)
+        self.assert_found("quorum not met", lambda plan: len(set(plan.spares)) > 1 and not plan.nnodes, 300)
 
     def test_finds_a_missing_pause(self):
         self.patch(RankPauser, "_pause", lambda pauser: None)
-        self.assert_found_in_outage("no pause", lambda plan: plan.can_replace_hosts and plan.work_secs > 30, 44)
+        self.assert_found_in_outage("no pause", lambda plan: plan.can_replace_hosts and plan.work_secs > 30, 46)
 
     def test_finds_a_pause_in_a_job_that_cannot_replace_hosts(self):
         self.patch(OutagePolicy, "can_replace_hosts", True)
@@ -63,8 +65,28 @@ class SeededTests(SimulationTestCase):
 
     def test_finds_an_early_loss(self):
         self.patch(OutagePolicy, "_can_do_without_unreachable", lambda *args: True)
-        self.assert_found_in_outage("early loss", lambda plan: not plan.spares, 11)
+        self.assert_found_in_outage("early loss", lambda plan: not plan.spares, 59)
 
     def test_finds_a_late_loss(self):
         self.patch(outage_policy, "is_isolated", lambda *args, **kwargs: True)
-        self.assert_found_in_outage("late loss", lambda plan: plan.spares and plan.outage_secs > 30, 20)
+        self.assert_found_in_outage("late loss", lambda plan: plan.spares and plan.outage_secs > 30, 58)
+
+    def assert_found_in_preemption(self, text, first_seed):
+        self.assert_found_in_outage(text, lambda plan: plan.has_preemptions and plan.can_replace_hosts, first_seed)
+
+    def test_finds_a_known_stop_that_is_cut_short(self):
+        self.patch(StopAgreement, "handle_round_end", lambda agreement: None)
+        self.assert_found_in_preemption("paused or killed", 20)
+
+    def test_finds_a_killed_agent_whose_ranks_get_a_second_grace_period(self):
+        self.patch(StopAgreement, "_enforce_announced_end", lambda agreement: agreement.on_change())
+        self.assert_found_in_preemption("long grace", 1312)
+
+    def test_finds_a_missing_fence_after_a_known_stop(self):
+        self.patch(OutagePolicy, "fence_stop", lambda policy, member: None)
+        self.assert_found_in_preemption("overlap", 432)
+
+    def test_finds_a_world_that_waits_for_longer_than_the_grace_period(self):
+        record_stop = KnownStops.record_stop
+        self.patch(KnownStops, "record_stop", lambda stops, member, grace: record_stop(stops, member, grace + 20))
+        self.assert_found_in_preemption("late world", 167)
