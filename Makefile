@@ -107,7 +107,7 @@ stress: framework-env
 # The outage tests mostly wait, so each of those that always run has its own worker.
 network: torch-env
 	NETWORK_TESTS=1 $(PYTEST) -n 2 --dist load tests/real/torch/test_network.py
-	NETWORK_TESTS=1 $(PYTEST) -n 11 --dist load --maxschedchunk 1 $(if $(filter 1,$(FULL)),,-k 'not full_only') tests/real/outages
+	NETWORK_TESTS=1 $(PYTEST) -n 12 --dist load --maxschedchunk 1 $(if $(filter 1,$(FULL)),,-k 'not full_only') tests/real/outages
 
 ## Test torch's NCCL process groups on a simulated device.
 nccl: torch-env

@@ -22,6 +22,7 @@ POLLS_BEFORE_PAUSE: Final = 20
 JIFFY_SECS: Final = 0.05
 """Allowance for the resolution of the kernel's timestamps."""
 RECENT_SECS: Final = 2.0
+"""The age up to which a message shows contact. The controller's fence allows for this delay."""
 
 
 class ContactWatcher:
@@ -40,8 +41,8 @@ class ContactWatcher:
         self.on_poll: Callable[[], None] = lambda: None
         self._clock = clock
         self._outage: Outage | None = None
-        self._unanswered_at = 0.0
-        """The latest poll that found no contact."""
+        self._heard_at = 0.0
+        """When the controller was last heard, according to the latest poll that found a transmission unanswered."""
         self._has_logged = False
         self._loop: LoopingCall | None = None
         self._limits = limits
@@ -90,15 +91,16 @@ class ContactWatcher:
         self.timeout_secs = 0
         self.pause_secs = 0
         self._outage = None
-        sockets.tune_control_connection(self._transport, self._limits)
+        sockets.set_timeout(self._transport, self._limits.link_stall)
         self.stop()
 
     def check_return(self) -> None:
         """Find out at once whether an outage has ended, because the controller's next message may stop the ranks."""
         if self._outage is None:
             return
+        now = self._clock.seconds()
         status = sockets.read_tcp_status(self._transport)
-        if status is not None and self._has_contact(status):
+        if status is not None and self._has_contact(status, now):
             self._end_outage()
             self.on_poll()
 
@@ -107,22 +109,23 @@ class ContactWatcher:
         status = sockets.read_tcp_status(self._transport)
         if status is None:
             return
-        if self._has_contact(status):
+        if self._has_contact(status, now):
             self._end_outage()
         else:
             self._record_silence(status, now)
         self.on_poll()
 
-    def _has_contact(self, status: TcpStatus) -> bool:
+    def _has_contact(self, status: TcpStatus, now: float) -> bool:
         if status.is_unanswered:
             return False
         # The kernel's counters of unanswered transmissions have eight bits. A router's ICMP errors undo the back-off,
-        # so they can wrap to 0 within five minutes. A real reply would have arrived since the previous poll.
-        heard_at = self._clock.seconds() - status.quiet_secs
-        return self._outage is None or heard_at >= self._unanswered_at - JIFFY_SECS
+        # so they can wrap to 0 within five minutes.
+        return self._outage is None or now - status.quiet_secs > self._heard_at + JIFFY_SECS
 
     def _record_silence(self, status: TcpStatus, now: float) -> None:
-        self._unanswered_at = now
+        if status.is_unanswered:
+            # Reading the clock again means that a delay in this process can only make the time later.
+            self._heard_at = self._clock.seconds() - status.quiet_secs
         if self._outage is None:
             self._outage = Outage.begin(status, now)
             return

@@ -118,6 +118,15 @@ class Lab(Network):
             self.run("sh", "-c", f'kill -{number:d} "$@" 2>/dev/null', "sh", *pids, check=False)
         self._note(f"{host} has lost power")
 
+    def stand_still(self, host, secs):
+        """Stop a host's processes and drop its frames for ``secs``, as the pause of a virtual machine does."""
+        pids = set(self.run("ip", "netns", "pids", host).split()) - {str(self.commands[host].pid)}
+        self.run("sh", "-c", 'kill -STOP "$@"', "sh", *pids)
+        self.cut_off(host)
+        time.sleep(secs)
+        self.reconnect()
+        self.run("sh", "-c", 'kill -CONT "$@"', "sh", *pids)
+
     def order(self, name):
         """Create one of the files that ``rank.py`` looks for."""
         self._note(f"order {name}")

@@ -4,7 +4,7 @@
 one raise an exception.
 
 With ``--independent``, the ranks do not use torch or each other, and SIGTERM does not end those on birch. An old world
-then keeps running there until it is paused or killed.
+then keeps running there until it is paused or killed. With $SAVE_SECS, they all take that long to save at SIGTERM.
 """
 
 import json
@@ -39,8 +39,17 @@ def take_step():
         raise RuntimeError("bad batch")
 
 
+def save(number, frame):
+    record("saving")
+    time.sleep(float(os.environ["SAVE_SECS"]))
+    record("saved")
+    sys.exit(128 + number)
+
+
 def run_independently():
-    if IDENTITY["host"] == "birch":
+    if "SAVE_SECS" in os.environ:
+        signal.signal(signal.SIGTERM, save)
+    elif IDENTITY["host"] == "birch":
         for number in (signal.SIGTERM, signal.SIGCONT):
             signal.signal(number, lambda number, frame: record(signal.Signals(number).name))
     while not os.path.exists("finish"):

@@ -47,6 +47,18 @@ class OutageTests(SshTestCase):
         self.assert_completes(launcher, *BOTH)
 
     @slow
+    def test_host_that_never_pauses_lets_its_rank_save_before_it_joins(self):
+        launcher = self.start_training("--max-restarts=1", "--outage-timeout=25", environ={"SAVE_SECS": "10"})
+        ranks = {pid for pid, argv in self.lab.list_processes().items() if argv[1:] == ["-u", "rank.py"]}
+        self.lab.begin_outage("birch")
+        launcher.wait_for("birch: it was unreachable; disconnecting", timeout=60)
+        self.lab.end_outage("birch")
+        wait_until(lambda: len(self.find_events("start", host="birch")) == 2, "birch's new rank")
+        self.assertEqual(ranks & self.lab.list_processes().keys(), set())
+        self.assertEqual(self.list_hosts("saved"), BOTH)
+        self.assert_completes(launcher, *BOTH)
+
+    @slow
     def test_host_is_not_lost_if_its_keepalive_process_is_killed(self):
         launcher = self.start_training()
         processes = self.lab.list_processes().items()
@@ -136,6 +148,13 @@ class StopTests(SshTestCase):
         self.lab.begin_outage("birch")
         (self.work / "hold").unlink()
         self.assert_stop_does_not_wait(launcher)
+
+    @slow
+    def test_ranks_of_a_job_that_needs_all_its_hosts_save_if_the_launcher_is_unreachable(self):
+        self.start_training("--max-restarts=1", "--outage-timeout=30")
+        self.lab.begin_outage("birch")
+        self.wait_for_events(1, "saved", host="birch")
+        self.assertEqual(self.list_signals("birch"), ["SIGTERM"])
 
     @slow
     def test_stop_waits_for_the_ranks_of_a_killed_or_frozen_agent(self):

@@ -36,6 +36,9 @@ FEATURES = frozenset({Feature.PROGRESS})
 
 
 class LinkTestCase(SynchronousTestCase):
+    features = FEATURES
+    """The features that the controller announces."""
+
     def connect(self, outage_secs=OUTAGE_SECS, pause_secs=0):
         """Join a controller that announces these times, and exchange heartbeats for 10 s."""
         self.clock = Clock()
@@ -46,7 +49,7 @@ class LinkTestCase(SynchronousTestCase):
         self.tcp = FakeKernel(self).attach(self.transport)
         self.link.makeConnection(self.transport)
         self.link.send_hello(JoinOptions(FEATURES, survives_outages=True))
-        options = JoinOptions(FEATURES, outage_secs=outage_secs, pause_secs=pause_secs)
+        options = JoinOptions(self.features, outage_secs=outage_secs, pause_secs=pause_secs)
         accept = join_payload(Accept((0,), TOKEN.hex(), 600), 4) + encode_options(options)
         self.link.dataReceived(encode_frame(ZERO_KEY, 4, FrameKind.JOIN, accept))
         self.receive(WorldFormed("7b7d"))
@@ -119,7 +122,7 @@ class FakeChildren:
         self.rank = FakeRank()
         self.requests = []
         self.deadline = None
-        self.guardian = Mock(now=clock.seconds, set_kill_time=lambda at: setattr(self, "deadline", at))
+        self.guardian = Mock(now=clock.seconds, stop_delay=0, set_kill_time=lambda at: setattr(self, "deadline", at))
         self._exited = exited
         self._all_gone = all_gone
 

@@ -22,7 +22,7 @@ from flodl_tw.agent.outcome import Outcome, permanent, rank_failed, transient
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.outage import TcpStatus
 from flodl_tw.core.wire.challenge import strip_nonce
-from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS
+from flodl_tw.core.wire.extensions import SPARE_WAIT_SECS, encode_extension
 from flodl_tw.core.wire.framing import FrameKind, encode_frame
 from flodl_tw.core.wire.join_policy import REPLY_SECS
 from flodl_tw.core.wire.messages import (
@@ -37,6 +37,7 @@ from flodl_tw.core.wire.messages import (
     join_payload,
 )
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, JoinOptions, encode_options, extract_options
+from flodl_tw.core.wire.notices import FENCE, Notice
 from flodl_tw.limits import CLOSE_GRACE
 from flodl_tw.net import sockets
 from flodl_tw.net.resolver import ThreadResolver
@@ -146,6 +147,19 @@ class TestQuietConsole(InMemoryAgentTestCase):
             self.respond(STATE)
         (line,) = self.sink.output
         self.assertIn("still waiting for the world: 6 of 8 ranks joined", line)
+
+    def test_wait_that_the_controller_has_explained_is_logged_only_while_hosts_are_missing(self) -> None:
+        self.reactor.advance(0.5)
+        transport = self.accept_hello()
+        self.send(transport, ACCEPT)
+        transport.protocol.dataReceived(encode_extension(TOKEN, 4, Notice(FENCE, ("the next world waits",), "warn")))
+        incomplete = STATE.replace(b'"joined_ranks":6', b'"joined_ranks":3')
+        for secs, state in ((4, incomplete), (60, incomplete), (60, STATE), (60, STATE)):
+            self.reactor.advance(secs)
+            self.respond(state)
+        notice, line = self.sink.output
+        self.assertIn("the next world waits", notice)
+        self.assertIn("3 of 8 ranks joined", line)
 
 
 class TestWaitForPlace(InMemoryAgentTestCase):
