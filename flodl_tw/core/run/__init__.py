@@ -46,7 +46,8 @@ The barrier (``Barrier``)
 The fence (``RoundCycle.fence``)
     A host whose link has broken cannot send Ready, but its ranks may still be running. Its agent or guardian stops them
     within their grace period, so the barrier waits for that long instead. With failover, it also waits for the lease.
-    An unreachable host that can be replaced pauses its ranks before the controller gives up on it.
+    An unreachable host that can be replaced pauses its ranks before the controller gives up on it. Ranks that were
+    already stopping do not pause, so ``OutagePolicy.fence_stop`` waits until their grace period has ended.
 
 The ended round is kept until the next one forms. Reports that were in flight can still revise its cause, and with it
 the quarantine.
