@@ -39,8 +39,12 @@ class SilenceWatcher:
     def record_outage(self, member: Member) -> None:
         """Say how long the run will wait for a host that was reported before it became unreachable."""
         run = self._controller.run
-        if member in run.links.silent and member not in run.ledger.spares and member not in run.window.departing:
+        if member in run.links.silent and member not in run.ledger.spares and self._waits_for_outage(member):
             self._report(member)
+
+    def _waits_for_outage(self, member: Member) -> bool:
+        run = self._controller.run
+        return not (member in run.window.departing or run.is_controller_leaving)
 
     def _report(self, member: Member) -> None:
         run = self._controller.run
@@ -50,7 +54,7 @@ class SilenceWatcher:
             is_idle = member in run.ledger.spares and not run.is_open
             event = events.HostSilent(member.host, round(now - since), is_idle)
             outage = run.window.unreachable.get(member)
-            if outage is not None and member not in run.window.departing:
+            if outage is not None and self._waits_for_outage(member):
                 event.wait_secs = run.settings.outage_secs
                 can_do_without = run.rounds.restarts_left and run.outages.can_replace_hosts
                 may_end_early = can_do_without and not run.outages.was_isolated_during(outage)

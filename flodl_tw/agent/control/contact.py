@@ -38,6 +38,7 @@ class ContactWatcher:
         self.pause_secs = 0
         """The time after which cut-off ranks must pause, or 0 if nothing can replace this host."""
         self.has_timed_out = False
+        self.is_controller_leaving = False
         self.on_poll: Callable[[], None] = lambda: None
         self._clock = clock
         self._outage: Outage | None = None
@@ -46,7 +47,6 @@ class ContactWatcher:
         self._has_logged = False
         self._loop: LoopingCall | None = None
         self._limits = limits
-        self._is_controller_leaving = False
 
     @property
     def cut_off_at(self) -> float | None:
@@ -66,7 +66,7 @@ class ContactWatcher:
 
     def start(self, transport: ITCPTransport, options: JoinOptions, log: Log) -> None:
         """Wait for outages from now on, if the controller's ``options`` ask for that."""
-        if self._loop is not None or self._is_controller_leaving or not options.outage_secs:
+        if self._loop is not None or self.is_controller_leaving or not options.outage_secs:
             return
         self.timeout_secs = options.outage_secs
         self.pause_secs = options.pause_secs
@@ -85,7 +85,7 @@ class ContactWatcher:
 
     def stop_waiting(self) -> None:
         """Return to the kernel's usual timeout, because the controller is leaving, and no other world can form."""
-        self._is_controller_leaving = True
+        self.is_controller_leaving = True
         if self._loop is None:
             return
         self.timeout_secs = 0

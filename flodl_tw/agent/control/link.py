@@ -40,6 +40,14 @@ class LinkEnded:
     how: str
     fault: bool = False
     unknown: bool = False
+    is_announced: bool = False
+    """Whether the controller had said that it was leaving."""
+
+    def explain(self, endpoint: str) -> str:
+        """Return the controller's reason for leaving if it has given one, and otherwise what to check."""
+        if self.is_announced:
+            return "the controller's launcher had received a stop signal"
+        return f"check the controller at {endpoint}"
 
 
 LinkEvent = ControllerMessage | LinkEnded
@@ -134,7 +142,8 @@ class JoinLink(Protocol):
         elif self.contact.has_timed_out:
             self._dispatch(LinkEnded("the controller stayed unreachable"))
         else:
-            self._dispatch(LinkEnded("closed" if reason.check(ConnectionDone) else "lost"))
+            how = "closed" if reason.check(ConnectionDone) else "lost"
+            self._dispatch(LinkEnded(how, is_announced=self.contact.is_controller_leaving))
 
     def send_extension(self, message: ExtensionFrame) -> None:
         """Send a flodl-tw extension message, such as Ready, unless the controller lacks its feature."""

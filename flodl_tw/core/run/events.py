@@ -23,6 +23,8 @@ from flodl_tw.core.formatting import (
 from flodl_tw.core.membership.window_policy import DecisionInputs
 from flodl_tw.core.run.coordinator import CoordinatorState
 
+MAX_NAMED_HOSTS: Final = 4
+
 
 class Level(Enum):
     """Event severity, named as in ``twisted.logger``."""
@@ -701,9 +703,9 @@ class RanksMayRemain(RunEvent):
 
     @property
     def text(self) -> str:
-        hosts = _format_first_host(self.hosts, self.host_count)
+        others = f" and {format_count(self.host_count - 1, 'other host')}" if self.host_count > 1 else ""
         paused = ", unless they are paused" if self.can_pause else ""
-        return f"the ranks on {hosts} may run until {format_duration(self.secs)} after the end{paused}"
+        return f"the ranks on {self.hosts[0]}{others} may run until {format_duration(self.secs)} after the end{paused}"
 
 
 @dataclass(slots=True)
@@ -718,12 +720,11 @@ class WorldDelayed(RunEvent):
 
     @property
     def text(self) -> str:
-        hosts = _format_first_host(self.hosts, self.host_count)
+        names = list(self.hosts[:MAX_NAMED_HOSTS])
+        if self.host_count > len(names):
+            names.append(format_count(self.host_count - len(names), "other host"))
+        hosts = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
         return f"the ranks on {hosts} may still be running; the next world waits up to {format_duration(self.secs)}"
-
-
-def _format_first_host(hosts: tuple[str, ...], count: int) -> str:
-    return hosts[0] + (f" and {format_count(count - 1, 'other host')}" if count > 1 else "")
 
 
 @dataclass(slots=True)

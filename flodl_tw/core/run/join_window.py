@@ -532,7 +532,11 @@ class JoinWindow:
     def countdowns(self) -> tuple[int | None, int | None]:
         """Return the seconds until ``--join-timeout`` and ``--max-join-timeout``, each None once expired."""
         elapsed = self.elapsed
-        return countdown(self.settings.window_secs, elapsed), countdown(self.settings.cap_secs, elapsed)
+        cap_secs = self.settings.cap_secs
+        if self.barrier.fences:
+            # The window cannot fail while it waits for earlier ranks.
+            cap_secs = max(cap_secs, elapsed + self.barrier.fence_secs)
+        return countdown(self.settings.window_secs, elapsed), countdown(cap_secs, elapsed)
 
     def format_progress(self) -> str:
         settings = self.settings

@@ -149,6 +149,13 @@ class LeavingControllerTests(AgreementTestCase):
         self.cut(2 * OUTAGE_SECS)
         self.assertEqual((self.children.requests, self.tcp.timeout_secs, self.lines), ([], 25, []))
 
+    def test_user_is_not_sent_to_check_a_controller_that_was_stopped(self):
+        self.start()
+        self.receive(ControllerLeaving())
+        self.transport.lose(ConnectionLost())
+        self.children.exit(0)
+        self.assertIn("launcher had received a stop signal", self.successResultOf(self.group.done).text)
+
     def test_paused_ranks_continue(self):
         self.start()
         self.cut(CUT_SECS)

@@ -2,7 +2,7 @@
 
 from unittest import TestCase
 
-from flodl_tw.core.run.events import HostJoined, HostLost, HostSilent, RanksMayRemain
+from flodl_tw.core.run.events import HostJoined, HostLost, HostSilent, RanksMayRemain, WorldDelayed
 
 
 class HostJoinedTests(TestCase):
@@ -39,3 +39,8 @@ class OutageTests(TestCase):
             ),
         ):
             self.assertEqual(event.text, text)
+
+    def test_delayed_world_names_the_first_four_hosts(self):
+        for hosts, count, names in (("a", 1, "a"), ("ab", 2, "a and b"), ("abcde", 9, "a, b, c, d and 5 other hosts")):
+            text = f"the ranks on {names} may still be running; the next world waits up to 13 s"
+            self.assertEqual(WorldDelayed(tuple(hosts), count, 13).text, text)

@@ -91,7 +91,7 @@ class MessageTests(StopTestCase):
         job.join("d", CURRENT_AGENT)
         job.wait(10).join("e", CURRENT_AGENT)
         job.measure(lambda: job.world)
-        text = "the ranks on b and 1 other host may still be running; the next world waits up to {}"
+        text = "the ranks on b and c may still be running; the next world waits up to {}"
         self.assertEqual(self.line(DELAYED), text.format("1 min 20 s"))
         for name, left in (("a", "1 min 20 s"), ("d", "1 min 4 s"), ("e", "54 s")):
             self.assertEqual([line for line in job[name].list_notices() if DELAYED in line], [text.format(left)])
@@ -101,6 +101,15 @@ class MessageTests(StopTestCase):
         view = window_view(job.run.window, is_open=True, credentialed=False)
         expected = "the ranks on host 'b' may still be running; the next world waits up to 1 min 0 s"
         self.assertEqual((view["blocking_on"], view["countdown"]["secs"]), (expected, 60))
+
+    def test_join_timeout_is_not_said_to_expire_before_the_wait(self):
+        job = self.start(options=replace(CURRENT_AGENT, stop_grace=3600))
+        job["b"].dial.reset()
+        self.assertEqual(job.wait(5).run.window.countdowns()[1], 3600)
+
+    def test_job_without_restarts_says_that_the_lost_host_was_leaving(self):
+        job = self.depart(self.start(spares="", restarts=0), "b").cut("b").wait(30)
+        self.assertIn("it had announced that it was leaving", job.cause.notes)
 
     def test_wait_after_a_reset_is_stated_too(self):
         job = self.start()
@@ -158,6 +167,10 @@ class LeavingControllerTests(StopTestCase):
         job = self.start()
         job.run.settings = replace(job.run.settings, rounds=replace(job.run.settings.rounds, resume_secs=60))
         self.assertFalse(self.signal(job).run.is_controller_leaving)
+
+    def test_outage_timeout_is_no_longer_promised(self):
+        self.signal(self.start()).cut("b").wait(15)
+        self.assertEqual(self.line("b has not responded"), "b has not responded for 9 s; waiting for it")
 
     def test_no_other_world_forms(self):
         job = self.depart(self.signal(self.start()), "a")
