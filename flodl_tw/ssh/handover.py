@@ -21,6 +21,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IReactorUNIX
 from twisted.internet.protocol import Factory, Protocol
 
+from flodl_tw.core.wire.extensions import STOP_GRACE
 from flodl_tw.net.sockets import get_peer_credentials
 from flodl_tw.util.reactor import IReactor
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 BUSY: Final = b"b"
 REPLY_SECS: Final = 5.0
-"""An agent that does not reply is frozen, and its guardian has killed the ranks."""
+"""An agent that does not reply is frozen. Its guardian stops the ranks, and the controller waits for that."""
 EXIT_SECS: Final = 120.0
 """Time for the ranks to free their GPUs after the grace period. An agent that freezes must not keep the host out."""
 
@@ -40,7 +41,7 @@ def format_address(controller: tuple[str, int], index: int) -> str:
     return f"\0flodl-tw-agent-{os.geteuid()}-{zlib.crc32(host.encode()):08x}-{port}-{index}"
 
 
-def wait_for_previous_agent(address: str, log: Callable[[str], None], grace: float = 0) -> None:
+def wait_for_previous_agent(address: str, log: Callable[[str], None], grace: float = STOP_GRACE) -> None:
     """Block until the previous agent, if there is one, has no ranks that the controller has lost."""
     with suppress(OSError), socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(REPLY_SECS)

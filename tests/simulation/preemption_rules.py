@@ -124,7 +124,12 @@ class PreemptionRules:
         job = self.job
         reported_at = max(each.reported_at for each in (node, *members))
         since = max(node.connection.controller.heard_at, reported_at, job.calm_at)
-        if self._get_stop(node) and self._is_covered(node) and job.now > since + EARLY_SECS + SLACK_SECS:
+        stop = self._get_stop(node)
+        if stop is None or not self._is_covered(node):
+            return
+        # Without a restart, the loss would end the run while the ranks may need its store.
+        saves_until = -math.inf if job.current.round is None else stop.ends_at + MARGIN_SECS
+        if job.now > max(since + EARLY_SECS, saves_until) + SLACK_SECS:
             self._add("late loss", f"{node.name} is kept, although it has announced its departure")
 
     def _has_made_way(self, node, connected):

@@ -75,15 +75,16 @@ class SeededTests(SimulationTestCase):
         self.assert_found_in_outage(text, lambda plan: plan.has_preemptions and plan.can_replace_hosts, first_seed)
 
     def test_finds_a_known_stop_that_is_cut_short(self):
-        self.patch(StopAgreement, "handle_round_end", lambda agreement: None)
+        self.patch(StopAgreement, "confirm", lambda agreement: None)
         self.assert_found_in_preemption("paused or killed", 20)
 
     def test_finds_a_killed_agent_whose_ranks_get_a_second_grace_period(self):
-        self.patch(StopAgreement, "_enforce_announced_end", lambda agreement: agreement.on_change())
+        self.patch(StopAgreement, "_enforce", lambda agreement, end: agreement.on_change())
         self.assert_found_in_preemption("long grace", 1312)
 
-    def test_finds_a_missing_fence_after_a_known_stop(self):
-        self.patch(OutagePolicy, "fence_stop", lambda policy, member: None)
+    def test_finds_a_world_that_does_not_wait_for_the_grace_period(self):
+        record_stop = KnownStops.record_stop
+        self.patch(KnownStops, "record_stop", lambda stops, member, grace: record_stop(stops, member, 0))
         self.assert_found_in_preemption("overlap", 432)
 
     def test_finds_a_world_that_waits_for_longer_than_the_grace_period(self):

@@ -75,6 +75,7 @@ class NextWorldTests(PreemptionTestCase):
     def test_next_run_of_a_rearming_controller_waits_for_the_grace_period(self):
         (a,) = self.start([1], {"max-restarts": 0, "after-run": "rearm"})
         self.preempt(a, secs=1, outage_secs=FOREVER)
+        self.later(15, faults.abort_run, self, a)
         self.wait_for(lambda: self.ending)
         self.run_for(3)
         self.ending = None

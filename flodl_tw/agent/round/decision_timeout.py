@@ -21,7 +21,7 @@ def compute_decision_timeout(world_size: int) -> float:
 
 
 def compute_outage_allowance(
-    contact: ContactWatcher, errors: Collection[RankError], *, has_peers: bool, has_restarts: bool = False
+    contact: ContactWatcher, errors: Collection[RankError], *, has_peers: bool, has_restarts: bool
 ) -> int:
     """Return the seconds to wait after that, because this host or another one may be cut off from the controller."""
     if not contact.timeout_secs or not (has_peers or contact.is_cut_off):

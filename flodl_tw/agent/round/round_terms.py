@@ -20,7 +20,7 @@ class RoundTerms:
     """Whether the ranks' success is final only once the controller has confirmed it."""
     has_notices: bool
     """Whether the controller sends the messages about failures, so that the agent need not print its own."""
-    has_restarts: bool = False
+    has_restarts: bool
     """Whether the job has ``--max-restarts``."""
 
     @classmethod

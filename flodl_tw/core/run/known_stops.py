@@ -2,55 +2,51 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from math import inf
-from typing import Final
 
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.outage import CONTACT_GAP_SECS, Outage
 from flodl_tw.core.run.barrier import FENCE_MARGIN_SECS
 from flodl_tw.core.wire.features import Feature
 
-MAX_ANNOUNCEMENTS: Final = 2
-"""The number of Stopping frames that an agent sends in one round."""
-
 
 class KnownStops:
     """The stops of one round. ``seconds`` is a monotonic clock, and each deadline includes the fence's margin."""
 
     def __init__(self, seconds: Callable[[], float]) -> None:
-        self.departed: set[Member] = set()
-        """The hosts that have announced their departure, including those that have since disconnected."""
+        self.departed_at: dict[Member, float] = {}
+        """When each host announced its departure. It may have disconnected since."""
         self.deadlines: dict[Member, float] = {}
         """The time by which the ranks are gone, for each host that has said that it is stopping them."""
         self._seconds = seconds
-        self._announcements: Counter[Member] = Counter()
         self._later_outages: dict[Member, Outage] = {}
 
     def record_stop(self, member: Member, grace: float) -> bool:
         """Record a Stopping frame, and return whether to acknowledge it."""
+        is_first = member not in self.deadlines
         self.deadlines[member] = self._seconds() + grace + FENCE_MARGIN_SECS
-        self._announcements[member] += 1
-        # A host that floods the controller must not make it buffer replies.
-        return member in self.departed and self._announcements[member] <= MAX_ANNOUNCEMENTS
+        return is_first and member in self.departed_at
 
     def record_departure(self, member: Member) -> None:
-        """Record a Departing frame. No Stopping follows if the agent is older, or is already stopping its ranks."""
-        self.departed.add(member)
-        if member.offer.options.survives_outages:
-            self.deadlines.setdefault(member, self._seconds() + get_grace(member) + FENCE_MARGIN_SECS)
+        self.departed_at[member] = self._seconds()
 
     def record_later_outage(self, member: Member, outage: Outage) -> None:
         """Record an outage that was noticed only after the host had been sent RoundEnded."""
         if Feature.KNOWN_STOPS in member.offer.options.features:
             self._later_outages[member] = outage
 
-    def find_presumed_deadline(self, member: Member) -> float:
-        """Return the time by which the ranks are gone if RoundEnded has arrived, but its reply was lost.
+    def find_departure_end(self, member: Member) -> float:
+        """Return the time by which the ranks of a departing host are gone without a deadline, or else infinity."""
+        # An agent of 0.8.0 sends no Stopping. Its death or a second Ctrl-C starts the grace period again.
+        return self.departed_at.get(member, inf) + 2 * get_grace(member) + FENCE_MARGIN_SECS
 
-        An agent lets such ranks run only if it has not yet missed the acknowledgment of a heartbeat.
-        """
+    def find_exemption_end(self, member: Member) -> float:
+        """Return the time until which the host's ranks may run without pausing, or minus infinity."""
+        if member in self.deadlines:
+            return self.deadlines[member]
+        # RoundEnded may have arrived although its reply was lost. That exempts the ranks only if their agent had yet to
+        # miss the acknowledgment of a heartbeat.
         outage = self._later_outages.get(member)
         return -inf if outage is None else outage.heard_at + CONTACT_GAP_SECS + get_grace(member) + FENCE_MARGIN_SECS
 

@@ -56,7 +56,7 @@ class OutagePolicy:
         self._lost: set[Member] = set()
         """The latest result of ``find_lost_hosts``."""
         self.reset_members: dict[tuple[str, str], Member] = {}
-        """The members whose fence ends when their machine joins again, by host name and address."""
+        """The members whose connections were reset during an outage, by host name and address."""
 
     @property
     def _round(self) -> Round:
@@ -67,12 +67,9 @@ class OutagePolicy:
     @property
     def can_replace_hosts(self) -> bool:
         """Whether the agents pause their ranks during an outage. Nothing else would keep them from a later world."""
-        return self._has_next_world and not self.window.rounds.needs_same_hosts
-
-    @property
-    def _has_next_world(self) -> bool:
         settings = self.window.rounds
-        return bool(settings.max_restarts or settings.max_preemptions or self.rearms)
+        has_next_world = bool(settings.max_restarts or settings.max_preemptions or self.rearms)
+        return has_next_world and not settings.needs_same_hosts
 
     def record_departure(self, member: Member) -> None:
         round_ = self.cycle.current or self.cycle.previous
@@ -116,13 +113,11 @@ class OutagePolicy:
             return
         now = self.seconds()
         early_secs = self.window.rounds.early_loss_secs
-        is_unseen = all(each in self.window.unreachable or each in round_.abandoned for each in round_.members)
-        if member not in self._lost or self.window.rounds.needs_same_hosts:
-            self.reset_members[member.host, member.offer.address] = member
         if member not in self._lost:
             # A reset that follows a long silence looks like a timeout. Usually the host has rebooted, and joins again.
             self.window.barrier.fence(member, get_grace(member) + FENCE_MARGIN_SECS)
-        elif not self.can_replace_hosts or (is_unseen and len(round_.members) > 1):
+            self.reset_members[member.host, member.offer.address] = member
+        elif member in round_.stops.deadlines or not self.can_replace_hosts or self._is_world_unseen():
             # Such ranks never pause, or not while they complete collectives that no host can report.
             self.window.barrier.fence(member, round_.abandoned[member] - now)
         elif now < round_.progress.progressed_at + early_secs:
@@ -130,16 +125,18 @@ class OutagePolicy:
             self.window.barrier.fence(member, early_secs + get_grace(member) + FENCE_MARGIN_SECS)
 
     def fence_stop(self, member: Member) -> None:
-        """Delay the next world until the grace period of a host whose connection broke during a stop has ended."""
+        """Correct the fence of a host whose connection has broken, if it may have been stopping its ranks.
+
+        A deadline that the host has announced replaces the fence, and may end it. Otherwise, the fence can only grow.
+        """
         round_ = self.cycle.current or self.cycle.previous
         if round_ is None:
             return
         barrier = self.window.barrier
         now = self.seconds()
-        deadline = round_.stops.deadlines.get(member)
-        if deadline is None:
-            # If RoundEnded was lost too, the ranks are as in any other outage, so their earlier fence stays.
-            deadline = max(round_.stops.find_presumed_deadline(member), barrier.fences.get(member, now))
+        deadline = round_.stops.find_exemption_end(member)
+        if member not in round_.stops.deadlines:
+            deadline = max(deadline, barrier.fences.get(member, now))
         if deadline > now:
             barrier.fence(member, deadline - now)
         else:
@@ -150,8 +147,7 @@ class OutagePolicy:
         # The fences of a run without a world are those that it has inherited.
         deadlines = self.window.barrier.fences
         if round_ := self.cycle.current or self.cycle.previous:
-            stops = round_.stops
-            deadlines = {each: stops.deadlines.get(each, stops.find_presumed_deadline(each)) for each in deadlines}
+            deadlines = {member: round_.stops.find_exemption_end(member) for member in deadlines}
         now = self.seconds()
         return {member: deadline - now for member, deadline in deadlines.items() if deadline > now}
 
@@ -175,7 +171,7 @@ class OutagePolicy:
         return WorldDelayed(hosts, len(barrier.fences), secs)
 
     def host_joined(self, member: Member) -> None:
-        """Stop waiting for the earlier ranks of a machine that has rebooted, or whose new agent has waited for them."""
+        """Stop waiting for the earlier ranks of a machine that has rebooted."""
         earlier = self.reset_members.pop((member.host, member.offer.address), None)
         if earlier is not None:
             self.window.barrier.release(earlier)
@@ -201,7 +197,7 @@ class OutagePolicy:
         departing = JobStatus(can_do_without=True, has_failed=True, progressed_at=round_.progress.progressed_at)
         lost = []
         for member, outage in self.window.unreachable.items():
-            if member in self.window.departing:
+            if self._has_left(member, outage):
                 job = departing
             else:
                 job = with_ranks if self._is_awaited(member) else without_ranks
@@ -238,9 +234,23 @@ class OutagePolicy:
             return False
         # A host that has left is no sign that the controller is cut off.
         round_ = self._round
-        staying = (member for member in round_.members if member not in round_.stops.departed)
+        staying = (member for member in round_.members if member not in round_.stops.departed_at)
         hosts = sum(member in self.links or member in round_.abandoned for member in staying)
         return is_isolated(hosts, len(reached), reaches_own_host=any(map(_is_own_host, reached)))
+
+    def _is_world_unseen(self) -> bool:
+        """Return whether the round has several hosts, and the controller reaches none of them."""
+        round_ = self._round
+        is_unseen = all(each in self.window.unreachable or each in round_.abandoned for each in round_.members)
+        return is_unseen and len(round_.members) > 1
+
+    def _has_left(self, member: Member, outage: Outage) -> bool:
+        """Return whether the host has announced its departure, and its save no longer depends on the controller."""
+        if member not in self.window.departing:
+            return False
+        # If no restart has followed, losing the host would end the run, and with it the store that the save may need.
+        is_saving = self.cycle.current is not None and self._may_have_ranks(member)
+        return not is_saving or self.seconds() >= self._find_last_moment(member, outage)
 
     def _is_reached(self, member: Member) -> bool:
         return member in self.links and member not in self.window.unreachable
@@ -257,14 +267,14 @@ class OutagePolicy:
     def _can_do_without_unreachable(self, reached: list[Member]) -> bool:
         round_ = self.cycle.current
         if round_ is None:
-            return self._has_next_world and self._can_form_world(reached)
+            return self.can_replace_hosts and self._can_form_world(reached)
         has_restart = self.restarts.restarts_left != 0 and self.restarts.restart_blocker(round_, set(reached)) is None
         if round_.first_failure is not None:
             # An older agent would leave if the decision took as long as an outage.
             has_impatient_host = not all(member.offer.options.survives_outages for member in reached)
             if has_impatient_host or not has_restart:
                 return True
-        return has_restart and self._can_form_world(reached)
+        return has_restart and self.can_replace_hosts and self._can_form_world(reached)
 
     def _can_form_world(self, reached: list[Member]) -> bool:
         suspects = self.window.find_suspects()
@@ -272,9 +282,11 @@ class OutagePolicy:
 
     def _find_last_moment(self, member: Member, outage: Outage) -> float:
         """Return the time by which the host's ranks have stopped. Without a stop, its agent must give up first."""
-        if (deadline := self._round.stops.deadlines.get(member)) is not None:
-            return deadline
-        return outage.began_at + compute_max_wait(self.window.rounds.outage_secs) + get_grace(member)
+        stops = self._round.stops
+        if member in stops.deadlines:
+            return stops.deadlines[member]
+        gives_up_at = outage.began_at + compute_max_wait(self.window.rounds.outage_secs)
+        return min(gives_up_at + get_grace(member), stops.find_departure_end(member))
 
 
 def _is_own_host(member: Member) -> bool:

@@ -8,7 +8,7 @@ case that applies decides:
 3. The job can continue without the host, or it has failed for good: give up early.
 4. Otherwise, wait for ``--outage-timeout``.
 
-The second case does not apply to a host that has announced its departure, and the third always does.
+For a host that has left, the second case never applies, and the third always does.
 """
 
 from __future__ import annotations

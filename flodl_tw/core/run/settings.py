@@ -53,7 +53,7 @@ class RoundSettings:
     early_loss_secs: int = 25
     """The time after which an unreachable host is given up on instead, if that helps the job."""
     needs_same_hosts: bool = False
-    """Whether every world needs the same machines, on which a new agent waits for its predecessor's ranks."""
+    """Whether every world needs the same machines, so that none can form while one of them is cut off."""
 
 
 @dataclass(frozen=True, slots=True)

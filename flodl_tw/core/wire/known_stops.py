@@ -27,7 +27,7 @@ class Stopping(ExtensionFrame):
 
 @dataclass(frozen=True, slots=True)
 class StopAcknowledged(ControllerFrame):
-    """The reply to a Stopping that follows Departing. No other world forms until that grace period has ended."""
+    """The reply to a round's first Stopping if it follows Departing. No other world forms during the grace period."""
 
     KIND: ClassVar = FrameKind.STOP_ACKNOWLEDGED
     NEEDS: ClassVar = Feature.KNOWN_STOPS

@@ -53,7 +53,9 @@ class OutageTests(SshTestCase):
         self.lab.begin_outage("birch")
         launcher.wait_for("birch: it was unreachable; disconnecting", timeout=60)
         self.lab.end_outage("birch")
-        wait_until(lambda: len(self.find_events("start", host="birch")) == 2, "birch's new rank")
+        launcher.wait_for("waiting for its previous agent to stop the ranks")
+        # The controller cannot know that the old rank is gone until its agent must have given up.
+        wait_until(lambda: len(self.find_events("start", host="birch")) == 2, "birch's new rank", 240)
         self.assertEqual(ranks & self.lab.list_processes().keys(), set())
         self.assertEqual(self.list_hosts("saved"), BOTH)
         self.assert_completes(launcher, *BOTH)

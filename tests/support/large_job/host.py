@@ -17,6 +17,7 @@ from flodl_tw.core.output_tail import archived_bytes_per_rank
 from flodl_tw.core.wire import extensions
 from flodl_tw.core.wire.assignment import parse_assignment
 from flodl_tw.core.wire.host_changes import HostChanges
+from flodl_tw.core.wire.known_stops import Stopping
 from flodl_tw.core.wire.messages import Abort, Accept, Reject, WorldFormed
 from flodl_tw.core.wire.negotiation import ALL_FEATURES, JoinOptions
 from flodl_tw.core.wire.notices import SUMMARY, SUMMARY_REQUEST, Notice
@@ -169,6 +170,7 @@ class Host(Protocol):
                 self._call_later(CHECK_SECS, self._send, extensions.Checked(message.round))
             case extensions.RoundEnded():
                 self.is_running = False
+                self._announce_stop(GRACE_SECS)
                 self._call_later(STOP_SECS, self._report_ready)
             case Abort():
                 self._handle_abort()
@@ -241,8 +243,13 @@ class Host(Protocol):
         if self._is_in_round(number):
             self._leave(f"no decision came within {self._decision_secs:g} s")
 
+    def _announce_stop(self, grace: float) -> None:
+        if self._client.controller_options.outage_secs:
+            self._send(Stopping(grace))
+
     def _report_ready(self) -> None:
         self.live_ranks.clear()
+        self._announce_stop(0)
         self._upload_output()
         self._send(extensions.Ready(self._round))
 

@@ -123,23 +123,34 @@ class DeadlineTests(AgreementTestCase):
         self.receive(ENDED)
         self.assert_guardian_kills_after(STOP_GRACE)
 
-    def interrupt_twice(self):
+    def interrupt_twice(self, secs, meanwhile=lambda: None):
         self.start()
         self.signal(SIGINT)
         self.receive(StopAcknowledged())
-        self.wait(20)
+        self.wait(secs)
+        meanwhile()
         self.signal(SIGINT)
 
-    def test_second_interrupt_starts_the_grace_period_again_once_it_is_acknowledged(self):
-        self.interrupt_twice()
-        self.receive(StopAcknowledged())
-        self.wait(STOP_GRACE - 1)
-        self.assertEqual((self.list_announcements(), self.list_requests()), ([STOP_GRACE] * 2, ["terminate"]))
-        self.assert_guardian_kills_after(20 + STOP_GRACE)
+    def test_second_interrupt_starts_the_grace_period_again(self):
+        for secs in (10, STOP_GRACE - 0.25):
+            with self.subTest(secs=secs):
+                self.interrupt_twice(secs)
+                self.wait(STOP_GRACE - 1)
+                self.assertEqual((self.list_announcements(), self.list_requests()), ([STOP_GRACE] * 2, ["terminate"]))
+                self.assert_guardian_kills_after(secs + STOP_GRACE)
 
-    def test_first_grace_period_applies_if_the_second_is_not_acknowledged(self):
-        self.interrupt_twice()
-        self.assert_between(20 + self.measure(lambda: "kill" in self.children.requests), STOP_GRACE, STOP_GRACE + 1)
+    def test_second_interrupt_does_so_too_if_the_controller_has_exited(self):
+        self.interrupt_twice(20, lambda: self.transport.lose(ConnectionLost()))
+        self.wait(STOP_GRACE - 1)
+        self.assertEqual(self.list_requests(), ["terminate"])
+
+    def test_first_grace_period_applies_if_the_second_cannot_be_announced(self):
+        for secs in (10, STOP_GRACE - 0.25):
+            with self.subTest(secs=secs):
+                self.interrupt_twice(secs, self.cut)
+                killed_secs = secs + self.measure(lambda: "kill" in self.children.requests)
+                self.assert_between(killed_secs, STOP_GRACE, STOP_GRACE + 3)
+                self.assertIn("at the end of their first grace period", self.lines[-1])
 
 
 class LeavingControllerTests(AgreementTestCase):

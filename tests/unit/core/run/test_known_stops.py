@@ -48,7 +48,7 @@ class AcknowledgmentTests(StopTestCase):
     def test_flood_of_announcements_gets_no_flood_of_replies(self):
         job = self.depart(self.start(), "b")
         self.send(job["b"], *[Stopping(GRACE)] * 50)
-        self.assertEqual(len(job.wait(1)["b"].list_received(StopAcknowledged)), 2)
+        self.assertEqual(len(job.wait(1)["b"].list_received(StopAcknowledged)), 1)
 
     def test_host_without_ranks_cannot_delay_the_next_world(self):
         job = self.start()
@@ -58,10 +58,15 @@ class AcknowledgmentTests(StopTestCase):
 
 
 class ReleasedAgentTests(StopTestCase):
-    def test_departing_agent_is_given_up_on_early_and_awaited_for_its_grace_period(self):
+    def test_departing_agent_is_given_up_on_early_and_awaited_for_two_grace_periods(self):
         job = self.depart(self.start("ab", "st", RELEASED_AGENT), "ab", announces_stop=False).cut("ab")
         self.assert_early(lost_secs := 1 + job.measure_loss("b"))
-        self.assert_between(lost_secs + job.measure(lambda: job.world == "st"), GRACE + 5, GRACE + 6)
+        self.assert_between(lost_secs + job.measure(lambda: job.world == "st"), 2 * GRACE + 5, 2 * GRACE + 6)
+
+    def test_departure_does_not_shorten_the_wait_after_a_reset(self):
+        job = self.depart(self.start(options=RELEASED_AGENT), "b", announces_stop=False).wait(30)
+        job["b"].dial.reset()
+        self.assert_between(job.measure(lambda: job.world == "as"), GRACE + 5, GRACE + 6)
 
     def test_agent_that_was_told_to_stop_is_awaited_only_if_it_may_skip_the_pause(self):
         for options, least in ((RELEASED_AGENT, EARLY_SECS), (CURRENT_AGENT, GRACE + 10)):
@@ -83,6 +88,11 @@ class IsolationTests(StopTestCase):
     def test_departing_host_is_kept_while_its_peers_complete_collectives(self):
         job = self.depart(self.start(spares="", restarts=0), "b").cut("b", is_control_only=True)
         self.assert_late(job.measure_loss("b"))
+
+    def test_job_without_restarts_keeps_its_store_until_the_grace_period_has_ended(self):
+        job = self.start(spares="", restarts=0)
+        self.send(job["b"], Departing("its agent received SIGTERM"), Stopping(40))
+        self.assert_between(job.cut("b").measure(lambda: job.run.failure), 45, 46)
 
 
 class MessageTests(StopTestCase):
@@ -108,7 +118,8 @@ class MessageTests(StopTestCase):
         self.assertEqual(job.wait(5).run.window.countdowns()[1], 3600)
 
     def test_job_without_restarts_says_that_the_lost_host_was_leaving(self):
-        job = self.depart(self.start(spares="", restarts=0), "b").cut("b").wait(30)
+        job = self.depart(self.start(spares="", restarts=0), "b").cut("b")
+        job.measure_loss("b")
         self.assertIn("it had announced that it was leaving", job.cause.notes)
 
     def test_wait_after_a_reset_is_stated_too(self):

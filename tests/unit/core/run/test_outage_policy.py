@@ -373,13 +373,12 @@ class FenceTests(OutageTestCase):
                     job.join(name)
                 self.assertEqual((job.wait(5).world, job.run.state.round_number), ("ab", 1))
 
-    def test_job_that_needs_the_same_machines_waits_only_until_the_lost_one_joins_again(self):
-        for address, has_formed in ((None, True), ("10.0.1.1", False)):
-            with self.subTest(address=address):
-                job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut("b")
-                self.assert_late(job.measure_loss("b"))
-                job.wait(1).join("b", address=address)
-                self.assertEqual(bool(job.wait(5).world), has_formed)
+    def test_job_that_needs_the_same_machines_outwaits_the_ranks_although_a_new_agent_has_joined(self):
+        job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut("b")
+        self.assert_late(lost_secs := job.measure_loss("b"))
+        job.wait(1).join("b")
+        latest_exit = OUTAGE_SECS + BACKOFF_SECS + STOP_GRACE
+        self.assert_between(lost_secs + job.measure(lambda: job.world == "ab"), latest_exit, latest_exit + 15)
 
     def test_invitation_does_not_shorten_the_wait_after_a_reset(self):
         job = self.start(spares="s", restarts=1).cut("b").wait(17)
@@ -457,6 +456,10 @@ class ReplacementTests(OutageTestCase):
                 self.assert_early_after_message(job.measure_loss("b", attempt))
                 job.measure(lambda job=job: job.world, attempt)
                 self.assertEqual((job.world, job.run.state.round_number), (f"a{name}", 1))
+
+    def test_new_agent_is_no_replacement_if_every_world_needs_the_same_machines(self):
+        job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut("b")
+        self.assert_late(job.measure_loss("b", self.retry(job, "b")))
 
     def test_host_that_has_stopped_retrying_is_no_replacement(self):
         job = self.start(restarts=1).cut("b").wait(DETECTION_SECS)
