@@ -2,18 +2,22 @@
 
 A rank holds a lock in ``alive/`` until it exits, so lost peers and concurrent worlds are detected without a clock.
 A world trains until the file ``finish`` exists. SIGUSR1 crashes the rank. See ``plan.Behavior`` for the arguments.
+A rank that survives SIGTERM records ``signaled``, and then ``running`` at intervals, which shows its grace period.
 
 After an outage has created the file ``outage``, paused ranks may remain beside a later world if they never run again.
 Their peers block, as do all ranks while the file ``partition`` names some, but not all, of their nodes.
 """
 
 import fcntl
+import math
 import os
 import signal
 import sys
 import time
 
 HALTING_SIGNALS = 1 << signal.SIGKILL - 1 | 1 << signal.SIGSTOP - 1
+STEP_SECS = 0.1
+RUNNING_INTERVAL_SECS = 0.5
 
 
 def is_locked(path):
@@ -54,6 +58,7 @@ class Rank:
         self.is_stopping = False
         self.steps = 0
         self._known_locks = None
+        self._next_record_at = math.inf
 
     def record(self, event):
         with open("records", "a") as file:
@@ -75,7 +80,17 @@ class Rank:
     def has_received(self, message):
         return os.path.exists(f"{message}.{self.world}")
 
+    def sleep(self, secs):
+        ends_at = time.monotonic() + secs
+        while (now := time.monotonic()) < ends_at:
+            if now >= self._next_record_at:
+                self._next_record_at = now + RUNNING_INTERVAL_SECS
+                self.record("running")
+            time.sleep(min(STEP_SECS, ends_at - now))
+
     def handle_sigterm(self, *_):
+        self.record("signaled")
+        self._next_record_at = time.monotonic() + RUNNING_INTERVAL_SECS
         self.is_stopping = self.on_sigterm != "ignore"
         if self.on_sigterm == "share":
             self.broadcast("stop")
@@ -111,7 +126,7 @@ class Rank:
                 time.sleep(self.finish_secs if self.rank == 0 else 0)
                 self.exit("finished", 0)
             if self.is_stopping or self.has_received("stop"):
-                time.sleep(self.save_secs)
+                self.sleep(self.save_secs)
                 self.exit("saved", 0)
             if not all(peers) and self.on_peer_loss == "raise":
                 print("RuntimeError: [gloo] Connection closed by peer", file=sys.stderr, flush=True)
@@ -120,7 +135,7 @@ class Rank:
                 self.steps += 1
                 if os.path.exists("finish"):
                     self.broadcast("done")
-            time.sleep(0.1)
+            self.sleep(STEP_SECS)
 
 
 def main():
