@@ -11,7 +11,7 @@ from dataclasses import astuple
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from tests.loopback.agents import script
+from tests.loopback.agents import children_of, kill_all, script, start_ticks
 from tests.loopback.forking import spawn, start_server
 from tests.loopback.process import LOOPBACK, TWISTD_MODULES, WAIT, until
 from tests.real.chaos import rank
@@ -31,6 +31,10 @@ def wait_for(condition, seconds=WAIT):
     with suppress(AssertionError):
         return until(condition, "a condition", seconds)
     return None
+
+
+def list_descendants(pid):
+    return [each for child in children_of(pid) for each in (child, *list_descendants(child))]
 
 
 def read_lines(path):
@@ -236,6 +240,19 @@ class Job:
         (self.directory / "partition").unlink(missing_ok=True)
         self.log("reconnect")
 
+    def power_off(self, node):
+        """Drop the packets of a node's machine for good, and kill its agent, its guardian and its ranks."""
+        self.log(f"power off {node.name}")
+        self.network.unplug(node.machine)
+        if node.has_exited:
+            return
+        descendants = {pid: start_ticks(pid) for pid in list_descendants(node.process.pid)}
+        if node.stop_signal:
+            # The agent may be about to exit because of that signal.
+            node.failed_codes_when_stopped.add(128 + node.stop_signal)
+        node.stop(signal.SIGKILL)
+        kill_all(descendants)
+
     def signal_ranks(self, ranks, number):
         for record in ranks:
             with suppress(OSError):
@@ -287,7 +304,11 @@ class Job:
         return {record.world for record in self.read_records()}
 
     def read_events(self):
-        return [json.loads(line) for line in read_lines(self.directory / f"{self.controller.name}.events")]
+        """Return the current controller's events. ``launch`` has no ``--event-log``, but its run history has them."""
+        paths = [self.directory / f"{self.controller.name}.events"]
+        if not self.options.has_separate_controller:
+            paths = self.directory.glob(".local/state/flodl-tw/jobs/*/runs/*.jsonl")
+        return [json.loads(line) for path in paths for line in read_lines(path)]
 
     def read_records(self, event="started", node=None):
         rows = map(str.split, read_lines(self.directory / "records"))

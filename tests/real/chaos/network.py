@@ -4,6 +4,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from collections import namedtuple
 from contextlib import ExitStack, closing
 from functools import cache
 from pathlib import Path
@@ -15,12 +16,17 @@ TOOLS = ("unshare", "nsenter", "ip", "nft")
 SWITCH = """
 ip link add switch up type bridge
 nft 'add table bridge chaos; add chain bridge chaos outage { type filter hook forward priority 0; }'
+nft 'add chain bridge chaos power { type filter hook forward priority 0; }'
 """
 DROPPED_FIELDS = {"both": ("saddr", "daddr"), "outbound": ("saddr",), "inbound": ("daddr",)}
 SEND_SOCKET = "import socket; s = socket.socket(); socket.send_fds(socket.socket(fileno=0), [b'.'], [s.fileno()])"
 ESTABLISHED = "01"
 IPV4_ENDPOINT_CHARS = len("0100007F:0050")
 """In ``/proc/net/tcp6``, a mapped IPv4 address has a prefix before these characters."""
+EMPTY_QUEUES = "00000000:00000000"
+
+Connection = namedtuple("Connection", "is_answered is_drained")
+"""Whether the peer has answered every transmission, and whether no data is unacknowledged or unread."""
 
 
 class NetworkError(Exception):
@@ -78,14 +84,15 @@ class Machine(Namespace):
         return sock
 
     def read_connections(self):
-        """Map the local and remote endpoint of each connection to whether its peer has answered every transmission."""
+        """Map the local and remote endpoint of each connection to its state."""
         connections = {}
         for table in Path(f"/proc/{self.pid}/net").glob("tcp*"):
             rows = table.read_text().splitlines()[1:]
-            for _, local, remote, state, _, _, retransmits, _, probes, *_ in map(str.split, rows):
+            for _, local, remote, state, queues, _, retransmits, _, probes, *_ in map(str.split, rows):
                 if state == ESTABLISHED:
                     endpoints = local[-IPV4_ENDPOINT_CHARS:], remote[-IPV4_ENDPOINT_CHARS:]
-                    connections[endpoints] = not (int(retransmits, 16) or int(probes))
+                    is_answered = not (int(retransmits, 16) or int(probes))
+                    connections[endpoints] = Connection(is_answered, queues == EMPTY_QUEUES)
         return connections
 
 
@@ -103,8 +110,15 @@ class Network:
         return Machine(self._stack, self._switch, self._count)
 
     def cut_off(self, machine, direction="both"):
+        self._drop("outage", machine, direction)
+
+    def unplug(self, machine):
+        """Drop all of the machine's packets, even after ``reconnect``."""
+        self._drop("power", machine, "both")
+
+    def _drop(self, chain, machine, direction):
         rules = (
-            f"add rule bridge chaos outage ip {field} {machine.address} drop" for field in DROPPED_FIELDS[direction]
+            f"add rule bridge chaos {chain} ip {field} {machine.address} drop" for field in DROPPED_FIELDS[direction]
         )
         self._switch.run(f"nft '{'; '.join(rules)}'")
 
@@ -113,8 +127,19 @@ class Network:
 
     def has_contact(self, machine):
         """Return whether the machine is connected to the controller's, and neither side is waiting for a reply."""
-        near, far = machine.read_connections(), self.controller_machine.read_connections()
-        return bool(near) and all(near.values()) and all(far.get((remote, local)) for local, remote in near)
+        ends = self._read_both_ends(machine)
+        return bool(ends) and all(end and end.is_answered for end in ends)
+
+    def is_drained(self, machine):
+        """Return whether the machine is connected to the controller's, and each side has read all the other's data."""
+        ends = self._read_both_ends(machine)
+        return bool(ends) and all(end and end.is_drained for end in ends)
+
+    def _read_both_ends(self, machine):
+        """Return both ends of each of the machine's connections. An end that the controller's machine lacks is None."""
+        near = machine.read_connections()
+        far = self.controller_machine.read_connections()
+        return [*near.values(), *(far.get((remote, local)) for local, remote in near)]
 
     def close(self):
         self._stack.close()
