@@ -13,6 +13,7 @@ import traceback
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing
+from functools import partial
 
 from tests.real.chaos.faults import Injector
 from tests.real.chaos.job import Job, start_fork_server
@@ -32,9 +33,9 @@ def enter_network_namespace():
     os.execvp(ISOLATE[0], [*ISOLATE, sys.executable, "-m", "tests.real.chaos", *sys.argv[1:]])
 
 
-def has_outage(seed):
+def has_fault(seed, kind):
     _, _, faults = draw_plan(seed)
-    return any(fault.outage for fault in faults)
+    return any(fault.kind == kind for fault in faults)
 
 
 def run_seed(seed):
@@ -68,18 +69,21 @@ def main():
     parser.add_argument("--runs", type=int, default=200, help="number of consecutive seeds (default: 200)")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="first seed (default: random)")
     parser.add_argument("--jobs", type=int, default=6, help="runs in parallel (default: 6)")
-    parser.add_argument("--only-outages", action="store_true", help="skip the seeds whose jobs have no outage")
+    only = partial(parser.add_mutually_exclusive_group().add_argument, dest="only", action="store_const")
+    only("--only-outages", const="outage", help="skip the seeds whose jobs have no outage")
+    only("--only-preemptions", const="preempt", help="skip the seeds whose jobs have no preemption")
     args = parser.parse_args()
     if min(args.runs, args.jobs) < 1:
         parser.error("--runs and --jobs must be at least 1")
     enter_network_namespace()
-    warning = f"cannot inject outages, so no job has one: {reason}" if (reason := find_skip_reason()) else ""
-    if warning and args.only_outages:
+    reason = find_skip_reason()
+    warning = f"cannot inject outages or preemptions, so no job has one: {reason}" if reason else ""
+    if warning and args.only:
         sys.exit(warning)
     if warning:
         print(f"WARNING: {warning}", flush=True)
     start_fork_server()
-    candidates = (seed for seed in itertools.count(args.seed) if has_outage(seed) or not args.only_outages)
+    candidates = (seed for seed in itertools.count(args.seed) if not args.only or has_fault(seed, args.only))
     seeds = list(itertools.islice(candidates, args.runs))
     print(f"seeds {seeds[0]} to {seeds[-1]}", flush=True)
     totals, failures, started_at = Counter(), 0, time.monotonic()

@@ -10,6 +10,8 @@ from flodl_tw.core.outage import compute_max_wait
 from tests.loopback.process import WAIT
 from tests.real.chaos.job import wait_for
 from tests.real.chaos.oracle import EXIT_SECS, can_give_up, is_brief
+from tests.real.chaos.preemption import Preempter
+from tests.real.chaos.preemption_oracle import check_preemption
 
 PAUSE_SECS = 0.7
 RESUME_MARGIN_SECS = 5
@@ -22,7 +24,7 @@ class Injector:
         self.job, self.options = job, job.options
         self.injected = Counter()
         self.outcomes = Counter()
-        """What became of the outages."""
+        """What became of the outages and the preemptions."""
         self.violations = []
         self._failures = Counter()
         self._preemption_times, self._outage_times = [], []
@@ -100,7 +102,7 @@ class Injector:
 
     def _inject_into(self, node, fault):
         job = self.job
-        job.log(f"{fault.kind} ({fault.phase}): {node.name}")
+        job.log(f"{fault.kind} ({fault.phase}): {fault.preemption or node.name}")
         self.injected[fault.kind] += 1
         match fault.kind:
             case "crash":
@@ -119,6 +121,8 @@ class Injector:
                 self._exclude(node.host)
             case "outage":
                 self._inject_outage(node, fault)
+            case "preempt":
+                self._preempt(fault)
 
     def _record_failure(self, host):
         self._failures[host] += 1
@@ -218,6 +222,25 @@ class Injector:
         for node in nodes:
             if not wait_for(lambda node=node: is_settled(node)):
                 self.violations.append(f"outage: {node.name} neither regained contact nor exited")
+
+    def _has_full_world(self):
+        sizes = [node.size for node in self.job.nodes if self.job.find_ranks(node)]
+        return self.job.is_training and self.options.measure(sizes) == self.options.max_size
+
+    def _preempt(self, fault):
+        # An elastic job may have started without a slow host, and would restart to include it.
+        if not wait_for(self._has_full_world):
+            self.violations.append("rule 4: no world had all the hosts")
+            return
+        trace = Preempter(self.job, fault).run()
+        violations, outcomes = check_preemption(self.job, trace)
+        self.violations += violations
+        self.outcomes.update(outcomes)
+        if trace.announced:
+            self._preemption_times.append(time.monotonic())
+            self._is_recovering = True
+        else:
+            self._record_failure(None)
 
     def _restart_controller(self):
         if self.job.controller.process.wait() == -signal.SIGKILL:

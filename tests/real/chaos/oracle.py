@@ -5,7 +5,8 @@
 3. Two worlds of one job never train at once. Ranks that an outage has paused never run beside a later world.
 4. If healthy hosts can form a world and budget remains, a world forms.
 
-An outage must also cost no restart, except where ``can_give_up`` allows it.
+An outage must also cost no restart, except where ``can_give_up`` allows it. ``preemption_oracle`` has the
+additional checks for a preemption.
 """
 
 from tests.real.chaos.job import wait_for

@@ -6,6 +6,14 @@ from random import Random
 
 OUTAGE_SHARE = 0.2
 """The share of jobs that have an outage."""
+PREEMPTION_SHARE = 0.125
+"""The share of the other jobs that have a preemption."""
+TIMEOUT_SCALE = 0.4
+"""With this scale, ranks pause after 8 s, and the controller may give up on a host after 10 s."""
+SAVE_SECS = 15
+"""The length of a save that outlasts the pause."""
+LATE_SECS = 13
+"""A time at which such a save is still running, although a pause would have interrupted it 5 s earlier."""
 
 
 @dataclass(frozen=True)
@@ -85,6 +93,26 @@ class Outage:
 
 
 @dataclass(frozen=True)
+class Preemption:
+    """SIGTERM for the *departing* hosts of a world, and then a loss of contact. Its other hosts are *survivors*."""
+
+    scope: str
+    """``one`` host, ``several``, ``all``, or the launcher that runs the ``controller``."""
+    lost_frame: str | None = None
+    """The ``notice`` or ``acknowledgment`` of one departing host, or the ``round-end`` or ``reply`` of one survivor."""
+    departing_fate: str | None = "power"
+    """What happens to the departing hosts once the frames have been exchanged: ``power``, ``outage`` or nothing."""
+    survivor_fate: str | None = None
+    """Likewise for one survivor."""
+    cut_delay: float = 0
+    """The time from the notice until those hosts are cut off in both directions."""
+    power_delay: float = 0
+    """The time from the notice until their processes are killed. They are always cut off first."""
+    outage_secs: float | None = None
+    """None makes the outage last until the next world trains, or until the job's ranks are gone."""
+
+
+@dataclass(frozen=True)
 class Fault:
     kind: str
     phase: str
@@ -96,6 +124,7 @@ class Fault:
     """``early``, ``late`` (after the old node exits), or ``if-needed`` (late, unless the others can form a world)."""
     keeps_name: bool
     outage: Outage | None = None
+    preemption: Preemption | None = None
 
 
 def draw_options(random):
@@ -128,8 +157,8 @@ def draw_options(random):
 
 def add_outage(random, options, faults):
     """Return the options and the faults of the same job with an outage, which may overlap with one of the faults."""
-    # Failover has its own rules. With this scale, ranks pause after 8 s, and a host is lost after 10 s or 20 s.
-    options = replace(options, resume_timeout=0, has_collectives=random.random() < 0.5, timeout_scale=0.4)
+    # Failover has its own rules.
+    options = replace(options, resume_timeout=0, has_collectives=random.random() < 0.5, timeout_scale=TIMEOUT_SCALE)
     faults = [replace(fault, kind="crash") if fault.kind == "kill-controller" else fault for fault in faults]
     outage = Outage(
         secs=random.choice((3, 6, 14, 14, 18, None)),
@@ -153,8 +182,69 @@ def add_outage(random, options, faults):
     return options, faults
 
 
+def draw_preemption(random):
+    scope = random.choice(("one", "one", "several", "all", "all", "controller"))
+    frames = [None, None]
+    # The frames of the controller's own host never leave its machine.
+    frames += ["notice", "acknowledgment"] if scope != "controller" else []
+    frames += ["round-end", "reply"] if scope != "all" else []
+    lost_frame = random.choice(frames)
+    has_cut_off_survivor = lost_frame in ("round-end", "reply") or (scope != "all" and random.random() < 0.25)
+    departing_fates = ["power", "power", "outage"]
+    if has_cut_off_survivor and lost_frame not in ("notice", "acknowledgment"):
+        departing_fates += [None, None]
+    return Preemption(
+        scope=scope,
+        lost_frame=lost_frame,
+        departing_fate=random.choice(departing_fates),
+        survivor_fate=random.choice(("power", "outage", "outage")) if has_cut_off_survivor else None,
+        cut_delay=random.choice((0, 3) if lost_frame else (0, 0, 3, LATE_SECS)),
+        power_delay=random.choice((0, LATE_SECS, LATE_SECS)),
+        outage_secs=random.choice((LATE_SECS, None, None)),
+    )
+
+
+def can_preempt(options, preemption):
+    """Return whether a job has the hosts that the preemption needs."""
+    ordinary_hosts = len(options.hosts) - (not options.has_separate_controller)
+    survivors = int(preemption.survivor_fate is not None)
+    match preemption.scope:
+        case "controller":
+            return not options.has_separate_controller and ordinary_hosts >= 1
+        case "all":
+            return options.has_separate_controller and ordinary_hosts >= 2
+        case "several":
+            return len(options.hosts) > 2 and ordinary_hosts >= 2 + survivors
+    return ordinary_hosts >= 1 + survivors
+
+
+def draw_preempted_job(random, behavior, fault):
+    """Return the plan of a job with a preemption. ``fault`` selects its hosts and their replacements."""
+    preemption = draw_preemption(random)
+    options = draw_options(random)
+    while not can_preempt(options, preemption):
+        options = draw_options(random)
+    options = replace(
+        options,
+        can_grow=False,
+        resume_timeout=0,
+        health_check_secs=min(options.health_check_secs, 0.2),
+        stop_grace=SAVE_SECS + 3,
+        has_collectives=random.random() < 0.5,
+        timeout_scale=TIMEOUT_SCALE,
+        # Waiting this long must be distinguishable from waiting for the grace period.
+        outage_timeout=100,
+    )
+    behavior = replace(behavior, on_sigterm=random.choice(("save", "save", "share", "ignore")), save_secs=SAVE_SECS)
+    faults = [replace(fault, kind="preempt", phase="training", preemption=preemption)]
+    if options.max_restarts == 1 and random.random() < 0.5:
+        # Once its restart is spent, a job has no RoundEnded to send, but its ranks still pause.
+        faults.insert(0, replace(fault, kind="crash", phase="training"))
+    return options, behavior, faults
+
+
 def draw_plan(seed, has_outages=True):
-    """Return the options, the behavior and the faults for a seed."""
+    """Return the options, the behavior and the faults for a seed. Preemptions need ``has_outages`` too."""
     random = Random(seed)
     options = draw_options(random)
     behavior = Behavior(
@@ -180,6 +270,10 @@ def draw_plan(seed, has_outages=True):
         )
         for phase in phases
     ]
+    # A separate generator keeps the plans of the other seeds independent of the preemptions.
+    preemption_random = Random(f"preemption {seed}")
     if has_outages and random.random() < OUTAGE_SHARE:
         options, faults = add_outage(random, options, faults)
+    elif has_outages and preemption_random.random() < PREEMPTION_SHARE:
+        options, behavior, faults = draw_preempted_job(preemption_random, behavior, faults[0])
     return options, behavior, faults
