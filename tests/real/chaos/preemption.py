@@ -43,13 +43,12 @@ class Trace:
 
 def find_event(events, kinds, since, host=None):
     """Return the time of the first event of one of these kinds, or None."""
-    # Events have a resolution of one millisecond.
-    times = (
-        event["time"]
-        for event in events
-        if event["event"] in kinds and event["time"] >= since - 0.001 and host in (None, event.get("host"))
-    )
-    return next(times, None)
+    for event in events:
+        # A refusal quotes the host's name.
+        is_about_host = host is None or event.get("host") in (host, repr(host))
+        if event["event"] in kinds and is_about_host and event["time"] >= round(since, 3):
+            return event["time"]
+    return None
 
 
 class Preempter:
@@ -119,9 +118,10 @@ class Preempter:
         signaled = {record.pid for record in self.job.read_records("signaled", node)}
         return all(record.pid in signaled for record in self.trace.ranks if record.node == node.name)
 
-    def _list_drained(self, nodes):
-        """Return the nodes that have no frame in flight. The controller's own node loses none."""
-        return [node for node in nodes if node is self.job.controller or self.job.network.is_drained(node.machine)]
+    def _wait_until_drained(self, node):
+        """Return whether the node had no frame in flight at some moment. The controller's own node loses none."""
+        job = self.job
+        return node is job.controller or wait_for(lambda: job.network.is_drained(node.machine), EXCHANGE_SECS)
 
     def _cut_off(self, node, direction):
         self.job.cut_off(node.machine, Outage(None, direction=direction))
@@ -135,7 +135,8 @@ class Preempter:
     def _give_notice(self):
         trace = self.trace
         # An earlier frame that is lost would hold up the later ones in both directions.
-        wait_for(lambda: self._list_drained(trace.nodes) == trace.nodes, EXCHANGE_SECS)
+        for node in trace.nodes:
+            self._wait_until_drained(node)
         if self._victim:
             self._cut_off(self._victim, DIRECTIONS[self.plan.lost_frame])
         self.job.log(f"notice: {' '.join(node.name for node in trace.departing)}")
@@ -158,11 +159,9 @@ class Preempter:
         told = [node for node in told if node in trace.announced or node not in trace.departing]
         if self.job.controller in trace.announced:
             told = connected
-        wait_for(lambda: self._list_drained(told) == told, EXCHANGE_SECS)
-        drained = self._list_drained(told)
+        drained = list(filter(self._wait_until_drained, told))
         time.sleep(REPLY_SECS)
-        wait_for(lambda: self._list_drained(drained) == drained, EXCHANGE_SECS)
-        trace.informed.update(self._list_drained(drained))
+        trace.informed.update(filter(self._wait_until_drained, drained))
         self.job.log(f"informed: {' '.join(sorted(node.name for node in trace.informed))}")
 
     def _observe_lost_reply(self, node):
