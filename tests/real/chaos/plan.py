@@ -14,6 +14,8 @@ SAVE_SECS = 15
 """The length of a save that outlasts the pause."""
 LATE_SECS = 13
 """A time at which such a save is still running, although a pause would have interrupted it 5 s earlier."""
+DEPARTING_FRAMES = ("notice", "acknowledgment", "every")
+SURVIVOR_FRAMES = ("round-end", "reply")
 
 
 @dataclass(frozen=True)
@@ -99,7 +101,8 @@ class Preemption:
     scope: str
     """``one`` host, ``several``, ``all``, or the launcher that runs the ``controller``."""
     lost_frame: str | None = None
-    """The ``notice`` or ``acknowledgment`` of one departing host, or the ``round-end`` or ``reply`` of one survivor."""
+    """One departing host loses its ``notice``, the ``acknowledgment`` or ``every`` frame. Or one survivor loses the
+    ``round-end``, or its ``reply`` to that."""
     departing_fate: str | None = "power"
     """What happens to the departing hosts once the frames have been exchanged: ``power``, ``outage`` or nothing."""
     survivor_fate: str | None = None
@@ -184,14 +187,14 @@ def add_outage(random, options, faults):
 
 def draw_preemption(random):
     scope = random.choice(("one", "one", "several", "all", "all", "controller"))
-    frames = [None, None]
+    frames = [None, None, None]
     # The frames of the controller's own host never leave its machine.
-    frames += ["notice", "acknowledgment"] if scope != "controller" else []
-    frames += ["round-end", "reply"] if scope != "all" else []
+    frames += DEPARTING_FRAMES if scope != "controller" else ()
+    frames += SURVIVOR_FRAMES if scope != "all" else ()
     lost_frame = random.choice(frames)
-    has_cut_off_survivor = lost_frame in ("round-end", "reply") or (scope != "all" and random.random() < 0.25)
+    has_cut_off_survivor = lost_frame in SURVIVOR_FRAMES or (scope != "all" and random.random() < 0.25)
     departing_fates = ["power", "power", "outage"]
-    if has_cut_off_survivor and lost_frame not in ("notice", "acknowledgment"):
+    if has_cut_off_survivor and lost_frame not in DEPARTING_FRAMES:
         departing_fates += [None, None]
     return Preemption(
         scope=scope,

@@ -7,9 +7,15 @@ from dataclasses import dataclass, field
 from flodl_tw.core.outage import compute_max_wait
 from tests.loopback.process import WAIT
 from tests.real.chaos.job import wait_for
-from tests.real.chaos.plan import LATE_SECS, Outage
+from tests.real.chaos.plan import DEPARTING_FRAMES, LATE_SECS, Outage
 
-DIRECTIONS = {"notice": "outbound", "acknowledgment": "inbound", "round-end": "inbound", "reply": "outbound"}
+DIRECTIONS = {
+    "notice": "outbound",
+    "acknowledgment": "inbound",
+    "every": "both",
+    "round-end": "inbound",
+    "reply": "outbound",
+}
 """The packets of a host that are dropped before the notice, by the first frame that is to be lost."""
 EXCHANGE_SECS = 2
 """The time to wait for a step of the exchange, which may never come."""
@@ -66,7 +72,7 @@ class Preempter:
         self._victim = None
         """The node that loses a frame."""
         if self.plan.lost_frame:
-            self._victim = departing[0] if self.plan.lost_frame in ("notice", "acknowledgment") else self._survivor
+            self._victim = departing[0] if self.plan.lost_frame in DEPARTING_FRAMES else self._survivor
         self._replacements = {}
 
     def _select_nodes(self, nodes):
@@ -141,14 +147,18 @@ class Preempter:
             self._cut_off(self._victim, DIRECTIONS[self.plan.lost_frame])
         self.job.log(f"notice: {' '.join(node.name for node in trace.departing)}")
         trace.noticed_at = time.time()
-        for node in trace.departing:
+        others = [node for node in trace.departing if node is not self._victim]
+        for node in others:
             node.stop(signal.SIGTERM)
+        # The victim's own signal comes last, because it would hide whether RoundEnded has arrived.
+        if others and self._victim and DIRECTIONS[self.plan.lost_frame] == "outbound":
+            self._observe_lost_reply(self._victim)
+        if self._victim in trace.departing:
+            self._victim.stop(signal.SIGTERM)
 
     def _observe_exchange(self):
         """Wait for the frames that can arrive, and record which nodes have certainly received theirs."""
         trace = self.trace
-        if self._victim and self.plan.lost_frame == "reply":
-            self._observe_lost_reply(self._victim)
         audible = [node for node in trace.departing if node not in trace.cut_at]
         wait_for(lambda: all(self._find_event(["host-departing"], node) for node in audible), EXCHANGE_SECS)
         connected = [node for node in trace.nodes if node is not self._victim]

@@ -109,7 +109,7 @@ def _find_node_deadline(job, trace, node, events):
     elif node in trace.informed:
         if cut_at < trace.noticed_at:
             deadline = cut_at + options.stop_grace + LOST_REPLY_MARGIN_SECS
-        # The rules for outages decide when the controller gives up on a host that would stay.
+        # The rules for outages decide when the controller gives up on a host that has not said that it is leaving.
         deadline = max(deadline, find_event(events, REMOVAL_EVENTS, trace.noticed_at, node.host) or 0)
     else:
         return None
