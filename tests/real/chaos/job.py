@@ -136,7 +136,8 @@ def build_controller_flags(options):
     if options.command == "launch":
         flags += " --join-timeout 1 --grow-after 1"
     else:
-        flags += f" --join-timeout 20 --target-ranks {sum(options.hosts)} --min-rank-start {options.min_size}"
+        flags += f" --join-timeout {options.first_window_secs}"
+        flags += f" --target-ranks {sum(options.hosts)} --min-rank-start {options.min_size}"
         if options.can_grow:
             flags += f" --max-ranks {options.max_size} --grow-after 1"
         elif options.max_restarts:

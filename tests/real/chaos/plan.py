@@ -48,6 +48,8 @@ class Options:
     is_warm: bool = False
     stop_grace: int = 2
     join_timeout: int = 150
+    first_window_secs: int = 20
+    """Before scaling, how long an elastic ``join`` job waits for all the hosts of its first world."""
     has_collectives: bool = False
     """Whether the ranks report collectives. Warm ranks always do."""
     timeout_scale: float | None = None
@@ -233,6 +235,7 @@ def draw_preempted_job(random, behavior, fault):
         resume_timeout=0,
         health_check_secs=min(options.health_check_secs, 0.2),
         stop_grace=SAVE_SECS + 3,
+        first_window_secs=100,
         has_collectives=random.random() < 0.5,
         timeout_scale=TIMEOUT_SCALE,
         # Waiting this long must be distinguishable from waiting for the grace period.
