@@ -115,6 +115,8 @@ class Preemption:
     """The time from the notice until their processes are killed. They are always cut off first."""
     outage_secs: float | None = None
     """None makes the outage last until the next world trains, or until the job's ranks are gone."""
+    has_quick_peers: bool = False
+    """Whether the hosts that stay in contact save at once. Only the controller's fence then holds the next world."""
 
 
 @dataclass(frozen=True)
@@ -242,10 +244,12 @@ def draw_preempted_job(random, behavior, fault):
         outage_timeout=100,
     )
     behavior = replace(behavior, on_sigterm=random.choice(("save", "save", "share", "ignore")), save_secs=SAVE_SECS)
-    faults = [replace(fault, kind="preempt", phase="training", preemption=preemption)]
+    faults = []
     if options.max_restarts == 1 and random.random() < 0.5:
         # Once its restart is spent, a job has no RoundEnded to send, but its ranks still pause.
-        faults.insert(0, replace(fault, kind="crash", phase="training"))
+        faults.append(replace(fault, kind="crash", phase="training"))
+    preemption = replace(preemption, has_quick_peers=random.random() < 0.7)
+    faults.append(replace(fault, kind="preempt", phase="training", preemption=preemption))
     return options, behavior, faults
 
 

@@ -87,6 +87,9 @@ class Preempter:
 
     def run(self):
         """Return the trace, once the next world trains, the job has ended, or neither can be expected anymore."""
+        if self.plan.has_quick_peers:
+            peers = [node.name for node in self.trace.nodes if node not in self._fates]
+            (self.job.directory / "quick-save").write_text(" ".join(peers))
         self._give_notice()
         self._observe_exchange()
         self._sleep_until(self.plan.cut_delay)
@@ -126,8 +129,9 @@ class Preempter:
 
     def _wait_until_drained(self, node):
         """Return whether the node had no frame in flight at some moment. The controller's own node loses none."""
-        job = self.job
-        return node is job.controller or wait_for(lambda: job.network.is_drained(node.machine), EXCHANGE_SECS)
+        if node is self.job.controller:
+            return True
+        return wait_for(lambda: node.has_exited or self.job.network.is_drained(node.machine), EXCHANGE_SECS)
 
     def _cut_off(self, node, direction):
         self.job.cut_off(node.machine, Outage(None, direction=direction))

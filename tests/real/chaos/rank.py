@@ -3,6 +3,7 @@
 A rank holds a lock in ``alive/`` until it exits, so lost peers and concurrent worlds are detected without a clock.
 A world trains until the file ``finish`` exists. SIGUSR1 crashes the rank. See ``plan.Behavior`` for the arguments.
 A rank that survives SIGTERM records ``signaled``, and then ``running`` at intervals, which shows its grace period.
+The ranks of the nodes that the file ``quick-save`` names save at once.
 
 After an outage has created the file ``outage``, paused ranks may remain beside a later world if they never run again.
 Their peers block, as do all ranks while the file ``partition`` names some, but not all, of their nodes.
@@ -126,7 +127,7 @@ class Rank:
                 time.sleep(self.finish_secs if self.rank == 0 else 0)
                 self.exit("finished", 0)
             if self.is_stopping or self.has_received("stop"):
-                self.sleep(self.save_secs)
+                self.sleep(0 if self.node in read_words("quick-save") else self.save_secs)
                 self.exit("saved", 0)
             if not all(peers) and self.on_peer_loss == "raise":
                 print("RuntimeError: [gloo] Connection closed by peer", file=sys.stderr, flush=True)
