@@ -358,6 +358,8 @@ class Node(Host):
         is_exempt = self.cluster.outages.preemptions.is_exempt(self)
         if self.alive and self.connection.cut_at is not None and not is_exempt:
             self.overlap_excuse = self.overlap_excuse or NOT_PAUSED
+        if self.alive and self.connection.is_reset and (self.is_old or not self.cluster.plan.outage_secs):
+            self.overlap_excuse = self.overlap_excuse or "the agent was killed after a reset"
         self.terminate(grace)
 
     def poll_guardian(self):

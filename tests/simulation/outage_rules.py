@@ -18,6 +18,8 @@ NOTICE_SECS = 9
 """The time that the controller needs to notice an outage."""
 SLACK_SECS = 4
 """Covers a report's delay, a poll, and the retransmission that follows the early limit."""
+ABSENCE_SECS = 5
+"""A refused host counts as a replacement for this long after its last attempt to join."""
 NOT_PAUSED = "the agent was killed or frozen before the pause"
 
 
@@ -71,7 +73,10 @@ class OutageRules:
         return member in run.barrier.stopping if run.round is None else run.round.is_unfinished(member)
 
     def _list_joining(self):
-        return [node for node in self.job.hosts if node.has_agent and not node.starts]
+        """Return the hosts that are trying to join, or stopped trying too recently for the controller to know."""
+        since = self.job.now - ABSENCE_SECS
+        waiting = (node for node in self.job.hosts if not node.starts)
+        return [node for node in waiting if node.has_agent or (node.lost_at or -math.inf) > since]
 
     def _may_help(self, links):
         """Return whether the controller has any reason to expect that giving up on a host helps the job."""

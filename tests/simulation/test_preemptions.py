@@ -72,6 +72,13 @@ class NextWorldTests(PreemptionTestCase):
         self.assert_time(lambda: spare.alive, FENCE_SECS, FENCE_SECS + 1)
         self.assert_statuses(0, 143, 0)
 
+    def test_agent_that_is_killed_after_a_reset_does_not_either(self):
+        _, b, spare = self.start(spares=[1], on_term="ignores")
+        faults.reset_link(self, b)
+        self.later(40, faults.kill_agent, self, b)
+        self.assert_statuses(0, None, 0)
+        self.assertEqual((len(spare.ranks), self.outages.excuses), (1, set()))
+
     def test_next_run_of_a_rearming_controller_waits_for_the_grace_period(self):
         (a,) = self.start([1], {"max-restarts": 0, "after-run": "rearm"})
         self.preempt(a, secs=1, outage_secs=FOREVER)
@@ -141,6 +148,14 @@ class LostFrameTests(PreemptionTestCase):
         self.assertEqual(spare.ranks, [])
         self.assert_time(lambda: spare.alive, FENCE_SECS, FENCE_SECS + 6)
         self.assert_statuses(0, 1, 0)
+
+    def test_one_lost_notice_in_a_reclaimed_pool_does_not_cost_the_outage_timeout(self):
+        a, b, spare = self.start(spares=[2])
+        preemptions.lose_contact(self, [b], None)
+        self.preempt(a, secs=5)
+        # Had b not lost power, it could have completed collectives for as long as a's ranks ran.
+        self.assert_time(lambda: spare.alive, 2 * FENCE_SECS + 25, 2 * FENCE_SECS + 26)
+        self.assert_statuses(None, None, 0)
 
     def test_ranks_pause_if_a_frozen_agent_reads_the_rounds_end_long_after_its_last_contact(self):
         a, b, _ = self.start(spares=[1], has_probes=False)

@@ -56,7 +56,7 @@ class StopAgreement:
         if self._enforced_end is not None:
             # The later end applies only if the controller has received it, which is known by this time.
             self._enforce(max(self._enforced_end, guardian.now() + LOSS_NOTICE_SECS))
-        elif may_be_replaced and not self.link.ended:
+        elif may_be_replaced:
             self._enforce(self._announced_end)
 
     def announce_exit(self) -> None:

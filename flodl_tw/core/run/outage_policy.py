@@ -113,16 +113,21 @@ class OutagePolicy:
             return
         now = self.seconds()
         early_secs = self.window.rounds.early_loss_secs
+        # After a collective, the agent may lose its connection before the pause, and then allows a grace period.
+        unpaused_secs = early_secs + get_grace(member) + FENCE_MARGIN_SECS
         if member not in self._lost:
             # A reset that follows a long silence looks like a timeout. Usually the host has rebooted, and joins again.
             self.window.barrier.fence(member, get_grace(member) + FENCE_MARGIN_SECS)
             self.reset_members[member.host, member.offer.address] = member
-        elif member in round_.stops.deadlines or not self.can_replace_hosts or self._is_world_unseen():
-            # Such ranks never pause, or not while they complete collectives that no host can report.
+        elif member in round_.stops.deadlines or not self.can_replace_hosts:
+            # Such ranks never pause.
             self.window.barrier.fence(member, round_.abandoned[member] - now)
+        elif self._is_world_unseen():
+            # The ranks may complete collectives that no host can report, for as long as any of their peers run.
+            ends_at = max(now, self._find_last_peer_exit(member)) + unpaused_secs
+            self.window.barrier.fence(member, min(ends_at, round_.abandoned[member]) - now)
         elif now < round_.progress.progressed_at + early_secs:
-            # Its agent has not paused the ranks, and it may still stop them with a grace period.
-            self.window.barrier.fence(member, early_secs + get_grace(member) + FENCE_MARGIN_SECS)
+            self.window.barrier.fence(member, unpaused_secs)
 
     def fence_stop(self, member: Member) -> None:
         """Correct the fence of a host whose connection has broken, if it may have been stopping its ranks.
@@ -243,6 +248,12 @@ class OutagePolicy:
         round_ = self._round
         is_unseen = all(each in self.window.unreachable or each in round_.abandoned for each in round_.members)
         return is_unseen and len(round_.members) > 1
+
+    def _find_last_peer_exit(self, member: Member) -> float:
+        """Return the time by which the other hosts' ranks are gone, or infinity unless all have announced that."""
+        deadlines = self._round.stops.deadlines
+        is_only_unknown = member not in deadlines and len(deadlines) == len(self._round.members) - 1
+        return max(deadlines.values()) if is_only_unknown else math.inf
 
     def _has_left(self, member: Member, outage: Outage) -> bool:
         """Return whether the host has announced its departure, and its save no longer depends on the controller."""

@@ -109,6 +109,9 @@ def _find_node_deadline(job, trace, node, events):
     elif node in trace.informed:
         if cut_at < trace.noticed_at:
             deadline = cut_at + options.stop_grace + LOST_REPLY_MARGIN_SECS
+            if all(each in trace.cut_at for each in trace.nodes):
+                # RoundEnded may have been lost too, and then the ranks could train unseen until their peers are gone.
+                deadline += GIVE_UP_SECS * options.timeout_scale + options.stop_grace
         # The rules for outages decide when the controller gives up on a host that has not said that it is leaving.
         deadline = max(deadline, find_event(events, REMOVAL_EVENTS, trace.noticed_at, node.host) or 0)
     else:
