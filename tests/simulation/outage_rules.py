@@ -168,6 +168,9 @@ class OutageRules:
             # After its own outage, the controller learns about a host only from the next retransmission.
             return
         since = max(socket.heard_at, self._find_last_report(wire), self._formed_at, self._isolated_at, job.calm_at)
+        if self._find_last_report(wire) > wire.cut_at:
+            # The host's ranks still reach their peers, so they may take part in a save.
+            since = max(since, self.preemptions.find_last_end(self.members))
         if job.now > since + EARLY_SECS + SLACK_SECS:
             self._add("late loss", f"{wire.host.name} is kept, although the job could do without it")
 

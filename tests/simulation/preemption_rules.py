@@ -60,6 +60,10 @@ class PreemptionRules:
         stop = self._get_stop(node)
         return stop is not None and stop.is_exempt
 
+    def find_last_end(self, nodes):
+        """Return the time at which the last of the nodes' current grace periods ends."""
+        return max((stop.ends_at for stop in map(self._get_stop, nodes) if stop), default=-math.inf)
+
     def _is_covered(self, node):
         return bool(self.job.plan.outage_secs) and not node.is_old
 

@@ -80,6 +80,8 @@ class JoinLink(Protocol):
         self._has_sent_options = False
         self.contact = ContactWatcher(clock, limits)
         self.ended = False
+        self.has_broken = False
+        """Whether the connection ended without an orderly close."""
         self.can_rejoin = False
         """Whether the link ended because a running controller no longer knows this host."""
         self.gone: Deferred[None] = Deferred()
@@ -130,6 +132,7 @@ class JoinLink(Protocol):
 
     def connectionLost(self, reason: Failure = Failure(ConnectionDone())) -> None:  # noqa: B008  Twisted's signature
         self.ended = True
+        self.has_broken = not reason.check(ConnectionDone)
         self._stop_heartbeats()
         self.contact.stop()
         if self._abort_timer is not None:
@@ -142,7 +145,7 @@ class JoinLink(Protocol):
         elif self.contact.has_timed_out:
             self._dispatch(LinkEnded("the controller stayed unreachable"))
         else:
-            how = "closed" if reason.check(ConnectionDone) else "lost"
+            how = "lost" if self.has_broken else "closed"
             self._dispatch(LinkEnded(how, is_announced=self.contact.is_controller_leaving))
 
     def send_extension(self, message: ExtensionFrame) -> None:

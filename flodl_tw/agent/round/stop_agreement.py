@@ -18,8 +18,8 @@ AGENT_KILL_SECS: Final = 0.5
 """A running agent has killed the ranks this long after their grace period."""
 GUARDIAN_KILL_SECS: Final = 1.5
 """If the agent is frozen or killed, the guardian kills the ranks this long after their grace period."""
-LOSS_NOTICE_SECS: Final = 2.0
-"""After this time and ``AGENT_KILL_SECS``, a frame that was lost has shown as an outage."""
+LOSS_NOTICE_SECS: Final = 2.5
+"""A frame that was lost has shown as an outage after this long."""
 
 
 @dataclass(eq=False)
@@ -45,6 +45,7 @@ class StopAgreement:
         self._announced_end = 0.0
         self._enforced_end: float | None = None
         self._timer: PendingCall | None = None
+        self._extension: PendingCall | None = None
 
     def announce(self, grace: float, *, may_be_replaced: bool) -> None:
         """Say that the ranks' grace period begins now. A second Ctrl-C makes it begin again."""
@@ -54,8 +55,9 @@ class StopAgreement:
         guardian = self.children.guardian
         self._announced_end = guardian.now() + guardian.stop_delay + grace
         if self._enforced_end is not None:
-            # The later end applies only if the controller has received it, which is known by this time.
-            self._enforce(max(self._enforced_end, guardian.now() + LOSS_NOTICE_SECS))
+            # The later end applies only if the controller receives it. Keep the ranks until that is known.
+            self._enforce(max(self._enforced_end, guardian.now() + LOSS_NOTICE_SECS - AGENT_KILL_SECS))
+            self._extension = after(self.clock, LOSS_NOTICE_SECS, self._extend)
         elif may_be_replaced:
             self._enforce(self._announced_end)
 
@@ -70,8 +72,9 @@ class StopAgreement:
         self.on_change()
 
     def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._extension):
+            if timer is not None:
+                timer.cancel()
         self.kill_at = None
 
     def _enforce(self, end: float) -> None:
@@ -82,13 +85,20 @@ class StopAgreement:
         self._timer = after(self.clock, max(0, secs), self._expire, end)
         self.on_change()
 
+    def _extend(self) -> bool:
+        """Adopt the announced end, unless the controller may form a world at the earlier one. Return whether it did."""
+        contact = self.link.contact
+        if (contact.is_cut_off or self.link.has_broken) and not contact.is_controller_leaving:
+            return False
+        self._enforce(self._announced_end)
+        return True
+
     def _expire(self, end: float) -> None:
-        is_extended = end < self._announced_end
-        if is_extended and not self.link.contact.is_cut_off:
-            self._enforce(self._announced_end)
-            return
-        if is_extended:
+        if end < self._announced_end:
+            # Contact may have returned since the announcement.
+            if self._extend():
+                return
             self.kill()
         # A rank can take seconds to die, and the guardian would then report that this agent had frozen.
-        self.kill_at = None
+        self.close()
         self.on_change()

@@ -530,11 +530,13 @@ class JoinWindow:
         return bool(has_admitted or self.auth_failures or any(self.refused_hosts))
 
     def countdowns(self) -> tuple[int | None, int | None]:
-        """Return the seconds until ``--join-timeout`` and ``--max-join-timeout``, each None once expired."""
+        """Return the seconds until ``--join-timeout`` and ``--max-join-timeout``, each None once expired.
+
+        The window cannot fail while it waits for the ranks of disconnected hosts, so that wait extends the second.
+        """
         elapsed = self.elapsed
         cap_secs = self.settings.cap_secs
         if self.barrier.fences:
-            # The window cannot fail while it waits for earlier ranks.
             cap_secs = max(cap_secs, elapsed + self.barrier.fence_secs)
         return countdown(self.settings.window_secs, elapsed), countdown(cap_secs, elapsed)
 

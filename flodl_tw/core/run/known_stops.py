@@ -36,6 +36,10 @@ class KnownStops:
         if Feature.KNOWN_STOPS in member.offer.options.features:
             self._later_outages[member] = outage
 
+    def find_last_exit(self) -> float:
+        """Return the time by which the ranks of all hosts that have announced a stop have exited."""
+        return max(self.deadlines.values(), default=-inf) - FENCE_MARGIN_SECS
+
     def find_departure_end(self, member: Member) -> float:
         """Return the time by which the ranks of a departing host are gone without a deadline, or else infinity."""
         # An agent of 0.8.0 sends no Stopping. Its death or a second Ctrl-C starts the grace period again.

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Final
 
@@ -32,7 +32,13 @@ from flodl_tw.core.run.cycle import RoundCycle
 from flodl_tw.core.run.events import RanksMayRemain, WorldDelayed
 from flodl_tw.core.run.join_window import JoinWindow
 from flodl_tw.core.run.known_stops import get_grace
-from flodl_tw.core.run.outage_rule import JobStatus, compute_pause_secs, is_isolated, should_give_up
+from flodl_tw.core.run.outage_rule import (
+    JobStatus,
+    compute_pause_secs,
+    has_trained_through,
+    is_isolated,
+    should_give_up,
+)
 from flodl_tw.core.run.restart_policy import RestartPolicy
 from flodl_tw.core.run.round import Round
 
@@ -53,8 +59,8 @@ class OutagePolicy:
     def __post_init__(self) -> None:
         self._isolated_at = -math.inf
         self._reported_fence_end = -math.inf
-        self._lost: set[Member] = set()
-        """The latest result of ``find_lost_hosts``."""
+        self._lost: dict[Member, float] = {}
+        """The latest result of ``find_lost_hosts``, with the time of each host's last possible collective."""
         self.reset_members: dict[tuple[str, str], Member] = {}
         """The members whose connections were reset during an outage, by host name and address."""
 
@@ -119,15 +125,16 @@ class OutagePolicy:
             # A reset that follows a long silence looks like a timeout. Usually the host has rebooted, and joins again.
             self.window.barrier.fence(member, get_grace(member) + FENCE_MARGIN_SECS)
             self.reset_members[member.host, member.offer.address] = member
-        elif member in round_.stops.deadlines or not self.can_replace_hosts:
-            # Such ranks never pause.
+        elif member in round_.stops.deadlines or member in round_.stops.departed_at or not self.can_replace_hosts:
+            # Such ranks never pause, or not while they save together.
             self.window.barrier.fence(member, round_.abandoned[member] - now)
         elif self._is_world_unseen():
             # The ranks may complete collectives that no host can report, for as long as any of their peers run.
             ends_at = max(now, self._find_last_peer_exit(member)) + unpaused_secs
             self.window.barrier.fence(member, min(ends_at, round_.abandoned[member]) - now)
-        elif now < round_.progress.progressed_at + early_secs:
-            self.window.barrier.fence(member, unpaused_secs)
+        elif now < self._lost[member] + early_secs:
+            ends_at = max(now, self._lost[member]) + unpaused_secs
+            self.window.barrier.fence(member, min(ends_at, round_.abandoned[member]) - now)
 
     def fence_stop(self, member: Member) -> None:
         """Correct the fence of a host whose connection has broken, if it may have been stopping its ranks.
@@ -200,16 +207,19 @@ class OutagePolicy:
         without_ranks = JobStatus(bool(self.restarts.list_replacements()), isolated_at=self._isolated_at)
         # A departing host never trains again, even if it is the controller that is cut off.
         departing = JobStatus(can_do_without=True, has_failed=True, progressed_at=round_.progress.progressed_at)
-        lost = []
+        last_exit_at = round_.stops.find_last_exit()
+        self._lost = {}
         for member, outage in self.window.unreachable.items():
             if self._has_left(member, outage):
                 job = departing
             else:
                 job = with_ranks if self._is_awaited(member) else without_ranks
+            if job is with_ranks and has_trained_through(outage, job.progressed_at):
+                # Its ranks still reach their peers, and may take part in a save whose collectives no host reports.
+                job = replace(job, progressed_at=max(job.progressed_at, last_exit_at))
             if should_give_up(outage, job, now, timeout_secs=settings.outage_secs, early_secs=settings.early_loss_secs):
-                lost.append(member)
-        self._lost = set(lost)
-        return lost
+                self._lost[member] = job.progressed_at
+        return list(self._lost)
 
     def describe_remaining_ranks(self) -> RanksMayRemain | None:
         """Return the warning for a run that ends now, if it cannot tell a host to stop its ranks."""

@@ -17,12 +17,14 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from flodl_tw.core.outage import Outage
+from flodl_tw.core.outage import CONTACT_GAP_SECS, Outage
 
 PAUSE_SHARE: Final = 0.8
 """An agent pauses its ranks after this share of the early limit, so that they stop before the controller gives up."""
 RETRANSMISSION_SHARE: Final = 0.12
 """The early limit grows by this share if keepalive probes are not sent. It then covers a retransmission after 26 s."""
+REPORT_DELAY_SECS: Final = 2
+"""A host reports a collective within this time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,11 @@ def is_isolated(world_hosts: int, reached_hosts: int, *, reaches_own_host: bool)
     if reached_hosts == 0:
         return world_hosts > 1
     return reached_hosts == 1 and reaches_own_host and world_hosts > 2
+
+
+def has_trained_through(outage: Outage, progressed_at: float) -> bool:
+    """Return whether collectives have continued during the outage, as they do if only the control network is down."""
+    return progressed_at > outage.began_at + CONTACT_GAP_SECS + REPORT_DELAY_SECS
 
 
 def should_give_up(outage: Outage, job: JobStatus, now: float, *, timeout_secs: float, early_secs: float) -> bool:

@@ -2,7 +2,7 @@
 
 from signal import SIGINT, SIGTERM
 
-from twisted.internet.error import ConnectionLost
+from twisted.internet.error import ConnectionDone, ConnectionLost
 
 from flodl_tw.agent.outcome import stopped
 from flodl_tw.core.wire.extensions import STOP_GRACE, RoundEnded
@@ -140,9 +140,19 @@ class DeadlineTests(AgreementTestCase):
                 self.assert_guardian_kills_after(secs + STOP_GRACE)
 
     def test_second_interrupt_does_so_too_if_the_controller_has_exited(self):
-        self.interrupt_twice(20, lambda: self.transport.lose(ConnectionLost()))
+        self.interrupt_twice(20, lambda: self.transport.lose(ConnectionDone()))
         self.wait(STOP_GRACE - 1)
         self.assertEqual(self.list_requests(), ["terminate"])
+
+    def test_later_outage_does_not_cancel_the_second_grace_period(self):
+        self.interrupt_twice(10)
+        self.wait(3)
+        self.cut(STOP_GRACE - 4)
+        self.assertEqual(self.list_requests(), ["terminate"])
+
+    def test_first_grace_period_applies_after_a_reset(self):
+        self.interrupt_twice(10, lambda: self.transport.lose(ConnectionLost()))
+        self.assert_between(10 + self.measure(lambda: "kill" in self.children.requests), STOP_GRACE, STOP_GRACE + 1)
 
     def test_first_grace_period_applies_if_the_second_cannot_be_announced(self):
         for secs in (10, STOP_GRACE - 0.25):

@@ -63,6 +63,10 @@ class ReleasedAgentTests(StopTestCase):
         self.assert_early(lost_secs := 1 + job.measure_loss("b"))
         self.assert_between(lost_secs + job.measure(lambda: job.world == "st"), 2 * GRACE + 5, 2 * GRACE + 6)
 
+    def test_departing_agents_that_may_save_together_are_awaited_although_another_host_is_reached(self):
+        job = self.depart(self.start("abc", "st", RELEASED_AGENT), "bc", announces_stop=False).cut("bc")
+        self.assert_between(1 + job.measure(lambda: job.world == "ast"), 2 * GRACE + 5, 2 * GRACE + 6)
+
     def test_departure_does_not_shorten_the_wait_after_a_reset(self):
         job = self.depart(self.start(options=RELEASED_AGENT), "b", announces_stop=False).wait(30)
         job["b"].dial.reset()
@@ -93,6 +97,22 @@ class IsolationTests(StopTestCase):
         job = self.start(spares="", restarts=0)
         self.send(job["b"], Departing("its agent received SIGTERM"), Stopping(40))
         self.assert_between(job.cut("b").measure(lambda: job.run.failure), 45, 46)
+
+
+class SharedSaveTests(StopTestCase):
+    """Host b is cut off, and never learns of the stop. Host a then takes 20 s to save."""
+
+    def measure_loss(self, *, is_control_only):
+        job = self.start(spares="st").cut("b", is_control_only=is_control_only).wait(12)
+        self.depart(job, "a").wait(19)
+        self.send(job["a"], Stopping(0))
+        return 32 + job.measure_loss("b")
+
+    def test_host_that_still_reaches_its_peers_is_kept_until_it_has_paused_after_their_save(self):
+        self.assert_early(self.measure_loss(is_control_only=True) - 32)
+
+    def test_host_whose_collectives_stopped_with_its_outage_is_not(self):
+        self.assertEqual(self.measure_loss(is_control_only=False), 32)
 
 
 class MessageTests(StopTestCase):
