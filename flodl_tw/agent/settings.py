@@ -101,6 +101,8 @@ class AgentSettings:
     """Whether the ranks use torch's TLS, so that rank 0 must serve the store wherever the controller would."""
     is_node_rank_movable: bool = False
     """Whether ``node_rank`` is only Slurm's task ID, so that the controller may put its own machine first."""
+    has_no_earlier_ranks: bool = False
+    """Whether the ranks of this host's earlier agents are known to be gone, so that the next world need not wait."""
 
     @property
     def is_launched(self) -> bool:
@@ -125,6 +127,7 @@ class AgentSettings:
             reports_changes=True,
             answers_checks=True,
             is_node_rank_movable=self.is_node_rank_movable,
+            has_no_earlier_ranks=self.has_no_earlier_ranks,
         )
 
     @property

@@ -112,15 +112,21 @@ def _run_for_launcher(
     """Run the agent while the launcher is reachable, and send the launcher its outcome."""
     with without_openssl_or_gc():
         from flodl_tw.agent.runner import AgentRunner
+        from flodl_tw.agent.workers import guardian
         from flodl_tw.agent.workers.spawn import SIGNALS
         from flodl_tw.ssh.handover import HandoverFactory, format_address, wait_for_previous_agent
         from flodl_tw.util.timers import create_loop
 
         reactor = prepare_reactor()
-    address = format_address(settings.controller, settings.node_rank or 0)
-    wait_for_previous_agent(address, console.show, settings.stop_grace)
+    index = settings.node_rank or 0
+    address = format_address(settings.controller, index)
+    # Several lines of the hostfile can name one machine.
+    label = f"{settings.endpoint}#{index}"
+    is_clear = wait_for_previous_agent(address, console.show, settings.stop_grace, partial(guardian.is_running, label))
+    settings = replace(settings, has_no_earlier_ranks=is_clear)
     agents = AgentRunner(reactor, environ, settings.stop_grace, console)
     agent = agents.add(settings, choice, link)
+    agent.guardian.controller = label
     agents.show_log("critical")
 
     def handle_signal(number: int) -> None:

@@ -4,6 +4,9 @@ When an outage ends, the launcher logs in again at once. The previous agent lear
 next TCP retransmission, up to two minutes later. Each agent therefore listens on an abstract Unix socket. When its
 successor connects, an agent that has ranks but no contact with the controller sends ``BUSY``, stops, and closes the
 connection once they have exited. Any other agent closes it at once, because the controller waits for its ranks.
+
+The successor's hello says whether the earlier ranks are known to be gone. If a job needs all its hosts, ranks do not
+pause, so its next world would otherwise wait until the previous agent must have given up.
 """
 
 from __future__ import annotations
@@ -41,15 +44,29 @@ def format_address(controller: tuple[str, int], index: int) -> str:
     return f"\0flodl-tw-agent-{os.geteuid()}-{zlib.crc32(host.encode()):08x}-{port}-{index}"
 
 
-def wait_for_previous_agent(address: str, log: Callable[[str], None], grace: float = STOP_GRACE) -> None:
-    """Block until the previous agent, if there is one, has no ranks that the controller has lost."""
+def wait_for_previous_agent(
+    address: str,
+    log: Callable[[str], None],
+    grace: float = STOP_GRACE,
+    has_guardian: Callable[[], bool] = lambda: True,
+) -> bool:
+    """Block until the previous agent, if there is one, has no ranks that the controller has lost.
+
+    Return whether its ranks are known to be gone. ``has_guardian`` returns whether its guardian may still be running.
+    """
     with suppress(OSError), socket.socket(socket.AF_UNIX) as sock:
         sock.settimeout(REPLY_SECS)
-        sock.connect(address)
+        try:
+            sock.connect(address)
+        except ConnectionRefusedError:
+            # The agent may have been killed, or have given up the address to a successor whose login has dropped.
+            return not has_guardian()
         if _has_own_peer(sock) and sock.recv(1) == BUSY:
             log("waiting for its previous agent to stop the ranks from before the outage")
             sock.settimeout(grace + EXIT_SECS)
             sock.recv(1)
+            return True
+    return False
 
 
 def _has_own_peer(sock: socket.socket) -> bool:

@@ -67,7 +67,7 @@ TRANSIENT = {
     },
     OutagePolicy: {
         "window links restarts cycle seconds rearms": WIRING,
-        "_isolated_at _lost reset_members _reported_fence_end": OUTAGES,
+        "_isolated_at _lost reset_members absent_members _reported_fence_end": OUTAGES,
     },
     QuarantinePolicy: {"state window publish": WIRING},
     FailureRecorder: {"state policy quarantine ending publish": WIRING},

@@ -5,7 +5,8 @@ usage: guardian.py GRACE_SECONDS [PREFIX [AGENT_PID CONTROLLER]]
 The agent writes lines to stdin: ``+ID`` before a session's program runs, ``.ID`` when its leader exits, and ``-ID``
 when it is empty. On EOF, each leader gets SIGTERM, then the rest of its session once it exits, and everything gets
 SIGKILL after the grace period. Finally, the error file directories that start with PREFIX are removed. A later agent
-uses AGENT_PID and CONTROLLER to find this process. ``sID`` means that the agent has already sent the leader SIGTERM.
+uses AGENT_PID and CONTROLLER to find this process. Under ssh, CONTROLLER ends with ``#`` and the host's index in the
+hostfile. ``sID`` means that the agent has already sent the leader SIGTERM.
 
 ``pID`` means that the agent has paused a session during an outage, and ``cID`` that it has let it continue. Another
 world may be training by then, so a paused session gets SIGKILL instead of SIGTERM, and never SIGCONT.
@@ -350,18 +351,35 @@ def read_commands(descriptor: int, sessions: Sessions, deadlines: Deadlines) -> 
         _wait_for_command(descriptor, sessions, deadlines)
 
 
+def is_running(controller: str) -> bool:
+    """Return whether any guardian has exactly this CONTROLLER. A guardian outlives the ranks of its agent."""
+    return any(its_controller == controller for _, _, its_controller in _list_guardians())
+
+
 def find_orphans(controller: str) -> list[int]:
     """Return the PIDs of this user's guardians that are cleaning up after a dead agent of ``controller``."""
-    return [int(name) for name in os.listdir("/proc") if name.isdecimal() and _is_orphan(name, controller)]
+    address = controller.partition("#")[0]
+    return [
+        int(pid)
+        for pid, agent_pid, its_controller in _list_guardians()
+        if its_controller.partition("#")[0] == address and _is_orphan(pid, agent_pid)
+    ]
 
 
-def _is_orphan(pid: str, controller: str) -> bool:
-    try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
+def _list_guardians() -> list[tuple[str, bytes, str]]:
+    """Return the PID, AGENT_PID and CONTROLLER of each guardian."""
+    found = []
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError, ValueError), open(f"/proc/{pid}/cmdline", "rb") as file:
             argv = file.read().split(b"\0")[:-1]
-        script, _grace, _prefix, agent_pid, its_controller = argv[-5:]
-        if its_controller != os.fsencode(controller) or os.fsencode(os.path.basename(__file__)) not in script:
-            return False
+            script, _grace, _prefix, agent_pid, controller = argv[-5:]
+            if os.fsencode(os.path.basename(__file__)) in script:
+                found.append((pid, agent_pid, os.fsdecode(controller)))
+    return found
+
+
+def _is_orphan(pid: str, agent_pid: bytes) -> bool:
+    try:
         if not _is_in_own_pid_namespace(pid):
             # A guardian in a container knows its agent by another PID, so it would always look like an orphan.
             return False

@@ -63,6 +63,8 @@ class OutagePolicy:
         """The latest result of ``find_lost_hosts``, with the time of each host's last possible collective."""
         self.reset_members: dict[tuple[str, str], Member] = {}
         """The members whose connections were reset during an outage, by host name and address."""
+        self.absent_members: dict[str, tuple[Member, float]] = {}
+        """The lost members that the next world needs, by host name, with the time until which their ranks may run."""
 
     @property
     def _round(self) -> Round:
@@ -121,11 +123,15 @@ class OutagePolicy:
         early_secs = self.window.rounds.early_loss_secs
         # After a collective, the agent may lose its connection before the pause, and then allows a grace period.
         unpaused_secs = early_secs + get_grace(member) + FENCE_MARGIN_SECS
+        is_stopping = member in round_.stops.deadlines or member in round_.stops.departed_at
         if member not in self._lost:
             # A reset that follows a long silence looks like a timeout. Usually the host has rebooted, and joins again.
             self.window.barrier.fence(member, get_grace(member) + FENCE_MARGIN_SECS)
             self.reset_members[member.host, member.offer.address] = member
-        elif member in round_.stops.deadlines or member in round_.stops.departed_at or not self.can_replace_hosts:
+        elif self.window.rounds.needs_same_hosts and not is_stopping:
+            # No world can form before the host returns, and its new agent may find that the ranks are gone.
+            self.absent_members[member.host] = member, round_.abandoned[member]
+        elif is_stopping or not self.can_replace_hosts:
             # Such ranks never pause, or not while they save together.
             self.window.barrier.fence(member, round_.abandoned[member] - now)
         elif self._is_world_unseen():
@@ -183,10 +189,17 @@ class OutagePolicy:
         return WorldDelayed(hosts, len(barrier.fences), secs)
 
     def host_joined(self, member: Member) -> None:
-        """Stop waiting for the earlier ranks of a machine that has rebooted."""
+        """Decide whether the next world waits for the earlier ranks of a host that has returned."""
         earlier = self.reset_members.pop((member.host, member.offer.address), None)
         if earlier is not None:
             self.window.barrier.release(earlier)
+        if member.host not in self.absent_members:
+            return
+        earlier, deadline = self.absent_members.pop(member.host)
+        is_clear = member.offer.options.has_no_earlier_ranks and member.offer.address == earlier.offer.address
+        secs = deadline - self.seconds()
+        if secs > 0 and not is_clear:
+            self.window.barrier.fence(earlier, secs)
 
     def find_lost_hosts(self) -> list[Member]:
         """Return the unreachable hosts to give up on. Call this regularly while there are any."""

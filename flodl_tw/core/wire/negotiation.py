@@ -94,6 +94,8 @@ class JoinOptions:
     """The time without contact or a collective after which the host pauses its ranks, because it may be replaced."""
     is_node_rank_movable: Annotated[bool, Fields.get_bool] = False
     """Whether ``node_rank`` is only Slurm's task ID, so that the controller's machine may go before this host."""
+    has_no_earlier_ranks: Annotated[bool, Fields.get_bool] = False
+    """Whether the agent has found that the ranks of this host's earlier agents on its machine are gone."""
 
     @property
     def is_launch_node(self) -> bool:

@@ -48,7 +48,7 @@ class HandoverTests(ReactorTestCase):
         self.stop.assert_called_once()
         self.assertNoResult(waiting)
         workers.done.callback(None)
-        await waiting
+        self.assertTrue(await waiting)
         self.assert_address_is_free()
 
     @waits
@@ -63,7 +63,7 @@ class HandoverTests(ReactorTestCase):
     async def test_agent_whose_ranks_the_controller_waits_for_is_left_alone(self):
         for workers in (None, create_workers()):
             self.listen(workers)
-            await self.start_successor()
+            self.assertFalse(await self.start_successor())
             self.stop.assert_not_called()
             self.assertNoResult(self.has_logged)
             self.assert_address_is_free()
@@ -73,9 +73,21 @@ class HandoverTests(ReactorTestCase):
         with socket.socket(socket.AF_UNIX) as frozen, patch.object(handover, "REPLY_SECS", 0.01):
             frozen.bind(self.address)
             frozen.listen()
-            wait_for_previous_agent(self.address, log)
+            self.assertFalse(wait_for_previous_agent(self.address, log, has_guardian=lambda: False))
             self.listen(None)
         log.assert_not_called()
+
+    def test_without_an_agent_the_ranks_are_gone_unless_its_guardian_runs(self):
+        self.assertTrue(wait_for_previous_agent(self.address, Mock(), has_guardian=lambda: False))
+        self.assertFalse(wait_for_previous_agent(self.address, Mock(), has_guardian=lambda: True))
+
+    @waits
+    async def test_ranks_that_outlast_the_wait_are_not_taken_for_gone(self):
+        self.patch(handover, "EXIT_SECS", 0.01)
+        workers = create_workers(is_cut_off=True)
+        self.listen(workers)
+        self.assertFalse(await deferToThread(wait_for_previous_agent, self.address, Mock(), 0))
+        workers.done.callback(None)
 
     def test_each_line_of_the_hostfile_and_each_controller_has_its_own_address(self):
         places = ((("a", 1), 0), (("a", 1), 1), (("a", 2), 0), (("b", 1), 0))

@@ -54,10 +54,23 @@ class OutageTests(SshTestCase):
         launcher.wait_for("birch: it was unreachable; disconnecting", timeout=60)
         self.lab.end_outage("birch")
         launcher.wait_for("waiting for its previous agent to stop the ranks")
-        # The controller cannot know that the old rank is gone until its agent must have given up.
-        wait_until(lambda: len(self.find_events("start", host="birch")) == 2, "birch's new rank", 240)
+        wait_until(lambda: len(self.find_events("start", host="birch")) == 2, "birch's new rank")
         self.assertEqual(ranks & self.lab.list_processes().keys(), set())
         self.assertEqual(self.list_hosts("saved"), BOTH)
+        self.assert_completes(launcher, *BOTH)
+
+    @slow
+    def test_next_world_waits_for_a_saving_rank_although_the_first_new_login_drops(self):
+        launcher = self.start_training("--max-restarts=1", "--outage-timeout=25", environ={"SAVE_SECS": "25"})
+        self.lab.begin_outage("birch")
+        self.wait_for_events(1, "saved", host="alder")
+        self.lab.end_outage("birch")
+        launcher.wait_for("waiting for its previous agent to stop the ranks")
+        self.lab.kill(self.find_ssh("birch"))
+        launcher.wait_for("the ranks on birch may still be running")
+        wait_until(lambda: len(self.find_events("start")) == 4, "the next world", 240)
+        order = re.findall(r'"name": "(start|saved)"', (self.work / "events").read_text())
+        self.assertEqual(order, ["start", "start", "saved", "saved", "start", "start"])
         self.assert_completes(launcher, *BOTH)
 
     @slow

@@ -24,6 +24,7 @@ from tests.unit.controller.outage_cluster import (
 DETECTION_SECS = 10
 """The controller has noticed an outage after this long."""
 PAUSE_SECS = 20
+CLEAR_AGENT = replace(AGENT, has_no_earlier_ranks=True)
 
 
 class SurvivalTests(OutageTestCase):
@@ -373,12 +374,33 @@ class FenceTests(OutageTestCase):
                     job.join(name)
                 self.assertEqual((job.wait(5).world, job.run.state.round_number), ("ab", 1))
 
-    def test_job_that_needs_the_same_machines_outwaits_the_ranks_although_a_new_agent_has_joined(self):
-        job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut("b")
-        self.assert_late(lost_secs := job.measure_loss("b"))
-        job.wait(1).join("b")
-        latest_exit = OUTAGE_SECS + BACKOFF_SECS + STOP_GRACE
-        self.assert_between(lost_secs + job.measure(lambda: job.world == "ab"), latest_exit, latest_exit + 15)
+    def test_job_that_needs_the_same_machines_outwaits_ranks_that_its_new_agent_cannot_rule_out(self):
+        for options, address in ((AGENT, None), (CLEAR_AGENT, "10.0.1.1")):
+            with self.subTest(address=address):
+                job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut("b")
+                self.assert_late(lost_secs := job.measure_loss("b"))
+                job.wait(1).join("b", options, address)
+                formed_secs = lost_secs + job.measure(lambda job=job: job.world == "ab")
+                latest_exit = OUTAGE_SECS + BACKOFF_SECS + STOP_GRACE
+                self.assert_between(formed_secs, latest_exit, latest_exit + 15)
+
+    def test_job_that_needs_the_same_machines_restarts_as_soon_as_they_return_without_ranks(self):
+        for names in ("b", "ab"):
+            with self.subTest(names=names):
+                job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut(names)
+                job.measure_loss("b")
+                job.wait(5)
+                for name in names:
+                    job.join(name, CLEAR_AGENT)
+                self.assertEqual((job.wait(5).world, job.run.state.round_number), ("ab", 1))
+
+    def test_job_that_needs_a_machine_that_stays_away_ends_at_its_join_timeout(self):
+        settings = rounds(2, restarts=1, quorum=2, outage_secs=OUTAGE_SECS, rejoin_secs=20, needs_same_hosts=True)
+        window = replace(settings.window, window_secs=20, cap_secs=20)
+        job = Job(self.kernel, replace(settings, window=window), "ab").cut("b")
+        job.measure_loss("b")
+        self.assert_between(job.measure(lambda: job.run.state.has_ended), 15, 25)
+        self.assertEqual(job.run.state.failure.kind, FailureKind.JOIN_WINDOW)
 
     def test_invitation_does_not_shorten_the_wait_after_a_reset(self):
         job = self.start(spares="s", restarts=1).cut("b").wait(17)
