@@ -188,17 +188,22 @@ class OutagePolicy:
         hosts = tuple(member.host for member in islice(barrier.fences, MAX_LISTED_HOSTS))
         return WorldDelayed(hosts, len(barrier.fences), secs)
 
+    def expect_return(self, host: str) -> None:
+        """Keep the join window open for a lost host whose new agent has started. It waits for the earlier ranks."""
+        if host in self.absent_members:
+            _, deadline = self.absent_members[host]
+            self.window.barrier.hold(deadline - self.seconds(), host)
+
     def host_joined(self, member: Member) -> None:
         """Decide whether the next world waits for the earlier ranks of a host that has returned."""
         earlier = self.reset_members.pop((member.host, member.offer.address), None)
-        if earlier is not None:
+        if earlier is not None and (not self.window.rounds.needs_same_hosts or _has_seen_exit(member, earlier)):
             self.window.barrier.release(earlier)
         if member.host not in self.absent_members:
             return
         earlier, deadline = self.absent_members.pop(member.host)
-        is_clear = member.offer.options.has_no_earlier_ranks and member.offer.address == earlier.offer.address
         secs = deadline - self.seconds()
-        if secs > 0 and not is_clear:
+        if secs > 0 and not _has_seen_exit(member, earlier):
             self.window.barrier.fence(earlier, secs)
 
     def find_lost_hosts(self) -> list[Member]:
@@ -321,6 +326,13 @@ class OutagePolicy:
             return stops.deadlines[member]
         gives_up_at = outage.began_at + compute_max_wait(self.window.rounds.outage_secs)
         return min(gives_up_at + get_grace(member), stops.find_departure_end(member))
+
+
+def _has_seen_exit(member: Member, earlier: Member) -> bool:
+    """Return whether a host's new agent has seen that the ranks of its earlier agent are gone."""
+    new, old = member.offer, earlier.offer
+    # An agent looks only on its own machine, and only for ranks that had the same address for the controller.
+    return new.options.has_no_earlier_ranks and (new.address, new.dialed) == (old.address, old.dialed)
 
 
 def _is_own_host(member: Member) -> bool:

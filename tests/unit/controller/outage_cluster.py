@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from twisted.internet.address import IPv4Address
+
 from flodl_tw.core.run.settings import AfterRun, HangSettings
 from flodl_tw.core.wire.extensions import (
     CanRestart,
@@ -45,9 +47,11 @@ LOST_PEER = RankError("RuntimeError", "Connection closed by peer [10.0.0.2]:4123
 class Host:
     """An agent with one rank. It sends heartbeats and progress, and answers the controller as a real one does."""
 
-    def __init__(self, job, name, address, options, header=b"", **hello):
+    def __init__(self, job, name, address, options, header=b"", dialed=None, **hello):
         self.name = name
         self.dial = job.harness.dial(address)
+        if dialed is not None:
+            self.dial.transport.hostAddr = IPv4Address("TCP", dialed, 29500)
         self.controller_end = job.kernel.attach(self.dial.transport)
         self.agent_end = FakeTcp(job.harness.clock)
         self.received = []

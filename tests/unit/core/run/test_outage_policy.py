@@ -394,13 +394,43 @@ class FenceTests(OutageTestCase):
                     job.join(name, CLEAR_AGENT)
                 self.assertEqual((job.wait(5).world, job.run.state.round_number), ("ab", 1))
 
-    def test_job_that_needs_a_machine_that_stays_away_ends_at_its_join_timeout(self):
+    def test_new_agent_cannot_rule_out_ranks_that_had_another_address_for_the_controller(self):
+        job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut("b")
+        job.measure_loss("b")
+        job.wait(1).join("b", CLEAR_AGENT, dialed="10.0.9.100")
+        self.assertGreater(job.measure(lambda: job.world == "ab"), STOP_GRACE)
+
+    def test_job_that_needs_the_same_machines_takes_a_reset_for_a_reboot_only_if_no_ranks_remain(self):
+        for options, least, most in ((CLEAR_AGENT, 0, 2), (AGENT, STOP_GRACE, STOP_GRACE + 5)):
+            with self.subTest(least=least):
+                job = self.start(restarts=1, policy={"needs_same_hosts": True}).cut("b").wait(17)
+                job["b"].dial.vanish()
+                job.wait(1).join("b", options)
+                self.assert_between(job.measure(lambda job=job: job.world == "ab"), least, most)
+
+    def lose_needed_host(self):
+        """Return a job with a join timeout of 20 s that has just given up on host b."""
         settings = rounds(2, restarts=1, quorum=2, outage_secs=OUTAGE_SECS, rejoin_secs=20, needs_same_hosts=True)
         window = replace(settings.window, window_secs=20, cap_secs=20)
         job = Job(self.kernel, replace(settings, window=window), "ab").cut("b")
         job.measure_loss("b")
+        return job
+
+    def test_job_that_needs_a_machine_that_stays_away_ends_at_its_join_timeout(self):
+        job = self.lose_needed_host()
         self.assert_between(job.measure(lambda: job.run.state.has_ended), 15, 25)
         self.assertEqual(job.run.state.failure.kind, FailureKind.JOIN_WINDOW)
+
+    def test_join_timeout_does_not_end_a_job_whose_new_agent_waits_for_the_earlier_ranks(self):
+        job = self.lose_needed_host().wait(10)
+        job.run.outages.expect_return("b")
+        job.wait(STOP_GRACE).join("b", CLEAR_AGENT)
+        self.assertEqual((job.wait(2).world, job.run.state.round_number), ("ab", 1))
+
+    def test_job_ends_if_the_new_agent_has_not_joined_once_the_earlier_ranks_must_be_gone(self):
+        job = self.lose_needed_host()
+        job.run.outages.expect_return("b")
+        self.assert_between(job.measure(lambda: job.run.state.has_ended), STOP_GRACE, BACKOFF_SECS + STOP_GRACE + 15)
 
     def test_invitation_does_not_shorten_the_wait_after_a_reset(self):
         job = self.start(spares="s", restarts=1).cut("b").wait(17)
