@@ -28,6 +28,11 @@ class KnownStops:
         self.deadlines[member] = self._seconds() + grace + FENCE_MARGIN_SECS
         return is_first and member in self.departed_at
 
+    def record_exit(self, member: Member) -> None:
+        """Record that a host's ranks have exited, which can only bring its deadline forward."""
+        if member in self.deadlines:
+            self.deadlines[member] = min(self.deadlines[member], self._seconds() + FENCE_MARGIN_SECS)
+
     def record_departure(self, member: Member) -> None:
         self.departed_at[member] = self._seconds()
 

@@ -111,7 +111,13 @@ class SharedSaveTests(StopTestCase):
     def test_host_that_still_reaches_its_peers_is_kept_until_it_has_paused_after_their_save(self):
         self.assert_early(self.measure_loss(is_control_only=True) - 32)
 
-    def test_host_whose_collectives_stopped_with_its_outage_is_not(self):
+    def test_save_of_a_departing_peer_ends_when_it_closes_its_connection(self):
+        job = self.start(spares="st").cut("b", is_control_only=True).wait(12)
+        self.depart(job, "a").wait(19)
+        job["a"].dial.hang_up()
+        self.assert_early(job.measure_loss("b"))
+
+    def test_host_whose_collectives_stopped_with_its_outage_is_not_kept(self):
         self.assertEqual(self.measure_loss(is_control_only=False), 32)
 
 
