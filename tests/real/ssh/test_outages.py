@@ -61,9 +61,10 @@ class OutageTests(SshTestCase):
 
     @slow
     def test_next_world_waits_for_a_saving_rank_although_the_first_new_login_drops(self):
-        launcher = self.start_training("--max-restarts=1", "--outage-timeout=25", environ={"SAVE_SECS": "25"})
+        options = "--max-restarts=1", "--outage-timeout=25", "--stop-grace=70"
+        launcher = self.start_training(*options, environ={"SAVE_SECS": "60"})
         self.lab.begin_outage("birch")
-        self.wait_for_events(1, "saved", host="alder")
+        launcher.wait_for("birch: it was unreachable; disconnecting")
         self.lab.end_outage("birch")
         launcher.wait_for("waiting for its previous agent to stop the ranks")
         self.lab.kill(self.find_ssh("birch"))
