@@ -427,6 +427,11 @@ class FenceTests(OutageTestCase):
         job.wait(STOP_GRACE).join("b", CLEAR_AGENT)
         self.assertEqual((job.wait(2).world, job.run.state.round_number), ("ab", 1))
 
+    def test_login_to_a_host_that_was_not_lost_does_not_extend_the_join_timeout(self):
+        job = self.lose_needed_host()
+        job.run.outages.expect_return("a")
+        self.assert_between(job.measure(lambda: job.run.state.has_ended), 15, 25)
+
     def test_job_ends_if_the_new_agent_has_not_joined_once_the_earlier_ranks_must_be_gone(self):
         job = self.lose_needed_host()
         job.run.outages.expect_return("b")
