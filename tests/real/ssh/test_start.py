@@ -5,9 +5,16 @@ from pathlib import Path
 
 import flodl_tw
 from flodl_tw.core.version import VERSION
+from tests.real.flodl.network import wait_until
 from tests.real.ssh.cases import SshTestCase, slow
 
 CORE = Path(flodl_tw.__file__).parent / "core"
+IDLE_CLIENT = """
+import signal, socket, sys
+connection = socket.create_connection((sys.argv[1], 22))
+print(connection.recv(100))
+signal.pause()
+"""
 
 
 def hide(directory):
@@ -114,16 +121,19 @@ class RouteTests(SshTestCase):
         self.lab.run("ip", "rule", "add", "ipproto", "tcp", "sport", "29400", "blackhole")
         self.assert_start_fails(self.launch("--rdzv-endpoint=head:29400", "rank.py"), "birch", "29400")
 
-    def assert_starts_through_one_sshd(self, count, *sshd_options):
-        self.lab.boot("alder", *sshd_options)
-        self.lab.configure_ssh("Host node*", "HostName alder")
-        launcher = self.launch("rank.py", hosts="".join(f"node{index}\n" for index in range(count)))
-        self.assert_completes(launcher, *["alder"] * count)
-
     def test_connections_that_sshd_drops_are_retried(self):
-        self.assert_starts_through_one_sshd(4, "MaxStartups=1")
-        self.assertIn("MaxStartups", self.lab.format_logs())
+        self.lab.boot("alder", "MaxStartups=1")
+        # An idle client takes the only place. Logins that compete for it can use up their retries on a busy machine.
+        idle_client = self.lab.spawn(sys.executable, "-uc", IDLE_CLIENT, self.lab.addresses["alder"])
+        idle_client.wait_for("SSH-")
+        launcher = self.launch("rank.py", hosts="alder\n")
+        wait_until(lambda: "past MaxStartups" in self.lab.format_logs(), "a dropped connection")
+        self.lab.kill(idle_client.pid)
+        self.assert_completes(launcher, "alder")
 
     @slow
     def test_32_logins_through_one_sshd(self):
-        self.assert_starts_through_one_sshd(32)
+        self.lab.boot("alder")
+        self.lab.configure_ssh("Host node*", "HostName alder")
+        launcher = self.launch("rank.py", hosts="".join(f"node{index}\n" for index in range(32)))
+        self.assert_completes(launcher, *["alder"] * 32)
