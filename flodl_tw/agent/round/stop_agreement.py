@@ -48,7 +48,7 @@ class StopAgreement:
         self._extension: PendingCall | None = None
 
     def announce(self, grace: float, *, may_be_replaced: bool) -> None:
-        """Say that the ranks' grace period begins now. A second Ctrl-C makes it begin again."""
+        """Notify the controller that the ranks' grace period begins now. A second Ctrl-C restarts that period."""
         if not self._is_supported:
             return
         self.link.send_extension(Stopping(grace))
@@ -62,7 +62,7 @@ class StopAgreement:
             self._enforce(self._announced_end)
 
     def announce_exit(self) -> None:
-        """Say that no process is left. Ready follows only after the health check."""
+        """Notify the controller that all processes have exited. Ready follows only after the health check."""
         if self._is_supported:
             self.link.send_extension(Stopping(0))
 

@@ -189,7 +189,7 @@ class OutagePolicy:
         return WorldDelayed(hosts, len(barrier.fences), secs)
 
     def expect_return(self, host: str) -> None:
-        """Keep the join window open for a lost host whose new agent has started. It waits for the earlier ranks."""
+        """Keep the join window open while a lost host's new agent waits for the earlier ranks to exit."""
         if host in self.absent_members:
             _, deadline = self.absent_members[host]
             self.window.barrier.hold(deadline - self.seconds(), host)
