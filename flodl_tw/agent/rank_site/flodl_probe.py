@@ -40,6 +40,14 @@ def _format_line(fields: "list[str]", max_chars: int = 300) -> str:
     return "\t".join(" ".join(field[-max_chars:].split()) for field in fields) + "\n"
 
 
+def _describe_position(stack: "Stack") -> "list[str]":
+    """Return the flags that let the agent tell whether the main thread moves, and whether it waits for its peers."""
+    flags = [f"stack={stack.compute_hash()}"]
+    if flodl_torch_state.is_in_collective(stack):
+        flags.append("collective")
+    return flags
+
+
 class Probe:
     def __init__(self, address: str, rank: str, *, is_worker: bool = False) -> None:
         import _signal  # type: ignore[import-not-found]
@@ -219,6 +227,7 @@ class Probe:
             "working": has_new_operations,
         }
         kind = "counters"
+        position = []
         if not has_new_counters and not has_new_operations:
             snapshot = flodl_snapshot.take_snapshot(counts_batches=self._batches.is_active)
             flags["yielding"] = self._batches.poll(snapshot.batch_counts)
@@ -226,6 +235,7 @@ class Probe:
             if exemption:
                 return [exemption]
             stack = snapshot.get_stack(self._main_thread)
+            position = _describe_position(stack)
             if flodl_threads.is_importing_library(stack) or flodl_threads.may_be_compiling(snapshot):
                 kind = "loading"
             if has_device and not flags["waiting"]:
@@ -235,7 +245,8 @@ class Probe:
                 flags["working"] = self._activity.poll(stack)
         if has_new_counters or flags["working"]:
             self._batches.record_progress()
-        return [kind, " ".join(name for name, is_set in flags.items() if is_set), *counters]
+        names = [name for name, is_set in flags.items() if is_set]
+        return [kind, " ".join(names + position), *counters]
 
     def _skip_recorder(self) -> str:
         """Return the flags of a rank that may be sending, receiving or waiting, which only its recorder would show."""
@@ -257,7 +268,8 @@ class Probe:
         store = flodl_torch_state.find_awaited_store(stack, snapshot.variables)
         if store:
             self._send(["store", *store])
-        return ["counters", ""] if stack.find("init_process_group") else ["idle"]
+        kind = "counters" if stack.find("init_process_group") else "idle"
+        return [kind, " ".join(_describe_position(stack))]
 
     def _find_exemption(self, snapshot: "Snapshot") -> str:
         """Return the reply that suspends the hang timeouts if the rank is, or could be, in a debugger."""

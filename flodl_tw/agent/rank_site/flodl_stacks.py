@@ -51,6 +51,10 @@ class Stack:
     def get_innermost(self, count: int) -> "Stack":
         return Stack(self.thread, self._texts[:count])
 
+    def compute_hash(self) -> int:
+        """Return a number that changes with any function, file or line. A frame's address does not count."""
+        return hash("".join([text.partition(", file ")[2] for text in self._texts]))
+
     def find(self, function: str, file: "str | tuple[str, ...]" = "") -> "Frame | None":
         """Return the innermost call of a function in a file whose path ends with ``file``."""
         suffix = format_suffix(function)

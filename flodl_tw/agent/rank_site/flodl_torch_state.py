@@ -200,9 +200,14 @@ def _is_abandoned(entry: "dict[str, Any]", status: "dict[str, dict[str, str]]") 
     return int(entry["op_id"]) < int(last_completed)
 
 
+def is_in_collective(stack: "Stack") -> bool:
+    """Return whether a thread is in a blocking call of torch.distributed."""
+    return bool(stack) and stack[0].file.endswith("/torch/distributed/distributed_c10d.py")
+
+
 def find_awaited_group(stack: "Stack") -> "list[str]":
     """Return the members of the process group in whose blocking call a thread is, or nothing."""
-    if not stack or not stack[0].file.endswith("/torch/distributed/distributed_c10d.py"):
+    if not is_in_collective(stack):
         return []
     # Functions such as all_gather_object and destroy_process_group loop over tensors or groups, and discard them.
     discards_objects = any(word in stack[0].function for word in ("object", "group", "<"))

@@ -1,5 +1,6 @@
 """How much the probe reads and writes to answer a request."""
 
+import re
 import sys
 import threading
 from unittest import TestCase, skipIf
@@ -7,7 +8,7 @@ from unittest.mock import Mock, patch
 
 from flodl_tw.agent.rank_site import flodl_snapshot, flodl_threads, flodl_torch_state
 from flodl_tw.agent.rank_site.flodl_probe import Probe
-from flodl_tw.agent.rank_site.flodl_stacks import Snapshot
+from flodl_tw.agent.rank_site.flodl_stacks import Snapshot, Stack
 from flodl_tw.agent.rank_site.flodl_threads import MAX_SETUP_POLLS, ActivityMeter, BatchMeter
 from tests.unit.agent.library_frames import call_from
 
@@ -56,6 +57,29 @@ class PollTests(TestCase):
         self.assertEqual(self.poll(), ("counters", 1))
         self.assertEqual(call_from(["pdb.py:interaction"], self.poll), ("debugger", 1))
         self.assertEqual(call_from(["torch/utils/file_baton.py:wait"], self.poll), ("loading", 1))
+
+    def test_hash_changes_only_if_the_main_thread_is_at_another_line(self):
+        def read_hashes():
+            first = [self.probe._read_counters() for _ in range(2)]
+            second = self.probe._read_counters()
+            return [re.search(r"stack=\S+", reply[1])[0] for reply in (*first, second)]
+
+        for groups in ((["0/0", "1"], True), ([], False)):
+            self.groups.return_value = groups
+            first, repeated, second = read_hashes()
+            self.assertEqual(first, repeated)
+            self.assertNotEqual(first, second)
+
+    def test_hash_ignores_the_addresses_of_frames(self):
+        stacks = [Stack(1, [f"<frame at {address}, file 'a.py', line 1, code f>"]) for address in ("0x1", "0x2")]
+        self.assertEqual(stacks[0].compute_hash(), stacks[1].compute_hash())
+
+    def test_only_the_innermost_frame_can_show_a_collective(self):
+        collective = "<frame, file '/site-packages/torch/distributed/distributed_c10d.py', line 1, code barrier>"
+        other = "<frame, file 'train.py', line 1, code main>"
+        for texts, expected in (([collective, other], True), ([other, collective], False), ([], False)):
+            self.replace(flodl_snapshot, "take_snapshot", return_value=Snapshot({threading.get_ident(): texts}))
+            self.assertEqual("collective" in self.probe._read_counters()[1].split(), expected)
 
     def is_yielding(self, count, file="/site-packages/torch/utils/data/dataloader.py"):
         namespace = {"poll": self.probe._read_counters}
