@@ -67,7 +67,7 @@ HANG_STARTUP_TIMEOUT = RESTARTS.add(
     "hang-startup-timeout",
     Duration(0),
     600,
-    "Replaces --hang-timeout during startup and compilation, and, if it is longer, while a rank keeps writing; "
+    "Replaces --hang-timeout during startup and compilation, and, if it is longer, while a rank keeps working; "
     "0 means no limit.",
     default_help="--hang-timeout, if set, but at least 600",
 )

@@ -194,7 +194,7 @@ class Children(FakeChildren):
 class Probe:
     """Stands in for what the agent reads from a rank's process and from its probe."""
 
-    probe = None
+    probe = work = None
     probes = workers = ()
     pid = 0
 
@@ -202,7 +202,7 @@ class Probe:
         self.node, self.child = node, rank
         self._count = 0
 
-    def take_writes(self, *, is_paused):
+    def take_work(self, *, is_paused):
         return False
 
     def sample(self, now):

@@ -119,11 +119,11 @@ class ProgressReporter:
         if not self.link.has_feature(Feature.STALL_DETAILS):
             ranks = [(count, rank._replace(probe=rank.probe.replace(WAITING, ACTIVE))) for count, rank in ranks]
         has_yielded = self.link.has_feature(Feature.BATCHES) and self.monitor.take_yields()
-        has_written = self.link.has_feature(Feature.WRITES) and self.monitor.take_writes(is_paused=not has_progress)
+        has_worked = self.link.has_feature(Feature.WRITES) and self.monitor.take_work(is_paused=not has_progress)
         for first in range(0, len(ranks), RANKS_PER_REPORT):
             collectives, samples = zip(*ranks[first : first + RANKS_PER_REPORT], strict=True)
             payload = encode_progress(
-                self.round, tick, first, max(collectives), samples, has_yielded=has_yielded, has_written=has_written
+                self.round, tick, first, max(collectives), samples, has_yielded=has_yielded, has_written=has_worked
             )
             self.link.send_progress(payload)
 

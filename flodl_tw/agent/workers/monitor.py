@@ -20,8 +20,10 @@ from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE, add_to_path
 from flodl_tw.agent.workers import py_spy
 from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import Collective, Frames, ProbeLink, StoreAddress
+from flodl_tw.agent.workers.process_usage import Usage, UsageReader
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.source_lines import add_source_lines
+from flodl_tw.agent.workers.work_meter import WorkMeter
 from flodl_tw.core.frames import SHUTDOWN
 from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
 from flodl_tw.net.factory import QuietFactory
@@ -87,6 +89,8 @@ class _Rank:
         self._cpu_secs = 0.0
         self._is_in_debugger = False
         self._written_bytes: int | None = None
+        self.work: WorkMeter | None = None
+        """It exists only during a pause, and only while the rank has a probe."""
         self.source_reads = 0
         """The reads of source files that are in progress. They never finish on a dead mount."""
 
@@ -112,10 +116,21 @@ class _Rank:
         # An unrelated process may have reused the PID.
         return state not in (b"Z", b"X") and int(session) == self.child.session
 
-    def take_writes(self, *, is_paused: bool) -> bool:
+    def take_work(self, *, is_paused: bool) -> bool:
+        """Return whether the rank has worked since the last call of this pause."""
+        has_written = self._take_writes(is_paused=is_paused)
+        probe = self.probe
+        if not is_paused or not self.child.running or probe is None or not probe.is_open:
+            self.work = None
+            return has_written
+        if self.work is None or self.work.probe is not probe:
+            self.work = WorkMeter(probe)
+        return self.work.take_work() or has_written
+
+    def _take_writes(self, *, is_paused: bool) -> bool:
         """Return whether the main thread has written since the last call of this pause.
 
-        Other threads do not count, because they can keep logging during a hang.
+        Other threads must write much more to count, because they can keep logging during a hang.
         """
         previous = self._written_bytes
         current = read_written_bytes(self.pid) if is_paused and self.child.running else None
@@ -162,6 +177,9 @@ class RankMonitor:
         self._ranks: dict[int, _Rank] = {}
         self._address = f"flodl-tw-{os.urandom(8).hex()}"
         self._port: IListeningPort | None = None
+        self._usage_reader = UsageReader()
+        self._is_reading_usage = False
+        self._is_paused = False
         self.progressed_at = -math.inf
         """The time of the latest sample in which a rank had issued a collective."""
 
@@ -226,6 +244,8 @@ class RankMonitor:
         random.shuffle(probes)
         for probe in probes:
             probe.poll()
+        if self._is_paused:
+            self._read_usage()
 
     def sample(self) -> list[tuple[int, RankSample]]:
         """Return each rank's number of collectives since the last call, and its process state and resource use."""
@@ -233,6 +253,7 @@ class RankMonitor:
         samples = [rank.sample(now) for rank in self._ranks.values()]
         if any(collectives for collectives, _ in samples):
             self.progressed_at = now
+            self._is_paused = False
         return samples
 
     def take_yields(self) -> bool:
@@ -243,13 +264,16 @@ class RankMonitor:
             probe.has_yielded = False
         return has_yielded
 
-    def take_writes(self, *, is_paused: bool) -> bool:
-        """Return whether any rank's main thread has written since the last call.
+    def take_work(self, *, is_paused: bool) -> bool:
+        """Return whether any rank has worked since the last call.
 
         Only a pause is examined, from its second call on. A step's last output therefore does not delay a timeout.
         """
-        writes = [rank.take_writes(is_paused=is_paused) for rank in self._ranks.values()]
-        return any(writes)
+        results = [rank.take_work(is_paused=is_paused) for rank in self._ranks.values()]
+        if is_paused and not self._is_paused:
+            self._read_usage()
+        self._is_paused = is_paused
+        return any(results)
 
     def get_stack(self, rank: int) -> Deferred[RankStack]:
         """Return a rank's stack within 2 s, without disturbing it. The stack is empty if it cannot be read."""
@@ -313,6 +337,26 @@ class RankMonitor:
         links[:] = [*(other for other in links if other.is_open), probe]
         if len(rank.workers) > MAX_WORKER_PROBES:
             rank.workers.pop().transport.loseConnection()
+
+    def _read_usage(self) -> None:
+        """Give each rank's meter a sample. If the read blocks or gets no thread, the meters do without."""
+        meters = {rank.child.session: rank.work for rank in self._ranks.values() if rank.work is not None}
+        if not meters or self._is_reading_usage:
+            return
+        interpreters = {session: meter.probe.pid for session, meter in meters.items()}
+        now = self._clock.seconds()
+
+        def read() -> dict[int, Usage]:
+            return self._usage_reader.read(interpreters, now)
+
+        def finish(result: object) -> None:
+            self._is_reading_usage = False
+            if isinstance(result, dict):
+                for session, meter in meters.items():
+                    meter.record_usage(result[session], now)
+
+        self._is_reading_usage = True
+        defer_to_daemon_thread(cast(IReactorFromThreads, self._clock), "usage", read).addBoth(finish)
 
     async def _add_source_lines(self, stack: RankStack) -> RankStack:
         """Add the source lines, unless the files cannot be read promptly."""

@@ -87,6 +87,10 @@ def _parse_frames(fields: tuple[str, ...]) -> Frames:
     return limit_frames(list(map(StackFrame.sanitized, fields[::3], fields[1::3], fields[2::3])))
 
 
+def _parse_stack_hash(flags: str = "") -> str:
+    return next((flag for flag in flags.split() if flag.startswith("stack=")), "")
+
+
 def _parse_handled(name: str = "", message: str = "", *fields: str) -> HandledError:
     # An exception that never left torch or the standard library is only their control flow.
     origin = select_frame(omit_infrastructure(_parse_frames(fields)))
@@ -127,6 +131,8 @@ class ProbeLink(LineOnlyReceiver):
         """Collectives issued since the monitor last reset this."""
         self.has_yielded = False
         """Whether a DataLoader has yielded in an early pause since the monitor last reset this."""
+        self.stack_hash = ""
+        """Identifies the main thread's stack at the last poll. It is empty if the rank had made progress."""
         self.unanswered_polls = 0
         self.dumped_frames: list[StackFrame] = []
         self.is_worker = False
@@ -154,6 +160,15 @@ class ProbeLink(LineOnlyReceiver):
     @property
     def has_recorder(self) -> bool:
         return "recorded" in self._flags
+
+    @property
+    def is_in_collective(self) -> bool:
+        """Whether the rank is known to be blocked in a collective, or to have an unfinished one on its GPU."""
+        # An older reply may precede a long call that holds the GIL.
+        is_current = self.unanswered_polls <= 1
+        has_unfinished_operation = self.has_recorder and "waiting" in self._flags
+        has_group = self.state in (STARTING, ACTIVE)
+        return is_current and has_group and ("collective" in self._flags or has_unfinished_operation)
 
     @property
     def detailed_state(self) -> str:
@@ -237,6 +252,7 @@ class ProbeLink(LineOnlyReceiver):
             self._register(int(fields[0]), self)
         elif kind in ("counters", "loading"):
             self._flags = fields[0].split()
+            self.stack_hash = _parse_stack_hash(fields[0])
             pairs = zip(fields[1::2], fields[2::2], strict=True)
             counters = {crc32(name.encode()): int(count) % (1 << 64) for name, count in pairs}
             # A counter falls if its group was recreated, which is progress too.
@@ -259,6 +275,7 @@ class ProbeLink(LineOnlyReceiver):
                 self.state = NO_SIGNAL
             else:
                 self.state = FINISHED if self.counters else IDLE
+                self.stack_hash = _parse_stack_hash(*fields[:1])
             self.is_in_debugger = False
             self.unanswered_polls = 0
         elif kind == "stack" and self._stack is not None:

@@ -82,7 +82,7 @@ class ProgressReport(NamedTuple):
     has_yielded: bool = False
     """Whether a DataLoader on the host has yielded a batch, in a pause near the start of the round."""
     has_written: bool = False
-    """Whether the main thread of a rank on the host has written anything, in any pause."""
+    """Whether a rank on the host has worked, in any pause. Agents of 0.8.0 count only the main thread's writes."""
 
     @property
     def has_debugger(self) -> bool:

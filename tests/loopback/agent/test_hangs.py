@@ -92,6 +92,20 @@ with open(os.devnull, "wb", buffering=0) as file:
     print("worked", flush=True)
 time.sleep(600)
 """
+WORKING = """
+import subprocess
+def move():
+    for _ in range(10):
+        count = len(polls)
+        exec(compile("while len(polls) == count: time.sleep(0.05)", f"step{count}.py", "exec"), globals(), locals())
+def compute_in_child():
+    code = "import time\\nend = time.monotonic() + 10\\nwhile time.monotonic() < end: bytearray(1 << 26)"
+    subprocess.run([sys.executable, "-c", code])
+if os.environ["RANK"] == "1":
+    globals()[sys.argv[1]]()
+    print("worked", flush=True)
+time.sleep(600)
+"""
 ALONE = """
 for step in range(25):
     print(step) or time.sleep(0.2)
@@ -165,6 +179,15 @@ class ProbeTests(AgentTestCase):
         run = self.start("-n", "2", "--hang-timeout", "4", program=[PRELUDE + WRITING])
         self.assertEqual(run.wait(), 1)
         self.assertIn(b"worked", run.out)
+
+    @skipUnless(os.path.exists("/proc/thread-self/children"), "the kernel does not list a thread's children")
+    def test_silent_ranks_are_hung_only_when_they_stand_still(self):
+        options = "-n", "2", "--hang-timeout", "7"
+        runs = [self.start(*options, program=[PRELUDE + WORKING, work]) for work in ("move", "compute_in_child")]
+        for run in runs:
+            self.assertEqual(run.wait(), 1)
+            self.assertIn(b"worked", run.out)
+            self.assertIn("(--hang-timeout)", run.cause)
 
     def test_only_rank_is_hung_only_when_it_stops_working(self):
         run = self.start("-n", "1", "--hang-timeout", "2", program=[PRELUDE + ALONE])

@@ -2,13 +2,14 @@
 
 from unittest.mock import AsyncMock, Mock
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
 from flodl_tw.agent.workers import monitor, py_spy
 from flodl_tw.agent.workers.probe_link import ProbeLink
+from flodl_tw.agent.workers.process_usage import Usage
 from flodl_tw.core.frames import SHUTDOWN
 from flodl_tw.core.wire.features import Feature
 from flodl_tw.core.wire.progress import RankStack, decode_progress
@@ -19,6 +20,8 @@ class MonitorTests(SynchronousTestCase):
         self.patch(py_spy, "read_stack", AsyncMock(return_value=()))
         self.patch(monitor, "read_process", lambda pid: ("S", 0, 0))
         self.patch(monitor, "read_written_bytes", lambda pid: None)
+        self.start_thread = Mock(side_effect=lambda *_: Deferred())
+        self.patch(monitor, "defer_to_daemon_thread", self.start_thread)
         self.monitor = monitor.RankMonitor(Clock(), Mock(), {})
         self.monitor.add(0, Mock(session=7))
         self.probe = ProbeLink(self.monitor._register)
@@ -72,3 +75,38 @@ class MonitorTests(SynchronousTestCase):
             reporter._report(1)
         working = [index for index, payload in enumerate(payloads) if decode_progress(payload).has_written]
         self.assertEqual(working, [2])
+
+    def run_seconds(self, *replies):
+        """Poll the probe, which gives these counts and flags. Return the seconds in which the rank was working."""
+        payloads = []
+        link = Mock(send_progress=payloads.append)
+        link.contact.is_cut_off = False
+        reporter = ProgressReporter(Clock(), link, self.monitor, Mock(), 0, Mock())
+        self.probe.transport = Mock()
+        for collectives, flags in replies:
+            self.monitor.poll()
+            self.probe.lineReceived(f"counters\t{flags}\t0/0\t{collectives}".encode())
+            reporter._report(1)
+        return [index for index, payload in enumerate(payloads) if decode_progress(payload).has_written]
+
+    def test_usage_counts_from_the_fourth_sample_of_each_pause(self):
+        self.start_thread.side_effect = lambda *_: succeed({7: Usage(cpu_secs=self.start_thread.call_count)})
+        self.assertEqual(self.run_seconds(*[(1, "")] * 6, *[(2, "")] * 5), [4, 5, 10])
+
+    def test_usage_is_not_read_while_collectives_advance_or_without_a_probe(self):
+        self.run_seconds(*[(count, "") for count in range(1, 6)])
+        self.probe.connectionLost()
+        self.run_seconds(*[(5, "")] * 5)
+        self.start_thread.assert_not_called()
+
+    def test_blocked_read_keeps_one_thread_and_other_signs_still_count(self):
+        self.assertEqual(self.run_seconds((1, ""), (1, "stack=1"), (1, "stack=2"), (1, "stack=2")), [2])
+        self.assertEqual(self.start_thread.call_count, 1)
+
+    def test_read_is_retried_if_no_thread_can_start(self):
+        self.start_thread.side_effect = lambda *_: fail(OSError())
+        self.assertEqual(self.run_seconds(*[(1, "")] * 4), [])
+        self.assertEqual(self.start_thread.call_count, 3)
+
+    def test_stack_of_an_earlier_pause_is_forgotten(self):
+        self.assertEqual(self.run_seconds((1, ""), (1, "stack=1"), (2, ""), (2, "stack=2"), (2, "stack=2")), [])

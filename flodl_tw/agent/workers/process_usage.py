@@ -1,0 +1,115 @@
+"""Reads what each rank and its descendants have used, from the files of /proc that need no privileges."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from flodl_tw.agent.workers.guardian import read_proc_stat
+
+LIST_SECS: Final = 5
+"""The shortest interval at which all of the machine's processes are listed."""
+IO_FIELDS: Final = (b"rchar:", b"wchar:", b"read_bytes:", b"write_bytes:")
+"""The last two include mapped files."""
+
+
+class Usage(NamedTuple):
+    """The totals of a rank's processes, including those that they have reaped. What cannot be read counts as 0."""
+
+    cpu_secs: float = 0
+    own_cpu_secs: float = 0
+    """The share of the interpreter's own threads."""
+    io_bytes: int = 0
+    page_faults: int = 0
+    is_waiting_for_storage: bool = False
+    """Whether the interpreter's main thread is. A flush shows no other sign of work."""
+
+
+class UsageReader:
+    """Keeps track of the ranks' processes. Use it outside the reactor's thread, and in one thread at a time.
+
+    A process's ``stat`` and ``io`` cannot be read while it is in ``execve``, which may be waiting for a dead mount.
+    They are therefore never read for other programs' processes.
+    """
+
+    def __init__(self) -> None:
+        self._members: defaultdict[int, set[int]] = defaultdict(set)
+        self._listed_at = -math.inf
+
+    def read(self, interpreters: Mapping[int, int], now: float) -> dict[int, Usage]:
+        """Return the usage of each session in ``interpreters``, which maps it to the PID of its rank's interpreter."""
+        is_listing = abs(now - self._listed_at) >= LIST_SECS
+        if is_listing:
+            self._listed_at = now
+            self._members = _list_sessions(interpreters)
+        usages = {}
+        for session, interpreter in interpreters.items():
+            members = self._members[session]
+            members.add(interpreter)
+            # A child may be newer than the list, or in a session of its own. A rank can have hundreds of threads.
+            _add_descendants(members, reads_all_threads=is_listing)
+            usages[session] = _read_usage(interpreter, members)
+        return usages
+
+
+def _read(path: str) -> bytes:
+    try:
+        with open(f"/proc/{path}", "rb", buffering=0) as file:
+            return file.read()
+    except OSError:
+        return b""
+
+
+def _list_numbers(directory: str) -> list[int]:
+    try:
+        return [int(name) for name in os.listdir(directory) if name.isdecimal()]
+    except OSError:
+        return []
+
+
+def _list_sessions(sessions: Collection[int]) -> defaultdict[int, set[int]]:
+    members = defaultdict[int, set[int]](set)
+    for pid in _list_numbers("/proc"):
+        with suppress(OSError):
+            if (session := os.getsid(pid)) in sessions:
+                members[session].add(pid)
+    return members
+
+
+def _add_descendants(members: set[int], *, reads_all_threads: bool) -> None:
+    """Add the children that the processes' main threads, or all of their threads, have started, and so on."""
+    pending = list(members)
+    while pending:
+        pid = pending.pop()
+        for thread in _list_numbers(f"/proc/{pid}/task") if reads_all_threads else [pid]:
+            children = set(map(int, _read(f"{pid}/task/{thread}/children").split()))
+            pending += children - members
+            members |= children
+
+
+def _read_usage(interpreter: int, members: Collection[int]) -> Usage:
+    ticks = 0
+    own_ticks = 0
+    io_bytes = 0
+    page_faults = 0
+    is_waiting = False
+    for pid in members:
+        io_bytes += sum(int(line.split()[1]) for line in _read(f"{pid}/io").splitlines() if line.startswith(IO_FIELDS))
+        with suppress(OSError, IndexError):
+            fields = read_proc_stat(pid)
+            page_faults += sum(map(int, fields[7:11]))
+            ticks += sum(map(int, fields[11:15]))
+            if pid == interpreter:
+                own_ticks = sum(map(int, fields[11:13]))
+                is_waiting = _is_waiting_for_storage(pid, fields[0])
+    ticks_per_sec = os.sysconf("SC_CLK_TCK")
+    return Usage(ticks / ticks_per_sec, own_ticks / ticks_per_sec, io_bytes, page_faults, is_waiting)
+
+
+def _is_waiting_for_storage(pid: int, state: bytes) -> bool:
+    # Unlike other file systems, FUSE waits in an ordinary sleep.
+    return state in (b"D", b"I") or _read(f"{pid}/wchan").startswith(b"request_wait_answer")

@@ -1,0 +1,65 @@
+"""Decides whether a rank is working during a pause, or stands still.
+
+A doubtful rank counts as working. That only delays the end of a hang, whereas a healthy phase that is taken for a hang
+is killed again in every round.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+from flodl_tw.agent.workers.probe_link import ProbeLink
+from flodl_tw.agent.workers.process_usage import Usage
+
+MIN_CPU_SECS: Final = 0.1
+MIN_IO_BYTES: Final = 256 << 10
+MIN_PAGE_FAULTS: Final = 256
+"""A rank that reaches any of these in a second is busy. Experiment trackers and progress bars use less."""
+MIN_BUSY_SAMPLES: Final = 3
+RECENT_SAMPLES: Final = 10
+"""A busy rank is working if it was busy in that many of the recent samples. A tracker's burst spans at most two."""
+
+
+class WorkMeter:
+    """Judges one rank during one pause. Only changes after the first sample count."""
+
+    def __init__(self, probe: ProbeLink) -> None:
+        self.probe = probe
+        self._stack_hash = ""
+        self._usage: Usage | None = None
+        self._read_at = 0.0
+        self._busy_samples: deque[bool] = deque(maxlen=RECENT_SAMPLES)
+        self._is_working = False
+
+    def record_usage(self, usage: Usage, read_at: float) -> None:
+        if self._usage is not None:
+            secs = max(1, read_at - self._read_at)
+            is_busy = _is_busy(self._usage, usage, secs, has_device=self.probe.has_device)
+            is_busy = is_busy and not self.probe.is_in_collective
+            self._busy_samples.append(is_busy)
+            self._is_working |= is_busy and sum(self._busy_samples) >= MIN_BUSY_SAMPLES
+        self._usage = usage
+        self._read_at = read_at
+
+    def take_work(self) -> bool:
+        """Return whether the main thread has moved, or the rank has kept busy, since the last call."""
+        previous = self._stack_hash
+        self._stack_hash = self.probe.stack_hash or previous
+        has_moved = previous not in ("", self._stack_hash)
+        is_working = self._is_working
+        self._is_working = False
+        return has_moved or is_working
+
+
+def _is_busy(before: Usage, after: Usage, secs: float, *, has_device: bool) -> bool:
+    cpu_secs = after.cpu_secs - before.cpu_secs
+    if has_device:
+        # CUDA spins in any thread that waits for the GPU, even for a dead one.
+        cpu_secs -= after.own_cpu_secs - before.own_cpu_secs
+    return (
+        cpu_secs >= MIN_CPU_SECS * secs
+        or after.io_bytes - before.io_bytes >= MIN_IO_BYTES * secs
+        or after.page_faults - before.page_faults >= MIN_PAGE_FAULTS * secs
+        or after.is_waiting_for_storage
+    )
