@@ -51,8 +51,10 @@ class WorldProgress:
         """When a host last reported a collective. Unlike the other times, it is on the controller's clock."""
         self.yielded_at = -inf
         """The ``elapsed_secs`` of the last batch in this pause. Ranks report batches only near the round's start."""
-        self.written_at = -inf
-        """The ``elapsed_secs`` at which a rank's main thread last wrote in this pause."""
+        self.worked_at = -inf
+        """The ``elapsed_secs`` at which a rank last worked in any other way in this pause."""
+        self.working_host = ""
+        """The host that reported the latest batch or work."""
         self.progressing_secs = 0.0
         self.series: deque[tuple[int, float]] = deque(maxlen=MAX_SERIES_POINTS)
         """Pairs of elapsed seconds and collectives per second."""
@@ -90,11 +92,13 @@ class WorldProgress:
         if report.has_yielded:
             self.yielded_at = self.elapsed_secs
         if report.has_written:
-            self.written_at = self.elapsed_secs
+            self.worked_at = self.elapsed_secs
+        if report.has_yielded or report.has_written:
+            self.working_host = member.host
         if report.collectives:
             self.progressed_at = now
             self.yielded_at = -inf
-            self.written_at = -inf
+            self.worked_at = -inf
             self._collectives = max(self._collectives, report.collectives)
             if self.has_started and self.pause_secs <= MAX_STEP_SECS:
                 self.progressing_secs += self.pause_secs

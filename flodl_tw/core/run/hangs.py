@@ -331,8 +331,8 @@ class HangDetector:
 
     @property
     def _secs_since_work(self) -> float:
-        """The time since a rank last wrote or loaded a batch in this pause. It is infinite if none has."""
-        return self._progress.elapsed_secs - max(self._progress.yielded_at, self._progress.written_at)
+        """The time since a rank last worked or loaded a batch in this pause. It is infinite if none has."""
+        return self._progress.elapsed_secs - max(self._progress.yielded_at, self._progress.worked_at)
 
     @property
     def _has_worked_lately(self) -> bool:
@@ -349,8 +349,8 @@ class HangDetector:
         now = self._progress.elapsed_secs + JITTER_SECS
         is_loading = now - self._progress.yielded_at < timeout
         # Nearly every program prints while it starts, so one line must not override a short startup limit.
-        is_writing = now - self._progress.written_at < (startup if is_starting else timeout)
-        if is_loading or is_writing:
+        is_working = now - self._progress.worked_at < (startup if is_starting else timeout)
+        if is_loading or is_working:
             # The job may be preparing data, evaluating, saving or skipping old batches, so the longer limit applies.
             return startup > timeout
         return is_starting
@@ -369,7 +369,7 @@ class HangDetector:
         is_extended = self._uses_startup_limit != is_starting
         if not self.is_hang_declared or not (is_extended or self._has_worked_lately):
             return ""
-        return explain_working_ranks(round(self._secs_since_work), pause.option)
+        return explain_working_ranks(round(self._secs_since_work), pause.option, self._progress.working_host)
 
     def _get_unfinished_samples(self) -> dict[int, RankSample]:
         # A rank that failed with a timeout is evidence, but one that finished only looks unresponsive.

@@ -20,7 +20,7 @@ from flodl_tw.core.wire.progress import ALL_RANKS, MAX_LISTED_THREADS, NO_SIGNAL
 MAX_PLACES: Final = 32
 MAX_LISTED_HOSTS: Final = 3
 MAX_HOSTS_CHARS: Final = 48
-STILL_WORKING: Final = "a rank has recently written or loaded a batch, so the job may be healthy"
+STILL_WORKING: Final = "a rank has recently computed, read or written, so the job may be healthy"
 MAX_WORK_GAP_SECS: Final = 3
 """Work that is older than this is described with its age."""
 
@@ -94,10 +94,10 @@ def describe_threads(locations: Mapping[int, RankLocation]) -> tuple[str, ...]:
     return tuple(f"another thread of {format_ranks(ranks)} waits at {line}" for line, ranks in listed)
 
 
-def explain_working_ranks(secs_since_work: int, option: str) -> str:
-    """Return the note for a pause that reached the limit of ``option`` although a rank was working."""
+def explain_working_ranks(secs_since_work: int, option: str, host: str) -> str:
+    """Return the note for a pause that reached the limit of ``option`` although a rank on ``host`` was working."""
     when = f" {format_duration(secs_since_work)} before the limit" if secs_since_work > MAX_WORK_GAP_SECS else ""
-    return f"a rank was still writing or loading batches{when}; if the job was healthy, raise {option}"
+    return f"a rank on {host} was still working{when}; if the job was healthy, raise {option}"
 
 
 def explain_unread_ranks(samples: Samples, world_size: int) -> HangTimeoutInactive | None:

@@ -1,4 +1,4 @@
-"""The limit on a pause in which a rank keeps writing, or a DataLoader keeps yielding."""
+"""The limit on a pause in which a rank keeps working, or a DataLoader keeps yielding."""
 
 from flodl_tw.core.diagnosis.failure_text import format_cause
 from flodl_tw.core.run.stall_text import STILL_WORKING
@@ -61,7 +61,7 @@ class WorkingRankTests(InMemoryTestCase):
             self.assertEqual(world.run.hangs.find_hang(0, has_timed_out=True).notes, ())
 
     def test_message_says_that_a_rank_was_working_and_which_option_to_raise(self):
-        working = "a rank was still writing or loading batches"
+        working = "a rank on h1 was still working"
         for world, notes in (
             (self.skip_batches(42), (f"{working}; if the job was healthy, raise --hang-startup-timeout",)),
             (self.skip_batches(42, (40, 40)), (f"{working}; if the job was healthy, raise --hang-timeout",)),
@@ -73,6 +73,11 @@ class WorkingRankTests(InMemoryTestCase):
             (self.skip_batches(20).report(3, 3, 3, secs=10), ()),
         ):
             self.assertEqual(world.run.state.failure.notes, notes)
+
+    def test_message_names_the_host_that_worked_last(self):
+        world = ReportingWorld(8, 40).train().report(3, 3, 3, secs=20, writing=[2])
+        failure = world.report(3, 3, 3, secs=22, writing=[0]).run.state.failure
+        self.assertRegex(failure.notes[0], "^a rank on h0 was still working;")
 
     def test_hang_timeout_claims_only_that_no_collective_was_issued(self):
         failure = self.skip_batches(0).report(3, 3, 3, secs=10).run.state.failure
