@@ -13,6 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,6 +22,7 @@ from tests.real.diagnosis.cluster import find_obstacle
 from tests.real.diagnosis.corpus import CASES
 from tests.real.diagnosis.runner import run_case
 from tests.real.diagnosis.scoring import LAUNCH, TORCHRUN, Score, find_missing_facts, score
+from tests.real.diagnosis.services import find_disk_obstacle
 from tests.support.isolation import isolate_network
 from tools import framework_env, torch_env
 from tools.torch_env import NEWEST, VERSIONS, BuildError
@@ -79,10 +81,15 @@ def list_trials(options: argparse.Namespace) -> list[Trial]:
 
 
 def omit_impossible(trials: list[Trial], is_strict: bool) -> list[Trial]:
-    """Omit the cases whose namespaces or cgroup this machine does not permit. If ``is_strict``, exit instead."""
-    for has_limit in (False, True):
-        affected = [each for each in trials if each.case.machine and each.case.machine.has_memory_limit == has_limit]
-        if affected and (obstacle := find_obstacle(needs_cgroup=has_limit)):
+    """Omit the cases whose namespaces, cgroup or disk this machine does not permit. If ``is_strict``, exit instead."""
+    requirements = (
+        (lambda case: case.machine and not case.machine.has_memory_limit, partial(find_obstacle, needs_cgroup=False)),
+        (lambda case: case.machine and case.machine.has_memory_limit, partial(find_obstacle, needs_cgroup=True)),
+        (lambda case: case.disk, find_disk_obstacle),
+    )
+    for is_affected, check in requirements:
+        affected = [each for each in trials if is_affected(each.case)]
+        if affected and (obstacle := check()):
             problem = f"{', '.join(sorted({trial.case.name for trial in affected}))}: {obstacle}"
             if is_strict or affected == trials:
                 sys.exit(f"cannot run {problem}")

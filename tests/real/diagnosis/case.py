@@ -69,7 +69,7 @@ class Case:
     torch_timeout: int | None = None
     """The timeout of torch's process group, which replaces --hang-timeout."""
     startup_timeout: int | None = None
-    """The value of --hang-startup-timeout, for a job that hangs before its first collective."""
+    """The value of --hang-startup-timeout, for a job that may reach that limit."""
     max_restarts: int = 0
     max_wait_secs: int = 30
     """The time from the injection until the runner stops a faulty job."""
@@ -82,6 +82,9 @@ class Case:
     facts: tuple[Fact, ...] = ()
     """What a program of several files expects instead of a marked line."""
     needs_dump: bool = False
+    has_server: bool = False
+    disk: str | None = None
+    """With the previous field, the services that the program uses."""
     machine: Machine | None = None
 
     @property

@@ -11,7 +11,7 @@ SAME_NAME = "two process groups have the same name"
 SAME_RANK = "several processes have joined as rank 0, and none as rank 1"
 THREAD = r"another thread of ranks 0-1 waits at torch/distributed/checkpoint/"
 PROMPT = r"no progress for [5-8] s \(--hang-timeout\)"
-WRITING = "still writing.*raise --hang-startup-timeout"
+WORKING = r"a rank on \S+ was still working.*raise --hang-startup-timeout"
 CANNOT_EXIT = r"rank 0 .*with a thread at lifecycle\.py:\d+ in upload"
 
 CASES = (
@@ -41,11 +41,11 @@ CASES = (
     Case("async-save-deadlock", "async_save", "same-group", 2, ALL, THREAD, may_name_nobody=True),
     Case("same-rank", "lifecycle", "same-rank", 2, ALL, SAME_RANK, may_name_nobody=True, startup_timeout=15),
     # A rank is busy or noisy. Loaders get more time in the first 30 s, so those cases train for longer.
-    Case("busy-loop", "phases", "spin", 2, 0, HANG, hints=(PROMPT,)),
+    Case("busy-loop", "phases", "spin", 2, 0, HANG, hints=(WORKING,), startup_timeout=20),
     Case("logging-thread", "phases", "logging-thread", 2, 0, HANG, hints=(PROMPT,), in_ci=True),
-    Case("endless-loader", "phases", "endless-loader", 2, 0, HANG, hints=(PROMPT,), steps=330),
-    Case("retry-loop", "phases", "retry", 2, 0, HANG, hints=(WRITING,), startup_timeout=20),
-    Case("endless-workers", "phases", "endless-workers", 2, 0, HANG, hints=(WRITING,), startup_timeout=20, steps=330),
+    Case("endless-loader", "phases", "endless-loader", 2, 0, HANG, startup_timeout=20, steps=330),
+    Case("retry-loop", "phases", "retry", 2, 0, HANG, hints=(WORKING,), startup_timeout=20),
+    Case("endless-workers", "phases", "endless-workers", 2, 0, HANG, hints=(WORKING,), startup_timeout=20, steps=330),
     # With several process groups
     Case("tensor-hang", "groups", "stuck-forward tensor", 4, 3, HANG),
     Case("tensor-skipped-batch", "groups", "skipped-forward tensor", 4, 3, HANG, may_name_nobody=True),

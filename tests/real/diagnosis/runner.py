@@ -17,6 +17,7 @@ from tests.loopback.agents import BASE, children_of, kill_all, script, start_tic
 from tests.real.diagnosis.case import OTHER_PID, PROGRAMS, Case
 from tests.real.diagnosis.cluster import DATA, Host, create_hosts, get_address
 from tests.real.diagnosis.scoring import TORCHRUN, Outcome, find_warnings
+from tests.real.diagnosis.services import run_services
 from tests.real.nccl import library
 from tests.support.leftovers import kill_processes_in
 
@@ -29,11 +30,12 @@ REPEATED_WARNING_SECS = 3
 def run_case(case: Case, launcher: str, python: Path, directory: Path) -> Outcome:
     """Run the job in a new ``directory``, which keeps each node's output."""
     directory.mkdir(parents=True)
-    environ = _build_environ(case, launcher, python, directory)
     command = _build_command(case, launcher, python)
     program = _prepare_program(case, directory)
     logs = [directory / f"node-{node}.log" for node in range(case.nodes)]
     with ExitStack() as stack:
+        services = stack.enter_context(run_services(directory, case.disk)) if case.has_server or case.disk else {}
+        environ = _build_environ(case, launcher, python, directory, services)
         hosts = _set_up_hosts(case, directory, stack) if case.machine else []
         processes = []
         for node, log in enumerate(logs):
@@ -108,7 +110,7 @@ def _build_command(case: Case, launcher: str, python: Path) -> list[str]:
     return [script("flodl-tw"), "launch", *options]
 
 
-def _build_environ(case: Case, launcher: str, python: Path, directory: Path) -> dict[str, str]:
+def _build_environ(case: Case, launcher: str, python: Path, directory: Path, services: dict) -> dict[str, str]:
     plan = {
         "conditions": case.conditions.split(),
         "ranks": sorted(case.injecting_ranks),
@@ -119,6 +121,7 @@ def _build_environ(case: Case, launcher: str, python: Path, directory: Path) -> 
         "torch_timeout": case.torch_timeout or (case.hang_timeout if launcher == TORCHRUN else None),
         "record": launcher == TORCHRUN,
         "other_pid": OTHER_PID,
+        "services": services,
     }
     environ = BASE | {
         "DIAGNOSIS_PLAN": json.dumps(plan),

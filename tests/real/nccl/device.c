@@ -13,6 +13,7 @@
 #include <dlfcn.h>
 #include <fcntl.h>
 #include <pthread.h>
+#include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -53,6 +54,8 @@ static Operation queue[QUEUE_DEPTH];
 static pthread_mutex_t enqueue_lock = PTHREAD_MUTEX_INITIALIZER;
 static _Atomic long enqueued, completed;
 static _Atomic int cuda_error, nccl_error, initialized_pid;
+/* CUDA and NCCL's proxy thread spin while they wait. By default, sleep instead, so that tests can share a few cores. */
+static _Atomic int is_spinning;
 static __thread int current_device;
 
 /* Record the first use of CUDA. Like the real driver, fail in a process that was forked after it. */
@@ -72,6 +75,7 @@ static int initialize(void) {
 /* The queue */
 
 static void wait_for_peer(Comm *comm, _Atomic long *counter, long count) {
+    while (is_spinning && *counter < count && !comm->is_aborted) sched_yield();
     while (*counter < count && !comm->is_aborted) usleep(POLL_MICROSECONDS);
 }
 
@@ -85,6 +89,7 @@ static void run_collective(Comm *comm, long signature) {
     comm->shared->signatures[comm->rank][slot] = signature;
     barrier(comm);
     for (int rank = 0; rank < comm->size; rank++) {
+        while (is_spinning && comm->shared->signatures[rank][slot] != signature && !comm->is_aborted) sched_yield();
         while (comm->shared->signatures[rank][slot] != signature && !comm->is_aborted) usleep(POLL_MICROSECONDS);
     }
 }
@@ -108,6 +113,7 @@ static void *run_device(void *unused) {
 }
 
 static int synchronize(long position) {
+    while (is_spinning && completed < position && !cuda_error) continue;
     while (completed < position && !cuda_error) usleep(POLL_MICROSECONDS);
     return initialize() ?: cuda_error;
 }
@@ -129,6 +135,7 @@ static int enqueue(Operation operation) {
 void sim_enqueue_kernel(int milliseconds) { enqueue((Operation){KERNEL, .milliseconds = milliseconds}); }
 void sim_set_cuda_error(int code) { cuda_error = code; }
 void sim_set_nccl_error(int code) { nccl_error = code; }
+void sim_enable_spinning(void) { is_spinning = 1; }
 int sim_is_initialized(void) { return initialized_pid != 0; }
 
 /* CUDA: the driver and devices */

@@ -13,6 +13,7 @@ _plan = json.loads(os.environ["DIAGNOSIS_PLAN"])
 RANK = int(os.environ["RANK"])
 WORLD_SIZE = int(os.environ["WORLD_SIZE"])
 STEPS = _plan["steps"]
+SERVICES = _plan["services"]
 STEP_SECS = 0.1
 FOREVER = 900
 """Longer than any case, but finite in case the runner is killed."""

@@ -29,3 +29,8 @@ def set_nccl_error(code):
 def is_initialized():
     """Return whether this process has initialized CUDA, or was forked from one that had."""
     return bool(_library.sim_is_initialized())
+
+
+def enable_spinning():
+    """Use a whole core while waiting for the device or for a peer, as CUDA and NCCL do."""
+    _library.sim_enable_spinning()
