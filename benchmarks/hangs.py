@@ -1,6 +1,6 @@
 """Hang detection: accuracy, delay and cost.
 
-The controller, agents and probe are real. To save imports, ranks are forked from one interpreter.
+The controller, agents and probe are real. To save imports, most ranks are forked from one interpreter.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ import tempfile
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import cycle, islice
+from pathlib import Path
 
-from benchmarks.shared import HERE, TIMEOUT_SECS, BenchmarkParser, controller, raise_descriptor_limit
+from benchmarks.shared import HERE, TIMEOUT_SECS, BenchmarkParser, controller, precise_cpu_secs, raise_descriptor_limit
 from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE, add_to_path
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.progress import ACTIVE, RankSample, encode_progress
@@ -31,7 +32,7 @@ HANG_TIMEOUT_SECS = 3
 FORK_SERVER = str(HERE.parent / "tests" / "support" / "fork_server.py")
 COMMAND = os.path.join(os.path.dirname(sys.executable), "flodl-tw")
 RANKS = 3
-PARTS = ("faults", "healthy", "exits", "controller")
+PARTS = ("faults", "healthy", "exits", "controller", "agent")
 
 
 class Benchmark:
@@ -131,16 +132,48 @@ class Benchmark:
                 monitored = json.load(response)["progress"]["monitored_ranks"]
         return f"{share:.1%} of a core for {monitored} monitored ranks on {hosts} hosts"
 
+    def measure_agent(self) -> str:
+        """Compare the agent's CPU time in a pause with that during training, on a machine with many processes."""
+        options = self.options
+        with ExitStack() as stack:
+            for _ in range(options.processes):
+                idler = stack.enter_context(subprocess.Popen(("sleep", "3600"), start_new_session=True))
+                stack.callback(idler.kill)
+            pause = Path(stack.enter_context(tempfile.TemporaryDirectory()), "pause")
+            program = (str(HERE / "programs" / "paused_ranks.py"), str(options.workers), str(pause))
+            command = (options.command, "run", "--stdin=none", f"--nproc={options.ranks}")
+            command += ("--", options.torch_python, "-Wignore", *program)
+            agent = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL))
+            stack.callback(agent.terminate)
+            if not agent.stdout.readline():
+                raise SystemExit(f"the job did not start: {command}")
+            training = self.measure_cpu_share(agent.pid)
+            pause.touch()
+            paused = self.measure_cpu_share(agent.pid)
+        return (
+            f"{paused:.2%} of a core in a pause and {training:.2%} during training (ratio {paused / training:.1f}), "
+            f"with {options.ranks} ranks of {options.workers} workers each, and {options.processes} other processes"
+        )
+
+    def measure_cpu_share(self, pid: int) -> float:
+        before = precise_cpu_secs(pid)
+        time.sleep(self.options.secs)
+        return (precise_cpu_secs(pid) - before) / self.options.secs
+
 
 def main() -> None:
-    parser = BenchmarkParser(__doc__, smoke="--runs=1 --exits=1 --hosts=4 --secs=3")
+    parser = BenchmarkParser(__doc__, smoke="--runs=1 --exits=1 --hosts=4 --secs=3 --ranks=1 --workers=1 --processes=2")
     parser.add_argument("parts", nargs="*", default=PARTS, help="what to measure; straggler runs only if named")
     parser.add_torch_option()
     parser.add_argument("--runs", type=int, default=8, help="faulty jobs, and healthy jobs")
     parser.add_argument("--exits", type=int, default=20, help="ranks that exit while their probe is polled")
     parser.add_argument("--parallel", type=int, default=4, help="concurrent jobs")
     parser.add_argument("--hosts", type=int, default=2000, help="simulated hosts that report to the controller")
-    parser.add_argument("--secs", type=int, default=16, help="how long those hosts report")
+    parser.add_argument("--secs", type=int, default=16, help="how long to measure CPU time")
+    parser.add_argument("--ranks", type=int, default=8, help="ranks of the measured agent")
+    parser.add_argument("--workers", type=int, default=8, help="loader workers of each of those ranks")
+    parser.add_argument("--processes", type=int, default=2000, help="idle processes beside that agent")
+    parser.add_argument("--command", default=COMMAND, help="that agent's flodl-tw, which can be another release")
     options = parser.parse_options()
     for part in set(options.parts) - {*PARTS, "straggler"}:
         parser.error(f"there is no part {part!r}: choose from {', '.join(PARTS)}, straggler")
