@@ -149,7 +149,7 @@ def build_launch_command(*parents: Command) -> Command:
     options = {option.name: option for group in groups for option in group.options}
     return Command(
         "Run a torchrun command line, the same on every host.",
-        "--nproc-per-node 8 --max-restarts 3 --hang-timeout 5m --hang-startup-timeout 1h train.py",
+        "--nproc-per-node 8 --max-restarts 3 --hang-timeout 10m --hang-startup-timeout 1h train.py",
         groups,
         Argument("script", "SCRIPT", "Training script, followed by its own arguments.", is_required=True),
         common=tuple(options[name] for name in _COMMON),

@@ -37,6 +37,13 @@ class DocumentationTests(unittest.TestCase):
         self.assertGreater(len(commands), 3)
         self.assertEqual(set(commands), {"-n --pidfile= "})
 
+    def test_commands_for_long_jobs_set_both_hang_limits(self) -> None:
+        pages = (ROOT / "README.md", *ROOT.glob("docs/**/*.md"))
+        text = "".join(page.read_text() for page in pages).replace("FLODL_TW_", "--").replace("_", "-").lower()
+        limits = re.findall(r"--hang-timeout[ =](\d+m) ([^`\s]+)[ =](\w+)", text)
+        self.assertGreater(len(limits), 4)
+        self.assertEqual(set(limits), {("10m", "--hang-startup-timeout", "1h")})
+
     def test_links_resolve(self) -> None:
         broken = []
         for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")):
