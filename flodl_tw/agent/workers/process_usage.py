@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from flodl_tw.agent.workers.guardian import read_proc_stat
-
 LIST_SECS: Final = 5
 """The shortest interval at which all of the machine's processes are listed."""
-IO_FIELDS: Final = (b"rchar:", b"wchar:", b"read_bytes:", b"write_bytes:")
+MAX_FILE_BYTES: Final = 1 << 14
+_IO_FIELD: Final = re.compile(rb"^(?:rchar|wchar|read_bytes|write_bytes): ([0-9]+)", re.MULTILINE)
 """The last two include mapped files."""
 
 
@@ -50,18 +50,21 @@ class UsageReader:
         for session, interpreter in interpreters.items():
             members = self._members[session]
             members.add(interpreter)
-            # A child may be newer than the list, or in a session of its own. A rank can have hundreds of threads.
-            _add_descendants(members, reads_all_threads=is_listing)
+            # A descendant may be in a session of its own. Between listings, find only the main thread's new children.
+            _add_descendants(members, members if is_listing else [interpreter], reads_all_threads=is_listing)
             usages[session] = _read_usage(interpreter, members)
         return usages
 
 
 def _read(path: str) -> bytes:
-    try:
-        with open(f"/proc/{path}", "rb", buffering=0) as file:
-            return file.read()
-    except OSError:
-        return b""
+    """Return the start of a file, or nothing. This needs half the system calls of a file object."""
+    with suppress(OSError):
+        descriptor = os.open(f"/proc/{path}", os.O_RDONLY)
+        try:
+            return os.read(descriptor, MAX_FILE_BYTES)
+        finally:
+            os.close(descriptor)
+    return b""
 
 
 def _list_numbers(directory: str) -> list[int]:
@@ -74,15 +77,18 @@ def _list_numbers(directory: str) -> list[int]:
 def _list_sessions(sessions: Collection[int]) -> defaultdict[int, set[int]]:
     members = defaultdict[int, set[int]](set)
     for pid in _list_numbers("/proc"):
-        with suppress(OSError):
-            if (session := os.getsid(pid)) in sessions:
-                members[session].add(pid)
+        try:
+            session = os.getsid(pid)
+        except OSError:
+            continue
+        if session in sessions:
+            members[session].add(pid)
     return members
 
 
-def _add_descendants(members: set[int], *, reads_all_threads: bool) -> None:
-    """Add the children that the processes' main threads, or all of their threads, have started, and so on."""
-    pending = list(members)
+def _add_descendants(members: set[int], parents: Collection[int], *, reads_all_threads: bool) -> None:
+    """Add the children that the parents' main threads, or all of their threads, have started, and then theirs."""
+    pending = list(parents)
     while pending:
         pid = pending.pop()
         for thread in _list_numbers(f"/proc/{pid}/task") if reads_all_threads else [pid]:
@@ -98,14 +104,14 @@ def _read_usage(interpreter: int, members: Collection[int]) -> Usage:
     page_faults = 0
     is_waiting = False
     for pid in members:
-        io_bytes += sum(int(line.split()[1]) for line in _read(f"{pid}/io").splitlines() if line.startswith(IO_FIELDS))
-        with suppress(OSError, IndexError):
-            fields = read_proc_stat(pid)
-            page_faults += sum(map(int, fields[7:11]))
-            ticks += sum(map(int, fields[11:15]))
-            if pid == interpreter:
-                own_ticks = sum(map(int, fields[11:13]))
-                is_waiting = _is_waiting_for_storage(pid, fields[0])
+        io_bytes += sum(map(int, _IO_FIELD.findall(_read(f"{pid}/io"))))
+        # After the command name come the state, six other fields, four counts of faults and four CPU times.
+        fields = _read(f"{pid}/stat").rpartition(b")")[2].split(maxsplit=15)
+        page_faults += sum(map(int, fields[7:11]))
+        ticks += sum(map(int, fields[11:15]))
+        if pid == interpreter and fields:
+            own_ticks = sum(map(int, fields[11:13]))
+            is_waiting = _is_waiting_for_storage(pid, fields[0])
     ticks_per_sec = os.sysconf("SC_CLK_TCK")
     return Usage(ticks / ticks_per_sec, own_ticks / ticks_per_sec, io_bytes, page_faults, is_waiting)
 

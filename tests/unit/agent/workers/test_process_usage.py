@@ -41,6 +41,7 @@ class ProcTestCase(TestCase):
         with (
             mock.patch("builtins.open", self.open),
             mock.patch.multiple("os", listdir=self.listdir, getsid=self.getsid, getpgid=self.getsid),
+            mock.patch.multiple("os", open=self.open, read=io.BytesIO.read, close=io.BytesIO.close),
             mock.patch("os.sysconf", return_value=100),
         ):
             return function(*arguments)
