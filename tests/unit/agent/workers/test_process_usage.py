@@ -23,28 +23,27 @@ class Process:
     def format_files(self):
         return {
             "stat": f"1 (a) b) {self.state} 1 {self.session} {self.session} 0 0 0 1 2 3 4 40 30 20 10",
-            "status": f"Name:\tState: R\nState:\t{self.state} (text)\n",
             "io": "rchar: 100\nwchar: 200\nsyscr: 5\nread_bytes: 300\nwrite_bytes: 400\ncancelled_write_bytes: 5\n",
             "wchan": self.wchan,
             **{f"task/{thread}/children": " ".join(map(str, pids)) for thread, pids in self.children.items()},
         }
 
 
-class ProcTestCase(TestCase):
+class UsageReaderTests(TestCase):
     def setUp(self):
         self.processes = {SESSION: Process(SESSION), INTERPRETER: Process(SESSION), 99: Process(99)}
         self.forbidden = set()
         self.opened = []
         self.listings = 0
+        self.reader = UsageReader()
 
-    def simulate(self, function, *arguments):
+    def read(self, now=0):
         with (
-            mock.patch("builtins.open", self.open),
-            mock.patch.multiple("os", listdir=self.listdir, getsid=self.getsid, getpgid=self.getsid),
+            mock.patch.multiple("os", listdir=self.listdir, getsid=self.getsid),
             mock.patch.multiple("os", open=self.open, read=io.BytesIO.read, close=io.BytesIO.close),
             mock.patch("os.sysconf", return_value=100),
         ):
-            return function(*arguments)
+            return self.reader.read({SESSION: INTERPRETER}, now)[SESSION]
 
     def find(self, pid):
         if int(pid) not in self.processes:
@@ -67,15 +66,6 @@ class ProcTestCase(TestCase):
 
     def getsid(self, pid):
         return self.find(pid).session
-
-
-class UsageReaderTests(ProcTestCase):
-    def setUp(self):
-        super().setUp()
-        self.reader = UsageReader()
-
-    def read(self, now=0):
-        return self.simulate(self.reader.read, {SESSION: INTERPRETER}, now)[SESSION]
 
     def test_totals_cover_the_session_and_no_other_program_is_read(self):
         self.assertEqual(self.read(), Usage(cpu_secs=2, own_cpu_secs=0.7, io_bytes=2000, page_faults=20))
