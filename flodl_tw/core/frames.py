@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from flodl_tw.core.json_fields import MAX_U32
@@ -15,6 +16,8 @@ MAX_CODE_CHARS: Final = 200
 MAX_INNER_FRAMES: Final = 64
 MAX_OUTER_FRAMES: Final = 32
 MAX_STACK_FRAMES: Final = MAX_INNER_FRAMES + 1 + MAX_OUTER_FRAMES
+STRING_FILE: Final = "<string>"
+"""The file name of a ``python -c`` program, but also of all code that is given to ``exec`` or ``eval``."""
 
 _INSTALLED: Final = r"/(?:site|dist)-packages/"
 _INFRASTRUCTURE: Final = "|".join(
@@ -22,9 +25,14 @@ _INFRASTRUCTURE: Final = "|".join(
         rf"{_INSTALLED}torch/",
         r"/lib(?:64)?/python3[.0-9t]*/(?!(?:site|dist)-packages/)",
         # Generated code, the stub of a console script, and the probe.
-        r"^<(?!string>)|/torchinductor_|/bin/[^/.]+$|/rank_site/flodl_",
+        r"^<(?!string>)|^fx_generated_|/torchinductor_|/bin/[^/.]+$|/rank_site/flodl_",
     )
 )
+_CHILD_ENTRY: Final = r"/multiprocessing/(?:spawn|forkserver)\.py$"
+"""multiprocessing starts a child with a ``python -c`` program that calls one of these files."""
+_DATACLASS_METHOD: Final = r"__(?:setattr|delattr|repr|hash|eq|lt|le|gt|ge)__"
+_DATACLASS_INIT_CALLEES: Final = ("__post_init__", "__setattr__", "__set__", "<lambda>")
+"""What a dataclass's ``__init__`` calls. The lambda is a field's ``default_factory``."""
 
 
 class StackFrame(NamedTuple):
@@ -95,8 +103,33 @@ def is_installed(frame: StackFrame) -> bool:
 
 
 def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
-    """Return the frames outside torch, the standard library and generated code."""
-    return [frame for frame in frames if not re.search(_INFRASTRUCTURE, frame.file)]
+    """Return the frames outside torch, the standard library and generated code. ``frames`` starts with the innermost.
+
+    Pass a whole stack, because only its callers tell whether a ``<string>`` frame belongs to a ``python -c`` program.
+    Such a program is the outermost code on its stack, and reaches its own functions directly or through libraries.
+    """
+    relevant: list[StackFrame] = []
+    can_be_program = True
+    for frame, callee in pairwise([*reversed(frames), GAP]):
+        if re.search(_INFRASTRUCTURE, frame.file):
+            continue
+        if frame.file != STRING_FILE:
+            can_be_program &= bool(relevant) and is_installed(frame)
+            relevant.append(frame)
+        elif re.search(_CHILD_ENTRY, callee.file):
+            can_be_program = False
+        elif can_be_program and not _is_generated(frame, callee, is_outermost=not relevant):
+            relevant.append(frame)
+    return relevant[::-1]
+
+
+def _is_generated(frame: StackFrame, callee: StackFrame, *, is_outermost: bool) -> bool:
+    """Return whether a ``<string>`` frame is from ``exec``, ``eval``, a dataclass or a multiprocessing proxy."""
+    if frame.function == "<module>":
+        return not is_outermost
+    if frame.function == "__init__":
+        return callee.function in _DATACLASS_INIT_CALLEES
+    return callee.function == "_callmethod" or bool(re.fullmatch(_DATACLASS_METHOD, frame.function))
 
 
 def select_frame(frames: Sequence[StackFrame]) -> StackFrame | None:

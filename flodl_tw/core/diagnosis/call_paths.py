@@ -44,10 +44,11 @@ def build_path(frames: Sequence[StackFrame]) -> CallPath:
 
     A path that is too long loses source lines and then frames: those of installed packages first, from the middle.
     """
-    location = select_frame(omit_infrastructure(frames))
+    shown = omit_infrastructure(frames)
+    location = select_frame(shown)
     if location is None:
         return ()
-    relevant = [frame for frame in frames if frame == GAP or omit_infrastructure([frame])]
+    relevant = [frame for frame in frames if frame == GAP or frame in shown]
     lines = dict(enumerate(map(_format_frame, relevant)))
     expendable = sorted(lines, key=lambda index: (not is_installed(relevant[index]), abs(2 * index - len(relevant))))
     expendable.remove(relevant.index(location))

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from flodl_tw.core.error_path import NO_PATH, ErrorPath, sanitize_entry, trace_path
-from flodl_tw.core.frames import StackFrame, select_frame, shorten_file
+from flodl_tw.core.frames import STRING_FILE, StackFrame, omit_infrastructure, select_frame, shorten_file
 from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR
 
 EXCEPTION: Final = re.compile(r"(?P<type>[A-Za-z_][\w.<>]*)(?:: ?(?P<message>.*))?", re.DOTALL)
@@ -62,9 +62,11 @@ class PrintedException:
             chain.append(cause)
         original = chain[-1]
         frames = [*self.callers, *(frame for each in chain for frame in each.frames)]
-        place = select_frame(frames[::-1])
-        path = trace_path(_join_stacks(chain)[::-1], place)
-        return original, Location(str(place or ""), replace(path, handled=_describe_handled(original)))
+        stack = _join_stacks(chain)[::-1]
+        # A handler at the top level of ``python -c`` would pass for a call of ``exec`` that ran the cause's frames.
+        place = select_frame([frame for frame in reversed(frames) if frame.file != STRING_FILE or frame in stack])
+        path = trace_path(stack, place)
+        return original, Location(str(place or ""), replace(path, handled=_describe_handled(original, stack)))
 
 
 def _join_stacks(chain: Sequence[PrintedException]) -> list[StackFrame]:
@@ -86,7 +88,7 @@ def _is_same_function(first: StackFrame, second: StackFrame) -> bool:
     return (first.file, first.function) == (second.file, second.function)
 
 
-def _describe_handled(error: PrintedException) -> tuple[str, ...]:
+def _describe_handled(error: PrintedException, stack: Sequence[StackFrame]) -> tuple[str, ...]:
     """Return the type and the place of the exception that was being handled, and of the first one that led to it."""
     earlier = []
     handled = error.context
@@ -94,9 +96,12 @@ def _describe_handled(error: PrintedException) -> tuple[str, ...]:
         earlier.append(handled)
         handled = handled.cause or handled.context
     del earlier[1:-1]
+    # Their tracebacks start where they were caught, so only the error's stack shows whether this is ``python -c``.
+    is_string_program = any(frame.file == STRING_FILE for frame in omit_infrastructure(stack))
     texts = []
     for each in earlier:
-        frame = select_frame(each.frames[::-1])
+        frames = [frame for frame in reversed(each.frames) if is_string_program or frame.file != STRING_FILE]
+        frame = select_frame(frames)
         texts.append(f"{each.type} from {shorten_file(frame.file)}:{frame.line}" if frame else each.type)
     return tuple(map(sanitize_entry, dict.fromkeys(texts)))
 

@@ -71,6 +71,16 @@ class RankTracebackTests(RankTestCase):
         error, _ = explain_exit(self.process.returncode, self.process.stderr, str)
         self.assertEqual(error.line, "<string>:2 in <module>")
 
+    def test_command_that_calls_generated_code_has_its_own_line(self):
+        setup = "from dataclasses import make_dataclass\n\n\n"
+        for call in (
+            "make_dataclass('A', ['a'], frozen=True)(1).a = 2",
+            "make_dataclass('A', ['a'], unsafe_hash=True)([]).__hash__()",
+            "eval('1 / 0')",
+        ):
+            with self.subTest(call=call):
+                self.assertRegex(self.run_rank(setup + call).line, "^<string>:5 in <module>")
+
 
 class RankExitTests(RankTestCase):
     def explain(self, code):
