@@ -1,7 +1,7 @@
 """Shows consecutive frames of libraries on one line, as a chain of names.
 
 A chain that is too long drops private helpers first and callbacks last. The line at which paths part and the line that
-raised are shown in full. So is the innermost line of a rank that is not waiting, if there is room.
+raised are shown in full. So is the innermost line of a rank that is not waiting, unless a callback needs its room.
 
 All paths here consist of formatted frames with shortened files, outermost first.
 """

@@ -96,4 +96,7 @@ def _list_details(
     else:
         count = len(distinct - {()})
         frames = [PlaceDetail("on", f"{count} different paths")] if count > 1 else []
+        has_same_end = len({path[-1:] for path in distinct}) == 1
+        if has_same_end and not place.is_waiting and len(frames) + len(facts) < max_lines:
+            frames += describe_path(first.path, place.frame, (), 1)
     return (*frames, *facts)[:max_lines]

@@ -43,6 +43,7 @@ def build_path(frames: Sequence[StackFrame]) -> CallPath:
     """Return the path of a stack, which starts with its innermost frame.
 
     A path that is too long loses source lines and then frames: those of installed packages first, from the middle.
+    The innermost frame goes last, because it says what the rank is stuck on.
     """
     shown = omit_infrastructure(frames)
     location = select_frame(shown)
@@ -52,6 +53,7 @@ def build_path(frames: Sequence[StackFrame]) -> CallPath:
     lines = dict(enumerate(map(_format_frame, relevant)))
     expendable = sorted(lines, key=lambda index: (not is_installed(relevant[index]), abs(2 * index - len(relevant))))
     expendable.remove(relevant.index(location))
+    expendable.sort(key=lambda index: index == 0)
     for index in expendable:
         if not _is_too_long(lines.values()):
             break
@@ -104,11 +106,16 @@ def describe_path(
         candidates = _rank_frames(forks, location, len(path))
     else:
         candidates = _find_context(names, location, is_collective=is_collective)
+    innermost = len(path) - 1
+    is_inside_library = not is_waiting and location < innermost
+    if is_inside_library:
+        # The location names only the library's entry point. Only a fork inside the library says more than this frame.
+        candidates.insert(1 if max(forks, default=0) > location else 0, innermost)
     chained = find_library_frames(path) - forks - {location}
     callbacks = [index for index in sorted(chained) if index > max([location, *forks]) and is_callback(path, index)]
     has_room = len(forks - {location}) + 2 <= max_frames
-    if has_room and not is_waiting:
-        chained.discard(len(path) - 1)
+    if is_inside_library and (has_room or not callbacks):
+        chained.discard(innermost)
     # The user's callers say more than the libraries between them.
     candidates = sorted([*candidates, *callbacks], key=lambda index: index in chained and index < location)
     rows = {index: row for row in divide_rows(len(path), chained) for index in row}

@@ -60,6 +60,14 @@ class BranchTests(unittest.TestCase):
         self.assertEqual(lines[4], f"while handling {ERROR}")
         self.assertEqual(lines[-2:], [f"ranks 3-29, 31-49 wait at {HELPER}", "on 46 different paths"])
 
+    def test_merged_ranks_show_the_library_line_that_they_share(self):
+        lock = "filelock/_api.py:5 in acquire"
+        contexts = {rank: RankContext((*called_from(rank).path, lock)) for rank in range(8)}
+        (place,) = add_branches([RankPlace(tuple(contexts), HELPER, False)], contexts, None, format_ranks)
+        self.assertEqual([detail.text for detail in place.branches[-1].details], ["3 different paths", lock])
+        for branch in place.branches:
+            self.assertIn(("inside", lock), [(detail.label, detail.text) for detail in branch.details])
+
     def test_merged_ranks_list_their_exceptions(self):
         contexts = [called_from(1, handled=f"Error{rank}", group="ranks 0-5" * (rank < 6)) for rank in range(8)]
         self.assertEqual(list_lines(*contexts)[-1], "while handling Error5; Error6; Error7")

@@ -69,6 +69,11 @@ class BuildPathTests(unittest.TestCase):
         self.assertLessEqual(len(json.dumps(path, ensure_ascii=False).encode()), MAX_PATH_BYTES)
         self.assertLessEqual({"a.py:0", "train.py:1", "a.py:96"}, {line.split()[0] for line in path})
 
+    def test_long_path_of_own_frames_keeps_the_innermost_line_of_a_library(self):
+        own = [StackFrame("f" * 60, "a.py", line) for line in range(90)]
+        path = build_path([StackFrame("acquire", f"{PACKAGES}/filelock/_api.py", 5), *own])
+        self.assertEqual(path[-1], "filelock/_api.py:5 in acquire")
+
 
 class DescribePathTests(unittest.TestCase):
     def test_paths_that_part_at_their_locations_need_no_callers(self):
@@ -89,6 +94,22 @@ class DescribePathTests(unittest.TestCase):
     def test_fork_in_installed_package_is_shown(self):
         found = describe("main p/loop p/evaluate p/a p/b p/gather", "main", "main p/loop p/step")
         self.assertEqual(found, ["inside … p/evaluate", "inside a.f > b.f", "inside p/gather"])
+
+    def test_rank_that_is_stuck_in_a_library_shows_its_innermost_line(self):
+        for others in ((), ("main load",), ("main barrier",), ("other load",), ("a", "main b", "main fit c")):
+            for max_frames in (1, 2, 3):
+                found = describe("main fit load p/load p/build q/lock", "load", *others, max_frames=max_frames)
+                self.assertRegex("\n".join(found), "inside (… )?q/lock", (others, max_frames))
+                self.assertLessEqual(len(found), max_frames)
+
+    def test_innermost_line_precedes_all_but_one_fork_in_the_library(self):
+        others = ("main p/x", "main p/a p/x", "main p/a p/b p/x")
+        found = describe("main p/a p/b p/c q/lock", "main", *others, max_frames=2)
+        self.assertEqual(found, ["inside … p/c", "inside q/lock"])
+
+    def test_rank_that_waits_in_a_collective_omits_the_library_if_paths_part_outside_it(self):
+        found = describe("main fit sync p/gather", "sync", "main load", is_waiting=True)
+        self.assertEqual(found, ["called from fit"])
 
     def test_location_may_be_installed(self):
         self.assertEqual(describe("p/a p/reduce", "reduce", "p/b p/reduce"), ["called from p/a"])
