@@ -86,6 +86,8 @@ class Agent:
         self._stop: Outcome | None = None
         self._summary: Notice | None = None
         """The controller's summary of the run that the last attempt joined, if that run has ended."""
+        self._has_stalled = False
+        """Whether a stall was reported in that run."""
 
     @property
     def workers(self) -> WorkerGroup | None:
@@ -142,6 +144,7 @@ class Agent:
         """Check this host, join a run, and take part in its rounds."""
         self._rounds.ran_secs = 0.0
         self._summary = None
+        self._has_stalled = False
         try:
             self.choice = await self._health.check_before_join(self.choice)
             joined = await self._joiner.join(self.choice, max_hellos)
@@ -155,6 +158,7 @@ class Agent:
         try:
             notices = NoticeReceiver(link, self._show_notice)
             outcome = await self._run_rounds(link, accept, notices)
+            self._has_stalled = notices.has_stalled
             if notices.is_aborted:
                 # A signal ends only the wait, because the outcome is already decided.
                 with suppress(CancelledError):
@@ -289,7 +293,9 @@ class Agent:
         is_summarized = self._summary is not None or has_local_summary or is_relayed
         is_job_result = outcome.is_rank_status or outcome.is_abort or is_signalled
         if not outcome.status:
-            self.log(line, ROUTINE)
+            # A host that leaves before the run ends gets no summary, and its log must not end with a stall.
+            lacks_summary = self._has_stalled and self._summary is None and not is_local
+            self.log(line, "info" if lacks_summary else ROUTINE)
         elif is_summarized and is_job_result:
             self.log(line, REPEATED)
         else:

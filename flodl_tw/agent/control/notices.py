@@ -26,6 +26,8 @@ class NoticeReceiver:
     def __post_init__(self) -> None:
         self.summary: Notice | None = None
         self.is_aborted = False
+        self.has_stalled = False
+        """Whether the controller has reported a stall."""
         self.is_world_delayed = False
         """Whether the controller has said how long the next world waits for the ranks of other hosts."""
         self.is_waiting = False

@@ -69,9 +69,13 @@ class RoundCycle:
     def hangs(self) -> HangDetector | None:
         """The current round's hang detector."""
         if self._hangs is None and self.current is not None:
-            self._hangs = HangDetector(self.settings.hangs, self.current, self.links, self.publish)
+            self._hangs = HangDetector(self.settings.hangs, self.current, self.links, self._publish_progress)
             self.current.evidence.stalls = self._hangs
         return self._hangs
+
+    def _publish_progress(self, event: RunEvent) -> None:
+        self.state.has_stalled |= isinstance(event, events.ProgressStalled)
+        self.publish(event)
 
     def find_hang(self) -> RunFailure | None:
         """Return the failure of the current round if it has just reached its hang timeout."""
@@ -241,9 +245,12 @@ class RoundCycle:
         if any(map(round_.is_unfinished, self.window.departing)):
             return
         is_ending = round_.first_failure is not None and not self.policy.continues_on_failure
+        # After a stall, the last hosts stay for the summary. No rank is left to keep them waiting.
+        has_succeeded = round_.first_failure is None and round_.exits.count == round_.world.world_size
+        needs_summary = self.state.has_stalled and has_succeeded
         for member in round_.roll_call.collect():
             is_waiting = member in self.links and member in round_.unconfirmed
-            if is_waiting and not is_ending and round_.confirm(member):
+            if is_waiting and not is_ending and round_.confirm(member, needs_summary=needs_summary):
                 self.links[member].send_abort(UNNEEDED)
 
     def _linger_deadlines(self, round_: Round) -> Iterator[float]:

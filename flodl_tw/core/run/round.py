@@ -148,11 +148,11 @@ class Round:
                 self.finished[member] = None
         return rank
 
-    def confirm(self, member: Member) -> bool:
+    def confirm(self, member: Member, *, needs_summary: bool = False) -> bool:
         """Record that the host's ranks really finished. Return whether it may leave before the run ends."""
         self.unconfirmed.discard(member)
         # A launch node exits with the job's result.
-        if member.offer.options.is_launch_node:
+        if member.offer.options.is_launch_node or needs_summary:
             self.idle.add(member)
         else:
             self.finished[member] = None

@@ -85,6 +85,8 @@ class RunState:
     """Hosts on which a GPU of this run has had a proven fault. They are refused while they warn of a bad GPU."""
     gpu_warnings: dict[str, str] = field(default_factory=dict)
     """The warning of each connected host that has a bad GPU, which the job might not use."""
+    has_stalled: bool = False
+    """Whether this controller has reported a stall in any round."""
 
     @property
     def restarts(self) -> int:

@@ -28,7 +28,9 @@ def format_summary(
     failure = state.failure if report.result == FAILED else None
     if failure is not None and failure.kind is FailureKind.STOPPED and not report.rounds:
         return []
-    if failure is None and report.result != INTERRUPTED and not state.ended_rounds:
+    # Without a summary, the notice of a stall could be the last line, as if the job had died in it.
+    was_disturbed = bool(state.ended_rounds) or state.has_stalled
+    if failure is None and report.result != INTERRUPTED and not was_disturbed:
         return []
     lines = [f"job {format_result(report)}"]
     if command:

@@ -17,8 +17,9 @@ from flodl_tw.agent.console import overwrite_line
 from flodl_tw.agent.control.join_status import FIRST_POLL_SECS, LOG_INTERVAL_SECS, REDRAW_INTERVAL_SECS
 from flodl_tw.agent.control.joiner import CONNECT_HINT, LATE_REPLY_SECS
 from flodl_tw.agent.control.link import HEARTBEAT_SECS
+from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import select_cpu_devices
-from flodl_tw.agent.outcome import Outcome, permanent, rank_failed, transient
+from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, permanent, rank_failed, transient
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.outage import TcpStatus
 from flodl_tw.core.wire.challenge import strip_nonce
@@ -37,7 +38,7 @@ from flodl_tw.core.wire.messages import (
     join_payload,
 )
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, JoinOptions, encode_options, extract_options
-from flodl_tw.core.wire.notices import FENCE, Notice
+from flodl_tw.core.wire.notices import FENCE, SUMMARY, Notice
 from flodl_tw.limits import CLOSE_GRACE
 from flodl_tw.net import sockets
 from flodl_tw.net.resolver import ThreadResolver
@@ -124,6 +125,32 @@ class InMemoryAgentTestCase(AgentTestCase):
         for part in parts:
             self.assertIn(part, outcome.text)
         self.assertEqual(self.sink.output[-1], f"{outcome.text} (status {status})")
+
+
+class TestLastLineAfterStall(InMemoryAgentTestCase):
+    log_level = "WARNING"
+
+    def finish(self, *, has_stalled: bool, summary: Notice | None = None) -> list[str]:
+        async def run(link: object, notices: NoticeReceiver, *rest: object) -> Outcome:
+            notices.has_stalled = has_stalled
+            notices.summary = summary
+            notices.is_aborted = True
+            return ALL_CLEAN
+
+        self.patch(self.agent._rounds, "run", run)
+        self.send(self.accept_hello(), ACCEPT)
+        self.assertEqual(self.get_outcome(), ALL_CLEAN)
+        return self.sink.output
+
+    def test_host_that_leaves_before_the_result_says_that_its_ranks_finished(self) -> None:
+        self.assertEqual(self.finish(has_stalled=True), [f"{ALL_CLEAN.text} (status 0)"])
+
+    def test_summary_replaces_that_line(self) -> None:
+        (line,) = self.finish(has_stalled=True, summary=Notice(SUMMARY, ("job succeeded",)))
+        self.assertIn("job succeeded", line)
+
+    def test_host_is_quiet_without_a_stall(self) -> None:
+        self.assertEqual(self.finish(has_stalled=False), [])
 
 
 class TestQuietConsole(InMemoryAgentTestCase):

@@ -29,7 +29,7 @@ from flodl_tw.agent.workers.log_files import LogFiles
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.core.wire.assignment import Assignment, Group
-from flodl_tw.core.wire.extensions import CanRestart, HangDeclared, Present, RollCall, RoundEnded
+from flodl_tw.core.wire.extensions import CanRestart, HangDeclared, Present, RollCall, RoundEnded, StallReported
 from flodl_tw.core.wire.features import Feature
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.messages import Abort
@@ -336,6 +336,17 @@ class TestRelayedInterrupt(HostTestCase):
 
     def test_ranks_that_are_saving_for_a_restart_get_no_other_signal(self):
         self.assertEqual(self.play(RoundEnded(3, "a crash", 1), Notice(INTERRUPT), SIGINT), ["15"])
+
+
+class TestStall(HostTestCase):
+    def setUp(self) -> None:
+        self.patch(FakeLink, "has_feature", lambda link, feature: feature is Feature.NOTICES)
+        super().setUp()
+
+    def test_stall_is_remembered_for_the_last_line(self) -> None:
+        self.assertFalse(self.host.notices.has_stalled)
+        self.link.deliver(StallReported(3, "stalled for 60 s"))
+        self.assertTrue(self.host.notices.has_stalled)
 
 
 class TestCause(HostTestCase):
