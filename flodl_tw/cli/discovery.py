@@ -43,8 +43,8 @@ def _describe(records: list[JobRecord]) -> str:
 def _describe_joined(joined: JobRecord) -> str:
     endpoint = format_endpoint(joined.local_address, joined.port)
     return make_printable(
-        f"the job launched on {joined.hostname} has its controller at {endpoint}; "
-        f"if it is still running, pass that address, as in flodl-tw status {endpoint}"
+        f"the launcher on {joined.hostname} was told to join the controller at {endpoint}; "
+        f"if it was admitted and is still running, pass that address, as in flodl-tw status {endpoint}"
     )
 
 

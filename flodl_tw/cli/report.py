@@ -129,7 +129,7 @@ def _find_joined(directory: JobDirectory, jobs: list[JobRecord], joined: JobReco
     endpoint = format_endpoint(joined.local_address, joined.port)
     earlier = f", or pass --job {jobs[0].job_id} for the last job recorded here" if jobs else ""
     raise RemoteReportError(
-        f"the job launched on {joined.hostname} has its controller at {endpoint}, "
-        f"which keeps the report; run this command there, with its --state-dir if it has one{earlier}",
+        f"the launcher on {joined.hostname} was told to join the controller at {endpoint}; "
+        f"if it was admitted, run this command there, with its --state-dir if it has one{earlier}",
         joined,
     )

@@ -170,7 +170,7 @@ class EndedJobTests(StoredJobTestCase):
         self.directory.write_joined(joined)
         for args in ({}, {"job": "8"}):
             error = self.failureResultOf(self.find(**args), RequestError).value
-            self.assertIn("as in flodl-tw status node-a:29400", str(error))
+            self.assertRegex(str(error), "if it was admitted .* as in flodl-tw status node-a:29400")
         self.directory.write_joined(replace(joined, local_address="localhost", port=29500))
         self.successResultOf(self.find())
         self.directory.write_joined(replace(joined, started_at=0))

@@ -172,7 +172,7 @@ class AttemptTests(TestCase):
 
     def test_node_that_joined_points_to_the_controller(self):
         self.give_up(("node-a", 29400), has_joined=True)
-        self.assertRaisesRegex(LookupError, "node-a:29400", self.find)
+        self.assertRaisesRegex(LookupError, "node-a:29400; if it was admitted", self.find)
 
     def test_node_that_was_left_out_does_not_hide_the_job(self):
         path = self.jobs / EARLIER_JOB / "job.json"
