@@ -151,5 +151,7 @@ def _run_node(
     agents.add(settings, choice, node)
     if settings.startup_failure is None:
         saved = f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err; " if settings.log_dir else ""
-        console.show(f"{saved}dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/")
+        node.dashboard_line = f"{saved}dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/"
+    if node.has_local_controller:
+        node.show_dashboard()
     return run_job(TerminalJob(agents, node, JobReporter(reactor, node.registration, settings, console)))

@@ -27,11 +27,13 @@ class LaunchTests(AgentTestCase):
         owner.wait_for_log("waiting for the result")
         second = self.start_node("--rdzv-id other", "echo $TORCHELASTIC_RUN_ID")
         second.wait_for_log("another --rdzv-id")
+        self.assertNotIn("dashboard", second.err)
         done.touch()
         results = [(node.wait(), node.out, len(node.lines("no token"))) for node in (owner, early, second)]
         self.assertEqual(results, [(0, b"0\n", 1), (0, b"1\n", 0), (0, b"other\n", 0)])
         self.assertIn("as node 1; waiting", early.err)
-        self.assertIn(f"dashboard: http://127.0.0.1:{self.port}/", early.err)
+        for node in (owner, early, second):
+            self.assertEqual(len(node.lines(f"dashboard: http://127.0.0.1:{self.port}/")), 1)
 
     def test_one_node_c10d_jobs_share_an_endpoint(self) -> None:
         directory = self.create_temp_dir()

@@ -73,6 +73,33 @@ class NodeTests(SynchronousTestCase):
         self.prepare(node)
         self.assertTrue(node.has_local_controller)
 
+    def create_dashboard_node(self, **options):
+        node = self.create_node(**options)
+        node.dashboard_line = "dashboard"
+        return node
+
+    def test_node_that_starts_the_controller_shows_the_dashboard_at_once_and_only_once(self):
+        node = self.create_dashboard_node()
+        self.prepare(node)
+        self.assertEqual(self.lines[0], "dashboard")
+        node.handle_accept()
+        self.assertEqual(self.lines.count("dashboard"), 1)
+
+    def test_dashboard_of_another_controller_is_shown_only_after_admission(self):
+        settings = AgentSettings(("head", self.port), "a", ("true",))
+        # This node binds the port, but the endpoint may lead elsewhere.
+        self.prepare(self.create_dashboard_node(is_host=True), REMOTE)
+        self.assertNotIn("dashboard", self.lines)
+        self.listen(LOCAL, self.port, self.settings.limits)
+        for address in (LOCAL, REMOTE):
+            self.lines.clear()
+            node = self.create_dashboard_node()
+            self.prepare(node, address)
+            node.explain_wait(RefusalCode.RUN_MISMATCH.value, 5, settings)
+            self.assertNotIn("dashboard", self.lines)
+            node.handle_accept()
+            self.assertIn("dashboard", self.lines)
+
     def test_public_endpoint_needs_a_token(self):
         self.settings = replace(self.settings, private_only=True)
         task, other = self.create_node(launchers=2), self.create_node()
