@@ -194,16 +194,13 @@ class Children(FakeChildren):
 class Probe:
     """Stands in for what the agent reads from a rank's process and from its probe."""
 
-    probe = work = None
+    probe = None
     probes = workers = ()
     pid = 0
 
     def __init__(self, node, rank):
         self.node, self.child = node, rank
         self._count = 0
-
-    def take_work(self, *, is_paused):
-        return False
 
     def sample(self, now):
         rank = self.child
@@ -219,6 +216,9 @@ class Probe:
 class Monitor(RankMonitor):
     def listen(self):
         """Do nothing: the ranks have no real probes."""
+
+    def take_work(self, *, is_paused):
+        return False
 
     def add(self, rank, child):
         self._ranks[rank] = Probe(self._children.host, child)

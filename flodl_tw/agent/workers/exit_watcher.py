@@ -10,7 +10,9 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.agent.workers.guardian import Sessions, read_proc_stat
+from flodl_tw.agent.workers.process_usage import MAX_IO_READ_SECS
 from flodl_tw.agent.workers.processes import Child
+from flodl_tw.util.threads import BoundedCaller
 from flodl_tw.util.timers import create_loop
 
 POLL_SECS: Final = 1.0
@@ -69,6 +71,7 @@ class ExitWatcher:
         self._stuck = stuck
         self._raised_at = self._wrote_at = clock.seconds()
         self._written: int | None = None
+        self._caller = BoundedCaller("exit", MAX_IO_READ_SECS)
         self._loop = create_loop(clock, self._poll)
         # Most processes exit before the first poll.
         self._loop.start(POLL_SECS, now=False)
@@ -83,10 +86,19 @@ class ExitWatcher:
             self.cancel()
             return
         now = self._clock.seconds()
-        before = self._written
-        self._written = count_written_bytes(pids) - self._child.bytes_received
-        if (before is not None and self._written > before) or any(map(is_waiting_for_disk, pids)):
+        if self._take_writes(pids) or any(map(is_waiting_for_disk, pids)):
             self._wrote_at = now
         if now >= self._wrote_at + self._idle_secs or now >= self._raised_at + max(MAX_WRITE_SECS, self._idle_secs):
             self.cancel()
             self._stuck(now - self._raised_at)
+
+    def _take_writes(self, pids: list[int]) -> bool:
+        """Return whether the processes may have written anything but console output since the last call."""
+        before = self._written
+        try:
+            total = self._caller.call(lambda: count_written_bytes(pids))
+        except TimeoutError:
+            # One of them is waiting for storage, and the others may be saving.
+            return True
+        self._written = total - self._child.bytes_received
+        return before is not None and self._written > before

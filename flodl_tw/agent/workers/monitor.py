@@ -20,7 +20,7 @@ from flodl_tw.agent.rank_site.sitecustomize import SOCKET_VARIABLE, add_to_path
 from flodl_tw.agent.workers import py_spy
 from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import Collective, Frames, ProbeLink, StoreAddress
-from flodl_tw.agent.workers.process_usage import Usage, UsageReader
+from flodl_tw.agent.workers.process_usage import MAX_IO_READ_SECS, Usage, UsageReader, read_written_bytes
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.source_lines import add_source_lines
 from flodl_tw.agent.workers.work_meter import WorkMeter
@@ -28,7 +28,7 @@ from flodl_tw.core.frames import SHUTDOWN
 from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.util.one_shot import OneShot
-from flodl_tw.util.threads import defer_to_daemon_thread
+from flodl_tw.util.threads import BoundedCaller, defer_to_daemon_thread
 
 PROBE_TIMEOUT_SECS: Final = 0.5
 SOURCE_TIMEOUT_SECS: Final = 0.3
@@ -58,15 +58,6 @@ def read_process(pid: int) -> tuple[str, float, int]:
         return "?", 0, 0
 
 
-def read_written_bytes(pid: int) -> int | None:
-    """Return the bytes that a process's main thread has written to consoles, files and pipes, or None if unknown."""
-    try:
-        with open(f"/proc/{pid}/task/{pid}/io", "rb") as file:
-            return int(file.read().partition(b"wchar:")[2].split()[0])
-    except (OSError, IndexError, ValueError):
-        return None
-
-
 def may_wait_in_gloo(pid: int) -> bool:
     """Return False if a process is certainly not waiting for a Gloo collective, in which it would sleep on a futex."""
     try:
@@ -88,7 +79,6 @@ class _Rank:
         self._state = ""
         self._cpu_secs = 0.0
         self._is_in_debugger = False
-        self._written_bytes: int | None = None
         self.work: WorkMeter | None = None
         """It exists only during a pause, and only while the rank has a probe."""
         self.source_reads = 0
@@ -117,25 +107,14 @@ class _Rank:
         return state not in (b"Z", b"X") and int(session) == self.child.session
 
     def take_work(self, *, is_paused: bool) -> bool:
-        """Return whether the rank has worked since the last call of this pause."""
-        has_written = self._take_writes(is_paused=is_paused)
+        """Return whether the rank has moved or kept busy since the last call of this pause."""
         probe = self.probe
         if not is_paused or not self.child.running or probe is None or not probe.is_open:
             self.work = None
-            return has_written
+            return False
         if self.work is None or self.work.probe is not probe:
             self.work = WorkMeter(probe)
-        return self.work.take_work() or has_written
-
-    def _take_writes(self, *, is_paused: bool) -> bool:
-        """Return whether the main thread has written since the last call of this pause.
-
-        Other threads must write much more to count, because they can keep logging during a hang.
-        """
-        previous = self._written_bytes
-        current = read_written_bytes(self.pid) if is_paused and self.child.running else None
-        self._written_bytes = current
-        return previous is not None and current is not None and current != previous
+        return self.work.take_work()
 
     def sample(self, now: float) -> tuple[int, RankSample]:
         state, cpu_secs, rss = read_process(self.pid) if self.child.running else ("X", 0, 0)
@@ -177,6 +156,8 @@ class RankMonitor:
         self._ranks: dict[int, _Rank] = {}
         self._address = f"flodl-tw-{os.urandom(8).hex()}"
         self._port: IListeningPort | None = None
+        self._written_bytes: dict[int, int | None] = {}
+        self._writes_caller = BoundedCaller("writes", MAX_IO_READ_SECS)
         self._usage_reader = UsageReader()
         self._is_reading_usage = False
         self._is_paused = False
@@ -269,11 +250,12 @@ class RankMonitor:
 
         Only a pause is examined, from its second call on. A step's last output therefore does not delay a timeout.
         """
+        has_written = self._take_writes(self.ranks if is_paused else [])
         results = [rank.take_work(is_paused=is_paused) for rank in self._ranks.values()]
         if is_paused and not self._is_paused:
             self._read_usage()
         self._is_paused = is_paused
-        return any(results)
+        return has_written or any(results)
 
     def get_stack(self, rank: int) -> Deferred[RankStack]:
         """Return a rank's stack within 2 s, without disturbing it. The stack is empty if it cannot be read."""
@@ -337,6 +319,20 @@ class RankMonitor:
         links[:] = [*(other for other in links if other.is_open), probe]
         if len(rank.workers) > MAX_WORKER_PROBES:
             rank.workers.pop().transport.loseConnection()
+
+    def _take_writes(self, ranks: list[int]) -> bool:
+        """Return whether the main thread of one of these ranks has written since the last call that included it.
+
+        Other threads must write much more to count, because they can keep logging during a hang.
+        """
+        pids = list(map(self.get_pid, ranks))
+        previous = self._written_bytes
+        try:
+            current = self._writes_caller.call(lambda: {pid: read_written_bytes(pid) for pid in pids}) if pids else {}
+        except TimeoutError:
+            return False
+        self._written_bytes = current
+        return any(count is not None and previous.get(pid) not in (None, count) for pid, count in current.items())
 
     def _read_usage(self) -> None:
         """Give each rank's meter a sample. If the read blocks or gets no thread, the meters do without."""

@@ -1,4 +1,8 @@
-"""Reads what each rank and its descendants have used, from the files of /proc that need no privileges."""
+"""Reads what each rank and its descendants have used, from the files of /proc that need no privileges.
+
+Never call these functions in the reactor's thread. On Linux 6.1, for example, reading a process's ``io`` blocks while
+its ``execve`` closes a file on a dead mount.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,8 @@ from typing import Final, NamedTuple
 
 LIST_SECS: Final = 5
 """The shortest interval at which all of the machine's processes are listed."""
+MAX_IO_READ_SECS: Final = 0.5
+"""How long the reactor may wait for a thread that reads ``io``."""
 MAX_FILE_BYTES: Final = 1 << 14
 _IO_FIELD: Final = re.compile(rb"^(?:rchar|wchar|read_bytes|write_bytes): ([0-9]+)", re.MULTILINE)
 """The last two include mapped files."""
@@ -30,11 +36,7 @@ class Usage(NamedTuple):
 
 
 class UsageReader:
-    """Keeps track of the ranks' processes. Use it outside the reactor's thread, and in one thread at a time.
-
-    A process's ``stat`` and ``io`` cannot be read while it is in ``execve``, which may be waiting for a dead mount.
-    They are therefore never read for other programs' processes.
-    """
+    """Keeps track of the ranks' processes, and reads no files of other programs. Use it in one thread at a time."""
 
     def __init__(self) -> None:
         self._members: defaultdict[int, set[int]] = defaultdict(set)
@@ -54,6 +56,12 @@ class UsageReader:
             _add_descendants(members, members if is_listing else [interpreter], reads_all_threads=is_listing)
             usages[session] = _read_usage(interpreter, members)
         return usages
+
+
+def read_written_bytes(pid: int) -> int | None:
+    """Return the bytes that a process's main thread has written to consoles, files and pipes, or None if unknown."""
+    found = re.search(rb"wchar: ([0-9]+)", _read(f"{pid}/task/{pid}/io"))
+    return int(found[1]) if found else None
 
 
 def _read(path: str) -> bytes:

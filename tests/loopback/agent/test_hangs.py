@@ -6,7 +6,7 @@ import re
 import sys
 from unittest import skipUnless
 
-from flodl_tw.agent.workers.monitor import read_written_bytes
+from flodl_tw.agent.workers.process_usage import read_written_bytes
 from tests.loopback.agents import AgentTestCase
 from tests.support.machine import hide_gpus
 

@@ -514,6 +514,7 @@ class ErrorTestCase(HostTestCase):
         self.patch(error_reporter, "is_in_session", lambda pid, session: pid in self.pids)
         self.patch(exit_watcher, "count_written_bytes", lambda pids: self.written)
         self.patch(exit_watcher, "is_waiting_for_disk", lambda pid: self.is_syncing)
+        self.patch(exit_watcher, "MAX_IO_READ_SECS", 600)
 
     def print_error(self, message, *, is_fatal=False, pid=7, prefix=""):
         child = self.child
@@ -546,6 +547,11 @@ class StuckRankTests(ErrorTestCase):
         self.children.end(1, -9)
         (_, error), exited = self.link.reports
         self.assertEqual((error.message, exited), ("bad", (5, 1)))
+
+    def test_blocked_read_of_proc_counts_as_writing(self):
+        with mock.patch.object(exit_watcher.BoundedCaller, "call", side_effect=TimeoutError):
+            self.wait(100)
+        self.assert_killed_after(30)
 
     def test_time_is_counted_from_the_last_write(self):
         self.wait(100, file_bytes=5)

@@ -1,5 +1,6 @@
 """What the agent concludes from a probe's lines."""
 
+import threading
 from unittest.mock import AsyncMock, Mock
 
 from twisted.internet.defer import Deferred, fail, succeed
@@ -13,6 +14,7 @@ from flodl_tw.agent.workers.process_usage import Usage
 from flodl_tw.core.frames import SHUTDOWN
 from flodl_tw.core.wire.features import Feature
 from flodl_tw.core.wire.progress import RankStack, decode_progress
+from flodl_tw.util.threads import BoundedCaller
 
 
 class MonitorTests(SynchronousTestCase):
@@ -20,6 +22,7 @@ class MonitorTests(SynchronousTestCase):
         self.patch(py_spy, "read_stack", AsyncMock(return_value=()))
         self.patch(monitor, "read_process", lambda pid: ("S", 0, 0))
         self.patch(monitor, "read_written_bytes", lambda pid: None)
+        self.patch(monitor, "MAX_IO_READ_SECS", 600)
         self.start_thread = Mock(side_effect=lambda *_: Deferred())
         self.patch(monitor, "defer_to_daemon_thread", self.start_thread)
         self.monitor = monitor.RankMonitor(Clock(), Mock(), {})
@@ -110,3 +113,12 @@ class MonitorTests(SynchronousTestCase):
 
     def test_stack_of_an_earlier_pause_is_forgotten(self):
         self.assertEqual(self.run_seconds((1, ""), (1, "stack=1"), (2, ""), (2, "stack=2"), (2, "stack=2")), [])
+
+    def test_blocked_read_of_writes_does_not_block_the_reports(self):
+        released = threading.Event()
+        self.addCleanup(released.set)
+        read = Mock(side_effect=lambda pid: released.wait(60))
+        self.patch(monitor, "read_written_bytes", read)
+        self.monitor._writes_caller = BoundedCaller("writes", 0)
+        self.assertEqual(self.run_seconds((1, ""), (1, "stack=1"), (1, "stack=2"), (1, "stack=2")), [2])
+        self.assertLessEqual(read.call_count, 1)
