@@ -106,7 +106,7 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
     """Return the frames outside torch, the standard library and generated code. ``frames`` starts with the innermost.
 
     Pass a whole stack, because only its callers tell whether a ``<string>`` frame belongs to a ``python -c`` program.
-    Such a program is the outermost code on its stack, and reaches its own functions directly or through libraries.
+    Such a program is the outermost code on its stack.
     """
     relevant: list[StackFrame] = []
     can_be_program = True
@@ -114,19 +114,19 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
         if re.search(_INFRASTRUCTURE, frame.file):
             continue
         if frame.file != STRING_FILE:
-            can_be_program &= bool(relevant) and is_installed(frame)
+            can_be_program &= bool(relevant)
             relevant.append(frame)
-        elif re.search(_CHILD_ENTRY, callee.file):
+            continue
+        is_executed = frame.function == "<module>" and bool(relevant)
+        if is_executed or re.search(_CHILD_ENTRY, callee.file):
             can_be_program = False
-        elif can_be_program and not _is_generated(frame, callee, is_outermost=not relevant):
+        elif can_be_program and not _is_generated_method(frame, callee):
             relevant.append(frame)
     return relevant[::-1]
 
 
-def _is_generated(frame: StackFrame, callee: StackFrame, *, is_outermost: bool) -> bool:
-    """Return whether a ``<string>`` frame is from ``exec``, ``eval``, a dataclass or a multiprocessing proxy."""
-    if frame.function == "<module>":
-        return not is_outermost
+def _is_generated_method(frame: StackFrame, callee: StackFrame) -> bool:
+    """Return whether a ``<string>`` frame is from a dataclass or a multiprocessing proxy."""
     if frame.function == "__init__":
         return callee.function in _DATACLASS_INIT_CALLEES
     return callee.function == "_callmethod" or bool(re.fullmatch(_DATACLASS_METHOD, frame.function))

@@ -27,13 +27,13 @@ RECOGNIZABLE = {
     "attrs": [StackFrame("__init__", "<attrs generated init acme.Args>", 4)],
     "proxy": [StackFrame("pop", "<string>", 2), StackFrame("_callmethod", f"{LIB}/multiprocessing/managers.py", 8)],
     "eval": [EXECUTED],
+    "function from exec": [EXECUTED, StackFrame("f", "<string>", 2)],
     "torch.fx": [TORCH, StackFrame("forward", "<eval_with_key>.0", 6)],
     "profiled torch.fx": [TORCH, StackFrame("forward", "fx_generated__c5a1.py", 6)],
 }
 GENERATED = {
     **RECOGNIZABLE,
     "namedtuple": [StackFrame("<lambda>", "<string>", 1)],
-    "function from exec": [EXECUTED, StackFrame("f", "<string>", 2)],
 }
 
 
@@ -53,7 +53,7 @@ def read_both(text):
 class PlaceTests(TestCase):
     def test_script_is_located_at_its_call_of_generated_code(self):
         for name, inner in GENERATED.items():
-            for outer in ([SCRIPT], [SCRIPT, TRAINER], [THREAD, SCRIPT], [COMMAND, SCRIPT]):
+            for outer in ([SCRIPT], [SCRIPT, TRAINER], [THREAD, SCRIPT]):
                 self.assertEqual(select(*outer, *inner), SCRIPT, name)
 
     def test_installed_program_is_located_in_its_own_files(self):
@@ -63,11 +63,12 @@ class PlaceTests(TestCase):
     def test_command_is_located_at_its_call_of_generated_code(self):
         for name, inner in RECOGNIZABLE.items():
             self.assertEqual(select(COMMAND, *inner), COMMAND, name)
+            self.assertEqual(select(COMMAND, SCRIPT, *inner), SCRIPT, name)
             self.assertEqual(select(THREAD, COMMAND_FUNCTION, *inner), COMMAND_FUNCTION, name)
 
     def test_functions_of_a_command_keep_their_place(self):
         for own in (COMMAND_FUNCTION, StackFrame("__init__", "<string>", 2)):
-            for outer in ([COMMAND], [THREAD], [COMMAND, TRAINER, TORCH]):
+            for outer in ([COMMAND], [THREAD], [COMMAND, TRAINER, TORCH], [COMMAND, SCRIPT]):
                 self.assertEqual(select(*outer, own), own)
                 self.assertEqual(select(*outer, own, TRAINER), own)
 
