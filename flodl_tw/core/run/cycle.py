@@ -245,9 +245,10 @@ class RoundCycle:
         if any(map(round_.is_unfinished, self.window.departing)):
             return
         is_ending = round_.first_failure is not None and not self.policy.continues_on_failure
-        # After a stall, the last hosts stay for the summary. No rank is left to keep them waiting.
+        # After a stall, the last hosts stay for the summary, unless a rank or a lingering host could keep them waiting.
         has_succeeded = round_.first_failure is None and round_.exits.count == round_.world.world_size
-        needs_summary = self.state.has_stalled and has_succeeded
+        is_last = has_succeeded and not any(member in self.links for member in round_.finished)
+        needs_summary = self.state.has_stalled and is_last
         for member in round_.roll_call.collect():
             is_waiting = member in self.links and member in round_.unconfirmed
             if is_waiting and not is_ending and round_.confirm(member, needs_summary=needs_summary):

@@ -12,8 +12,13 @@ FEATURES = (Feature.NOTICES, Feature.ROLL_CALL)
 
 
 class SuccessTests(InMemoryTestCase):
-    def start(self, **options):
-        self.patch(reporting, "JoinOptions", lambda features: JoinOptions(features, answers_roll_call=True, **options))
+    def start(self, roll_calls=(True, True, True), **options):
+        answers = iter(roll_calls)
+
+        def create_options(features):
+            return JoinOptions(features, answers_roll_call=next(answers), **options)
+
+        self.patch(reporting, "JoinOptions", create_options)
         self.world = reporting.ReportingWorld(extra_features=FEATURES).train()
         self.received = [[] for _ in self.world.hosts]
         return self.world
@@ -58,6 +63,13 @@ class SuccessTests(InMemoryTestCase):
         self.assertEqual(self.received[0][-1], Abort(UNNEEDED))
         self.finish(1, 2)
         self.assertEqual(self.list_summaries(), [[], ["job succeeded"], ["job succeeded"]])
+
+    def test_last_hosts_do_not_wait_for_one_that_fails_to_disconnect(self):
+        self.start(roll_calls=(False, True, True)).report(3, 3, 3, secs=70)
+        self.world.hosts[0].hang_up = lambda: None
+        self.finish(0)
+        self.finish(1, 2)
+        self.assertEqual([received[-1] for received in self.received[1:]], [Abort(UNNEEDED)] * 2)
 
     def test_job_without_a_stall_has_no_summary(self):
         for options in ({}, {"nnodes": (3, 3)}):
