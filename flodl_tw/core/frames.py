@@ -32,7 +32,7 @@ _CHILD_ENTRY: Final = r"/multiprocessing/(?:spawn|forkserver)\.py$"
 """multiprocessing starts a child with a ``python -c`` program that calls one of these files."""
 _DATACLASS_METHOD: Final = r"__(?:setattr|delattr|repr|hash|eq|lt|le|gt|ge)__"
 _DATACLASS_INIT_CALLEES: Final = ("__post_init__", "__setattr__", "__set__", "<lambda>")
-"""What a dataclass's ``__init__`` calls. The lambda is a field's ``default_factory``."""
+"""The functions that a dataclass's ``__init__`` calls. The lambda is a field's ``default_factory``."""
 
 
 class StackFrame(NamedTuple):

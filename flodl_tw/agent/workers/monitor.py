@@ -80,7 +80,7 @@ class _Rank:
         self._cpu_secs = 0.0
         self._is_in_debugger = False
         self.work: WorkMeter | None = None
-        """It exists only during a pause, and only while the rank has a probe."""
+        """The meter of the current pause, or None if there is no pause or the rank has no probe."""
         self.source_reads = 0
         """The reads of source files that are in progress. They never finish on a dead mount."""
 

@@ -17,10 +17,10 @@ from typing import Final, NamedTuple
 LIST_SECS: Final = 5
 """The shortest interval at which all of the machine's processes are listed."""
 MAX_IO_READ_SECS: Final = 0.5
-"""How long the reactor may wait for a thread that reads ``io``."""
+"""The maximum time for which the reactor waits for a thread that reads /proc/PID/io."""
 MAX_FILE_BYTES: Final = 1 << 14
 _IO_FIELD: Final = re.compile(rb"^(?:rchar|wchar|read_bytes|write_bytes): ([0-9]+)", re.MULTILINE)
-"""The last two include mapped files."""
+"""The counters of /proc/PID/io that show work. ``read_bytes`` and ``write_bytes`` include mapped files."""
 
 
 class Usage(NamedTuple):
@@ -28,11 +28,11 @@ class Usage(NamedTuple):
 
     cpu_secs: float = 0
     own_cpu_secs: float = 0
-    """The share of the interpreter's own threads."""
+    """The part of ``cpu_secs`` that the interpreter's own threads have used."""
     io_bytes: int = 0
     page_faults: int = 0
     is_waiting_for_storage: bool = False
-    """Whether the interpreter's main thread is. A flush shows no other sign of work."""
+    """Whether the interpreter's main thread is waiting for storage. A flush shows no other sign of work."""
 
 
 class UsageReader:
