@@ -85,10 +85,10 @@ class OutageTests(ScenarioTestCase):
             self.skipTest(reason)
         # Ranks pause after 3 s, and a host that can be replaced is lost after 4 s.
         options |= {"timeout_scale": 0.15, "outage_timeout": LONG_SECS, "max_restarts": 1}
+        # The scale also shortens the first window, and a job that can shrink would start without a slow host.
+        options["first_window_secs"] = 150
         job = self.start_job(Behavior("ignore"), hosts=(1, 1), **options)
         node = job.nodes[1]
-        # On a busy machine, a job that can shrink may start without the second host.
-        until(lambda: job.find_ranks(node) and job.is_training, "a world with both hosts")
         job.cut_off(node.machine, Outage(None))
         status = Path(f"/proc/{job.find_ranks(node)[0].pid}/stat")
         until(lambda: ") T " in status.read_text(), "the rank to be paused")
@@ -104,8 +104,7 @@ class OutageTests(ScenarioTestCase):
 
     def test_guardian_does_not_wake_a_paused_rank_beside_the_next_world(self):
         job = self.start_outage(can_shrink=True)
-        paused_world = job.read_records(node=job.nodes[1])[-1].world
-        until(lambda: job.read_records(node=job.nodes[0])[-1].world != paused_world, "a smaller world")
+        until(lambda: len(job.list_worlds()) > 1, "a smaller world")
         job.nodes[1].stop(signal.SIGKILL)
         self.assert_finishes(job)
 
