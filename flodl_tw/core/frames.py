@@ -20,9 +20,10 @@ STRING_FILE: Final = "<string>"
 """The file name of a ``python -c`` program, but also of all code that is given to ``exec`` or ``eval``."""
 
 _INSTALLED: Final = r"/(?:site|dist)-packages/"
+_TORCH: Final = rf"{_INSTALLED}torch/"
 _INFRASTRUCTURE: Final = "|".join(
     (
-        rf"{_INSTALLED}torch/",
+        _TORCH,
         r"/lib(?:64)?/python3[.0-9t]*/(?!(?:site|dist)-packages/)",
         # Generated code, the stub of a console script, and the probe.
         r"^<(?!string>)|^fx_generated_|/torchinductor_|/bin/[^/.]+$|/rank_site/flodl_",
@@ -106,7 +107,7 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
     """Return the frames outside torch, the standard library and generated code. ``frames`` starts with the innermost.
 
     Pass a whole stack, because only its callers tell whether a ``<string>`` frame belongs to a ``python -c`` program.
-    Such a program is the outermost code on its stack.
+    Such a program is the outermost code on its stack, and includes any code that it passes to ``exec`` itself.
     """
     relevant: list[StackFrame] = []
     can_be_program = True
@@ -117,8 +118,8 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
             can_be_program &= bool(relevant)
             relevant.append(frame)
             continue
-        is_executed = frame.function == "<module>" and bool(relevant)
-        if is_executed or re.search(_CHILD_ENTRY, callee.file):
+        is_executed_by_file = frame.function == "<module>" and any(each.file != STRING_FILE for each in relevant)
+        if is_executed_by_file or re.search(_CHILD_ENTRY, callee.file):
             can_be_program = False
         elif can_be_program and not _is_generated_method(frame, callee):
             relevant.append(frame)
@@ -128,7 +129,8 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
 def _is_generated_method(frame: StackFrame, callee: StackFrame) -> bool:
     """Return whether a ``<string>`` frame is from a dataclass or a multiprocessing proxy."""
     if frame.function == "__init__":
-        return callee.function in _DATACLASS_INIT_CALLEES
+        # A handwritten torch module also calls __setattr__.
+        return callee.function in _DATACLASS_INIT_CALLEES and not re.search(_TORCH, callee.file)
     return callee.function == "_callmethod" or bool(re.fullmatch(_DATACLASS_METHOD, frame.function))
 
 

@@ -26,13 +26,13 @@ RECOGNIZABLE = {
     "ordered dataclass": [StackFrame("__lt__", "<string>", 4)],
     "attrs": [StackFrame("__init__", "<attrs generated init acme.Args>", 4)],
     "proxy": [StackFrame("pop", "<string>", 2), StackFrame("_callmethod", f"{LIB}/multiprocessing/managers.py", 8)],
-    "eval": [EXECUTED],
-    "function from exec": [EXECUTED, StackFrame("f", "<string>", 2)],
     "torch.fx": [TORCH, StackFrame("forward", "<eval_with_key>.0", 6)],
     "profiled torch.fx": [TORCH, StackFrame("forward", "fx_generated__c5a1.py", 6)],
 }
+FROM_EXEC = {"eval": [EXECUTED], "function from exec": [EXECUTED, StackFrame("f", "<string>", 2)]}
 GENERATED = {
     **RECOGNIZABLE,
+    **FROM_EXEC,
     "namedtuple": [StackFrame("<lambda>", "<string>", 1)],
 }
 
@@ -71,6 +71,18 @@ class PlaceTests(TestCase):
             for outer in ([COMMAND], [THREAD], [COMMAND, TRAINER, TORCH], [COMMAND, SCRIPT]):
                 self.assertEqual(select(*outer, own), own)
                 self.assertEqual(select(*outer, own, TRAINER), own)
+
+    def test_code_that_a_command_executes_may_be_its_program(self):
+        profiler = StackFrame("run", f"{LIB}/cProfile.py", 1)
+        for name, inner in FROM_EXEC.items():
+            self.assertEqual(select(COMMAND, *inner), inner[-1], name)
+            self.assertEqual(select(COMMAND, profiler, *inner), inner[-1], name)
+            self.assertEqual(select(COMMAND, SCRIPT, *inner), SCRIPT, name)
+            self.assertEqual(select(COMMAND, TRAINER, *inner), COMMAND, name)
+
+    def test_torch_module_of_a_command_is_not_a_dataclass(self):
+        own = StackFrame("__init__", "<string>", 4)
+        self.assertEqual(select(COMMAND, own, TORCH._replace(function="__setattr__")), own)
 
     def test_child_of_multiprocessing_is_not_a_command(self):
         for name in ("spawn", "forkserver"):
