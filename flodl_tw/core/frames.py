@@ -107,7 +107,7 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
     """Return the frames outside torch, the standard library and generated code. ``frames`` starts with the innermost.
 
     Pass a whole stack, because only its callers tell whether a ``<string>`` frame belongs to a ``python -c`` program.
-    Such a program is the outermost code on its stack, and includes any code that it passes to ``exec`` itself.
+    Such a program is the outermost code on its stack, and includes any longer code that it passes to ``exec`` itself.
     """
     relevant: list[StackFrame] = []
     can_be_program = True
@@ -118,10 +118,13 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
             can_be_program &= bool(relevant)
             relevant.append(frame)
             continue
-        is_executed_by_file = frame.function == "<module>" and any(each.file != STRING_FILE for each in relevant)
+        is_executed = frame.function == "<module>" and bool(relevant)
+        is_executed_by_file = is_executed and any(each.file != STRING_FILE for each in relevant)
+        # The caller's line says more than line 1 of an expression.
+        is_expression = is_executed and frame.line == 1
         if is_executed_by_file or re.search(_CHILD_ENTRY, callee.file):
             can_be_program = False
-        elif can_be_program and not _is_generated_method(frame, callee):
+        elif can_be_program and not (is_expression or _is_generated_method(frame, callee)):
             relevant.append(frame)
     return relevant[::-1]
 

@@ -26,10 +26,11 @@ RECOGNIZABLE = {
     "ordered dataclass": [StackFrame("__lt__", "<string>", 4)],
     "attrs": [StackFrame("__init__", "<attrs generated init acme.Args>", 4)],
     "proxy": [StackFrame("pop", "<string>", 2), StackFrame("_callmethod", f"{LIB}/multiprocessing/managers.py", 8)],
+    "eval": [EXECUTED],
     "torch.fx": [TORCH, StackFrame("forward", "<eval_with_key>.0", 6)],
     "profiled torch.fx": [TORCH, StackFrame("forward", "fx_generated__c5a1.py", 6)],
 }
-FROM_EXEC = {"eval": [EXECUTED], "function from exec": [EXECUTED, StackFrame("f", "<string>", 2)]}
+FROM_EXEC = {"program": [EXECUTED._replace(line=9)], "function from exec": [EXECUTED, StackFrame("f", "<string>", 2)]}
 GENERATED = {
     **RECOGNIZABLE,
     **FROM_EXEC,
