@@ -107,7 +107,7 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
     """Return the frames outside torch, the standard library and generated code. ``frames`` starts with the innermost.
 
     Pass a whole stack, because only its callers tell whether a ``<string>`` frame belongs to a ``python -c`` program.
-    Such a program is the outermost code on its stack, and includes any longer code that it passes to ``exec`` itself.
+    Such a program is the outermost code on its stack. Code that it passes directly to ``exec`` counts as part of it.
     """
     relevant: list[StackFrame] = []
     can_be_program = True
@@ -120,7 +120,7 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
             continue
         is_executed = frame.function == "<module>" and bool(relevant)
         is_executed_by_file = is_executed and any(each.file != STRING_FILE for each in relevant)
-        # The caller's line says more than line 1 of an expression.
+        # An expression given to eval is always at line 1, so its caller's line locates it better.
         is_expression = is_executed and frame.line == 1
         if is_executed_by_file or re.search(_CHILD_ENTRY, callee.file):
             can_be_program = False

@@ -85,7 +85,7 @@ class OutageTests(ScenarioTestCase):
             self.skipTest(reason)
         # Ranks pause after 3 s, and a host that can be replaced is lost after 4 s.
         options |= {"timeout_scale": 0.15, "outage_timeout": LONG_SECS, "max_restarts": 1}
-        # The scale also shortens the first window, and a job that can shrink would start without a slow host.
+        # The scale makes this 22 s. In a short window, a job that can shrink would start without a slow host.
         options["first_window_secs"] = 150
         job = self.start_job(Behavior("ignore"), hosts=(1, 1), **options)
         node = job.nodes[1]
