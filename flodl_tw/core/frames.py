@@ -119,7 +119,7 @@ def omit_infrastructure(frames: Sequence[StackFrame]) -> list[StackFrame]:
             relevant.append(frame)
             continue
         is_executed = frame.function == "<module>" and bool(relevant)
-        is_executed_by_file = is_executed and any(each.file != STRING_FILE for each in relevant)
+        is_executed_by_file = is_executed and relevant[-1].file != STRING_FILE
         # An expression given to eval is always at line 1, so its caller's line locates it better.
         is_expression = is_executed and frame.line == 1
         if is_executed_by_file or re.search(_CHILD_ENTRY, callee.file):

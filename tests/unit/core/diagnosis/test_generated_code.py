@@ -78,6 +78,7 @@ class PlaceTests(TestCase):
         for name, inner in FROM_EXEC.items():
             self.assertEqual(select(COMMAND, *inner), inner[-1], name)
             self.assertEqual(select(COMMAND, profiler, *inner), inner[-1], name)
+            self.assertEqual(select(COMMAND, SCRIPT, COMMAND_FUNCTION, *inner), inner[-1], name)
             self.assertEqual(select(COMMAND, SCRIPT, *inner), SCRIPT, name)
             self.assertEqual(select(COMMAND, TRAINER, *inner), COMMAND, name)
 
