@@ -18,6 +18,10 @@ period. The guardian writes a NUL to stdout before it enforces a deadline.
 Descriptor 3 is a Unix socket in whose queue the agent may leave a copy of its control connection. If the agent dies or
 freezes, the guardian closes that connection once the ranks have exited, and only then does the next world form.
 
+Descriptor 4 is a Unix socket on which the agent sends a session's ID with the reading ends of its stdout and stderr.
+If the agent dies, the guardian reads and discards that output. Otherwise, a rank's next write would fail, and with it
+any save that is under way.
+
 The guardian survives the signals in ``MONITORED_SIGNALS``, and writes those sent by a supervisor (a scheduler, systemd)
 to stdout, one byte each. A supervisor signals the whole job, so the agent need not forward them.
 
@@ -44,6 +48,8 @@ if TYPE_CHECKING:
 
 MONITORED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 MAILBOX = 3
+OUTPUTS = 4
+NO_CHANNEL = -1
 POLL_SECS = 0.05
 DEADLINE_POLL_SECS = 0.5
 FROZEN_SECS = 2.5
@@ -224,6 +230,53 @@ def _wait_until_stopped(pid: int, deadline: float) -> None:
         time.sleep(0.001)
 
 
+class Outputs:
+    """The reading ends of the sessions' pipes and pseudo-terminals. ``commands`` is the pipe from the agent."""
+
+    def __init__(self, commands: int, channel: int) -> None:
+        self._commands = commands
+        self._channel = channel
+        self._descriptors: dict[int, list[int]] = {}
+
+    def receive(self) -> None:
+        """Take the descriptors that the agent has sent."""
+        with suppress(OSError, ValueError):
+            while select.select([self._channel], [], [], 0)[0]:
+                import socket
+
+                with socket.fromfd(self._channel, socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
+                    session, descriptors, _, _ = socket.recv_fds(channel, 32, 2)
+                self._descriptors.setdefault(int(session), []).extend(descriptors)
+
+    def close(self, session: int) -> None:
+        for descriptor in self._descriptors.pop(session, ()):
+            os.close(descriptor)
+
+    def discard(self, secs: float) -> None:
+        """Wait for ``secs``, and discard any output once the agent is dead. A frozen agent may still want it."""
+        deadline = time.monotonic() + secs
+        agent = select.poll()
+        agent.register(self._commands, select.POLLHUP)
+        readers = select.poll()
+        if agent.poll(0):
+            self.receive()
+            for descriptors in self._descriptors.values():
+                for descriptor in descriptors:
+                    readers.register(descriptor, select.POLLIN)
+        while (left := deadline - time.monotonic()) > 0:
+            for descriptor, _ in readers.poll(left * 1000):
+                if not _skip_output(descriptor):
+                    readers.unregister(descriptor)
+
+
+def _skip_output(descriptor: int) -> bool:
+    """Read once, and return whether more output may follow. A pseudo-terminal reports its end with EIO."""
+    try:
+        return bool(os.read(descriptor, 1 << 16))
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+
+
 def get_boot_time() -> float:
     """Return a monotonic time that includes system suspend, which counts toward ``--resume-timeout``."""
     try:
@@ -277,7 +330,7 @@ def _is_stopped(pid: int) -> bool:
     return False
 
 
-def _wait_for_command(descriptor: int, sessions: Sessions, deadlines: Deadlines) -> None:
+def _wait_for_command(descriptor: int, sessions: Sessions, deadlines: Deadlines, outputs: Outputs) -> None:
     """Enforce the deadlines until the descriptor is readable."""
     since = time.monotonic()
     while deadlines.is_set and not select.select([descriptor], [], [], DEADLINE_POLL_SECS)[0]:
@@ -291,7 +344,7 @@ def _wait_for_command(descriptor: int, sessions: Sessions, deadlines: Deadlines)
         if sessions.processes():
             with suppress(OSError):
                 os.write(1, FENCED)
-            terminate_sessions(sessions, deadlines.get_grace(get_boot_time()))
+            terminate_sessions(sessions, deadlines.get_grace(get_boot_time()), outputs.discard)
         if not select.select([descriptor], [], [], 0)[0]:
             close_connection(is_agent_alive=True)
 
@@ -328,12 +381,18 @@ def close_connection(*, is_agent_alive: bool = False) -> None:
         connection.recv(1 << 20, socket.MSG_DONTWAIT)
 
 
-def read_commands(descriptor: int, sessions: Sessions, deadlines: Deadlines) -> None:
+def read_commands(descriptor: int, sessions: Sessions, deadlines: Deadlines, outputs: Outputs | None = None) -> None:
     """Apply the agent's commands until EOF."""
+    outputs = outputs or Outputs(descriptor, NO_CHANNEL)
+
+    def forget(session: int) -> None:
+        sessions.forget(session)
+        outputs.close(session)
+
     handlers: dict[bytes, Callable[[int], None]] = {
         b"+": sessions.record,
         b".": sessions.mark_reaped,
-        b"-": sessions.forget,
+        b"-": forget,
         b"s": sessions.terminated.add,
         b"p": sessions.paused.add,
         b"c": sessions.paused.discard,
@@ -343,12 +402,14 @@ def read_commands(descriptor: int, sessions: Sessions, deadlines: Deadlines) -> 
     }
     rest = b""
     while data := os.read(descriptor, 65536):
+        # The agent sends a session's descriptors before the command that closes them.
+        outputs.receive()
         *lines, rest = (rest + data).split(b"\n")
         for line in lines:
             handler = handlers.get(line[:1])
             if handler is not None and line[1:].isdigit():
                 handler(int(line[1:]))
-        _wait_for_command(descriptor, sessions, deadlines)
+        _wait_for_command(descriptor, sessions, deadlines, outputs)
 
 
 def is_running(controller: str) -> bool:
@@ -402,8 +463,11 @@ def _count_pid_namespaces(pid: str) -> int:
         return sum(len(line.split()[1:]) for line in file if line.startswith(b"NSpid:"))
 
 
-def terminate_sessions(sessions: Sessions, grace: float) -> None:
-    """Send SIGTERM, then SIGKILL after ``grace`` seconds, and wait for the sessions to empty."""
+def terminate_sessions(sessions: Sessions, grace: float, wait: Callable[[float], None] | None = None) -> None:
+    """Send SIGTERM, then SIGKILL after ``grace`` seconds, and wait for the sessions to empty.
+
+    ``wait`` replaces ``time.sleep`` between polls.
+    """
     deadline = time.monotonic() + grace
     if sessions.paused:
         sessions.signal(signal.SIGKILL, sessions.paused)
@@ -418,7 +482,7 @@ def terminate_sessions(sessions: Sessions, grace: float) -> None:
             terminated |= leaderless
             sessions.signal(signal.SIGTERM, leaderless)
             sessions.signal(signal.SIGCONT, leaderless)
-        time.sleep(POLL_SECS)
+        (wait or time.sleep)(POLL_SECS)
 
 
 def remove_error_dirs(prefix: str) -> None:
@@ -485,9 +549,10 @@ def main() -> None:
     os.setsid()
     sessions = Sessions()
     deadlines = Deadlines(float(sys.argv[1]))
-    read_commands(0, sessions, deadlines)
+    outputs = Outputs(0, OUTPUTS)
+    read_commands(0, sessions, deadlines, outputs)
     left = len(sessions.processes())
-    terminate_sessions(sessions, deadlines.get_grace(get_boot_time()))
+    terminate_sessions(sessions, deadlines.get_grace(get_boot_time()), outputs.discard)
     close_connection()
     if len(sys.argv) > 2 and not sessions.processes():
         # After a clean shutdown there is nothing to remove.
