@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import sys
 import warnings
 from collections.abc import Sequence
@@ -33,6 +34,10 @@ def check_script(argv: Sequence[str]) -> None:
             try:
                 os.stat(name)
             except FileNotFoundError:
+                if os.sep not in name and shutil.which(name):
+                    # With --no-python, a command such as trl would start a launcher of its own in every rank.
+                    hint = "run the module that does its training with -m, or use --no-python if it starts no launcher"
+                    raise SettingError("script", format_value(name), "it is a command, not a file", hint) from None
                 problem = "there is no such file" + ("" if os.path.isabs(name) else f" in {os.getcwd()}")
                 hint = "check the path on every host" + ("" if name.endswith(".py") else ", or use -m for a module")
                 raise SettingError("script", format_value(name), problem, hint) from None

@@ -65,6 +65,7 @@ class MissingScriptTests(ConsoleTestCase):
         for argv, status, pattern in (
             (("trian.py",), 2, "'trian.py': there is no such file in /.*; check the path"),
             (("pkg.train",), 2, "use -m for a module"),
+            (("true", "sft"), 2, "'true': it is a command, not a file; .* with -m"),
             (("-m", "missing.train"), 1, "module 'missing.train'.*PYTHONPATH"),
         ):
             for node in (self.start_node(*argv), self.command("run", "-n1", "--", sys.executable, *argv)):
