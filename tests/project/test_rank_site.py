@@ -28,7 +28,7 @@ def list_names(path):
 
 
 def find_users(is_restricted):
-    return {path.stem for path in SITE.glob("*.py") if any(map(is_restricted, list_names(path)))}
+    return {path.stem for path in SITE.rglob("*.py") if any(map(is_restricted, list_names(path)))}
 
 
 class RankSiteTests(TestCase):

@@ -6,6 +6,7 @@ import ast
 import json
 from collections.abc import Iterator
 from functools import cache
+from importlib.util import resolve_name
 from pathlib import Path
 from typing import Any
 
@@ -36,8 +37,11 @@ def imports(directory: str = "flodl_tw") -> dict[str, set[str]]:
             if isinstance(node, ast.Import):
                 names.update(alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
-                assert node.level == 0, f"{path} has a relative import, which this test cannot read"
-                names.update(f"{node.module}.{alias.name}" for alias in node.names)
+                # A package in rank_site has another name inside a rank, so it imports its own modules relatively.
+                module = resolve_name(
+                    "." * node.level + (node.module or ""), get_module_name(path.with_name("__init__.py"))
+                )
+                names.update(f"{module}.{alias.name}" for alias in node.names)
     return found
 
 

@@ -1,0 +1,99 @@
+"""Lists the checkpoints that one rank sees in ``output_dir``.
+
+Each rank's last file is its RNG state. A rank that writes the model then writes ``trainer_state.json``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import zipfile
+from typing import Any, NamedTuple
+
+from .record import Record
+
+STATE_NAME = "trainer_state.json"
+RNG_PREFIX = "rng_state"
+
+
+class Checkpoint(NamedTuple):
+    has_state: bool
+    """Whether Trainer has finished writing the model, the optimizer and its own state."""
+    has_own_part: bool
+    """Whether this rank has finished writing its files."""
+    has_content: bool = False
+    """Whether it holds more than RNG states. Only the ranks that write the model know this and the next two fields."""
+    is_final: bool = False
+    """Whether training ended here, so that Trainer would take steps that an undisturbed run does not."""
+    rng_count: int = 0
+
+
+def get_path(directory: str, step: int) -> str:
+    return os.path.join(directory, f"checkpoint-{step}")
+
+
+def list_steps(directory: str) -> list[int]:
+    matches = (re.fullmatch(r"checkpoint-(0|[1-9][0-9]*)", name) for name in _list_names(directory))
+    return sorted(int(match[1]) for match in matches if match)
+
+
+def read_state_time(directory: str, step: int) -> int | None:
+    """Return the modification time of a checkpoint's ``trainer_state.json`` in nanoseconds, or None if it has none."""
+    try:
+        return os.stat(os.path.join(get_path(directory, step), STATE_NAME)).st_mtime_ns
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def list_checkpoints(directory: str, rank: int, record: Record | None, *, is_writer: bool) -> dict[int, Checkpoint]:
+    """Return the checkpoints by step. Only a writer parses their states, which hold the whole log of the training."""
+    found = {}
+    for step in list_steps(directory):
+        path = get_path(directory, step)
+        has_own_part = any(zipfile.is_zipfile(f"{path}/{RNG_PREFIX}{suffix}.pth") for suffix in ("", f"_{rank}"))
+        written_at = read_state_time(directory, step)
+        save = None if record is None else record.saves.get(step)
+        has_state = written_at is not None and (save is None or save.replaces != written_at)
+        checkpoint = Checkpoint(has_state, has_own_part)
+        found[step] = _inspect(path, checkpoint) if is_writer else checkpoint
+    return found
+
+
+def _inspect(path: str, checkpoint: Checkpoint) -> Checkpoint:
+    names = _list_names(path)
+    rng_count = sum(name.startswith(RNG_PREFIX) for name in names)
+    checkpoint = checkpoint._replace(has_content=len(names) > rng_count, rng_count=rng_count)
+    try:
+        with open(os.path.join(path, STATE_NAME), encoding="utf-8") as file:
+            return checkpoint._replace(is_final=_is_final(json.load(file)))
+    except (FileNotFoundError, NotADirectoryError, ValueError, TypeError, KeyError, AttributeError):
+        return checkpoint._replace(has_state=False)
+
+
+def _is_final(state: dict[str, Any]) -> bool:
+    # After the last epoch, Trainer's loop has nothing left to run. Anywhere else, it takes a step before it checks.
+    if (state["epoch"] or 0) >= state["num_train_epochs"]:
+        return False
+    if state["global_step"] >= state["max_steps"]:
+        return True
+    for saved in state.get("stateful_callbacks", {}).values():
+        # Several callbacks of one class are saved as a list.
+        latest = saved[-1] if isinstance(saved, list) else saved
+        if has_stopped_early({**latest.get("args", {}), **latest.get("attributes", {})}):
+            return True
+    return False
+
+
+def has_stopped_early(callback: dict[str, Any]) -> bool:
+    """Return whether these are the attributes of an EarlyStoppingCallback that has run out of patience."""
+    patience = callback.get("early_stopping_patience")
+    count = callback.get("early_stopping_patience_counter")
+    return isinstance(patience, int) and isinstance(count, int) and count >= max(patience, 1)
+
+
+def _list_names(directory: str) -> list[str]:
+    try:
+        return os.listdir(directory)
+    except (FileNotFoundError, NotADirectoryError):
+        return []

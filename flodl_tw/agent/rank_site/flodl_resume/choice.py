@@ -1,0 +1,122 @@
+"""Decides which checkpoint to load. Every rank decides from the same values, and so raises the same error."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from dataclasses import dataclass
+from typing import Any
+
+from .checkpoints import Checkpoint, get_path
+from .record import OVERRIDE_NAME, RECORD_NAME, CannotResumeError, Record, Save
+from .settings import find_change
+
+
+class FinishedError(CannotResumeError):
+    """The directory's training has finished."""
+
+
+@dataclass
+class Survey:
+    """What rank 0 knows before training begins, and the checkpoints that each rank sees."""
+
+    directory: str
+    settings: dict[str, Any]
+    record: Record | None
+    has_override: bool
+    job: str
+    round: int
+    views: list[dict[int, Checkpoint]]
+
+
+def choose_checkpoint(survey: Survey) -> tuple[int, Record]:
+    """Return the step to resume from, or 0, and the new record. Raise CannotResumeError if neither is safe."""
+    own = survey.views[0]
+    has_checkpoints = any(checkpoint.has_content for checkpoint in own.values())
+    record = _continue_record(survey) if has_checkpoints else Record(survey.settings)
+    if record.is_reused:
+        return 0, record
+    complete = [step for step in own if _is_complete(survey, step, record.saves.get(step))]
+    step = max((step for step in complete if not own[step].is_final), default=0)
+    for later in sorted(own):
+        if later >= step and own[later].has_state and later not in record.saves:
+            raise _offer_override(survey, f"checkpoint-{later} was written without --auto-resume")
+    if not step:
+        _check_starting_over(survey, record, complete)
+    return step, record
+
+
+def _continue_record(survey: Survey) -> Record:
+    record = survey.record
+    if survey.has_override:
+        return _adopt_checkpoints(survey)
+    if record is None:
+        raise _offer_override(survey, f"they were written without --auto-resume, or {RECORD_NAME} is damaged")
+    change = find_change(record.settings, survey.settings)
+    if change:
+        raise _offer_override(survey, change)
+    # The job may have failed after training, for example while another rank was exiting.
+    is_restart = record.job == survey.job and record.round < survey.round
+    if record.is_finished and not is_restart:
+        raise FinishedError(f"the training in {survey.directory} has finished; to train again, use a new output_dir")
+    return Record(survey.settings, record.saves, record.is_reused)
+
+
+def _adopt_checkpoints(survey: Survey) -> Record:
+    own = survey.views[0]
+    old = survey.record or Record({})
+    unknown = [step for step in own if step not in old.saves]
+    ranks = max((own[step].rng_count for step in unknown), default=0)
+    saves = {step: Save(max(ranks, 1)) for step in unknown}
+    return Record(survey.settings, {**saves, **old.saves}, old.is_reused)
+
+
+def _is_complete(survey: Survey, step: int, save: Save | None) -> bool:
+    if not all(step in view and view[step].has_state for view in survey.views):
+        return False
+    # Ranks that have joined since then have no files of their own.
+    writers = survey.views if save is None else survey.views[: save.ranks]
+    return all(view[step].has_own_part for view in writers)
+
+
+def _check_starting_over(survey: Survey, record: Record, complete: list[int]) -> None:
+    """Raise CannotResumeError unless training has never completed a checkpoint."""
+    own = survey.views[0]
+    if complete:
+        raise CannotResumeError(
+            f"{get_path(survey.directory, max(complete))} holds the trained model, and is the only checkpoint left. "
+            "Trainer would take another step from it, so use that model, or train again in a new output_dir"
+        )
+    for rank, view in enumerate(survey.views):
+        for step in sorted({*own, *view}, reverse=True):
+            if not _may_be_shared(own.get(step), view.get(step)):
+                raise CannotResumeError(
+                    f"ranks 0 and {rank} see different files in {get_path(survey.directory, step)}; "
+                    "put output_dir on storage that all hosts share, and copy every host's files there"
+                )
+    for step, save in sorted(record.saves.items(), reverse=True):
+        # A checkpoint that Trainer was overwriting has lost its state, but not necessarily its weights.
+        was_written = step in own and (own[step].has_state or save.replaces is not None)
+        if was_written and not save.is_first:
+            raise CannotResumeError(
+                f"{get_path(survey.directory, step)} is incomplete, and no earlier checkpoint is left; to use it "
+                "anyway, pass it to the program as resume_from_checkpoint, and to start over, use a new output_dir"
+            )
+
+
+def _may_be_shared(own: Checkpoint | None, other: Checkpoint | None) -> bool:
+    """Return whether rank 0 and another rank may be looking at the same checkpoint."""
+    if own is None:
+        return False
+    if other is not None and other.has_state:
+        # Only rank 0 notices a torn state.
+        return own.has_content
+    return not own.has_state
+
+
+def _offer_override(survey: Survey, problem: str) -> CannotResumeError:
+    command = "touch " + shlex.quote(os.path.join(survey.directory, OVERRIDE_NAME))
+    return CannotResumeError(
+        f"cannot resume from the checkpoints in output_dir: {problem}. "
+        f"Use a new output_dir or, to resume anyway, run: {command}"
+    )

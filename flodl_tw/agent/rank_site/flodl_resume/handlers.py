@@ -1,0 +1,60 @@
+"""The signal handlers that are in place while Trainer trains, and a status file for the agent.
+
+The file exists once the rank has called ``Trainer.train``. It holds the rank's PID while SIGTERM's handler is ours, and
+is otherwise empty. A rank that is blocked in a collective cannot run that handler, so after a failure the agent kills
+that process.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from contextlib import suppress
+from typing import Any
+
+_DEFAULTS: dict[int, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
+
+
+class StopHandlers:
+    def __init__(self, status_file: str) -> None:
+        self.received = 0
+        """The number of the first signal, or 0."""
+        self._status_file = status_file
+        self._status: str | None = None
+        self.update_status()
+
+    def install(self) -> None:
+        """Handle the signals that the program has left at their defaults."""
+        if threading.current_thread() is threading.main_thread():
+            for number, default in _DEFAULTS.items():
+                if signal.getsignal(number) == default:
+                    signal.signal(number, self)
+        self.update_status()
+
+    def remove(self) -> None:
+        if threading.current_thread() is threading.main_thread():
+            _restore_defaults()
+        self.update_status()
+
+    def update_status(self) -> None:
+        """Write the status file if it has changed. The program may replace the handler at any time."""
+        status = str(os.getpid()) if signal.getsignal(signal.SIGTERM) is self else ""
+        if status != self._status and self._status_file:
+            self._status = status
+            # Without the file, a restart only takes longer.
+            with suppress(OSError), open(self._status_file, "w", encoding="ascii") as file:
+                file.write(status)
+
+    def __call__(self, number: int, frame: object) -> None:
+        self.received = self.received or int(number)
+
+
+def _restore_defaults() -> None:
+    for number, default in _DEFAULTS.items():
+        if isinstance(signal.getsignal(number), StopHandlers):
+            signal.signal(number, default)
+
+
+# A forked child has no step to finish, and Pool.terminate() waits for its workers to die of SIGTERM.
+os.register_at_fork(after_in_child=_restore_defaults)

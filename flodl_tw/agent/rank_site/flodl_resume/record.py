@@ -1,0 +1,86 @@
+"""The file in ``output_dir`` that says which training its checkpoints belong to. It is a stored format.
+
+Format 1 is a JSON object with ``format`` and the fields of ``Record``. Readers ignore other keys, so a new key must be
+optional. Trainer does not upload files whose names start with an underscore.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any
+
+FORMAT = 1
+RECORD_NAME = "_flodl_tw_resume.json"
+OVERRIDE_NAME = "_flodl_tw_resume_anyway"
+"""The user creates this file to overrule one refusal. It is removed once the record has been updated."""
+
+
+class CannotResumeError(RuntimeError):
+    """Resuming could give a wrong model, or starting over could delete checkpoints."""
+
+
+@dataclass
+class Save:
+    """One checkpoint. It is recorded before Trainer writes it, because Trainer deletes older ones before on_save."""
+
+    ranks: int
+    """The number of ranks that wrote it."""
+    is_first: bool = False
+    """Whether training had no earlier checkpoint, so that starting over loses nothing else."""
+    weights: int | None = None
+    """The checksum of rank 0's weights, if it is known."""
+    replaces: int | None = None
+    """The modification time of the ``trainer_state.json`` that Trainer has yet to overwrite, in nanoseconds."""
+
+
+@dataclass
+class Record:
+    settings: dict[str, Any]
+    saves: dict[int, Save] = field(default_factory=dict)
+    """The checkpoints, by step."""
+    is_reused: bool = False
+    """Whether the program trains more than once in this directory."""
+    is_finished: bool = False
+    job: str | None = None
+    """The run ID of the job that finished the training, while a later round of that job may still repeat its end."""
+    round: int = 0
+    """The round in which it finished."""
+
+
+def read_record(directory: str) -> Record | None:
+    """Return the record, or None if it is missing or damaged. Raise CannotResumeError if its format is newer."""
+    path = os.path.join(directory, RECORD_NAME)
+    try:
+        with open(path, encoding="utf-8") as file:
+            values = json.load(file)
+        if values["format"] > FORMAT:
+            raise CannotResumeError(
+                f"{path} has format {values['format']}, but this flodl-tw reads only format {FORMAT}; "
+                "upgrade flodl-tw, or use a new output_dir"
+            )
+        saves = {int(step): Save(**_select(save, Save)) for step, save in values["saves"].items()}
+        record = Record(**{**_select(values, Record), "saves": saves})
+    except (FileNotFoundError, NotADirectoryError, ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        return None
+    numbers = [record.round, *(save.ranks for save in saves.values())]
+    is_valid = isinstance(record.settings, dict) and all(isinstance(number, int) for number in numbers)
+    return record if is_valid else None
+
+
+def _select(values: dict[str, Any], kind: Any) -> dict[str, Any]:
+    names = {each.name for each in fields(kind)}
+    return {name: value for name, value in values.items() if name in names}
+
+
+def write_record(directory: str, record: Record, rank: int) -> None:
+    """Replace the record atomically. With ``save_on_each_node``, several ranks do so at once."""
+    os.makedirs(directory, exist_ok=True)
+    path = os.path.join(directory, RECORD_NAME)
+    temporary = f"{path}.{rank}"
+    with open(temporary, "w", encoding="utf-8") as file:
+        json.dump({"format": FORMAT, **asdict(record)}, file, indent=1)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(temporary, path)

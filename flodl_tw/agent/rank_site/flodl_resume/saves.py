@@ -1,0 +1,51 @@
+"""Records each checkpoint that Trainer writes, and checks the weights of the one that it loads."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .checkpoints import get_path, read_state_time
+from .directory import Directory
+from .peers import Peers
+from .record import CannotResumeError, Save
+from .weights import WeightSampler
+
+
+class SaveRecorder:
+    def __init__(self, trainer: Any, directory: Directory, peers: Peers) -> None:
+        self.directory = directory
+        self.saved_step = 0
+        """The step of the checkpoint that was last loaded or written, or 0."""
+        self._args = trainer.args
+        self._peers = peers
+        self._sampler = WeightSampler(trainer)
+
+    def check_load(self, step: int) -> None:
+        """Raise CannotResumeError on every rank if Trainer has not restored the weights that it saved at ``step``."""
+        self.saved_step = step
+        save = self.directory.record.saves.get(step) if step else None
+        is_wrong = False
+        if self._args.process_index == 0 and save is not None and save.weights is not None:
+            is_wrong = self._sampler.compute_checksum() not in (None, save.weights)
+        if any(self._peers.gather(is_wrong)):
+            raise CannotResumeError(
+                f"Trainer did not restore the weights in {get_path(self.directory.path, step)}, so this model cannot "
+                "be resumed; look for its warning about missing keys, or start over in a new output_dir"
+            )
+
+    def begin_save(self, step: int) -> None:
+        """Record a checkpoint that Trainer is about to write."""
+        if self.directory.is_writer:
+            self.directory.refresh_saves()
+            self._record(step, read_state_time(self.directory.path, step))
+
+    def end_save(self, step: int) -> None:
+        """Record a checkpoint that Trainer has written. An evaluation may have changed the weights since it began."""
+        if self.directory.is_writer:
+            self._record(step, None)
+        self.saved_step = step
+
+    def _record(self, step: int, replaces: int | None) -> None:
+        weights = self._sampler.compute_checksum()
+        self.directory.record.saves[step] = Save(self._args.world_size, not self.saved_step, weights, replaces)
+        self.directory.write()

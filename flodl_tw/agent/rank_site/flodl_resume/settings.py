@@ -1,0 +1,103 @@
+"""The values that identify a training. A checkpoint is continued only if they are unchanged."""
+
+from __future__ import annotations
+
+import os
+import re
+import zlib
+from collections.abc import Sequence
+from enum import Enum
+from typing import Any
+
+GLOBAL_BATCH = "global batch size"
+ARGUMENT_PREFIX = "argument "
+SAMPLED_ROWS = 8
+_FREE = re.compile(
+    "|".join(
+        (
+            # Logs, saves and evaluations.
+            r"^(_|log_|logging_|save_|eval_|do_|hub_|push_to_|report_to$|run_name$)|tqdm",
+            r"^(output_dir|overwrite_output_dir|resume_from_checkpoint|restore_callback_states_from_checkpoint)$",
+            # These follow from the hosts, or only divide the global batch among them.
+            r"^(per_device_|ddp_|vllm_|average_tokens_across_devices$)|^(local|node)_rank$|_port$|accumulation_steps$",
+            # These trade speed for memory.
+            r"^dataloader_(?!drop_last)|^torch_empty_cache|checkpoint(ing)?(_kwargs)?$|_num_(proc|workers)$",
+        )
+    )
+)
+"""The names of the arguments that may change between launches."""
+_NAMED_CHOICE = re.compile(r"_type$|^optim(_args)?$")
+"""The strings that are compared. Many others contain the time, or a secret."""
+
+
+def describe_training(trainer: Any, argv: Sequence[str]) -> dict[str, Any]:
+    """Return the settings by name, as JSON values."""
+    args = trainer.args
+    settings = _select(vars(args))
+    for config in getattr(trainer.model, "peft_config", {}).values():
+        settings.update({f"adapter {name}": value for name, value in _select(vars(config)).items()})
+    settings[GLOBAL_BATCH] = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+    model_path = getattr(getattr(trainer.model, "config", None), "name_or_path", "")
+    settings["model"] = os.path.basename(os.path.normpath(str(model_path)))
+    settings.update(_describe_dataset(trainer.train_dataset))
+    settings.update(_describe_command(argv))
+    return settings
+
+
+def _select(values: dict[str, Any]) -> dict[str, Any]:
+    selected = {}
+    for name, value in values.items():
+        if _FREE.search(name):
+            continue
+        if isinstance(value, Enum):
+            selected[name] = str(value.value)
+        elif value is None or type(value) in (bool, int, float) or (type(value) is str and _NAMED_CHOICE.search(name)):
+            selected[name] = value
+    return selected
+
+
+def _describe_dataset(dataset: Any) -> dict[str, Any]:
+    try:
+        size = len(dataset)
+    except TypeError:
+        return {}
+    described = {"dataset size": size}
+    # Reading from anything but a datasets.Dataset could draw random numbers.
+    if hasattr(dataset, "cache_files"):
+        rows = dataset.with_format("arrow")[:: size // SAMPLED_ROWS + 1].to_pydict()
+        described["dataset checksum"] = compute_checksum(sorted(rows.items()))
+    return described
+
+
+def _describe_command(argv: Sequence[str]) -> dict[str, Any]:
+    """Return a checksum of each option's values, because they may be secret. Hydra's ``key=value`` is an option too."""
+    values: dict[str, list[str]] = {}
+    name = ""
+    for word in argv:
+        match = re.fullmatch(r"--([\w.-]+)(?:=(.*))?|\+*([A-Za-z][\w.-]*)=(.*)", word, re.DOTALL)
+        if match is None:
+            values.setdefault(name, []).append(word)
+            continue
+        name = (match[1] or match[3]).replace("-", "_")
+        inline = match[2] if match[1] else match[4]
+        values.setdefault(name, []).extend([] if inline is None else [inline])
+    kept = {name: words for name, words in values.items() if not _FREE.search(name.rpartition(".")[2])}
+    return {ARGUMENT_PREFIX + name: compute_checksum(words) for name, words in kept.items()}
+
+
+def compute_checksum(value: object) -> int:
+    return zlib.crc32(ascii(value).encode())
+
+
+def find_change(old: dict[str, Any], new: dict[str, Any]) -> str | None:
+    """Describe the first setting that differs. One that only another version of a library has is not a change."""
+    for name, value in new.items():
+        # NaN differs from itself, but its text does not.
+        is_changed = name in old and old[name] != value and repr(old[name]) != repr(value)
+        if is_changed and not name.startswith(ARGUMENT_PREFIX):
+            return f"{name} was {old[name]}, and is now {value}"
+    for name in sorted({*old, *new}):
+        if name.startswith(ARGUMENT_PREFIX) and old.get(name) != new.get(name):
+            option = name[len(ARGUMENT_PREFIX) :]
+            return f"the program's argument {option} has changed" if option else "the program's arguments have changed"
+    return None

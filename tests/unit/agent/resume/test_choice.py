@@ -1,0 +1,165 @@
+"""Which checkpoint ``--auto-resume`` loads, given the files in ``output_dir``."""
+
+import json
+import os
+import shlex
+import tempfile
+import zipfile
+from pathlib import Path
+from unittest import TestCase
+
+from flodl_tw.agent.rank_site.flodl_resume.checkpoints import list_checkpoints, read_state_time
+from flodl_tw.agent.rank_site.flodl_resume.choice import Survey, choose_checkpoint
+from flodl_tw.agent.rank_site.flodl_resume.record import OVERRIDE_NAME, CannotResumeError, Record, Save
+
+SETTINGS = {"learning_rate": 0.1}
+
+
+class ChoiceTestCase(TestCase):
+    def setUp(self):
+        self.directory = self.create_directory()
+        self.record = Record(SETTINGS)
+
+    def create_directory(self):
+        temporary = tempfile.TemporaryDirectory(suffix=" it's")
+        self.addCleanup(temporary.cleanup)
+        return Path(temporary.name)
+
+    def save(self, step, ranks=(0, 1), directory=None, **state):
+        path = (directory or self.directory) / f"checkpoint-{step}"
+        path.mkdir()
+        for rank in ranks:
+            zipfile.ZipFile(path / f"rng_state_{rank}.pth", "w").close()
+        if 0 in ranks:
+            (path / "model.safetensors").touch()
+            state = {"global_step": step, "max_steps": 22, "epoch": step / 9, "num_train_epochs": 3} | state
+            (path / "trainer_state.json").write_text(json.dumps(state))
+        self.record.saves.setdefault(step, Save(2, is_first=not self.record.saves))
+        return path
+
+    def choose(self, settings=SETTINGS, directories=None, has_override=False, job="job", round_number=0):
+        directories = directories or [self.directory] * 2
+        views = [
+            list_checkpoints(str(directory), rank, self.record, is_writer=rank == 0)
+            for rank, directory in enumerate(directories)
+        ]
+        survey = Survey(str(directories[0]), settings, self.record, has_override, job, round_number, views)
+        step, self.new_record = choose_checkpoint(survey)
+        return step
+
+    def assert_refused(self, reason, *, can_override=False, **options):
+        with self.assertRaisesRegex(CannotResumeError, reason) as caught:
+            self.choose(**options)
+        command = shlex.split(str(caught.exception).partition(", run: ")[2])
+        self.assertEqual(command, ["touch", str(self.directory / OVERRIDE_NAME)] * can_override)
+
+
+class CompletenessTests(ChoiceTestCase):
+    def test_latest_is_found_by_number(self):
+        for step in (5, 10):
+            self.save(step)
+        for name in ("checkpoint-best", "checkpoint-020", "checkpoint-²"):
+            (self.directory / name).mkdir()
+        (self.directory / "checkpoint-30").touch()
+        self.assertEqual(self.choose(), 10)
+
+    def test_missing_directory_starts_at_zero(self):
+        self.assertEqual(self.choose(directories=[self.directory / "new"] * 2), 0)
+
+    def test_missing_or_torn_file_selects_the_previous_checkpoint(self):
+        self.save(5)
+        latest = self.save(10)
+        for path in map(latest.joinpath, ("trainer_state.json", "rng_state_0.pth", "rng_state_1.pth")):
+            whole = path.read_bytes()
+            for damaged in (b"", whole[:-3], b"[]", b"\xff"):
+                path.write_bytes(damaged)
+                self.assertEqual(self.choose(), 5, (path, damaged))
+            path.unlink()
+            self.assertEqual(self.choose(), 5, path)
+            path.write_bytes(whole)
+
+    def test_checkpoint_is_incomplete_until_its_old_state_is_replaced(self):
+        self.save(5)
+        path = self.save(10)
+        self.record.saves[10].replaces = read_state_time(str(self.directory), 10)
+        self.assertEqual(self.choose(), 5)
+        os.utime(path / "trainer_state.json", (1, 1))
+        self.assertEqual(self.choose(), 10)
+
+    def test_only_a_first_checkpoint_may_be_given_up(self):
+        self.save(5, ranks=[0])
+        self.assertEqual(self.choose(), 0)
+        self.record.saves[5].is_first = False
+        self.assert_refused("checkpoint-5 is incomplete")
+
+    def test_new_ranks_need_no_files(self):
+        self.save(5)
+        self.assertEqual(self.choose(directories=[self.directory] * 4), 5)
+
+    def test_separate_directories_are_refused_whichever_host_has_rank_0(self):
+        other = self.create_directory()
+        self.save(5, ranks=[0])
+        self.save(5, ranks=[1], directory=other)
+        spare = self.create_directory()
+        for directories in ([self.directory, other], [other, self.directory], [spare, other], [self.directory, spare]):
+            self.assert_refused("all hosts share", directories=directories)
+
+
+class FinalCheckpointTests(ChoiceTestCase):
+    def test_final_checkpoint_is_loaded_only_after_the_last_epoch(self):
+        self.save(20)
+        self.save(22)
+        self.assertEqual(self.choose(), 20)
+        self.save(27, max_steps=27)
+        self.assertEqual(self.choose(), 27)
+
+    def test_only_checkpoint_is_named_as_the_model(self):
+        self.save(22)
+        self.assert_refused("checkpoint-22 holds the trained model")
+
+    def test_only_early_stopping_makes_an_earlier_checkpoint_final(self):
+        control = {"TrainerControl": {"args": {"should_training_stop": True}, "attributes": {}}}
+        self.save(5, stateful_callbacks=control)
+        self.assertEqual(self.choose(), 5)
+        stopping = {"args": {"early_stopping_patience": 2}, "attributes": {"early_stopping_patience_counter": 2}}
+        self.save(10, stateful_callbacks={"Mine": stopping})
+        self.save(15, stateful_callbacks={"Mine": [stopping]})
+        self.assertEqual(self.choose(), 5)
+
+    def test_only_a_later_round_of_the_same_job_repeats_a_finished_run(self):
+        self.save(20)
+        self.record = Record(SETTINGS, self.record.saves, is_finished=True, job="job", round=1)
+        self.assert_refused("has finished", round_number=1)
+        self.assert_refused("has finished", job="other", round_number=2)
+        self.assertEqual((self.choose(round_number=2), self.new_record.is_finished), (20, False))
+
+
+class RecordTests(ChoiceTestCase):
+    def test_changed_setting(self):
+        self.save(5)
+        changed = {"learning_rate": 0.2}
+        self.assert_refused("learning_rate was 0.1, and is now 0.2", can_override=True, settings=changed)
+        self.assertEqual(self.choose(changed, has_override=True), 5)
+        self.assertEqual(self.new_record, Record(changed, self.record.saves))
+
+    def test_missing_record(self):
+        self.save(5)
+        self.save(10, ranks=[0])
+        self.record = None
+        self.assert_refused("without --auto-resume", can_override=True)
+        self.assertEqual(self.choose(has_override=True), 5)
+
+    def test_later_checkpoint_from_a_launch_without_the_option(self):
+        self.save(5)
+        self.save(10)
+        del self.record.saves[10]
+        self.assert_refused("checkpoint-10 was written without", can_override=True)
+
+    def test_record_is_forgotten_once_the_checkpoints_are_gone(self):
+        self.record = Record({"learning_rate": 3}, {5: Save(2)}, is_reused=True, is_finished=True)
+        self.assertEqual((self.choose(), self.new_record), (0, Record(SETTINGS)))
+
+    def test_reused_directory_is_never_resumed(self):
+        self.save(5)
+        self.record.is_reused = True
+        self.assertEqual((self.choose(), self.choose(has_override=True)), (0, 0))

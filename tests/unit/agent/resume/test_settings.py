@@ -1,0 +1,68 @@
+"""Which changes between two launches ``--auto-resume`` notices."""
+
+import json
+from enum import Enum
+from types import SimpleNamespace
+from unittest import TestCase
+
+from flodl_tw.agent.rank_site.flodl_resume.settings import describe_training, find_change
+
+Optimizer = Enum("Optimizer", {"ADAM": "adam", "SGD": "sgd"})
+ARGUMENTS = {
+    "train_batch_size": 4,
+    "gradient_accumulation_steps": 2,
+    "world_size": 2,
+}
+VALUES = {
+    "learning_rate": 0.1,
+    "optim": Optimizer.ADAM,
+    "loss_type": "nll",
+    "bf16": False,
+    "max_length": None,
+    "lora_rank": 8,
+    "dataloader_drop_last": False,
+    "beta": float("nan"),
+}
+FREE = ("logging_steps", "save_steps", "eval_steps", "local_rank", "dataloader_num_workers", "run_name", "hub_token")
+
+
+def describe(command="", data=(1, 2), batch=ARGUMENTS, **values):
+    # TrainingArguments computes the batch's values in properties.
+    args = type("Arguments", (), dict(batch))()
+    vars(args).update(VALUES | dict.fromkeys(FREE, 1) | values)
+    trainer = SimpleNamespace(args=args, model=None, train_dataset=data)
+    return json.loads(json.dumps(describe_training(trainer, command.split())))
+
+
+class SettingsTests(TestCase):
+    def test_changed_argument_is_named(self):
+        changes = {"learning_rate": 1.0, "optim": Optimizer.SGD, "loss_type": "dft", "bf16": True, "max_length": 9}
+        for name, value in (changes | {"lora_rank": 4, "dataloader_drop_last": True}).items():
+            self.assertRegex(find_change(describe(), describe(**{name: value})), f"^{name} was")
+
+    def test_harmless_changes(self):
+        self.assertIsNone(find_change(describe(), describe(**dict.fromkeys(FREE, 2), new_in_this_version=1)))
+        self.assertIsNone(find_change(describe(learning_rate=1), describe(learning_rate=1.0)))
+
+    def test_only_the_global_batch_counts(self):
+        halved = ARGUMENTS | {"world_size": 1}
+        self.assertEqual(find_change(describe(), describe(batch=halved)), "global batch size was 16, and is now 8")
+        self.assertIsNone(find_change(describe(), describe(batch=halved | {"train_batch_size": 8})))
+
+    def test_dataset_size(self):
+        self.assertEqual(find_change(describe(), describe(data=[1])), "dataset size was 2, and is now 1")
+        self.assertIsNone(find_change(describe(data=iter([])), describe(data=iter([]))))
+
+    def test_command_line(self):
+        old = describe("a.yaml --dataset x y --packing lr=1 --run_name monday --save-steps=5")
+        self.assertIsNone(find_change(old, describe("a.yaml --packing lr=1 --run-name tuesday --dataset=x y")))
+        for command, name in (
+            ("a.yaml --dataset x z --packing lr=1", "argument dataset has"),
+            ("a.yaml --dataset x y lr=1", "argument packing has"),
+            ("a.yaml --dataset x y --packing lr=2", "argument lr has"),
+            ("b.yaml --dataset x y --packing lr=1", "arguments have"),
+        ):
+            self.assertIn(name, find_change(old, describe(command)))
+
+    def test_record_holds_no_secret(self):
+        self.assertNotIn("hunter2", json.dumps(describe("--token hunter2 key=hunter2 hunter2", password="hunter2")))
