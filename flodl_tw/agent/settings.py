@@ -103,6 +103,8 @@ class AgentSettings:
     """Whether ``node_rank`` is only Slurm's task ID, so that the controller may put its own machine first."""
     has_no_earlier_ranks: bool = False
     """Whether the ranks of this host's earlier agents are known to be gone, so that the next world need not wait."""
+    has_auto_resume: bool = False
+    """Whether Python ranks make transformers' Trainer resume, and save at a stop."""
 
     @property
     def is_launched(self) -> bool:
@@ -326,6 +328,7 @@ def read_agent_settings(
         connect_timeout=options[opt.CONNECT_TIMEOUT],
         persist=options[opt.PERSIST],
         has_probe=not options[opt.NO_PROBE],
+        has_auto_resume=options[opt.AUTO_RESUME],
         stop_grace=options[opt.STOP_GRACE],
         log_dir=_read_log_dir(options),
         scale=scale,

@@ -1,4 +1,7 @@
-"""The ``flodl-tw`` commands and their options."""
+"""The ``flodl-tw`` commands and their options.
+
+The tests are in ``tests/unit/config/test_declarations.py``.
+"""
 
 from flodl_tw.config import shared_options as shared
 from flodl_tw.config.launch_options import build_launch_command
@@ -45,6 +48,9 @@ STOP_GRACE = RANKS.add(
 NO_PROBE = RANKS.add("no-probe", Flag(), False, "Do not monitor collectives in Python ranks. Disables hang detection.")
 
 WARM_RESTARTS = Group("Restarts")
+AUTO_RESUME = WARM_RESTARTS.add(
+    "auto-resume", Flag(), False, "Make Hugging Face's Trainer resume from its output_dir, and save when it is stopped."
+)
 WARM_RESTART = WARM_RESTARTS.add(
     "warm-restart", Flag(), False, "After a failure, fork ranks from a process that has already imported torch."
 )

@@ -106,6 +106,7 @@ NOT_INHERITED = frozenset({"nproc", "hosts", "master-addr", "run-id", "persist",
 _COMMON = (
     "nproc-per-node",
     "max-restarts",
+    "auto-resume",
     "hang-timeout",
     "warm-restart",
     "hostfile",

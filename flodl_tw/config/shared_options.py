@@ -38,7 +38,7 @@ MAX_RESTARTS = RESTARTS.add(
     "max-restarts",
     Integer(0),
     None,
-    "Restart all ranks after a failure, up to N times in the whole run.",
+    "Restart all ranks after a failure, up to N times in the whole run. The program must save and resume.",
     default_help="0",
 )
 RESTART_BACKOFF = RESTARTS.add(

@@ -13,7 +13,13 @@ from flodl_tw.core.tokens import TOKEN_VARIABLE, redact_token_like
 from flodl_tw.limits import SCALE_VARIABLE
 
 _SET_FOR_RANKS: Final = frozenset(
-    {"FLODL_TW_PROBE_SOCKET", "FLODL_TW_RANK0_ADDR", "FLODL_TW_WARM_OBSERVER", "FLODL_TW_WARM_SERVER"}
+    {
+        "FLODL_TW_PROBE_SOCKET",
+        "FLODL_TW_RANK0_ADDR",
+        "FLODL_TW_TRAINER_STATUS",
+        "FLODL_TW_WARM_OBSERVER",
+        "FLODL_TW_WARM_SERVER",
+    }
 )
 """A command that a rank starts inherits these."""
 _WITH_FLODL_PREFIX: Final = {"token": TOKEN_VARIABLE, "join-token": TOKEN_VARIABLE, "net-timeout-scale": SCALE_VARIABLE}

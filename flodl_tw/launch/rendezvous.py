@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from flodl_tw.config import launch_options as opt
-from flodl_tw.config.command_options import CONNECT_TIMEOUT, NODE_RANK
+from flodl_tw.config.command_options import AUTO_RESUME, CONNECT_TIMEOUT, NODE_RANK
 from flodl_tw.config.reader import OptionReader, parse_value
 from flodl_tw.config.shared_options import TOKEN_FILE
 from flodl_tw.config.value_types import Duration, Flag, Integer
@@ -73,6 +73,11 @@ def read_rendezvous(
         endpoint = None if uses_file and nnodes[1] == 1 else _read_endpoint(options, nnodes, warn)
     if endpoint is None:
         nnodes = 1, 1
+    if options[AUTO_RESUME] and nnodes[0] < nnodes[1]:
+        warn(
+            f"With {options.source(AUTO_RESUME)}, a change in the number of nodes ends the job, unless the program "
+            "keeps its global batch size. Use a fixed --nnodes, or derive the batch size from WORLD_SIZE."
+        )
     ignores_node_rank = rank is not None and rank >= nnodes[1]
     if ignores_node_rank:
         if backend == "static" and endpoint is not None:

@@ -127,6 +127,7 @@ class Command:
         wrapper: tuple[str, ...] = (),
         fresh: bool = False,
         server: str | None = None,
+        cwd: Path | None = None,
     ) -> None:
         self._temp_dir = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.directory = Path(self._temp_dir.name)
@@ -143,7 +144,7 @@ class Command:
             # If the interpreter's path is long or has a space, the script's first line starts a shell, which sets PWD.
             [*(wrapper or [sys.executable]), script(name), *argv],
             server,
-            cwd=self.directory,
+            cwd=cwd or self.directory,
             env=env,
             stdin=stdin,
             stdout=out,

@@ -12,6 +12,7 @@
     StopAgreement      tells the controller when a stop ends, so that its ranks need not pause
     StopWatcher        finds the ranks that fail during a planned stop, and so may not have saved
     StuckRankKiller    kills a rank that does not exit after an uncaught exception
+    TrainerWatcher     with ``--auto-resume``, kills the ranks that a failure has blocked; it outlives the group
 
 The group starts in RUNNING. These events change its ``GroupState``:
 

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from flodl_tw.agent.gpu.devices import Device
+from flodl_tw.agent.rank_site.sitecustomize import RESUME_VARIABLE, add_to_path
 from flodl_tw.agent.round.error_reporter import ErrorReporter
 from flodl_tw.agent.round.local_rank import LocalRank
 from flodl_tw.agent.round.rank_command import build_rank_command
@@ -66,6 +67,9 @@ class RankStarter:
         argv, environ = build_rank_command(settings, self.devices, assignment, base, index, error_file)
         probe_variables = self.monitor.get_variables(rank, environ)
         environ |= probe_variables
+        if settings.has_auto_resume:
+            environ["PYTHONPATH"] = add_to_path(environ.get("PYTHONPATH", ""))
+            environ[RESUME_VARIABLE] = self.reporter.files.get_trainer_path(rank)
         setup = settings.rank_setups[index] if settings.is_launched else None
         streams = [] if setup is None else setup.find_terminal_streams()
         spawn = None if warm is None else partial(warm.spawn, index)

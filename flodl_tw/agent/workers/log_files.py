@@ -27,6 +27,7 @@ from flodl_tw.util.threads import BoundedCaller
 MAX_EXIT_AGE_SECS: Final = 60.0
 """A wrapper script that runs for longer after its interpreter's exit has survived it."""
 MAX_DISK_WAIT_SECS: Final = 2.0
+TRAINER_SUFFIX: Final = ".trainer"
 SHARED_MEMORY_DIR: Final = "/dev/shm"  # noqa: S108  Each round has a private directory in it.
 _temp_dir = BoundedCaller("errors", MAX_DISK_WAIT_SECS)
 """Shared by all rounds, so that a hung temporary directory holds only one thread."""
@@ -191,6 +192,24 @@ class ErrorFiles:
             return time.time() - _stat(f"{self.path(rank)}{flodl_exits.SUFFIX}").st_mtime
         except OSError:
             return math.inf
+
+    def get_trainer_path(self, rank: int) -> str:
+        """Return the path of the status file that ``flodl_resume.handlers`` writes, or an empty string."""
+        path = self.path(rank)
+        return "" if path is None else path + TRAINER_SUFFIX
+
+    def read_trainer_pid(self, rank: int) -> int | None:
+        """Return the rank's process whose SIGTERM handler is that of ``--auto-resume``, if any."""
+        pid = self._read(rank, TRAINER_SUFFIX)
+        return int(pid) if pid.isdigit() and len(pid) < 10 else None
+
+    def lacks_trainer(self, ranks: Iterable[int]) -> bool:
+        """Return whether it is known that none of these ranks has called ``Trainer.train``."""
+        paths = list(map(self.get_trainer_path, ranks))
+        try:
+            return self._directory is not None and not _temp_dir.call(lambda: any(map(os.path.lexists, paths)))
+        except TimeoutError:
+            return False
 
     def read_earliest(self, ranks: Iterable[int]) -> bytes:
         """Return the contents of the first file that ``@record`` wrote in one of these ranks, if any."""

@@ -1,0 +1,46 @@
+"""The agent's part of ``--auto-resume``. ``rank_site.flodl_resume`` does the rest, inside the ranks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from signal import SIGKILL
+from typing import Final
+
+from flodl_tw.agent.console import Log
+from flodl_tw.agent.round.local_rank import LocalRank
+from flodl_tw.agent.workers.exit_watcher import is_in_session
+from flodl_tw.agent.workers.log_files import ErrorFiles
+
+NO_TRAINER: Final = (
+    "--auto-resume has had no effect, because no rank has called transformers' Trainer.train; "
+    "other programs must resume by themselves"
+)
+
+
+@dataclass(eq=False)
+class TrainerWatcher:
+    """Reads the ranks' status files. It lasts for all of an agent's rounds."""
+
+    log: Log
+
+    def __post_init__(self) -> None:
+        self._needs_notice = True
+
+    def kill_blocked(self, files: ErrorFiles, ranks: Iterable[LocalRank]) -> None:
+        """Kill the processes whose SIGTERM handler is ours. After a failure, they cannot finish their step."""
+        for local in ranks:
+            pid = files.read_trainer_pid(local.rank)
+            if pid is not None and is_in_session(pid, local.child.session):
+                with suppress(OSError):
+                    os.kill(pid, SIGKILL)
+
+    def end_round(self, files: ErrorFiles, ranks: Sequence[int], *, has_failed: bool) -> None:
+        """Explain once if the option cannot have helped. Rank 0's host speaks for the job."""
+        if not files.lacks_trainer(ranks):
+            self._needs_notice = False
+        elif has_failed and self._needs_notice and 0 in ranks:
+            self._needs_notice = False
+            self.log(NO_TRAINER, "warn")
