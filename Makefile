@@ -118,9 +118,10 @@ nccl: torch-env
 differential: torch-env
 	DIFFERENTIAL_TESTS=1 DIFFERENTIAL_FULL=$(FULL) $(PYTEST) -n 3 tests/real/differential
 
-## Crash and stop the examples, with real FSDP2, Trainer and Lightning.
+## Crash and stop the examples and TRL, with real FSDP2, Trainer and Lightning. FULL=1 adds more tools and faults.
 frameworks: framework-env
-	FRAMEWORK_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks
+	$(BIN)/python -m tools.tuning_env $(if $(filter 1,$(FULL)),,trl)
+	FRAMEWORK_TESTS=1 FRAMEWORK_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks tests/real/resume
 
 ## Score the final message of each job in the fault corpus beside torchrun's.
 diagnosis: $(VENV)/ready

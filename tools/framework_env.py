@@ -81,7 +81,7 @@ def build() -> None:
     """Replace the first environment with a new one, and test it."""
     steps = torch_env.Steps()
     python = create(steps, DIRECTORY, torch_env.get_directory(NEWEST), "--only-binary=:all:", *REQUIREMENTS.split())
-    install_error_strings(steps)
+    install_error_strings(steps, DIRECTORY)
     steps.run("smoke test and bytecode", python, "-I", "-W", "ignore", "-c", SMOKE_TEST)
 
 
@@ -103,12 +103,12 @@ def create(steps: torch_env.Steps, directory: Path, base: Path, *pip_arguments: 
     return python
 
 
-def install_error_strings(steps: torch_env.Steps) -> None:
+def install_error_strings(steps: torch_env.Steps, directory: Path) -> None:
     """Override the CUDA stubs that must return strings.
 
     transformers calls CUDA even without a GPU and catches the error, but torch would crash while formatting it.
     """
-    site = next(DIRECTORY.glob("lib/python*/site-packages"))
+    site = next(directory.glob("lib/python*/site-packages"))
     source, library = site / "cuda_errors.c", site / "cuda_errors.so"
     source.write_text(ERROR_STRINGS)
     steps.run("CUDA error strings", "gcc", "-shared", "-fPIC", "-o", str(library), str(source))

@@ -1,0 +1,109 @@
+"""Runs ``programs/unaware.py``, and compares its models with those of an undisturbed run."""
+
+import json
+import os
+import re
+import shlex
+import unittest
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.loopback.forking import start_server
+from tests.real.frameworks.cases import ENVIRON, PRELOADED, FrameworkTestCase
+from tests.real.torch.cases import LONG
+
+PROGRAMS = Path(__file__).parent / "programs"
+full_only = unittest.skipUnless(os.environ.get("FRAMEWORK_FULL") == "1", "run `make frameworks FULL=1`")
+
+
+@dataclass
+class Result:
+    status: int
+    steps: list[int]
+    evaluations: list[int]
+    models: list[str]
+    console: str
+    cause: str
+
+
+def list_steps(first, last):
+    return list(range(first, last + 1))
+
+
+def take_numbers(path):
+    numbers = list(map(int, path.read_text().split())) if path.exists() else []
+    path.unlink(missing_ok=True)
+    return numbers
+
+
+def read_files(directory):
+    return {path: path.read_bytes() for path in directory.glob("*/checkpoint-*/*") if path.is_file()}
+
+
+class ResumeTestCase(FrameworkTestCase):
+    environ = ENVIRON
+    preloaded = PRELOADED
+    references = {}
+
+    @property
+    def server(self):
+        environ = {name: value for name, value in self.environ.items() if name != "PYTHONPATH"}
+        return start_server(*self.preloaded, python=self.python, **environ)
+
+    def setUp(self):
+        super().setUp()
+        self.directory = self.create_temp_dir()
+
+    def launch(self, options="", *, ranks=2, directory=None, has_option=True, **case):
+        """Run the program to its end in the test's directory."""
+        directory = directory or self.directory
+        for path in directory.glob("model-*"):
+            path.unlink()
+        program = self.program(PROGRAMS / "unaware.py")
+        words = [f"--nproc-per-node={ranks}", "--restart-backoff=0", *options.split(), *["--auto-resume"] * has_option]
+        environ = self.environ | {"CASE": json.dumps(case), "HOME": str(directory), "LOGLEVEL": "WARNING"}
+        command = self.command("launch", *words, "--no-python", *program, environ=environ, cwd=directory)
+        status = command.wait(LONG)
+        self.assert_no_internal_error(command)
+        steps, evaluations = (take_numbers(directory / name) for name in ("steps", "evaluations"))
+        models = [path.read_text() for path in sorted(directory.glob("model-*"))]
+        return Result(status, steps, evaluations, models, command.err, command.cause if status else "")
+
+    def assert_undisturbed(self, result, *, ranks=2, **case):
+        """Check that a launch succeeded with the models that the same case gives without faults or the option."""
+        self.assertEqual(result.status, 0, result.console)
+        case.pop("faults", None)
+        key = json.dumps([self.python, ranks, case], sort_keys=True)
+        if key not in self.references:
+            reference = self.launch(ranks=ranks, directory=self.create_temp_dir(), has_option=False, **case)
+            self.assertTrue(reference.status == 0 and reference.models, reference.console)
+            self.references[key] = reference.models
+        self.assertEqual(result.models, self.references[key], result.console)
+
+    def assert_refused(self, reason, options="", **case):
+        """Check that a launch fails before its first step, and leaves the checkpoints alone. Return its message."""
+        before = read_files(self.directory)
+        result = self.launch(options, **case)
+        self.assertEqual((result.status, result.steps, result.models), (1, [], []), result.console)
+        self.assertIn(reason, result.cause)
+        self.assertEqual(read_files(self.directory), before)
+        return result.cause
+
+    def override(self, message):
+        """Do what the command in a refusal does."""
+        command, path = shlex.split(message.partition(", run: ")[2].splitlines()[0])
+        self.assertEqual(command, "touch")
+        Path(path).touch()
+
+    def assert_stop_loses_nothing(self, last_step, **case):
+        """Check that a fault stops the first launch after ``last_step``, and that the next repeats no step."""
+        stopped = self.launch(**case)
+        self.assertEqual((stopped.steps, stopped.models), (list_steps(1, last_step), []), stopped.console)
+        self.assertNotEqual(stopped.status, 0)
+        self.assertNotIn("Traceback", stopped.console)
+        saves = re.findall(r"^flodl-tw: saved .*/checkpoint-([0-9]+); exiting$", stopped.console, re.MULTILINE)
+        self.assertEqual(saves, [str(last_step)], stopped.console)
+        resumed = self.launch(**case)
+        self.assertEqual(resumed.steps[:1] or [last_step + 1], [last_step + 1], resumed.console)
+        self.assert_undisturbed(resumed, **case)
+        return stopped, resumed

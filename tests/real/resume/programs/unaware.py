@@ -1,0 +1,152 @@
+"""A Trainer script that knows nothing of resuming. It appends each step to ``steps``, and writes digests of its models.
+
+The variable CASE holds a JSON object, so that the command line never changes. Its keys are all optional:
+
+    arguments   overrides of TrainingArguments
+    folds       the output directory of each training
+    features    the names of the optional behaviours below
+    faults      ``[event, step, rank, action]`` lists; each happens once in the working directory
+"""
+
+import hashlib
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import accelerate
+import torch
+import torch.distributed as dist
+import transformers
+
+CASE = json.loads(os.environ["CASE"])
+FEATURES = CASE.get("features", ())
+RANK = int(os.environ["RANK"])
+requests = []
+# Older versions of Trainer ask torch.load for this location on CPUs.
+torch.serialization.register_package(1, lambda _: None, lambda storage, place: storage if place == "cpu:0" else None)
+
+
+def inject(event, step):
+    for index, (*place, action) in enumerate(CASE.get("faults", ())):
+        marker = Path(f"fault-{index}-{action}-{event}-{step}".replace("/", "-"))
+        if place == [event, step, RANK] and not marker.exists():
+            marker.touch()
+            if action == "exit":
+                sys.exit(1)
+            elif action == "term-and-wait":
+                signal.raise_signal(signal.SIGTERM)
+                # enable_jit_checkpoint reacts after 3 s.
+                time.sleep(4)
+            elif action == "kill-late":
+                time.sleep(2)
+                signal.raise_signal(signal.SIGKILL)
+            else:
+                signal.raise_signal(signal.Signals[action])
+
+
+def save(value, path, *args, original=torch.save, **kwargs):
+    """Allow a fault while a file is half written."""
+    path = Path(path)
+    original(value, path, *args, **kwargs)
+    data = path.read_bytes()
+    path.write_bytes(data[:100])
+    inject(path.name, int(path.parent.name.partition("-")[2]) if path.parent.name.startswith("checkpoint-") else 0)
+    path.write_bytes(data)
+
+
+class Observer(transformers.TrainerCallback):
+    def __init__(self, fold):
+        self.fold = fold
+
+    def record(self, name, state):
+        if RANK == 0:
+            with open(name, "a") as file:
+                print(100 * self.fold + state.global_step, file=file)
+
+    def on_step_begin(self, args, state, control, **kwargs):
+        inject("begin", state.global_step)
+
+    def on_substep_end(self, args, state, control, **kwargs):
+        inject("substep", state.global_step)
+
+    def on_step_end(self, args, state, control, **kwargs):
+        self.record("steps", state)
+        inject("step", 100 * self.fold + state.global_step)
+        if "own-handler" in FEATURES:
+            count = torch.tensor(len(requests))
+            dist.all_reduce(count)
+            if count:
+                control.should_save = control.should_training_stop = True
+
+    def on_evaluate(self, args, state, control, **kwargs):
+        self.record("evaluations", state)
+
+    def on_save(self, args, state, control, **kwargs):
+        inject("save", state.global_step)
+
+
+class RenamingTrainer(transformers.Trainer):
+    """Saves its weights under other names, as some reward models do."""
+
+    def save_model(self, output_dir=None, **kwargs):
+        if RANK == 0:
+            Path(output_dir).mkdir(parents=True, exist_ok=True)
+            weights = {f"inner.{name}": value for name, value in self.model.state_dict().items()}
+            torch.save(weights, f"{output_dir}/pytorch_model.bin")
+
+
+def pretend_to_have_gpus():
+    """Let accelerate use DeepSpeed or FSDP across CPU ranks, which it otherwise does only with GPUs."""
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
+    accelerate.PartialState._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_GPU)
+    if "deepspeed" in CASE["arguments"]:
+        import deepspeed
+
+        # This optional extension needs headers that the tests' torch lacks.
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+
+
+def create_trainer(fold, directory):
+    defaults = {"use_cpu": True, "ddp_backend": "gloo", "report_to": "none", "disable_tqdm": True}
+    defaults |= {"learning_rate": 0.01, "lr_scheduler_type": "constant", "per_device_train_batch_size": 4}
+    # With two ranks, an epoch has nine steps.
+    defaults |= {"max_steps": 22, "save_steps": 5, "save_total_limit": 2}
+    arguments = transformers.TrainingArguments(directory, **defaults | CASE.get("arguments", {}))
+    transformers.set_seed(fold)
+    config = transformers.GPT2Config(vocab_size=32, n_positions=8, n_embd=16, n_layer=1, n_head=1, use_cache=False)
+    model = transformers.GPT2LMHeadModel(config)
+    data = [{"input_ids": row, "labels": row} for row in torch.randint(32, (80, 8))]
+    callbacks = [Observer(fold)]
+    if "early-stopping" in FEATURES:
+        callbacks.append(transformers.EarlyStoppingCallback(1, 100.0))
+    kind = RenamingTrainer if "renaming" in FEATURES else transformers.Trainer
+    return kind(model, arguments, train_dataset=data[:72], eval_dataset=data[72:], callbacks=callbacks)
+
+
+def compute_digest(trainer):
+    state = trainer.accelerator.get_state_dict(trainer.model_wrapped)
+    return hashlib.sha1(repr([value.tolist() for value in (state or {}).values()]).encode()).hexdigest()
+
+
+def main():
+    if any(event.endswith((".pt", ".pth")) for event, *_ in CASE.get("faults", ())):
+        torch.save = save
+    if "gpus" in FEATURES:
+        pretend_to_have_gpus()
+    if "own-handler" in FEATURES:
+        signal.signal(signal.SIGTERM, lambda number, frame: requests.append(number))
+    for fold, directory in enumerate(CASE.get("folds", ["out"])):
+        trainer = create_trainer(fold, directory.format(rank=RANK))
+        trainer.train(CASE.get("checkpoint"))
+        inject("trained", fold)
+        digest = compute_digest(trainer)
+        if RANK == 0:
+            Path(f"model-{fold}").write_text(digest)
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+main()

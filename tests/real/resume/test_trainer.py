@@ -1,0 +1,161 @@
+"""An unmodified Trainer script ends with the weights of an undisturbed run, or fails before its first step."""
+
+from tests.real.resume.cases import ResumeTestCase, full_only, list_steps
+
+BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
+BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
+EVALUATED = {"eval_strategy": "steps", "eval_steps": 7}
+
+
+class RestartTests(ResumeTestCase):
+    def restart(self, expected_steps, **case):
+        result = self.launch("--max-restarts 1", **case)
+        self.assertEqual(result.steps, expected_steps, result.console)
+        self.assert_undisturbed(result, **case)
+        return result
+
+    def test_torn_checkpoint_is_skipped(self):
+        result = self.restart(list_steps(1, 15) + list_steps(11, 22), faults=[["optimizer.pt", 15, 0, "SIGKILL"]])
+        self.assertEqual(result.console.count("/out/checkpoint-10\n"), 1, result.console)
+
+    @full_only
+    def test_checkpoint_needs_the_files_of_every_rank(self):
+        self.restart(list_steps(1, 15) + list_steps(11, 22), faults=[["rng_state_1.pth", 15, 1, "kill-late"]])
+
+    @full_only
+    def test_incomplete_first_checkpoint_starts_over(self):
+        self.restart(list_steps(1, 5) + list_steps(1, 22), faults=[["rng_state_1.pth", 5, 1, "kill-late"]])
+
+    @full_only
+    def test_checkpoint_that_was_torn_while_being_overwritten_is_skipped(self):
+        faults = [["rng_state_1.pth", 15, 1, "kill-late"]]
+        self.launch(faults=faults)
+        self.restart(list_steps(11, 15) + list_steps(11, 22), faults=[["optimizer.pt", 15, 0, "kill-late"]])
+
+    @full_only
+    def test_only_checkpoint_survives_a_kill_right_after_rotation(self):
+        self.restart(list_steps(1, 22), arguments={"save_total_limit": 1}, faults=[["save", 10, 0, "SIGKILL"]])
+
+    @full_only
+    def test_failure_after_training_repeats_the_last_interval(self):
+        self.restart([*list_steps(1, 22), 21, 22], faults=[["trained", 0, 0, "exit"]])
+
+    @full_only
+    def test_trainings_in_one_directory_start_over(self):
+        steps = list_steps(1, 22)
+        again = steps + list_steps(101, 113) + steps + list_steps(101, 122)
+        result = self.restart(again, folds=["out", "out"], faults=[["step", 113, 0, "SIGKILL"]])
+        self.assertIn("trains more than once", result.console)
+
+    @full_only
+    def test_trainings_in_two_directories_resume(self):
+        steps = [*list_steps(1, 22), *list_steps(101, 113), 21, 22, *list_steps(111, 122)]
+        self.restart(steps, folds=["first", "second"], faults=[["step", 113, 0, "SIGKILL"]])
+
+
+class StopTests(ResumeTestCase):
+    def test_stop_skips_an_evaluation(self):
+        stopped, resumed = self.assert_stop_loses_nothing(7, arguments=EVALUATED, faults=[["step", 7, 1, "SIGTERM"]])
+        self.assertEqual((stopped.evaluations, resumed.evaluations[0]), ([], 14))
+
+    @full_only
+    def test_stop_keeps_an_evaluation_that_selects_the_best_model(self):
+        for step in (9, 18):
+            self.directory = self.create_temp_dir()
+            # With this number of steps, the last one also ends an epoch.
+            arguments = BY_EPOCH | BEST | {"max_steps": 18}
+            faults = [["step", step, 0, "SIGINT"]]
+            stopped, _ = self.assert_stop_loses_nothing(step, arguments=arguments, faults=faults)
+            self.assertEqual(stopped.evaluations[-1], step)
+
+    @full_only
+    def test_stop_at_the_end_of_an_epoch(self):
+        stopped, _ = self.assert_stop_loses_nothing(9, arguments=BY_EPOCH, faults=[["step", 9, 0, "SIGTERM"]])
+        self.assertEqual(stopped.evaluations, [])
+
+    @full_only
+    def test_stop_during_a_regular_save_takes_no_further_step(self):
+        self.assert_stop_loses_nothing(10, faults=[["save", 10, 1, "SIGTERM"]])
+
+    @full_only
+    def test_stop_without_regular_saves(self):
+        arguments = {"save_strategy": "no", "gradient_accumulation_steps": 2, "dataloader_num_workers": 1}
+        self.assert_stop_loses_nothing(8, arguments=arguments, faults=[["substep", 7, 0, "SIGTERM"]])
+
+    @full_only
+    def test_stop_with_one_rank(self):
+        self.assert_stop_loses_nothing(7, ranks=1, faults=[["step", 7, 0, "SIGTERM"]])
+
+    @full_only
+    def test_run_that_the_program_stopped_is_not_finished(self):
+        case = {"features": ["own-handler"], "faults": [["step", 7, 1, "SIGTERM"]]}
+        stopped = self.launch(**case)
+        self.assertEqual((stopped.status, stopped.steps), (0, list_steps(1, 7)), stopped.console)
+        resumed = self.launch(**case)
+        self.assertEqual(resumed.steps, list_steps(8, 22))
+        self.assert_undisturbed(resumed, **case)
+
+    @full_only
+    def test_run_that_trainer_stopped_in_the_middle_of_a_step(self):
+        case = {"ranks": 1, "arguments": {"enable_jit_checkpoint": True}, "faults": [["begin", 7, 0, "term-and-wait"]]}
+        self.assertEqual(self.launch(**case).steps, list_steps(1, 8))
+        resumed = self.launch(**case)
+        self.assertEqual(resumed.steps, list_steps(9, 22))
+        self.assert_undisturbed(resumed, **case)
+
+
+class RefusalTests(ResumeTestCase):
+    def crash(self, **case):
+        self.assertEqual(self.launch(faults=[["step", 13, 0, "SIGKILL"]], **case).steps, list_steps(1, 13))
+
+    def test_changed_setting_is_refused_until_it_is_overridden(self):
+        self.crash()
+        changed = {"learning_rate": 0.02}
+        self.override(self.assert_refused("learning_rate was 0.01, and is now 0.02", arguments=changed))
+        self.assertEqual(self.launch(arguments=changed).steps, list_steps(11, 22))
+        self.assert_refused("has finished", "--max-restarts 1 --rdzv-id none", arguments=changed)
+
+    def test_weights_that_trainer_does_not_restore(self):
+        self.crash(features=["renaming"])
+        self.assert_refused("did not restore the weights", features=["renaming"])
+
+    @full_only
+    def test_checkpoints_from_a_launch_without_the_option(self):
+        self.crash(has_option=False)
+        self.override(self.assert_refused("without --auto-resume"))
+        self.assert_undisturbed(self.launch())
+
+    @full_only
+    def test_number_of_ranks_can_change_only_with_the_same_global_batch(self):
+        self.crash()
+        self.assert_refused("global batch size was 8, and is now 4", ranks=1)
+        result = self.launch(ranks=1, arguments={"per_device_train_batch_size": 8})
+        self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
+
+    @full_only
+    def test_directory_that_the_ranks_do_not_share(self):
+        self.crash(folds=["out{rank}"])
+        self.assert_refused("storage that all hosts share", folds=["out{rank}"])
+
+    @full_only
+    def test_save_only_model(self):
+        self.assert_refused("turn off save_only_model", arguments={"save_only_model": True})
+
+    @full_only
+    def test_final_checkpoint_is_named_as_the_model(self):
+        case = {"arguments": {"save_total_limit": 1}, "faults": [["trained", 0, 0, "SIGKILL"]]}
+        self.launch(**case)
+        self.assert_refused("/out/checkpoint-22 holds the trained model", **case)
+
+    @full_only
+    def test_early_stopping_finishes_a_run(self):
+        case = {"arguments": EVALUATED | BEST | {"save_steps": 7}, "features": ["early-stopping"]}
+        self.assertEqual(self.launch(**case).steps, list_steps(1, 14))
+        self.assert_refused("has finished", **case)
+
+    @full_only
+    def test_program_may_name_its_checkpoint(self):
+        self.crash(has_option=False)
+        result = self.launch(checkpoint="out/checkpoint-5")
+        self.assertEqual(result.steps, list_steps(6, 22))
+        self.assert_undisturbed(result)
