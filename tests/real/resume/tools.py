@@ -1,5 +1,6 @@
 """The commands of fine-tuning tools that we did not write, and a tiny random model and dataset for them."""
 
+import hashlib
 import json
 import subprocess
 from dataclasses import dataclass
@@ -42,7 +43,7 @@ class Tool:
         return [*self.arguments.split(), *TRAINER_ARGUMENTS.split(), "--output_dir", output_dir]
 
     def read_model(self, output_dir):
-        return [path.read_bytes() for path in sorted(output_dir.glob(self.model))]
+        return [hashlib.sha256(path.read_bytes()).hexdigest() for path in sorted(output_dir.glob(self.model))]
 
 
 def create_trl(arguments):
@@ -77,8 +78,9 @@ def write_lines(path, rows):
 def create_inputs(directory: Path, python, environ):
     """Write the model, and the same data in the format of each tool. ``python`` is the interpreter's command."""
     subprocess.run([*python, "-c", MODEL], cwd=directory, env=environ, check=True, capture_output=True, timeout=600)
-    pairs = [(" ".join(str(number)), " ".join(str(number**3))) for number in range(99)]
-    write_lines(directory / "data" / "train.jsonl", [{"text": answer} for _, answer in pairs])
+    pairs = [(" ".join(str(number)), " ".join(str(number**3))) for number in range(300)]
+    write_lines(directory / "data" / "train.jsonl", [{"text": answer} for _, answer in pairs[:99]])
+    # LLaMA-Factory stays in its first epoch, because its accelerate resumes a later one in the wrong order.
     rows = [{"instruction": question, "input": "", "output": answer} for question, answer in pairs]
     write_lines(directory / "chat.jsonl", rows)
     (directory / "dataset_info.json").write_text(json.dumps({"cubes": {"file_name": "chat.jsonl"}}))

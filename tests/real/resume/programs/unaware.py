@@ -20,6 +20,7 @@ import accelerate
 import torch
 import torch.distributed as dist
 import transformers
+from packaging.version import Version
 
 CASE = json.loads(os.environ["CASE"])
 FEATURES = CASE.get("features", ())
@@ -27,6 +28,9 @@ RANK = int(os.environ["RANK"])
 requests = []
 # Older versions of Trainer ask torch.load for this location on CPUs.
 torch.serialization.register_package(1, lambda _: None, lambda storage, place: storage if place == "cpu:0" else None)
+if Version(accelerate.__version__) < Version("1.15"):
+    # These versions resume every epoch in the order of the first.
+    transformers.Trainer._get_train_sampler = lambda self, dataset: torch.utils.data.SequentialSampler(dataset)
 
 
 def inject(event, step):
