@@ -117,6 +117,20 @@ check()
         node = self.launch("--nproc-per-node 1", code)
         self.assertEqual((node.wait(), node.out, node.lines("resum")), (0, b"[]\n", []), node.err)
 
+    def test_every_command_and_the_variable_enable_the_option(self):
+        program = (sys.executable, "-c", "import sys; sys.exit('flodl_resume' not in sys.modules)")
+        for words, environ, status in (
+            ("run -n1 --auto-resume --", {}, 0),
+            ("launch --no-python", {"FLODL_TW_AUTO_RESUME": "1"}, 0),
+            ("launch --no-python", {}, 1),
+        ):
+            command = self.command(*words.split(), *program, environ=environ)
+            self.assertEqual(command.wait(), status, command.err)
+        launcher = self.start_launcher()
+        agent = self.join(launcher.port, "alder", "--auto-resume", program=program)
+        launcher.accept_host().run()
+        agent.wait_for_log("rank 0 exited with code 0")
+
     def test_elastic_job_is_warned_about_its_global_batch(self):
         for nnodes, count in (("1:2", 1), ("1:1", 0)):
             rendezvous = f"--rdzv-endpoint 127.0.0.1:{free_port()} --rdzv-conf last_call_timeout=1"

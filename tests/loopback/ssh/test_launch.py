@@ -53,6 +53,12 @@ class SshLaunchTests(AgentTestCase):
         self.assertEqual(sorted(job.out.decode().splitlines()), lines)
         self.assertEqual([line.split(":")[0] for line in list_own_lines(job.err)], ["dashboard", "job ID"])
 
+    def test_auto_resume_reaches_every_host(self):
+        self.script.write_text("import sys; sys.exit('flodl_resume' not in sys.modules)")
+        for way in ({"options": ["--auto-resume"]}, {"FLODL_TW_AUTO_RESUME": "1"}):
+            job = self.start_job("b\nlocalhost\n", **way)
+            self.assertEqual(job.wait(), 0, job.err)
+
     def test_misspelled_variable_gets_one_warning_for_all_hosts(self):
         job = self.start_job("b\nlocalhost\n", "finish", FLODL_TW_HANG_TIMOUT="5m")
         self.assertEqual(job.wait(), 0, job.err)
