@@ -1,7 +1,9 @@
 """An unmodified Trainer script ends with the weights of an undisturbed run, or fails before its first step."""
 
 from tests.real.resume.cases import ResumeTestCase, full_only, list_steps
+from tools.tuning_env import LLAMA_FACTORY
 
+TRANSFORMERS_4_57 = LLAMA_FACTORY.directory
 BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
 EVALUATED = {"eval_strategy": "steps", "eval_steps": 7}
@@ -159,3 +161,20 @@ class RefusalTests(ResumeTestCase):
         result = self.launch(checkpoint="out/checkpoint-5")
         self.assertEqual(result.steps, list_steps(6, 22))
         self.assert_undisturbed(result)
+
+
+@full_only
+class OlderRestartTests(RestartTests):
+    environment = TRANSFORMERS_4_57
+
+
+@full_only
+class OlderStopTests(StopTests):
+    environment = TRANSFORMERS_4_57
+    # This version has no enable_jit_checkpoint.
+    test_run_that_trainer_stopped_in_the_middle_of_a_step = None
+
+
+@full_only
+class OlderRefusalTests(RefusalTests):
+    environment = TRANSFORMERS_4_57
