@@ -53,8 +53,10 @@ def inject(event, step):
 
 def save(value, path, *args, original=torch.save, **kwargs):
     """Allow a fault while a file is half written."""
-    path = Path(path)
     original(value, path, *args, **kwargs)
+    if not isinstance(path, str):
+        return
+    path = Path(path)
     data = path.read_bytes()
     path.write_bytes(data[:100])
     inject(path.name, int(path.parent.name.partition("-")[2]) if path.parent.name.startswith("checkpoint-") else 0)
