@@ -12,7 +12,7 @@ PACKAGES = {
     "transformers/trainer.py": """
 from types import SimpleNamespace
 class Arguments:
-    output_dir, ddp_timeout, process_index, should_save, save_only_model = "out", 1, 0, True, False
+    output_dir, process_index, should_save, save_only_model = "out", 0, True, False
     world_size = train_batch_size = gradient_accumulation_steps = 1
 class Trainer:
     args, train_dataset = Arguments(), None

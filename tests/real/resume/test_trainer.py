@@ -55,6 +55,13 @@ class RestartTests(ResumeTestCase):
         self.restart(steps, folds=["first", "second"], faults=[["step", 113, 0, "SIGKILL"]])
 
 
+@full_only
+class HealthyProgramTests(ResumeTestCase):
+    def test_timeout_of_the_programs_own_process_group_stands(self):
+        case = {"features": ["own-group"], "arguments": {"ddp_timeout": 1}}
+        self.assert_undisturbed(self.launch(faults=[["step", 3, 0, "pause"]], **case), **case)
+
+
 class StopTests(ResumeTestCase):
     def test_stop_skips_an_evaluation(self):
         stopped, resumed = self.assert_stop_loses_nothing(7, arguments=EVALUATED, faults=[["step", 7, 1, "SIGTERM"]])

@@ -95,7 +95,6 @@ class StopCallback(TrainerCallback):
             torch.empty((), dtype=torch.int64, device="cpu").random_()
 
     def _exit(self, args: Any, step: int) -> None:
-        self._peers.close()
         path = get_path(self._recorder.directory.path, step)
         announce(args, f"saved {path}; exiting", has_progress_bar=not args.disable_tqdm)
         # Returning would let the program publish an unfinished model.

@@ -36,7 +36,6 @@ def run_training(trainer: Any, train: Callable[[Any], Any], named: Any, status_f
         )
     training = Training(trainer, handlers)
     result = training.run(train, named)
-    training.peers.close()
     if handlers.received:
         # The signal arrived after the last step.
         sys.exit(SIGNAL_BASE + handlers.received)
@@ -55,7 +54,7 @@ class Training:
         args = trainer.args
         self._trainer = trainer
         self._handlers = handlers
-        self.peers = Peers(args.world_size, args.ddp_timeout)
+        self._peers = Peers(args)
         self.directory = get_directory(args)
         self.directory.has_finished = False
         self._args = args
@@ -73,8 +72,8 @@ class Training:
             reason = f"the program trains more than once in {self.directory.path}"
             announce(self._args, f"--auto-resume is off, because {reason}")
             return train(named)
-        recorder = SaveRecorder(self._trainer, self.directory, self.peers)
-        callback = StopCallback(self._trainer, recorder, self._handlers, self.peers)
+        recorder = SaveRecorder(self._trainer, self.directory, self._peers)
+        callback = StopCallback(self._trainer, recorder, self._handlers, self._peers)
         self._trainer.add_callback(callback)
         try:
             result = train(checkpoint)
@@ -123,7 +122,7 @@ class Training:
         if rank == 0:
             has_override = os.path.exists(os.path.join(path, OVERRIDE_NAME))
             own = Survey(path, describe_training(self._trainer, sys.argv[1:]), record, has_override, *get_round(), [])
-        gathered = self.peers.gather((own, view))
+        gathered = self._peers.gather((own, view))
         survey: Survey = gathered[0][0]
         return replace(survey, views=[each for _, each in gathered])
 

@@ -44,6 +44,10 @@ def inject(event, step):
                 signal.raise_signal(signal.SIGTERM)
                 # enable_jit_checkpoint reacts after 3 s.
                 time.sleep(4)
+            elif action == "pause":
+                time.sleep(3)
+            elif action == "out-of-memory":
+                raise RuntimeError("CUDA out of memory.")
             elif action == "kill-late":
                 time.sleep(2)
                 signal.raise_signal(signal.SIGKILL)
@@ -142,6 +146,8 @@ def main():
         torch.save = save
     if "gpus" in FEATURES:
         pretend_to_have_gpus()
+    if "own-group" in FEATURES:
+        dist.init_process_group("gloo")
     if "own-handler" in FEATURES:
         signal.signal(signal.SIGTERM, lambda number, frame: requests.append(number))
     for fold, directory in enumerate(CASE.get("folds", ["out"])):
