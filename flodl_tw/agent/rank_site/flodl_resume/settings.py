@@ -12,16 +12,17 @@ from typing import Any
 GLOBAL_BATCH = "global batch size"
 ARGUMENT_PREFIX = "argument "
 SAMPLED_ROWS = 8
-_FREE = re.compile(
+_MAY_CHANGE = re.compile(
     "|".join(
         (
             # Logs, saves and evaluations.
-            r"^(_|log_|logging_|save_|eval_|do_|hub_|push_to_|report_to$|run_name$)|tqdm",
+            r"^(_|logging_|save_|eval_|hub_|push_to_|report_to$|run_name$)|tqdm",
+            r"^(log_(level|level_replica|on_each_node|dir|completions)|do_(train|eval|predict))$",
             r"^(output_dir|overwrite_output_dir|resume_from_checkpoint|restore_callback_states_from_checkpoint)$",
             # These follow from the hosts, or only divide the global batch among them.
             r"^(per_device_|ddp_|vllm_|average_tokens_across_devices$)|^(local|node)_rank$|_port$|accumulation_steps$",
             # These trade speed for memory.
-            r"^dataloader_(?!drop_last)|^torch_empty_cache|checkpoint(ing)?(_kwargs)?$|_num_(proc|workers)$",
+            r"^dataloader_(?!drop_last)|^torch_empty_cache|_checkpointing(_kwargs)?$|_num_(proc|workers)$",
         )
     )
 )
@@ -38,7 +39,7 @@ def describe_training(trainer: Any, argv: Sequence[str]) -> dict[str, Any]:
         settings.update({f"adapter {name}": value for name, value in _select(vars(config)).items()})
     settings[GLOBAL_BATCH] = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
     model_path = getattr(getattr(trainer.model, "config", None), "name_or_path", "")
-    settings["model"] = os.path.basename(os.path.normpath(str(model_path)))
+    settings["model"] = os.path.normpath(str(model_path))
     settings.update(_describe_dataset(trainer.train_dataset))
     settings.update(_describe_command(argv))
     return settings
@@ -47,7 +48,7 @@ def describe_training(trainer: Any, argv: Sequence[str]) -> dict[str, Any]:
 def _select(values: dict[str, Any]) -> dict[str, Any]:
     selected = {}
     for name, value in values.items():
-        if _FREE.search(name):
+        if _MAY_CHANGE.search(name):
             continue
         if isinstance(value, Enum):
             selected[name] = str(value.value)
@@ -74,15 +75,17 @@ def _describe_command(argv: Sequence[str]) -> dict[str, Any]:
     values: dict[str, list[str]] = {}
     name = ""
     for word in argv:
-        match = re.fullmatch(r"--([\w.-]+)(?:=(.*))?|\+*([A-Za-z][\w.-]*)=(.*)", word, re.DOTALL)
-        if match is None:
-            values.setdefault(name, []).append(word)
-            continue
-        name = (match[1] or match[3]).replace("-", "_")
-        inline = match[2] if match[1] else match[4]
-        values.setdefault(name, []).extend([] if inline is None else [inline])
-    kept = {name: words for name, words in values.items() if not _FREE.search(name.rpartition(".")[2])}
-    return {ARGUMENT_PREFIX + name: compute_checksum(words) for name, words in kept.items()}
+        match = re.fullmatch(r"--?([A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w.-]*)=(.*)", word, re.DOTALL)
+        value: str | None = word
+        if match is not None:
+            name = (match[1] or match[3]).replace("-", "_")
+            value = match[2] if match[1] else match[4]
+        if not _MAY_CHANGE.search(name.rpartition(".")[2]):
+            values.setdefault(name, []).extend([] if value is None else [value])
+        elif value is not None:
+            # A further word may be a positional argument.
+            name = ""
+    return {ARGUMENT_PREFIX + name: compute_checksum(words) for name, words in values.items()}
 
 
 def compute_checksum(value: object) -> int:

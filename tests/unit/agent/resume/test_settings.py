@@ -26,11 +26,12 @@ VALUES = {
 FREE = ("logging_steps", "save_steps", "eval_steps", "local_rank", "dataloader_num_workers", "run_name", "hub_token")
 
 
-def describe(command="", data=(1, 2), batch=ARGUMENTS, **values):
+def describe(command="", data=(1, 2), batch=ARGUMENTS, model="base", **values):
     # TrainingArguments computes the batch's values in properties.
     args = type("Arguments", (), dict(batch))()
     vars(args).update(VALUES | dict.fromkeys(FREE, 1) | values)
-    trainer = SimpleNamespace(args=args, model=None, train_dataset=data)
+    config = SimpleNamespace(name_or_path=model)
+    trainer = SimpleNamespace(args=args, model=SimpleNamespace(config=config), train_dataset=data)
     return json.loads(json.dumps(describe_training(trainer, command.split())))
 
 
@@ -63,6 +64,14 @@ class SettingsTests(TestCase):
             ("b.yaml --dataset x y --packing lr=1", "arguments have"),
         ):
             self.assertIn(name, find_change(old, describe(command)))
+
+    def test_word_that_only_resembles_or_follows_a_harmless_option(self):
+        for start in ("--model_checkpoint", "--do_lower_case", "--log_target", "--run_name a", "--run_name a -m"):
+            self.assertIsNotNone(find_change(describe(f"{start} x"), describe(f"{start} y")), start)
+
+    def test_models_with_the_same_last_name_differ(self):
+        change = find_change(describe(model="a/final/"), describe(model="b/final"))
+        self.assertEqual(change, "model was a/final, and is now b/final")
 
     def test_record_holds_no_secret(self):
         self.assertNotIn("hunter2", json.dumps(describe("--token hunter2 key=hunter2 hunter2", password="hunter2")))
