@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import zlib
 from collections.abc import Sequence
 from enum import Enum
@@ -60,11 +61,12 @@ def _select(values: dict[str, Any]) -> dict[str, Any]:
 def _describe_dataset(dataset: Any) -> dict[str, Any]:
     try:
         size = len(dataset)
-    except TypeError:
+    except (TypeError, AttributeError, NotImplementedError):
         return {}
     described = {"dataset size": size}
     # Reading from anything but a datasets.Dataset could draw random numbers.
-    if hasattr(dataset, "cache_files"):
+    arrow_class: Any = getattr(sys.modules.get("datasets"), "Dataset", ())
+    if isinstance(dataset, arrow_class):
         rows = dataset.with_format("arrow")[:: size // SAMPLED_ROWS + 1].to_pydict()
         described["dataset checksum"] = compute_checksum(sorted(rows.items()))
     return described

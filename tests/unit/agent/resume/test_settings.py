@@ -54,6 +54,10 @@ class SettingsTests(TestCase):
         self.assertEqual(find_change(describe(), describe(data=[1])), "dataset size was 2, and is now 1")
         self.assertIsNone(find_change(describe(data=iter([])), describe(data=iter([]))))
 
+    def test_dictionary_of_datasets_is_not_sliced(self):
+        data = type("DatasetDict", (dict,), {"cache_files": {}})(first=[], second=[])
+        self.assertEqual(describe(data=data)["dataset size"], 2)
+
     def test_command_line(self):
         old = describe("a.yaml --dataset x y --packing lr=1 --run_name monday --save-steps=5")
         self.assertIsNone(find_change(old, describe("a.yaml --packing lr=1 --run-name tuesday --dataset=x y")))
