@@ -61,6 +61,16 @@ class HealthyProgramTests(ResumeTestCase):
         case = {"features": ["own-group"], "arguments": {"ddp_timeout": 1}}
         self.assert_undisturbed(self.launch(faults=[["step", 3, 0, "pause"]], **case), **case)
 
+    def test_program_that_first_tries_to_resume(self):
+        case = {"features": ["tries-to-resume"], "faults": [["step", 8, 1, "SIGTERM"]]}
+        stopped, _ = self.assert_stop_loses_nothing(8, **case)
+        self.assertNotIn("resuming from", stopped.console)
+
+    def test_smaller_batch_after_resuming_is_not_a_failed_load(self):
+        faults = [["step", 7, 0, "SIGKILL"], ["step", 9, 0, "out-of-memory"]]
+        result = self.launch("--max-restarts 1", ranks=1, arguments={"auto_find_batch_size": True}, faults=faults)
+        self.assertEqual((result.status, result.steps[-1]), (0, 22), result.console)
+
 
 class StopTests(ResumeTestCase):
     def test_stop_skips_an_evaluation(self):

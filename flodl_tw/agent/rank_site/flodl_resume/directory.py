@@ -20,6 +20,7 @@ class Directory:
         self.path = path
         self.record = Record({})
         self.has_trained = False
+        """Whether a training has begun here. A call of ``train`` that failed to load a checkpoint does not count."""
         self.has_finished = False
         self._rank = args.process_index
         self._ranks = args.world_size

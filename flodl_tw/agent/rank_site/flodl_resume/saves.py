@@ -20,8 +20,12 @@ class SaveRecorder:
         self._peers = peers
         self._sampler = WeightSampler(trainer)
 
-    def check_load(self, step: int) -> None:
+    def begin_training(self, step: int) -> None:
         """Raise CannotResumeError on every rank if Trainer has not restored the weights that it saved at ``step``."""
+        if self.directory.has_trained:
+            # auto_find_batch_size begins again without loading the weights.
+            return
+        self.directory.has_trained = True
         self.saved_step = step
         save = self.directory.record.saves.get(step) if step else None
         is_wrong = False

@@ -31,7 +31,7 @@ class StopCallback(TrainerCallback):
         self._has_deferred = False
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._recorder.check_load(state.global_step)
+        self._recorder.begin_training(state.global_step)
         # Until now, there was nothing to save.
         self._handlers.install()
 

@@ -67,8 +67,8 @@ class Training:
             self.directory.write()
         else:
             checkpoint = self._choose(named)
-        self.directory.has_trained = True
         if self.directory.record.is_reused:
+            self.directory.has_trained = True
             reason = f"the program trains more than once in {self.directory.path}"
             announce(self._args, f"--auto-resume is off, because {reason}")
             return train(named)
@@ -134,5 +134,7 @@ class Training:
         saves = old.saves if old is not None and is_continued else {}
         self.directory.record = Record(survey.settings, saves, old is not None and old.is_reused)
         self.directory.update()
-        chosen = "the latest checkpoint" if named is True else named
-        announce(self._args, f"resuming from {chosen}, which the program chose")
+        # Without a checkpoint, Trainer raises an error, which the program may catch.
+        if named is not True or survey.views[0]:
+            chosen = "the latest checkpoint" if named is True else named
+            announce(self._args, f"resuming from {chosen}, which the program chose")

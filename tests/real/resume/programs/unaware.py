@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import accelerate
@@ -152,7 +153,11 @@ def main():
         signal.signal(signal.SIGTERM, lambda number, frame: requests.append(number))
     for fold, directory in enumerate(CASE.get("folds", ["out"])):
         trainer = create_trainer(fold, directory.format(rank=RANK))
-        trainer.train(CASE.get("checkpoint"))
+        if "tries-to-resume" in FEATURES:
+            with suppress(ValueError, FileNotFoundError):
+                trainer.train(resume_from_checkpoint=True)
+        if not trainer.state.global_step:
+            trainer.train(CASE.get("checkpoint"))
         inject("trained", fold)
         digest = compute_digest(trainer)
         if RANK == 0:
