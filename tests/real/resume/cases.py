@@ -101,7 +101,7 @@ class ResumeTestCase(FrameworkTestCase):
         self.assertEqual((stopped.steps, stopped.models), (list_steps(1, last_step), []), stopped.console)
         self.assertNotEqual(stopped.status, 0)
         self.assertNotIn("Traceback", stopped.console)
-        saves = re.findall(r"^flodl-tw: saved .*/checkpoint-([0-9]+); exiting$", stopped.console, re.MULTILINE)
+        saves = re.findall(r"^flodl-tw: saved .*/checkpoint-([0-9]+); exiting", stopped.console, re.MULTILINE)
         self.assertEqual(saves, [str(last_step)], stopped.console)
         resumed = self.launch(**case)
         self.assertEqual(resumed.steps[:1] or [last_step + 1], [last_step + 1], resumed.console)

@@ -102,6 +102,12 @@ class StopTests(ResumeTestCase):
         self.assert_stop_loses_nothing(8, arguments=arguments, faults=[["substep", 7, 0, "SIGTERM"]])
 
     @full_only
+    def test_signaled_rank_is_the_cause_although_it_exits_slowly(self):
+        result = self.launch(faults=[["step", 7, 1, "SIGTERM"], ["exit", 0, 1, "pause"]])
+        self.assertRegex(result.cause, "^rank 1 on .* exited with code 143")
+        self.assertIn("exiting because of SIGTERM", result.console)
+
+    @full_only
     def test_stop_with_one_rank(self):
         self.assert_stop_loses_nothing(7, ranks=1, faults=[["step", 7, 0, "SIGTERM"]])
 

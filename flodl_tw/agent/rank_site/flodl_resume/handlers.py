@@ -10,9 +10,13 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from contextlib import suppress
 from typing import Any
 
+MAX_WAIT_SECS = 20.0
+"""How long a rank that has saved waits for the signaled ranks to exit."""
+POLL_SECS = 0.02
 _DEFAULTS: dict[int, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 
 
@@ -34,8 +38,20 @@ class StopHandlers:
 
     def remove(self) -> None:
         if threading.current_thread() is threading.main_thread():
-            _restore_defaults()
+            for number, default in _DEFAULTS.items():
+                if signal.getsignal(number) is self:
+                    signal.signal(number, default)
         self.update_status()
+
+    def wait_for_signal(self) -> None:
+        """Delay this rank's exit until it is signaled too. The round's first exit is reported as its cause."""
+        deadline = time.monotonic() + MAX_WAIT_SECS
+        # This rank is not blocked, so the agent must not kill it.
+        self._status_file = ""
+        self.install()
+        while not self.received and time.monotonic() < deadline:
+            time.sleep(POLL_SECS)
+        self.remove()
 
     def update_status(self) -> None:
         """Write the status file if it has changed. The program may replace the handler at any time."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import sys
+from signal import Signals
 from typing import Any
 
 import torch
@@ -18,7 +20,7 @@ SIGNAL_BASE = 128
 
 
 class StopCallback(TrainerCallback):
-    """It follows the program's callbacks, and so sees their decisions. It also tells ``recorder`` of each save."""
+    """Runs after the program's callbacks, and so sees their decisions. It also reports each save to ``recorder``."""
 
     def __init__(self, trainer: Any, recorder: SaveRecorder, handlers: StopHandlers, peers: Peers) -> None:
         self._trainer = trainer
@@ -28,7 +30,9 @@ class StopCallback(TrainerCallback):
         self._signal = 0
         """The signal for which all ranks have agreed to stop."""
         self._was_stopped_in_step = False
+        """Whether another callback ended the training before this step's optimizer ran."""
         self._has_deferred = False
+        """Whether the save is waiting for the end of the epoch."""
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self._recorder.begin_training(state.global_step)
@@ -96,6 +100,8 @@ class StopCallback(TrainerCallback):
 
     def _exit(self, args: Any, step: int) -> None:
         path = get_path(self._recorder.directory.path, step)
-        announce(args, f"saved {path}; exiting", has_progress_bar=not args.disable_tqdm)
+        text = f"saved {path}; exiting because of {Signals(self._signal).name}"
+        announce(args, text, has_progress_bar=not args.disable_tqdm)
+        atexit.register(self._handlers.wait_for_signal)
         # Returning would let the program publish an unfinished model.
         sys.exit(SIGNAL_BASE + self._signal)

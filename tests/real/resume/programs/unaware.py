@@ -8,6 +8,7 @@ The variable CASE holds a JSON object, so that the command line never changes. I
     faults      ``[event, step, rank, action]`` lists; each happens once in the working directory
 """
 
+import atexit
 import hashlib
 import json
 import os
@@ -143,6 +144,7 @@ def compute_digest(trainer):
 
 
 def main():
+    atexit.register(inject, "exit", 0)
     if any(event.endswith((".pt", ".pth")) for event, *_ in CASE.get("faults", ())):
         torch.save = save
     if "gpus" in FEATURES:
