@@ -92,12 +92,9 @@ class ToolTestCase(FrameworkTestCase):
         pids = self.wait_for_ranks(node)
         self.assertEqual(self.take_steps(), list_steps(1, 25) + list_steps(21, 37), node.err)
         node.send_signal(signal.SIGTERM)
-        node.wait_for_log("stopping 2 processes")
-        # Later steps must not outrun the signal, which the agent forwards after a delay.
-        time.sleep(1)
-        self.release(37)
         self.assertNotEqual(node.wait(LONG), 0)
         self.wait_for_exits(pids)
+        self.release(37)
         self.assertEqual(len(node.lines("flodl-tw: saved ")), 1, node.err)
         self.assertEqual(tool.read_model(self.directory / "out"), [])
         steps = self.take_steps()
@@ -146,10 +143,9 @@ class RandomFaultTests(ToolTestCase):
             os.kill(pids[int(fault[-1])], signal.SIGKILL)
         else:
             node.send_signal(signal.Signals["SIGTERM" if fault == "cut save" else fault])
-            time.sleep(0.5)
-        self.release(step + 3)
         self.assertNotEqual(node.wait(LONG), 0, node.err)
         self.wait_for_exits(pids)
+        self.release(step + 3)
         for path in (slow, *self.directory.glob("held-*")):
             with suppress(FileNotFoundError):
                 path.unlink()

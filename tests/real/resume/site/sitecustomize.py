@@ -1,11 +1,12 @@
 """Lets a test observe and pause a tool without editing it, through files in the working directory.
 
 Rank 0 appends each step to ``steps``. After step N, every rank writes its PID to ``held-RANK`` and waits while
-``hold-N`` exists. While ``slow`` exists, the optimizer's file is never completed.
+``hold-N`` exists, or until it is signaled. While ``slow`` exists, the optimizer's file is never completed.
 """
 
 import atexit
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -25,7 +26,7 @@ def observe(optimizer, args, kwargs):
     hold = Path(f"hold-{step}")
     if hold.exists():
         Path(f"held-{RANK}").write_text(str(os.getpid()))
-    while hold.exists():
+    while hold.exists() and not getattr(signal.getsignal(signal.SIGTERM), "received", 0):
         time.sleep(0.002)
 
 
