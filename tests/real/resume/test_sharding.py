@@ -47,4 +47,4 @@ class ShardingTests(ResumeTestCase):
         self.assert_survives_a_kill_and_a_stop(configure_fsdp("SHARDED_STATE_DICT"), "optimizer_0/__1_0.distcp")
 
     def test_ranks_that_each_have_their_own_trainer(self):
-        self.assert_refused("needs one Trainer across all 2 ranks", arguments={"use_cpu": False, "ddp_backend": None})
+        self.assert_refused("needs all 2 ranks to train together", arguments={"use_cpu": False, "ddp_backend": None})

@@ -9,7 +9,7 @@ from typing import Any
 
 from .checkpoints import Checkpoint, get_path
 from .record import OVERRIDE_NAME, RECORD_NAME, CannotResumeError, Record, Save
-from .settings import find_change
+from .settings import describe_changes
 
 
 class FinishedError(CannotResumeError):
@@ -51,8 +51,8 @@ def _continue_record(survey: Survey) -> Record:
     if survey.has_override:
         return _adopt_checkpoints(survey)
     if record is None:
-        raise _offer_override(survey, f"they were written without --auto-resume, or {RECORD_NAME} is damaged")
-    change = find_change(record.settings, survey.settings)
+        raise _offer_override(survey, f"they were written without --auto-resume, or {RECORD_NAME} is lost or damaged")
+    change = describe_changes(record.settings, survey.settings)
     if change:
         raise _offer_override(survey, change)
     # The job may have failed after training, for example while another rank was exiting.
@@ -118,5 +118,5 @@ def _offer_override(survey: Survey, problem: str) -> CannotResumeError:
     command = "touch " + shlex.quote(os.path.join(survey.directory, OVERRIDE_NAME))
     return CannotResumeError(
         f"cannot resume from the checkpoints in output_dir: {problem}. "
-        f"Use a new output_dir or, to resume anyway, run: {command}"
+        f"Use a new output_dir. To resume anyway, with the checkpoint's weights and learning rate, run: {command}"
     )

@@ -11,6 +11,7 @@ from enum import Enum
 from typing import Any
 
 GLOBAL_BATCH = "global batch size"
+DATASET_CHECKSUM = "dataset checksum"
 ARGUMENT_PREFIX = "argument "
 SAMPLED_ROWS = 8
 _MAY_CHANGE = re.compile(
@@ -68,7 +69,7 @@ def _describe_dataset(dataset: Any) -> dict[str, Any]:
     arrow_class: Any = getattr(sys.modules.get("datasets"), "Dataset", ())
     if isinstance(dataset, arrow_class):
         rows = dataset.with_format("arrow")[:: size // SAMPLED_ROWS + 1].to_pydict()
-        described["dataset checksum"] = compute_checksum(sorted(rows.items()))
+        described[DATASET_CHECKSUM] = compute_checksum(sorted(rows.items()))
     return described
 
 
@@ -94,15 +95,19 @@ def compute_checksum(value: object) -> int:
     return zlib.crc32(ascii(value).encode())
 
 
-def find_change(old: dict[str, Any], new: dict[str, Any]) -> str | None:
-    """Describe the first setting that differs. One that only another version of a library has is not a change."""
+def describe_changes(old: dict[str, Any], new: dict[str, Any]) -> str | None:
+    """Describe every setting that differs, or return None. The override accepts them all."""
+    changes = {}
     for name, value in new.items():
-        # NaN differs from itself, but its text does not.
+        # A setting that only another version of a library has is no change. NaN differs from itself, unlike its text.
         is_changed = name in old and old[name] != value and repr(old[name]) != repr(value)
-        if is_changed and not name.startswith(ARGUMENT_PREFIX):
-            return f"{name} was {old[name]}, and is now {value}"
+        if is_changed and name == DATASET_CHECKSUM:
+            changes[name] = "the dataset's rows have changed"
+        elif is_changed and not name.startswith(ARGUMENT_PREFIX):
+            changes[name] = f"{name} was {old[name]}, and is now {value}"
     for name in sorted({*old, *new}):
         if name.startswith(ARGUMENT_PREFIX) and old.get(name) != new.get(name):
             option = name[len(ARGUMENT_PREFIX) :]
-            return f"the program's argument {option} has changed" if option else "the program's arguments have changed"
-    return None
+            subject = f"argument {option} has" if option else "positional arguments have"
+            changes.setdefault(option, f"the program's {subject} changed")
+    return "; ".join(changes.values()) or None

@@ -17,7 +17,7 @@ from .handlers import StopHandlers
 from .peers import Peers
 from .record import OVERRIDE_NAME, CannotResumeError, Record, read_record
 from .saves import SaveRecorder
-from .settings import describe_training, find_change
+from .settings import describe_changes, describe_training
 from .stopping import SIGNAL_BASE, StopCallback
 
 
@@ -31,7 +31,7 @@ def run_training(trainer: Any, train: Callable[[Any], Any], named: Any, status_f
     if args.world_size < int(os.environ.get("WORLD_SIZE", "1")):
         # One rank could save alone, and wait forever for the others.
         raise CannotResumeError(
-            f"--auto-resume needs one Trainer across all {os.environ['WORLD_SIZE']} ranks, but this one has "
+            f"--auto-resume needs all {os.environ['WORLD_SIZE']} ranks to train together, but Trainer's world size is "
             f"{args.world_size}; on CPUs, set ddp_backend to gloo, and otherwise remove the option"
         )
     training = Training(trainer, handlers)
@@ -130,7 +130,7 @@ class Training:
         """Keep the record only if the program continues this directory's own training."""
         old = survey.record
         is_own = named is True or os.path.dirname(os.path.realpath(named)) == self.directory.path
-        is_continued = is_own and old is not None and not find_change(old.settings, survey.settings)
+        is_continued = is_own and old is not None and not describe_changes(old.settings, survey.settings)
         saves = old.saves if old is not None and is_continued else {}
         self.directory.record = Record(survey.settings, saves, old is not None and old.is_reused)
         self.directory.update()

@@ -5,7 +5,7 @@ from enum import Enum
 from types import SimpleNamespace
 from unittest import TestCase
 
-from flodl_tw.agent.rank_site.flodl_resume.settings import describe_training, find_change
+from flodl_tw.agent.rank_site.flodl_resume.settings import describe_changes, describe_training
 
 Optimizer = Enum("Optimizer", {"ADAM": "adam", "SGD": "sgd"})
 ARGUMENTS = {
@@ -39,20 +39,28 @@ class SettingsTests(TestCase):
     def test_changed_argument_is_named(self):
         changes = {"learning_rate": 1.0, "optim": Optimizer.SGD, "loss_type": "dft", "bf16": True, "max_length": 9}
         for name, value in (changes | {"lora_rank": 4, "dataloader_drop_last": True}).items():
-            self.assertRegex(find_change(describe(), describe(**{name: value})), f"^{name} was")
+            self.assertRegex(describe_changes(describe(), describe(**{name: value})), f"^{name} was")
+
+    def test_every_change_is_named_once(self):
+        new = describe("--learning_rate 1 --dataset b", learning_rate=1, bf16=True)
+        self.assertEqual(
+            describe_changes(describe("--learning_rate 0.1 --dataset a"), new),
+            "learning_rate was 0.1, and is now 1; bf16 was False, and is now True; "
+            "the program's argument dataset has changed",
+        )
 
     def test_harmless_changes(self):
-        self.assertIsNone(find_change(describe(), describe(**dict.fromkeys(FREE, 2), new_in_this_version=1)))
-        self.assertIsNone(find_change(describe(learning_rate=1), describe(learning_rate=1.0)))
+        self.assertIsNone(describe_changes(describe(), describe(**dict.fromkeys(FREE, 2), new_in_this_version=1)))
+        self.assertIsNone(describe_changes(describe(learning_rate=1), describe(learning_rate=1.0)))
 
     def test_only_the_global_batch_counts(self):
         halved = ARGUMENTS | {"world_size": 1}
-        self.assertEqual(find_change(describe(), describe(batch=halved)), "global batch size was 16, and is now 8")
-        self.assertIsNone(find_change(describe(), describe(batch=halved | {"train_batch_size": 8})))
+        self.assertEqual(describe_changes(describe(), describe(batch=halved)), "global batch size was 16, and is now 8")
+        self.assertIsNone(describe_changes(describe(), describe(batch=halved | {"train_batch_size": 8})))
 
     def test_dataset_size(self):
-        self.assertEqual(find_change(describe(), describe(data=[1])), "dataset size was 2, and is now 1")
-        self.assertIsNone(find_change(describe(data=iter([])), describe(data=iter([]))))
+        self.assertEqual(describe_changes(describe(), describe(data=[1])), "dataset size was 2, and is now 1")
+        self.assertIsNone(describe_changes(describe(data=iter([])), describe(data=iter([]))))
 
     def test_dictionary_of_datasets_is_not_sliced(self):
         data = type("DatasetDict", (dict,), {"cache_files": {}})(first=[], second=[])
@@ -60,21 +68,21 @@ class SettingsTests(TestCase):
 
     def test_command_line(self):
         old = describe("a.yaml --dataset x y --packing lr=1 --run_name monday --save-steps=5")
-        self.assertIsNone(find_change(old, describe("a.yaml --packing lr=1 --run-name tuesday --dataset=x y")))
+        self.assertIsNone(describe_changes(old, describe("a.yaml --packing lr=1 --run-name tuesday --dataset=x y")))
         for command, name in (
             ("a.yaml --dataset x z --packing lr=1", "argument dataset has"),
             ("a.yaml --dataset x y lr=1", "argument packing has"),
             ("a.yaml --dataset x y --packing lr=2", "argument lr has"),
             ("b.yaml --dataset x y --packing lr=1", "arguments have"),
         ):
-            self.assertIn(name, find_change(old, describe(command)))
+            self.assertIn(name, describe_changes(old, describe(command)))
 
     def test_word_that_only_resembles_or_follows_a_harmless_option(self):
         for start in ("--model_checkpoint", "--do_lower_case", "--log_target", "--run_name a", "--run_name a -m"):
-            self.assertIsNotNone(find_change(describe(f"{start} x"), describe(f"{start} y")), start)
+            self.assertIsNotNone(describe_changes(describe(f"{start} x"), describe(f"{start} y")), start)
 
     def test_models_with_the_same_last_name_differ(self):
-        change = find_change(describe(model="a/final/"), describe(model="b/final"))
+        change = describe_changes(describe(model="a/final/"), describe(model="b/final"))
         self.assertEqual(change, "model was a/final, and is now b/final")
 
     def test_record_holds_no_secret(self):
