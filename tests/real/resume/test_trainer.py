@@ -163,6 +163,12 @@ class RefusalTests(ResumeTestCase):
         self.assert_refused("storage that all hosts share", folds=["out{rank}"])
 
     @full_only
+    def test_first_checkpoint_that_has_lost_its_optimizer(self):
+        self.launch(faults=[["step", 3, 0, "SIGTERM"]])
+        (self.directory / "out/checkpoint-3/optimizer.pt").unlink()
+        self.assert_refused("checkpoint-3 is incomplete")
+
+    @full_only
     def test_save_only_model(self):
         self.assert_refused("turn off save_only_model", arguments={"save_only_model": True})
 

@@ -64,11 +64,21 @@ def _inspect(path: str, checkpoint: Checkpoint) -> Checkpoint:
     names = _list_names(path)
     rng_count = sum(name.startswith(RNG_PREFIX) for name in names)
     checkpoint = checkpoint._replace(has_content=len(names) > rng_count, rng_count=rng_count)
+    if not _has_optimizer(names):
+        return checkpoint._replace(has_state=False)
     try:
         with open(os.path.join(path, STATE_NAME), encoding="utf-8") as file:
             return checkpoint._replace(is_final=_is_final(json.load(file)))
     except (FileNotFoundError, NotADirectoryError, ValueError, TypeError, KeyError, AttributeError):
         return checkpoint._replace(has_state=False)
+
+
+def _has_optimizer(names: list[str]) -> bool:
+    """Return whether these files include the optimizer and its schedule. Without one, Trainer silently resets both."""
+    # DeepSpeed keeps them in a directory of its own.
+    if any(name.startswith("global_step") for name in names):
+        return True
+    return "scheduler.pt" in names and any("optimizer" in name for name in names)
 
 
 def _is_final(state: dict[str, Any]) -> bool:

@@ -95,12 +95,11 @@ def _check_starting_over(survey: Survey, record: Record, complete: list[int]) ->
                     "put output_dir on storage that all hosts share, and copy every host's files there"
                 )
     for step, save in sorted(record.saves.items(), reverse=True):
-        # A checkpoint that Trainer was overwriting has lost its state, but not necessarily its weights.
-        was_written = step in own and (own[step].has_state or save.replaces is not None)
-        if was_written and not save.is_first:
+        if step in own and own[step].has_content and not save.is_first:
             raise CannotResumeError(
-                f"{get_path(survey.directory, step)} is incomplete, and no earlier checkpoint is left; to use it "
-                "anyway, pass it to the program as resume_from_checkpoint, and to start over, use a new output_dir"
+                f"{get_path(survey.directory, step)} is incomplete, and no earlier checkpoint is left; restore its "
+                "files, or use a new output_dir. To continue with the files that it has, which changes the result, "
+                "pass it to the program once as resume_from_checkpoint"
             )
 
 

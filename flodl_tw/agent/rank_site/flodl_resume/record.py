@@ -28,7 +28,7 @@ class Save:
     ranks: int
     """The number of ranks that wrote it."""
     is_first: bool = False
-    """Whether training had no earlier checkpoint, so that starting over loses nothing else."""
+    """Whether it is the training's first and was never completed, so that starting over loses nothing."""
     weights: int | None = None
     """The checksum of rank 0's weights, if it is known."""
     replaces: int | None = None

@@ -41,15 +41,15 @@ class SaveRecorder:
         """Record a checkpoint that Trainer is about to write."""
         if self.directory.is_writer:
             self.directory.refresh_saves()
-            self._record(step, read_state_time(self.directory.path, step))
+            self._record(step, is_first=not self.saved_step, replaces=read_state_time(self.directory.path, step))
 
     def end_save(self, step: int) -> None:
-        """Record a checkpoint that Trainer has written. An evaluation may have changed the weights since it began."""
+        """Record a checkpoint that all ranks have written. An evaluation may have changed the weights meanwhile."""
         if self.directory.is_writer:
-            self._record(step, None)
+            self._record(step, is_first=False, replaces=None)
         self.saved_step = step
 
-    def _record(self, step: int, replaces: int | None) -> None:
+    def _record(self, step: int, *, is_first: bool, replaces: int | None) -> None:
         weights = self._sampler.compute_checksum()
-        self.directory.record.saves[step] = Save(self._args.world_size, not self.saved_step, weights, replaces)
+        self.directory.record.saves[step] = Save(self._args.world_size, is_first, weights, replaces)
         self.directory.write()

@@ -72,9 +72,9 @@ class StopCallback(TrainerCallback):
             self._recorder.begin_save(state.global_step)
 
     def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._recorder.end_save(state.global_step)
         # This also waits until every rank has written its files, because the first exit ends the round.
         self._agree()
+        self._recorder.end_save(state.global_step)
         if self._signal:
             self._exit(args, state.global_step)
 

@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import shutil
 import tempfile
 import zipfile
 from pathlib import Path
@@ -31,7 +32,8 @@ class ChoiceTestCase(TestCase):
         for rank in ranks:
             zipfile.ZipFile(path / f"rng_state_{rank}.pth", "w").close()
         if 0 in ranks:
-            (path / "model.safetensors").touch()
+            for name in ("model.safetensors", "optimizer.pt", "scheduler.pt"):
+                (path / name).touch()
             state = {"global_step": step, "max_steps": 22, "epoch": step / 9, "num_train_epochs": 3} | state
             (path / "trainer_state.json").write_text(json.dumps(state))
         self.record.saves.setdefault(step, Save(2, is_first=not self.record.saves))
@@ -77,6 +79,15 @@ class CompletenessTests(ChoiceTestCase):
             path.unlink()
             self.assertEqual(self.choose(), 5, path)
             path.write_bytes(whole)
+
+    def test_checkpoint_that_has_lost_a_file_is_neither_loaded_nor_given_up(self):
+        for name in ("optimizer.pt", "scheduler.pt", "trainer_state.json"):
+            self.setUp()
+            earlier = self.save(5)
+            (self.save(10) / name).unlink()
+            self.assertEqual(self.choose(), 5, name)
+            shutil.rmtree(earlier)
+            self.assert_refused("checkpoint-10 is incomplete")
 
     def test_checkpoint_is_incomplete_until_its_old_state_is_replaced(self):
         self.save(5)
