@@ -34,9 +34,9 @@ def check_script(argv: Sequence[str]) -> None:
             try:
                 os.stat(name)
             except FileNotFoundError:
-                if os.sep not in name and shutil.which(name):
+                if _is_command(name, argv[0]):
                     # With --no-python, a command such as trl would start a launcher of its own in every rank.
-                    hint = "run the module that does its training with -m, or use --no-python if it starts no launcher"
+                    hint = "run its module with -m, as in -m trl.scripts.sft; if it starts no launcher, use --no-python"
                     raise SettingError("script", format_value(name), "it is a command, not a file", hint) from None
                 problem = "there is no such file" + ("" if os.path.isabs(name) else f" in {os.getcwd()}")
                 hint = "check the path on every host" + ("" if name.endswith(".py") else ", or use -m for a module")
@@ -46,6 +46,11 @@ def check_script(argv: Sequence[str]) -> None:
                     f"run it with a shell, as in flodl-tw launch --no-python bash {make_printable(shlex.quote(name))}"
                 )
                 raise TemporaryError(f"script {format_value(name)}: it is a shell script, not Python; {hint}")
+
+
+def _is_command(name: str, python: str) -> bool:
+    """Return whether ``name`` is on PATH or beside the ranks' interpreter, whose environment may not be active."""
+    return os.sep not in name and bool(shutil.which(name) or shutil.which(name, path=os.path.dirname(python)))
 
 
 def _is_shell_script(name: str) -> bool:

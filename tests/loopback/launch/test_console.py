@@ -72,6 +72,13 @@ class MissingScriptTests(ConsoleTestCase):
                 self.assertEqual((node.wait(), node.err.count("\n")), (status, 1), node.err)
                 self.assertRegex(node.err, pattern)
 
+    def test_command_beside_the_interpreter_is_recognized(self) -> None:
+        directory = self.create_temp_dir()
+        for name in ("python", "trl"):
+            (directory / name).symlink_to(sys.executable)
+        node = self.command("launch", "trl", "sft", environ={"PYTHON_EXEC": str(directory / "python")})
+        self.assertEqual((node.wait(), len(node.lines("it is a command"))), (2, 1), node.err)
+
     def test_programs_that_only_the_rank_can_find_still_run(self) -> None:
         directory = self.create_temp_dir()
         (directory / "rank0.py").write_text("print('ran')")
