@@ -219,7 +219,7 @@ COMMANDS = {
         "Run PROGRAM on this machine with a built-in controller.",
         "-n 4 -- python train.py",
         (STANDALONE, shared.RESTARTS, *_WORKERS, HISTORY, shared.JOB_STORE, shared.BROWSERS),
-        common=(TOTAL_NPROC, DEVICES, shared.MAX_RESTARTS, shared.HANG_TIMEOUT, WARM_RESTART),
+        common=(TOTAL_NPROC, DEVICES, shared.MAX_RESTARTS, AUTO_RESUME, shared.HANG_TIMEOUT, WARM_RESTART),
         has_program=True,
     ),
     "join": Command(
