@@ -78,7 +78,8 @@ def _describe_command(argv: Sequence[str]) -> dict[str, Any]:
     values: dict[str, list[str]] = {}
     name = ""
     for word in argv:
-        match = re.fullmatch(r"--?([A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w.-]*)=(.*)", word, re.DOTALL)
+        # A word that only ends with "=" may be a secret in Base64, and must not be stored as a name.
+        match = re.fullmatch(r"--?([A-Za-z][\w.-]*)(?:=(.*))?|\+*([A-Za-z][\w.-]*)=([^=].*)", word, re.DOTALL)
         value: str | None = word
         if match is not None:
             name = (match[1] or match[3]).replace("-", "_")

@@ -86,4 +86,5 @@ class SettingsTests(TestCase):
         self.assertEqual(change, "model was a/final, and is now b/final")
 
     def test_record_holds_no_secret(self):
-        self.assertNotIn("hunter2", json.dumps(describe("--token hunter2 key=hunter2 hunter2", password="hunter2")))
+        command = "--token hunter2 key=hunter2 hunter2 --key hunter2= hunter2=="
+        self.assertNotIn("hunter2", json.dumps(describe(command, password="hunter2")))
