@@ -18,7 +18,7 @@ class FinishedError(CannotResumeError):
 
 @dataclass
 class Survey:
-    """What rank 0 knows before training begins, and the checkpoints that each rank sees."""
+    """The inputs of the choice: rank 0's settings and record, and in ``views``, each rank's checkpoints by step."""
 
     directory: str
     settings: dict[str, Any]

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 MAX_WAIT_SECS = 20.0
-"""How long a rank that has saved waits for the signaled ranks to exit."""
+"""The maximum time that a rank waits, after a save, for the signaled ranks to exit."""
 POLL_SECS = 0.02
 _DEFAULTS: dict[int, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 

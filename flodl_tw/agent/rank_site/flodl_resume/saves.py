@@ -23,7 +23,7 @@ class SaveRecorder:
     def begin_training(self, step: int) -> None:
         """Raise CannotResumeError on every rank if Trainer has not restored the weights that it saved at ``step``."""
         if self.directory.has_trained:
-            # auto_find_batch_size begins again without loading the weights.
+            # After an out-of-memory error, auto_find_batch_size restarts the loop without reloading the weights.
             return
         self.directory.has_trained = True
         self.saved_step = step
