@@ -76,7 +76,8 @@ def read_rendezvous(
     if options[AUTO_RESUME] and nnodes[0] < nnodes[1]:
         warn(
             f"With {options.source(AUTO_RESUME)}, a change in the number of nodes ends the job, unless the program "
-            "keeps its global batch size. Use a fixed --nnodes, or derive the batch size from WORLD_SIZE."
+            "keeps its global batch size. Use a fixed --nnodes or enough spares, or derive the batch size from "
+            "WORLD_SIZE."
         )
     ignores_node_rank = rank is not None and rank >= nnodes[1]
     if ignores_node_rank:
