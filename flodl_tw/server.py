@@ -345,7 +345,9 @@ class ControllerServer(MultiService):
         self.controller.start()
         self._bound.fire(self._address)
         # Load the web server later, so that it does not delay the when_listening() callbacks.
-        after(self._reactor, 0, self._status.warm_up)
+        # In a job, it would also delay the ranks, so it is left to the preload or to the first request.
+        if self._settings.job is None:
+            after(self._reactor, 0, self._status.warm_up)
         self._preload_timer = after(self._reactor, PRELOAD_DELAY_SECS, self.disk.submit, sys.prefix, preload_modules)
 
     def _on_listen_failed(self, failure: Failure) -> None:

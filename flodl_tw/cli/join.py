@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.gpu.detection import GpuProbe
 from flodl_tw.cli.start.devices import FlodlDevices, OptionDevices, start_probe
-from flodl_tw.cli.start.process import without_openssl_or_gc
-from flodl_tw.cli.terminal import prepare_reactor, run_reactor
+from flodl_tw.cli.terminal import prepare_reactor, run_reactor, without_openssl_or_gc
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, get_env
 from flodl_tw.config.unknown_variables import describe_unknown_variables

@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 
 from flodl_tw import __version__
 from flodl_tw.agent.console import Console
-from flodl_tw.cli.terminal import Printer, install_pid1_handlers, log
+from flodl_tw.cli.terminal import Printer, install_pid1_handlers, log, without_openssl_or_gc
 from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.option import Command
 from flodl_tw.config.reader import OptionReader, normalize_flags
@@ -164,7 +164,8 @@ def _dispatch(argv: list[str], environ: Mapping[str, str], console: Console | No
         parser.error(f"{parsed.command} does not run a program; remove the arguments after --")
     options = {name.replace("_", "-"): value for name, value in vars(parsed).items()}
     _warn_of_unknown_variables(options, environ, console)
-    module = import_module(f"flodl_tw.cli.{MODULES.get(parsed.command, parsed.command)}")
+    with without_openssl_or_gc():
+        module = import_module(f"flodl_tw.cli.{MODULES.get(parsed.command, parsed.command)}")
     function = getattr(module, parsed.command)
     command: Handler = function if console is None else partial(function, console=console)
     return command(options, program, environ)

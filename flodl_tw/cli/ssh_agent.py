@@ -18,8 +18,7 @@ from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_sett
 from flodl_tw.cli.main import run_command
 from flodl_tw.cli.start.devices import FlodlDevices
 from flodl_tw.cli.start.host_plan import plan_host
-from flodl_tw.cli.start.process import without_openssl_or_gc
-from flodl_tw.cli.terminal import prepare_reactor, run_reactor
+from flodl_tw.cli.terminal import prepare_reactor, run_reactor, without_openssl_or_gc
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import format_endpoint

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import os
 import signal
-from collections.abc import Callable, Coroutine, Iterable
+import sys
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, cast
 
 from flodl_tw.agent.console import format_plain_line, print_to_stderr
@@ -71,13 +74,36 @@ def read_controller_address(options: OptionReader) -> tuple[str, int]:
     return options.get_endpoint("address") or ("127.0.0.1", DEFAULT_PORT)
 
 
+@contextmanager
+def without_openssl_or_gc() -> Iterator[None]:
+    """Hide pyOpenSSL and pause the garbage collector while Twisted is imported, to save startup time and memory.
+
+    TLS still works, because ``net.tls_transport`` uses the standard library's ``ssl``.
+    """
+    is_absent = "OpenSSL" not in sys.modules
+    was_enabled = gc.isenabled()
+    if is_absent:
+        sys.modules["OpenSSL"] = None  # type: ignore[assignment]
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+        if is_absent:
+            del sys.modules["OpenSSL"]
+
+
 def prepare_reactor() -> IReactor:
     """Return the reactor, with a monotonic clock and DNS lookups that do not delay exit."""
-    from twisted.internet import reactor
+    with without_openssl_or_gc():
+        from twisted.internet import reactor
 
-    from flodl_tw.net.resolver import use_thread_resolver
-    from flodl_tw.util.timers import use_monotonic_clock
+        from flodl_tw.net.resolver import use_thread_resolver
+        from flodl_tw.util.timers import use_monotonic_clock
 
+        # Modules live until the exit, so no collection needs to visit them.
+        gc.freeze()
     use_monotonic_clock(reactor)
     use_thread_resolver(reactor)
     return cast("IReactor", reactor)

@@ -7,6 +7,11 @@ from typing import Final
 PRELOAD_DELAY_SECS: Final = 3.0
 """Keeps the imports out of the job's startup time."""
 MODULES: Final = (
+    # A request may import these meanwhile. StatusFactory uses the same order, so the import locks cannot deadlock.
+    "twisted.web.server",
+    "flodl_tw.web.connection",
+    "flodl_tw.web.in_flight",
+    "flodl_tw.web.resource",
     "flodl_tw.web.metrics",
     "flodl_tw.net.peer_rank",
     # twisted.web needs these two to parse a Content-Type header.

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import os
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from flodl_tw.cli.terminal import run_reactor
@@ -15,21 +11,6 @@ from flodl_tw.config.reader import OptionReader
 
 if TYPE_CHECKING:
     from flodl_tw.launch.job import Job
-
-
-@contextmanager
-def without_openssl_or_gc() -> Iterator[None]:
-    """Hide OpenSSL and pause GC while Twisted is imported, saving a quarter of an agent's memory and startup time."""
-    absent = "OpenSSL" not in sys.modules
-    if absent:
-        sys.modules["OpenSSL"] = None  # type: ignore[assignment]
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
-        if absent:
-            del sys.modules["OpenSSL"]
 
 
 def can_share_terminal(options: OptionReader) -> bool:

@@ -7,11 +7,13 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import unittest
 from pathlib import Path
 
 import flodl_tw
-from tests.loopback.agents import COMMAND_TIMEOUT
+from tests.loopback.agents import BASE, COMMAND_TIMEOUT
+from tests.support.ports import free_port
 
 IMPORT_ALL = """
 import importlib, json, pkgutil, sys
@@ -85,6 +87,7 @@ import socket, sys
 from twisted.internet import reactor
 from twisted.internet.threads import deferToThread
 from flodl_tw import ControllerSettings, server
+from flodl_tw.web.auth import JobIdentity
 
 def send_requests(address):
     before = set(sys.modules)
@@ -102,7 +105,7 @@ server.PRELOAD_DELAY_SECS = 0
 listener = socket.create_server(("127.0.0.1", 0))
 listener.setblocking(False)
 address = listener.getsockname()
-service = server.ControllerServer(reactor, ControllerSettings(), listener)
+service = server.ControllerServer(reactor, ControllerSettings(job=JOB), listener)
 service.startService()
 service.when_listening().addCallback(lambda bound: reactor.callLater(0.01, service.disk.submit, "", int, start))
 reactor.run()
@@ -137,10 +140,60 @@ class TestWebServer(unittest.TestCase):
         self.assertEqual(self.loaded(CREATE_CONTROLLER + "factory.warm_up()"), ["klein", "werkzeug", "twisted.web"])
 
     def test_later_requests_import_nothing(self) -> None:
-        self.assertEqual(run_python(REQUEST_AFTER_PRELOAD), "[]\n")
+        for job in ("None", "JobIdentity('job', bytes(16))"):
+            with self.subTest(job=job):
+                self.assertEqual(run_python(REQUEST_AFTER_PRELOAD.replace("JOB", job)), "[]\n")
 
     def test_http_connection_does_not_import_klein(self) -> None:
         self.assertEqual(self.loaded("import flodl_tw.web.connection"), ["twisted.web"])
+
+
+LAUNCH = """
+import sys
+from flodl_tw.cli.main import main
+from flodl_tw.controller import preload
+
+preload.PRELOAD_DELAY_SECS = 3600
+status = main(["launch", "--standalone", "--nproc-per-node=1", "--no-python", "true"])
+print(status, *{"OpenSSL", "klein", "twisted.web"} & set(sys.modules))
+"""
+STATUS = """
+import sys
+from flodl_tw.cli.main import main
+
+status = main(["status", "127.0.0.1:%d"])
+print(status, *{"OpenSSL", "treq"} & set(sys.modules))
+"""
+TOKEN_WITHOUT_GC = """
+import gc, sys
+from flodl_tw.cli.main import main
+
+gc.disable()
+frozen = gc.get_freeze_count()
+main(["token"])
+print(gc.isenabled(), gc.get_freeze_count() - frozen, "OpenSSL" in sys.modules)
+"""
+
+
+class CommandImportTests(unittest.TestCase):
+    def run_program(self, program: str) -> str:
+        home = self.enterContext(tempfile.TemporaryDirectory())
+        environ = BASE | {"PYTHONPATH": str(Path(flodl_tw.__file__).parents[1]), "XDG_STATE_HOME": home}
+        argv = [sys.executable, "-c", program]
+        result = subprocess.run(
+            argv, cwd=home, env=environ, timeout=COMMAND_TIMEOUT, text=True, input="", capture_output=True
+        )
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return result.stdout.splitlines()[-1]
+
+    def test_launch_starts_its_ranks_without_openssl_or_the_web_server(self) -> None:
+        self.assertEqual(self.run_program(LAUNCH), "0")
+
+    def test_status_does_not_import_openssl(self) -> None:
+        self.assertEqual(self.run_program(STATUS % free_port()), "1 treq")
+
+    def test_command_without_a_reactor_leaves_its_caller_unchanged(self) -> None:
+        self.assertEqual(self.run_program(TOKEN_WITHOUT_GC), "False 0 False")
 
 
 class SshImportTests(unittest.TestCase):
