@@ -100,12 +100,14 @@ def prepare_reactor() -> IReactor:
         from twisted.internet import reactor
 
         from flodl_tw.net.resolver import use_thread_resolver
+        from flodl_tw.util.process import skip_log_context
         from flodl_tw.util.timers import use_monotonic_clock
 
         # Modules live until the exit, so no collection needs to visit them.
         gc.freeze()
     use_monotonic_clock(reactor)
     use_thread_resolver(reactor)
+    skip_log_context()
     return cast("IReactor", reactor)
 
 

@@ -34,7 +34,7 @@ from flodl_tw.storage.state_dir import (
     state_dir_path,
 )
 from flodl_tw.util.files import check_writable, write_atomically
-from flodl_tw.util.process import exit_with, install_pid1_handlers, on_hangup, tune_gc
+from flodl_tw.util.process import exit_with, install_pid1_handlers, on_hangup, skip_log_context, tune_gc
 from flodl_tw.util.systemd import SystemdNotifier
 from flodl_tw.util.timers import use_monotonic_clock
 
@@ -79,6 +79,9 @@ def build_services(settings: ControllerSettings, log: LogOutput | None, token_fi
 
     use_monotonic_clock(reactor)
     use_thread_resolver(reactor)
+    # Only twistd and twist give the plugin a log. Otherwise, an application such as a .tac file owns the process.
+    if log is not None:
+        skip_log_context()
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         if signal.getsignal(number) is signal.SIG_DFL:
             # These signals are meant for ranks, but schedulers send them to every process in a job.

@@ -1,4 +1,4 @@
-"""Process setup for the controller: signal handlers, exit status and GC tuning."""
+"""Setup for the processes that flodl-tw owns: signal handlers, exit status and tuning."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from collections.abc import Callable
 from types import FrameType
 
 from twisted.internet.interfaces import IReactorFromThreads
+from twisted.python import log
 
 
 def on_hangup(reload: Callable[[], None]) -> None:
@@ -42,6 +43,26 @@ def tune_gc() -> None:
     """Freeze existing objects and collect less often: connections leave few cycles, and GC was 10% of join time."""
     gc.freeze()
     gc.set_threshold(50_000, 20, 50)
+
+
+def skip_log_context() -> None:
+    """Stop the reactor from building a context for Twisted's legacy log around each event on a descriptor.
+
+    That context costs a fifth of a store query, and ``twisted.logger`` does not use it. This replaces a function for
+    the whole process, so never call it in an embedding application.
+    """
+    log.callWithLogger = _call_without_context
+
+
+def _call_without_context(source: object, handle_event: Callable[..., object], *args: object) -> object:
+    try:
+        return handle_event(*args)
+    except KeyboardInterrupt:
+        raise
+    except BaseException:
+        # The reactor has already logged any exception from doRead or doWrite. One from connectionLost ends up here.
+        log.err()
+        return None
 
 
 def exit_with(status: int) -> None:

@@ -1,15 +1,39 @@
-"""The embedding example."""
+"""The embedding example, and what an embedded controller leaves unchanged in its application."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+import tempfile
 import unittest
 
 from tests.loopback.process import WAIT, environment
 from tests.support.repository import ROOT
 
 EXAMPLE = ROOT / "examples" / "embedded.py"
+
+START_PLUGIN = """
+import sys
+from twisted.python import log
+from twisted.scripts import twistd
+from flodl_tw import tap
+from flodl_tw.testing import ClockedController
+
+original = log.callWithLogger
+arguments = ["--interface", "127.0.0.1", "--port", "0", "--port-file", "port"]
+if sys.argv[1] == "twistd":
+    runner = twistd.ServerOptions()
+    runner.parseOptions(["--nodaemon", "--pidfile=", "flodl-controller", *arguments])
+    options = runner.subOptions
+else:
+    ClockedController()
+    options = tap.Options()
+    options.parseOptions(arguments)
+tap.makeService(options)
+sys.exit(10 if log.callWithLogger is original else 20)
+"""
+UNCHANGED = 10
+REPLACED = 20
 
 
 class EmbeddingTests(unittest.TestCase):
@@ -25,3 +49,15 @@ class EmbeddingTests(unittest.TestCase):
         first, *rest = ended.stdout.splitlines()
         self.assertRegex(first, r"^controller on port [0-9]+, site on port [0-9]+$")
         self.assertEqual(rest, ["the world has formed: 4 ranks", "site: training: 4 ranks", "the run is done"])
+
+    def start_plugin(self, owner: str) -> int:
+        argv = [sys.executable, "-c", START_PLUGIN, owner]
+        directory = self.enterContext(tempfile.TemporaryDirectory())
+        environ = environment({"PYTHONPATH": str(ROOT), "HOME": directory})
+        return subprocess.run(argv, cwd=directory, env=environ, timeout=WAIT).returncode
+
+    def test_application_keeps_the_context_of_the_legacy_log(self) -> None:
+        self.assertEqual(self.start_plugin("application"), UNCHANGED)
+
+    def test_twistd_skips_the_context_of_the_legacy_log(self) -> None:
+        self.assertEqual(self.start_plugin("twistd"), REPLACED)

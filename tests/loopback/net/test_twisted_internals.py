@@ -6,13 +6,17 @@ from types import SimpleNamespace
 from unittest import TestCase, mock
 
 from twisted.internet import process, tcp
+from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.protocol import ProcessProtocol, Protocol, ServerFactory
 from twisted.internet.testing import MemoryReactorClock
+from twisted.python import context, log
 from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.runner import _reap_orphans
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.net.transports import MonitoredServer
+from flodl_tw.util.process import skip_log_context
 
 
 class TwistedInternalsTests(TestCase):
@@ -101,3 +105,53 @@ class ProcessInternalsTests(TestCase):
         self.protocol.childConnectionLost.assert_called_once_with(2)
         self.assertNotIn(2, self.process.pipes)
         self.assertRaises(OSError, os.fstat, descriptor)
+
+
+class LogContextTests(SynchronousTestCase):
+    """The reactor looks up ``log.callWithLogger`` for each event, so ``skip_log_context`` can replace it."""
+
+    def setUp(self):
+        self.patch(log, "callWithLogger", log.callWithLogger)
+        self.reactor = EPollReactor()
+        self.addCleanup(self.reactor._poller.close)
+        self.addCleanup(self.reactor.waker.connectionLost, None)
+        self.protocol = Protocol()
+        self.protocol.connectionLost = mock.Mock()
+        local, self.peer = socket.socketpair()
+        self.addCleanup(local.close)
+        self.addCleanup(self.peer.close)
+        transport = tcp.Server(local, self.protocol, ("127.0.0.1", 1), None, 0, self.reactor)
+        self.protocol.makeConnection(transport)
+
+    def receive(self, handle):
+        self.protocol.dataReceived = handle
+        self.peer.sendall(b"x")
+        self.reactor.doIteration(0)
+
+    def test_reads_have_no_log_context(self):
+        # Under pytest-twisted, the test itself may run in the context of an earlier connection.
+        outer = context.get(log.ILogContext)["system"]
+        systems = []
+        self.receive(lambda data: systems.append(context.get(log.ILogContext)["system"]))
+        skip_log_context()
+        self.receive(lambda data: systems.append(context.get(log.ILogContext)["system"]))
+        self.assertEqual(systems, ["Protocol,0,127.0.0.1", outer])
+
+    def test_exception_in_data_received_is_logged_and_closes_the_connection(self):
+        skip_log_context()
+        self.receive(mock.Mock(side_effect=ZeroDivisionError))
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+        self.protocol.connectionLost.assert_called_once()
+
+    def test_exception_in_connection_lost_is_logged(self):
+        skip_log_context()
+        self.protocol.connectionLost.side_effect = SystemExit
+        self.peer.close()
+        self.reactor.doIteration(0)
+        self.assertEqual(len(self.flushLoggedErrors(SystemExit)), 1)
+
+    def test_keyboard_interrupt_propagates(self):
+        skip_log_context()
+        self.protocol.connectionLost.side_effect = KeyboardInterrupt
+        self.peer.close()
+        self.assertRaises(KeyboardInterrupt, self.reactor.doIteration, 0)
