@@ -148,6 +148,7 @@ class JoinProtocol(FramedProtocol):
 
     def frame_received(self, frame: Frame) -> None:
         if self.member is not None:
+            self._verify(frame)
             self._handle_member_frame(self.member, frame)
         elif self._challenged_hello is not None:
             self._handle_proof(self._challenged_hello, frame)
@@ -366,9 +367,12 @@ class JoinProtocol(FramedProtocol):
         )
         self.finish()
 
-    def _handle_member_frame(self, member: Member, frame: Frame) -> None:
+    def _verify(self, frame: Frame) -> None:
         if not frame.verifies(self._salt):
             raise WireError("a frame failed authentication")
+
+    def _handle_member_frame(self, member: Member, frame: Frame) -> None:
+        """Handle a verified frame."""
         if frame.version != self.version:
             raise WireError(f"expected a frame of version {self.version}, got version {frame.version}")
         if self in self._factory.uploads and Delivery.AFTER_ABORT not in get_delivery(frame.kind):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import lru_cache
 
 from flodl_tw.channels.join import JoinFactory, JoinProtocol
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.close_reasons import DropReason, LinkCloseReason
-from flodl_tw.core.errors import WireError
 from flodl_tw.core.failover.session import HostSession
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.wire.extensions import Delivery, decode_extension, get_delivery
@@ -19,6 +19,14 @@ from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net import sockets
 from flodl_tw.net.transports import send
 from flodl_tw.storage.replay_cache import HelloReplayCache
+
+
+@lru_cache(maxsize=256)
+def _decode_number(payload: bytes) -> int:
+    """Return the number in a Numbered frame. After a failure, half of all frames are these, and most are alike."""
+    message = decode_extension(FrameKind.NUMBERED, payload)
+    assert isinstance(message, Numbered)
+    return message.number
 
 
 class ResumeFactory(JoinFactory):
@@ -111,18 +119,17 @@ class ResumeProtocol(JoinProtocol):
         self.finish()
 
     def _handle_session_frame(self, session: HostSession, frame: Frame) -> None:
-        if not frame.verifies(self._salt):
-            raise WireError("a frame failed authentication")
+        self._verify(frame)
         number, self._frame_number = self._frame_number, None
         if number is not None and not session.accept_frame(number):
             return
-        if frame.kind in (FrameKind.RENEW, FrameKind.NUMBERED):
-            match decode_extension(frame.kind, frame.payload):
-                case Renew(sent_at):
-                    self._handle_heartbeat()
-                    session.renew(sent_at)
-                case Numbered(number):
-                    self._frame_number = number
+        if frame.kind is FrameKind.NUMBERED:
+            self._frame_number = _decode_number(frame.payload)
+        elif frame.kind is FrameKind.RENEW:
+            renewal = decode_extension(frame.kind, frame.payload)
+            assert isinstance(renewal, Renew)
+            self._handle_heartbeat()
+            session.renew(renewal.sent_at)
         elif frame.kind is FrameKind.GOODBYE:
             session.handle_goodbye()
         elif frame.kind is FrameKind.LEASE_EXPIRED:

@@ -30,7 +30,13 @@ PAUSE_SECS: Final = 0.05
 FLUSH_SECS: Final = 1.0
 FLUSH_POLL_SECS: Final = 0.01
 EVENTS_PER_EPOCH: Final = 10**9
-_RECORDED_EVENTS: Final = (events.RoundOver, events.RunEnded, events.HostQuarantined, events.HostReleased)
+_RECORDED_EVENTS: Final = (
+    events.WorldForming,
+    events.RoundOver,
+    events.RunEnded,
+    events.HostQuarantined,
+    events.HostReleased,
+)
 _log = Logger()
 
 

@@ -8,10 +8,12 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import cache, partial
+from operator import attrgetter
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 Reader = Callable[[Any], Any]
+Writer = Callable[[Any], Any]
 
 
 def to_json(value: Any) -> Any:
@@ -19,19 +21,26 @@ def to_json(value: Any) -> Any:
 
     A dictionary in a dataclass becomes a list of pairs, because its keys need not be strings.
     """
-    if isinstance(value, Enum):
-        return value.value
-    if isinstance(value, bytes):
-        return value.hex()
-    if isinstance(value, (deque, set, frozenset)):
-        return list(value)
-    items = ((name, getattr(value, name)) for name in _list_fields(value.__class__))
-    return {name: list(item.items()) if isinstance(item, dict) else item for name, item in items}
+    return _build_writer(value.__class__)(value)
 
 
 @cache
-def _list_fields(kind: Any) -> tuple[str, ...]:
-    return tuple(field.name for field in fields(kind))
+def _build_writer(kind: Any) -> Writer:
+    if issubclass(kind, Enum):
+        return attrgetter("value")
+    if issubclass(kind, bytes):
+        return bytes.hex
+    if issubclass(kind, (deque, set, frozenset)):
+        return list
+    return partial(_write_dataclass, [field.name for field in fields(kind)])
+
+
+def _write_dataclass(names: list[str], value: Any) -> dict[str, Any]:
+    result = {}
+    for name in names:
+        item = getattr(value, name)
+        result[name] = list(item.items()) if isinstance(item, dict) else item
+    return result
 
 
 @cache

@@ -8,13 +8,14 @@ from types import SimpleNamespace
 from typing import Any
 
 from flodl_tw.agent.round.progress_reporter import ProgressReporter
+from flodl_tw.controller import failover
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.failover.session import HostSession
-from flodl_tw.core.wire.extensions import Ready, encode_extension
+from flodl_tw.core.wire.extensions import Departing, Ready, encode_extension
 from flodl_tw.core.wire.framing import JOIN_MAGIC, Frame, FrameKind, frame_tag
 from flodl_tw.core.wire.progress import encode_progress
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
-from flodl_tw.core.wire.resume import Resume
+from flodl_tw.core.wire.resume import Numbered, Resume
 from flodl_tw.testing.memory import FakeDial
 from flodl_tw.web.actions import abort_run
 from tests.support.in_memory import TOKEN
@@ -95,6 +96,15 @@ class ShortOutageTests(FaultTestCase):
         self.restart_controller()
         self.assert_training([0], a, b)
 
+    def test_new_world_does_not_wait_for_the_pause_between_saves(self) -> None:
+        self.patch(failover, "HOSTS_PER_PAUSE", 1)
+        self.patch(failover, "PAUSE_SECS", 3600)
+        self.patch(failover, "MAX_PAUSE_SECS", 3600)
+        a, b = self.train()
+        a.exit(1)
+        self.advance(3)
+        self.assertEqual((a.rounds, b.rounds), ([0, 1], [0, 1]))
+
     def test_crash_before_the_first_world(self) -> None:
         self.start_controller()
         a, first_id = self.add_host("a"), self.current.run_id
@@ -162,6 +172,15 @@ class ShortOutageTests(FaultTestCase):
         self.advance(2)
         self.assertEqual(self.count("host-resumed"), 1)
         self.assert_training([0], a, b)
+
+    def test_frame_under_another_key_ends_the_connection(self) -> None:
+        for message in (Departing("forged"), Numbered(1)):
+            self.reset_cluster()
+            self.train()
+            controller_end = self.wires[0].far
+            controller_end.protocol.dataReceived(encode_extension(bytes(16), 4, message))
+            self.advance(1)
+            self.assertEqual((self.count("host-departing"), bool(controller_end.lost)), (0, True))
 
     def test_time_away_does_not_count_as_a_hang(self) -> None:
         self.patch(ProgressReporter, "handle", lambda *args: None)
