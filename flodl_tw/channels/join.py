@@ -423,8 +423,10 @@ class JoinProtocol(FramedProtocol):
         """Handle a connection that is open but has no heartbeats: the agent is stopped or its machine hangs."""
         if self.is_unreachable:
             return
+        status = sockets.read_tcp_status(self.peeker.transport)
+        is_unanswered = status is not None and status.is_unanswered
         # While a host is being probed, one of the probes is often in flight.
-        is_responding = self in self._factory.outages or not sockets.is_unreachable(self.peeker.transport)
+        is_responding = self in self._factory.outages or not is_unanswered
         if not (self.member and is_responding and self.run.handle_freeze(self.member)):
             self.give_up()
 

@@ -281,15 +281,6 @@ def rtt_ms(transport: ITransport) -> float | None:
     return struct.unpack_from("@I", info, _RTT_OFFSET)[0] / 1000 if len(info) == _RTT_OFFSET + 4 else None
 
 
-def is_unreachable(transport: ITransport) -> bool:
-    """Return whether the peer's kernel has left a retransmission or a keepalive probe unanswered."""
-    with suppress(OSError):
-        if sock := get_tcp_socket(transport):
-            # These bytes are tcpi_retransmits and tcpi_probes.
-            return any(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)[2:])
-    return False
-
-
 def read_tcp_status(transport: ITransport) -> TcpStatus | None:
     """Return what the kernel knows about the peer, or None for a closed connection or another kind of transport."""
     with suppress(OSError, struct.error):

@@ -63,10 +63,6 @@ def start_reports(reporter, *, has_probe):
         START_REPORTS(reporter, has_probe=has_probe)
 
 
-def is_unreachable(transport):
-    return transport.host.is_partitioned or transport.kernel.read_status().is_unanswered
-
-
 class SimulationTestCase(ClusterTestCase):
     def setUp(self):
         super().setUp()
@@ -87,7 +83,6 @@ class SimulationTestCase(ClusterTestCase):
     def _patch_sockets(self):
         self.patch(join, "is_gvisor", lambda: False)
         self.patch(sockets, "can_detect_outages", lambda transport: not transport.kernel.connection.host.is_old)
-        self.patch(sockets, "is_unreachable", is_unreachable)
         self.patch(sockets, "read_tcp_status", lambda transport: transport.kernel.read_status())
         self.patch(sockets, "set_timeout", lambda transport, secs: transport.kernel.set_timeout(secs))
         self.patch(sockets, "set_keepalive", lambda transport, *secs: transport.kernel.set_keepalive(*secs))

@@ -98,7 +98,6 @@ class FakeKernel:
         self._ends = {}
         self._test = test
         test.patch(sockets, "read_tcp_status", self._read_status)
-        test.patch(sockets, "is_unreachable", lambda transport: self._ends[transport].read_status().is_unanswered)
         test.patch(sockets, "set_timeout", lambda transport, secs: setattr(self._ends[transport], "timeout_secs", secs))
         test.patch(sockets, "set_keepalive", lambda transport, *secs: self._ends[transport].set_keepalive(*secs))
         self.set_gvisor(False)

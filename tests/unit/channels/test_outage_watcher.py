@@ -125,8 +125,9 @@ class FrozenAgentTests(OutageTestCase):
         self.assertEqual(job.measure_loss("s"), 30)
 
     def test_next_world_waits_for_the_guardian_although_a_probe_is_in_flight(self):
-        self.patch(sockets, "is_unreachable", lambda transport: True)
         job = self.start(spares="s", restarts=1)
+        read_status = sockets.read_tcp_status
+        self.patch(sockets, "read_tcp_status", lambda transport: read_status(transport)._replace(is_unanswered=True))
         job["b"].is_frozen = True
         self.assertEqual((job.wait(35).world, job["b"].is_connected), ("", True))
 
