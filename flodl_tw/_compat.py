@@ -47,8 +47,10 @@ MOVED_MODULES: Final = {
     "core.world": "core.membership.world",
     "course": "core.run.run",
     "deadlines": "util.timers",
+    "launch.outage": "launch.restarting_controller",
     "run": "core.run.run",
     "sockets": "net.sockets",
+    "ssh.handover": "ssh.previous_agent",
 }
 """Released module paths and their successors, relative to ``flodl_tw``."""
 RENAMED: Final[dict[str, str]] = {
@@ -78,6 +80,7 @@ RENAMED: Final[dict[str, str]] = {
     "deadlines:Failures": "util.timers:CaughtErrors",
     "deadlines:Wait": "util.timers:PendingCall",
     "deadlines:guarded": "util.timers:call_guarded",
+    "launch.outage:detect_outage": "launch.restarting_controller:detect_restarting_controller",
     "limits:LEAST_SCALE": "limits:MIN_SCALE",
     "limits:MAX_ANSWERS": "limits:MAX_RESPONSES",
     "limits:MAX_ANSWER_BYTES": "limits:MAX_RESPONSE_BYTES",
@@ -98,6 +101,7 @@ RENAMED: Final[dict[str, str]] = {
     "sockets:stays_here": "net.sockets:has_local_peer",
     "sockets:tcp_socket": "net.sockets:get_tcp_socket",
     "sockets:tune_link": "net.sockets:tune_control_connection",
+    "ssh.handover:HandoverFactory": "ssh.previous_agent:SuccessorFactory",
     "controller:AfterRun": "core.run.settings:AfterRun",
     "run:OnLoss": "core.run.settings:OnLoss",
     "run:RunSettings": "core.run.settings:RunSettings",

@@ -113,7 +113,7 @@ def _run_for_launcher(
         from flodl_tw.agent.runner import AgentRunner
         from flodl_tw.agent.workers import guardian
         from flodl_tw.agent.workers.spawn import SIGNALS
-        from flodl_tw.ssh.handover import HandoverFactory, format_address, wait_for_previous_agent
+        from flodl_tw.ssh.previous_agent import SuccessorFactory, format_address, wait_for_previous_agent
         from flodl_tw.util.timers import create_loop
 
         reactor = prepare_reactor()
@@ -138,7 +138,7 @@ def _run_for_launcher(
             handle_signal(signal.SIGTERM)
 
     async def run() -> int:
-        HandoverFactory(lambda: agent.workers, stop_for_successor).listen(reactor, address)
+        SuccessorFactory(lambda: agent.workers, stop_for_successor).listen(reactor, address)
         create_loop(reactor, link.check_silence, agent, agents.sink).start(1)
         if link.sends_keepalives:
             create_loop(reactor, send_keepalive, agents.sink).start(HOST_KEEPALIVE_SECS)

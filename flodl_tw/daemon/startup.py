@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 EXIT_START_REFUSED: Final = 2
 BIND_SECS: Final = 5
-"""Timeout for a failover controller to bind its port, on which a ``launch`` node may be checking for an outage."""
+"""Timeout for a failover controller to bind its port, on which a ``launch`` node may be checking for a restart."""
 _log = Logger()
 
 

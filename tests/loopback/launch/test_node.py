@@ -26,8 +26,8 @@ from flodl_tw.daemon.startup import BIND_SECS
 from flodl_tw.launch import node as node_module
 from flodl_tw.launch.job import Job
 from flodl_tw.launch.node import LocalController, Node
-from flodl_tw.launch.outage import POLL_SECS, POLLS
 from flodl_tw.launch.rendezvous import Rendezvous
+from flodl_tw.launch.restarting_controller import POLL_SECS, POLLS
 from flodl_tw.net import sockets
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.storage.job_dir import JobDirectory
@@ -240,7 +240,7 @@ class NodeTests(SynchronousTestCase):
         self.assertEqual(self.successResultOf(status), 1)
         self.assertIn("job failed", controller.server.controller.announcer.finish().lines[0])
 
-    def start_outage_check(self):
+    def start_restart_check(self):
         node = self.create_node(can_resume=True)
         return node, Deferred.fromCoroutine(node.prepare_connection([LOCAL]))
 
@@ -251,7 +251,7 @@ class NodeTests(SynchronousTestCase):
         return client
 
     def test_restarting_controller_gets_its_port_back(self):
-        node, checked = self.start_outage_check()
+        node, checked = self.start_restart_check()
         self.clock.pump([POLL_SECS] * 15)
         self.send(ResumeClient(JoinClient(), ZERO_KEY).resume(1, 1))
         self.patch(sockets, "time", Mock(sleep=self.clock.advance))
@@ -259,16 +259,16 @@ class NodeTests(SynchronousTestCase):
         self.successResultOf(checked)
         self.prepare(node)
         self.assertFalse(node.has_local_controller)
-        self.assertEqual(self.lines, [node_module.OUTAGE_WARNING])
+        self.assertEqual(self.lines, [node_module.RESTARTING_WARNING])
 
-    def test_wait_for_the_port_ends_and_outlasts_the_outage_check(self):
+    def test_wait_for_the_port_ends_and_outlasts_the_restart_check(self):
         self.patch(sockets, "time", Mock(sleep=self.clock.advance))
         with socket.create_server((LOCAL, self.port)), self.assertRaises(SettingError):
             sockets.listen(LOCAL, self.port, self.settings.limits, BIND_SECS)
         self.assertGreater(self.clock.seconds(), POLLS * POLL_SECS)
 
     def test_other_connections_stay_open_until_the_controller_starts(self):
-        node, checked = self.start_outage_check()
+        node, checked = self.start_restart_check()
         hello = JOIN_MAGIC + encode_frame(ZERO_KEY, 4, FrameKind.JOIN, b"")
         clients = [self.send(data) for data in (hello, b"", b"GET / HTTP/1.0", JOIN_MAGIC + b"invalid")]
         self.clock.pump([POLL_SECS] * (POLLS - 1))
@@ -278,13 +278,13 @@ class NodeTests(SynchronousTestCase):
         self.successResultOf(checked)
         self.assertTrue(node.has_local_controller)
 
-    def test_explicit_host_skips_the_outage_check(self):
+    def test_explicit_host_skips_the_restart_check(self):
         node = self.create_node(is_host=True, can_resume=True)
         self.prepare(node)
         self.assertTrue(node.has_local_controller)
 
-    def test_cancelled_outage_check_releases_the_port(self):
-        _, checked = self.start_outage_check()
+    def test_cancelled_restart_check_releases_the_port(self):
+        _, checked = self.start_restart_check()
         checked.cancel()
         self.failureResultOf(checked, CancelledError)
         self.assertRaises(ConnectionRefusedError, self.send, b"")

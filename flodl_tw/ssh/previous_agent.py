@@ -79,7 +79,7 @@ def _has_own_peer(sock: socket.socket) -> bool:
 
 
 @dataclass(eq=False)
-class HandoverFactory(Factory):
+class SuccessorFactory(Factory):
     """Waits for one successor. ``stop`` must stop the agent, unless it is already stopping."""
 
     get_workers: Callable[[], WorkerGroup | None]
@@ -87,14 +87,14 @@ class HandoverFactory(Factory):
     noisy = False
 
     def listen(self, reactor: IReactor, address: str) -> None:
-        # A frozen agent keeps the address, and the job can run without a handover.
+        # A frozen agent keeps the address, and the job can run without this socket.
         with suppress(CannotListenError):
             self._port = cast(IReactorUNIX, reactor).listenUNIX(address, self, 1, 0o600, False)
 
     def buildProtocol(self, address: object) -> Protocol:
-        return _SuccessorLink(self._hand_over)
+        return _SuccessorLink(self._admit_successor)
 
-    def _hand_over(self, transport: Any) -> None:
+    def _admit_successor(self, transport: Any) -> None:
         # The successor needs the address as soon as the connection closes.
         maybeDeferred(self._port.stopListening).addCallback(lambda _: self._release_ranks(transport))
 
@@ -114,12 +114,12 @@ class HandoverFactory(Factory):
 
 
 class _SuccessorLink(Protocol):
-    def __init__(self, hand_over: Callable[[Any], None]) -> None:
-        self._hand_over = hand_over
+    def __init__(self, admit: Callable[[Any], None]) -> None:
+        self._admit = admit
 
     def connectionMade(self) -> None:
         transport: Any = self.transport
         if _has_own_peer(transport.getHandle()):
-            self._hand_over(transport)
+            self._admit(transport)
         else:
             transport.loseConnection()

@@ -8,8 +8,8 @@ from unittest.mock import Mock, patch
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
-from flodl_tw.ssh import handover
-from flodl_tw.ssh.handover import HandoverFactory, format_address, wait_for_previous_agent
+from flodl_tw.ssh import previous_agent
+from flodl_tw.ssh.previous_agent import SuccessorFactory, format_address, wait_for_previous_agent
 from tests.support.waiting import ReactorTestCase, waits
 
 
@@ -26,10 +26,10 @@ class HandoverTests(ReactorTestCase):
         self.address = format_address((secrets.token_hex(), 29500), 0)
         self.stop = Mock()
         self.has_logged = Deferred()
-        self.patch(handover, "REPLY_SECS", 60)
+        self.patch(previous_agent, "REPLY_SECS", 60)
 
     def listen(self, workers):
-        HandoverFactory(lambda: workers, self.stop).listen(self.reactor, self.address)
+        SuccessorFactory(lambda: workers, self.stop).listen(self.reactor, self.address)
 
     def start_successor(self):
         def log(line):
@@ -70,7 +70,7 @@ class HandoverTests(ReactorTestCase):
 
     def test_frozen_agent_does_not_keep_its_successor_out(self):
         log = Mock()
-        with socket.socket(socket.AF_UNIX) as frozen, patch.object(handover, "REPLY_SECS", 0.01):
+        with socket.socket(socket.AF_UNIX) as frozen, patch.object(previous_agent, "REPLY_SECS", 0.01):
             frozen.bind(self.address)
             frozen.listen()
             self.assertFalse(wait_for_previous_agent(self.address, log, has_guardian=lambda: False))
@@ -83,7 +83,7 @@ class HandoverTests(ReactorTestCase):
 
     @waits
     async def test_ranks_that_outlast_the_wait_are_not_taken_for_gone(self):
-        self.patch(handover, "EXIT_SECS", 0.01)
+        self.patch(previous_agent, "EXIT_SECS", 0.01)
         workers = create_workers(is_cut_off=True)
         self.listen(workers)
         self.assertFalse(await deferToThread(wait_for_previous_agent, self.address, Mock(), 0))

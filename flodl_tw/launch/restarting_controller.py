@@ -18,7 +18,7 @@ POLLS: Final = 25
 MAX_CONNECTIONS: Final = 512
 
 
-async def detect_outage(clock: IReactorTime, listener: socket.socket) -> bool:
+async def detect_restarting_controller(clock: IReactorTime, listener: socket.socket) -> bool:
     """Return whether a host of a running job tries to resume its session on the non-blocking ``listener``.
 
     Other connections are closed only at the end, because a joining agent retries just twice after a silent close.
