@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from benchmarks.shared import TIMEOUT_SECS, BenchmarkParser, print_header, print_row
 from tests.real.flodl.cluster import Cluster
-from tests.real.flodl.network import Process
+from tests.support.network import Process
 
 POLL_SECS = 0.002
 

@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from benchmarks.shared import HERE, LAUNCHERS, ROOT, BenchmarkParser, Comparison
-from tests.real.flodl.network import SUBNET, Network, Process
+from tests.support.network import SUBNET, Network, Process
 
 KINDS = ("crash", "hang", "preemption", "lost-node")
 NODE_FAULTS = ("preemption", "lost-node")

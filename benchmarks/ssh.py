@@ -19,8 +19,8 @@ from pathlib import Path
 from benchmarks.figures import OURS
 from benchmarks.revisions import interleave
 from benchmarks.shared import BenchmarkParser, Comparison
-from tests.real.flodl.network import wait_until
 from tests.real.ssh.lab import Lab, find_missing_prerequisites
+from tests.support.network import wait_until
 
 BASELINE = "ssh and torchrun"
 TORCHRUN_MIB = 300

@@ -8,7 +8,7 @@ import unittest
 from typing import Any
 
 from tests.real.flodl.cluster import ADDRESS, FDL, Cluster, parse_weights
-from tests.real.flodl.network import Process, wait_until
+from tests.support.network import Process, wait_until
 
 WEIGHTS = (2.0, -3.0, 0.5, 1.0)
 FIRST_STEP = r"first step at \S+ pid (?P<pid>\d+) loss (?P<loss>\S+)\n"

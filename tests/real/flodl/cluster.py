@@ -15,7 +15,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Any, Literal
 
-from tests.real.flodl.network import BRIDGE_ADDRESS, Network, Process, wait_until
+from tests.support.network import BRIDGE_ADDRESS, Network, Process, wait_until
 from tools import check_fdl
 from tools.flodl_build import get_program_path
 

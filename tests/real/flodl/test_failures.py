@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 
 from tests.real.flodl.cases import ClusterTestCase
-from tests.real.flodl.network import wait_until
+from tests.support.network import wait_until
 
 
 class CoordinatorFailureTests(ClusterTestCase):

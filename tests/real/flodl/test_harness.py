@@ -8,7 +8,7 @@ import unittest
 from pathlib import Path
 
 from tests.real.flodl.cases import ClusterTestCase
-from tests.real.flodl.network import Network
+from tests.support.network import Network
 from tools.flodl_build import CPU_PATCH, BuildError, apply_cpu_patch
 
 

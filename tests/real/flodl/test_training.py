@@ -8,7 +8,7 @@ import struct
 
 from tests.real.flodl.cases import FIRST_STEP, ClusterTestCase
 from tests.real.flodl.cluster import ADDRESS, parse_weights
-from tests.real.flodl.network import Process, wait_until
+from tests.support.network import Process, wait_until
 
 SLOW_SAVE = {"TRAIN_TEST_AFTER_JOIN_MS": "1500"}
 

@@ -10,9 +10,9 @@ import sys
 import unittest
 from contextlib import ExitStack
 
-from tests.real.flodl.network import wait_until
 from tests.real.outages.jobs import CONTINUES, RECOVERY_SECS, Job
 from tests.real.outages.lab import ALL, Lab
+from tests.support.network import wait_until
 from tests.support.transcripts import list_own_lines
 from tools.torch_env import NEWEST, python_with
 

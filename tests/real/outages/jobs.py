@@ -5,8 +5,8 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 
 from flodl_tw.core.outage import MAX_BACKOFF_SECS
-from tests.real.flodl.network import wait_until
 from tests.real.outages.lab import Lab
+from tests.support.network import wait_until
 
 TOKEN = "5a" * 16
 START_SECS = 240

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
-from tests.real.flodl.network import SUBNET, Network
+from tests.support.network import SUBNET, Network
 
 HOSTS = ("alder", "birch", "cedar", "head")
 TRAINING_SUBNET = "10.9.1"

@@ -7,8 +7,8 @@ import time
 import unittest
 from contextlib import ExitStack
 
-from tests.real.flodl.network import TIMEOUT_SECS, wait_until
 from tests.real.ssh.lab import Lab, find_missing_prerequisites
+from tests.support.network import TIMEOUT_SECS, wait_until
 
 HOSTS = ("alder", "birch", "cedar")
 slow = unittest.skipUnless(os.environ.get("SSH_FULL") == "1", "set SSH_FULL=1 to run the slow ssh tests")

@@ -11,7 +11,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from tests.real.flodl.network import ADD_HOST, BRIDGE_ADDRESS, PATH, SUBNET, Network, wait_until
+from tests.support.network import ADD_HOST, BRIDGE_ADDRESS, PATH, SUBNET, Network, wait_until
 
 TOOLS = ("ssh", "sshd", "ssh-keygen", "ip", "ss", "unshare", "nsenter")
 SHELLS = {"trainer": "bash", "tcsh-user": "tcsh", "fish-user": "fish"}

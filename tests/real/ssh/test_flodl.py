@@ -9,8 +9,8 @@ import yaml
 
 from tests.real.flodl.cases import WEIGHTS
 from tests.real.flodl.cluster import ENVIRON, PORT, PROGRAM
-from tests.real.flodl.network import BRIDGE_ADDRESS, wait_until
 from tests.real.ssh.cases import SshTestCase, slow
+from tests.support.network import BRIDGE_ADDRESS, wait_until
 from tests.support.store_client import PING, PONG
 from tests.unit.core.store.queries import HELLO
 

@@ -4,8 +4,8 @@ import re
 import signal
 import time
 
-from tests.real.flodl.network import wait_until
 from tests.real.ssh.cases import SshTestCase, slow
+from tests.support.network import wait_until
 
 BOTH = ["alder", "birch"]
 LONG_GRACE = "--stop-grace=600"

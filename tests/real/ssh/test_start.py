@@ -5,8 +5,8 @@ from pathlib import Path
 
 import flodl_tw
 from flodl_tw.core.version import VERSION
-from tests.real.flodl.network import wait_until
 from tests.real.ssh.cases import SshTestCase, slow
+from tests.support.network import wait_until
 
 CORE = Path(flodl_tw.__file__).parent / "core"
 IDLE_CLIENT = """

@@ -5,8 +5,8 @@ import os
 import select
 import signal
 
-from tests.real.flodl.network import TIMEOUT_SECS
 from tests.real.ssh.cases import SshTestCase, slow
+from tests.support.network import TIMEOUT_SECS
 from tools.torch_env import NEWEST, python_with
 
 AWKWARD = [

@@ -5,7 +5,7 @@ import sys
 import unittest
 from contextlib import ExitStack
 
-from tests.real.flodl.network import SUBNET, Network
+from tests.support.network import SUBNET, Network
 from tests.support.transcripts import read_cause
 from tools.torch_env import NEWEST, OLDEST, python_with
 

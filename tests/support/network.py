@@ -4,6 +4,12 @@ Everything runs in anonymous network, mount and PID namespaces, so parallel
 tests cannot collide. PID 1 exits when its standard input closes, and the kernel
 then kills every other process. Nothing is left behind, even if the test process
 is killed.
+
+This network drops no packets. Extend one of the three labs that do, instead of adding a fourth:
+
+    tests/real/outages/lab.py           Builds on this module, for real ranks with a control and a training network.
+    tests/real/chaos/network.py         Gives each machine of a chaos job a namespace, without root.
+    tests/support/large_job/network.py  Cuts off some of thousands of simulated hosts, which share one namespace.
 """
 
 from __future__ import annotations
