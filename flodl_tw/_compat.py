@@ -25,12 +25,14 @@ _DIAGNOSIS_MODULES: Final = (
 _AGENT_MODULES: Final = {
     "agent.control": ("exchange", "foreign_server", "join_status", "lease", "link", "notices", "resumable_link"),
     "agent.round": ("error_reporter", "group_state", "progress_reporter", "rank_command", "responder", "worker_group"),
-    "agent.checks": ("backend_addresses", "health", "software", "startup_checks"),
+    "agent.checks": ("health", "software", "startup_checks"),
+    "agent.evidence": ("backend_addresses",),
     "net": ("connector", "tunnel"),
 }
 MOVED_MODULES: Final = {
     **{f"agent.{name}": f"{package}.{name}" for package, names in _AGENT_MODULES.items() for name in names},
     "agent.assignment": "core.wire.assignment",
+    "agent.checks.backend_addresses": "agent.evidence.backend_addresses",
     "agent.workers.oom": "agent.workers.exit_cause",
     "cli.standalone": "cli.run",
     "cli.worker": "cli.join",

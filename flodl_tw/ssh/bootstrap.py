@@ -43,7 +43,7 @@ def select_own_interfaces(own: Mapping[bytes, bytes], sent: Mapping[bytes, bytes
     for name in (b"GLOO_SOCKET_IFNAME", b"NCCL_SOCKET_IFNAME"):
         if own.get(name) and sent[name] != own[name]:
             # Imported late, because most logins do not need them.
-            from flodl_tw.agent.checks.backend_addresses import predict_gloo, predict_nccl
+            from flodl_tw.agent.evidence.backend_addresses import predict_gloo, predict_nccl
             from flodl_tw.net.interfaces import list_interfaces
 
             predict = predict_gloo if name.startswith(b"GLOO") else predict_nccl

@@ -6,8 +6,10 @@ import re
 import sys
 import unittest
 from graphlib import CycleError, TopologicalSorter
+from importlib import import_module
+from pkgutil import resolve_name
 
-from flodl_tw._compat import MOVED_MODULES
+from flodl_tw._compat import MOVED_MODULES, RENAMED
 from tests.support.layers import LAYER_INDEX, LAYERS
 from tests.support.repository import ROOT, imports
 
@@ -48,6 +50,13 @@ class LayoutTests(unittest.TestCase):
         old_paths = {f"flodl_tw.{path}" for path in MOVED_MODULES}
         names = set().union(*imports().values()) - set(imports())
         self.assertEqual({name for name in names if {name, name.rpartition(".")[0]} & old_paths}, set())
+
+    def test_moved_modules_and_renamed_names_resolve(self) -> None:
+        for old, new in MOVED_MODULES.items():
+            import_module(f"flodl_tw.{old}")
+            import_module(f"flodl_tw.{new}")
+        for old, new in RENAMED.items():
+            self.assertIs(resolve_name(f"flodl_tw.{old}"), resolve_name(f"flodl_tw.{new}"))
 
     def test_no_module_imports_from_above(self) -> None:
         upwards = [

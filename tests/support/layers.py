@@ -3,7 +3,8 @@
 LAYERS = (
     *("_compat", "core", "core.wire", "core.membership", "core.store", "core.diagnosis"),
     *("core.run", "core.failover", "core.status"),
-    *("limits", "util", "config", "torchrun", "net", "agent.gpu", "agent.rank_site", "agent.workers", "agent"),
+    *("limits", "util", "config", "torchrun", "net", "agent.gpu", "agent.rank_site", "agent.workers"),
+    *("agent.console", "agent.outcome", "agent.warm", "agent.settings", "agent.evidence", "agent.checks", "agent"),
     *("logs", "controller", "storage", "mux", "channels", "forwarding", "coordinator", "web"),
     *("settings", "server", "daemon", "flodl_tw", "tap", "testing", "launch", "ssh", "cli", "__main__"),
 )

@@ -14,14 +14,13 @@ from twisted.internet.defer import gatherResults
 from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 
-from flodl_tw.agent.checks.backend_addresses import is_address_in_use, is_gloo_running, predict_gloo, predict_nccl
 from flodl_tw.agent.checks.software import describe_software
-from flodl_tw.agent.round.responder import Handler
+from flodl_tw.agent.evidence.backend_addresses import is_address_in_use, is_gloo_running, predict_gloo, predict_nccl
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.core.addresses import classify, is_address
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire import startup
-from flodl_tw.core.wire.requests import Request
+from flodl_tw.core.wire.requests import Handler, Request
 from flodl_tw.core.wire.startup import Endpoint, Listeners
 from flodl_tw.net.connector import create_endpoint, describe_connect_error
 from flodl_tw.net.factory import QuietFactory

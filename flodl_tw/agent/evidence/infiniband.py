@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from flodl_tw.agent.checks.backend_addresses import read_nccl_files
+from flodl_tw.agent.evidence.backend_addresses import read_nccl_files
 from flodl_tw.agent.evidence.files import read_number, read_text
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.agent.evidence.links import LinkState

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from flodl_tw.agent.checks.backend_addresses import predict_gloo, predict_nccl
+from flodl_tw.agent.evidence.backend_addresses import predict_gloo, predict_nccl
 from flodl_tw.agent.evidence.files import read_number, read_text
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.core.wire.host_changes import Change, ChangeKind

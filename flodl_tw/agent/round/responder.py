@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from twisted.internet.defer import Deferred, gatherResults
@@ -15,9 +15,15 @@ from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.output_tail import archived_bytes_per_rank
 from flodl_tw.core.wire.negotiation import Feature
 from flodl_tw.core.wire.progress import RankStack
-from flodl_tw.core.wire.requests import CHUNK_BYTES, OutputChunk, ReplyChunk, Request, encode_base64, split_chunks
-
-Handler = Callable[[Request], Awaitable[Mapping[str, object]]]
+from flodl_tw.core.wire.requests import (
+    CHUNK_BYTES,
+    Handler,
+    OutputChunk,
+    ReplyChunk,
+    Request,
+    encode_base64,
+    split_chunks,
+)
 
 
 @dataclass(eq=False)

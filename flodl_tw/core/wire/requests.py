@@ -2,7 +2,7 @@
 
 import base64
 import binascii
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Final
 
@@ -45,6 +45,10 @@ class Request(ControllerFrame):
     backend: _Str = ""
     address: _Str = ""
     port: Annotated[int, lambda body, key: body.get_int(key, 0, MAX_PORT)] = 0
+
+
+Handler = Callable[[Request], Awaitable[Mapping[str, object]]]
+"""Returns an agent's reply to one kind of request."""
 
 
 @dataclass(frozen=True, slots=True)

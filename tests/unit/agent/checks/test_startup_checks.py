@@ -6,9 +6,9 @@ import tempfile
 from pathlib import Path
 from unittest import TestCase, mock
 
-from flodl_tw.agent.checks import backend_addresses
-from flodl_tw.agent.checks.backend_addresses import is_address_in_use, is_gloo_running, predict_gloo, predict_nccl
 from flodl_tw.agent.checks.software import describe_software
+from flodl_tw.agent.evidence import backend_addresses
+from flodl_tw.agent.evidence.backend_addresses import is_address_in_use, is_gloo_running, predict_gloo, predict_nccl
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.net.interfaces import Interface
 
