@@ -52,19 +52,44 @@ class Rendezvous:
     """Whether the job has several nodes, but no option says where they meet."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Backend:
+    """The behavior of one of torchrun's rendezvous backends that command lines may rely on."""
+
+    is_known: bool = True
+    has_fixed_ranks: bool = False
+    """Whether ``--node-rank`` is binding, and node 0 has the endpoint."""
+    can_use_file: bool = False
+    """Whether the endpoint is a file, given ``store_type=file``."""
+    can_share_endpoint: bool = False
+    """Whether several jobs of one node may name the same endpoint."""
+    ignores_timeout: bool = False
+    """Whether the key ``timeout`` of ``--rdzv-conf`` has no effect."""
+
+
+_BACKENDS: Final = {
+    "static": _Backend(has_fixed_ranks=True),
+    "c10d": _Backend(can_use_file=True, can_share_endpoint=True, ignores_timeout=True),
+    "flodl": _Backend(),
+    "etcd-v2": _Backend(is_known=False, ignores_timeout=True),
+}
+
+
 def read_rendezvous(
     options: OptionReader, warn: Callable[[str], None], endpoint: tuple[str, int] | None = None, default_nodes: int = 1
 ) -> Rendezvous:
     """Return the rendezvous options, or raise SettingError. Pass ``endpoint`` if this command starts every node."""
     nnodes = _read_nnodes(options, default_nodes)
     rank = options[NODE_RANK]
-    backend = options[opt.RDZV_BACKEND]
-    if backend not in ("static", "c10d", "flodl"):
-        warn(f"--rdzv-backend {format_value(backend)} has no effect. Point --rdzv-endpoint at a free port on a node.")
+    name = options[opt.RDZV_BACKEND]
+    backend = _BACKENDS.get(name, _Backend(is_known=False))
+    if not backend.is_known:
+        warn(f"--rdzv-backend {format_value(name)} has no effect. Point --rdzv-endpoint at a free port on a node.")
     starts_nodes = endpoint is not None
     conf = _read_conf(options, warn)
     source = options.source(opt.RDZV_CONF)
-    uses_file = backend == "c10d" and conf.get("store_type", "").lower() == "file" and _names_file(options, nnodes[1])
+    has_file_store = backend.can_use_file and conf.get("store_type", "").lower() == "file"
+    uses_file = has_file_store and _names_file(options, nnodes[1])
     must_find_nodes = nnodes[1] > 1 and not starts_nodes
     if uses_file and must_find_nodes and not options[opt.STANDALONE]:
         hint = "remove store_type, and pass --rdzv-endpoint HOST:PORT"
@@ -81,15 +106,15 @@ def read_rendezvous(
         )
     ignores_node_rank = rank is not None and rank >= nnodes[1]
     if ignores_node_rank:
-        if backend == "static" and endpoint is not None:
+        if backend.has_fixed_ranks and endpoint is not None:
             raise options.error(NODE_RANK, f"it must be below --nnodes, {nnodes[1]}", "number the nodes from 0")
         warn(f"{options.source(NODE_RANK)} {rank} has no effect. It is not below --nnodes, {nnodes[1]}.")
     default_secs = max(JOIN_SECS, options[CONNECT_TIMEOUT] or 0)
-    if backend in ("c10d", "etcd-v2") and "timeout" in conf and not _is_at_least(conf["timeout"], default_secs):
-        # These backends ignore the key, so it must not shorten the wait.
-        warn(f"{source} timeout={format_value(conf.pop('timeout'))} has no effect with {backend}. Use join_timeout.")
+    if backend.ignores_timeout and "timeout" in conf and not _is_at_least(conf["timeout"], default_secs):
+        # Under torchrun, the key would not shorten the wait.
+        warn(f"{source} timeout={format_value(conf.pop('timeout'))} has no effect with {name}. Use join_timeout.")
     secs = {key: _parse_secs(f"{source} {key}", text) for key, text in conf.items() if key.endswith("timeout")}
-    is_host = True if backend == "static" and _is_first_node(options) else None
+    is_host = True if backend.has_fixed_ranks and _is_first_node(options) else None
     if text := conf.get("is_host"):
         is_host = parse_value(Flag(), f"{source} is_host", _SHORT_BOOLEANS.get(text.lower(), text))
     launchers = 0 if starts_nodes else count_launchers(options, nnodes)
@@ -104,9 +129,9 @@ def read_rendezvous(
         is_host,
         is_host_explicit="is_host" in conf,
         launchers=launchers,
-        can_drop_node_rank=backend != "static" or bool(launchers),
+        can_drop_node_rank=not backend.has_fixed_ranks or bool(launchers),
         ignores_node_rank=ignores_node_rank,
-        can_move=backend == "c10d" and nnodes[1] == 1,
+        can_move=backend.can_share_endpoint and nnodes[1] == 1,
         lacks_address=nnodes[1] > 1 and not (options[opt.RDZV_ENDPOINT] or opt.MASTER_ADDR in options),
     )
 

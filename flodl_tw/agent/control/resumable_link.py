@@ -66,7 +66,14 @@ class ResumableLink(JoinLink):
     """Reconnects, resends unacknowledged frames and drops duplicate messages, so that the agent sees one connection.
 
     If the controller is unreachable for ``--resume-timeout`` while ranks run, the agent receives RoundEnded.
-    ``ClientSession`` owns the state, and lists its transitions.
+
+    Its conditions read the state of three owners:
+
+        ``self._session``  ``ClientSession``: whether it is connected, and which round the controller has started or
+                           ended. Its docstring lists the transitions.
+        ``self._lease``    ``RankLease``: whether ranks may run. A lease that expires ends the round on this host only,
+                           and the session's round stays open until the controller ends it too.
+        ``JoinLink``       What the agent has seen and done: ``ended``, ``can_rejoin``, ``_fault`` and ``_ready_round``.
     """
 
     def __init__(
@@ -164,6 +171,7 @@ class ResumableLink(JoinLink):
             self._end()
 
     def _start_round(self) -> bool:
+        """Handle WorldFormed, and return whether the agent should start the ranks."""
         session = self._session
         terms = session.take_terms()
         if terms is None:
@@ -185,12 +193,18 @@ class ResumableLink(JoinLink):
         return True
 
     def _end_round(self, number: int) -> bool:
-        if not self._session.end_round(number):
+        """Handle RoundEnded, and return whether the agent has yet to stop the ranks."""
+        is_new = self._session.end_round(number)
+        if not is_new:
             return False
-        if number > self._session.round or self._ready_round == number:
-            # The round never started here, or its ranks were stopped by lease expiry.
+        has_missed_round = number > self._session.round
+        # After the lease expired, the agent stopped the ranks, and send_extension withheld its Ready.
+        has_withheld_ready = self._ready_round == number
+        if has_missed_round or has_withheld_ready:
             self.send_extension(Ready(number))
-        return self._session.round_kind is RoundKind.RESUMABLE and not self._lease.has_expired
+        has_ranks = self._session.round_kind is RoundKind.RESUMABLE
+        # If the lease has expired, _handle_expiry has already told the agent.
+        return has_ranks and not self._lease.has_expired
 
     def _handle_expiry(self) -> None:
         if self._session.has_open_round:
@@ -202,8 +216,9 @@ class ResumableLink(JoinLink):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         session = self._session
+        has_nothing_to_report = session.is_aborted and session.round < 0
         # Decide first, because disconnect() makes a plain connection look like a session.
-        can_resume = session.is_resumable and not (session.is_aborted and session.round < 0)
+        can_resume = session.is_resumable and not has_nothing_to_report
         session.disconnect()
         if self.ended or not can_resume:
             self._end(reason)
@@ -220,7 +235,9 @@ class ResumableLink(JoinLink):
         with suppress(CancelledError):
             await deferLater(self._clock, RECONNECT_SECS * self._connector.jitter() / 2)
             while not await self._try_to_resume(client := ResumeClient(self.talk, key)):
-                if not self.has_lease and (client.is_refused or self._clock.seconds() >= deadline):
+                is_hopeless = client.is_refused or self._clock.seconds() >= deadline
+                # While the agent holds a lease, only its expiry may stop the ranks.
+                if is_hopeless and not self.has_lease:
                     self.can_rejoin |= client.is_refused and not self._session.is_aborted
                     self._reconnecting = None
                     self._end(reason)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredLock, gatherResults, succeed
 
@@ -39,41 +39,46 @@ MEMORY: Final = "memory"
 INFINIBAND: Final = "InfiniBand"
 PORT_CHECK_REPORTS: Final = 5
 """The number of seconds with progress between two checks of the InfiniBand ports."""
+Result = TypeVar("Result")
+Found_co = TypeVar("Found_co", covariant=True)
 
 
-class Source(Protocol):
-    """Both methods block, and may raise any exception."""
+class Source(Protocol[Found_co]):
+    """Both methods block, and may raise any exception. Each source has its own type of baseline."""
 
     def read(self, job: LocalJob) -> Any:
         """Return the baseline."""
 
-    def find_changes(self, before: Any, job: LocalJob) -> Iterable[Any]:
+    def find_changes(self, before: Any, job: LocalJob) -> Iterable[Found_co]:
         """Compare the host with the baseline, which is None if it could not be read."""
 
 
 class _Reader:
-    """Runs the calls of one source in order, so that a source that hangs holds only one thread."""
+    """Runs the calls of one source in order, so that a source that hangs holds only one thread.
+
+    Its Deferreds never fail. An exception is their result instead, because one unread source must not lose the others.
+    """
 
     def __init__(self, reactor: IReactor) -> None:
         self._reactor = reactor
         self._lock = DeferredLock()
         self._started_at = 0.0
 
-    def call(self, work: Callable[[], Any], secs: float) -> Deferred[Any]:
+    def call(self, work: Callable[[], Result], secs: float) -> Deferred[Result | Exception]:
         """Return the result or the exception. It is a TimeoutError if this call or an earlier one exceeds ``secs``."""
         return self.submit(work, secs).addTimeout(secs, self._reactor, lambda result, secs: TimeoutError())
 
-    def submit(self, work: Callable[[], Any], secs: float) -> Deferred[Any]:
+    def submit(self, work: Callable[[], Result], secs: float) -> Deferred[Result | Exception]:
         """Queue a call without a timer. It is dropped if it cannot start within ``secs``."""
         if self._lock.locked and self._reactor.seconds() - self._started_at >= secs:
             return succeed(TimeoutError())
         # Cancelling the caller's Deferred must not release the lock while the thread runs.
-        done = OneShot[Any]()
+        done: OneShot[Result | Exception] = OneShot()
         running = self._lock.run(self._start, work, self._reactor.seconds() + secs)
         running.addCallbacks(done.fire, lambda failure: done.fire(failure.value))
         return done.wait()
 
-    def _start(self, work: Callable[[], Any], deadline: float) -> Deferred[Any]:
+    def _start(self, work: Callable[[], Result], deadline: float) -> Deferred[Result | Exception]:
         self._started_at = self._reactor.seconds()
         if self._started_at >= deadline:
             return succeed(TimeoutError())
@@ -105,7 +110,7 @@ class Collector:
         self._log = KernelLog()
         self._reactor = reactor
         self._ports = InfiniBand()
-        self._sources: dict[str, Source] = {
+        self._sources: dict[str, Source[Change]] = {
             MEMORY: self._memory,
             "disks": self._disks,
             "network links": Links(),
@@ -120,11 +125,11 @@ class Collector:
         job = describe_job()
         baselines = self._round.baselines
 
-        def read(name: str, source: Source | Gpus) -> None:
+        def read(name: str, source: Source[object] | Gpus) -> None:
             if baselines is self._round.baselines:
                 baselines[name] = source.read(job)
 
-        sources: dict[str, Source | Gpus] = {**self._sources, KERNEL_LOG: self._log, GPUS: self._gpus}
+        sources: dict[str, Source[object] | Gpus] = {**self._sources, KERNEL_LOG: self._log, GPUS: self._gpus}
         for name, source in sources.items():
             self._readers[name].submit(partial(read, name, source), RECOVERY_TIMEOUT_SECS)
 
@@ -188,7 +193,7 @@ class Collector:
         except (OSError, ValueError):
             return None
 
-    def _compare(self, name: str, source: Source, secs: float) -> Deferred[Any]:
+    def _compare(self, name: str, source: Source[Result], secs: float) -> Deferred[list[Result] | Exception]:
         baselines = self._round.baselines
         job = self._round.describe_job()
         return self._readers[name].call(lambda: list(source.find_changes(baselines.get(name), job)), secs)

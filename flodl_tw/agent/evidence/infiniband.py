@@ -33,11 +33,11 @@ class PortBaseline:
     """The ports without which training has continued."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, slots=True)
 class InfiniBand:
     directory: Path = Path("/sys/class/infiniband")
     _down: set[tuple[str, str]] = field(default_factory=set)
-    """The ports that went down while the job used them."""
+    """The ports that went down while the job used them. They are remembered across rounds, until they are up."""
 
     def read(self, job: LocalJob) -> PortBaseline | None:
         self._down.difference_update([port for port in self._down if self._is_up(*port)])
@@ -87,11 +87,23 @@ class InfiniBand:
 
 
 def _is_selected(device: str, port: str, pattern: str) -> bool:
-    """Match a list of ``PREFIX[:PORT]``. A leading ``^`` inverts the list, and ``=`` requires exact names."""
-    listed = pattern.removeprefix("^")
-    items = [(*item.strip().split(":"), "")[:2] for item in listed.removeprefix("=").split(",") if item.strip()]
-    is_listed = any(
-        (device == name if listed.startswith("=") else device.startswith(name)) and number in ("", port)
-        for name, number in items
-    )
-    return not items or is_listed != pattern.startswith("^")
+    """Return whether ``NCCL_IB_HCA`` selects the port. An empty list selects every port.
+
+    The pattern is a list of ``PREFIX[:PORT]``. A leading ``^`` inverts the list, and ``=`` then requires exact names.
+    """
+    is_inverted = pattern.startswith("^")
+    pattern = pattern.removeprefix("^")
+    is_exact = pattern.startswith("=")
+    items = [item.strip() for item in pattern.removeprefix("=").split(",") if item.strip()]
+    if not items:
+        return True
+    is_listed = any(_matches(device, port, item, is_exact=is_exact) for item in items)
+    return is_listed != is_inverted
+
+
+def _matches(device: str, port: str, item: str, *, is_exact: bool) -> bool:
+    name, _, rest = item.partition(":")
+    # Any further fields do not concern the choice of ports.
+    number = rest.partition(":")[0]
+    has_name = device == name if is_exact else device.startswith(name)
+    return has_name and number in ("", port)

@@ -62,6 +62,8 @@ def explain_exit(
     plain = _apply_record(parse_stderr_tail(stderr, has_crashed=has_crashed), record, code, has_crashed=has_crashed)
     if code <= 0 or has_crashed or not recent_bytes:
         return plain, ""
+    # A warning just before the exit often gives its reason, so parse again to quote it. Often only rank 0 logs that
+    # warning, so the controller also needs the first result to see that the other ranks failed in the same way.
     quoted = _apply_record(parse_stderr_tail(stderr, recent_bytes=recent_bytes), record, code, has_crashed=False)
     if quoted is None or plain is None or quoted == plain:
         return quoted, ""

@@ -113,8 +113,8 @@ class RoundCycle:
             self._evict_overdue_hosts()
         window.refresh()
         world_size = self.previous.world.world_size if self.previous else 0
-        if window.quarantine and not window.barrier.has_hosts and self.quarantine.release_needed(world_size):
-            self._refill_window()
+        if window.quarantine and not window.barrier.has_hosts:
+            self._release_needed_hosts(world_size)
         self.spare_checks.update()
         decision = window.decide()
         if decision is not None:
@@ -125,10 +125,12 @@ class RoundCycle:
             return
         # The clock has advanced slightly, but these inputs yield the same decision.
         inputs = DecisionInputs(window.settings, window.snapshot())
-        if isinstance(decision, Formed) and self._improve_world():
-            self.schedule_evaluation()
-        elif isinstance(decision, Formed):
-            self._form(decision.why, inputs)
+        if isinstance(decision, Formed):
+            has_exchanged_host = self._improve_world()
+            if has_exchanged_host:
+                self.schedule_evaluation()
+            else:
+                self._form(decision.why, inputs)
         else:
             failure = window.create_failure(decision)
             if self.state.ended_rounds:
@@ -139,11 +141,16 @@ class RoundCycle:
 
     def _improve_world(self) -> bool:
         """Exchange one host of the world that is about to form for a better spare. Return whether there was one."""
-        if self.previous is not None and self.window.prefer_larger_spare(self.previous.members):
-            return True
+        if self.previous is not None:
+            has_exchanged_host = self.window.prefer_larger_spare(self.previous.members)
+            if has_exchanged_host:
+                return True
         return self.quarantine.replace_warned_host()
 
-    def _refill_window(self) -> None:
+    def _release_needed_hosts(self, world_size: int) -> None:
+        has_released_hosts = self.quarantine.release_needed(world_size)
+        if not has_released_hosts:
+            return
         if self.previous is not None:
             self.window.refill()
         self.window.refresh()
@@ -219,26 +226,37 @@ class RoundCycle:
         self._confirm_exits(round_)
         if round_.first_failure is not None and self.policy.continues_on_failure:
             round_.examine_hosts(round_.first_failure)
-        if unrestartable := self.policy.report_unrestartable(round_, self.links, now):
+        unrestartable = self.policy.report_unrestartable(round_, self.links, now)
+        if unrestartable:
             self.publish(events.CannotRestart(format_hosts(unrestartable)))
-        match self.policy.evaluate(round_, self.links, now):
-            case RestartDecision() as decision:
-                cause = decision.reason
-                # The hosts are examined after a script error too, but the restart does not wait for their replies.
-                is_waiting = (
-                    isinstance(cause, RunFailure) and round_.examine_hosts(cause) and not is_script_error(cause)
-                )
-                if not is_waiting:
-                    self._start_next_round(round_, decision)
-            case RunFailure() as failure:
-                if not round_.examine_hosts(failure):
-                    self.ending.fail(round_, failure)
+        decision = self.policy.evaluate(round_, self.links, now)
+        match decision:
+            case RestartDecision():
+                self._restart_once_examined(round_, decision)
+            case RunFailure():
+                awaits_replies = round_.examine_hosts(decision)
+                if not awaits_replies:
+                    self.ending.fail(round_, decision)
             case None if any(now >= end for end in self._linger_deadlines(round_)):
                 self._close_lingering_links(round_)
         if self.state.closed_phase is Phase.TRAINING:
-            members = filter(round_.is_in_doubt, round_.members)
-            if round_.roll_call.start(members, self.links, is_last=round_.exits.count == round_.world.world_size):
-                self.schedule_evaluation()
+            self._call_roll(round_)
+
+    def _restart_once_examined(self, round_: Round, decision: RestartDecision) -> None:
+        cause = decision.reason
+        if isinstance(cause, RunFailure):
+            awaits_replies = round_.examine_hosts(cause)
+            # The hosts are examined after a script error too, but the restart does not wait for their replies.
+            if awaits_replies and not is_script_error(cause):
+                return
+        self._start_next_round(round_, decision)
+
+    def _call_roll(self, round_: Round) -> None:
+        members = filter(round_.is_in_doubt, round_.members)
+        is_last = round_.exits.count == round_.world.world_size
+        has_started = round_.roll_call.start(members, self.links, is_last=is_last)
+        if has_started:
+            self.schedule_evaluation()
 
     def _confirm_exits(self, round_: Round) -> None:
         """Count exit code 0 as finished once every host has confirmed that nothing was stopping the round."""
@@ -251,7 +269,10 @@ class RoundCycle:
         needs_summary = self.state.has_stalled and is_last
         for member in round_.roll_call.collect():
             is_waiting = member in self.links and member in round_.unconfirmed
-            if is_waiting and not is_ending and round_.confirm(member, needs_summary=needs_summary):
+            if is_ending or not is_waiting:
+                continue
+            can_leave = round_.confirm(member, needs_summary=needs_summary)
+            if can_leave:
                 self.links[member].send_abort(UNNEEDED)
 
     def _linger_deadlines(self, round_: Round) -> Iterator[float]:
@@ -278,7 +299,8 @@ class RoundCycle:
             return
         if self.ending.pending or (round_.first_failure is not None and not self.policy.continues_on_failure):
             return  # The restart policy decides.
-        if self.coordinators.finish(round_):
+        can_end = self.coordinators.finish(round_)
+        if can_end:
             self.ending.finish(round_)
 
     def _start_next_round(self, round_: Round, decision: RestartDecision) -> None:
