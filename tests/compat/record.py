@@ -79,6 +79,7 @@ NAMES["c26de51e"] = NAMES["39431cf"] | {
 NAMES["ee51c976"] = NAMES["c26de51e"]
 NAMES["db8d1c3c"] = NAMES["ee51c976"]
 NAMES["5c874a19"] = NAMES["db8d1c3c"]
+NAMES["f5a1d1ba"] = NAMES["5c874a19"]
 COMMANDS = {
     "19d3281": "join run status start abort rehearse token",
     "b9d6d33": "join run status events runs wait start abort restart rehearse replay token tunnel",
@@ -90,6 +91,7 @@ COMMANDS["c26de51e"] = COMMANDS["39431cf"] + " controller"
 COMMANDS["ee51c976"] = COMMANDS["c26de51e"] + " jobs"
 COMMANDS["db8d1c3c"] = COMMANDS["ee51c976"]
 COMMANDS["5c874a19"] = COMMANDS["db8d1c3c"]
+COMMANDS["f5a1d1ba"] = COMMANDS["5c874a19"]
 ENUMS = {
     "b9d6d33": "core.refusals:RefusalCode core.ends:ConnectionEnd core.ends:ForwardEnd core.ends:LinkEnd",
     "f0aff18": "core.wire.refusals:RefusalCode core.close_reasons:DropReason :FailureKind",
@@ -99,6 +101,7 @@ ENUMS["c26de51e"] = ENUMS["39431cf"] + " core.wire.features:Feature core.wire.ho
 ENUMS["ee51c976"] = ENUMS["c26de51e"]
 ENUMS["db8d1c3c"] = ENUMS["ee51c976"]
 ENUMS["5c874a19"] = ENUMS["db8d1c3c"]
+ENUMS["f5a1d1ba"] = ENUMS["5c874a19"]
 STATE_PORT = 29517
 TOKEN = "0f" * 16
 HOSTNAME = "old-host"

@@ -514,6 +514,32 @@ def stop_failure_and_batch_frames(observer: Observer) -> None:
     observer.add("frames", payload.hex(), "progress with a batch", exact=True)
 
 
+def outage_options_and_events(observer: Observer) -> None:
+    negotiation = load("core.wire.negotiation:")
+    for name, values in {
+        "a host's outage options": {"survives_outages": True, "source_port": 1, "is_node_rank_movable": True},
+        "the controller's outage options": {"outage_secs": 300, "pause_secs": 20},
+    }.items():
+        observer.add("frames", negotiation.encode_options(negotiation.JoinOptions(**values)).hex(), name, exact=True)
+    # The in-memory controller has no kernel that could report an outage.
+    for name in ("HostLost", "HostSilent", "RanksMayRemain"):
+        event = load(f"core.run.events:{name}")
+        observer.add("event fields", dict.fromkeys(field.name for field in fields(event)), event.NAME)
+
+
+def thread_and_warning_frames(observer: Observer) -> None:
+    client = load("testing:SimulatedClient")(4, TOKEN)
+    location = load("core.wire.extensions:RankLocation")(1, 2, "main", "train.py", 3, False, threads=("log.py:4",))
+    observer.add("frames", client.encode_extension(location).hex(), "RankLocation with threads", exact=True)
+    progress = load("core.wire.progress:")
+    payload = progress.encode_progress(1, 2, 0, 0, [progress.RankSample("a", "S", {0: 3})], has_written=True)
+    observer.add("frames", payload.hex(), "progress with a write", exact=True)
+    errors = load("core.wire.rank_errors:")
+    report = {"rank": 1, "type": "exit", "message": "no data", "line": "", "without_warning": ["exit", "", ""]}
+    payload = errors.encode_report(*errors.decode_report(json.dumps(report).encode()))
+    observer.add("frames", json.loads(payload), "error report with a warning ", exact=True)
+
+
 def restart_logs(observer: Observer) -> None:
     """Read the restart logs that the earlier scenarios have written."""
     for path in observer.directory.glob("*/*.restarts"):
@@ -532,6 +558,7 @@ ADDED_SCENARIOS["c26de51e"] = (*ADDED_SCENARIOS["39431cf"], host_check_and_notic
 ADDED_SCENARIOS["ee51c976"] = (*ADDED_SCENARIOS["c26de51e"], early_exit, import_conflict, gpu_drain_reply)
 ADDED_SCENARIOS["db8d1c3c"] = (*ADDED_SCENARIOS["ee51c976"], kill_and_call_path_frames, restart_logs)
 ADDED_SCENARIOS["5c874a19"] = (*ADDED_SCENARIOS["db8d1c3c"], stop_failure_and_batch_frames)
+ADDED_SCENARIOS["f5a1d1ba"] = (*ADDED_SCENARIOS["5c874a19"], outage_options_and_events, thread_and_warning_frames)
 
 
 def observe(release: str) -> tuple[dict[str, set[str]], str]:

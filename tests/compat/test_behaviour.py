@@ -190,6 +190,10 @@ class Version070Tests(Version060Tests):
     release = DATA / "5c874a19"
 
 
+class Version080Tests(Version070Tests):
+    release = DATA / "f5a1d1ba"
+
+
 class ProgramTests(SynchronousTestCase):
     def start(self, **fields: Any) -> None:
         window = load("core.window:WindowSettings")(target_ranks=2)

@@ -187,11 +187,17 @@ class MixedReleaseTests(ReleaseTestCase):
     def test_5c874a19_clients_restart_with_the_current_controller(self) -> None:
         self.check_restart_and_spare(CURRENT, "5c874a19")
 
+    def test_f5a1d1ba_clients_restart_with_the_current_controller(self) -> None:
+        self.check_restart_and_spare(CURRENT, "f5a1d1ba")
+
     def test_current_clients_restart_with_the_db8d1c3c_controller(self) -> None:
         self.check_restart_and_spare("db8d1c3c", CURRENT)
 
     def test_current_clients_restart_with_the_5c874a19_controller(self) -> None:
         self.check_restart_and_spare("5c874a19", CURRENT)
+
+    def test_current_clients_restart_with_the_f5a1d1ba_controller(self) -> None:
+        self.check_restart_and_spare("f5a1d1ba", CURRENT)
 
     def check_failover_with_a_spare(self, server: str, client: str, successor: str = "") -> None:
         options = f"{PAIR} --max-restarts 1 --spare-ranks 1 --resume-timeout 10m --state-dir state --after-run exit"
@@ -236,6 +242,9 @@ class MixedReleaseTests(ReleaseTestCase):
 
     def test_current_controller_resumes_the_run_of_a_5c874a19_controller(self) -> None:
         self.check_failover_with_a_spare("5c874a19", "5c874a19", successor=CURRENT)
+
+    def test_current_controller_resumes_the_run_of_an_f5a1d1ba_controller(self) -> None:
+        self.check_failover_with_a_spare("f5a1d1ba", "f5a1d1ba", successor=CURRENT)
 
     def check_manual_start(self, server: str, client: str) -> None:
         controller = self.start_controller(server, "--start manual")
@@ -319,11 +328,17 @@ class MixedReleaseTests(ReleaseTestCase):
     def test_5c874a19_agent_reports_its_broken_gpu_to_the_current_controller(self) -> None:
         self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "5c874a19"), RESET)
 
+    def test_f5a1d1ba_agent_reports_its_broken_gpu_to_the_current_controller(self) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "f5a1d1ba"), RESET)
+
     def test_current_agent_reports_its_broken_gpu_to_the_db8d1c3c_controller(self) -> None:
         self.assertRegex(self.fail_on_a_broken_gpu("db8d1c3c", "db8d1c3c", CURRENT), RESET)
 
     def test_current_agent_reports_its_broken_gpu_to_the_5c874a19_controller(self) -> None:
         self.assertRegex(self.fail_on_a_broken_gpu("5c874a19", "5c874a19", CURRENT), RESET)
+
+    def test_current_agent_reports_its_broken_gpu_to_the_f5a1d1ba_controller(self) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu("f5a1d1ba", "f5a1d1ba", CURRENT), RESET)
 
     def test_rank_environment_keeps_every_released_variable(self) -> None:
         self.start_controller(CURRENT, PAIR)
@@ -401,6 +416,9 @@ class StateDirectoryTests(ReleaseTestCase):
 
     def test_5c874a19_directory_opens(self) -> None:
         self.open_state("5c874a19", "old-host")
+
+    def test_f5a1d1ba_directory_opens(self) -> None:
+        self.open_state("f5a1d1ba", "old-host")
 
     def test_c26de51e_directory_opens(self) -> None:
         self.open_state("c26de51e", "old-host")
