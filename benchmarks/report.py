@@ -69,7 +69,7 @@ SECTIONS = {
     "probe": Section("probe --secs 400"),
     "rounds": Section("rounds", "no agent", "…|Ready"),
     "joins": Section("join", omit="^1,600 hosts: form|SIGTERM"),
-    "release": Section("cpu --against 5c874a19"),
+    "release": Section("cpu --against f5a1d1ba"),
     "scale": create_scale_section(2048, "killed timeout rack-errors+resume+poll outage"),
     "faults": create_scale_section(
         2048, "raise all-raise hang rack rack-errors final killed+resume+poll timeout+resume+poll killed+tcp"
