@@ -95,6 +95,7 @@ simulation: $(VENV)/ready
 	$(BIN)/python -m tests.simulation --runs $(or $(RUNS),20000) $(if $(SEED),--seed $(SEED))
 
 ## Check the guarantees with real processes. SEED=N RUNS=1 repeats one job.
+# Its outages need nftables and network namespaces.
 chaos: $(VENV)/ready
 	$(BIN)/python -m tests.real.chaos --runs $(or $(RUNS),200) --jobs $(or $(JOBS),8) $(if $(SEED),--seed $(SEED))
 
@@ -104,26 +105,29 @@ stress: framework-env
 	$(BIN)/python -m tests.real.stress $(if $(REQUESTS),--requests $(REQUESTS))
 
 ## Test firewalls, wrong interfaces and outages, with real gloo in network namespaces. FULL=1 adds the slow cases.
-# The outage tests mostly wait, so each of those that always run has its own worker.
+# Needs nftables. The outage tests mostly wait, so each of those that always run has its own worker.
 network: torch-env
 	NETWORK_TESTS=1 $(PYTEST) -n 2 --dist load tests/real/torch/test_network.py
 	NETWORK_TESTS=1 $(PYTEST) -n 12 --dist load --maxschedchunk 1 $(if $(filter 1,$(FULL)),,-k 'not full_only') tests/real/outages
 
 ## Test torch's NCCL process groups on a simulated device.
+# Needs gcc.
 nccl: torch-env
 	NCCL_TESTS=1 $(PYTEST) -n 2 tests/real/nccl
 
 ## Compare the same jobs under real torchrun and under `flodl-tw launch`. FULL=1 adds more outages.
-# The outages mostly wait, so they get a third worker.
+# Needs nftables and network namespaces. The outages mostly wait, so they get a third worker.
 differential: torch-env
 	DIFFERENTIAL_TESTS=1 DIFFERENTIAL_FULL=$(FULL) $(PYTEST) -n 3 tests/real/differential
 
 ## Crash and stop the examples and TRL, with real FSDP2, Trainer and Lightning. FULL=1 adds more tools and faults.
+# Needs g++ and ninja.
 frameworks: framework-env
 	$(BIN)/python -m tools.tuning_env $(if $(filter 1,$(FULL)),,trl)
 	FRAMEWORK_TESTS=1 FRAMEWORK_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks tests/real/resume
 
 ## Score the final message of each job in the fault corpus beside torchrun's.
+# Needs gcc. It skips the cases whose namespaces, cgroup or /dev/fuse it cannot use, and says so.
 diagnosis: $(VENV)/ready
 	$(BIN)/python -m tests.real.diagnosis --torchrun --jobs 2
 
@@ -149,6 +153,7 @@ check: $(VENV)/ready
 	$(BIN)/mypy
 
 ## Test with the real fdl.
+# Needs cargo.
 peers: $(VENV)/ready
 	$(BIN)/python tools/check_fdl.py
 
@@ -166,7 +171,7 @@ torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/real/torch
 
 ## Test the wheel on conda-forge's Python.
-# TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.
+# Needs micromamba. TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.
 environments:
 	$(MAKE) --jobs=2 --keep-going --output-sync=target --no-print-directory environment-lowest environment-newest
 
@@ -181,7 +186,7 @@ flodl-build: $(VENV)/ready
 	$(BIN)/python -c 'from tools.check_fdl import built; built()'
 
 ## Train the flodl example in network namespaces.
-# Other targets skip these tests; here a missing prerequisite is a failure.
+# Needs Rust 1.91. Other targets skip these tests; here a missing prerequisite is a failure.
 flodl: flodl-build
 	FLODL_TESTS=1 $(PYTEST) -n 2 tests/real/flodl
 
@@ -191,12 +196,13 @@ slurm: torch-env
 	SLURM_TESTS=1 SLURM_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
 
 ## Apply the manifests to a real Kubernetes in namespaces. FULL=1 adds the slow cases.
-# Needs Debian, root, cgroup v1, micromamba and nftables. The first run downloads the cluster's programs.
+# Needs Debian, root, micromamba and nftables. Without cgroup v1, it skips and says so.
+# The first run downloads the cluster's programs.
 kubernetes: torch-env
 	KUBERNETES_FULL=$(FULL) $(BIN)/python -m tests.real.kubernetes
 
 ## Start jobs through the real sshd in namespaces. FULL=1 adds the slow cases.
-# Needs root, OpenSSH, tcsh and fish. Each test has its own hosts, and many wait for a timeout.
+# Needs root, OpenSSH, tcsh, fish and Rust. Each test has its own hosts, and many wait for a timeout.
 ssh: torch-env flodl-build
 	SSH_TESTS=1 SSH_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 6 tests/real/ssh
 
@@ -209,7 +215,7 @@ bench: $(VENV)/ready
 	$(BIN)/python -m benchmarks.join --against "$(AGAINST)"
 
 ## Run every benchmark at its smallest size, without judging times.
-# bench-smoke-NAME runs one. Needs root, chromium, haproxy and OpenSSH.
+# bench-smoke-NAME runs one. Needs root, nftables, Chromium, HAProxy, OpenSSH and Rust.
 bench-smoke: framework-env flodl-build
 	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory $(addprefix bench-smoke-,$(BENCHMARKS))
 
@@ -217,7 +223,7 @@ bench-smoke-%: $(VENV)/ready
 	timeout 600 $(BIN)/python -m benchmarks.$* --smoke </dev/null
 
 ## Measure the tables of docs/performance.md and benchmarks/README.md.
-# Use an idle machine. SECTIONS="joins store" measures only those.
+# Needs an idle machine, nftables and network namespaces. SECTIONS="joins store" measures only those.
 figures: $(VENV)/ready
 	$(BIN)/python -m benchmarks.report $(SECTIONS)
 

@@ -1,4 +1,24 @@
-"""Replaces the settings that the tests would otherwise inherit from the machine and the user's shell."""
+"""Replaces the settings that the tests would otherwise inherit from the machine and the user's shell.
+
+Before any test runs, this module sets the umask, removes the variables that configure a job, disables transparent huge
+pages, and hides the real GPU tools. If ``TMPDIR`` has more than 12 characters or needs quoting, it chooses ``/tmp``
+instead. A test does the rest. Each of these cases has its helper:
+
+Needs a port before its server starts, or a closed port
+    ``free_port()``.
+Runs an operator command, such as ``abort``
+    An address or ``--job``, because the default is port 29500.
+Puts a path of the checkout or the interpreter in a shell command
+    ``shlex.quote`` or ``QUOTED_PYTHON``.
+Gives an agent a ``PATH`` of its own
+    ``hide_gpus()``, or ``GpuDriver`` for simulated GPUs.
+Measures a controller's memory
+    ``warm_up()`` first, because the controller imports more modules after 3 s.
+Tests IPv6, a namespace or another user
+    ``tests/support/capabilities.py`` or ``tests/loopback/users.py``.
+Reads data that a release stored
+    ``tests/compat/machine.py``, which sets the host name, boot ID and time.
+"""
 
 from __future__ import annotations
 

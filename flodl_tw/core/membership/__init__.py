@@ -28,4 +28,20 @@ Two numberings of ranks
 
 Members compare by identity, so a host that joins again under the same name is a new member. The run record stores
 ``Member``, ``Offer`` and ``QuarantineEntry`` by their field names; see ``core.failover`` before renaming a field.
+
+To add an admission check:
+
+1. Add its ``RefusalCode`` in ``core/wire/refusals.py``, and to ``CODES`` in ``tests/unit/core/wire/test_refusals.py``.
+   If the host may retry, also add it to ``RETRYABLE`` there, and to ``RETRIED`` in
+   ``tests/unit/agent/test_outcome.py``.
+2. In ``core/membership/ledger.py``, write a function that returns a ``Refusal`` or None, and list it in ``CHECKS``
+   before ``check_capacity``. For a value that all hosts must share, add a row to ``CONSTRAINTS`` in ``constraints.py``
+   instead.
+3. If it needs an option, declare that in ``config/controller_options.py``. Add a field with a default at the end of
+   ``RunSettings`` in ``core/run/settings.py``, and fill it in the top-level ``settings.py``. Pass it to the ``Ledger``
+   in ``core/run/join_window.py``. If the refusal names the option and cannot occur under ``launch``, list the function
+   under ``cluster`` in ``PRINTED_BY`` in ``tests/project/test_messages.py``.
+4. Test it in ``tests/unit/core/membership/test_ledger.py``, and add a row to ``ADMISSION`` there, in the order of
+   ``CHECKS``. Each row inherits the fields of later rows, so put a check of the host's name before ``check_duplicate``.
+   Then run ``make docs``.
 """
