@@ -1,24 +1,32 @@
-"""Compare the cost of joins, the store, the launcher and `flodl-tw status` with that of other revisions.
+"""Compare the CPU time of joins, the store, the launcher and `flodl-tw status` with that of other revisions.
 
-The revisions alternate, and each sample has a new process. Joins, queries and NCCL ranks are the loads of join.py and
-store.py. The launcher starts two ranks that sleep. Its figures cover the controller and the agent, but not the ranks.
+The speed of a shared machine can halve from one second to the next. The revisions therefore run at the same time on
+one core, where they meet the same speed, and their loads come from the other cores. Each sample has a new process.
+
+Joins, queries and NCCL ranks are the loads of join.py and store.py. The launcher starts two ranks that sleep. Its
+figures cover the controller and the agent, but not the ranks.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
+import resource
 import secrets
 import signal
 import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 
 from twisted.internet.task import Clock
 
 from benchmarks import join, store
-from benchmarks.revisions import add_against_option, export_trees, interleave
+from benchmarks.revisions import add_against_option, export_trees
 from benchmarks.shared import (
     TIMEOUT_SECS,
     BenchmarkParser,
@@ -32,45 +40,60 @@ from flodl_tw.mux.capacity import Capacity
 STORE_CLIENTS = 64
 RANKS = 2
 SLEEPING_RANK = "import os, time; open('started-' + os.environ['RANK'], 'w').close(); time.sleep(3600)"
-SETTLE_SHARE = 0.25
+SETTLE_SHARE = 0.4
 """The launcher imports more modules after a few seconds, so this share of the time passes before the measurement."""
+MEASURED_CORES = {min(os.sched_getaffinity(0))}
+LOAD_CORES = os.sched_getaffinity(0) - MEASURED_CORES or MEASURED_CORES
+Figures = list[tuple[str, str, float]]
+"""The name, unit and value of each figure."""
 
 
-def measure_joins(name: str, trees: dict[str, Path], hosts: int, token: bytes | None) -> float:
-    """Return the CPU microseconds per host. With a token, the controller also saves its history."""
-    with join.start_server(name, trees, hosts, token, has_history=token is not None) as server:
-        return join.measure_steady(hosts, server, join.join_with_epoll, token)[1]
+def pin(pid: int = 0) -> None:
+    """Move a process's main thread to the core that the revisions share. By default, move this process."""
+    os.sched_setaffinity(pid, MEASURED_CORES)
 
 
-def measure_queries(tree: Path, secs: float) -> float:
-    """Return the CPU microseconds per query."""
+def measure_joins(options: argparse.Namespace, tree: Path, *, has_token: bool = False) -> Figures:
+    """Measure the CPU time per host. With a token, the controller also saves its history."""
+    token = secrets.token_bytes(16) if has_token else None
+    with join.start_server("", {"": tree}, options.hosts, token, has_history=has_token) as server:
+        pin(server.process.pid)
+        _, cost = join.measure_steady(options.hosts, server, join.join_with_epoll, token)
+    return [("join, token and history" if has_token else "join", "µs", cost)]
+
+
+def measure_queries(options: argparse.Namespace, tree: Path) -> Figures:
     with store.our_store(tree) as server:
+        pin(server.process.pid)
         clients = [store.LoadClient(server.port, store.mixed(index)) for index in range(STORE_CLIENTS)]
-        _, cost = store.drive(server, clients, secs)
+        _, cost = store.drive(server, clients, options.query_secs)
         join.reset_all([client.sock for client in clients])
-        return cost
+    return [("store query", "µs", cost)]
 
 
-def measure_nccl_job(tree: Path, ranks: int, secs: float) -> dict[str, list[float]]:
-    """Return the store's CPU at the job's startup and while its ranks poll, by name."""
+def measure_nccl_job(options: argparse.Namespace, tree: Path) -> Figures:
     results = store.Results()
     with store.our_store(tree) as server:
-        store.measure_job(server, results, ranks, secs, 0)
-    return results.figures
+        pin(server.process.pid)
+        store.measure_job(server, results, options.ranks, options.query_secs, 0)
+    return [(name, store.find_unit(name)[0], value) for name, (value,) in results.figures.items()]
 
 
-def measure_status(tree: Path) -> float:
-    """Return the seconds that ``flodl-tw status`` takes, from the command to its exit."""
+def measure_status(options: argparse.Namespace, tree: Path) -> Figures:
+    def read_cpu_secs() -> float:
+        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return usage.ru_utime + usage.ru_stime
+
     with controller() as server, tempfile.TemporaryDirectory() as directory:
         command = (sys.executable, "-m", "flodl_tw", "status", f"127.0.0.1:{server.port}")
         environ = os.environ | {"PYTHONPATH": str(tree), "XDG_STATE_HOME": directory}
-        started_at = time.perf_counter()
-        subprocess.run(command, cwd=directory, env=environ, stdout=subprocess.DEVNULL, check=True)
-        return time.perf_counter() - started_at
+        before = read_cpu_secs()
+        subprocess.run(command, cwd=directory, env=environ, stdout=subprocess.DEVNULL, preexec_fn=pin, check=True)
+        return [("`flodl-tw status`", "s", read_cpu_secs() - before)]
 
 
-def measure_launcher(tree: Path, secs: float) -> tuple[float, float]:
-    """Return the launcher's CPU seconds until its ranks have started, and then its idle percentage of one core."""
+def measure_launcher(options: argparse.Namespace, tree: Path) -> Figures:
+    secs = options.idle_secs
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "rank.py").write_text(SLEEPING_RANK)
         command = (sys.executable, "-m", "flodl_tw", "launch", "--standalone", f"--nproc-per-node={RANKS}", "rank.py")
@@ -78,6 +101,7 @@ def measure_launcher(tree: Path, secs: float) -> tuple[float, float]:
         log = Path(directory, "log")
         with log.open("wb") as stderr, subprocess.Popen(command, cwd=directory, env=environ, stderr=stderr) as launcher:
             try:
+                pin(launcher.pid)
                 deadline = time.monotonic() + TIMEOUT_SECS
                 while len(list(Path(directory).glob("started-*"))) < RANKS:
                     if launcher.poll() is not None or time.monotonic() > deadline:
@@ -87,9 +111,20 @@ def measure_launcher(tree: Path, secs: float) -> tuple[float, float]:
                 time.sleep(SETTLE_SHARE * secs)
                 before = precise_cpu_secs(launcher.pid)
                 time.sleep(secs)
-                return startup_secs, 100 * (precise_cpu_secs(launcher.pid) - before) / secs
+                idle_share = 100 * (precise_cpu_secs(launcher.pid) - before) / secs
             finally:
                 launcher.send_signal(signal.SIGTERM)
+    return [("launcher, until its ranks start", "s", startup_secs), ("idle launcher", "% of a core", idle_share)]
+
+
+MEASUREMENTS = (
+    measure_joins,
+    partial(measure_joins, has_token=True),
+    measure_queries,
+    measure_nccl_job,
+    measure_status,
+    measure_launcher,
+)
 
 
 def main() -> None:
@@ -97,7 +132,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="samples per measurement")
     parser.add_argument("--hosts", type=int, default=8000, help="hosts that join")
     parser.add_argument("--ranks", type=int, default=store.RANKS, help="ranks of the NCCL job")
-    parser.add_argument("--query-secs", type=float, default=3, help="how long the store is queried")
+    parser.add_argument("--query-secs", type=float, default=5, help="how long the store is queried")
     parser.add_argument("--idle-secs", type=float, default=20, help="how long the launcher is measured")
     add_against_option(parser)
     options = parser.parse_options()
@@ -108,19 +143,15 @@ def main() -> None:
         parser.error(f"--hosts {options.hosts}: the limit is {limit} open files; raise ulimit -Hn or use fewer hosts")
     if options.ranks > (max_ranks := Capacity.from_descriptor_limit(Clock(), limit).max_rank_connections):
         parser.error(f"--ranks {options.ranks}: {limit} descriptors allow {max_ranks}; raise ulimit -Hn")
+    os.sched_setaffinity(0, LOAD_CORES)
     table = Comparison()
-    with export_trees(options.against) as trees:
-        for name in interleave(trees, options.rounds):
-            table.add("join", "µs", name, measure_joins(name, trees, options.hosts, None))
-            cost = measure_joins(name, trees, options.hosts, secrets.token_bytes(16))
-            table.add("join, token and history", "µs", name, cost)
-            table.add("store query", "µs", name, measure_queries(trees[name], options.query_secs))
-            for label, (figure,) in measure_nccl_job(trees[name], options.ranks, options.query_secs).items():
-                table.add(label, store.find_unit(label)[0], name, figure)
-            startup_secs, idle_share = measure_launcher(trees[name], options.idle_secs)
-            table.add("launcher, until its ranks start", "s", name, startup_secs)
-            table.add("idle launcher", "% of a core", name, idle_share)
-            table.add("`flodl-tw status`, elapsed time", "s", name, measure_status(trees[name]))
+    # A process that imported this module again would see only the cores of the load.
+    context = get_context("fork")
+    with export_trees(options.against) as trees, ProcessPoolExecutor(len(trees), context) as pool:
+        for measure in MEASUREMENTS * options.rounds:
+            for revision, figures in zip(trees, pool.map(partial(measure, options), trees.values()), strict=True):
+                for name, unit, value in figures:
+                    table.add(name, unit, revision, value)
     table.print()
 
 
