@@ -17,6 +17,6 @@ two:
     previous_agent  waits until the ranks of the host's previous agent are gone
     keepalive       a process of its own, which shows the launcher that the host is reachable
 
-Both sides use ``records``, which defines their dialogue. It runs over ssh's standard streams, and is separate from the
-agent's link to the controller.
+Both sides use ``records``, which defines their dialogue. It runs over ssh's standard streams. The agent then joins the
+controller like any other, over a link of its own.
 """
