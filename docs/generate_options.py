@@ -27,20 +27,20 @@ A `FLODL_TW_` variable that no command reads gets a warning.
 `SECONDS` accepts units (`90s`, `10m`, `1h30m`, `2d`), as does `BYTES` (`512M`, `1G`; powers of 1024). Choices ignore
 letter case, and flags may be spelled with underscores. `python -m flodl_tw` is the same as `flodl-tw`.
 Unless a range is given, a numeric `N` is {Integer().limits} and `SECONDS` is {Duration().limits}.
-If a command is in bold, its help lists the option first, as a common one.
+Each command's `--help` begins with an example, and then lists the options for which the command is in bold here.
 """
 
 
 def format_commands() -> list[str]:
     """Return a table of the commands, and the description of each distinct argument."""
-    lines = ["## Commands", "", "| Command | Purpose | Example arguments |", "| --- | --- | --- |"]
+    lines = ["## Commands", "", "| Command | Purpose |", "| --- | --- |"]
     arguments = defaultdict(list)
     for name, command in ORDERED.items():
         prog = "twistd flodl-controller" if name == "controller" else f"flodl-tw {name}"
         usage = format_usage("", command).replace(" [options]", "").strip()
         synopsis = f"{prog} {usage}".strip()
         anchor = prog.replace(" ", "-")
-        lines.append(f'| <a id="{anchor}"></a>`{synopsis}` | {command.summary} | `{command.example}` |')
+        lines.append(f'| <a id="{anchor}"></a>`{synopsis}` | {command.summary} |')
         for argument in filter(None, (command.argument, command.operand)):
             arguments[argument.metavar, argument.help].append(name)
     lines += ["", "## Arguments", ""]

@@ -6,7 +6,6 @@ import ast
 import re
 from collections.abc import Iterator
 from dataclasses import fields
-from itertools import groupby
 from pathlib import Path
 
 from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
@@ -44,9 +43,9 @@ def list_rows() -> Iterator[tuple[str, ...]]:
         yield "Drop reason", code(drop.value), drop.meaning
     for close in ForwardCloseReason:
         yield "Close reason", code(close.value), close.meaning
-    for xid, group in groupby(sorted(XIDS), XIDS.__getitem__):
-        first, *others = group
-        yield "Xid", f"{first} to {others[-1]}" if others else str(first), xid.meaning, code(xid.severity.value)
+    for severity in dict.fromkeys(xid.severity for xid in XIDS.values()):
+        numbers = [str(number) for number, xid in sorted(XIDS.items()) if xid.severity is severity]
+        yield "Verdict", code(severity.value), ", ".join(numbers)
     for metric in everything().values():
         labels = code(*(label for sample in metric.samples for label in sample.labels))
         # A gauge whose value is unknown has no samples.

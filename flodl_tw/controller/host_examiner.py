@@ -1,4 +1,9 @@
-"""Asks a round's hosts what has changed in their hardware and kernels, when the round stalls or fails."""
+"""Asks a round's hosts what has changed in their hardware and kernels, when the round stalls or fails.
+
+With failover, a new controller asks again if a rank has failed and the round has not ended yet. The hosts must
+reconnect and reply within the same 5 s. No evidence is collected for a round that ends because an outage lasts longer
+than ``--resume-timeout``.
+"""
 
 from __future__ import annotations
 

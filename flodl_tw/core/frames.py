@@ -1,4 +1,8 @@
-"""Python stack frames: their one format, and the choice of the frame to show for a crash or a hang."""
+"""Python stack frames: their one format, and the choice of the frame to show for a crash or a hang.
+
+Generated code does not count as the user's. A ``python -c`` program does, and appears as ``<string>``. So does code
+that such a program itself passes to ``exec``, except for that code's first line.
+"""
 
 from __future__ import annotations
 

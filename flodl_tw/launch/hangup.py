@@ -1,4 +1,13 @@
-"""Stops ``launch`` and ``run`` when their terminal closes, so that the ranks save instead of dying of SIGHUP."""
+"""Stops ``launch`` and ``run`` when their terminal closes, so that the ranks save instead of dying of SIGHUP.
+
+If all of the host's ranks handle or ignore SIGHUP, they receive it and carry on. If one then dies of it, as ``timeout``
+and a shell with an ``EXIT`` trap do, or exits with 129, the command stops instead of restarting the rank. It also stops
+if a rank exits with 143 or dies of SIGTERM within ``--stop-grace`` of the hang-up, unless a restart has already asked
+that rank to stop. Any other failure, even of the save, counts as a crash. A launcher without running ranks keeps its
+controller if the other hosts can go on training without it.
+
+A ``kill -HUP`` that would kill the ranks reaches them 2 s late, in case the terminal is about to close.
+"""
 
 from __future__ import annotations
 

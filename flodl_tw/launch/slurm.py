@@ -2,6 +2,10 @@
 
 The variables are those of "Output Environment Variables" in srun(1), checked against Slurm 22.05. From Slurm 26.05 on,
 task 0 need not be on the first node: see ``_task_layout_topo`` in its ``slurm_step_layout.c``.
+
+A container with its own PID namespace hides the task's process. There, the launcher ignores the step only if it was
+started from a shell in the container, has the terminal of ``srun --pty``, or finds that the job's task counts differ
+from the step's.
 """
 
 from __future__ import annotations

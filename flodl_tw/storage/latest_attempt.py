@@ -1,4 +1,14 @@
-"""``latest.json``, the record of the latest ``launch`` or ``run`` command, which precedes the record of its job."""
+"""``latest.json``, the record of the latest ``launch`` or ``run`` command, which precedes the record of its job.
+
+If the job directory is full, read-only or hung, the launcher records the start of the job under
+``/tmp/flodl-tw-UID-HASH``, so that ``report`` on that machine does not show an earlier job in its place. Another
+machine cannot see that record. It can usually still detect a job that ran on a full disk, and warns if the directory is
+read-only.
+
+Every ``launch`` or ``run`` command counts as a job, unless it only prints ``--help``. If the latest one failed before
+it could start any ranks, ``report`` shows its error instead of an earlier job. A command that fails before it has
+started a controller gets no job ID, and is kept only until the next one starts.
+"""
 
 from __future__ import annotations
 

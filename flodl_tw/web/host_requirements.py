@@ -1,4 +1,7 @@
-"""Finds the options that a host needs to join a running controller."""
+"""Finds the options that a host needs to join a running controller, for the startup lines, the log and the dashboard.
+
+``--model-sig`` adds none, because only hosts that report a model signature are compared.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Checks that this host can train, before each join, between rounds, and before a spare trains."""
+"""Checks that this host can train, before each join, between rounds, and before a spare trains.
+
+Without persistence mode, ``nvidia-smi`` can take many seconds once the ranks have exited. Between rounds, the agent
+therefore waits only 2 s for it after an ordinary exception, or if the evidence has just shown that the host's GPUs are
+healthy. Otherwise, and always after a CUDA error on the host, it waits 10 s and then warns. It keeps the GPUs that it
+had, so a fault that a slower driver reports is found at the next failure.
+
+If ``nvidia-smi`` fails between rounds without naming a GPU, the host leaves so that another can take its place. It
+keeps its GPUs instead under ``run``, ``launch --cluster`` and fdl's device list, unless ``nvidia-smi`` finds no
+devices.
+"""
 
 from __future__ import annotations
 

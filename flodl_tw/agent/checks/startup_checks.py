@@ -1,4 +1,8 @@
-"""A host's part in the startup checks: it describes its software, listens for its peers and connects to them."""
+"""A host's part in the startup checks: it describes its software, listens for its peers and connects to them.
+
+During a stall, Gloo's address is tested only if the ranks use Gloo, so that a debugger or another server in a rank is
+not mistaken for it. NCCL can use several interfaces, but only the one that it is predicted to choose first is tested.
+"""
 
 from __future__ import annotations
 

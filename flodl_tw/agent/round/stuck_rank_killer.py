@@ -1,4 +1,9 @@
-"""Kills a rank's interpreter that has raised an uncaught exception, but does not exit."""
+"""Kills a rank's interpreter that has raised an uncaught exception, but does not exit.
+
+If the rank is a shell script, the script decides whether the rank has failed. It can survive a failed check or retry
+the training program. The agent kills only an interpreter that is stuck, and reports the exception only if the round
+fails before the script has continued for 10 s or started another interpreter.
+"""
 
 from __future__ import annotations
 

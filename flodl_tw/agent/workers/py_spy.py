@@ -1,4 +1,8 @@
-"""Reads a stack with py-spy, which needs no cooperation from the process."""
+"""Reads a stack with py-spy, which needs no cooperation from the process.
+
+In ``async_save``'s process mode, the writer's line needs py-spy. Without it, the agent asks the kernel what each writer
+is blocked on. That identifies a writer that sleeps, computes or waits for storage, but not one that waits for a lock.
+"""
 
 from __future__ import annotations
 

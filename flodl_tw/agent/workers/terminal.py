@@ -1,4 +1,8 @@
-"""Shares the agent's terminal with ranks: they read it directly, and write to it through pseudo-terminals."""
+"""Shares the agent's terminal with ranks: they read it directly, and write to it through pseudo-terminals.
+
+A line from ``tqdm.write`` still appears between the clearing and the redrawing of its bar, except in a flood of output.
+Other writes to the two streams can swap places if they are only moments apart.
+"""
 
 from __future__ import annotations
 

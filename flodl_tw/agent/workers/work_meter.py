@@ -2,6 +2,11 @@
 
 A doubtful rank counts as working. That only delays the end of a hang, whereas a healthy phase that is taken for a hang
 is killed again in every round.
+
+The agent reads the signs of work from ``/proc``, which needs no privileges. It does without any sign that a sandbox
+hides. While the host is at its process limit, the agent cannot start a thread to read ``/proc``. It then sees only the
+writes of a rank's main thread, and changes of its stack. It can take five seconds to find a process that the rank's
+main thread did not start.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Decides who or what has stalled a world.
 
 To add a rule, write a function that returns its verdict or None, and give it a row in ``RULES``.
+
+If a rank skips a subgroup's collective, it can end up at the same line as most ranks, while its peers wait for it
+elsewhere. The rule about the majority's line therefore does not apply if the job uses subgroups and the counts differ
+in any group. Nor does it apply while a rank waits in a send, a receive or ``new_group``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""Divides the ranks at each place of a stall by how they got there, within the space of one screen."""
+"""Divides the ranks at each place of a stall by how they got there, within the space of one screen.
+
+Consecutive frames of libraries form one *chain* of ``module.function`` names, outermost first, as in
+``fit_loop.on_advance_end > … > model_checkpoint.on_train_epoch_end``. A chain has at most 140 characters.
+
+An installed package counts as your program, not as a library, if the stack starts in it, if its ``main`` function is
+running, or if a command-line library such as click or Hydra called it.
+
+A message has at most six sets of ranks, with up to three more frames or chains each, in 18 lines. ``…`` after a label
+marks omitted frames. The remaining ranks at a line are shown together, with up to three of their exceptions. The label
+is ``some handling`` if not all of them have one.
+"""
 
 from __future__ import annotations
 

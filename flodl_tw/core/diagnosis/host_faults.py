@@ -1,6 +1,15 @@
 """Decides what the changes in the hosts' hardware and kernels mean for a round.
 
 To add a verdict, give its ``ChangeKind`` a row in ``VERDICTS``.
+
+A downed link is only a note in these cases:
+
+- A host has not replied. It may have lost power, which takes down both ends of a direct cable.
+- The interface is one member of a bond.
+- The interface went down in an earlier round, the backend no longer selects it, and no rank on its host fails to
+  connect.
+- The InfiniBand port went down in an earlier round. NCCL skips such a port when it starts.
+- The job has trained without the port for two readings, five seconds apart, and no rank on its host fails to connect.
 """
 
 from __future__ import annotations

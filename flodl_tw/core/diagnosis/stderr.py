@@ -1,4 +1,13 @@
-"""Finds the exception that made a rank fail, in its traceback file, in torch's error file or on its stderr."""
+"""Finds the exception that made a rank fail, in its traceback file, in torch's error file or on its stderr.
+
+The last message is the last line of stderr that is neither a progress bar nor a warning. A logger's warning is quoted
+too if it came within 5 s before the exit and is not Python's or torch's own, or if it reports a failed collective. If a
+warning has several lines but ends without a source line, as a logger's does, its further lines count as messages.
+stdout is not searched.
+
+A quoted warning displaces a log at the level INFO, even if that was the reason. The ranks' errors are compared without
+it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""Tells a failed save from the errors that an ordinary stop causes."""
+"""Tells a failed save from the errors that an ordinary stop causes.
+
+The warning about a failed save covers an exception, a crash in native code, and a SIGKILL that the agent did not send,
+such as the OOM killer's. It also covers a caught exception whose handler exits with an error, as in ``except Exception:
+sys.exit(2)``. These do not cause it:
+
+- An exit code alone, or death by the stop signal.
+- ``sys.exit(130)`` or ``sys.exit(143)`` in an ``except`` block, unless the exception is an error of storage, memory or
+  the GPU.
+- ``KeyboardInterrupt``, or another exception whose name or message says that the program was asked to stop.
+- The loss of a peer, or of a DataLoader worker that received the same signal.
+- An error in an interrupted import, or a crash after the program has ended.
+"""
 
 from __future__ import annotations
 

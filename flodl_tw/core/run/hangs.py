@@ -1,4 +1,9 @@
-"""Reports stalls and stragglers, and turns a stall that outlasts ``--hang-timeout`` into a failure."""
+"""Reports stalls and stragglers, and turns a stall that outlasts ``--hang-timeout`` into a failure.
+
+While a reported stall lasts, the ranks' lines are read again every 10 s, or less often above 1,280 ranks. This updates
+``status``, the dashboard, the report and the final summary, but not the suspect. A line that is more than 15 s old
+shows its age, and so do the report's whole stacks, which are read once.
+"""
 
 from __future__ import annotations
 

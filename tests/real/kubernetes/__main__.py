@@ -1,6 +1,14 @@
 """Start the lab, and run its tests. KUBERNETES_FULL=1 adds the slow ones.
 
 usage: python -m tests.real.kubernetes [PYTEST_OPTION ...]
+
+``make kubernetes`` covers training with torch, a crash and its report, the eviction of a later pod and of the first of
+seven, and a controller's failover. The slow tests add:
+
+- A node's power failure, a network outage of 30 s, and late and stale DNS answers.
+- A slow save at an eviction, killed containers, a memory limit, and the loss of a separate controller or its worker.
+- The ``TrainJob``'s Job, through a crash and the eviction of the first of seven pods.
+- The restricted security level, ``fsGroup``, and the commands for the operators.
 """
 
 import os

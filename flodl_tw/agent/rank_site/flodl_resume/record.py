@@ -1,7 +1,7 @@
 """The file in ``output_dir`` that says which training its checkpoints belong to. It is a stored format.
 
 Format 1 is a JSON object with ``format`` and the fields of ``Record``. Readers ignore other keys, so a new key must be
-optional. Trainer does not upload files whose names start with an underscore.
+optional. They refuse a later format. Trainer does not upload files whose names start with an underscore.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ class Save:
 @dataclass
 class Record:
     settings: dict[str, Any]
+    """The compared values, by name."""
     saves: dict[int, Save] = field(default_factory=dict)
     """The checkpoints, by step."""
     is_reused: bool = False
