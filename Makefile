@@ -79,7 +79,7 @@ test-fresh: $(VENV)/ready
 		$(wildcard $(foreach place,loopback/* system/* real/torch,$(patsubst %,tests/$(place)/test_%.py,launch hangs failover))) \
 		tests/loopback/launch/test_console.py tests/loopback/launch/test_node.py
 
-## Run test and test-portable from the sdist, on an imitation of someone else's machine.
+## Run test from the sdist, on an imitation of someone else's machine. FULL=1 adds test-portable.
 # Needs root, micromamba and nftables.
 test-stranger: $(VENV)/ready
 	tools/stranger.sh
@@ -170,7 +170,7 @@ framework-env: $(VENV)/ready
 torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/real/torch
 
-## Test the wheel on conda-forge's Python.
+## Test the wheel on conda-forge's Python. FULL=1 adds the slow tests.
 # Needs micromamba. TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.
 environments:
 	$(MAKE) --jobs=2 --keep-going --output-sync=target --no-print-directory environment-lowest environment-newest

@@ -44,16 +44,19 @@ def train(command: list[str], directory: Path, environ: dict[str, str], stop_aft
 
 
 def main() -> None:
-    parser = BenchmarkParser(__doc__, smoke="--runs 1 --steps 40 --save-steps 10")
+    parser = BenchmarkParser(__doc__, smoke="--runs 1 --steps 40 --save-steps 10 --no-torchrun")
     parser.add_argument("--runs", type=int, default=5, help="preemptions for each launcher")
     parser.add_argument("--steps", type=int, default=400, help="length of the training")
     parser.add_argument("--save-steps", type=int, default=100, help="steps between regular checkpoints")
+    parser.add_argument("--no-torchrun", action="store_true", help="measure only flodl-tw")
     options = parser.parse_options()
     python = str(tuning_env.TRL.ensure())
     launchers = {
         OURS: [COMMAND, "launch", "--auto-resume"],
         "torchrun": [python, "-m", "torch.distributed.run", "--standalone"],
     }
+    if options.no_torchrun:
+        del launchers["torchrun"]
     generator = random.Random(0)
     table = Comparison()
     with tempfile.TemporaryDirectory() as temporary:

@@ -33,6 +33,13 @@ find the tests that have become slow, run ``PYTEST_ADDOPTS=--durations=20 make t
 To save imports, the controllers, agents and torch ranks of process tests fork from a preloaded interpreter
 (``tests/support/fork_server.py``) unless the test passes ``fresh=True``. After changing startup code or imports, run
 ``FRESH_PROCESSES=1 make test test-portable``, which disables forking.
+
+``tests/support/stopping/table.py`` shows what each command does after a signal, a closed terminal or ``abort``. Before
+changing how a job stops, add a row for the case. ``pytest tests/loopback/launch/test_stopping.py
+tests/system/test_stopping.py`` runs them all.
+
+No test is retried. Under pytest, a test that runs for ten minutes ends the suite with the stacks of its threads. To see
+them sooner, pass ``-o faulthandler_timeout=SECONDS``.
 """
 
 import os

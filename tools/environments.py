@@ -1,7 +1,7 @@
 """Test the built wheel on conda-forge's Python: 3.10 with the lowest dependencies, and 3.15 with the newest.
 
-Both run the end-to-end tests and the tests that need no processes. The newest also runs the README's ``make test``,
-which installs the pinned dependencies.
+Both run the end-to-end tests and the tests that need no processes. The newest also runs the process tests of the
+README's ``make test``, which installs the pinned dependencies. FULL=1 adds its unit tests, and the simulation.
 
 The environments are kept in the user's cache. The tests run outside the checkout.
 
@@ -28,6 +28,7 @@ INTEGRATION = ("loopback", "real", "system")
 EMBEDDING_GUIDE = "tests/loopback/project/test_guides.py::GuideTests::test_embedding"
 """Some of trial's ways to load a test fail only on the newest Python."""
 TIMEOUT_SECS = 3600
+IS_FULL = os.environ.get("FULL") == "1"
 
 
 def ensure_python(prefix: Path, *specs: str) -> Path:
@@ -91,6 +92,8 @@ class Environment:
             return
         self._run(*pytest, "-rsf", "tests/real/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
         ignored = [f"--ignore=tests/{name}" for name in INTEGRATION]
+        if not IS_FULL:
+            ignored.append("--ignore=tests/simulation")
         if self._name == "newest":
             self._run(*pytest, EMBEDDING_GUIDE, **environ)
             self._run_make_test()
@@ -102,7 +105,11 @@ class Environment:
             shutil.copytree(ROOT, directory, ignore=shutil.ignore_patterns(*NOT_COPIED), dirs_exist_ok=True)
             path = os.pathsep.join((str(self._python.parent), *os.get_exec_path()))
             # An outer make passes on its options and variables, such as PYTHON, in MAKEFLAGS.
-            run("make", "test", directory=Path(directory), PATH=path, MAKEFLAGS="", MAKELEVEL="0")
+            environ = {"PATH": path, "MAKEFLAGS": "", "MAKELEVEL": "0"}
+            if not IS_FULL:
+                # The unit tests run on this Python anyway, with the newest dependencies.
+                environ["PYTEST_ADDOPTS"] = "--deselect=tests/unit"
+            run("make", "test", directory=Path(directory), **environ)
 
     def _run(self, *command: str | Path, **variables: str) -> None:
         run(*command, directory=self._directory, **variables)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Run the tests from the sdist, in namespaces that imitate someone else's machine. Also fail if a test runs that
 # machine's nvidia-smi or contacts a port that the tests do not use. Needs root, micromamba, iproute2 and nftables.
+# FULL=1 adds the tests of `make test-portable`.
 set -euo pipefail
 
 if [ "${1:-}" != --inside ]; then
@@ -71,8 +72,10 @@ ulimit -n 1024
 umask 077
 environment=(env -i HOME="$scratch/home" TMPDIR="$temp" TZ=Asia/Kathmandu COLUMNS=60 PYTEST_ADDOPTS=-rsfE
     FLODL_TW_JOB=7 PET_NNODES=4 SLURM_JOB_ID=7 CUDA_VISIBLE_DEVICES=0 http_proxy=http://127.0.0.1:3128)
+targets=(test)
+if [ "${FULL:-}" = 1 ]; then targets+=(test-portable); fi
 setpriv --reuid 4242 --regid 4242 --clear-groups "${environment[@]}" PATH=/usr/local/bin \
-    make --keep-going test test-portable
+    make --keep-going "${targets[@]}"
 
 # Repeat the tests that check for a privilege or a program, with all programs and as root with Docker's capabilities.
 docker=$(printf ,+%s audit_write chown dac_override fowner fsetid kill mknod net_bind_service net_raw setfcap setgid \

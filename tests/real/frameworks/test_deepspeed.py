@@ -3,7 +3,7 @@
 import re
 import shlex
 
-from tests.real.frameworks.cases import PROGRAMS, ExtendedTestCase
+from tests.real.frameworks.cases import PROGRAMS, ExtendedTestCase, full_only
 from tests.support.ports import free_port
 from tests.support.repository import ROOT
 
@@ -13,6 +13,7 @@ class DeepSpeedTests(ExtendedTestCase):
         expected = [report | {"first_step": 3, "is_warm": True} for report in self.run_torchrun("zero.py")]
         self.assertEqual(self.restart_warm("deepspeed", "zero.py", "--fault=crash"), expected)
 
+    @full_only
     def test_documented_translation_matches_the_deepspeed_command(self):
         # DeepSpeed puts --local_rank right after the program, so the forked rank needs a wrapper.
         rank = self.directory / "rank"
@@ -28,6 +29,7 @@ class DeepSpeedTests(ExtendedTestCase):
         job = self.launch("--nproc-per-node 2 --no-python", *self.program(script, "--local_rank=${local_rank}"))
         self.assertEqual(self.wait_for_reports(job), expected)
 
+    @full_only
     def test_last_lines_show_the_crash_or_the_hang(self):
         crashed, hung = (
             self.launch(f"--nproc-per-node 2 {option} --no-python", *self.program("zero.py", f"--fault={fault}"))

@@ -5,7 +5,7 @@ import re
 import signal
 
 from tests.loopback.process import until
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
 from tests.real.torch.cases import LONG
 from tests.support.ports import free_port
 from tests.support.repository import ROOT
@@ -129,14 +129,18 @@ class ExampleTests(FrameworkTestCase):
     def test_ddp_saves_on_sigint(self):
         self.assert_saves_on_sigint("ddp.py", "--max-step-secs=100", "--workers=1")
 
+    @full_only
     def test_minimal_ddp_saves_on_sigint(self):
         self.assert_saves_on_sigint("ddp_minimal.py")
 
+    @full_only
     def test_fsdp2_saves_on_sigint(self):
         self.assert_saves_on_sigint("fsdp2.py")
 
+    @full_only
     def test_trainer_saves_on_sigint(self):
         self.assert_saves_on_sigint("hf_trainer.py")
 
+    @full_only
     def test_lightning_saves_on_sigint(self):
         self.assert_saves_on_sigint("lightning_trainer.py")

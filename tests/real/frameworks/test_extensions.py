@@ -2,7 +2,7 @@
 
 import fcntl
 
-from tests.real.frameworks.cases import ExtendedTestCase
+from tests.real.frameworks.cases import ExtendedTestCase, full_only
 
 SLOW_COMPILER = """#!/bin/sh
 case " $* " in *" -c "*) sleep 8;; esac
@@ -25,6 +25,7 @@ class ExtensionTests(ExtendedTestCase):
         for size, job in jobs.items():
             self.assertEqual([report["answer"] for report in self.wait_for_reports(job)], [42] * size)
 
+    @full_only
     def test_lock_that_is_never_released_ends_at_the_startup_timeout(self):
         with (self.directory / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

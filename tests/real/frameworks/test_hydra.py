@@ -1,6 +1,6 @@
 """A Hydra application gets the same configuration as under torchrun, and restarts. See docs/frameworks.md."""
 
-from tests.real.frameworks.cases import ExtendedTestCase
+from tests.real.frameworks.cases import ExtendedTestCase, full_only
 
 OVERRIDES = ("optimizer.lr=0.1", "+tags.name=lr-${optimizer.lr}", "hydra.job.chdir=true", "hydra.run.dir=runs/first")
 
@@ -14,12 +14,14 @@ class HydraTests(ExtendedTestCase):
         job = self.launch("--nproc-per-node 2 --no-python", *self.program("configured.py", *arguments))
         self.assertEqual(self.wait_for_reports(job), expected)
 
+    @full_only
     def test_crashed_job_restarts_warm_in_the_same_directory(self):
         expected = self.run_torchrun("configured.py", *OVERRIDES)
         self.assertEqual([report["directory"] for report in expected], ["runs/first"] * 2)
         resumed = [report | {"first_step": 3, "is_warm": True} for report in expected]
         self.assertEqual(self.restart_warm("torch", "configured.py", *OVERRIDES, "fault=crash"), resumed)
 
+    @full_only
     def test_hung_job_is_restarted(self):
         options = "--nproc-per-node 2 --max-restarts 1 --hang-timeout 6 --no-python"
         job = self.launch(options, *self.program("configured.py", *OVERRIDES, "fault=hang"))

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from tests.loopback.agents import BASE
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
 from tests.real.torch.cases import LONG
 from tests.support.ports import free_port
 
@@ -41,6 +41,7 @@ class LauncherTests(FrameworkTestCase):
         environ = {"ACCELERATE_MIXED_PRECISION": "bf16", "ACCELERATE_DYNAMO_BACKEND": "eager"}
         self.assertEqual(self.launch_ranks("accelerate", ACCELERATE_USE_CPU="1", **environ), expected)
 
+    @full_only
     def test_accelerate_lists_the_variables_of_a_config_file(self):
         config = self.create_temp_dir() / "config.yaml"
         config.write_text("{distributed_type: FSDP, num_machines: 2, num_processes: 4, fsdp_config: {fsdp_version: 2}}")
@@ -58,6 +59,7 @@ class LauncherTests(FrameworkTestCase):
     def test_lightning_ignores_slurms_task_count(self):
         self.assertEqual([report["size"] for report in self.launch_ranks("fabric", **FABRIC, **SLURM)], [2, 2])
 
+    @full_only
     def test_cpu_ranks_train_separately_without_the_variables(self):
         for framework in ("accelerate", "fabric"):
             self.assertEqual([report["size"] for report in self.launch_ranks(framework)], [1, 1], framework)

@@ -1,10 +1,8 @@
 """Runs ``programs/unaware.py``, and compares its models with those of an undisturbed run."""
 
 import json
-import os
 import re
 import shlex
-import unittest
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,7 +11,6 @@ from tests.real.frameworks.cases import ENVIRON, PRELOADED, FrameworkTestCase
 from tests.real.torch.cases import LONG
 
 PROGRAMS = Path(__file__).parent / "programs"
-full_only = unittest.skipUnless(os.environ.get("FRAMEWORK_FULL") == "1", "run `make frameworks FULL=1`")
 
 
 @dataclass

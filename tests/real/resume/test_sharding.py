@@ -1,8 +1,8 @@
 """Trainer resumes under DeepSpeed and FSDP, whose ranks each write a part of a checkpoint."""
 
 from tests.loopback.agents import BASE
-from tests.real.frameworks.cases import ENVIRON, PRELOADED
-from tests.real.resume.cases import ResumeTestCase, full_only, list_steps
+from tests.real.frameworks.cases import ENVIRON, PRELOADED, full_only
+from tests.real.resume.cases import ResumeTestCase, list_steps
 from tools.framework_env import EXTENDED_DIRECTORY
 
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from tests.loopback.agents import BASE
 from tests.loopback.forking import start_server
 from tests.loopback.process import until
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
 from tests.real.resume import tools
-from tests.real.resume.cases import full_only, list_steps, take_numbers
+from tests.real.resume.cases import list_steps, take_numbers
 from tests.real.torch.cases import LONG
 from tests.support import fork_server
 
