@@ -89,7 +89,7 @@ SECTIONS = {
     "store": Section("store", "TCPStore", "queries$|^WAIT.* 1 client|8 MiB|^memory at"),
     "gloo": Section("gloo"),
     "tls": Section("tls --rounds 3", "plaintext", "^the same"),
-    "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU"),
+    "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU|per second"),
 }
 CHART_TITLE = "launch --warm-restart against torchrun"
 BARS = (

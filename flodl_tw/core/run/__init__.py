@@ -62,38 +62,41 @@ The fence (``Barrier.fence``)
 The ended round is kept until the next one forms. Reports that were in flight can still revise its cause, and with it
 the quarantine.
 
+Liveness
+--------
+
 These timers decide whether a host is alive, and when its ranks are gone. Each counts from the last contact, and has its
 default value. Before changing one, check that the order still holds: a host must pause or kill its ranks before the
 controller can form a world without it.
 
-    Time              Side        Owner                     Action
-    6.5 s             controller  OutageWatcher             Probes the machine, to tell an outage from a frozen agent
-    9 s               controller  SilenceWatcher            Reports the host
-    15 s              host        LauncherLink              Drops blocked output, over ssh
-    20 s              host        RankPauser                Pauses the ranks, if the host can be replaced
-    24 s              host        guardian                  Kills those ranks, if the agent did not pause them
-    25 s              controller  should_give_up            Gives up early, if that helps the job
-    25 s              both        the kernel                Closes a link that does not wait for outages
-    30 s              controller  JoinProtocol              Treats the agent as frozen, if its machine responds
-    30 s              host        guardian                  Stops the ranks of a frozen agent
-    30 s              host        LauncherLink              Stops an agent whose link goes through an ssh tunnel
-    --outage-timeout  controller  should_give_up            Gives up on the host
-    --outage-timeout  host        ContactWatcher            Gives up on the controller, and stops the ranks
-    --resume-timeout  controller  HostSession               Expels the host, under failover
-    --resume-timeout  host        RankLease, guardian       Stops the ranks, under failover
+    Time              Side        Owner                 Action
+    6.5 s             controller  OutageWatcher         Probes the machine, to tell an outage from a frozen agent
+    9 s               controller  SilenceWatcher        Reports the host
+    15 s              host        LauncherLink          Drops output that ssh cannot send, so that no rank blocks
+    20 s              host        RankPauser            Pauses the ranks, if restarts or rearming allow another world
+    24 s              host        guardian              Kills those ranks, if the agent did not pause them
+    25 s              controller  should_give_up        Gives up, if the job can then restart or end
+    25 s              both        the kernel            Closes a link that does not wait for outages
+    30 s              controller  JoinProtocol          Treats the agent as frozen, if its machine responds
+    30 s              host        guardian              Stops the ranks of a frozen agent
+    30 s              host        LauncherLink          Stops an agent whose link goes through an ssh tunnel
+    --outage-timeout  controller  should_give_up        Gives up on the host; the default is 300 s
+    --outage-timeout  host        ContactWatcher        Gives up on the controller, and stops the ranks
+    --resume-timeout  controller  HostSession           Expels the host, under failover
+    --resume-timeout  host        RankLease, guardian   Stops the ranks, under failover
 
-TCP's back-off can delay either side's ``--outage-timeout`` by up to 130 s (``compute_max_wait``). The 20 s and the
-first 25 s count from the latest collective instead, if that is later. ``Fleet`` ends a quiet ssh session by limits of
-its own, but never while the controller waits for the host.
+The pause, the guardian's kill and the controller's early decision count from the latest collective instead, if that is
+later. The kernel counts from the first lost heartbeat, so it can take 5 s longer. TCP's back-off can delay either
+side's ``--outage-timeout`` by up to 130 s (``compute_max_wait``). ``Fleet`` ends an ssh session after 40 s without a
+keepalive, but never while the controller waits for the host.
 
-Once the controller knows that a host is stopping its ranks, they no longer pause. These timers then count from the end
-of their grace period:
+Once both sides know that a host is stopping its ranks, they no longer pause. These timers then count from the end of
+their grace period:
 
-    0.5 s             host        StopAgreement             The agent has killed the ranks
-    1.5 s             host        guardian                  Kills them, if the agent is frozen or dead
-    5 s               controller  KnownStops                Lets the next world form
+    0.5 s             host        StopAgreement         The agent has killed the ranks
+    1.5 s             host        guardian              Kills them, if the agent is frozen or dead
+    5 s               controller  KnownStops            Lets the next world form
 
-A link does not wait for outages in the first join window, under failover, with ``--outage-timeout 0``, through a proxy
-or tunnel, or after ControllerLeaving. ``outage_policy`` traces the path of an outage, and ``core.failover`` that of a
-lease.
+``docs/reference/restarts.md`` has the exceptions to these times, and lists the links that do not wait for outages.
+``outage_policy`` traces the path of an outage, and ``core.failover`` that of a lease.
 """
