@@ -101,13 +101,16 @@ def send_requests(address):
 def start(result):
     deferToThread(send_requests, address).addBoth(lambda result: reactor.stop())
 
+def wait_for_preload():
+    service._status.preloader.load().addCallback(start)
+
 server.PRELOAD_DELAY_SECS = 0
 listener = socket.create_server(("127.0.0.1", 0))
 listener.setblocking(False)
 address = listener.getsockname()
 service = server.ControllerServer(reactor, ControllerSettings(job=JOB), listener)
 service.startService()
-service.when_listening().addCallback(lambda bound: reactor.callLater(0.01, service.disk.submit, "", int, start))
+service.when_listening().addCallback(lambda bound: reactor.callLater(0.01, wait_for_preload))
 reactor.run()
 """
 
