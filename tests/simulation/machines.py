@@ -295,7 +295,7 @@ class Node(Host):
         )
         self.finish_secs = job.rng.choice((0, 0, 0.1, 3))
         self._fenced_ranks = set()
-        self._has_fenced = self._is_overdue = False
+        self._has_fenced = False
 
     @property
     def has_agent(self):
@@ -336,7 +336,7 @@ class Node(Host):
         """The guardian keeps the connection of a dead or frozen agent open until the ranks have exited."""
         if self._watchdog is None:
             return not self.has_agent
-        if self.is_dead or not self._is_overdue:
+        if self.is_dead or not self.deadlines.is_agent_frozen:
             return self.is_dead and not self.alive
         # If the agent is alive, the guardian also waits for a message from the controller.
         controller = self.connection.controller
@@ -365,8 +365,7 @@ class Node(Host):
     def poll_guardian(self):
         if self.is_frozen and self._watchdog and self.connection.agent.was_reset:
             self.deadlines.set_watchdog(1)
-        self._is_overdue = self.deadlines.poll(self.now(), is_suspended=False)
-        if self._is_overdue:
+        if self.deadlines.poll(self.now(), is_suspended=False):
             if self.alive and self.was_frozen and not self._has_fenced:
                 self.cluster.outages.record_missed_pause(self)
             self._has_fenced = True

@@ -303,6 +303,10 @@ class Deadlines:
     def is_set(self) -> bool:
         return min(self._watchdog_secs, self._terminate_at) < NEVER
 
+    @property
+    def is_agent_frozen(self) -> bool:
+        return self._watchdog_secs <= 0
+
     def set_watchdog(self, milliseconds: int) -> None:
         self._watchdog_secs = milliseconds / 1000 or NEVER
 
@@ -321,7 +325,7 @@ class Deadlines:
         if not is_suspended:
             self._watchdog_secs -= min(now - self._polled_at, 2 * DEADLINE_POLL_SECS)
         self._polled_at = now
-        return self._watchdog_secs <= 0 or now >= self._terminate_at
+        return self.is_agent_frozen or now >= self._terminate_at
 
 
 def _is_stopped(pid: int) -> bool:
@@ -345,7 +349,8 @@ def _wait_for_command(descriptor: int, sessions: Sessions, deadlines: Deadlines,
             with suppress(OSError):
                 os.write(1, FENCED)
             terminate_sessions(sessions, deadlines.get_grace(get_boot_time()), outputs.discard)
-        if not select.select([descriptor], [], [], 0)[0]:
+        # An agent that has only missed a deadline by a few seconds can still take part in the next round.
+        if deadlines.is_agent_frozen and not select.select([descriptor], [], [], 0)[0]:
             close_connection(is_agent_alive=True)
 
 

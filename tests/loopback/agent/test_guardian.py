@@ -243,6 +243,21 @@ class ReadCommandsTests(unittest.TestCase):
     def test_pause_ends_with_its_session_because_the_pid_may_be_reused(self) -> None:
         self.assertEqual(self.read_sessions(b"+101\n+102\np101\np102\n-101\n+101\n").paused, {102})
 
+    def count_closes(self, commands: bytes) -> int:
+        """Return how often the connection is closed if the agent is silent for a few polls after ``commands``."""
+        replies = iter([[]] * 10)
+
+        def wait(readers: list[int], writers: object, errors: object, secs: float) -> tuple[list[int], ...]:
+            return next(replies, readers), [], []
+
+        with patch.object(select, "select", wait), patch.object(guardian, "close_connection") as close:
+            self.read_sessions(commands)
+        return close.call_count
+
+    def test_connection_of_a_late_agent_is_closed_only_once_its_watchdog_has_expired(self) -> None:
+        self.assertEqual(self.count_closes(b"w3600000\nk1\n"), 0)
+        self.assertGreater(self.count_closes(b"w1\nk1\n"), 0)
+
     def test_incomplete_last_line_is_ignored(self) -> None:
         self.assertEqual([each for each, _ in self.read_sessions(b"+101\n", b"-10").known()], [101])
 
