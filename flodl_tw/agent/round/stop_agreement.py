@@ -47,6 +47,10 @@ class StopAgreement:
         self._timer: PendingCall | None = None
         self._extension: PendingCall | None = None
 
+    @property
+    def is_announced(self) -> bool:
+        return bool(self._announced_end)
+
     def announce(self, grace: float, *, may_be_replaced: bool) -> None:
         """Notify the controller that the ranks' grace period begins now. A second Ctrl-C restarts that period."""
         if not self._is_supported:
@@ -62,7 +66,11 @@ class StopAgreement:
             self._enforce(self._announced_end)
 
     def announce_exit(self) -> None:
-        """Notify the controller that all processes have exited. Ready follows only after the health check."""
+        """Notify the controller that all processes have exited.
+
+        Nothing else shows that in time. Ready follows only after the health check, and the close of a host that leaves
+        can arrive as a reset if the controller is still reading its output.
+        """
         if self._is_supported:
             self.link.send_extension(Stopping(0))
 

@@ -16,8 +16,8 @@ from flodl_tw.core.wire.framing import FrameKind
 class Stopping(ExtensionFrame):
     """The host's ranks are gone ``grace`` seconds from now.
 
-    A host sends this when it signals them, and again if a second Ctrl-C restarts their grace period. If it stays for
-    the next round, it sends a ``grace`` of 0 once they have exited.
+    A host sends this when it signals them, and again if a second Ctrl-C restarts their grace period. It sends a
+    ``grace`` of 0 once they have exited.
     """
 
     KIND: ClassVar = FrameKind.STOPPING

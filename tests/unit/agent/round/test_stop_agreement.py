@@ -98,6 +98,19 @@ class ExemptionTests(AgreementTestCase):
         self.children.exit(0)
         self.assertEqual((self.list_announcements(), self.children.deadline), ([STOP_GRACE, 0], None))
 
+    def test_host_that_leaves_says_so_too(self):
+        self.start()
+        self.signal()
+        self.children.exit(143)
+        self.assertEqual(self.list_announcements(), [STOP_GRACE, 0])
+
+    def test_host_does_not_say_so_if_a_process_has_survived(self):
+        self.start()
+        self.signal()
+        self.children.has_survivors = True
+        self.children.exit(143)
+        self.assertEqual(self.list_announcements(), [STOP_GRACE])
+
 
 class DeadlineTests(AgreementTestCase):
     def test_guardian_keeps_the_end_of_the_grace_period_even_after_the_connection_has_ended(self):
