@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import secrets
 import socket
+import sys
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
@@ -21,7 +22,7 @@ from flodl_tw.channels.preamble import PreambleFactory
 from flodl_tw.channels.rendezvous import RendezvousFactory
 from flodl_tw.channels.store import StoreFactory
 from flodl_tw.controller.controller import Controller
-from flodl_tw.controller.preload import PRELOAD_DELAY_SECS
+from flodl_tw.controller.preload import PRELOAD_DELAY_SECS, preload_modules
 from flodl_tw.controller.token_watcher import TokenFile, TokenWatcher
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.formatting import format_count
@@ -344,10 +345,10 @@ class ControllerServer(MultiService):
         self.controller.start()
         self._bound.fire(self._address)
         # Load the web server later, so that it does not delay the when_listening() callbacks.
-        # In a job, it would also delay the ranks, so it is left to the preloader, which the first request also starts.
-        if self._settings.job is None:
-            after(self._reactor, 0, self._status.warm_up)
-        self._preload_timer = after(self._reactor, PRELOAD_DELAY_SECS, self._status.preloader.load)
+        # It must still precede a job's ranks. On a slow file server, a job that cannot answer yet looks absent to other
+        # commands, and `abort` would then choose another job.
+        after(self._reactor, 0, self._status.warm_up)
+        self._preload_timer = after(self._reactor, PRELOAD_DELAY_SECS, self.disk.submit, sys.prefix, preload_modules)
 
     def _on_listen_failed(self, failure: Failure) -> None:
         _log.failure("the controller cannot listen", failure)

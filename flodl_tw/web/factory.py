@@ -8,7 +8,6 @@ from functools import cached_property, partial
 from zope.interface import implementer
 
 from flodl_tw.controller.controller import Controller
-from flodl_tw.controller.preload import Preloader
 from flodl_tw.limits import MAX_LISTENERS, MAX_RESPONSES
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.mux.interfaces import IChannel, IChannelFactory
@@ -16,7 +15,6 @@ from flodl_tw.mux.peeker import Peeker
 from flodl_tw.storage.run_archive import RunArchive
 from flodl_tw.web.auth import JobIdentity
 from flodl_tw.web.notifier import EventNotifier
-from flodl_tw.web.postponed import PostponedChannel
 
 
 @implementer(IChannelFactory)
@@ -45,21 +43,12 @@ class StatusFactory:
         self._job = job
         self.notifier = EventNotifier(mux.clock, controller.journal)
         """Must be closed before the multiplexer."""
-        self.preloader = Preloader(mux.clock)
 
     def warm_up(self) -> None:
         """Load the web server (about 0.2 s), so that the first request does not have to."""
         self._protocol  # noqa: B018  evaluates the cached property
 
     def buildProtocol(self, peeker: Peeker) -> IChannel:
-        # A job starts its ranks without the web server. Importing it here would then block their agent.
-        if self._job is not None:
-            ready = self.preloader.load()
-            if not ready.called:
-                return PostponedChannel(peeker, ready, self._build_status_protocol)
-        return self._build_status_protocol(peeker)
-
-    def _build_status_protocol(self, peeker: Peeker) -> IChannel:
         return self._protocol(peeker)
 
     @cached_property

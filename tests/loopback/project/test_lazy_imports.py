@@ -87,7 +87,6 @@ import socket, sys
 from twisted.internet import reactor
 from twisted.internet.threads import deferToThread
 from flodl_tw import ControllerSettings, server
-from flodl_tw.web.auth import JobIdentity
 
 def send_requests(address):
     before = set(sys.modules)
@@ -101,16 +100,13 @@ def send_requests(address):
 def start(result):
     deferToThread(send_requests, address).addBoth(lambda result: reactor.stop())
 
-def wait_for_preload():
-    service._status.preloader.load().addCallback(start)
-
 server.PRELOAD_DELAY_SECS = 0
 listener = socket.create_server(("127.0.0.1", 0))
 listener.setblocking(False)
 address = listener.getsockname()
-service = server.ControllerServer(reactor, ControllerSettings(job=JOB), listener)
+service = server.ControllerServer(reactor, ControllerSettings(), listener)
 service.startService()
-service.when_listening().addCallback(lambda bound: reactor.callLater(0.01, wait_for_preload))
+service.when_listening().addCallback(lambda bound: reactor.callLater(0.01, service.disk.submit, "", int, start))
 reactor.run()
 """
 
@@ -143,9 +139,7 @@ class TestWebServer(unittest.TestCase):
         self.assertEqual(self.loaded(CREATE_CONTROLLER + "factory.warm_up()"), ["klein", "werkzeug", "twisted.web"])
 
     def test_later_requests_import_nothing(self) -> None:
-        for job in ("None", "JobIdentity('job', bytes(16))"):
-            with self.subTest(job=job):
-                self.assertEqual(run_python(REQUEST_AFTER_PRELOAD.replace("JOB", job)), "[]\n")
+        self.assertEqual(run_python(REQUEST_AFTER_PRELOAD), "[]\n")
 
     def test_http_connection_does_not_import_klein(self) -> None:
         self.assertEqual(self.loaded("import flodl_tw.web.connection"), ["twisted.web"])
@@ -158,7 +152,7 @@ from flodl_tw.controller import preload
 
 preload.PRELOAD_DELAY_SECS = 3600
 status = main(["launch", "--standalone", "--nproc-per-node=1", "--no-python", "true"])
-print(status, *{"OpenSSL", "klein", "twisted.web"} & set(sys.modules))
+print(status, *{"OpenSSL", "klein"} & set(sys.modules))
 """
 STATUS = """
 import sys
@@ -189,8 +183,8 @@ class CommandImportTests(unittest.TestCase):
         self.assertEqual(result.returncode, 0, result.stderr)
         return result.stdout.splitlines()[-1]
 
-    def test_launch_starts_its_ranks_without_openssl_or_the_web_server(self) -> None:
-        self.assertEqual(self.run_program(LAUNCH), "0")
+    def test_launch_imports_the_web_server_at_once_but_not_openssl(self) -> None:
+        self.assertEqual(self.run_program(LAUNCH), "0 klein")
 
     def test_status_does_not_import_openssl(self) -> None:
         self.assertEqual(self.run_program(STATUS % free_port()), "1 treq")
