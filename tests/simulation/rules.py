@@ -60,12 +60,20 @@ def _was_never_admitted(node):
     return node.outcome is not None and not node.starts
 
 
+def _has_left_unnoticed(node):
+    """Return whether the host exited during an outage, and the controller still holds its connection and its name."""
+    wire = node.connection
+    return not node.is_present and wire is not None and wire.cut_at is not None and not wire.is_over
+
+
 def _is_available(job, node):
     """Return whether a host is healthy. One that was turned away counts, unless the job did not need it then."""
     entry = job.current.window.quarantine.get(node.name)
     if node.lost_at is not None or (entry is not None and not entry.is_guess) or node.is_frozen or node.is_partitioned:
         return False
     if node.has_agent and not job.is_in_contact(node):
+        return False
+    if any(other.name == node.name and _has_left_unnoticed(other) for other in job.hosts):
         return False
     if node.has_agent:
         # The controller cannot wait for the health check of a host that it has lost.
