@@ -59,7 +59,9 @@ class CommandLineTests(unittest.TestCase):
         argv = [sys.executable, "-c", PARSE_ONLY, *commands]
         result = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, timeout=120)
         self.assertEqual(result.returncode, 0, result.stderr)
-        self.assertEqual(re.findall(r"usage: python -m benchmarks\.(\w+)", result.stdout), names)
+        usages = re.findall(r"usage: python -m benchmarks\.(\w+)", result.stdout)
+        # A documented command may ask for help too, and those come first.
+        self.assertEqual(usages[-len(names) :], names)
 
 
 class ArithmeticTests(unittest.TestCase):
