@@ -28,6 +28,9 @@ QUICK := $(shell sed -n '/^testpaths/,/]/p' pyproject.toml | grep -o 'tests/[^"]
 TRACED := $(shell find $(addprefix tests/unit/,core channels controller coordinator logs) tests/simulation \
 	-name 'test_*.py' ! -name 'test_*machine.py' | sort)
 BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
+# These start many training jobs, even at their smallest size.
+SLOW_BENCHMARKS := flodl goodput hangs probe restart restart_spare resume
+SMOKE_BENCHMARKS := $(filter-out $(if $(filter 1,$(FULL)),,$(SLOW_BENCHMARKS)),$(BENCHMARKS))
 # `make help` lists these first.
 COMMON := demo unit check test test-portable test-full docs clean
 
@@ -110,12 +113,12 @@ network: torch-env
 	NETWORK_TESTS=1 $(PYTEST) -n 2 --dist load tests/real/torch/test_network.py
 	NETWORK_TESTS=1 $(PYTEST) -n 12 --dist load --maxschedchunk 1 $(if $(filter 1,$(FULL)),,-k 'not full_only') tests/real/outages
 
-## Test torch's NCCL process groups on a simulated device.
+## Test torch's NCCL process groups on a simulated device. FULL=1 adds torch 2.6.
 # Needs gcc.
 nccl: torch-env
-	NCCL_TESTS=1 $(PYTEST) -n 2 tests/real/nccl
+	NCCL_TESTS=1 NCCL_FULL=$(FULL) $(PYTEST) -n 2 tests/real/nccl
 
-## Compare the same jobs under real torchrun and under `flodl-tw launch`. FULL=1 adds more outages.
+## Compare the same jobs under real torchrun and under `flodl-tw launch`. FULL=1 adds torch 2.6 and more outages.
 # Needs nftables and network namespaces. The outages mostly wait, so they get a third worker.
 differential: torch-env
 	DIFFERENTIAL_TESTS=1 DIFFERENTIAL_FULL=$(FULL) $(PYTEST) -n 3 tests/real/differential
@@ -214,10 +217,10 @@ trial: $(VENV)/ready
 bench: $(VENV)/ready
 	$(BIN)/python -m benchmarks.join --against "$(AGAINST)"
 
-## Run every benchmark at its smallest size, without judging times.
+## Run the benchmarks at their smallest size, without judging times. FULL=1 adds those that train.
 # bench-smoke-NAME runs one. Needs root, nftables, Chromium, HAProxy, OpenSSH and Rust.
 bench-smoke: framework-env flodl-build
-	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory $(addprefix bench-smoke-,$(BENCHMARKS))
+	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory $(addprefix bench-smoke-,$(SMOKE_BENCHMARKS))
 
 bench-smoke-%: $(VENV)/ready
 	timeout 600 $(BIN)/python -m benchmarks.$* --smoke </dev/null

@@ -9,6 +9,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
 
+from tests.real.differential.cases import full_only
 from tests.real.outages.jobs import C10D, CONTINUES, STATIC, create_launch_mode, create_torchrun_mode, measure_outage
 from tests.real.outages.lab import ALL, CONTROL
 from tools.torch_env import NEWEST, python_with
@@ -20,7 +21,6 @@ TABLE = list(product((STATIC, RESTARTS), (ALL, CONTROL), (45, 24, 16)))
 QUICK = [(RESTARTS, ALL, 45), (STATIC, CONTROL, 24), (STATIC, ALL, 16)]
 MAX_JOBS = 12
 MAX_STARTING = 3
-full_only = unittest.skipUnless(os.environ.get("DIFFERENTIAL_FULL") == "1", "run `make differential FULL=1`")
 
 
 @unittest.skipUnless(os.environ.get("DIFFERENTIAL_TESTS") == "1", "set DIFFERENTIAL_TESTS=1 to compare with torchrun")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 
 from tests.loopback.process import until
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
 from tests.real.torch.cases import LONG
 
 
@@ -32,6 +32,7 @@ class WarmRestartTests(FrameworkTestCase):
         expected = ["accelerate", "torchvision", "transformers.models.gpt2.modeling_gpt2", "transformers.trainer"]
         self.assertEqual(self.compare_rounds("trainer"), expected)
 
+    @full_only
     def test_lightning(self) -> None:
         self.assertEqual(self.compare_rounds("lightning"), ["lightning", "torchvision"])
 
@@ -54,6 +55,7 @@ class WarmSpareTests(FrameworkTestCase):
         self.assertEqual(cold, warm | {"preloaded": []})
         return warm["preloaded"]
 
+    @full_only
     def test_trainer(self) -> None:
         expected = ["accelerate", "torchvision", "transformers.models.gpt2.modeling_gpt2", "transformers.trainer"]
         self.assertEqual(self.compare_spare("trainer", "transformers"), expected)

@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import time
+import unittest
 
 from flodl_tw.agent.warm.starter import POLL_SECS
 from tests.loopback.process import until
@@ -48,5 +49,6 @@ class InitializationTests(cases.NcclTestCase):
         self.assertEqual(list_initialized(self.device_dir), {report["pid"] for report in reports})
 
 
+@unittest.skipUnless(os.environ.get("NCCL_FULL") == "1", "run `make nccl FULL=1`")
 class OldestInitializationTests(InitializationTests):
     version = OLDEST
