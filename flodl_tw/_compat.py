@@ -56,6 +56,7 @@ MOVED_MODULES: Final = {
 }
 """Released module paths and their successors, relative to ``flodl_tw``."""
 RENAMED: Final[dict[str, str]] = {
+    "cli.start.process:without_openssl_or_gc": "cli.terminal:without_openssl_or_gc",
     "agent.assignment:MAX_RECEIPT": "core.wire.assignment:MAX_DIGEST_CHARS",
     "agent.assignment:read_world": "core.wire.assignment:parse_assignment",
     "cli.worker:run": "cli.run:run",
@@ -82,6 +83,7 @@ RENAMED: Final[dict[str, str]] = {
     "deadlines:Failures": "util.timers:CaughtErrors",
     "deadlines:Wait": "util.timers:PendingCall",
     "deadlines:guarded": "util.timers:call_guarded",
+    "launch.node:OUTAGE_WARNING": "launch.node:RESTARTING_WARNING",
     "launch.outage:detect_outage": "launch.restarting_controller:detect_restarting_controller",
     "limits:LEAST_SCALE": "limits:MIN_SCALE",
     "limits:MAX_ANSWERS": "limits:MAX_RESPONSES",
