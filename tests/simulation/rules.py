@@ -73,7 +73,8 @@ def _is_available(job, node):
         return False
     if node.has_agent and not job.is_in_contact(node):
         return False
-    if any(other.name == node.name and _has_left_unnoticed(other) for other in job.hosts):
+    namesakes = [other for other in job.hosts if other is not node and other.name == node.name]
+    if any(map(_has_left_unnoticed, namesakes)):
         return False
     if node.has_agent:
         # The controller cannot wait for the health check of a host that it has lost.
