@@ -10,17 +10,16 @@ import socket
 import tempfile
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 from flodl_tw.core.wire.framing import CONTROL_MAGIC, DATA_MAGIC, RENDEZVOUS_MAGIC
-from tests.loopback.process import LOOPBACK, NO_TIMEOUT_SCALE, TWISTD, WAIT, ProcessTestCase, Twistd, shared
+from tests.loopback.process import LOOPBACK, NO_TIMEOUT_SCALE, TWISTD, WAIT, ProcessTestCase, Twistd, shared, until
 from tests.support.blocking_sockets import MIB, endpoint, listener, read_exactly
+from tests.support.process_sockets import CLOSE_WAIT, find_sockets
 
 MAGICS = {"rendezvous": RENDEZVOUS_MAGIC, "data": DATA_MAGIC, "control": CONTROL_MAGIC}
 GROWTH_KIB = 20 * 1024
 """Allowed memory growth for a stalled connection."""
-CLOSE_WAIT = "08"
 NO_WORLD = ("--min-rank-start", "1000000", "--target-ranks", "1000000")
 
 
@@ -60,15 +59,11 @@ def fill(socks: list[socket.socket]) -> None:
         sock.settimeout(WAIT)
 
 
-def count_close_waits(local: set[int], remote: set[int]) -> int:
-    """Count CLOSE_WAIT sockets with one of these local or remote ports."""
-    found = 0
-    for name in ("tcp", "tcp6"):
-        for row in Path(f"/proc/net/{name}").read_text().splitlines()[1:]:
-            fields = row.split()
-            local_port, remote_port = (int(fields[column].rpartition(":")[2], 16) for column in (1, 2))
-            found += fields[3] == CLOSE_WAIT and (local_port in local or remote_port in remote)
-    return found
+def wait_for_cleanup(controller: Twistd, descriptors: int) -> None:
+    """Wait until the controller has at most this many descriptors, and no connection that its peer has closed."""
+    until(lambda: controller.descriptors() <= descriptors, "the descriptors to close")
+    # The earlier count may include a status request that was still closing, so it can hide one connection.
+    until(lambda: not find_sockets(controller.pid, CLOSE_WAIT), "the sockets in CLOSE_WAIT to close")
 
 
 def read_digest(sock: socket.socket, count: int) -> str:

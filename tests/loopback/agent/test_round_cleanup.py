@@ -2,35 +2,23 @@
 
 import os
 import signal
-from contextlib import suppress
-from pathlib import Path
 
 from tests.loopback.process import LOOPBACK, alive, until
 from tests.support.certificates import issue_certificate, read_pin, write_pair
 from tests.support.failover import RANK, FailoverTestCase
+from tests.support.process_sockets import LISTEN, find_sockets
 
 OPTIONS = ("--interface", LOOPBACK, "--target-ranks=1", "--max-restarts=1")
-TCP_LISTEN = "0A"
-
-
-def find_listeners(pid):
-    """Return the local addresses of a process's listening IPv4 sockets."""
-    files = set()
-    for path in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(FileNotFoundError):
-            files.add(os.readlink(path))
-    rows = map(str.split, Path(f"/proc/{pid}/net/tcp").read_text().splitlines())
-    return {row[1] for row in rows if row[3] == TCP_LISTEN and f"socket:[{row[9]}]" in files}
 
 
 class RoundCleanupTests(FailoverTestCase):
     def test_tunnel_closes_with_its_round(self):
         agent = self.join(self.start(*OPTIONS, "--store-admission=agent").port, "a", program=RANK)
         rank = self.wait_for_rank(agent)
-        (tunnel,) = until(lambda: find_listeners(agent.pid), "the tunnel")
+        (tunnel,) = until(lambda: find_sockets(agent.pid, LISTEN), "the tunnel")
         os.kill(rank, signal.SIGKILL)
         self.wait_for_rank(agent, 1)
-        self.assertNotIn(tunnel, find_listeners(agent.pid))
+        self.assertNotIn(tunnel, find_sockets(agent.pid, LISTEN))
 
     def test_killed_agent_does_not_cost_its_grace_period_over_tls(self):
         """The guardian closes the connection without close_notify, which must not count as a reset."""

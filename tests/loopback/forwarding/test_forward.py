@@ -51,10 +51,10 @@ from tests.support.forwarding import (
     ForwardCase,
     TransportForwarder,
     are_idle,
-    count_close_waits,
     fill,
     push,
     read_digest,
+    wait_for_cleanup,
 )
 from tests.support.ports import free_port
 from tests.support.waiting import ReactorTestCase, waits
@@ -274,9 +274,7 @@ class BackendCleanupTests(ForwardCase):
             self.controller.state()
             for client, _ in pairs:
                 client.close()
-        until(lambda: self.controller.descriptors() <= before, "the descriptors to close")
-        port = self.forwarder.backends["data"].getsockname()[1]
-        self.assertEqual(count_close_waits({self.controller.port}, {port}), 0)
+        wait_for_cleanup(self.controller, before)
 
     @staticmethod
     def clients_send(pairs: list[Any]) -> None:

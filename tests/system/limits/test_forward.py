@@ -35,10 +35,10 @@ from tests.support.forwarding import (
     Forwarder,
     ForwardOptionCase,
     TransportForwarder,
-    count_close_waits,
     fill,
     push,
     read_digest,
+    wait_for_cleanup,
 )
 
 SCALE = 0.1
@@ -143,8 +143,7 @@ class UnavailableBackendTests(ProcessTestCase):
             client = self.connect(controller, data=DATA_MAGIC + b"x" * 1000)
             controller.state()
             (reset if number % 2 else socket.socket.close)(client)
-        until(lambda: controller.descriptors() <= before, "the descriptors to close")
-        self.assertEqual(count_close_waits({controller.port}, {backend.getsockname()[1]}), 0)
+        wait_for_cleanup(controller, before)
 
     def test_full_unix_backend_resets_clients_without_leak(self) -> None:
         directory = tempfile.TemporaryDirectory(prefix="flodl-tw-")
