@@ -94,6 +94,9 @@ class MonitoredServer(tcp.Server):
         self.loseConnection()
 
     def connectionLost(self, reason: Failure) -> None:
+        if not hasattr(self, "socket"):
+            # abortConnection() schedules this call, even if the reactor then closes the connection first.
+            return
         with contextlib.suppress(OSError, struct.error):
             info = self.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
             quiet_ms = min(struct.unpack_from("@2I", info, _LAST_DATA_RECV_OFFSET))

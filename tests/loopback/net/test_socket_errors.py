@@ -11,7 +11,7 @@ from typing import Any
 from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.internet.interfaces import IFileDescriptor
 from twisted.internet.protocol import Protocol
-from twisted.internet.testing import MemoryReactorClock, StringTransport
+from twisted.internet.testing import AccumulatingProtocol, MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
@@ -87,6 +87,20 @@ class SendTests(unittest.TestCase):
         transport = StringTransport()
         send(transport, b"one")
         self.assertEqual(transport.value(), b"one")
+
+
+class AbortTests(unittest.TestCase):
+    def test_shutdown_can_close_a_connection_that_is_being_aborted(self) -> None:
+        local, peer = socket.socketpair()
+        self.addCleanup(peer.close)
+        reactor = MemoryReactorClock()
+        protocol = AccumulatingProtocol()
+        transport = MonitoredServer(local, protocol, ("127.0.0.1", 1), None, 1, reactor)
+        transport.abortConnection()
+        # The reactor does this to every connection when it stops.
+        transport.connectionLost(Failure(ConnectionLost()))
+        reactor.advance(0)
+        self.assertIs(protocol.closedReason.type, ConnectionLost)
 
 
 @implementer(IFileDescriptor)
