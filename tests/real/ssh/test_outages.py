@@ -48,10 +48,12 @@ class OutageTests(SshTestCase):
 
     @slow
     def test_host_that_never_pauses_lets_its_rank_save_before_it_joins(self):
-        launcher = self.start_training("--max-restarts=1", "--outage-timeout=25", environ={"SAVE_SECS": "10"})
+        # Depending on TCP's back-off, each side gives up after 30 to 65 s. The save must outlast the difference.
+        options = "--max-restarts=1", "--outage-timeout=25", "--stop-grace=60"
+        launcher = self.start_training(*options, environ={"SAVE_SECS": "50"})
         ranks = {pid for pid, argv in self.lab.list_processes().items() if argv[1:] == ["-u", "rank.py"]}
         self.lab.begin_outage("birch")
-        launcher.wait_for("birch: it was unreachable; disconnecting", timeout=60)
+        launcher.wait_for("birch: it was unreachable; disconnecting")
         self.lab.end_outage("birch")
         launcher.wait_for("waiting for its previous agent to stop the ranks")
         wait_until(lambda: len(self.find_events("start", host="birch")) == 2, "birch's new rank")
