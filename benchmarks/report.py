@@ -104,8 +104,10 @@ BARS = (
 
 def describe_machine() -> str:
     model = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
+    # Leave out the trademark signs and the clock rate of "Intel(R) Xeon(R) Processor @ 2.00GHz".
+    name = re.sub(r"\((R|TM)\)| (Processor|CPU) @.*", "", model[1]) if model else platform.machine()
     cores = len(os.sched_getaffinity(0))
-    return f"{cores} cores of {model[1] if model else platform.machine()}, Python {platform.python_version()}"
+    return f"{cores} cores of {name}, Python {platform.python_version()}"
 
 
 def run_script(script: str, *args: str, timeout: float) -> list[Row]:
