@@ -105,7 +105,7 @@ BARS = (
 def describe_machine() -> str:
     model = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
     # Leave out the trademark signs and the clock rate of "Intel(R) Xeon(R) Processor @ 2.00GHz".
-    name = re.sub(r"\((R|TM)\)| (Processor|CPU) @.*", "", model[1]) if model else platform.machine()
+    name = re.sub(r"\((R|TM)\)| (Processor|CPU)( @.*|$)", "", model[1]) if model else platform.machine()
     cores = len(os.sched_getaffinity(0))
     return f"{cores} cores of {name}, Python {platform.python_version()}"
 
