@@ -79,6 +79,7 @@ TRANSIENT = {
         "fences": "a session has its own fence",
         "_checking": "the spares are checked again",
         "_holds": "delays on this controller's clock",
+        "_delivered_by": OUTAGES,
     },
     JoinWindow: {
         "barrier rounds _initial_rounds _seconds _layout _coordinator_secs is_job _advise_late_host": WIRING,

@@ -43,7 +43,7 @@ from typing import Final
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.membership.ledger import Member
-from flodl_tw.core.outage import Outage, compute_max_wait
+from flodl_tw.core.outage import MAX_BACKOFF_SECS, Outage, compute_max_wait
 from flodl_tw.core.run.barrier import FENCE_MARGIN_SECS
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.cycle import RoundCycle
@@ -111,7 +111,11 @@ class OutagePolicy:
 
     def record_end(self, member: Member) -> None:
         """Record that a host's frames arrive again, or that they no longer can be expected to."""
-        began_at = self.window.unreachable.pop(member).began_at
+        outage = self.window.unreachable.pop(member)
+        began_at = outage.began_at
+        if outage.is_backing_off:
+            # Each direction has its own back-off, and new messages queue behind the one that was lost.
+            self.window.barrier.expect_late_delivery(member, MAX_BACKOFF_SECS)
         if member in self._round.members:
             is_brief = self.seconds() - began_at < compute_pause_secs(self.window.rounds.early_loss_secs)
             self._round.outages.record_end(member, began_at if is_brief else -math.inf)

@@ -24,6 +24,7 @@ from tests.unit.controller.outage_cluster import (
 DETECTION_SECS = 10
 """The controller has noticed an outage after this long."""
 PAUSE_SECS = 20
+READY_SECS = 30
 CLEAR_AGENT = replace(AGENT, has_no_earlier_ranks=True)
 
 
@@ -330,6 +331,50 @@ class BetweenRoundsTests(OutageTestCase):
         job.run.restart("new code", "127.0.0.1")
         job.measure_loss("b")
         self.assertEqual((job.wait(1).world, job.run.state.restarts), ("as", 0))
+
+
+class BackoffTests(OutageTestCase):
+    """After an outage, a host's frames can arrive long before a message to it is sent again."""
+
+    def start_with_lost_message(self, name, **options):
+        """Return a job in which the host is responding again, but receives nothing for another 90 s."""
+        job = self.start(restarts=1, has_probe=False, policy={"outage_secs": 300}, **options)
+        job.cut(name, is_control_only=True)[name].controller_end.send()
+        job.wait(104).restore(name).wait(10)
+        self.assertEqual(job.run.window.unreachable, {})
+        self.assertTrue(job[name].controller_end.has_unacknowledged_data)
+        return job
+
+    def test_next_world_waits_until_the_host_has_learned_that_the_round_ended(self):
+        job = self.start_with_lost_message("b")
+        job["a"].fail()
+        job.wait(1).measure(lambda: job.world or not job["b"].is_connected)
+        self.assertEqual((job.world, job.run.state.round_number), ("ab", 1))
+
+    def test_round_that_ends_as_the_outage_begins_keeps_the_host(self):
+        job = self.start(restarts=1, has_probe=False, policy={"outage_secs": 300}).cut("b")
+        job["a"].fail()
+        job.wait(104).restore("b").measure(lambda: job.world or not job["b"].is_connected)
+        self.assertEqual((job.world, job.run.state.round_number), ("ab", 1))
+
+    def test_spare_has_time_to_receive_the_request_for_its_check(self):
+        job = self.start_with_lost_message("s", spares="s")
+        job["b"].dial.hang_up()
+        job.wait(1).measure(lambda: job.world or not job["s"].is_connected)
+        self.assertEqual(job.world, "as")
+
+    def test_host_that_never_gets_ready_is_still_disconnected(self):
+        job = self.start_with_lost_message("b")
+        job["b"].is_slow = True
+        job["a"].fail()
+        self.assertLessEqual(job.measure_loss("b"), BACKOFF_SECS + STOP_GRACE + READY_SECS)
+        self.line("not ready for the next round in time")
+
+    def test_later_round_has_the_usual_limit(self):
+        job = self.start_with_lost_message("b").wait(BACKOFF_SECS)
+        job["b"].is_slow = True
+        job["a"].fail()
+        self.assertLessEqual(job.measure_loss("b"), STOP_GRACE + READY_SECS + 1)
 
 
 class FenceTests(OutageTestCase):
