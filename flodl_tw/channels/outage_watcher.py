@@ -67,6 +67,9 @@ class OutageWatcher:
     Keepalive probes show within a second that the network has returned, but the kernel sends them only on a connection
     without unacknowledged data. Messages to an unreachable host are therefore held back. The agent's own frames can
     follow up to two minutes later, and the outage lasts until they do.
+
+    Each direction has its own back-off. If a message to the host was lost, later ones can therefore queue behind it for
+    two minutes after the outage. The watcher polls the socket until this backlog is gone.
     """
 
     def __init__(self, mux: IChannelContext, controller: Controller, silence: SilenceWatcher) -> None:
@@ -74,6 +77,7 @@ class OutageWatcher:
         self._silence = silence
         self._limits = mux.limits
         self._suspects: dict[WatchedLink, _Suspect] = {}
+        self._backlogged: dict[WatchedLink, Member] = {}
         self._heartbeat_times: dict[WatchedLink, float] = {}
         """The latest heartbeat of each host whose connection has the long timeout."""
         # An outage must be recognized before the kernel's timeout, and before a hang would be blamed on a rank.
@@ -101,6 +105,7 @@ class OutageWatcher:
         self._heartbeats.stop(link)
         self._heartbeat_times.pop(link, None)
         self._suspects.pop(link, None)
+        self._end_backlog(link)
 
     def _await_heartbeat(self, link: WatchedLink) -> None:
         self._heartbeats.start(link)
@@ -123,16 +128,21 @@ class OutageWatcher:
         late_secs = self._heartbeats.seconds
         heartbeat_at = self._heartbeat_times.setdefault(link, self._controller.clock.seconds() - late_secs)
         self._suspects[link] = _Suspect(link.member, heartbeat_at, heartbeat_at + late_secs)
+        self._start_polling()
+
+    def _start_polling(self) -> None:
         if self not in self._polls:
             self._polls.start(self)
 
     def _poll(self) -> None:
         run = self._controller.run
-        if not self._suspects:
+        if not (self._suspects or self._backlogged):
             return
         self._polls.start(self)
         if run.state.has_ended:
             return
+        for link, member in list(self._backlogged.items()):
+            self._check_backlog(link, member, POLL_SECS)
         for link, suspect in list(self._suspects.items()):
             self._poll_host(link, suspect)
         if run.window.unreachable:
@@ -197,6 +207,22 @@ class OutageWatcher:
         if link.is_unreachable:
             link.release_messages()
             link.run.end_outage(suspect.member)
+            self._check_backlog(link, suspect.member, 0)
+
+    def _check_backlog(self, link: WatchedLink, member: Member, elapsed_secs: float) -> None:
+        status = sockets.read_tcp_status(link.peeker.transport)
+        # The back-off alone can outlast the data that caused it.
+        if status is None or not (status.is_backing_off and status.is_unanswered):
+            self._end_backlog(link)
+            return
+        self._backlogged[link] = member
+        link.run.outages.record_backlog(member, elapsed_secs)
+        self._start_polling()
+
+    def _end_backlog(self, link: WatchedLink) -> None:
+        member = self._backlogged.pop(link, None)
+        if member is not None:
+            link.run.outages.end_backlog(member)
 
 
 def _extend_timeout(link: WatchedLink) -> None:

@@ -79,7 +79,6 @@ TRANSIENT = {
         "fences": "a session has its own fence",
         "_checking": "the spares are checked again",
         "_holds": "delays on this controller's clock",
-        "_delivered_by": OUTAGES,
     },
     JoinWindow: {
         "barrier rounds _initial_rounds _seconds _layout _coordinator_secs is_job _advise_late_host": WIRING,
@@ -87,7 +86,7 @@ TRANSIENT = {
         "settings _goal _initial_settings _max_ranks _closed _awaits_replacements _surplus _counted_moves": "derived",
         "_first_opened _opened _last_join_at": "times on this controller's clock",
         "refused refused_hosts _refused auth_failures": "a refused host is counted again if it returns",
-        "unreachable": OUTAGES,
+        "unreachable backlogged": OUTAGES,
         "armed": "later rounds start by themselves",
         "expected is_probing_model": "launch's own controller and --coordinator do not fail over",
     },

@@ -26,7 +26,6 @@ class Barrier:
         self._stopping: dict[Member, float] = {}
         self._checking: dict[Member, float] = {}
         self._holds: dict[str | None, float] = {}
-        self._delivered_by: dict[Member, float] = {}
 
     @property
     def stopping(self) -> KeysView[Member]:
@@ -66,13 +65,9 @@ class Barrier:
         """Return the hosts that may still have ranks of the previous round."""
         return list(dict.fromkeys((*(member.host for member in self._stopping), *self.awaited)))
 
-    def expect_late_delivery(self, member: Member, secs: float) -> None:
-        """Allow in the member's later deadlines for messages that may not reach it for another ``secs``."""
-        self._delivered_by[member] = self._seconds() + secs
-
     def expect_ready(self, member: Member, secs: float) -> None:
-        """Wait until the member, which needs up to ``secs`` once it is told, has stopped its ranks."""
-        self._stopping[member] = self._compute_deadline(member, secs)
+        """Wait until the member, which needs up to ``secs`` from now, has stopped its ranks."""
+        self._stopping[member] = self._seconds() + secs + self._ready_secs
 
     def fence(self, member: Member, secs: float) -> None:
         """Wait ``secs`` for a disconnected member's ranks to stop, or until it is released. Replace its deadline."""
@@ -81,16 +76,21 @@ class Barrier:
     def release(self, member: Member) -> bool:
         """Stop waiting for the member. Return whether it was stopping its ranks."""
         self.fences.pop(member, None)
-        self._delivered_by.pop(member, None)
         return self._stopping.pop(member, None) is not None
 
     def expect_check(self, member: Member, secs: float) -> None:
-        """Wait until the member, which needs up to ``secs`` once it is told, has checked itself."""
-        self._checking[member] = self._compute_deadline(member, secs)
+        """Wait until the member, which needs up to ``secs`` from now, has checked itself."""
+        self._checking[member] = self._seconds() + secs + self._ready_secs
 
     def end_check(self, member: Member) -> bool:
         """Stop waiting for the member's check. Return whether it had one."""
         return self._checking.pop(member, None) is not None
+
+    def postpone(self, member: Member, secs: float) -> None:
+        """Give the member ``secs`` more to stop its ranks or to check itself, if it has been asked to."""
+        for deadlines in (self._stopping, self._checking):
+            if member in deadlines:
+                deadlines[member] += secs
 
     def list_overdue(self) -> list[Member]:
         if self.secs_to_deadline() != 0:
@@ -112,7 +112,3 @@ class Barrier:
 
     def clear_holds(self) -> None:
         self._holds.clear()
-
-    def _compute_deadline(self, member: Member, secs: float) -> float:
-        told_at = max(self._seconds(), self._delivered_by.get(member, -inf))
-        return told_at + secs + self._ready_secs

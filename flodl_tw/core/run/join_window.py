@@ -74,6 +74,8 @@ class JoinWindow:
         """Connected members that have announced their departure."""
         self.unreachable: dict[Member, Outage] = {}
         """Connected members that are cut off by a network outage. No world forms with them."""
+        self.backlogged: set[Member] = set()
+        """Members that respond again after an outage, but receive nothing until TCP's next retransmission."""
         self.settings = settings.window
         """The settings of the current or upcoming round."""
         self._goal = GoalInputs()
@@ -326,8 +328,8 @@ class JoinWindow:
         if member in self.ledger.spares:
             return SPARE_WAIT_SECS
         barrier = self.barrier
-        has_resumable_host = self.rounds.resume_secs and barrier.stopping
-        is_open_ended = barrier.awaited or barrier.checking or has_resumable_host
+        can_extend_stop = self.rounds.resume_secs or self.unreachable or self.backlogged
+        is_open_ended = barrier.awaited or barrier.checking or (can_extend_stop and barrier.stopping)
         if self.rounds.rank_multiple > 1 or is_open_ended:
             # Any host may become a spare when the world forms, and waiting for a lost host can outlast the window.
             return SPARE_WAIT_SECS - 1

@@ -43,7 +43,7 @@ from typing import Final
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.membership.ledger import Member
-from flodl_tw.core.outage import MAX_BACKOFF_SECS, Outage, compute_max_wait
+from flodl_tw.core.outage import Outage, compute_max_wait
 from flodl_tw.core.run.barrier import FENCE_MARGIN_SECS
 from flodl_tw.core.run.control_links import ControlLinks
 from flodl_tw.core.run.cycle import RoundCycle
@@ -65,7 +65,10 @@ MAX_LISTED_HOSTS: Final = 64
 
 @dataclass(eq=False)
 class OutagePolicy:
-    """The only writer of ``JoinWindow.unreachable``. A host stays there until its heartbeats arrive again."""
+    """The only writer of ``JoinWindow.unreachable`` and ``JoinWindow.backlogged``.
+
+    A host is unreachable until its heartbeats arrive again.
+    """
 
     window: JoinWindow
     links: ControlLinks
@@ -111,17 +114,21 @@ class OutagePolicy:
 
     def record_end(self, member: Member) -> None:
         """Record that a host's frames arrive again, or that they no longer can be expected to."""
-        outage = self.window.unreachable.pop(member)
-        began_at = outage.began_at
-        if outage.is_backing_off:
-            # Each direction has its own back-off, and new messages queue behind the one that was lost.
-            self.window.barrier.expect_late_delivery(member, MAX_BACKOFF_SECS)
+        began_at = self.window.unreachable.pop(member).began_at
         if member in self._round.members:
             is_brief = self.seconds() - began_at < compute_pause_secs(self.window.rounds.early_loss_secs)
             self._round.outages.record_end(member, began_at if is_brief else -math.inf)
         if member in self.window.barrier.stopping:
             # It learns only now that its round has ended.
             self.window.barrier.expect_ready(member, self._round.restartable[member])
+
+    def record_backlog(self, member: Member, secs: float) -> None:
+        """Record that the messages to a host that responds again have waited ``secs`` more for a retransmission."""
+        self.window.backlogged.add(member)
+        self.window.barrier.postpone(member, secs)
+
+    def end_backlog(self, member: Member) -> None:
+        self.window.backlogged.discard(member)
 
     def record_loss(self, member: Member, end: LinkCloseReason) -> int:
         """Forget an unreachable host whose connection has closed. Return the length of the outage, if that ended it."""

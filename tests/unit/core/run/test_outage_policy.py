@@ -367,14 +367,41 @@ class BackoffTests(OutageTestCase):
         job = self.start_with_lost_message("b")
         job["b"].is_slow = True
         job["a"].fail()
-        self.assertLessEqual(job.measure_loss("b"), BACKOFF_SECS + STOP_GRACE + READY_SECS)
+        job.measure(lambda: job["b"].list_received(RoundEnded))
+        self.assert_between(job.measure_loss("b"), STOP_GRACE + READY_SECS - 1, STOP_GRACE + READY_SECS + 1)
         self.line("not ready for the next round in time")
 
-    def test_later_round_has_the_usual_limit(self):
-        job = self.start_with_lost_message("b").wait(BACKOFF_SECS)
-        job["b"].is_slow = True
+    def test_usual_limit_applies_as_soon_as_the_message_has_arrived(self):
+        job = self.start(restarts=1, has_probe=False).cut("b")
+        job["b"].controller_end.send()
+        job.wait(15).restore("b").wait(15)["b"].is_slow = True
         job["a"].fail()
         self.assertLessEqual(job.measure_loss("b"), STOP_GRACE + READY_SECS + 1)
+
+    def test_replacement_is_told_to_retry_until_the_host_is_overdue(self):
+        job = self.start_with_lost_message("b")
+        job["b"].is_slow = True
+        job["a"].fail()
+        retry_secs = job.wait(1).join("b", address="10.0.1.1").announced.retry_secs
+        self.assertGreater(retry_secs, job.measure_loss("b"))
+
+    def test_new_host_is_told_to_wait_for_the_whole_delay(self):
+        settings = rounds(3, restarts=1, quorum=3, outage_secs=300)
+        window = replace(settings.window, window_secs=60, cap_secs=60)
+        for secs in (104, 114):
+            with self.subTest(has_returned=secs > 104):
+                job = Job(self.kernel, replace(settings, window=window), "abc", has_probe=False).cut("b")
+                job["b"].controller_end.send()
+                job.wait(100)["c"].dial.hang_up()
+                job.wait(4).restore("b").wait(secs - 104)
+                wait_secs = job.join("d").received[0].formation_wait_secs
+                self.assertGreater(wait_secs, job.measure(lambda job=job: job.world == "abd"))
+
+    def test_backlog_ends_with_the_connection(self):
+        job = self.start_with_lost_message("b")
+        self.assertEqual([member.host for member in job.run.window.backlogged], ["b"])
+        job["b"].dial.reset()
+        self.assertEqual(job.run.window.backlogged, set())
 
 
 class FenceTests(OutageTestCase):
