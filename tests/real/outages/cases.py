@@ -41,8 +41,12 @@ class OutageTestCase(unittest.TestCase):
         # pytest shows this output only if the test fails.
         self.addCleanup(lambda: print(self.lab.format_logs()))
         self.addCleanup(self._assert_no_internal_error)
+        self.prepare_network()
         self.job = Job(self.lab, mode) if uses_torch else Job(self.lab, mode, "--independent")
         self.job.start()
+
+    def prepare_network(self):
+        """Change the lab's network before the job opens its connections."""
 
     def _assert_no_internal_error(self):
         for command in self.lab.commands.values():
