@@ -39,7 +39,7 @@ from benchmarks.shared import ROOT, ROWS_VARIABLE
 RESULTS = "docs/performance.json"
 CHART = "docs/performance.svg"
 PAGES = ("README.md", "docs/performance.md", "benchmarks/README.md", "CHANGELOG.md")
-USUAL_MACHINE = "2 cores of AMD EPYC, Python 3.11.7"
+USUAL_MACHINE = "2 cores of Intel Xeon, Python 3.11.7"
 """Each page names this machine once. Only the tables from another machine name theirs."""
 PREVIOUS_VERSION = "0.8.0"
 PREVIOUS_COMMIT = "f5a1d1ba"
