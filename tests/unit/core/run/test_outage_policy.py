@@ -5,6 +5,7 @@ from dataclasses import replace
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.formatting import format_duration
 from flodl_tw.core.membership.window_policy import Phase
+from flodl_tw.core.outage import TcpStatus
 from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.wire.extensions import RoundEnded
 from flodl_tw.core.wire.messages import WorldFormed
@@ -396,6 +397,11 @@ class BackoffTests(OutageTestCase):
                 job.wait(4).restore("b").wait(secs - 104)
                 wait_secs = job.join("d").received[0].formation_wait_secs
                 self.assertGreater(wait_secs, job.measure(lambda job=job: job.world == "abd"))
+
+    def test_backlog_ends_once_the_data_is_acknowledged_although_the_backoff_remains(self):
+        job = self.start_with_lost_message("b")
+        job["b"].controller_end.read_status = lambda: TcpStatus(is_unanswered=False, is_backing_off=True)
+        self.assertEqual(job.wait(1).run.window.backlogged, set())
 
     def test_backlog_ends_with_the_connection(self):
         job = self.start_with_lost_message("b")
