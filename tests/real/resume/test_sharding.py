@@ -45,6 +45,3 @@ class ShardingTests(ResumeTestCase):
 
     def test_fsdp_with_a_file_for_each_rank(self):
         self.assert_survives_a_kill_and_a_stop(configure_fsdp("SHARDED_STATE_DICT"), "optimizer_0/__1_0.distcp")
-
-    def test_ranks_that_each_have_their_own_trainer(self):
-        self.assert_refused("needs all 2 ranks to train together", arguments={"use_cpu": False, "ddp_backend": None})

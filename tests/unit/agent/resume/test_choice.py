@@ -89,6 +89,15 @@ class CompletenessTests(ChoiceTestCase):
             shutil.rmtree(earlier)
             self.assert_refused("checkpoint-10 is incomplete")
 
+    def test_optimizers_of_deepspeed_and_fsdp_count(self):
+        for step, names in ((5, ["global_step5"]), (10, ["optimizer_0", "scheduler.pt"])):
+            path = self.save(step)
+            for file in path.glob("*.pt"):
+                file.unlink()
+            for name in names:
+                (path / name).touch()
+            self.assertEqual(self.choose(), step)
+
     def test_checkpoint_is_incomplete_until_its_old_state_is_replaced(self):
         self.save(5)
         path = self.save(10)
