@@ -47,6 +47,8 @@ class Symptom(Enum):
     """torch.distributed.checkpoint raises on every rank if one of them fails."""
     SUBPROCESS = auto()
     """A process that the rank started has failed, and may have printed why."""
+    CANNOT_RESUME = auto()
+    """``--auto-resume`` has refused, and would do so again in a world of the same size."""
     LOGGED = auto()
     """The rank printed the exception, and may have survived it."""
     EXITED = auto()
@@ -110,6 +112,8 @@ SIGNATURES: Final = (
     Signature(Symptom.SUBPROCESS, r"^[\w.]*(CalledProcessError|BrokenProcessPool|ProcessExitedException): "),
     # These types are part of the wire protocol.
     Signature(Symptom.CHECKPOINT, rf"^{CHECKPOINT_ERROR}"),
+    Signature(Symptom.CANNOT_RESUME, rf"^({HANDLED})?(flodl_resume\.record\.)?PermanentCannotResumeError: "),
+    Signature(Symptom.CANNOT_RESUME, rf"^({HANDLED})?flodl_resume\.choice\.FinishedError: "),
     Signature(Symptom.LOGGED, rf"^{LOGGED}"),
     Signature(Symptom.EXITED, rf"^{HANDLED}|^(SystemExit|{NO_EXCEPTION}): "),
     Signature(Symptom.EXITED, r"^(C\+\+ exception|NCCL watchdog|CUDA error|HIP error): "),

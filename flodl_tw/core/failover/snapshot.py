@@ -72,6 +72,7 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
         max_restarts=run.rounds.max_restarts,
         rounds=True,
         receipt=compute_digest(run.run_id, number, assignments),
+        unique_id="" if record.world_id == run.run_id else run.run_id,
     )
     round_ = Round(world, None)
     round_.cause.restore(_restore_failure(record))

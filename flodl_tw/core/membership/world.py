@@ -87,6 +87,8 @@ class World:
     _group_ranks: Mapping[Member, int] = field(init=False, repr=False, compare=False)
     _shared_json: dict[str | None, tuple[str, str]] = field(init=False, repr=False, compare=False, default_factory=dict)
     """The results of ``_encode_shared`` by roster entry, with None for all other hosts."""
+    unique_id: str = ""
+    """The controller's random ID of the run, if ``run_id`` is one that the hosts chose and may use again."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "world_size", sum(len(ranks) for _, ranks in self.assignments))
@@ -145,6 +147,7 @@ class World:
             "max_restarts": self.max_restarts,
             "rounds": self.rounds,
             "receipt": self.receipt,
+            **({"unique_id": self.unique_id} if self.unique_id else {}),
             **({"coordinator": True} if self.launch.has_coordinator else {}),
         }
         return encode_json(fields.as_json())[1:-1], encode_json(extensions)[1:-1]

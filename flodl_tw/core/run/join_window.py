@@ -311,6 +311,12 @@ class JoinWindow:
             return self.ledger.world_hosts < self.torchrun.max_hosts
         return max_ranks is None or self.ledger.world_ranks + size <= max_ranks
 
+    def is_largest_world(self, hosts: int, ranks: int) -> bool:
+        """Return whether a world of this size would have no room for another host after a restart."""
+        if self.torchrun.max_hosts is not None:
+            return hosts >= self.torchrun.max_hosts
+        return ranks >= max(self._initial_settings.target_ranks or 0, self.rounds.max_ranks or 0)
+
     def restore_member(self, member: Member) -> None:
         """Add a member that an earlier controller admitted."""
         self.ledger.add(member)

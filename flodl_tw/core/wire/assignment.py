@@ -47,6 +47,7 @@ class Group:
     rounds: bool = False  # Another round may follow.
     receipt: str = ""  # The membership digest.
     coordinator: bool = False  # Runs a flodl coordinator, whose exit status is part of the result.
+    unique_id: str = ""  # Tells apart the runs that share a run_id. Controllers before 0.10.0 omit it.
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +153,7 @@ def _read_group(fields: Fields) -> Group | None:
         environ=_read_environ(group),
         receipt=make_printable(group.get_optional("receipt", group.get_str) or "", MAX_DIGEST_CHARS),
         coordinator=group.get_bool("coordinator"),
+        unique_id=make_printable(group.get_optional("unique_id", group.get_str) or "", MAX_DIGEST_CHARS),
     )
 
 
