@@ -14,10 +14,7 @@ from flodl_tw.agent.round.local_rank import LocalRank
 from flodl_tw.agent.workers.exit_watcher import is_in_session
 from flodl_tw.agent.workers.log_files import ErrorFiles
 
-NO_TRAINER: Final = (
-    "--auto-resume has had no effect, because no rank has called transformers' Trainer.train; "
-    "other programs must resume by themselves"
-)
+NO_TRAINER: Final = "the round failed before any rank called transformers' Trainer.train, where --auto-resume begins"
 
 
 @dataclass(eq=False)

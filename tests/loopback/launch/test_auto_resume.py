@@ -45,7 +45,7 @@ def block():
     # Like a collective of NCCL, this native call never lets a Python handler run.
     hashlib.pbkdf2_hmac("sha256", b"", b"", 2**31 - 1)
 """
-NOTICE = "other programs must resume by themselves"
+NOTICE = "where --auto-resume begins"
 
 
 class AutoResumeTests(AgentTestCase):
