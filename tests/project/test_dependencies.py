@@ -20,8 +20,8 @@ class DependencyTests(TestCase):
             top, *rest = name.split(".")
             if top == "zope":
                 imported.add(f"zope-{rest[0]}")
-            # Only code that runs in torchrun or in a rank imports torch or transformers, after the program has.
-            elif top not in {*sys.stdlib_module_names, *in_ranks, "flodl_tw", "torch", "transformers"}:
+            # Only code that runs in torchrun or in a rank imports the last three, after the program has.
+            elif top not in {*sys.stdlib_module_names, *in_ranks, "flodl_tw", "safetensors", "torch", "transformers"}:
                 # Python 3.10 lists only the distributions that have a top_level.txt.
                 imported.update(map(canonicalize_name, distributions.get(top, [top])))
         self.assertEqual(imported - {"flodl-tw"}, {canonicalize_name(Requirement(r).name) for r in requirements})

@@ -14,6 +14,8 @@ SOCKET_VARIABLE = "FLODL_TW_PROBE_SOCKET"
 """The agent's abstract socket address and the rank, space-separated."""
 RESUME_VARIABLE = "FLODL_TW_TRAINER_STATUS"
 """Enables ``flodl_resume``. It holds the path of that module's status file, and may be empty."""
+JOB_VARIABLE = "FLODL_TW_TRAINER_JOB"
+"""An ID that only the rounds of one job share, for ``flodl_resume``."""
 DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 ONLY_ENTRY = DIRECTORY + os.sep
 """The spelling of this directory in a PYTHONPATH that would otherwise be empty."""
@@ -58,7 +60,7 @@ def main() -> None:
     address = os.environ.pop(SOCKET_VARIABLE, "")
     if RESUME_VARIABLE in os.environ:
         # This precedes the observer, which must be first in sys.meta_path.
-        __import__("flodl_resume").install(os.environ.pop(RESUME_VARIABLE))
+        __import__("flodl_resume").install(os.environ.pop(RESUME_VARIABLE), os.environ.pop(JOB_VARIABLE, ""))
     if observed:
         sys.meta_path.insert(0, __import__("flodl_import_observer").ImportObserver(*observed.split(",")))
     if address:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from flodl_tw.agent.gpu.devices import Device
-from flodl_tw.agent.rank_site.sitecustomize import RESUME_VARIABLE, add_to_path
+from flodl_tw.agent.rank_site.sitecustomize import JOB_VARIABLE, RESUME_VARIABLE, add_to_path
 from flodl_tw.agent.round.error_reporter import ErrorReporter
 from flodl_tw.agent.round.local_rank import LocalRank
 from flodl_tw.agent.round.rank_command import build_rank_command
@@ -70,6 +70,8 @@ class RankStarter:
         if settings.has_auto_resume:
             environ["PYTHONPATH"] = add_to_path(environ.get("PYTHONPATH", ""))
             environ[RESUME_VARIABLE] = self.reporter.files.get_trainer_path(rank)
+            if assignment.group is not None:
+                environ[JOB_VARIABLE] = assignment.group.unique_id or assignment.group.run_id
         setup = settings.rank_setups[index] if settings.is_launched else None
         streams = [] if setup is None else setup.find_terminal_streams()
         spawn = None if warm is None else partial(warm.spawn, index)

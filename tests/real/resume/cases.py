@@ -22,6 +22,10 @@ class Result:
     console: str
     cause: str
 
+    @property
+    def warnings(self):
+        return re.findall(r"^flodl-tw: warning: (.*)", self.console, re.MULTILINE)
+
 
 def list_steps(first, last):
     return list(range(first, last + 1))
@@ -50,21 +54,32 @@ class ResumeTestCase(FrameworkTestCase):
     def setUp(self):
         super().setUp()
         self.directory = self.create_temp_dir()
+        self.variables = {}
 
-    def launch(self, options="", *, ranks=2, directory=None, has_option=True, **case):
+    def launch(self, options="", *, ranks=2, directory=None, has_option=True, words="", **case):
         """Run the program to its end in the test's directory."""
         directory = directory or self.directory
         for path in directory.glob("model-*"):
             path.unlink()
-        program = self.program(PROGRAMS / "unaware.py")
-        words = [f"--nproc-per-node={ranks}", "--restart-backoff=0", *options.split(), *["--auto-resume"] * has_option]
+        program = self.program(PROGRAMS / "unaware.py", *words.split())
+        flags = [f"--nproc-per-node={ranks}", "--restart-backoff=0", *options.split(), *["--auto-resume"] * has_option]
         environ = self.environ | {"CASE": json.dumps(case), "HOME": str(directory), "LOGLEVEL": "WARNING"}
-        command = self.command("launch", *words, "--no-python", *program, environ=environ, cwd=directory)
+        environ |= self.variables
+        command = self.command("launch", *flags, "--no-python", *program, environ=environ, cwd=directory)
         status = command.wait(LONG)
         self.assert_no_internal_error(command)
         steps, evaluations = (take_numbers(directory / name) for name in ("steps", "evaluations"))
         models = [path.read_text() for path in sorted(directory.glob("model-*"))]
         return Result(status, steps, evaluations, models, command.err, command.cause if status else "")
+
+    def crash(self, **case):
+        """Leave checkpoints 5 and 10."""
+        result = self.launch(faults=[["step", 13, 0, "SIGKILL"]], **case)
+        self.assertEqual(result.steps, list_steps(1, 13), result.console)
+        return result
+
+    def list_saved(self):
+        return sorted(int(path.name.partition("-")[2]) for path in self.directory.glob("out/checkpoint-*"))
 
     def assert_undisturbed(self, result, *, ranks=2, **case):
         """Check that a launch succeeded with the models that the same case gives without faults or the option."""

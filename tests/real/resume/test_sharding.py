@@ -4,6 +4,7 @@ from tests.loopback.agents import BASE
 from tests.real.frameworks.cases import ENVIRON, PRELOADED, full_only
 from tests.real.resume.cases import ResumeTestCase, list_steps
 from tools.framework_env import EXTENDED_DIRECTORY
+from tools.tuning_env import TRL
 
 
 def configure_zero(stage):
@@ -11,6 +12,12 @@ def configure_zero(stage):
     zero["stage3_gather_16bit_weights_on_model_save"] = True
     config = {"train_micro_batch_size_per_gpu": "auto", "zero_optimization": zero}
     return {"optim": "adamw_torch", "deepspeed": config}
+
+
+def create_fsdp1_case(kind, optimizer="adamw_torch"):
+    config = {"version": 1, "state_dict_type": kind, "sync_module_states": False}
+    arguments = {"use_cpu": False, "fsdp": True, "fsdp_config": config, "optim": optimizer}
+    return {"features": ["gpus"], "arguments": arguments}
 
 
 def configure_fsdp(kind):
@@ -45,3 +52,44 @@ class ShardingTests(ResumeTestCase):
 
     def test_fsdp_with_a_file_for_each_rank(self):
         self.assert_survives_a_kill_and_a_stop(configure_fsdp("SHARDED_STATE_DICT"), "optimizer_0/__1_0.distcp")
+
+
+class Fsdp1Tests(ResumeTestCase):
+    """The weights of Adam are no oracle here, because FSDP1 on CPUs saves both of its moments from one buffer."""
+
+    def test_empty_optimizer_is_refused(self):
+        case = create_fsdp1_case("SHARDED_STATE_DICT")
+        self.assertIn("FULL_STATE_DICT", *self.crash(**case).warnings)
+        for checkpoint in (None, True):
+            self.assert_refused("does not load the optimizer", checkpoint=checkpoint, **case)
+
+    def test_optimizer_without_a_state_resumes(self):
+        case = create_fsdp1_case("SHARDED_STATE_DICT", "sgd")
+        self.crash(**case)
+        self.assert_undisturbed(self.launch(**case), **case)
+
+    def test_full_state_resumes_without_a_warning(self):
+        case = create_fsdp1_case("FULL_STATE_DICT")
+        self.assertEqual(self.crash(**case).warnings, [])
+        self.assertEqual(self.launch(**case).steps, list_steps(11, 22))
+
+
+class ShardedByTransformersTests(ResumeTestCase):
+    environment = TRL.directory
+    preloaded = (*PRELOADED, "peft")
+    case = {
+        "features": ["gpus"],
+        "arguments": {"use_cpu": False, "save_strategy": "no", "optim": "adamw_torch"},
+        "faults": [["step", 3, 0, "SIGTERM"]],
+    }
+
+    def test_tensor_parallelism_is_refused(self):
+        stopped = self.launch(model="tensor-parallel", **self.case)
+        self.assertEqual(stopped.steps, [1, 2, 3], stopped.console)
+        self.assertIn("may be unable to resume", *stopped.warnings)
+        for checkpoint in (None, "out/checkpoint-3"):
+            self.assert_refused("only rank 0's optimizer", model="tensor-parallel", checkpoint=checkpoint, **self.case)
+
+    def test_replicated_adapter_resumes(self):
+        stopped, _ = self.assert_stop_loses_nothing(3, model="sharded-base", **self.case)
+        self.assertEqual(stopped.warnings, [])

@@ -23,10 +23,14 @@ class Checkpoint(NamedTuple):
     has_own_part: bool
     """Whether this rank has finished writing its files."""
     has_content: bool = False
-    """Whether it holds more than RNG states. Only the ranks that write the model know this and the next two fields."""
+    """Whether it holds more than RNG states. Only the ranks that write the model know this and the later fields."""
     is_final: bool = False
     """Whether training ended here, so that Trainer would take steps that an undisturbed run does not."""
     rng_count: int = 0
+    has_stopped_early: bool = False
+    epoch: float = 0
+    batch_size: int | None = None
+    """The batch size per rank in Trainer's state."""
 
 
 def get_path(directory: str, step: int) -> str:
@@ -44,6 +48,15 @@ def read_state_time(directory: str, step: int) -> int | None:
         return os.stat(os.path.join(get_path(directory, step), STATE_NAME)).st_mtime_ns
     except (FileNotFoundError, NotADirectoryError):
         return None
+
+
+def read_state(path: str) -> dict[str, Any]:
+    """Return Trainer's state in a checkpoint, or an empty dictionary if it is missing or torn."""
+    try:
+        with open(os.path.join(path, STATE_NAME), encoding="utf-8") as file:
+            return dict(json.load(file))
+    except (FileNotFoundError, NotADirectoryError, ValueError, TypeError):
+        return {}
 
 
 def list_checkpoints(directory: str, rank: int, record: Record | None, *, is_writer: bool) -> dict[int, Checkpoint]:
@@ -66,10 +79,15 @@ def _inspect(path: str, checkpoint: Checkpoint) -> Checkpoint:
     checkpoint = checkpoint._replace(has_content=len(names) > rng_count, rng_count=rng_count)
     if not _has_optimizer(names):
         return checkpoint._replace(has_state=False)
+    state = read_state(path)
     try:
-        with open(os.path.join(path, STATE_NAME), encoding="utf-8") as file:
-            return checkpoint._replace(is_final=_is_final(json.load(file)))
-    except (FileNotFoundError, NotADirectoryError, ValueError, TypeError, KeyError, AttributeError):
+        return checkpoint._replace(
+            is_final=_is_final(state),
+            has_stopped_early=_has_stopped_callback(state),
+            epoch=state["epoch"] or 0,
+            batch_size=state.get("train_batch_size"),
+        )
+    except (TypeError, KeyError, AttributeError):
         return checkpoint._replace(has_state=False)
 
 
@@ -85,8 +103,10 @@ def _is_final(state: dict[str, Any]) -> bool:
     # After the last epoch, Trainer's loop has nothing left to run. Anywhere else, it takes a step before it checks.
     if (state["epoch"] or 0) >= state["num_train_epochs"]:
         return False
-    if state["global_step"] >= state["max_steps"]:
-        return True
+    return state["global_step"] >= state["max_steps"] or _has_stopped_callback(state)
+
+
+def _has_stopped_callback(state: dict[str, Any]) -> bool:
     for saved in state.get("stateful_callbacks", {}).values():
         # Several callbacks of one class are saved as a list.
         latest = saved[-1] if isinstance(saved, list) else saved

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import os
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from .checkpoints import Checkpoint, get_path
-from .record import OVERRIDE_NAME, RECORD_NAME, CannotResumeError, Record, Save
+from .record import OVERRIDE_NAME, RECORD_NAME, CannotResumeError, Origin, PermanentCannotResumeError, Record, Save
 from .settings import describe_changes
 
+LENGTH_SETTINGS = ("max_steps", "num_train_epochs")
+EPOCH_TOLERANCE = 1e-9
+"""The rounding error in a fractional epoch."""
 
-class FinishedError(CannotResumeError):
-    """The directory's training has finished."""
+
+class FinishedError(PermanentCannotResumeError):
+    """The directory's training has finished. The controller recognizes this class by its name."""
 
 
 @dataclass
@@ -27,6 +31,12 @@ class Survey:
     job: str
     round: int
     views: list[dict[int, Checkpoint]]
+    origin: Origin | None = None
+    """The checkpoint that the program names in this round, if it passes a path."""
+    required_batch_size: int | None = None
+    """The program's batch size per rank, if this Trainer would replace it with that of a checkpoint."""
+    has_different_rows: bool = False
+    """Whether the ranks' datasets differ, which may be intended."""
 
 
 def choose_checkpoint(survey: Survey) -> tuple[int, Record]:
@@ -36,14 +46,55 @@ def choose_checkpoint(survey: Survey) -> tuple[int, Record]:
     record = _continue_record(survey) if has_checkpoints else Record(survey.settings)
     if record.is_reused:
         return 0, record
-    complete = [step for step in own if _is_complete(survey, step, record.saves.get(step))]
-    step = max((step for step in complete if not own[step].is_final), default=0)
+    complete = list_complete(survey, record)
+    step = max((step for step in complete if _can_continue(survey, step, record.saves.get(step))), default=0)
     for later in sorted(own):
         if later >= step and own[later].has_state and later not in record.saves:
             raise _offer_override(survey, f"checkpoint-{later} was written without --auto-resume")
     if not step:
         _check_starting_over(survey, record, complete)
+    elif change := describe_batch_change(survey, own[step].batch_size):
+        raise PermanentCannotResumeError(f"cannot resume from {get_path(survey.directory, step)}: {change}")
     return step, record
+
+
+def list_complete(survey: Survey, record: Record) -> list[int]:
+    return [step for step in survey.views[0] if _is_complete(survey, step, record.saves.get(step))]
+
+
+def describe_batch_change(survey: Survey, saved: int | None) -> str | None:
+    """Return the problem and its remedy if Trainer would train with the batch size ``saved``, and not the program's."""
+    required = survey.required_batch_size
+    if required is None or saved in (None, required):
+        return None
+    return (
+        f"the checkpoint has a batch size of {saved} per rank, which transformers before 5.2 uses instead of "
+        f"{required}. Change per_device_train_batch_size back, upgrade transformers, or start over in a new output_dir"
+    )
+
+
+def find_unshared(survey: Survey) -> tuple[int, int] | None:
+    """Return a rank that sees other files than rank 0, and the step of their checkpoint."""
+    own = survey.views[0]
+    for rank, view in enumerate(survey.views):
+        for step in sorted({*own, *view}, reverse=True):
+            if not _may_be_shared(own.get(step), view.get(step)):
+                return rank, step
+    return None
+
+
+def _can_continue(survey: Survey, step: int, save: Save | None) -> bool:
+    """Return False for a training's final checkpoint, unless the user has since made the training longer."""
+    checkpoint = survey.views[0][step]
+    if not checkpoint.is_final:
+        return True
+    # The comparison below does not suffice, because older versions of Trainer can end before their last epoch does.
+    if save is None or not save.has_other_length or checkpoint.has_stopped_early:
+        return False
+    max_steps, epochs = (survey.settings.get(name) or 0 for name in LENGTH_SETTINGS)
+    if max_steps > 0:
+        return step < max_steps
+    return checkpoint.epoch < epochs - EPOCH_TOLERANCE
 
 
 def _continue_record(survey: Survey) -> Record:
@@ -67,8 +118,11 @@ def _adopt_checkpoints(survey: Survey) -> Record:
     old = survey.record or Record({})
     unknown = [step for step in own if step not in old.saves]
     ranks = max((own[step].rng_count for step in unknown), default=0)
-    saves = {step: Save(max(ranks, 1)) for step in unknown}
-    return Record(survey.settings, {**saves, **old.saves}, old.is_reused)
+    saves = {step: Save(max(ranks, 1), has_other_length=True) for step in unknown}
+    has_other_length = any(old.settings.get(name) != survey.settings.get(name) for name in LENGTH_SETTINGS)
+    for step, save in old.saves.items():
+        saves[step] = replace(save, has_other_length=save.has_other_length or has_other_length)
+    return Record(survey.settings, saves, old.is_reused)
 
 
 def _is_complete(survey: Survey, step: int, save: Save | None) -> bool:
@@ -83,20 +137,19 @@ def _check_starting_over(survey: Survey, record: Record, complete: list[int]) ->
     """Raise CannotResumeError unless training has never completed a checkpoint."""
     own = survey.views[0]
     if complete:
-        raise CannotResumeError(
+        raise PermanentCannotResumeError(
             f"{get_path(survey.directory, max(complete))} holds the trained model, and is the only checkpoint left. "
             "Trainer would take another step from it, so use that model, or train again in a new output_dir"
         )
-    for rank, view in enumerate(survey.views):
-        for step in sorted({*own, *view}, reverse=True):
-            if not _may_be_shared(own.get(step), view.get(step)):
-                raise CannotResumeError(
-                    f"ranks 0 and {rank} see different files in {get_path(survey.directory, step)}; "
-                    "put output_dir on storage that all hosts share, and copy every host's files there"
-                )
+    if unshared := find_unshared(survey):
+        rank, step = unshared
+        raise CannotResumeError(
+            f"ranks 0 and {rank} see different files in {get_path(survey.directory, step)}; "
+            "put output_dir on storage that all hosts share, and copy every host's files there"
+        )
     for step, save in sorted(record.saves.items(), reverse=True):
         if step in own and own[step].has_content and not save.is_first:
-            raise CannotResumeError(
+            raise PermanentCannotResumeError(
                 f"{get_path(survey.directory, step)} is incomplete, and no earlier checkpoint is left; restore its "
                 "files, or use a new output_dir. To continue with the files that it has, which changes the result, "
                 "pass it to the program once as resume_from_checkpoint"
@@ -115,7 +168,7 @@ def _may_be_shared(own: Checkpoint | None, other: Checkpoint | None) -> bool:
 
 def _offer_override(survey: Survey, problem: str) -> CannotResumeError:
     command = "touch " + shlex.quote(os.path.join(survey.directory, OVERRIDE_NAME))
-    return CannotResumeError(
+    return PermanentCannotResumeError(
         f"cannot resume from the checkpoints in output_dir: {problem}. "
         f"Use a new output_dir. To resume anyway, with the checkpoint's weights and learning rate, run: {command}"
     )

@@ -21,6 +21,10 @@ class CannotResumeError(RuntimeError):
     """Resuming could give a wrong model, or starting over could delete checkpoints."""
 
 
+class PermanentCannotResumeError(CannotResumeError):
+    """A world of the same size would refuse again. The controller recognizes this class by its name."""
+
+
 @dataclass
 class Save:
     """One checkpoint. It is recorded before Trainer writes it, because Trainer deletes older ones before on_save."""
@@ -33,6 +37,23 @@ class Save:
     """The checksum of rank 0's weights, if it is known."""
     replaces: int | None = None
     """The modification time of the ``trainer_state.json`` that Trainer has yet to overwrite, in nanoseconds."""
+    precedes_origin: bool = False
+    """Whether it was written before the record's ``origin`` was loaded. After a rewind, its step may be higher."""
+    has_other_length: bool = False
+    """Whether the override has accepted another ``max_steps`` or ``num_train_epochs`` since it was written."""
+
+
+@dataclass
+class Origin:
+    """A checkpoint that the program has named, and the latest round in which it did so."""
+
+    path: str
+    job: str
+    """The job's random ID. Unlike its run ID, it differs in each launch."""
+    round: int
+    slurm_job: str = ""
+    requeues: int = 0
+    """The number of times that Slurm had requeued that job."""
 
 
 @dataclass
@@ -48,6 +69,7 @@ class Record:
     """The run ID of the job that finished the training, while a later round of that job may still repeat its end."""
     round: int = 0
     """The round in which it finished."""
+    origin: Origin | None = None
 
 
 def read_record(directory: str) -> Record | None:
@@ -57,15 +79,18 @@ def read_record(directory: str) -> Record | None:
         with open(path, encoding="utf-8") as file:
             values = json.load(file)
         if values["format"] > FORMAT:
-            raise CannotResumeError(
+            raise PermanentCannotResumeError(
                 f"{path} has format {values['format']}, but this flodl-tw reads only format {FORMAT}; "
                 "upgrade flodl-tw, or use a new output_dir"
             )
         saves = {int(step): Save(**_select(save, Save)) for step, save in values["saves"].items()}
-        record = Record(**{**_select(values, Record), "saves": saves})
+        origin = Origin(**_select(values["origin"], Origin)) if values.get("origin") else None
+        record = Record(**{**_select(values, Record), "saves": saves, "origin": origin})
     except (FileNotFoundError, NotADirectoryError, ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
     numbers = [record.round, *(save.ranks for save in saves.values())]
+    if origin is not None:
+        numbers += [origin.round, origin.requeues]
     is_valid = isinstance(record.settings, dict) and all(isinstance(number, int) for number in numbers)
     return record if is_valid else None
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import re
 import sys
 import zlib
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import Enum
 from typing import Any
 
@@ -29,12 +31,16 @@ _MAY_CHANGE = re.compile(
     )
 )
 """The names of the arguments that may change between launches."""
-_NAMED_CHOICE = re.compile(r"_type$|^optim(_args)?$")
+_PER_JOB = ("job_id", "wandb_run_name", "cache_dir")
+"""These may change too, because they often contain the scheduler's job ID. The records of 0.9.0 have them."""
+_LOSS_PREFIX = "vllm_importance_sampling_"
+"""Unlike vLLM's other settings, these change the loss."""
+_NAMED_CHOICE = re.compile(rf"_type$|^optim(_args)?$|^{_LOSS_PREFIX}")
 """The strings that are compared. Many others contain the time, or a secret."""
 
 
 def describe_training(trainer: Any, argv: Sequence[str]) -> dict[str, Any]:
-    """Return the settings by name, as JSON values."""
+    """Return the settings by name, as JSON values. ``sample_rows`` provides one more."""
     args = trainer.args
     settings = _select(vars(args))
     for config in getattr(trainer.model, "peft_config", {}).values():
@@ -42,7 +48,8 @@ def describe_training(trainer: Any, argv: Sequence[str]) -> dict[str, Any]:
     settings[GLOBAL_BATCH] = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
     model_path = getattr(getattr(trainer.model, "config", None), "name_or_path", "")
     settings["model"] = os.path.normpath(str(model_path))
-    settings.update(_describe_dataset(trainer.train_dataset))
+    with suppress(TypeError, AttributeError, NotImplementedError):
+        settings["dataset size"] = len(trainer.train_dataset)
     settings.update(_describe_command(argv))
     return settings
 
@@ -50,7 +57,8 @@ def describe_training(trainer: Any, argv: Sequence[str]) -> dict[str, Any]:
 def _select(values: dict[str, Any]) -> dict[str, Any]:
     selected = {}
     for name, value in values.items():
-        if _MAY_CHANGE.search(name):
+        may_change = name in _PER_JOB or _MAY_CHANGE.search(name)
+        if may_change and not name.startswith(_LOSS_PREFIX):
             continue
         if isinstance(value, Enum):
             selected[name] = str(value.value)
@@ -59,21 +67,19 @@ def _select(values: dict[str, Any]) -> dict[str, Any]:
     return selected
 
 
-def _describe_dataset(dataset: Any) -> dict[str, Any]:
-    try:
-        size = len(dataset)
-    except (TypeError, AttributeError, NotImplementedError):
-        return {}
-    described = {"dataset size": size}
-    # Reading from anything but a datasets.Dataset could draw random numbers.
+def sample_rows(dataset: Any) -> int | None:
+    """Return a checksum of a few rows of a ``datasets.Dataset``. Reading anything else could draw random numbers."""
     arrow_class: Any = getattr(sys.modules.get("datasets"), "Dataset", ())
-    if isinstance(dataset, arrow_class):
-        rows = dataset.with_format("arrow")[:: size // SAMPLED_ROWS + 1].to_pydict()
-        described[DATASET_CHECKSUM] = compute_checksum(sorted(rows.items()))
-    return described
+    if not isinstance(dataset, arrow_class):
+        return None
+    # with_format would make a deep copy of the program's transform, which may hold an open file or a model.
+    plain = copy.copy(dataset)
+    plain.set_format("arrow")
+    rows = plain[:: len(dataset) // SAMPLED_ROWS + 1].to_pydict()
+    return compute_checksum(sorted(rows.items()))
 
 
-def _describe_command(argv: Sequence[str]) -> dict[str, Any]:
+def _describe_command(argv: Sequence[str], exempt: Sequence[str] = _PER_JOB) -> dict[str, Any]:
     """Return a checksum of each option's values, because they may be secret. Hydra's ``key=value`` is an option too."""
     values: dict[str, list[str]] = {}
     name = ""
@@ -84,12 +90,22 @@ def _describe_command(argv: Sequence[str]) -> dict[str, Any]:
         if match is not None:
             name = (match[1] or match[3]).replace("-", "_")
             value = match[2] if match[1] else match[4]
-        if not _MAY_CHANGE.search(name.rpartition(".")[2]):
+        last_part = name.rpartition(".")[2]
+        if last_part not in exempt and not _MAY_CHANGE.search(last_part):
             values.setdefault(name, []).extend([] if value is None else [value])
         elif value is not None:
             # A further word may be a positional argument.
             name = ""
     return {ARGUMENT_PREFIX + name: compute_checksum(words) for name, words in values.items()}
+
+
+def upgrade_settings(old: dict[str, Any], argv: Sequence[str]) -> dict[str, Any]:
+    """Return recorded settings without the arguments that only 0.9.0 compared."""
+    command = {name: value for name, value in old.items() if name.startswith(ARGUMENT_PREFIX)}
+    if command == _describe_command(argv, exempt=()):
+        # That version took a positional argument after one of them for a further value.
+        old = {**old, **_describe_command(argv)}
+    return {name: value for name, value in old.items() if re.split("[ .]", name)[-1] not in _PER_JOB}
 
 
 def compute_checksum(value: object) -> int:
@@ -103,7 +119,7 @@ def describe_changes(old: dict[str, Any], new: dict[str, Any]) -> str | None:
         # A setting that only another version of a library has is no change. NaN differs from itself, unlike its text.
         is_changed = name in old and old[name] != value and repr(old[name]) != repr(value)
         if is_changed and name == DATASET_CHECKSUM:
-            changes[name] = "the dataset's rows have changed"
+            changes[name] = "the dataset's rows have changed, perhaps because a split or shuffle has no seed"
         elif is_changed and not name.startswith(ARGUMENT_PREFIX):
             changes[name] = f"{name} was {old[name]}, and is now {value}"
     for name in sorted({*old, *new}):

@@ -1,59 +1,11 @@
 """Which checkpoint ``--auto-resume`` loads, given the files in ``output_dir``."""
 
-import json
 import os
-import shlex
 import shutil
-import tempfile
-import zipfile
-from pathlib import Path
-from unittest import TestCase
 
-from flodl_tw.agent.rank_site.flodl_resume.checkpoints import list_checkpoints, read_state_time
-from flodl_tw.agent.rank_site.flodl_resume.choice import Survey, choose_checkpoint
-from flodl_tw.agent.rank_site.flodl_resume.record import OVERRIDE_NAME, CannotResumeError, Record, Save
-
-SETTINGS = {"learning_rate": 0.1}
-
-
-class ChoiceTestCase(TestCase):
-    def setUp(self):
-        self.directory = self.create_directory()
-        self.record = Record(SETTINGS)
-
-    def create_directory(self):
-        temporary = tempfile.TemporaryDirectory(suffix=" it's")
-        self.addCleanup(temporary.cleanup)
-        return Path(temporary.name)
-
-    def save(self, step, ranks=(0, 1), directory=None, **state):
-        path = (directory or self.directory) / f"checkpoint-{step}"
-        path.mkdir()
-        for rank in ranks:
-            zipfile.ZipFile(path / f"rng_state_{rank}.pth", "w").close()
-        if 0 in ranks:
-            for name in ("model.safetensors", "optimizer.pt", "scheduler.pt"):
-                (path / name).touch()
-            state = {"global_step": step, "max_steps": 22, "epoch": step / 9, "num_train_epochs": 3} | state
-            (path / "trainer_state.json").write_text(json.dumps(state))
-        self.record.saves.setdefault(step, Save(2, is_first=not self.record.saves))
-        return path
-
-    def choose(self, settings=SETTINGS, directories=None, has_override=False, job="job", round_number=0):
-        directories = directories or [self.directory] * 2
-        views = [
-            list_checkpoints(str(directory), rank, self.record, is_writer=rank == 0)
-            for rank, directory in enumerate(directories)
-        ]
-        survey = Survey(str(directories[0]), settings, self.record, has_override, job, round_number, views)
-        step, self.new_record = choose_checkpoint(survey)
-        return step
-
-    def assert_refused(self, reason, *, can_override=False, **options):
-        with self.assertRaisesRegex(CannotResumeError, reason) as caught:
-            self.choose(**options)
-        command = shlex.split(str(caught.exception).partition(", run: ")[2])
-        self.assertEqual(command, ["touch", str(self.directory / OVERRIDE_NAME)] * can_override)
+from flodl_tw.agent.rank_site.flodl_resume.checkpoints import read_state_time
+from flodl_tw.agent.rank_site.flodl_resume.record import Record, Save
+from tests.unit.agent.resume.cases import SETTINGS, ChoiceTestCase
 
 
 class CompletenessTests(ChoiceTestCase):
@@ -137,6 +89,23 @@ class FinalCheckpointTests(ChoiceTestCase):
         self.save(22)
         self.assert_refused("checkpoint-22 holds the trained model")
 
+    def test_only_a_longer_training_continues_from_it(self):
+        self.save(20)
+        self.save(22)
+        old = Record({"max_steps": 22, "num_train_epochs": 3}, self.record.saves)
+        for max_steps, epochs, step in ((23, 1, 22), (-1, 3, 22), (22, 9, 20), (21, 3, 20), (-1, 22 / 9, 20)):
+            settings = {"max_steps": max_steps, "num_train_epochs": epochs}
+            self.record = old
+            self.assertEqual(self.choose(settings, has_override=True), step, settings)
+            self.record = self.new_record
+            self.assertEqual(self.choose(settings), step, settings)
+
+    def test_training_that_ended_before_its_last_epoch_is_no_longer_than_before(self):
+        self.save(20)
+        self.save(22)
+        self.record.settings = {"max_steps": -1, "num_train_epochs": 3}
+        self.assertEqual(self.choose(self.record.settings, has_override=True), 20)
+
     def test_only_early_stopping_makes_an_earlier_checkpoint_final(self):
         control = {"TrainerControl": {"args": {"should_training_stop": True}, "attributes": {}}}
         self.save(5, stateful_callbacks=control)
@@ -144,6 +113,7 @@ class FinalCheckpointTests(ChoiceTestCase):
         stopping = {"args": {"early_stopping_patience": 2}, "attributes": {"early_stopping_patience_counter": 2}}
         self.save(10, stateful_callbacks={"Mine": stopping})
         self.save(15, stateful_callbacks={"Mine": [stopping]})
+        self.assertEqual(self.choose({"max_steps": 99}, has_override=True), 5)
         self.assertEqual(self.choose(), 5)
 
     def test_only_a_later_round_of_the_same_job_repeats_a_finished_run(self):
@@ -161,6 +131,11 @@ class RecordTests(ChoiceTestCase):
         self.assert_refused("learning_rate was 0.1, and is now 0.2", can_override=True, settings=changed)
         self.assertEqual(self.choose(changed, has_override=True), 5)
         self.assertEqual(self.new_record, Record(changed, self.record.saves))
+
+    def test_batch_size_that_trainer_would_replace_cannot_be_overridden(self):
+        self.save(5, train_batch_size=4)
+        self.assertEqual([self.choose(required_batch_size=size) for size in (None, 4)], [5, 5])
+        self.assert_refused("batch size of 4", required_batch_size=2, has_override=True)
 
     def test_missing_record(self):
         self.save(5)

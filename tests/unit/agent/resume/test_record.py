@@ -8,6 +8,7 @@ from unittest import TestCase
 from flodl_tw.agent.rank_site.flodl_resume.record import (
     RECORD_NAME,
     CannotResumeError,
+    Origin,
     Record,
     Save,
     read_record,
@@ -40,8 +41,15 @@ class RecordTests(TestCase):
     def test_format_1(self):
         self.assertEqual(self.read(FORMAT_1 | {"later key": 1}), RECORD)
         write_record(self.directory, RECORD, 0)
-        self.assertEqual(json.loads(self.path.read_text()), FORMAT_1)
+        save = FORMAT_1["saves"]["5"] | {"precedes_origin": False, "has_other_length": False}
+        self.assertEqual(json.loads(self.path.read_text()), FORMAT_1 | {"saves": {"5": save}, "origin": None})
         self.assertEqual(list(self.path.parent.iterdir()), [self.path])
+
+    def test_origin(self):
+        origin = {"path": "/a", "job": "b", "round": 1, "slurm_job": "7", "requeues": 2, "later key": 1}
+        self.assertEqual(self.read(FORMAT_1 | {"origin": origin}).origin, Origin("/a", "b", 1, "7", 2))
+        for damaged in ("x", [1], {"path": "/a"}, origin | {"round": None}, origin | {"requeues": "2"}):
+            self.assertIsNone(self.read(FORMAT_1 | {"origin": damaged}), damaged)
 
     def test_newer_format_is_refused(self):
         with self.assertRaisesRegex(CannotResumeError, "format 2.*upgrade"):

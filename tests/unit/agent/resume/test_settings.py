@@ -5,7 +5,12 @@ from enum import Enum
 from types import SimpleNamespace
 from unittest import TestCase
 
-from flodl_tw.agent.rank_site.flodl_resume.settings import describe_changes, describe_training
+from flodl_tw.agent.rank_site.flodl_resume.settings import (
+    describe_changes,
+    describe_training,
+    sample_rows,
+    upgrade_settings,
+)
 
 Optimizer = Enum("Optimizer", {"ADAM": "adam", "SGD": "sgd"})
 ARGUMENTS = {
@@ -65,6 +70,7 @@ class SettingsTests(TestCase):
     def test_dictionary_of_datasets_is_not_sliced(self):
         data = type("DatasetDict", (dict,), {"cache_files": {}})(first=[], second=[])
         self.assertEqual(describe(data=data)["dataset size"], 2)
+        self.assertIsNone(sample_rows(data))
 
     def test_command_line(self):
         old = describe("a.yaml --dataset x y --packing lr=1 --run_name monday --save-steps=5")
@@ -80,6 +86,31 @@ class SettingsTests(TestCase):
     def test_word_that_only_resembles_or_follows_a_harmless_option(self):
         for start in ("--model_checkpoint", "--do_lower_case", "--log_target", "--run_name a", "--run_name a -m"):
             self.assertIsNotNone(describe_changes(describe(f"{start} x"), describe(f"{start} y")), start)
+
+    def test_exactly_three_arguments_may_hold_the_job_id(self):
+        for name in ("job_id", "wandb-run-name", "cache_dir"):
+            self.assertIsNone(describe_changes(describe(f"--{name} 1", job_id=1), describe(f"--{name} 2", job_id=2)))
+            self.assertIsNotNone(describe_changes(describe(f"--{name} 1 a.yaml"), describe(f"--{name} 1 b.yaml")))
+        for name in ("data_cache_dir", "job_ids", "base_job_id"):
+            self.assertIsNotNone(describe_changes(describe(f"--{name} 1"), describe(f"--{name} 2")), name)
+
+    def test_commands_that_0_9_0_has_recorded(self):
+        before = {"argument ": 147625989, "argument job_id": 1588760267, "argument model.cache_dir": 569981060}
+        after = {"argument job_id": 4030203618}
+        for old, command, is_changed in (
+            (before, "a.yaml --job_id 1 model.cache_dir=x", False),
+            (before, "a.yaml --job_id 2", False),
+            (before, "b.yaml --job_id 1 model.cache_dir=x", True),
+            (after, "--job_id 1 a.yaml", False),
+            (after, "--job_id 1 b.yaml", True),
+        ):
+            change = describe_changes(upgrade_settings(old, command.split()), describe(command))
+            self.assertEqual(bool(change), is_changed, command)
+
+    def test_only_vllm_settings_that_change_the_loss_are_compared(self):
+        old = describe(vllm_server_timeout=1, vllm_importance_sampling_mode="a")
+        new = describe(vllm_server_timeout=2, vllm_importance_sampling_mode="b")
+        self.assertEqual(describe_changes(old, new), "vllm_importance_sampling_mode was a, and is now b")
 
     def test_models_with_the_same_last_name_differ(self):
         change = describe_changes(describe(model="a/final/"), describe(model="b/final"))

@@ -1,0 +1,66 @@
+"""Decides which checkpoint to load if the program passes ``resume_from_checkpoint``.
+
+The program gets the one that it names, unless this job has loaded that one before, and has saved since. Every round
+runs the same command, so it would otherwise rewind, and Trainer would delete the job's newer checkpoints.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from typing import Any
+
+from .checkpoints import list_steps, read_state_time
+from .choice import Survey, list_complete
+from .record import Origin, Record
+from .settings import describe_changes
+
+PARTIAL_LOADS = ("ignore_data_skip", "resume_only_model")
+"""With one of these settings, every load resets the data or the optimizer, so a second one would change the result."""
+
+
+def follow_program(survey: Survey) -> tuple[int, Record]:
+    """Return the step to resume from, or 0 for the program's checkpoint, and the new record."""
+    old = survey.record or Record({})
+    origin = survey.origin
+    record = Record(survey.settings, is_reused=old.is_reused, origin=origin)
+    if describe_changes(old.settings, survey.settings):
+        return 0, record
+    if _is_same_job(old.origin, origin):
+        record.saves = old.saves
+        return _find_latest(survey, record), record
+    # The program passes True, or otherwise continues this directory's own training.
+    if origin is None or os.path.dirname(origin.path) == survey.directory:
+        record.saves = {step: replace(save, precedes_origin=True) for step, save in old.saves.items()}
+    return 0, record
+
+
+def _is_same_job(old: Origin | None, new: Origin | None) -> bool:
+    """Return whether a job names the same checkpoint again, after a restart or a requeue."""
+    if old is None or new is None or old.path != new.path:
+        return False
+    is_restart = old.job == new.job and old.round < new.round
+    # One allocation may run several launches.
+    is_requeued = bool(new.slurm_job) and old.slurm_job == new.slurm_job and old.requeues < new.requeues
+    return is_restart or is_requeued
+
+
+def _find_latest(survey: Survey, record: Record) -> int:
+    """Return the step of the latest checkpoint that the job has written and can continue from, or 0."""
+    if record.is_reused or any(survey.settings.get(name) for name in PARTIAL_LOADS):
+        return 0
+    written = {step for step, save in record.saves.items() if not save.precedes_origin}
+    complete = written.intersection(list_complete(survey, record))
+    return max((step for step in complete if not survey.views[0][step].is_final), default=0)
+
+
+def describe_rewind(directory: str, state: dict[str, Any]) -> str | None:
+    """Return a warning if the directory has checkpoints after the one with this state of Trainer."""
+    step = state.get("global_step")
+    saved = [each for each in list_steps(directory) if read_state_time(directory, each) is not None]
+    if not isinstance(step, int) or step >= max(saved, default=0):
+        return None
+    return (
+        f"training rewinds to step {step}, so later checkpoints in {directory}, up to checkpoint-{max(saved)}, "
+        "may be deleted or overwritten; to keep them, use another output_dir"
+    )

@@ -1,0 +1,50 @@
+"""A job whose program names a checkpoint loads it once, and then continues from its own."""
+
+import shutil
+
+from tests.real.frameworks.cases import full_only
+from tests.real.resume.cases import ResumeTestCase, list_steps
+from tools.tuning_env import LLAMA_FACTORY
+
+KEEP_ALL = {"save_total_limit": None}
+
+
+class NamedCheckpointTests(ResumeTestCase):
+    def test_restart_continues_after_rotation_has_deleted_it(self):
+        self.crash()
+        result = self.launch("--max-restarts 1", checkpoint="out/checkpoint-10", faults=[["step", 21, 0, "SIGKILL"]])
+        self.assertEqual((result.steps, result.warnings), ([*list_steps(11, 21), 21, 22], []), result.console)
+        self.assert_undisturbed(result)
+
+    def test_rewind_abandons_the_checkpoints_of_a_launch_with_the_same_id(self):
+        self.crash()
+        case = {"checkpoint": "out/checkpoint-5", "arguments": KEEP_ALL}
+        self.launch("--rdzv-id same", faults=[["step", 21, 0, "SIGKILL"]], **case)
+        # The first round fails before it can record anything.
+        faults = [["start", 0, 0, "exit"], ["step", 12, 0, "SIGKILL"]]
+        result = self.launch("--rdzv-id same --max-restarts 2", faults=faults, **case)
+        self.assertEqual(result.steps, list_steps(6, 12) + list_steps(11, 22), result.console)
+        self.assertIn("up to checkpoint-20, may be deleted", *result.warnings)
+        self.assert_undisturbed(result)
+
+    def test_requeued_job_continues(self):
+        self.crash()
+        shutil.move(self.directory / "out", self.directory / "earlier")
+        self.variables = {"SLURM_JOB_ID": "7"}
+        self.launch(checkpoint="earlier/checkpoint-5", faults=[["step", 12, 0, "SIGTERM"]])
+        self.variables["SLURM_RESTART_COUNT"] = "1"
+        result = self.launch(checkpoint="earlier/checkpoint-5")
+        self.assertEqual(result.steps, list_steps(13, 22), result.console)
+        self.assert_undisturbed(result)
+
+    def test_stop_outlasts_abandoned_checkpoints(self):
+        self.crash()
+        shutil.copytree(self.directory / "out/checkpoint-5", self.directory / "copy")
+        self.launch()
+        self.launch(checkpoint="copy", features=["bucket"], faults=[["step", 7, 0, "SIGTERM"]])
+        self.assertEqual(self.list_saved(), [7, 20, 22])
+
+
+@full_only
+class OlderNamedCheckpointTests(NamedCheckpointTests):
+    environment = LLAMA_FACTORY.directory

@@ -1,0 +1,92 @@
+"""A model whose weights transformers renames, splits or merges when it saves is restored exactly."""
+
+import faulthandler
+import json
+import os
+import subprocess
+
+from tests.real.frameworks.cases import ENVIRON, full_only
+from tests.real.resume.cases import PROGRAMS, ResumeTestCase, list_steps
+from tests.real.torch.cases import LONG
+from tools import torch_env
+from tools.tuning_env import LLAMA_FACTORY
+
+MODEL_CACHE = {"HF_HUB_CACHE": str(torch_env.CACHE / "models")}
+DOWNLOAD = "import sys, transformers; transformers.AutoModel.from_pretrained(sys.argv[1])"
+MAX_SWEEP_SECS = 3600
+
+
+class ExpertsTests(ResumeTestCase):
+    def test_weights_are_restored_before_the_programs_callbacks(self):
+        faults = [["step", 13, 0, "SIGKILL"]]
+        result = self.launch("--max-restarts 1", model="experts", features=["reads-model"], faults=faults)
+        self.assertEqual(result.steps, list_steps(1, 13) + list_steps(11, 22), result.console)
+        self.assert_undisturbed(result, model="experts")
+        digests = [path.read_text() for path in self.directory.glob("*ed-10-?")]
+        self.assertEqual(digests, digests[:1] * 4)
+
+    def test_adopted_checkpoint(self):
+        self.crash(model="experts", has_option=False)
+        self.override(self.assert_refused("without --auto-resume", model="experts"))
+        self.assert_undisturbed(self.launch(model="experts"), model="experts")
+
+    def test_checkpoint_that_the_program_names(self):
+        for checkpoint in ("out/checkpoint-5", True):
+            self.directory = self.create_temp_dir()
+            self.crash(model="experts", has_option=False)
+            self.assert_undisturbed(self.launch(model="experts", checkpoint=checkpoint), model="experts")
+
+    def test_failed_conversion_is_final_only_if_it_fails_on_every_rank(self):
+        self.crash(model="experts")
+        for ranks, is_final in (([1], False), ([0, 1], True)):
+            cause = self.assert_refused("raised ImportError", "--max-restarts 1", model="experts", broken_ranks=ranks)
+            self.assertEqual("not restarting" in cause, is_final, cause)
+
+
+class ConversionTests(ResumeTestCase):
+    min_restored = 194
+
+    def run_program(self, name, secs=LONG, **variables):
+        environ = self.environ | {"HOME": str(self.directory), **variables}
+        command = self.command(
+            "launch", "--auto-resume", "--no-python", *self.program(PROGRAMS / name), environ=environ
+        )
+        self.assertEqual(command.wait(secs), 0, command.err)
+        return command
+
+    def test_unusual_models(self):
+        self.assertRegex(self.run_program("unusual.py").err, r"Ran [1-9][0-9]* tests")
+
+    @full_only
+    def test_whole_table(self):
+        # On a slow machine, this outlasts pytest's limit for one test.
+        faulthandler.cancel_dump_traceback_later()
+        command = self.run_program("sweep.py", MAX_SWEEP_SECS, MODES="pretrained")
+        outcomes = json.loads(command.out)["pretrained"]
+        self.assertEqual((outcomes.get("wrong"), outcomes.get("refused")), (None, None), command.err)
+        self.assertGreaterEqual(len(outcomes["restored"]), self.min_restored)
+
+
+@full_only
+class OlderConversionTests(ConversionTests):
+    environment = LLAMA_FACTORY.directory
+    min_restored = 14
+
+
+@full_only
+class PretrainedTests(ResumeTestCase):
+    environ = ENVIRON | MODEL_CACHE
+
+    def assert_survives_a_kill(self, name):
+        # Only the download gets the machine's settings for proxies and certificates.
+        subprocess.run([self.python, "-c", DOWNLOAD, name], env=os.environ | MODEL_CACHE, check=True, timeout=1800)
+        case = {"model": name, "arguments": {"max_steps": 4, "save_steps": 2, "learning_rate": 1e-4}}
+        result = self.launch("--max-restarts 1", faults=[["step", 3, 0, "SIGKILL"]], **case)
+        self.assertEqual(result.steps, [1, 2, 3, 3, 4], result.console)
+        self.assert_undisturbed(result, **case)
+
+    def test_bert(self):
+        self.assert_survives_a_kill("google-bert/bert-base-uncased")
+
+    def test_distilgpt2(self):
+        self.assert_survives_a_kill("distilbert/distilgpt2")
