@@ -28,8 +28,8 @@ QUICK := $(shell sed -n '/^testpaths/,/]/p' pyproject.toml | grep -o 'tests/[^"]
 TRACED := $(shell find $(addprefix tests/unit/,core channels controller coordinator logs) tests/simulation \
 	-name 'test_*.py' ! -name 'test_*machine.py' | sort)
 BENCHMARKS := $(basename $(notdir $(shell grep -l '= BenchmarkParser' benchmarks/*.py)))
-# These start many training jobs, even at their smallest size.
-SLOW_BENCHMARKS := flodl goodput hangs probe restart restart_spare resume
+# These start many processes with torch, even at their smallest size.
+SLOW_BENCHMARKS := flodl goodput hangs probe restart restart_spare restore resume
 SMOKE_BENCHMARKS := $(filter-out $(if $(filter 1,$(FULL)),,$(SLOW_BENCHMARKS)),$(BENCHMARKS))
 # `make help` lists these first.
 COMMON := demo unit check test test-portable test-full docs clean
@@ -124,7 +124,7 @@ differential: torch-env
 	DIFFERENTIAL_TESTS=1 DIFFERENTIAL_FULL=$(FULL) $(PYTEST) -n 3 tests/real/differential
 
 ## Crash and stop the examples and TRL, with real FSDP2, Trainer and Lightning. FULL=1 adds more tools and faults.
-# Needs g++ and ninja.
+# Needs g++ and ninja. FULL=1 downloads two pretrained models.
 frameworks: framework-env
 	$(BIN)/python -m tools.tuning_env $(if $(filter 1,$(FULL)),,trl)
 	FRAMEWORK_TESTS=1 FRAMEWORK_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks tests/real/resume
