@@ -2,7 +2,8 @@
  *
  * torch's own process groups, watchdog, flight recorder and GIL handling run unchanged on top of it.
  *
- * - Device memory is host memory. Kernels and collectives compute nothing.
+ * - Device memory is host memory. Kernels compute nothing.
+ * - Collectives move no data until sim_enable_data is called. Sends and receives never do.
  * - The device is one thread with an ordered queue, so streams do not overlap. An event is a position in the queue.
  * - A communicator is a file of counters in the working directory, which the ranks must share.
  * - A collective never ends if the ranks disagree on its kind, size or type. Real NCCL may also corrupt data or crash.
@@ -14,16 +15,22 @@
 #include <fcntl.h>
 #include <pthread.h>
 #include <sched.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/param.h>
 #include <unistd.h>
 
-enum { DEVICES = 8, MAX_RANKS = 16, QUEUE_DEPTH = 1024, POLL_MICROSECONDS = 2000 };
+enum { DEVICES = 8, MAX_RANKS = 16, QUEUE_DEPTH = 1024, POLL_MICROSECONDS = 2000, CHUNK_BYTES = 4096 };
 enum { CUDA_NO_MEMORY = 2, CUDA_NOT_INITIALIZED = 3, CUDA_INVALID_DEVICE = 101, CUDA_ECC = 214, CUDA_NOT_READY = 600,
        CUDA_ILLEGAL_ADDRESS = 700, CUDA_LAUNCH_FAILURE = 719 };
 enum { NCCL_SYSTEM_ERROR = 2, NCCL_INVALID_ARGUMENT = 4, NCCL_REMOTE_ERROR = 6 };
+enum { NCCL_SUM = 0, NCCL_MAX = 2 };
+enum { NCCL_INT8, NCCL_UINT8, NCCL_INT32, NCCL_UINT32, NCCL_INT64, NCCL_UINT64, NCCL_FLOAT16, NCCL_FLOAT32, NCCL_FLOAT64,
+       NCCL_BFLOAT16, NCCL_TYPES };
+static const size_t TYPE_BYTES[NCCL_TYPES] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2};
 #define MEMORY_BYTES (24UL << 30)
 #define NO_OP(name) int name(void) { return 0; }
 
@@ -36,18 +43,30 @@ typedef struct {
     _Atomic int colors[MAX_RANKS];                /* The arguments of ncclCommSplit. */
 } Shared;
 
+/* The part of a collective's input that one rank is showing to its peers. */
+typedef char Chunk[CHUNK_BYTES];
+
 typedef struct {
     UniqueId id;
     int rank, size, splits;
     _Atomic int is_aborted;
     Shared *shared;
+    Chunk *chunks; /* By rank. They follow the counters in the file, but only if collectives move data. */
 } Comm;
+
+typedef struct {
+    enum { ALL_REDUCE, REDUCE_SCATTER, ALL_GATHER, BROADCAST } kind;
+    const char *in;
+    char *out;
+    size_t count;
+    int type, op, root;
+} Collective;
 
 typedef struct {
     enum { KERNEL, COLLECTIVE, TRANSFER } kind;
     Comm *comm;
     int peer, milliseconds;
-    long signature;
+    Collective collective;
 } Operation;
 
 static Operation queue[QUEUE_DEPTH];
@@ -56,6 +75,7 @@ static _Atomic long enqueued, completed;
 static _Atomic int cuda_error, nccl_error, initialized_pid;
 /* CUDA and NCCL's proxy thread spin while they wait. By default, sleep instead, so that tests can share a few cores. */
 static _Atomic int is_spinning;
+static _Atomic int is_moving_data;
 static __thread int current_device;
 
 /* Record the first use of CUDA. Like the real driver, fail in a process that was forked after it. */
@@ -84,7 +104,9 @@ static void barrier(Comm *comm) {
     for (int rank = 0; rank < comm->size; rank++) wait_for_peer(comm, &comm->shared->collectives[rank], count);
 }
 
-static void run_collective(Comm *comm, long signature) {
+/* Wait until every rank has reached the same collective. */
+static void match_collective(Comm *comm, const Collective *call) {
+    long signature = call->count << 16 | call->type << 8 | call->kind;
     int slot = comm->shared->collectives[comm->rank] % 2;
     comm->shared->signatures[comm->rank][slot] = signature;
     barrier(comm);
@@ -92,6 +114,52 @@ static void run_collective(Comm *comm, long signature) {
         while (is_spinning && comm->shared->signatures[rank][slot] != signature && !comm->is_aborted) sched_yield();
         while (comm->shared->signatures[rank][slot] != signature && !comm->is_aborted) usleep(POLL_MICROSECONDS);
     }
+}
+
+static double apply_op(int op, double left, double right) { return op == NCCL_MAX ? MAX(left, right) : left + right; }
+
+static void reduce_into(void *total, const void *part, size_t bytes, const Collective *call) {
+    for (size_t index = 0; index < bytes / TYPE_BYTES[call->type]; index++) {
+        if (call->type == NCCL_FLOAT32) {
+            float *value = (float *)total + index;
+            *value = apply_op(call->op, *value, ((const float *)part)[index]);
+        } else {
+            int32_t *value = (int32_t *)total + index;
+            *value = apply_op(call->op, *value, ((const int32_t *)part)[index]);
+        }
+    }
+}
+
+/* Compute a part of the output from the chunks of all ranks. */
+static void combine_chunks(Comm *comm, const Collective *call, size_t offset, size_t bytes) {
+    char *out = call->out + offset;
+    if (call->kind == BROADCAST) {
+        memcpy(out, comm->chunks[call->root], bytes);
+    } else if (call->kind == ALL_GATHER) {
+        size_t stride = call->count * TYPE_BYTES[call->type];
+        for (int rank = 0; rank < comm->size; rank++) memcpy(out + rank * stride, comm->chunks[rank], bytes);
+    } else {
+        /* Every rank reduces in the same order, so all get the same rounding. */
+        memcpy(out, comm->chunks[0], bytes);
+        for (int rank = 1; rank < comm->size; rank++) reduce_into(out, comm->chunks[rank], bytes, call);
+    }
+}
+
+static void move_data(Comm *comm, const Collective *call) {
+    size_t total = call->count * TYPE_BYTES[call->type];
+    int has_input = call->kind != BROADCAST || comm->rank == call->root;
+    for (size_t offset = 0; offset < total && !comm->is_aborted; offset += CHUNK_BYTES) {
+        size_t bytes = MIN(total - offset, CHUNK_BYTES);
+        if (has_input) memcpy(comm->chunks[comm->rank], call->in + offset, bytes);
+        barrier(comm);
+        combine_chunks(comm, call, offset, bytes);
+        barrier(comm); /* The next chunk overwrites this one. */
+    }
+}
+
+static void run_collective(Comm *comm, const Collective *call) {
+    match_collective(comm, call);
+    if (comm->chunks) move_data(comm, call);
 }
 
 static void transfer(Comm *comm, int peer) {
@@ -105,7 +173,7 @@ static void *run_device(void *unused) {
         Operation next = queue[completed % QUEUE_DEPTH];
         switch (next.kind) {
         case KERNEL: nanosleep(&(struct timespec){next.milliseconds / 1000, next.milliseconds % 1000 * 1000000L}, NULL); break;
-        case COLLECTIVE: run_collective(next.comm, next.signature); break;
+        case COLLECTIVE: run_collective(next.comm, &next.collective); break;
         case TRANSFER: transfer(next.comm, next.peer); break;
         }
     }
@@ -136,6 +204,7 @@ void sim_enqueue_kernel(int milliseconds) { enqueue((Operation){KERNEL, .millise
 void sim_set_cuda_error(int code) { cuda_error = code; }
 void sim_set_nccl_error(int code) { nccl_error = code; }
 void sim_enable_spinning(void) { is_spinning = 1; }
+void sim_enable_data(void) { is_moving_data = 1; }
 int sim_is_initialized(void) { return initialized_pid != 0; }
 
 /* CUDA: the driver and devices */
@@ -189,7 +258,11 @@ int cudaMalloc(void **memory, size_t size) {
 int cudaHostAlloc(void **memory, size_t size) { *memory = calloc(size, 1); return initialize(); }
 int cudaFree(void) { return synchronize(enqueued); }
 int cudaMemGetInfo(size_t *available, size_t *total) { *available = *total = MEMORY_BYTES; return initialize(); }
-int cudaMemcpyAsync(void *to, void *from, size_t size) { memmove(to, from, size); return cuda_error; }
+int cudaMemcpyAsync(void *to, void *from, size_t size) {
+    if (is_moving_data) synchronize(enqueued); /* A queued collective may still use this memory. */
+    memmove(to, from, size);
+    return cuda_error;
+}
 NO_OP(cudaFreeHost)
 NO_OP(cudaMemsetAsync)
 NO_OP(cudaPointerGetAttributes)
@@ -259,11 +332,13 @@ int ncclCommInitRank(Comm **comm, int size, UniqueId id, int rank) {
     if (size > MAX_RANKS) return NCCL_INVALID_ARGUMENT;
     int file = open(id.path, O_RDWR | O_CREAT, 0600);
     Shared *shared = MAP_FAILED;
-    if (!ftruncate(file, sizeof *shared)) shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    size_t bytes = sizeof(Shared) + (is_moving_data ? size * sizeof(Chunk) : 0);
+    if (!ftruncate(file, bytes)) shared = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     close(file);
     if (shared == MAP_FAILED) return NCCL_SYSTEM_ERROR;
     *comm = malloc(sizeof(Comm));
     **comm = (Comm){.id = id, .rank = rank, .size = size, .shared = shared};
+    if (is_moving_data) (*comm)->chunks = (Chunk *)(shared + 1);
     barrier(*comm);
     return 0;
 }
@@ -299,24 +374,33 @@ NO_OP(ncclCommDeregister)
 
 NO_OP(ncclGroupStart)
 NO_OP(ncclGroupEnd)
-enum { ALL_REDUCE, REDUCE_SCATTER, ALL_GATHER, BROADCAST };
-static int collective(Comm *comm, int kind, size_t count, int type) {
-    return enqueue((Operation){COLLECTIVE, comm, .signature = count << 16 | type << 8 | kind});
+
+/* Only what DDP, Trainer and --auto-resume need is implemented. */
+static int can_move_data(const Collective *call) {
+    if (call->kind == ALL_GATHER || call->kind == BROADCAST) return call->type < NCCL_TYPES;
+    int is_known_type = call->type == NCCL_INT32 || call->type == NCCL_FLOAT32;
+    int is_known_op = call->op == NCCL_SUM || call->op == NCCL_MAX;
+    return call->kind == ALL_REDUCE && is_known_type && is_known_op;
+}
+
+static int collective(Comm *comm, Collective call) {
+    if (comm->chunks && !can_move_data(&call)) return NCCL_INVALID_ARGUMENT;
+    return enqueue((Operation){COLLECTIVE, comm, .collective = call});
 }
 int ncclAllReduce(void *in, void *out, size_t count, int type, int op, Comm *comm) {
-    return collective(comm, ALL_REDUCE, count, type);
+    return collective(comm, (Collective){ALL_REDUCE, in, out, count, type, op});
 }
 int ncclReduceScatter(void *in, void *out, size_t count, int type, int op, Comm *comm) {
-    return collective(comm, REDUCE_SCATTER, count, type);
+    return collective(comm, (Collective){REDUCE_SCATTER, in, out, count, type, op});
 }
 int ncclAllGather(void *in, void *out, size_t count, int type, Comm *comm) {
-    return collective(comm, ALL_GATHER, count, type);
+    return collective(comm, (Collective){ALL_GATHER, in, out, count, type});
 }
 int ncclBroadcast(void *in, void *out, size_t count, int type, int root, Comm *comm) {
-    return collective(comm, BROADCAST, count, type);
+    return collective(comm, (Collective){BROADCAST, in, out, count, type, .root = root});
 }
 int ncclBcast(void *data, size_t count, int type, int root, Comm *comm) {
-    return collective(comm, BROADCAST, count, type);
+    return ncclBroadcast(data, data, count, type, root, comm);
 }
 int ncclSend(void *data, size_t count, int type, int peer, Comm *comm) { return enqueue((Operation){TRANSFER, comm, peer}); }
 int ncclRecv(void *data, size_t count, int type, int peer, Comm *comm) { return enqueue((Operation){TRANSFER, comm, peer}); }

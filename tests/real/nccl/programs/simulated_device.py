@@ -34,3 +34,8 @@ def is_initialized():
 def enable_spinning():
     """Use a whole core while waiting for the device or for a peer, as CUDA and NCCL do."""
     _library.sim_enable_spinning()
+
+
+def enable_data():
+    """Make collectives move data, or fail if they cannot. Every rank must call this before it creates a group."""
+    _library.sim_enable_data()
