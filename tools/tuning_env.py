@@ -1,9 +1,9 @@
 """Build environments with fine-tuning tools that use transformers' Trainer, for the tests of ``--auto-resume``.
 
-TRL's environment extends the first one of ``framework_env.py``. LLaMA-Factory and ms-swift need older libraries, so
-each has an environment of its own. The exit status is 1 if a build fails.
+TRL's environment extends the first one of ``framework_env.py``. LLaMA-Factory, ms-swift and axolotl need older
+libraries, so each has an environment of its own. The exit status is 1 if a build fails.
 
-usage: python -m tools.tuning_env [trl] [llamafactory] [swift]
+usage: python -m tools.tuning_env [trl] [llamafactory] [swift] [axolotl]
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ class Environment:
     """The tool and its libraries, then their dependencies. pip's resolver would add the CUDA wheels."""
     smoke_test: str
     extends_frameworks: bool = False
+    source_packages: tuple[str, ...] = ()
+    """The requirements that have no wheel on PyPI."""
 
     @property
     def directory(self) -> Path:
@@ -37,7 +39,8 @@ class Environment:
     def _build(self) -> None:
         steps = torch_env.Steps()
         base = framework_env.DIRECTORY if self.extends_frameworks else torch_env.get_directory(NEWEST)
-        python = framework_env.create(steps, self.directory, base, "--only-binary=:all:", *self.requirements.split())
+        formats = ["--only-binary=:all:", *(f"--no-binary={name}" for name in self.source_packages)]
+        python = framework_env.create(steps, self.directory, base, *formats, *self.requirements.split())
         if not self.extends_frameworks:
             framework_env.install_error_strings(steps, self.directory)
         steps.run("smoke test and bytecode", python, "-I", "-W", "ignore", "-c", self.smoke_test)
@@ -96,7 +99,32 @@ yarl==1.25.1 zstandard==0.26.0
 """,
     "from transformers import LlamaForCausalLM, Trainer",
 )
-ENVIRONMENTS = {environment.name: environment for environment in (TRL, LLAMA_FACTORY, SWIFT)}
+AXOLOTL = Environment(
+    "axolotl",
+    """
+axolotl==0.19.0 accelerate==1.13.0 axolotl-contribs-lgpl==0.0.7 bitsandbytes==0.50.2 peft==0.20.0 torchao==0.17.0
+trl==1.9.0
+
+addict==2.4.0 aiohappyeyeballs==2.7.1 aiohttp==3.14.5 aiosignal==1.4.0 annotated-doc==0.0.7 annotated-types==0.9.0
+anyio==4.17.0 attrs==26.1.0 backoff==2.2.1 certifi==2026.10.19.post1 charset-normalizer==3.5.3 click==8.5.1
+colorama==0.4.6 cwevals==0.0.1b3 datasets==4.8.4 dill==0.4.1 distro==1.9.0 evaluate==0.4.1 fastcore==2.3.47
+filelock==4.7.0 fire==0.7.1 frozenlist==1.8.0 fsspec==2025.10.0 h11==0.16.0 hf-xet==1.4.3 httpcore==1.0.9 httpx==0.29.0
+huggingface-hub==1.17.0 idna==3.22 jinja2==3.1.6 llvmlite==0.50.0 markdown-it-py==4.4.0 markupsafe==3.0.4 mdurl==0.1.2
+multidict==7.3.0 multiprocess==0.70.19 networkx==3.6.1 numba==0.68.1 opentelemetry-api==1.46.2
+opentelemetry-exporter-otlp-proto-common==1.46.2 opentelemetry-proto==1.46.2 opentelemetry-sdk==1.46.2
+opentelemetry-semantic-conventions==0.67b2 packaging==26.0 pandas==3.1.2 pillow==13.0.0 platformdirs==4.16.0
+posthog==6.7.11 propcache==0.5.4 protobuf==7.37.1 psutil==7.2.2 pyarrow==27.0.0 pydantic-core==2.41.5 pydantic==2.12.5
+pygments==2.21.1 python-dateutil==4.0.0 pyyaml==6.0.3 regex==2026.12.32 requests==2.34.2 responses==0.18.0 rich==15.0.0
+safetensors==0.8.0 shellingham==1.5.4 six==1.17.0 sniffio==1.3.1 termcolor==3.4.0 tokenizers==0.23.1 tqdm==4.70.2
+transformers==5.16.1 triton==3.9.0 typer==0.25.1 typing-inspection==0.4.5 tzdata==2026.6 urllib3==2.8.1 wandb==0.32.0
+xxhash==4.1.0 yarl==1.25.1
+""",
+    # Importing axolotl's trainer would start its telemetry.
+    "from transformers import LlamaForCausalLM, Trainer",
+    source_packages=("axolotl-contribs-lgpl",),
+)
+"""Has only the libraries that supervised fine-tuning imports. axolotl declares support for torch up to 2.13."""
+ENVIRONMENTS = {environment.name: environment for environment in (TRL, LLAMA_FACTORY, SWIFT, AXOLOTL)}
 
 if __name__ == "__main__":
     if unknown := set(sys.argv[1:]) - ENVIRONMENTS.keys():
