@@ -30,6 +30,7 @@ class ToolTestCase(FrameworkTestCase):
         super().setUp()
         self.directory = self.create_temp_dir()
         self.environ = ENVIRON | {"HOME": str(self.directory), "PYTHONPATH": str(SITE), "PYTHON_EXEC": self.python}
+        self.environ |= tool.environ
         tools.create_inputs(self.directory, self.get_python(), BASE | self.environ)
         self.wait_for_success(self.launch("", "reference"))
         self.assertEqual(self.take_steps(), list_steps(1, tools.STEPS))
@@ -121,6 +122,10 @@ class ToolTests(ToolTestCase):
     @full_only
     def test_swift(self):
         self.assert_survives_a_kill_and_a_stop(tools.SWIFT)
+
+    @full_only
+    def test_axolotl(self):
+        self.assert_survives_a_kill_and_a_stop(tools.AXOLOTL)
 
 
 @full_only

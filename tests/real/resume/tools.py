@@ -3,7 +3,7 @@
 import hashlib
 import json
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from tools import tuning_env
@@ -27,6 +27,23 @@ TRAINER_ARGUMENTS = f"""
 --per_device_train_batch_size 2 --gradient_accumulation_steps 1 --learning_rate 0.01 --logging_steps 1 --report_to none
 --disable_tqdm true
 """
+AXOLOTL_CONFIG = f"""
+base_model: model
+datasets:
+  - path: chat.jsonl
+    type: alpaca
+dataset_num_proc: 1
+sequence_len: 128
+max_steps: {STEPS}
+save_steps: 10
+save_total_limit: 2
+micro_batch_size: 2
+gradient_accumulation_steps: 1
+learning_rate: 0.01
+bf16: false
+plugins:
+  - axolotl_on_cpu.CpuPlugin
+"""
 
 
 @dataclass(frozen=True)
@@ -38,9 +55,11 @@ class Tool:
     """What a fork server may import for it."""
     model: str = "*.safetensors"
     """The files of the published model, in ``output_dir``."""
+    trainer_arguments: str = TRAINER_ARGUMENTS
+    environ: dict[str, str] = field(default_factory=dict)
 
     def list_arguments(self, output_dir):
-        return [*self.arguments.split(), *TRAINER_ARGUMENTS.split(), "--output_dir", output_dir]
+        return [*self.arguments.split(), *self.trainer_arguments.split(), "--output_dir", output_dir]
 
     def read_model(self, output_dir):
         return [hashlib.sha256(path.read_bytes()).hexdigest() for path in sorted(output_dir.glob(self.model))]
@@ -68,6 +87,13 @@ SWIFT = Tool(
     "--dataloader_num_workers 0 --add_version false --check_model false",
     model=f"checkpoint-{STEPS}/*.safetensors",
 )
+AXOLOTL = Tool(
+    tuning_env.AXOLOTL,
+    "axolotl.cli.train",
+    "axolotl.yaml",
+    trainer_arguments="",
+    environ={"AXOLOTL_DO_NOT_TRACK": "1", "ACCELERATE_USE_CPU": "true"},
+)
 
 
 def write_lines(path, rows):
@@ -84,3 +110,4 @@ def create_inputs(directory: Path, python, environ):
     rows = [{"instruction": question, "input": "", "output": answer} for question, answer in pairs]
     write_lines(directory / "chat.jsonl", rows)
     (directory / "dataset_info.json").write_text(json.dumps({"cubes": {"file_name": "chat.jsonl"}}))
+    (directory / "axolotl.yaml").write_text(AXOLOTL_CONFIG)
