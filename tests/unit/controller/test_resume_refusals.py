@@ -30,16 +30,21 @@ class RefusalTests(InMemoryTestCase):
         return has_ended
 
     def test_refusal_in_the_first_round_ends_the_run_despite_a_spare(self):
-        for error in (REFUSAL, describe(FinishedError), describe(PermanentCannotResumeError, HANDLED)):
+        for error in (REFUSAL, describe(FinishedError)):
             self.assertTrue(self.is_final(Cluster("abs"), error), error)
 
     def test_other_errors_restart(self):
         quoted = replace(BUG, message=REFUSAL.text)
-        for error in (describe(CannotResumeError), describe(PermanentCannotResumeError, LOGGED), quoted):
+        for error in (
+            describe(CannotResumeError),
+            describe(FinishedError, LOGGED),
+            describe(FinishedError, HANDLED),
+            quoted,
+        ):
             self.assertFalse(self.is_final(Cluster(), error), error)
 
-    def test_rank_that_survived_its_refusal_and_was_killed_restarts(self):
-        self.assertFalse(self.is_final(Cluster(), describe(PermanentCannotResumeError, HANDLED), -9))
+    def test_rank_that_survived_its_refusal_and_failed_later_restarts(self):
+        self.assertFalse(self.is_final(Cluster(), describe(PermanentCannotResumeError, HANDLED), 1))
 
     def test_later_round_restarts(self):
         self.assertFalse(self.is_final(Cluster().play("crash:b")))
