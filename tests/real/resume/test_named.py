@@ -37,6 +37,18 @@ class NamedCheckpointTests(ResumeTestCase):
         self.assertEqual(result.steps, list_steps(13, 22), result.console)
         self.assert_undisturbed(result)
 
+    def test_mistyped_path_leaves_the_record_alone(self):
+        self.crash()
+        self.assertEqual(self.launch(checkpoint="uot/checkpoint-5", arguments={"seed": 1}).status, 1)
+        self.assert_undisturbed(self.launch())
+
+    def test_launch_without_the_name_undoes_a_rewind_and_says_so(self):
+        self.crash()
+        self.launch(checkpoint="out/checkpoint-5", faults=[["step", 7, 0, "SIGTERM"]])
+        result = self.launch()
+        self.assertEqual(result.steps, list_steps(11, 22), result.console)
+        self.assertIn("checkpoint-7 was written later", *result.warnings)
+
     def test_stop_outlasts_abandoned_checkpoints(self):
         self.crash()
         shutil.copytree(self.directory / "out/checkpoint-5", self.directory / "copy")

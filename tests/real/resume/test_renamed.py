@@ -25,6 +25,15 @@ class ExpertsTests(ResumeTestCase):
         digests = [path.read_text() for path in self.directory.glob("*ed-10-?")]
         self.assertEqual(digests, digests[:1] * 4)
 
+    def test_trainer_that_creates_the_model_or_loads_its_own_weights(self):
+        for feature in ("model-init", "exporting"):
+            self.directory = self.create_temp_dir()
+            case = {"model": "experts", "features": [feature]}
+            self.crash(**case)
+            result = self.launch(**case)
+            self.assert_undisturbed(result, **case)
+            self.assertEqual("loaded the renamed tensors" in result.console, feature == "model-init")
+
     def test_adopted_checkpoint(self):
         self.crash(model="experts", has_option=False)
         self.override(self.assert_refused("without --auto-resume", model="experts"))

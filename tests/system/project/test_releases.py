@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import atexit
-import functools
 import json
 import re
 import shutil
 import signal
-import socket
-import subprocess
 import sys
 import tempfile
 import unittest
@@ -27,9 +23,8 @@ from tests.loopback.process import TWISTD_MODULES, WAIT, environment, until
 from tests.support.gpu_driver import NEEDS_RESET
 from tests.support.gpu_faults import RESET, GpuJob
 from tests.support.ports import free_port
-from tests.support.repository import ROOT
+from tests.support.releases import CURRENT, extract
 
-CURRENT = "current"
 TOKEN = "0f" * 16
 PIN = "5cd252fb0ce8932436faf8ccd1040981b89ee4ad6b9fe9e2a2b7e71aacb27cd3"
 """The pin of ``certificate.pem``, whose P-256 private key is the number 1."""
@@ -38,28 +33,6 @@ LIBRARIES = ("twisted.internet.epollreactor", "twisted.internet.task", "klein", 
 PAIR = "--min-rank-start 2 --target-ranks 2"
 # Runs until it is stopped in round 0, and succeeds in round 1.
 RANK = 'echo "$RANK/$WORLD_SIZE/$TORCHELASTIC_RESTART_COUNT"; [ $TORCHELASTIC_RESTART_COUNT = 1 ] || exec sleep 60'
-
-
-@functools.cache
-def extract(release: str) -> Path:
-    """Return the directory that contains a release's source."""
-    if release == CURRENT:
-        return ROOT
-    can_run_early_releases = sys.version_info >= (3, 11) and hasattr(socket, "TCP_NOTSENT_LOWAT")
-    if release in ("19d3281", "b9d6d33", "f0aff18") and not can_run_early_releases:
-        raise unittest.SkipTest(f"release {release} does not run on Python 3.10 or on conda's builds")
-    git = ["git", "-C", str(ROOT)]
-    if (
-        not (ROOT / ".git").exists()
-        or shutil.which("git") is None
-        or subprocess.check_output([*git, "rev-parse", "--is-shallow-repository"]).strip() == b"true"
-    ):
-        raise unittest.SkipTest(f"extracting release {release} needs git and the full history")
-    directory = tempfile.mkdtemp(prefix="flodl-release-")
-    atexit.register(shutil.rmtree, directory)
-    archive = subprocess.check_output([*git, "archive", release, "flodl_tw", "twisted"])
-    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
-    return Path(directory)
 
 
 class Process:

@@ -37,6 +37,8 @@ class Survey:
     """The program's batch size per rank, if this Trainer would replace it with that of a checkpoint."""
     has_different_rows: bool = False
     """Whether the ranks' datasets differ, which may be intended."""
+    has_older_ranks: bool = False
+    """Whether any rank runs 0.9.0. All must then choose as it does, and make only the collectives that it makes."""
 
 
 def choose_checkpoint(survey: Survey) -> tuple[int, Record]:
@@ -50,16 +52,25 @@ def choose_checkpoint(survey: Survey) -> tuple[int, Record]:
     step = max((step for step in complete if _can_continue(survey, step, record.saves.get(step))), default=0)
     for later in sorted(own):
         if later >= step and own[later].has_state and later not in record.saves:
-            raise _offer_override(survey, f"checkpoint-{later} was written without --auto-resume")
+            problem = f"checkpoint-{later} was written without --auto-resume, or before the program named another"
+            raise _offer_override(survey, problem, "Move it away, or use a new output_dir")
     if not step:
         _check_starting_over(survey, record, complete)
-    elif change := describe_batch_change(survey, own[step].batch_size):
-        raise PermanentCannotResumeError(f"cannot resume from {get_path(survey.directory, step)}: {change}")
+    check_batch_size(survey, record, step)
     return step, record
 
 
 def list_complete(survey: Survey, record: Record) -> list[int]:
     return [step for step in survey.views[0] if _is_complete(survey, step, record.saves.get(step))]
+
+
+def check_batch_size(survey: Survey, record: Record, step: int) -> None:
+    """Raise CannotResumeError if the program has changed its batch size since this save, and Trainer would undo it."""
+    save = record.saves.get(step)
+    if save is None or step not in survey.views[0] or survey.required_batch_size in (None, save.batch_size):
+        return
+    if change := describe_batch_change(survey, survey.views[0][step].batch_size):
+        raise PermanentCannotResumeError(f"cannot resume from {get_path(survey.directory, step)}: {change}")
 
 
 def describe_batch_change(survey: Survey, saved: int | None) -> str | None:
@@ -89,7 +100,7 @@ def _can_continue(survey: Survey, step: int, save: Save | None) -> bool:
     if not checkpoint.is_final:
         return True
     # The comparison below does not suffice, because older versions of Trainer can end before their last epoch does.
-    if save is None or not save.has_other_length or checkpoint.has_stopped_early:
+    if survey.has_older_ranks or save is None or not save.has_other_length or checkpoint.has_stopped_early:
         return False
     max_steps, epochs = (survey.settings.get(name) or 0 for name in LENGTH_SETTINGS)
     if max_steps > 0:
@@ -105,11 +116,16 @@ def _continue_record(survey: Survey) -> Record:
         raise _offer_override(survey, f"they were written without --auto-resume, or {RECORD_NAME} is lost or damaged")
     change = describe_changes(record.settings, survey.settings)
     if change:
-        raise _offer_override(survey, change)
+        # The override would only lead to this refusal.
+        check_batch_size(survey, record, max(list_complete(survey, record), default=0))
+        raise _offer_override(survey, change, "Undo the change, or use a new output_dir")
     # The job may have failed after training, for example while another rank was exiting.
     is_restart = record.job == survey.job and record.round < survey.round
     if record.is_finished and not is_restart:
-        raise FinishedError(f"the training in {survey.directory} has finished; to train again, use a new output_dir")
+        raise FinishedError(
+            f"the training in {survey.directory} has finished; to train again, use a new output_dir, "
+            "and to train further, raise max_steps or num_train_epochs"
+        )
     return Record(survey.settings, record.saves, record.is_reused)
 
 
@@ -166,9 +182,9 @@ def _may_be_shared(own: Checkpoint | None, other: Checkpoint | None) -> bool:
     return not own.has_state
 
 
-def _offer_override(survey: Survey, problem: str) -> CannotResumeError:
+def _offer_override(survey: Survey, problem: str, remedy: str = "Use a new output_dir") -> CannotResumeError:
     command = "touch " + shlex.quote(os.path.join(survey.directory, OVERRIDE_NAME))
     return PermanentCannotResumeError(
         f"cannot resume from the checkpoints in output_dir: {problem}. "
-        f"Use a new output_dir. To resume anyway, with the checkpoint's weights and learning rate, run: {command}"
+        f"{remedy}. To resume anyway, with the checkpoint's weights and learning rate, run: {command}"
     )

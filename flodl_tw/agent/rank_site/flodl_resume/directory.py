@@ -22,6 +22,8 @@ class Directory:
         self.has_trained = False
         """Whether a training has begun here. A call of ``train`` that failed to load a checkpoint does not count."""
         self.has_finished = False
+        self.has_older_ranks = False
+        """The result of the survey, which a second training here does not repeat."""
         self._rank = args.process_index
         self._ranks = args.world_size
         self._writer_pid = os.getpid() if args.should_save else None

@@ -15,8 +15,12 @@ from .choice import Survey, list_complete
 from .record import Origin, Record
 from .settings import describe_changes
 
-PARTIAL_LOADS = ("ignore_data_skip", "resume_only_model")
-"""With one of these settings, every load resets the data or the optimizer, so a second one would change the result."""
+PARTIAL_LOADS = ("ignore_data_skip", "resume_only_model", "jagged_restart_steps")
+"""The settings with which another checkpoint would change the result.
+
+With the first two, every load resets the data or the optimizer. The third marks axolotl's ReLoRA, which reads its base
+weights from the named checkpoint by itself.
+"""
 
 
 def follow_program(survey: Survey) -> tuple[int, Record]:
@@ -63,4 +67,15 @@ def describe_rewind(directory: str, state: dict[str, Any]) -> str | None:
     return (
         f"training rewinds to step {step}, so later checkpoints in {directory}, up to checkpoint-{max(saved)}, "
         "may be deleted or overwritten; to keep them, use another output_dir"
+    )
+
+
+def describe_undone_rewind(record: Record, step: int) -> str | None:
+    """Return a warning if a rewind has abandoned the checkpoint at this step. The rewind may have been a mistake."""
+    newer = [each for each, save in record.saves.items() if each < step and not save.precedes_origin]
+    if not newer or not record.saves[step].precedes_origin:
+        return None
+    return (
+        f"checkpoint-{step} has the highest step, but checkpoint-{max(newer)} was written later, after a rewind; "
+        "to continue from that one, move the higher ones away"
     )

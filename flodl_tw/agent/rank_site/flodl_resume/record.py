@@ -41,6 +41,8 @@ class Save:
     """Whether it was written before the record's ``origin`` was loaded. After a rewind, its step may be higher."""
     has_other_length: bool = False
     """Whether the override has accepted another ``max_steps`` or ``num_train_epochs`` since it was written."""
+    batch_size: int | None = None
+    """The batch size per rank that the program asked for. Trainer may have kept that of a named checkpoint."""
 
 
 @dataclass

@@ -15,6 +15,7 @@ import torch
 from safetensors import safe_open
 from transformers import PreTrainedModel
 
+from .console import announce
 from .conversion import COMPILED_PREFIX, Conversion, plan_conversions
 from .peers import Peers
 from .record import CannotResumeError, PermanentCannotResumeError
@@ -27,43 +28,85 @@ Parts of a fixed size would be slow in a large model, because each one opens a f
 """
 
 
-def restore_weights(trainer: Any, path: str, peers: Peers) -> None:
-    """Complete Trainer's load of a checkpoint. If that fails on any rank, raise CannotResumeError on all."""
-    # These load files of their own, which have the model's names.
-    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
-        return
-    failure = None
-    is_permanent = False
-    try:
-        load_renamed(trainer.model, path)
-    except Exception as error:
-        failure = repr(error)
-        is_permanent = not isinstance(error, (OSError, MemoryError))
-    results = peers.gather((failure, is_permanent))
-    failures = [text for text, _ in results if text]
-    if failures:
-        kind = PermanentCannotResumeError if all(each for _, each in results) else CannotResumeError
-        raise kind(
-            f"Trainer skipped renamed weights in {path}, and loading them raised {failures[0]}. "
-            "Try another version of flodl-tw or transformers, or start over in a new output_dir"
-        )
+class LoadWatcher:
+    """A hook that sees the result of each ``load_state_dict``. A copy of the model also copies it, so it is small."""
+
+    def __init__(self) -> None:
+        self.has_skipped = False
+
+    def __call__(self, model: Any, result: Any) -> None:
+        if not result.missing_keys:
+            self.has_skipped = False
+        elif result.unexpected_keys:
+            self.has_skipped = True
 
 
-def load_renamed(wrapper: Any, path: str) -> None:
-    """Copy the tensors that a checkpoint has under other names into a model, which may be compiled."""
-    model = getattr(wrapper, "_orig_mod", wrapper)
+class Restorer:
+    """Watches Trainer's load, and then completes it. A subclass that loads weights of its own skips nothing."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        # These load files of their own, which have the model's names.
+        self._is_sharded = trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
+        self._watcher = LoadWatcher()
+        self._hook = None
+        model = _unwrap(trainer.model)
+        if trainer.model_init is not None:
+            # Trainer loads into a model that does not exist yet.
+            self._watcher.has_skipped = True
+        elif isinstance(model, PreTrainedModel) and not self._is_sharded:
+            self._hook = model.register_load_state_dict_post_hook(self._watcher)
+
+    def stop_watching(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+
+    def restore(self, path: str, peers: Peers) -> None:
+        """Load the skipped weights. If that fails on any rank, raise CannotResumeError on all."""
+        self.stop_watching()
+        if self._is_sharded:
+            return
+        count = 0
+        failure = None
+        is_permanent = False
+        try:
+            if self._watcher.has_skipped:
+                count = load_renamed(self._trainer.model, path)
+        except Exception as error:
+            failure = repr(error)
+            is_permanent = not isinstance(error, (OSError, MemoryError))
+        results = peers.gather((failure, is_permanent))
+        failures = [text for text, _ in results if text]
+        if failures:
+            kind = PermanentCannotResumeError if all(each for _, each in results) else CannotResumeError
+            raise kind(
+                f"Trainer skipped renamed weights in {path}, and loading them raised {failures[0]}. "
+                "Try another version of flodl-tw or transformers, or start over in a new output_dir"
+            )
+        if count:
+            announce(self._trainer.args, f"loaded the renamed tensors that Trainer had skipped ({count:,})")
+
+
+def _unwrap(model: Any) -> Any:
+    return getattr(model, "_orig_mod", model)
+
+
+def load_renamed(wrapper: Any, path: str) -> int:
+    """Copy the tensors that a checkpoint has under other names into a model, and return their number."""
+    model = _unwrap(wrapper)
     prefix = "" if model is wrapper else COMPILED_PREFIX
     files = _list_tensors(path) if isinstance(model, PreTrainedModel) else {}
     if not files:
-        return
+        return 0
     targets = model.state_dict()
     expected = {prefix + name for name in targets}
     # A tied weight is missing from the checkpoint, and a removed head from the model. A renaming causes both.
     if files.keys() <= expected or files.keys() >= expected:
-        return
+        return 0
     targets = {name: value for name, value in targets.items() if torch.is_tensor(value)}
     max_values = sum(value.numel() for value in targets.values()) // MODEL_PARTS + 1
-    for conversion in plan_conversions(model, files, targets):
+    plan = plan_conversions(model, files, targets)
+    for conversion in plan:
         target = targets[conversion.target]
         parts = _list_parts(target, max_values)
         if conversion.converter is not None:
@@ -72,6 +115,7 @@ def load_renamed(wrapper: Any, path: str) -> None:
         for name in conversion.sources:
             if name != prefix + conversion.target:
                 _copy_in_parts(name, files[name], target, parts)
+    return sum(name != prefix + conversion.target for conversion in plan for name in conversion.sources)
 
 
 def _list_tensors(path: str) -> dict[str, str]:

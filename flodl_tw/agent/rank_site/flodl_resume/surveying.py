@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections import OrderedDict
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import transformers
 
-from .checkpoints import list_checkpoints
+from .checkpoints import Checkpoint, list_checkpoints
 from .choice import Survey
 from .console import announce
 from .directory import Directory, get_round
@@ -27,12 +29,29 @@ def take_survey(trainer: Any, directory: Directory, peers: Peers, named: Any, jo
     record = read_record(directory.path)
     view = list_checkpoints(directory.path, rank, record, is_writer=directory.is_writer)
     rows = _try_sampling_rows(trainer)
+    origin = _describe_origin(named, job)
     # Other ranks may have their own seeds and data.
-    own = _start_survey(trainer, directory.path, record, rows, _describe_origin(named, job)) if rank == 0 else None
-    gathered = peers.gather((own, view, rows))
+    own = _start_survey(trainer, directory.path, record, rows, origin) if rank == 0 else None
+    gathered = peers.gather(_encode_for_any_version(own, view))
     survey: Survey = gathered[0][0]
-    checksums = {each for _, _, each in gathered if each is not None}
-    return replace(survey, views=[each for _, each, _ in gathered], has_different_rows=len(checksums) > 1)
+    views = [each for _, each in gathered]
+    if not all(isinstance(each, OrderedDict) for each in views):
+        return replace(survey, views=views, origin=origin, has_older_ranks=True)
+    gathered = peers.gather((own, rows))
+    survey = gathered[0][0]
+    checksums = {each for _, each in gathered if each is not None}
+    return replace(survey, views=views, has_different_rows=len(checksums) > 1)
+
+
+def _encode_for_any_version(survey: Survey | None, view: dict[int, Checkpoint]) -> tuple[Survey | None, Any]:
+    """Return the pair that a rank of 0.9.0 expects, without the classes and fields that it could not unpickle.
+
+    That version sends a plain dictionary, so the OrderedDict shows that this rank takes part in the later collectives.
+    """
+    if survey is not None:
+        record = survey.record and replace(survey.record, origin=None)
+        survey = replace(survey, record=record, origin=None, required_batch_size=None)
+    return survey, OrderedDict((step, SimpleNamespace(**each._asdict())) for step, each in view.items())
 
 
 def _try_sampling_rows(trainer: Any) -> int | None:

@@ -99,6 +99,7 @@ class FinalCheckpointTests(ChoiceTestCase):
             self.assertEqual(self.choose(settings, has_override=True), step, settings)
             self.record = self.new_record
             self.assertEqual(self.choose(settings), step, settings)
+            self.assertEqual(self.choose(settings, has_older_ranks=True), 20)
 
     def test_training_that_ended_before_its_last_epoch_is_no_longer_than_before(self):
         self.save(20)
@@ -136,6 +137,7 @@ class RecordTests(ChoiceTestCase):
         self.save(5, train_batch_size=4)
         self.assertEqual([self.choose(required_batch_size=size) for size in (None, 4)], [5, 5])
         self.assert_refused("batch size of 4", required_batch_size=2, has_override=True)
+        self.assert_refused("batch size of 4", required_batch_size=2, settings={"learning_rate": 1})
 
     def test_missing_record(self):
         self.save(5)

@@ -37,6 +37,7 @@ class NamedTests(ChoiceTestCase):
             {"settings": {"learning_rate": 0.2}},
             {"settings": SETTINGS | {"ignore_data_skip": True}},
             {"settings": SETTINGS | {"resume_only_model": True}},
+            {"settings": SETTINGS | {"jagged_restart_steps": 10}},
         ):
             self.setUp()
             self.assertEqual([self.follow(round=1, **changes), self.follow(round=2, **changes)], [0, 0], changes)

@@ -1,0 +1,26 @@
+"""The ranks and the records of 0.9.0 work together with the current ones."""
+
+from tests.real.resume.cases import ResumeTestCase, list_steps
+from tests.support.releases import extract
+
+
+def select_older(*ranks):
+    return dict.fromkeys(ranks, str(extract("0be2cb7c") / "flodl_tw/agent/rank_site"))
+
+
+class UpgradeTests(ResumeTestCase):
+    def test_record_with_arguments_that_are_now_exempt(self):
+        self.crash(model="experts", sites=select_older(0, 1), words="--job_id 1 --cache_dir 1")
+        result = self.launch(model="experts", words="--job_id 2 --cache_dir 2")
+        self.assertEqual(result.steps, list_steps(11, 22), result.console)
+        self.assert_undisturbed(result, model="experts")
+
+    def test_world_with_both_versions(self):
+        for rank in (0, 1):
+            self.directory = self.create_temp_dir()
+            sites = select_older(rank)
+            self.crash(sites=sites)
+            case = {"checkpoint": "out/checkpoint-10", "faults": [["step", step, 0, "SIGKILL"] for step in (16, 17)]}
+            named = self.launch("--max-restarts 1", sites=sites, **case)
+            self.assertEqual(named.steps, list_steps(11, 16) + list_steps(11, 17), named.console)
+            self.assert_undisturbed(self.launch(sites=sites))
