@@ -48,7 +48,7 @@ class Symptom(Enum):
     SUBPROCESS = auto()
     """A process that the rank started has failed, and may have printed why."""
     CANNOT_RESUME = auto()
-    """An uncaught refusal of ``--auto-resume``, which a world of the same size would repeat."""
+    """A refusal of ``--auto-resume``, which a world of the same size would repeat."""
     LOGGED = auto()
     """The rank printed the exception, and may have survived it."""
     EXITED = auto()

@@ -37,6 +37,15 @@ class NamedCheckpointTests(ResumeTestCase):
         self.assertEqual(result.steps, list_steps(13, 22), result.console)
         self.assert_undisturbed(result)
 
+    def test_program_that_resets_its_optimizer_rewinds_unless_that_has_no_state(self):
+        for optimizer, first in (("adamw_torch", 11), ("sgd", 16)):
+            self.directory = self.create_temp_dir()
+            case = {"features": ["new-optimizer"], "arguments": {"optim": optimizer}}
+            self.crash(**case)
+            faults = [["step", 16, 0, "SIGKILL"]]
+            result = self.launch("--max-restarts 1", checkpoint="out/checkpoint-10", faults=faults, **case)
+            self.assertEqual(result.steps, list_steps(11, 16) + list_steps(first, 22), result.console)
+
     def test_mistyped_path_leaves_the_record_alone(self):
         self.crash()
         self.assertEqual(self.launch(checkpoint="uot/checkpoint-5", arguments={"seed": 1}).status, 1)

@@ -44,7 +44,7 @@ class RefusalTests(InMemoryTestCase):
             self.assertFalse(self.is_final(Cluster(), error), error)
 
     def test_rank_that_survived_its_refusal_and_failed_later_restarts(self):
-        self.assertFalse(self.is_final(Cluster(), describe(PermanentCannotResumeError, HANDLED), 1))
+        self.assertFalse(self.is_final(Cluster(), describe(PermanentCannotResumeError, HANDLED), 3))
 
     def test_later_round_restarts(self):
         self.assertFalse(self.is_final(Cluster().play("crash:b")))
