@@ -47,7 +47,9 @@ def list_classes():
             key for key in tables[0] if any(name in key.replace("_", "") for name in transformers.modeling_utils.VLMS)
         ]
     else:
-        keys = transformers.conversion_mapping._build_checkpoint_conversion_mapping()
+        from transformers.conversion_mapping import _build_checkpoint_conversion_mapping
+
+        keys = _build_checkpoint_conversion_mapping()
     for key in keys:
         # A key is either a class or a model type.
         name = next((table[key] for table in tables if key in table), key)
