@@ -52,7 +52,7 @@ def choose_checkpoint(survey: Survey) -> tuple[int, Record]:
     step = max((step for step in complete if _can_continue(survey, step, record.saves.get(step))), default=0)
     for later in sorted(own):
         if later >= step and own[later].has_state and later not in record.saves:
-            problem = f"checkpoint-{later} was written without --auto-resume, or before the program named another"
+            problem = f"checkpoint-{later} was written without --auto-resume, or belongs to an abandoned training"
             raise _offer_override(survey, problem, "Move it away, or use a new output_dir")
     if not step:
         _check_starting_over(survey, record, complete)

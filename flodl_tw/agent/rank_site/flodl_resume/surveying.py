@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections import OrderedDict
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import transformers
 
-from .checkpoints import Checkpoint, list_checkpoints
+from .checkpoints import encode_view, is_older_view, list_checkpoints
 from .choice import Survey
 from .console import announce
 from .directory import Directory, get_round
@@ -31,27 +29,21 @@ def take_survey(trainer: Any, directory: Directory, peers: Peers, named: Any, jo
     rows = _try_sampling_rows(trainer)
     origin = _describe_origin(named, job)
     # Other ranks may have their own seeds and data.
-    own = _start_survey(trainer, directory.path, record, rows, origin) if rank == 0 else None
-    gathered = peers.gather(_encode_for_any_version(own, view))
-    survey: Survey = gathered[0][0]
+    own = _start_survey(trainer, directory.path, record, rows) if rank == 0 else None
+    # A rank of 0.9.0 makes only this collective, and expects this pair.
+    gathered = peers.gather((own, encode_view(view)))
     views = [each for _, each in gathered]
-    if not all(isinstance(each, OrderedDict) for each in views):
-        return replace(survey, views=views, origin=origin, has_older_ranks=True)
-    gathered = peers.gather((own, rows))
-    survey = gathered[0][0]
+    survey: Survey = replace(gathered[0][0], views=views)
+    if any(map(is_older_view, views)):
+        return replace(survey, origin=origin, has_older_ranks=True)
+    recorded_origin = None if record is None else record.origin
+    additions = (origin, recorded_origin, _get_required_batch_size(trainer.args)) if rank == 0 else None
+    gathered = peers.gather((additions, rows))
+    origin, recorded_origin, batch_size = gathered[0][0]
+    if survey.record is not None:
+        survey.record.origin = recorded_origin
     checksums = {each for _, each in gathered if each is not None}
-    return replace(survey, views=views, has_different_rows=len(checksums) > 1)
-
-
-def _encode_for_any_version(survey: Survey | None, view: dict[int, Checkpoint]) -> tuple[Survey | None, Any]:
-    """Return the pair that a rank of 0.9.0 expects, without the classes and fields that it could not unpickle.
-
-    That version sends a plain dictionary, so the OrderedDict shows that this rank takes part in the later collectives.
-    """
-    if survey is not None:
-        record = survey.record and replace(survey.record, origin=None)
-        survey = replace(survey, record=record, origin=None, required_batch_size=None)
-    return survey, OrderedDict((step, SimpleNamespace(**each._asdict())) for step, each in view.items())
+    return replace(survey, origin=origin, required_batch_size=batch_size, has_different_rows=len(checksums) > 1)
 
 
 def _try_sampling_rows(trainer: Any) -> int | None:
@@ -63,17 +55,15 @@ def _try_sampling_rows(trainer: Any) -> int | None:
         return None
 
 
-def _start_survey(trainer: Any, path: str, record: Record | None, rows: int | None, origin: Origin | None) -> Survey:
-    """Return rank 0's part of the survey."""
+def _start_survey(trainer: Any, path: str, record: Record | None, rows: int | None) -> Survey:
+    """Return rank 0's part of the survey, without any Origin, which a rank of 0.9.0 could not unpickle."""
     settings = describe_training(trainer, sys.argv[1:])
     if rows is not None:
         settings[DATASET_CHECKSUM] = rows
     if record is not None:
-        record.settings = upgrade_settings(record.settings, sys.argv[1:])
+        record = replace(record, settings=upgrade_settings(record.settings, sys.argv[1:]), origin=None)
     has_override = os.path.exists(os.path.join(path, OVERRIDE_NAME))
-    return Survey(
-        path, settings, record, has_override, *get_round(), [], origin, _get_required_batch_size(trainer.args)
-    )
+    return Survey(path, settings, record, has_override, *get_round(), [])
 
 
 def _describe_origin(named: Any, job: str) -> Origin | None:
