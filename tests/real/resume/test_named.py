@@ -37,10 +37,14 @@ class NamedCheckpointTests(ResumeTestCase):
         self.assertEqual(result.steps, list_steps(13, 22), result.console)
         self.assert_undisturbed(result)
 
-    def test_program_that_resets_its_optimizer_rewinds_unless_that_has_no_state(self):
-        for optimizer, first in (("adamw_torch", 11), ("sgd", 16)):
+    def test_program_that_resets_a_state_at_each_load_rewinds(self):
+        for feature, optimizer, first in (
+            ("new-optimizer", "adamw_torch", 11),
+            ("new-optimizer", "sgd", 16),
+            ("new-schedule", "sgd", 11),
+        ):
             self.directory = self.create_temp_dir()
-            case = {"features": ["new-optimizer"], "arguments": {"optim": optimizer}}
+            case = {"features": [feature], "arguments": {"optim": optimizer}}
             self.crash(**case)
             faults = [["step", 16, 0, "SIGKILL"]]
             result = self.launch("--max-restarts 1", checkpoint="out/checkpoint-10", faults=faults, **case)
@@ -48,7 +52,8 @@ class NamedCheckpointTests(ResumeTestCase):
 
     def test_mistyped_path_leaves_the_record_alone(self):
         self.crash()
-        self.assertEqual(self.launch(checkpoint="uot/checkpoint-5", arguments={"seed": 1}).status, 1)
+        for path in ("uot/checkpoint-5", "out"):
+            self.assertEqual(self.launch(checkpoint=path, arguments={"seed": 1}).status, 1)
         self.assert_undisturbed(self.launch())
 
     def test_launch_without_the_name_undoes_a_rewind_and_says_so(self):

@@ -26,13 +26,13 @@ class ExpertsTests(ResumeTestCase):
         self.assertEqual(digests, digests[:1] * 4)
 
     def test_trainer_that_creates_the_model_or_loads_its_own_weights(self):
-        for feature in ("model-init", "exporting"):
+        for features in (["model-init"], ["exporting"], ["model-init", "exporting"]):
             self.directory = self.create_temp_dir()
-            case = {"model": "experts", "features": [feature]}
+            case = {"model": "experts", "features": features}
             self.crash(**case)
             result = self.launch(**case)
             self.assert_undisturbed(result, **case)
-            self.assertEqual("loaded the renamed tensors" in result.console, feature == "model-init")
+            self.assertEqual("loaded the renamed tensors" in result.console, "model-init" in features)
 
     def test_adopted_checkpoint(self):
         self.crash(model="experts", has_option=False)

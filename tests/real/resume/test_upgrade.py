@@ -24,3 +24,15 @@ class UpgradeTests(ResumeTestCase):
             named = self.launch("--max-restarts 1", sites=sites, **case)
             self.assertEqual(named.steps, list_steps(11, 16) + list_steps(11, 17), named.console)
             self.assert_undisturbed(self.launch(sites=sites))
+
+    def test_both_versions_agree_after_a_caught_refusal(self):
+        self.crash(features=["renaming"])
+        result = self.launch("--hang-timeout 30", features=["renaming", "retries"], sites=select_older(1))
+        self.assertEqual((result.status, result.steps), (0, list_steps(1, 22)), result.console)
+
+    def test_named_checkpoint_without_a_recorded_batch_size_only_gets_a_warning(self):
+        self.crash(sites=select_older(0, 1))
+        halved = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2}
+        result = self.launch(checkpoint=True, features=["claims-5.1"], arguments=halved)
+        self.assertEqual(result.status, 0, result.console)
+        self.assertIn("batch size of 4 per rank", *result.warnings)

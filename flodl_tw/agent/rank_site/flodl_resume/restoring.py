@@ -152,7 +152,7 @@ def _copy_in_parts(name: str, path: str, target: Any, parts: list[Any]) -> None:
     for part in parts:
         value = _read([name], {name: path})[name]
         _check_shape(name, value, target)
-        target[part].copy_(value[part])
+        _copy(value[part], target[part])
 
 
 def _convert(
@@ -165,7 +165,14 @@ def _convert(
         for name, value in conversion.convert(model, _read(names, files)).items():
             if name in targets:
                 _check_shape(name, value, targets[name][part])
-                targets[name][part].copy_(value)
+                _copy(value, targets[name][part])
+
+
+def _copy(value: Any, target: Any) -> None:
+    # A subclass may publish rounded weights, and have loaded the exact ones from a file of its own.
+    is_rounded_copy = value.dtype != target.dtype and torch.equal(target.to("cpu", value.dtype), value)
+    if not is_rounded_copy:
+        target.copy_(value)
 
 
 def _check_shape(name: str, value: Any, target: Any) -> None:
