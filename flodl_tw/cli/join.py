@@ -51,6 +51,7 @@ def _load_join_file(options: OptionReader) -> JoinFile | None:
 def join(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
     from flodl_tw.agent.gpu.nccl import find_program_nccl
     from flodl_tw.agent.settings import read_agent_settings
+    from flodl_tw.cli.start.parent_shell import check_parent_shell
 
     options = OptionReader(args, environ)
     console.read_format(options)
@@ -72,6 +73,8 @@ def join(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
         from flodl_tw.cli.operator import check
 
         return check(settings, choice)
+    for line in check_parent_shell(options):
+        console.show(line, "warn")
     return _run_agent(settings, choice, environ, console)
 
 

@@ -15,6 +15,7 @@ from flodl_tw.agent.outcome import permanent, transient
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
 from flodl_tw.cli.start.host_plan import plan_host
+from flodl_tw.cli.start.parent_shell import check_parent_shell
 from flodl_tw.cli.start.process import can_share_terminal, run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import launch_options as opt
@@ -105,7 +106,7 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         raise
     if job.nnodes[1] == 1 and len(choice.devices) % options[RANK_MULTIPLE]:
         raise options.error(RANK_MULTIPLE, "it does not divide --nproc-per-node", "change one of them")
-    for line in (*describe_unused(options), *warnings, *choice.notes):
+    for line in (*describe_unused(options), *check_parent_shell(options), *warnings, *choice.notes):
         warn(line)
     settings = replace(configure_ranks(options, settings, choice, environ, warn), terminal=can_share_terminal(options))
     return _run_node(console, options, job, allow_reordering(options, settings), choice)

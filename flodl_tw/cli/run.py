@@ -12,6 +12,7 @@ from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import read_agent_settings
 from flodl_tw.cli.start.devices import OptionDevices, start_probe
 from flodl_tw.cli.start.host_plan import HostPlan, divide_host, plan_host
+from flodl_tw.cli.start.parent_shell import check_parent_shell
 from flodl_tw.cli.start.process import can_share_terminal, run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import command_options as opt
@@ -92,7 +93,7 @@ def _run_plan(
         settings = replace(settings, gpu_view=GpuView.INHERITED)
     settings = replace(settings, terminal=can_share_terminal(options))
     agents = AgentRunner(reactor, environ, settings.stop_grace, console)
-    for note in (*warnings, *choice.notes):
+    for note in (*warnings, *check_parent_shell(options), *choice.notes):
         console.show(note)
     if (nnodes := environ.get("PET_NNODES", "")).rpartition(":")[2] not in ("", "0", "1"):
         console.show(

@@ -12,6 +12,7 @@ from typing import Final
 
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.cli.start.parent_shell import check_parent_shell
 from flodl_tw.cli.start.process import run_job
 from flodl_tw.cli.terminal import prepare_reactor
 from flodl_tw.config import launch_options as opt
@@ -56,7 +57,7 @@ def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mappin
         raise SettingError(flag, "", problem, "remove it, or run the command without srun")
     program = [str(args["script"]), *program]
     plan = read_ssh_configs(read_plan(options, program, warn), options)
-    for line in describe_unused(options):
+    for line in (*describe_unused(options), *check_parent_shell(options)):
         warn(line)
     fleet_settings = build_fleet_settings(plan, options)
     log_dir = None if not options[LOG_DIR] else Path(options[LOG_DIR] or "").absolute()

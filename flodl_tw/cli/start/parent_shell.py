@@ -1,0 +1,56 @@
+"""Warns if a scheduler's SIGTERM would reach only the shell script that has started this command.
+
+Slurm's ``proctrack/cgroup`` signals a task's first process, and kills the others once it has exited. A container's
+runtime signals only PID 1, for which the kernel discards a signal that has no handler.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from signal import SIGTERM
+from typing import Final
+
+from flodl_tw.agent.workers.guardian import read_proc_stat
+from flodl_tw.agent.workers.shells import is_fatal, is_shell
+from flodl_tw.config.command_options import AUTO_RESUME
+from flodl_tw.config.reader import OptionReader
+
+INIT_PROGRAMS: Final = frozenset({b"tini", b"docker-init", b"dumb-init", b"catatonit", b"podman-init"})
+"""These pass the signal on to their child, and end the container when it exits."""
+WARNING: Final = (
+    "the ranks may not save at a stop, because the scheduler may signal only the shell that runs this command. "
+    "Put exec before the command; no line after it will run."
+)
+
+
+def check_parent_shell(options: OptionReader) -> list[str]:
+    """Return the warning, if it applies. Of a Slurm step's tasks, only the first returns it."""
+    if not options[AUTO_RESUME] or options.environ.get("SLURM_PROCID", "0") != "0":
+        return []
+    try:
+        ancestors = _list_ancestors(options.environ.get("SLURM_TASK_PID", ""))
+    except (OSError, ValueError, IndexError):
+        return []
+    if not ancestors or not is_shell(ancestors[-1]):
+        return []
+    # An interactive shell survives SIGTERM, and so does one with a trap, which may forward it.
+    return [WARNING] if all(is_fatal(pid, SIGTERM) for pid in ancestors if is_shell(pid)) else []
+
+
+def _list_ancestors(task_pid: str) -> list[int]:
+    """Return the processes from the parent to the one that a scheduler signals, or none if that is no ancestor."""
+    _, parent, _, session = map(bytes.decode, read_proc_stat("self")[:4])
+    ancestors: list[int] = []
+    while parent != "0":
+        is_signaled = parent in (task_pid, "1")
+        if is_signaled and Path("/proc", parent, "comm").read_bytes().strip() in INIT_PROGRAMS:
+            return ancestors
+        _, grandparent, _, its_session = map(bytes.decode, read_proc_stat(parent)[:4])
+        if its_session != session:
+            # A server such as sshd, tmux or Jupyter has started this command, so exec would not help.
+            return []
+        ancestors.append(int(parent))
+        if is_signaled:
+            return ancestors
+        parent = grandparent
+    return []
