@@ -18,7 +18,7 @@ class Trainer:
     args, train_dataset = Arguments(), None
     model = SimpleNamespace(named_parameters=list)
     state = SimpleNamespace(global_step=0, max_steps=0)
-    callback_handler = SimpleNamespace(callbacks=[])
+    callback_handler = SimpleNamespace(callbacks=[], on_log=None)
     def __init__(self, work): self.work = work
     def add_callback(self, callback): self.callback = callback
     def pop_callback(self, callback): pass
