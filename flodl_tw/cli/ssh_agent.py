@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import select
 import signal
 import socket
@@ -29,7 +30,7 @@ from flodl_tw.launch.ranks import TorchrunDevices, build_program
 from flodl_tw.launch.script import check_script
 from flodl_tw.ssh.bootstrap import greet
 from flodl_tw.ssh.host import ForwardingConsole, LauncherLink, send_keepalive
-from flodl_tw.ssh.records import DONE, HOST_KEEPALIVE_SECS, OUTCOME, READY, decode_text, format_record
+from flodl_tw.ssh.records import DELAYED, DONE, HOST_KEEPALIVE_SECS, OUTCOME, READY, decode_text, format_record
 from flodl_tw.util.output_writer import STDERR, STDOUT
 from flodl_tw.util.signals import STOP_SIGNALS
 
@@ -81,7 +82,7 @@ def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Map
         warn(line)
     if settings.log_dir is not None:
         console.show(f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err")
-    return _run_for_launcher(settings, choice, environ, console, link)
+    return _run_for_launcher(settings, choice, environ, console, link, job)
 
 
 def _check_route(controller: tuple[str, int], secs: int, setting: str) -> None:
@@ -101,18 +102,30 @@ def _name_host_in_output(settings: AgentSettings, options: OptionReader) -> Agen
     return replace(settings, rank_setups=tuple(setups))
 
 
+def _wait_for_earlier_launch(prefix: str, console: Console, link: LauncherLink) -> None:
+    from flodl_tw.ssh.earlier_launch import find_cut_off_agents, wait_for_agents
+
+    agents = find_cut_off_agents(prefix)
+    for agent in agents:
+        link.send_record(format_record(DELAYED, pid=agent.pid, secs=agent.max_secs))
+    if agents and not wait_for_agents(agents, max(agent.max_secs for agent in agents)):
+        console.show("joining although the earlier launch may still have ranks, which can write the same files", "warn")
+
+
 def _run_for_launcher(
     settings: AgentSettings,
     choice: DeviceSelection,
     environ: Mapping[str, str],
     console: Console,
     link: LauncherLink,
+    job: Mapping[str, Any],
 ) -> int:
     """Run the agent while the launcher is reachable, and send the launcher its outcome."""
     with without_openssl_or_gc():
         from flodl_tw.agent.runner import AgentRunner
         from flodl_tw.agent.workers import guardian
         from flodl_tw.agent.workers.spawn import SIGNALS
+        from flodl_tw.ssh.earlier_launch import LaterLaunchFactory, format_prefix
         from flodl_tw.ssh.previous_agent import SuccessorFactory, format_address, wait_for_previous_agent
         from flodl_tw.util.timers import create_loop
 
@@ -123,6 +136,10 @@ def _run_for_launcher(
     label = f"{settings.endpoint}#{index}"
     is_clear = wait_for_previous_agent(address, console.show, settings.stop_grace, partial(guardian.is_running, label))
     settings = replace(settings, has_no_earlier_ranks=is_clear)
+    prefix = format_prefix(os.getcwd(), list(map(decode_text, job["program"])))
+    # Once this job trains, a wait would protect no files, and could keep out a host that a restart needs.
+    if job.get("is_starting"):
+        _wait_for_earlier_launch(prefix, console, link)
     agents = AgentRunner(reactor, environ, settings.stop_grace, console)
     agent = agents.add(settings, choice, link)
     agent.guardian.controller = label
@@ -139,6 +156,7 @@ def _run_for_launcher(
 
     async def run() -> int:
         SuccessorFactory(lambda: agent.workers, stop_for_successor).listen(reactor, address)
+        LaterLaunchFactory(lambda: agent.workers).listen(reactor, prefix)
         create_loop(reactor, link.check_silence, agent, agents.sink).start(1)
         if link.sends_keepalives:
             create_loop(reactor, send_keepalive, agents.sink).start(HOST_KEEPALIVE_SECS)

@@ -10,11 +10,12 @@ These modules run on the launcher, in the controller's process. ``cli/ssh_launch
     output          merges what the hosts print
 
 These run on each host. ``bootstrap`` starts first, and replaces itself with ``cli/ssh_agent.py``, which uses the next
-two:
+three:
 
     bootstrap       enters the job's directory and environment
     host            follows the launcher's signals and keepalives, and forwards the agent's messages
     previous_agent  waits until the ranks of the host's previous agent are gone
+    earlier_launch  waits for the cut-off ranks of an earlier launch of the same command
     keepalive       a process of its own, which shows the launcher that the host is reachable
 
 Both sides use ``records``, which defines their dialogue. It runs over ssh's standard streams. The agent then joins the

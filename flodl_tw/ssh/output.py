@@ -14,7 +14,7 @@ from flodl_tw.agent.console import Console
 from flodl_tw.agent.output_recovery import OutputRecovery
 from flodl_tw.agent.runner import FLUSH_SECS
 from flodl_tw.core.diagnosis.stop_errors import describe_stop_failure
-from flodl_tw.core.formatting import join_truncated
+from flodl_tw.core.formatting import format_duration, join_truncated
 from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
 from flodl_tw.util.reactor import IReactor
@@ -79,6 +79,7 @@ class MergedOutput:
         self._is_stopping = False
         self._backlog = 0
         self._dropped = 0
+        self._delay_count = 0
         self._stop_round = 0
         self._stop_lines: set[str] = set()
 
@@ -123,6 +124,15 @@ class MergedOutput:
         for names, text in group_problems(problems):
             for name in names:
                 self.log(name, text + consequence, "warn")
+
+    def log_delay(self, host: str, pid: int, secs: int) -> None:
+        """Name the first few agents of an earlier launch that hosts wait for. Their PIDs differ, so no lines merge."""
+        self._delay_count += 1
+        if self._delay_count <= MAX_LISTED_PROBLEMS:
+            problem = f"an earlier launch of this command has lost its controller, but its agent (PID {pid}) has ranks"
+            self.log(host, f"{problem}; waiting up to {format_duration(secs)} for them to exit", "warn")
+        elif self._delay_count == MAX_LISTED_PROBLEMS + 1:
+            self.log("", "more hosts are waiting for the earlier launch", "warn")
 
     def log_stop_failure(self, host: str, failed: StopFailed) -> None:
         """Warn of a round's first few failed saves. A full file server fails every rank of the job."""

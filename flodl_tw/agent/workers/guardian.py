@@ -422,6 +422,11 @@ def is_running(controller: str) -> bool:
     return any(its_controller == controller for _, _, its_controller in _list_guardians())
 
 
+def is_guarding(agent_pid: int) -> bool:
+    """Return whether any guardian has this AGENT_PID. That agent may be dead."""
+    return any(its_agent == b"%d" % agent_pid for _, its_agent, _ in _list_guardians())
+
+
 def find_orphans(controller: str) -> list[int]:
     """Return the PIDs of this user's guardians that are cleaning up after a dead agent of ``controller``."""
     address = controller.partition("#")[0]

@@ -6,6 +6,7 @@ import signal
 import socket
 import sys
 
+from flodl_tw.ssh.earlier_launch import CutOffAgent, wait_for_agents
 from tests.loopback.agents import BASE, AgentTestCase
 from tests.loopback.process import LOOPBACK, read_all
 from tests.support.fake_ssh import SSH
@@ -18,6 +19,8 @@ from pathlib import Path
 rank = os.environ["RANK"]
 def save(number, frame):
     Path(f"saved.{rank}").write_text(str(number))
+    while Path("hold").exists():
+        time.sleep(0.05)
     sys.exit()
 for number in (signal.SIGINT, signal.SIGTERM):
     signal.signal(number, save)
@@ -39,10 +42,10 @@ class SshLaunchTests(AgentTestCase):
         self.script.write_text(RANK)
         self.environ = {"HOME": str(self.home), "PATH": f"{self.home}:{BASE['PATH']}", "LOGLEVEL": ""}
 
-    def start_job(self, hosts, *argv, options=(), **environ):
+    def start_job(self, hosts, *argv, options=(), cwd=None, **environ):
         (self.home / "hosts").write_text(hosts)
         argv = (f"--hostfile={self.home}/hosts", *options, str(self.script), *argv)
-        return self.command("launch", *argv, environ=self.environ | environ)
+        return self.command("launch", *argv, environ=self.environ | environ, cwd=cwd)
 
     def test_arguments_and_environment_arrive_intact_in_file_order(self):
         odd = [b"a b", b"", b"'\"$HOME;`x`*", b"two\nlines", b"\xff", b"--hostfile"]
@@ -103,6 +106,22 @@ class SshLaunchTests(AgentTestCase):
 
     def test_killed_launcher_lets_the_ranks_save_and_leaves_no_agent(self):
         self.assertEqual(self.stop_job(signal.SIGKILL)[1], [signal.SIGTERM] * 2)
+
+    def test_repeated_command_waits_for_the_ranks_of_a_killed_launcher_even_without_their_agent(self):
+        (self.home / "hold").touch()
+        first = self.start_job("a\n", "sleep", options=["--stop-grace=1h"], cwd=self.home)
+        rank, agent = map(int, self.wait_for_file(self.home / "pids.0").split())
+        self.kill_on_cleanup(rank, agent)
+        first.send_signal(signal.SIGKILL)
+        self.wait_for_file(self.home / "saved.0")
+        self.script.write_text("import os, sys; sys.exit(os.path.exists('hold'))")
+        second = self.start_job("a\n", "sleep", cwd=self.home)
+        second.wait_for_log(f"(PID {agent})")
+        os.kill(agent, signal.SIGKILL)
+        self.wait_for_exits([agent])
+        self.assertFalse(wait_for_agents([CutOffAgent(f"\0{self.home}", agent, 0)], 0))
+        (self.home / "hold").unlink()
+        self.assertEqual(second.wait(), 0, second.err)
 
     def test_tunneled_job_needs_a_token_even_from_its_owners_processes(self):
         port = free_port()

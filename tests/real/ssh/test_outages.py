@@ -133,6 +133,34 @@ class OutageTests(SshTestCase):
         self.assert_nothing_remains()
 
 
+class RepeatedCommandTests(SshTestCase):
+    def abandon_job(self):
+        """Leave a rank on birch whose launcher has exited during an outage."""
+        self.boot(*BOTH)
+        (self.work / "hold").touch()
+        first = self.launch("--max-restarts=1", LONG_GRACE, "rank.py", hosts="birch\n")
+        self.wait_for_start(first, 1)
+        self.lab.begin_outage("birch")
+        first.press_ctrl("C")
+        self.assertEqual(first.wait(30), 130)
+        self.lab.end_outage("birch")
+
+    def test_later_launches_wait_beyond_their_join_timeout(self):
+        self.abandon_job()
+        second = self.launch("rank.py")
+        second.wait_for("birch: an earlier launch")
+        second.press_ctrl("C")
+        self.assertEqual(second.wait(), 130)
+        third = self.launch("--nnodes=1:2", "--rdzv-conf=join_timeout=20,last_call_timeout=15", "rank.py")
+        third.wait_for("birch: an earlier launch")
+        time.sleep(22)
+        (self.work / "hold").unlink()
+        self.wait_for_start(third, 3)
+        order = re.findall(r'"name": "(start|saved)"', (self.work / "events").read_text())
+        self.assertEqual(order, ["start", "saved", "start", "start"])
+        self.assert_completes(third, *BOTH)
+
+
 class StopTests(SshTestCase):
     def assert_stop_does_not_wait(self, launcher):
         """Check that the launcher exits during birch's outage, and that birch saves and exits afterward."""
