@@ -31,6 +31,10 @@ class ChainTests(TestCase):
         self.assertEqual(describe(PATH, peer), ["loop.fit > events.emit > saving.epoch_closed > wire.vote"])
         self.assertEqual(describe(PATH[:3], peer), [])
 
+    def test_shared_callback_is_shown_if_the_paths_part_only_in_the_last_helper(self):
+        peer = (*PATH[:-1], "coach/wire.py:6 in vote: dist.all_reduce(votes)")
+        self.assertEqual(describe(PATH, peer), ["loop.fit > events.emit > saving.epoch_closed", WRAPPER])
+
     def test_library_does_not_displace_the_users_callers(self):
         own = ("model.py:1 in step", "model.py:2 in forward")
         path = (SCRIPT, *own, *PATH[1:], "utils.py:1 in reduce")
