@@ -119,6 +119,8 @@ class Pause:
     """The option whose limit the pause has reached."""
     counts_collectives: bool = False
     """Whether that limit only shows that no collective was issued. The ranks may have been computing."""
+    has_advice: bool = False
+    """Whether a note of the failure says to raise that limit."""
 
 
 @dataclass(frozen=True, slots=True)

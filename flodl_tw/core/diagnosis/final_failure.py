@@ -43,6 +43,15 @@ def blame_missing_host(
     return cause.with_notes(f"cannot restart{problem}{waited}")
 
 
+def advise_longer_limit(failure: RunFailure) -> RunFailure:
+    """Return a hang that restarts have not cured with a note on its limit. A wait for a server looks the same."""
+    pause = failure.pause
+    if failure.kind is not FailureKind.HANG or pause is None or not pause.option or pause.has_advice:
+        return failure
+    note = f"if this wait is expected, raise {pause.option}"
+    return replace(failure, pause=replace(pause, has_advice=True)).with_notes(note)
+
+
 def add_restart_history(
     failure: RunFailure, first_cause: RunFailure | None, *, restarts: int, has_restarts_left: bool
 ) -> RunFailure:

@@ -28,6 +28,8 @@ MIN_REPEATED_TICK_SECS: Final = 0.5
 MAX_STEP_SECS: Final = 10
 """A longer pause is not a training step: it is excluded from ``progressing_secs`` and straggler detection."""
 MAX_SERIES_POINTS: Final = 240
+MAX_WORK_RECORDS: Final = 900
+"""One per second. They reach back to a timeout even if its rank then stays busy for this long before it fails."""
 COMPARED_RANKS_PER_SEC: Final = 2048
 """Larger worlds compare their counters less often than once a second."""
 
@@ -60,6 +62,8 @@ class WorldProgress:
         """Pairs of elapsed seconds and collectives per second."""
         self.groups = GroupCounters()
         self.straggler = StragglerDetector()
+        self._work: deque[tuple[float, str]] = deque(maxlen=MAX_WORK_RECORDS)
+        """The ``elapsed_secs`` and the host of recent batches and work."""
         self._members = members
         self._has_debugger = False
         self._reported_at = -MAX_REPORT_GAP_SECS - 1
@@ -95,6 +99,7 @@ class WorldProgress:
             self.worked_at = self.elapsed_secs
         if report.has_yielded or report.has_written:
             self.working_host = member.host
+            self._record_work(member.host)
         if report.collectives:
             self.progressed_at = now
             self.yielded_at = -inf
@@ -128,6 +133,14 @@ class WorldProgress:
 
     def find_member(self, rank: int) -> Member:
         return next(member for member, ranks in self._members.items() if rank in ranks)
+
+    def find_working_host(self, start: float, end: float) -> str:
+        """Return the last host that worked between two values of ``elapsed_secs``, or an empty string."""
+        return next((host for secs, host in reversed(self._work) if start <= secs <= end), "")
+
+    def _record_work(self, host: str) -> None:
+        if not self._work or self._work[-1][0] < self._tick_started_at:
+            self._work.append((self.elapsed_secs, host))
 
     def _is_new_tick(self, tick: int) -> bool:
         secs = self.elapsed_secs - self._tick_started_at

@@ -120,6 +120,18 @@ SIGNATURES: Final = (
     Signature(Symptom.CRASH, rf"^{CRASH}: "),
     Signature(Symptom.NO_EXCEPTION, rf"^{NO_EXCEPTION}: "),
 )
+_TIMEOUT: Final = re.compile(
+    r"(?:Timeout\(ms\)=|(?:timed out|timeout) (?:waiting|after) |monitoredBarrier in )([0-9]{1,12})( second)?",
+    re.IGNORECASE,
+)
+
+
+def read_timeout_secs(error: RankError) -> float | None:
+    """Return the length of torch's timeout, if the error states it."""
+    match = _TIMEOUT.search(error.message)
+    if match is None:
+        return None
+    return int(match[1]) if match[2] else int(match[1]) / 1000
 
 
 @lru_cache(maxsize=256)

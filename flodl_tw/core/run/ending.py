@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
-from flodl_tw.core.diagnosis.final_failure import add_restart_history, blame_missing_host
+from flodl_tw.core.diagnosis.final_failure import add_restart_history, advise_longer_limit, blame_missing_host
 from flodl_tw.core.diagnosis.root_cause import is_provisional
 from flodl_tw.core.membership.window_policy import DecisionInputs, Phase
 from flodl_tw.core.run import events
@@ -121,6 +121,8 @@ class Ending:
         self.state.failure = self.state.failure.with_notes(note)
 
     def _add_history(self, failure: RunFailure) -> RunFailure:
+        if self.state.ended_rounds:
+            failure = advise_longer_limit(failure)
         restarts = self.state.restarts
         has_left = bool(self.policy.restarts_left)
         return add_restart_history(

@@ -16,6 +16,7 @@ from flodl_tw.core.diagnosis.blame import StallEvidence, Verdict, find_verdict
 from flodl_tw.core.diagnosis.counters import select_responsive
 from flodl_tw.core.diagnosis.failure import MAX_CURRENT_SECS, FailureKind, Pause, RankPlace, RunFailure, format_places
 from flodl_tw.core.diagnosis.outages import describe_unreachable
+from flodl_tw.core.diagnosis.signatures import read_timeout_secs
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.control_links import ControlLinks
@@ -26,6 +27,7 @@ from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.settings import HangSettings
 from flodl_tw.core.run.stall_text import (
     STILL_WORKING,
+    TORCH_TIMEOUT,
     describe_threads,
     explain_working_ranks,
     group_places,
@@ -47,6 +49,8 @@ JITTER_SECS: Final = 0.2
 MAX_EXAMINED_RANKS: Final = 4096
 """Every rank reports torch's timeout, and each diagnosis examines the whole world. This is their budget per second."""
 MIN_TORCH_TIMEOUT_SECS: Final = 3
+FAILURE_MARGIN_SECS: Final = 3
+"""Work this close to torch's timeout may be a failing rank's traceback, because a pause's start is reported late."""
 EXIT_QUERY_SECS: Final = 10
 """The interval at which ranks that have left their process groups are checked for being unable to exit."""
 REFRESH_SECS: Final = 10
@@ -90,6 +94,7 @@ class HangDetector:
         self._early_query_secs: float = MIN_TORCH_TIMEOUT_SECS
         self._snapshot: RankSnapshot | None = None
         self._previous_pause: RankSnapshot | None = None
+        self._previous_pause_ended_at = 0.0
         self._next_exit_query_at = 0.0
         self._next_refresh_at = 0.0
         self._exiting_since: float | None = None
@@ -137,6 +142,7 @@ class HangDetector:
             self.is_exit_blocked = False
             if self._snapshot is not None:
                 self._previous_pause = self._snapshot._replace(pause_secs=pause)
+                self._previous_pause_ended_at = progress.elapsed_secs
                 self._snapshot = None
             self._early_query_secs = max(MIN_TORCH_TIMEOUT_SECS, progress.longest_pause_secs + 1)
             if stall is not None:
@@ -252,13 +258,28 @@ class HangDetector:
 
     def find_hang(self, waiter: int | None, *, has_timed_out: bool) -> RunFailure | None:
         """Return the hang, if any, during which the rank ``waiter`` failed, possibly with torch's own timeout."""
-        found = self._found
-        if has_timed_out and not self.is_hang_declared:
-            if self._examined_ranks >= MAX_EXAMINED_RANKS:
-                return None
-            self._examined_ranks += self._progress.world_size
-            found = self._diagnose_previous_pause(waiter) or self._diagnose_timeout(waiter)
-        return None if found is None else self._create_failure(found)
+        if self.is_hang_declared or not has_timed_out:
+            return None if self._found is None else self._create_failure(self._found)
+        if self._examined_ranks >= MAX_EXAMINED_RANKS:
+            return None
+        self._examined_ranks += self._progress.world_size
+        if found := self._diagnose_previous_pause(waiter):
+            host = self._find_work_before_timeout(waiter, found.shown.pause_secs, self._previous_pause_ended_at)
+        elif found := self._diagnose_timeout(waiter):
+            host = self._find_work_before_timeout(waiter, self._progress.pause_secs, self._progress.elapsed_secs)
+        else:
+            return None
+        hang = self._create_failure(found)
+        return hang.with_notes(explain_working_ranks(0, TORCH_TIMEOUT, host)) if host and not hang.is_outage else hang
+
+    def _find_work_before_timeout(self, waiter: int | None, pause_secs: float, ended_at: float) -> str:
+        """Return a host that worked in the second half of the wait of the rank ``waiter``, or an empty string."""
+        error = None if waiter is None else self._round.exits.errors.get(waiter)
+        timeout_secs = None if error is None else read_timeout_secs(error)
+        # A rank that catches the exception can log and clean up for long before its failure is reported.
+        secs = min(pause_secs, timeout_secs or inf) - FAILURE_MARGIN_SECS
+        began_at = ended_at - pause_secs
+        return self._progress.find_working_host(began_at + secs / 2, began_at + secs)
 
     def _diagnose_previous_pause(self, waiter: int | None) -> _Diagnosis | None:
         """Diagnose a pause that only seemed to end: a rank that NCCL has aborted can enqueue more collectives."""
@@ -438,7 +459,9 @@ class HangDetector:
         failure = RunFailure(FailureKind.HANG, f"hang: {stall.summary}", stall.host, stall.rank)
         verdict = found.verdict or Verdict([], "")
         pause = self._get_pause(stall)
-        notes = tuple(filter(None, (*found.threads, verdict.hint, self._explain_work(pause))))
+        advice = self._explain_work(pause)
+        pause = replace(pause, has_advice=bool(advice))
+        notes = tuple(filter(None, (*found.threads, verdict.hint, advice)))
         # Only an outage names a host without one of its ranks.
         failure = replace(failure, is_outage=stall.host is not None and stall.rank is None)
         return replace(failure, notes=notes, is_certain=verdict.is_certain, locations=places, pause=pause)

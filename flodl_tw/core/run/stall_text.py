@@ -21,6 +21,7 @@ MAX_PLACES: Final = 32
 MAX_LISTED_HOSTS: Final = 3
 MAX_HOSTS_CHARS: Final = 48
 STILL_WORKING: Final = "a rank has recently computed, read or written, so the job may be healthy"
+TORCH_TIMEOUT: Final = "torch's timeout (in init_process_group, or Trainer's ddp_timeout)"
 MAX_WORK_GAP_SECS: Final = 3
 """Work that is older than this is described with its age."""
 

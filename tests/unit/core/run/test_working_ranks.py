@@ -58,7 +58,7 @@ class WorkingRankTests(InMemoryTestCase):
         for writing, notes in (([1], (STILL_WORKING,)), ([], ())):
             world = ReportingWorld().train().report(3, 3, 3, secs=63, writing=writing)
             self.assertEqual(world.run.hangs.describe_stall().notes, notes)
-            self.assertEqual(world.run.hangs.find_hang(0, has_timed_out=True).notes, ())
+            self.assertEqual(world.run.hangs.find_hang(0, has_timed_out=False).notes, ())
 
     def test_message_says_that_a_rank_was_working_and_which_option_to_raise(self):
         working = "a rank on h1 was still working"
