@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Run `sbatch train.sbatch python train.py` from a directory shared by all nodes.
 # On SIGTERM, ranks should save a checkpoint and exit. The requeued job resumes from it.
+# If the program uses Hugging Face's Trainer, `FLODL_TW_AUTO_RESUME=1 sbatch ...` makes it do both.
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=8
@@ -10,7 +11,7 @@
 # Signal this script three minutes before the time limit. This must exceed --stop-grace.
 #SBATCH --signal=B:USR1@180
 #SBATCH --requeue
-# If a node fails, keep the job and restart the ranks on the remaining nodes.
+# If a node fails, keep the job. The ranks restart on the remaining nodes, or else this script requeues it.
 #SBATCH --no-kill
 #SBATCH --open-mode=append
 set -euo pipefail
@@ -38,9 +39,18 @@ if ((SLURM_NNODES > 1)); then
         bash -c "$(declare -f watch_first_node); watch_first_node $job $SLURMD_NODENAME" 2>/dev/null &
 fi
 
-# Train with at least half of the nodes. Some Slurm releases do not pass --cpus-per-task on to srun.
+# Train with at least half of the nodes.
+min_nodes=$(((SLURM_NNODES + 1) / 2))
+# --auto-resume needs all of them, because it refuses another global batch size. If your program keeps that size by
+# deriving its batch size from WORLD_SIZE, delete the next four lines to let it shrink.
+auto_resume=${FLODL_TW_AUTO_RESUME:-}
+if [[ ${auto_resume,,} =~ ^\ *(1|true|yes|y|on)\ *$ ]]; then
+    min_nodes=$SLURM_NNODES
+fi
+
+# Some Slurm releases do not pass --cpus-per-task on to srun.
 srun --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
-    flodl-tw launch --nnodes "$(((SLURM_NNODES + 1) / 2)):$SLURM_NNODES" --token-file "$token" \
+    flodl-tw launch --nnodes "$min_nodes:$SLURM_NNODES" --token-file "$token" \
     --rdzv-endpoint "$SLURMD_NODENAME:$port" --rdzv-id "$SLURM_JOB_ID" --rdzv-conf last_call_timeout=60 \
     --max-restarts 3 --stop-grace 120 --no-python "$@" &
 step=$!
@@ -62,9 +72,24 @@ done
 wait "$step" && exit
 status=$?
 
+has_lost_node() {
+    local count
+    count=$(squeue --noheader --jobs="$job" --states=running,signaling,resizing --format=%D)
+    [[ $count ]] && ((count < SLURM_NNODES))
+}
+
+# srun also fails if the user has stopped the job, or if it has finished without one of its nodes.
+has_failed() {
+    local other_ends='"result": "(done|interrupted)"|"is_aborted": true'
+    [[ ! $(flodl-tw report --job "$SLURM_JOB_ID" --json) =~ $other_ends ]]
+}
+
 # Slurm does not requeue a preempted job that exits within its GraceTime. A cancelled job is no longer running.
 preempted_at=$(squeue --noheader --jobs="$job" --states=running,signaling --Format=PreemptTime)
 if [[ $preempted_at && ($is_out_of_time || $preempted_at == *[0-9]*) ]]; then
     scontrol requeue "$job"
+elif has_lost_node && has_failed; then
+    echo "requeueing job $job, because it has lost a node" >&2
+    scontrol requeue "$job" || true
 fi
 exit "$status"
