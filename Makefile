@@ -195,7 +195,7 @@ flodl: flodl-build
 
 ## Run jobs on a real Slurm in namespaces. FULL=1 adds the slow cases.
 # Needs root and tests/real/slurm/install.sh. Each test has its own cluster and mostly waits.
-slurm: torch-env
+slurm: torch-env framework-env
 	SLURM_TESTS=1 SLURM_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
 
 ## Apply the manifests to a real Kubernetes in namespaces. FULL=1 adds the slow cases.

@@ -1,8 +1,8 @@
 """Build two environments with training frameworks for tests and benchmarks.
 
 The first has transformers, accelerate, Lightning and torchvision. The extended one adds DeepSpeed and Hydra, which the
-others would import if they found them. Both share the files of the newest torch of ``torch_env.py`` through hard links.
-The exit status is 1 if a build fails.
+others would import if they found them, and LightningCLI's parser. Both share the files of the newest torch of
+``torch_env.py`` through hard links. The exit status is 1 if a build fails.
 
 usage: python -m tools.framework_env
 """
@@ -41,10 +41,10 @@ torchvision.transforms.CenterCrop(2)(torch.ones(3, 4, 4))
 """Also writes the bytecode of the modules that jobs import, which are a small part of those installed."""
 EXTENDED_DIRECTORY = torch_env.CACHE / f"frameworks-extended-{NEWEST}"
 EXTENDED_REQUIREMENTS = """
-deepspeed==0.20.3 hydra-core==1.3.8
+deepspeed==0.20.3 hydra-core==1.3.8 jsonargparse==4.55.0
 
-antlr4-python3-runtime==4.9.3 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 ninja==1.13.2 omegaconf==2.3.1 py-cpuinfo==9.0.0
-setuptools==84.2.1
+antlr4-python3-runtime==4.9.3 docstring-parser==0.18.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 ninja==1.13.2
+omegaconf==2.3.1 py-cpuinfo==9.0.0 setuptools==84.2.1 typeshed-client==2.15.0
 """
 """PyPI has only the source of DeepSpeed and ANTLR. Installing them compiles nothing."""
 EXTENDED_SMOKE_TEST = "import deepspeed.launcher.runner, hydra, torch._dynamo, torch.utils.cpp_extension"

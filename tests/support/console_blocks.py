@@ -28,3 +28,10 @@ def read_blocks(page, port=29500):
     texts = re.findall(r"(?s)```console\n(.*?)```", (ROOT / page).read_text().replace("29500", str(port)))
     assert texts, f"{page} has no console block"
     return [Block(re.findall(r"(?m)^\$ (.*)", text), re.findall(r"(?m)^[^$\n].*", text)) for text in texts]
+
+
+def read_recipe(page, fragment):
+    """Return the page's only shell block that contains ``fragment``, for two ranks instead of eight."""
+    texts = re.findall(r"(?s)```(?:ba)?sh\n(.*?)```", (ROOT / page).read_text())
+    (text,) = (text for text in texts if fragment in text)
+    return text.replace(" 8 ", " 2 ")

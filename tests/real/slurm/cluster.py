@@ -42,6 +42,7 @@ class Cluster:
         (self.directory / "hosts").write_text("".join(f"{address} {name}\n" for name, address in hosts.items()))
         with (self.directory / "slurm.conf").open("a") as file:
             file.write(f"AuthInfo=socket={self.directory}/munge.socket\nSlurmdTimeout={slurmd_timeout}\n")
+            file.write(f"MailProg={self.directory}/mail\n")
 
     def start(self):
         # The v2 plugin needs systemd. Older releases cannot disable cgroups, but their v1 plugin stays idle.
