@@ -55,6 +55,25 @@ srun --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_C
     --max-restarts 3 --stop-grace 120 --no-python "$@" &
 step=$!
 
+read_report() {
+    flodl-tw report --job "$SLURM_JOB_ID" --json || true
+}
+
+# srun never returns if it has missed a task's exit during an outage. End it once the training and its step are over.
+watch_srun() {
+    local steps has_started=
+    while sleep 20 && kill -0 "$step"; do
+        steps=$(squeue --noheader --steps --jobs="$job" --format=%j) || continue
+        if [[ $steps == *flodl-tw* ]]; then
+            has_started=yes
+        elif [[ $has_started && $(read_report) == *'"state": "stopped"'* ]]; then
+            sleep 10
+            kill -KILL "$step"
+        fi
+    done
+}
+watch_srun 2>/dev/null &
+
 is_out_of_time=
 stop_training() {
     is_out_of_time=yes
@@ -72,23 +91,31 @@ done
 wait "$step" && exit
 status=$?
 
-has_lost_node() {
-    local count
-    count=$(squeue --noheader --jobs="$job" --states=running,signaling,resizing --format=%D)
-    [[ $count ]] && ((count < SLURM_NNODES))
-}
-
-# srun also fails if the user has stopped the job, or if it has finished without one of its nodes.
-has_failed() {
-    local other_ends='"result": "(done|interrupted)"|"is_aborted": true'
-    [[ ! $(flodl-tw report --job "$SLURM_JOB_ID" --json) =~ $other_ends ]]
+has_failed_and_lost_node() {
+    local report count deadline=0
+    report=$(read_report)
+    # srun also fails if the user has stopped the job, or if it has finished without one of its nodes.
+    if grep -Eq '"result": "(done|interrupted)"|"is_aborted": true' <<<"$report"; then
+        return 1
+    fi
+    # If a node has left the last round, it may be shutting down. Slurm notices that some time after SlurmdTimeout.
+    if [[ $(grep -o '"kind": [^,]*' <<<"$report" | tail -n 1) =~ host-lost|preempted ]]; then
+        deadline=$((SECONDS + 480))
+    fi
+    while count=$(squeue --noheader --jobs="$job" --states=running,signaling,resizing --format=%D) && [[ $count ]]; do
+        ((count < SLURM_NNODES)) && return
+        ((SECONDS < deadline)) || break
+        echo "waiting up to $((deadline - SECONDS)) s for Slurm to remove the lost node" >&2
+        sleep 60
+    done
+    return 1
 }
 
 # Slurm does not requeue a preempted job that exits within its GraceTime. A cancelled job is no longer running.
 preempted_at=$(squeue --noheader --jobs="$job" --states=running,signaling --Format=PreemptTime)
 if [[ $preempted_at && ($is_out_of_time || $preempted_at == *[0-9]*) ]]; then
     scontrol requeue "$job"
-elif has_lost_node && has_failed; then
+elif has_failed_and_lost_node; then
     echo "requeueing job $job, because it has lost a node" >&2
     scontrol requeue "$job" || true
 fi

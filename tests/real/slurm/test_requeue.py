@@ -63,6 +63,29 @@ class AutoResumeTests(RequeueTestCase):
         self.assert_completes(2)
         self.assertEqual(len(self.find_events("start")), 2)
 
+    @slow
+    def test_job_is_requeued_if_it_fails_before_slurm_removes_the_node(self):
+        self.submit_template("-N2", "sh -c 'echo $PPID >launcher.$RANK; exec python rank.py'")
+        self.wait_for_events(2, "start")
+        self.shell(f"srun --jobid={self.job} --overlap -N1 --nodelist=node2 sh -c 'kill $(cat launcher.1)'")
+        self.wait_until(lambda: "for Slurm to remove" in self.read("out"))
+        self.lose("node2")
+        self.resume_after_requeue()
+        self.assert_completes(2)
+
+    @slow
+    def test_job_is_requeued_although_srun_has_missed_the_exit_of_a_task(self):
+        self.cluster.environ["FLODL_TW_OUTAGE_TIMEOUT"] = "25"
+        self.submit_template("-N2")
+        self.wait_for_events(2, "start")
+        self.shell("ip link set node2 nomaster")
+        time.sleep(200)
+        self.shell("ip link set node2 master br0")
+        self.wait_until(lambda: "for Slurm to remove" in self.read("out"))
+        self.lose("node2")
+        self.resume_after_requeue()
+        self.assert_completes(2)
+
     def test_abort_after_a_lost_node_is_not_requeued(self):
         self.submit_template("-N2")
         self.wait_for_events(2, "start")
