@@ -19,7 +19,7 @@ INIT_PROGRAMS: Final = frozenset({b"tini", b"docker-init", b"dumb-init", b"catat
 """These pass the signal on to their child, and end the container when it exits."""
 WARNING: Final = (
     "the ranks may not save at a stop, because the scheduler may signal only the shell that runs this command. "
-    "Put exec before the command; no line after it will run."
+    "Put exec before the command, without a pipe or &; no line after it will run."
 )
 
 
