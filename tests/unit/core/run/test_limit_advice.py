@@ -1,5 +1,6 @@
 """The advice to raise a limit that may have ended a healthy job."""
 
+from flodl_tw.core.diagnosis import progress
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.diagnosis.signatures import read_timeout_secs
 from flodl_tw.core.wire.extensions import CanRestart, Ready
@@ -31,6 +32,12 @@ class TorchTimeoutTests(InMemoryTestCase):
     def test_working_host_is_named_instead_of_the_one_that_prints_a_traceback(self):
         self.world.report(*STUCK, secs=19, writing=[1]).report(*STUCK, secs=30, writing=[0])
         self.assertRegex(self.time_out(), "^a rank on h1 was still working;.* raise torch's timeout")
+
+    def test_many_busy_hosts_do_not_displace_the_earlier_work(self):
+        self.patch(progress, "MAX_WORK_RECORDS", 40)
+        self.world = ReportingWorld().train()
+        self.world.report(*STUCK, secs=19, writing=[1]).report(*STUCK, secs=30, writing=[0, 1, 2])
+        self.assertIn("on h1", self.time_out())
 
     def test_work_counts_although_the_failing_rank_issues_another_collective(self):
         self.world.report(*STUCK, secs=20, writing=[1]).report(5, 3, 4)
