@@ -27,22 +27,27 @@ def check_parent_shell(options: OptionReader) -> list[str]:
     """Return the warning, if it applies. Of a Slurm step's tasks, only the first returns it."""
     if not options[AUTO_RESUME] or options.environ.get("SLURM_PROCID", "0") != "0":
         return []
+    task_pid = options.environ.get("SLURM_TASK_PID")
     try:
-        ancestors = _list_ancestors(options.environ.get("SLURM_TASK_PID", ""))
+        ancestors = _list_ancestors(task_pid or "1")
     except (OSError, ValueError, IndexError):
         return []
     if not ancestors or not is_shell(ancestors[-1]):
+        return []
+    is_scheduled = bool(task_pid) or "KUBERNETES_SERVICE_HOST" in options.environ
+    if not is_scheduled and not all(map(is_shell, ancestors)):
+        # A program in a plain container, such as a test runner, may stop this command itself.
         return []
     # An interactive shell survives SIGTERM, and so does one with a trap, which may forward it.
     return [WARNING] if all(is_fatal(pid, SIGTERM) for pid in ancestors if is_shell(pid)) else []
 
 
-def _list_ancestors(task_pid: str) -> list[int]:
+def _list_ancestors(signaled_pid: str) -> list[int]:
     """Return the processes from the parent to the one that a scheduler signals, or none if that is no ancestor."""
     _, parent, _, session = map(bytes.decode, read_proc_stat("self")[:4])
     ancestors: list[int] = []
     while parent != "0":
-        is_signaled = parent in (task_pid, "1")
+        is_signaled = parent == signaled_pid
         if is_signaled and Path("/proc", parent, "comm").read_bytes().strip() in INIT_PROGRAMS:
             return ancestors
         _, grandparent, _, its_session = map(bytes.decode, read_proc_stat(parent)[:4])

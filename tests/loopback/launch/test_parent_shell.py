@@ -11,6 +11,7 @@ from tests.support.ports import free_port
 
 LAUNCH = "flodl-tw launch --auto-resume --no-python true"
 TASK = "export SLURM_TASK_PID=$$"
+RUNNER = '"$PYTHON" -c "import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:]))"'
 CONTAINER = ("unshare", "--map-root-user", "--pid", "--kill-child", "--mount-proc")
 # As tini does, it starts a child and exits with it.
 PARENT = """
@@ -76,6 +77,9 @@ class ParentShellTests(AgentTestCase):
         for parent, script, count in (
             ((), LAUNCH, 1),
             ((), f"exec {LAUNCH}", 0),
+            ((), f"sh -c '{TASK}; exec {LAUNCH}'", 0),
+            ((), f"unset KUBERNETES_SERVICE_HOST; {RUNNER} {LAUNCH}", 0),
+            ((), f"KUBERNETES_SERVICE_HOST=127.0.0.1 {RUNNER} {LAUNCH}", 1),
             ((sys.executable, "parent.py", "tini"), LAUNCH, 1),
             ((sys.executable, "parent.py", "tini"), f"exec {LAUNCH}", 0),
             ((sys.executable, "parent.py", "systemd"), LAUNCH, 0),
