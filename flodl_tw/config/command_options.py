@@ -160,7 +160,7 @@ STACKS = Group("Output")
 STACK_RANK = STACKS.add("rank", Integer(0), None, "Show only this global rank.")
 
 LOGS = Group("Output")
-LOG_RANK = LOGS.add("rank", Integer(0), None, "The global rank to show. Required.")
+LOG_RANK = LOGS.add("rank", Integer(0), 0, "The global rank to show.")
 FOLLOW_LOGS = LOGS.add("follow", Flag(), False, "Keep printing new output, across restarts, until the run ends.")
 
 INTERRUPTION = Group("Options")
@@ -242,12 +242,18 @@ COMMANDS = {
         "Show the last 4000 events, one per line.", "node-a --follow", (EVENTS, OUTPUT, JOBS, TLS), _ADDRESS
     ),
     "stacks": Command("Show ranks' Python stacks, grouping identical ones.", "node-a", (STACKS, *_OPERATOR), _ADDRESS),
-    "logs": Command("Show a rank's recent output.", "node-a --rank 0 --follow", (LOGS, *_OPERATOR), _ADDRESS),
+    "logs": Command("Show a rank's recent output.", "node-a --rank 2 --follow", (LOGS, *_OPERATOR), _ADDRESS),
     "report": Command("Show a job's result, failures and lost time.", "--html report.html", (JOBS, REPORT)),
     "runs": Command(
         "List a controller's recent runs and their results.", "node-a --json", (OUTPUT, JOBS, TLS), _ADDRESS
     ),
-    "wait": Command("Wait for the run; exit with 0 if it succeeds or 1 if it fails.", "node-a", (JOBS, TLS), _ADDRESS),
+    "wait": Command(
+        "Wait for a running job; exit with 0 if it succeeds, or else 1.",
+        "node-a",
+        (JOBS, TLS),
+        _ADDRESS,
+        note="After a job has ended, status 0 needs --job with the ID from flodl-tw jobs.",
+    ),
     "start": Command("Close the join window and start training.", "node-a --token-file run.token", _OPERATOR, _ADDRESS),
     "abort": Command("Stop the run on every host.", "--reason 'wrong dataset'", (INTERRUPTION, *_OPERATOR), _ADDRESS),
     "restart": Command(

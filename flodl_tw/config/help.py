@@ -81,6 +81,8 @@ def describe(option: AnyOption) -> tuple[str, str, str]:
 def format_help(prog: str, command: Command, help_flags: str) -> str:
     """Return the help of the command named ``prog``, wrapped for the terminal."""
     lines = [f"usage: {format_usage(prog, command)}", "", command.summary]
+    if command.note:
+        lines.append(command.note)
     lines += ["", "Example:", f"  {prog} {command.example}"]
     if command.argument:
         lines += ["", "Arguments:", _format_row(command.argument.metavar, command.argument.help)]

@@ -75,6 +75,8 @@ class Command(NamedTuple):
     """Replaces the generated synopsis."""
     rare: tuple[AnyOption, ...] = ()
     """Options that the help lists after the others."""
+    note: str = ""
+    """A line that follows the summary in the command's own help."""
 
     @property
     def options(self) -> list[AnyOption]:

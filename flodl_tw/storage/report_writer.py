@@ -51,8 +51,6 @@ def _add_output(entry: RoundReport, rank: int, host: str, tail: OutputTail, erro
     start, data = tail.read(0)
     # A line that lost its beginning may start in the middle of a secret.
     data = re.sub(rb"^[^\r\n]*(\r?\n)?", b"", data) if start else data
-    # Keep only the final state of a progress bar, whose redraws would displace all other lines.
-    data = b"\n".join(line.rstrip(b"\r").rpartition(b"\r")[2] for line in data.split(b"\n"))
     lines = format_lines(data, f"[{host}:r{rank}] ")
     entry.output_rank = rank
     entry.output = _shorten(lines[-MAX_OUTPUT_LINES:])

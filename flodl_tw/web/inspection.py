@@ -7,7 +7,7 @@ from flodl_tw.controller.controller import Controller
 from flodl_tw.controller.stack_collector import request_stacks
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.membership.ledger import Member
-from flodl_tw.core.output_tail import OutputTail, format_lines
+from flodl_tw.core.output_tail import OutputTail, find_bar, format_lines
 from flodl_tw.core.status.output_archive import RoundOutput
 from flodl_tw.core.status.stack_groups import StackGroups
 from flodl_tw.core.wire.requests import decode_base64
@@ -84,5 +84,6 @@ async def _read_round(
         "skipped_bytes": start - offset,
         "lines": format_lines(data, f"[{member.host}:r{rank}] "),
         "offset": start + len(data),
+        "bar_offset": start + find_bar(data),
         "error": problem,
     }

@@ -31,13 +31,16 @@ export async function pollOutput(run, isConnected) {
 /** Return whether the controller and the host replied. */
 async function load(runId) {
   const token = prompt.acceptedToken;
-  const offsets = Object.fromEntries(rounds.map(({ key, offset }) => [key, offset]));
+  // A progress bar on the last line is read again, and replaced.
+  const offsets = Object.fromEntries(rounds.map(({ key, bar_offset: offset }) => [key, offset]));
   const reply = await post("logs", JSON.stringify({ rank: 0, offsets }), token);
   const result = (await reply?.json().catch(() => null)) ?? {};
   refusal = reply?.status === 403 ? { token, needsToken: result.needs_token } : null;
   if (result.rounds) {
     rounds = result.rounds.map((part) => {
-      const earlier = rounds.find(({ key }) => key === part.key)?.lines ?? [];
+      const last = rounds.find(({ key }) => key === part.key);
+      if (last && !part.lines.length) return { ...last, error: part.error };
+      const earlier = last?.lines.slice(0, last.bar_offset < last.offset ? -1 : undefined) ?? [];
       return { ...part, lines: part.run_id === runId ? [...earlier, ...part.lines].slice(-MAX_LINES) : [] };
     });
     hasAllOutput = result.ended;
