@@ -4,8 +4,10 @@ usage: flodl-tw launch --nproc-per-node 2 --max-restarts 2 --hang-timeout 5 exam
 """
 
 import argparse
+import json
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -14,6 +16,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 STEPS = 100
 SAVE_EVERY = 25
+
+
+def report_steps(**steps: object) -> None:
+    """Tell flodl-tw how far the job is. Only rank 0 has this variable, and torchrun does not set it."""
+    if path := os.environ.get("FLODL_TW_STEP_FILE"):
+        with suppress(OSError):
+            Path(path).write_text(json.dumps(steps))
 
 
 def train(args: argparse.Namespace) -> None:
@@ -29,6 +38,7 @@ def train(args: argparse.Namespace) -> None:
         if rank == 0:
             print(f"resuming after step {done}")
 
+    saved = done or None
     for step in range(done + 1, STEPS + 1):
         # Each fault happens once: the crash in the first round, and the hang in the first round without a crash.
         if step == args.crash_at and rank == 1 and restarts == 0:
@@ -51,6 +61,8 @@ def train(args: argparse.Namespace) -> None:
             torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, partial)
             partial.replace(args.checkpoint)
             print(f"step {step}: loss {loss.item():.1e}, checkpoint saved")
+            saved = step
+        report_steps(step=step, start_step=done, total_steps=STEPS, saved_step=saved)
 
     if rank == 0:
         a, b = model.module.weight[0].tolist()

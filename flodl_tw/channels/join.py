@@ -62,6 +62,7 @@ from flodl_tw.core.wire.progress import decode_progress
 from flodl_tw.core.wire.rank_errors import decode_report
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.core.wire.requests import UPLOAD_SECS, OutputChunk, ReplyChunk
+from flodl_tw.core.wire.steps import StepReport
 from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.limits import HEARTBEAT_SECS, MISSED_HEARTBEATS
 from flodl_tw.mux.interfaces import IChannelContext, IChannelFactory
@@ -406,6 +407,8 @@ class JoinProtocol(FramedProtocol):
             self._factory.controller.record_kill(member, message)
         elif isinstance(message, StopFailed):
             self._factory.controller.record_stop_failure(member, message)
+        elif isinstance(message, StepReport):
+            self._factory.controller.record_steps(member, message)
         elif message == SUMMARY_REQUEST:
             self._factory.controller.announcer.mark_evidence_complete(member)
         else:

@@ -149,7 +149,7 @@ class ControllerFinder:
             return
         else:
             if _has_result(report):
-                raise JobEndedError(f"your latest job has ended, and {absence}", report)
+                raise JobEndedError("your latest job has ended", report)
 
     async def _search(self) -> ControllerClient:
         if self._trust is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import re
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from importlib.resources import files
 from typing import Final
 
@@ -13,6 +14,7 @@ from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status import report_text as text
 from flodl_tw.core.status.report import DONE, Report
 from flodl_tw.core.status.report_evidence import list_evidence
+from flodl_tw.core.status.step_text import describe_position, describe_repeated
 
 MIN_LABEL_GAP: Final = 0.03
 """The share of the timeline that a round's number needs."""
@@ -32,7 +34,7 @@ h2 { font-size: 17px; margin: 0; }
 header, section { margin: 2rem 0; padding-left: 1rem; border-left: 4px solid var(--color); }
 dl { display: grid; grid-template-columns: 6rem 1fr; gap: .3rem; }
 dd { margin: 0; }
-dt, summary, .axis { color: var(--soft); }
+dt, summary, .axis, .steps { color: var(--soft); }
 pre { margin: .3rem 0 .8rem; padding: .7rem; font-size: 13px; white-space: pre-wrap; background: var(--quiet); }
 .strip { display: flex; height: 2.2rem; border-radius: 4px; overflow: hidden; }
 .strip span, .keys i { background: var(--color); }
@@ -40,6 +42,7 @@ pre { margin: .3rem 0 .8rem; padding: .7rem; font-size: 13px; white-space: pre-w
 .marks a { position: absolute; padding-left: .3rem; border-left: 1px solid; color: inherit; white-space: nowrap; }
 .axis { display: flex; justify-content: space-between; font-size: 13px; }
 .keys { display: flex; flex-wrap: wrap; gap: .3rem 1.4rem; }
+.keys + h2 { margin-top: 2rem; }
 .keys i { display: inline-block; width: .7rem; height: .7rem; margin-right: .4rem; border-radius: 2px; }
 """
 
@@ -58,10 +61,12 @@ def format_html(report: Report) -> str:
     parts = [f"{_HEAD}<style>\n{_PALETTE}{_STYLE}</style>"]
     parts += [f'<title>{headline}</title><header class="{_escape(report.display_result)}"><h1>{headline}</h1><dl>']
     parts += [f"<dt>{label}</dt><dd>{_escape(value)}</dd>" for label, value in text.list_properties(report)]
-    parts += ["</dl></header>", *_format_timeline(report)]
+    parts += ["</dl></header>", *_format_steps(report), *_format_timeline(report)]
     for entry in report.rounds:
         parts.append(f'<section id="round-{entry.round}" class="{_escape(entry.display_result)}">')
         parts.append(f"<h2>{_escape(text.format_round(report, entry))}</h2>")
+        if steps := text.format_round_steps(entry):
+            parts.append(f'<div class="steps">{steps}</div>')
         for cause, *details in text.list_causes(entry):
             parts.append(f"<p>{_escape(cause)}</p>")
             parts += [_format_block(details)] if details else []
@@ -72,6 +77,25 @@ def format_html(report: Report) -> str:
             parts.append(f"<details{state}><summary>{title}</summary>{_format_block(lines)}</details>")
         parts.append("</section>")
     return "\n".join([*parts, "</html>\n"])
+
+
+def _format_steps(report: Report) -> Iterator[str]:
+    steps = report.steps
+    if steps is None:
+        return
+    saved = steps.saved_step
+    yield f"<h2>{describe_position(replace(steps, saved_step=None))}</h2>"
+    if total := steps.total_steps:
+        yield f'<div class="meter" aria-hidden="true"><span style="width: {min(1, steps.step / total):.2%}"></span>'
+        if saved is not None:
+            yield f'<i style="left: {min(1, saved / total):.2%}"></i>'
+        yield "</div>"
+    yield '<p class="keys">'
+    if saved is not None:
+        yield f'<span class="{"saved" if total else ""}">saved at step {saved:,}</span>'
+    if repeated := describe_repeated(report.repeated_steps):
+        yield f"<span>the job repeated {repeated}</span>"
+    yield "</p>"
 
 
 def _format_timeline(report: Report) -> Iterator[str]:

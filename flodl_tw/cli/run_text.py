@@ -9,7 +9,9 @@ from flodl_tw.core.formatting import describe_quarantine, format_duration, forma
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status.conditions import name_host_status
-from flodl_tw.core.status.report import read_secs
+from flodl_tw.core.status.report import RUNNING, read_secs
+from flodl_tw.core.status.step_text import describe_position
+from flodl_tw.core.status.steps import Steps
 
 MAX_REFUSALS: Final = 5
 _MEASUREMENT: Final = re.compile(r"(?P<subject>\b(?:rank|GPU) [0-9]+)|(?: ?\b[0-9][0-9.]*(?: (?:s|min|h|days)\b)?)+")
@@ -64,6 +66,7 @@ def to_state(run: Fields) -> Fields:
         **{key: window.values.get(name) for key, name in keys.items()},
         "members": members,
         "display_status": display_status,
+        "elapsed_secs": _get_elapsed_secs(run),
         # Times and counts are omitted, so that a host that keeps retrying is printed once.
         "refused": {(item.get_str("host"), item.get_str("code")) for item in refusals},
         **{key: run.values.get(key) for key in ("round", "quarantine", "silent_hosts")},
@@ -75,9 +78,27 @@ def to_state(run: Fields) -> Fields:
     return Fields(state, "run.json's ")
 
 
+def _get_elapsed_secs(run: Fields) -> int | None:
+    """Return the run's duration once a world has formed. Until then, the join window's countdowns say more."""
+    report = run.get_optional("report", run.get_object)
+    return int(read_secs(report, "secs")) if report is not None and report.values.get("rounds") else None
+
+
 def _identify_problem(text: str) -> str:
     """Return a diagnostic's text without the durations, counts and shares that change while it lasts."""
     return _MEASUREMENT.sub(lambda found: found["subject"] or "", text)
+
+
+def format_steps(run: Fields) -> list[str]:
+    """Format the job's step and its last save, if the program reports them."""
+    steps = run.get_optional("steps", run.get_object)
+    if steps is None:
+        return []
+    report = run.get_object("report")
+    left = steps.get_optional("secs_left", lambda key: read_secs(steps, key))
+    # The report's clock stops with the run.
+    now = read_secs(report, "secs") if report.get_str("result") == RUNNING else None
+    return [f"  {describe_position(Steps.from_json(steps), left, now)}"]
 
 
 def format_refusals(run: Fields) -> list[str]:

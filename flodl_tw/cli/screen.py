@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from itertools import accumulate
 from textwrap import wrap
 from typing import Final, TextIO
+from unicodedata import east_asian_width
 
 from flodl_tw.agent.console import is_terminal
 from flodl_tw.config import command_options as opt
@@ -47,6 +49,19 @@ def colorize(line: str) -> str:
         return line
     start, stop, _ = line.span.indices(len(line))
     return f"{line[:start]}\x1b[{line.color}m{line[start:stop]}\x1b[0m{line[stop:]}"
+
+
+def count_columns(text: str) -> int:
+    """Return the width of printable text on a terminal."""
+    return len(text) if text.isascii() else sum(2 if east_asian_width(char) in ("W", "F") else 1 for char in text)
+
+
+def truncate_columns(text: str, max_columns: int) -> str:
+    """Truncate to a width on a terminal, including the ellipsis."""
+    if count_columns(text) <= max_columns:
+        return text
+    kept = sum(width < max_columns for width in accumulate(map(count_columns, text[:max_columns])))
+    return text[:kept] + "…"
 
 
 def _wrap_line(line: str, columns: int) -> list[str]:

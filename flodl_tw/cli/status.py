@@ -32,6 +32,7 @@ from flodl_tw.cli.run_text import (
     format_policy,
     format_progress,
     format_refusals,
+    format_steps,
     get_outage_secs,
     get_resume_secs,
     includes_state,
@@ -272,6 +273,7 @@ async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) ->
         lines = format_state(client.address, state)
         if run.get_optional("failure", run.get_str) or "status" in run:
             lines[:1] = format_result(client.address, run)
+        lines[1:1] = format_steps(run)
         for format_section in (format_coordinator, format_progress, format_policy, format_failover, format_refusals):
             lines += format_section(run)
         return StatusSnapshot(run_id, state, lines + _format_details(run.values) + _format_job(client))

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, TextIO
 
-from flodl_tw.cli.screen import BOLD, DIM, PHASE_COLORS, RED, YELLOW, StyledLine
+from flodl_tw.cli.screen import BOLD, DIM, PHASE_COLORS, RED, YELLOW, StyledLine, count_columns
 from flodl_tw.core.commands import format_command
 from flodl_tw.core.formatting import (
     PHASE_DESCRIPTIONS,
@@ -25,6 +25,7 @@ from flodl_tw.core.formatting import (
 )
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable, truncate
+from flodl_tw.core.store.keyspace import WARNING_SHARE
 
 MAX_HOSTS: Final = 64
 CELL_CHARS: Final = {"HOST": 40, "RANKS": 30, "DEVICES": 30, "GPUS": 80, "LIBTORCH": 30}
@@ -35,7 +36,7 @@ FINAL_PHASES: Final = ("done", "failed")
 FAILED_STATES: Final = ("failed", "lost", "aborted", "suspected", "quarantined", "cut-off")
 """The states of hosts and past runs whose table rows are red."""
 COUNTDOWNS: Final = ("window_remaining_secs", "cap_remaining_secs")
-TIME_DEPENDENT_KEYS: Final = (*COUNTDOWNS, "blocking_on")
+TIME_DEPENDENT_KEYS: Final = (*COUNTDOWNS, "blocking_on", "elapsed_secs")
 MAX_ERRORS: Final = 8
 """Maximum number of rank errors, and of awaited store keys, to show."""
 MAX_READ_ERRORS: Final = 64
@@ -63,11 +64,17 @@ def _format_row(member: Fields) -> tuple[str, ...]:
     return (*cells, format_duration(member.get_int("joined_at_secs")), state)
 
 
+def _is_column_needed(column: Sequence[str]) -> bool:
+    name, *cells = column
+    return name not in ("LIBTORCH", "STATE") or any(cell not in ("", "-") for cell in cells)
+
+
 def format_table(rows: Sequence[Sequence[str]], states: Sequence[object]) -> Iterator[str]:
     """Align the columns. The first row is the header; a later row is red if its item in ``states`` is a failure."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    widths = [max(map(count_columns, column)) for column in zip(*rows, strict=True)]
     for row, color in zip(rows, (BOLD, *(RED if state in FAILED_STATES else None for state in states)), strict=True):
-        yield StyledLine("  ".join(map(str.ljust, row, widths)).rstrip(), color, is_row=True)
+        cells = (cell + " " * (width - count_columns(cell)) for cell, width in zip(row, widths, strict=True))
+        yield StyledLine("  ".join(cells).rstrip(), color, is_row=True)
 
 
 def _get_usable_ranks(state: Fields) -> int:
@@ -100,7 +107,9 @@ def _summarize_window(address: str, state: Fields) -> Iterator[tuple[str, str]]:
     goal = format_goal(
         min_ranks, state.get_optional("target_ranks", state.get_int), " (met)" if quorum else " (not met)"
     )
-    yield "joined", f"{format_count(ranks, 'rank')} on {format_count(state.get_int('joined_hosts'), 'host')}; {goal}"
+    size = f"{format_count(ranks, 'rank')} on {format_count(state.get_int('joined_hosts'), 'host')}"
+    needs_goal = state.get_str("phase") in OPEN_PHASES or not quorum
+    yield "joined", f"{size}; {goal}" if needs_goal else size
     # Launchers before flodl 0.8 do not report the start mode.
     mode = state.get_optional("start_mode", state.get_str)
     if state.get_str("phase") in OPEN_PHASES:
@@ -173,14 +182,16 @@ def format_state(address: str, state: Fields, failure: str | None = None) -> lis
     lines = [
         format_headline(address, state.get_str("phase"), failure or state.get_optional("blocking_on", state.get_str))
     ]
+    elapsed = state.get_optional("elapsed_secs", state.get_int)
+    summary = [] if elapsed is None else [("elapsed", format_duration(elapsed))]
     if state.values.get("display_status") != "stopping":
-        summary = _summarize_window(address, state)
-        lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in summary]
+        summary += _summarize_window(address, state)
+    lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in summary]
     members = state.get_objects("members")
     if members:
         rows = list(map(_format_row, members[:MAX_HOSTS]))
-        columns = len(rows[0]) if any(row[-1] for row in rows) else -1
-        table = [row[:columns] for row in ((*CELL_CHARS, *LAST_COLUMNS), *rows)]
+        columns = zip((*CELL_CHARS, *LAST_COLUMNS), *rows, strict=True)
+        table = list(zip(*filter(_is_column_needed, columns), strict=True))
         lines += ["", *format_table(table, [row[-1] for row in rows])]
     more = len(members) - MAX_HOSTS + (state.get_optional("more_members", state.get_int) or 0)
     if more > 0:
@@ -258,8 +269,18 @@ def _read_cause(end: Fields) -> Sequence[str]:
     return end.get_optional("lines", end.get_strs) or [end.get_str("brief" if "brief" in end else "why")]
 
 
+def _is_store_notable(store: Fields, *, is_stalled: bool) -> bool:
+    """Return whether ranks are waiting for a key, some have not connected, or the store is nearly full."""
+    workers = store.get_int("workers")
+    # No rank connects while all are importing, or if the program does not use torch.
+    lacks_ranks = workers < store.get_int("world_size") and (workers > 0 or is_stalled)
+    limits = {key: store.get_optional(f"max_{key}", store.get_int) for key in ("keys", "bytes")}
+    is_filling = any(limit and store.get_int(key) >= WARNING_SHARE * limit for key, limit in limits.items())
+    return bool(store.get_objects("waiting")) or lacks_ranks or is_filling
+
+
 def format_store(body: Mapping[str, object]) -> list[str]:
-    """Format the store's usage and the keys that ranks are waiting for, if ranks can use the store."""
+    """Format the store's usage and the keys that ranks are waiting for, if they may explain a problem."""
     if body.get("store") is None or body.get("coordinator"):
         return []
     fields = Fields(body, "store.json's ")
@@ -268,6 +289,8 @@ def format_store(body: Mapping[str, object]) -> list[str]:
         # Rank 0 serves the store of a resumable round.
         return []
     store = fields.get_object("store")
+    if not _is_store_notable(store, is_stalled=body.get("status") == "stalled"):
+        return []
     expected = format_count(store.get_int("world_size"), "rank")
     keys = format_count(store.get_int("keys"), "key")
     lines = [

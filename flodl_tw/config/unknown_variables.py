@@ -16,6 +16,7 @@ _SET_FOR_RANKS: Final = frozenset(
     {
         "FLODL_TW_PROBE_SOCKET",
         "FLODL_TW_RANK0_ADDR",
+        "FLODL_TW_STEP_FILE",
         "FLODL_TW_TRAINER_JOB",
         "FLODL_TW_TRAINER_STATUS",
         "FLODL_TW_WARM_OBSERVER",

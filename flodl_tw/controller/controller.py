@@ -36,6 +36,7 @@ from flodl_tw.core.status.timeline import Timeline
 from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.core.wire.kills import RanksKilled
 from flodl_tw.core.wire.notices import Notice
+from flodl_tw.core.wire.steps import StepReport
 from flodl_tw.core.wire.stop_failures import StopFailed
 from flodl_tw.logs.journal import Journal
 from flodl_tw.util.one_shot import OneShot
@@ -159,6 +160,12 @@ class Controller:
         round_ = self.run.latest_round
         if round_ is not None and failed.rank in round_.members.get(member, ()):
             self.reporter.record_stop_failure(failed)
+
+    def record_steps(self, member: Member, report: StepReport) -> None:
+        """Add the latest round's steps to the report. Ignore them unless the host has rank 0."""
+        round_ = self.run.latest_round
+        if round_ is not None and 0 in round_.members.get(member, ()):
+            self.reporter.record_steps(report, self.clock.seconds())
 
     def _report_event(self, events: Sequence[Event]) -> None:
         # Only joins are batched. The report needs neither them nor the exits, which are the most frequent events.

@@ -30,6 +30,7 @@ from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.state import RestartCause
 from flodl_tw.core.status.event_counts import EXIT_LABELS, RUN_RESULT_LABELS
 from flodl_tw.core.status.run_json import HOST_STATES, get_host_state
+from flodl_tw.core.status.steps import Steps
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.version import VERSION
 from flodl_tw.core.wire.refusals import RefusalCode
@@ -90,6 +91,8 @@ class ControllerCollector(Collector):
         yield from _collect_run(run)
         yield from _collect_window(run)
         yield from _collect_progress(run)
+        run_secs = self._controller.clock.seconds() - self._controller.timeline.started_at
+        yield from _collect_steps(self._controller.reporter.report.steps, run_secs)
         yield from self._collect_events()
         if run.store is not None:
             yield from _collect_store(run.store)
@@ -212,6 +215,14 @@ def _collect_progress(run: Run) -> Iterator[Metric]:
     yield _gauge(
         "straggler_rank", "The rank that is persistently behind, if any.", straggler.rank if straggler else None
     )
+
+
+def _collect_steps(steps: Steps | None, run_secs: float) -> Iterator[Metric]:
+    yield _gauge("step", "The latest step in rank 0's step file; absent without one.", steps.step if steps else None)
+    yield _gauge("total_steps", "The step at which training ends, if known.", steps.total_steps if steps else None)
+    yield _gauge("saved_step", "The step of the last checkpoint, if known.", steps.saved_step if steps else None)
+    age = None if steps is None or steps.saved_at is None else max(0, run_secs - steps.saved_at)
+    yield _gauge("saved_step_age_seconds", "Time since the last save; absent for a loaded checkpoint.", age)
 
 
 def _collect_store(store: WorldStore) -> Iterator[Metric]:

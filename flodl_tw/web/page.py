@@ -24,9 +24,12 @@ from flodl_tw.core.formatting import (
     format_ranks,
     pluralize,
 )
+from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status.conditions import name_host_status
 from flodl_tw.core.status.report_text import RESULT_NAMES
+from flodl_tw.core.status.step_text import describe_position
+from flodl_tw.core.status.steps import Steps
 from flodl_tw.web.run_json import RunJson
 
 MAX_HOST_ROWS: Final = 500
@@ -105,6 +108,15 @@ def _stats(run: Mapping[str, Any]) -> str:
             stats.append(("window closes in", format_duration(left)) if left else ("window closes", "with a quorum"))
         stats.append(("until the maximum join timeout", format_duration(window["cap_secs_left"] or 0)))
     return "".join(f"<div>{_tag('dt', name)}{_tag('dd', str(value))}</div>" for name, value in stats)
+
+
+def _steps(run: Mapping[str, Any]) -> str:
+    steps = run["steps"]
+    if steps is None:
+        return ""
+    now = run["report"]["secs"] if run["report"]["result"] == "running" else None
+    text = describe_position(Steps.from_json(Fields(steps)), steps["secs_left"], now)
+    return _tag("p", text.capitalize(), ' class="position"')
 
 
 def _hosts(run: Mapping[str, Any]) -> str:
@@ -214,6 +226,7 @@ class Dashboard:
 def _render_page(run: Mapping[str, Any], endpoint: str, required: HostRequirements) -> str:
     status = run["display_status"]
     wide = _section("troubles", "Needs attention", _diagnostics(run))
+    wide += _section("steps", "Steps", _steps(run))
     wide += _section("phases", "Timeline by round", "") + _section("rounds", "Earlier rounds and spares", _rounds(run))
     left = (
         _section("hosts", "Hosts", _hosts(run))

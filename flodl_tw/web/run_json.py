@@ -78,10 +78,12 @@ class RunJson:
         links = len(run.links)
         sessions = self._controller.sessions
         failover = f"-{len(sessions.awaited)}-{bool(sessions.save_error)}" if sessions else ""
-        activity = "" if current_round is None else self._controller.report_view()["activity"]
+        activity = "" if current_round is None else self._controller.build_report().activity
         parts = (run.run_id, seq, links, reported, rejected, unreachable, wait_steps, idle, progress, activity)
         stop = "-stopping" if self._controller.reporter.report.is_stopping else ""
-        return "-".join(map(str, parts)) + failover + stop
+        steps = self._controller.reporter.report.steps
+        step = "" if steps is None else f"-{hash(steps):x}"
+        return "-".join(map(str, parts)) + failover + stop + step
 
     def body(self) -> bytes:
         started = self._controller.clock.seconds()
@@ -127,6 +129,8 @@ class RunJson:
             ]
         }
         head |= summarize_diagnostics(cast("RunView", head | hosts))
+        is_stalled = head["stalled_secs"] is not None
+        head["steps"] = run_json.steps_view(self._controller.reporter.report, is_stalled=is_stalled)
         statuses = list_host_statuses(cast("DiagnosedRunView", head | hosts))
         for view, status in zip(views.values(), statuses, strict=True):
             view["status"] = status
@@ -164,7 +168,11 @@ class RunJson:
             "now": round(controller.journal.wall_clock(), 3),
             "phases": controller.timeline.phases(now),
             "window": run_json.window_view(
-                run.window, is_open=run.is_open, credentialed=controller.credentialed, is_idle=run.is_idle
+                run.window,
+                is_open=run.is_open,
+                credentialed=controller.credentialed,
+                is_idle=run.is_idle,
+                interrupted=controller.reporter.interrupted_hosts,
             ),
             "joined_ranks": ledger.world_ranks,
             "joined_hosts": ledger.joined_hosts - len(ledger.spares),

@@ -9,6 +9,7 @@
     RankStarter        starts the ranks
     Responder          answers requests for stacks, output and GPU usage
     RollCallResponder  answers roll calls
+    StepReporter       reads rank 0's step file
     StopAgreement      tells the controller when a stop ends, so that its ranks need not pause
     StopWatcher        finds the ranks that fail during a planned stop, and so may not have saved
     StuckRankKiller    kills a rank that does not exit after an uncaught exception

@@ -19,6 +19,7 @@ from flodl_tw.agent.workers.log_files import LogFiles
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
+from flodl_tw.core.status.step_file import STEP_FILE_VARIABLE
 from flodl_tw.core.wire.assignment import Assignment
 
 if TYPE_CHECKING:
@@ -67,6 +68,8 @@ class RankStarter:
         argv, environ = build_rank_command(settings, self.devices, assignment, base, index, error_file)
         probe_variables = self.monitor.get_variables(rank, environ)
         environ |= probe_variables
+        if rank == 0 and (step_file := self.reporter.files.get_step_path()):
+            environ[STEP_FILE_VARIABLE] = step_file
         if settings.has_auto_resume:
             environ["PYTHONPATH"] = add_to_path(environ.get("PYTHONPATH", ""))
             environ[RESUME_VARIABLE] = self.reporter.files.get_trainer_path(rank)

@@ -193,6 +193,10 @@ class ErrorFiles:
         except OSError:
             return math.inf
 
+    def get_step_path(self) -> str | None:
+        """Return the path of rank 0's step file, which ``StepReporter`` reads."""
+        return None if self._directory is None else str(self._directory / "step.json")
+
     def get_trainer_path(self, rank: int) -> str:
         """Return the path of the status file that ``flodl_resume.handlers`` writes, or an empty string."""
         path = self.path(rank)

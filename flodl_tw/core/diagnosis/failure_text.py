@@ -42,6 +42,11 @@ def format_cause(failure: RunFailure, *, is_brief: bool = False) -> list[str]:
     return _attach(headline, list(_list_details(failure, is_brief=is_brief)))
 
 
+def format_error(failure: RunFailure) -> str | None:
+    """Return only the rank's error message, if it has one."""
+    return _format_message(failure, failure.raised)
+
+
 def format_stall(stall: RunFailure) -> list[str]:
     """Describe a stall that may yet end by itself."""
     return _attach(_format_pause(stall, "has stalled"), list(_list_details(stall)))
@@ -129,11 +134,14 @@ def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[st
             raised = _merge_handled(raised)
         yield f"rank {failure.rank} was at {raised.line}" if _involves_peers(failure) else raised.line
         yield from _format_path(raised.path, failure.forks, is_brief=is_brief)
-    message = failure.error if raised is None else replace(raised, line="").text
-    if message:
+    if message := _format_message(failure, raised):
         yield abbreviate(message, MAX_BRIEF_CHARS) if is_brief else message
     if not is_brief:
         yield from (note for note in failure.notes if note not in failure.history)
+
+
+def _format_message(failure: RunFailure, raised: RankError | None) -> str | None:
+    return failure.error if raised is None else replace(raised, line="").text
 
 
 def _involves_peers(failure: RunFailure) -> bool:

@@ -6,6 +6,8 @@ Nothing here changes a run. Most modules contribute to one of three documents; s
     run.json    ``run_json.py``, ``progress_json.py``, ``diagnostics.py`` and ``conditions.py``
     The report  ``report.py`` for the data, ``report_builder.py`` for its source, and ``report_text.py`` for its text
 
+The steps appear in the last two. ``step_file.py`` traces their path.
+
 The order in ``run.json``
     ``web/run_json.py`` assembles the document in three steps. It first collects the facts from the run. From those,
     ``summarize_diagnostics`` derives the run's status, headline and diagnostics. ``list_host_statuses`` comes last,

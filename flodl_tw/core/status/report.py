@@ -7,6 +7,7 @@ from typing import Final
 
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.status.steps import RepeatedSteps, Steps
 from flodl_tw.core.status.timeline import ACTIVITIES, Segment
 
 FORMAT: Final = 1
@@ -123,10 +124,20 @@ class RoundReport:
     stop_failures: list[StopFailure] = field(default_factory=list)
     stack_age_secs: float = 0.0
     """The time for which the stall went on after ``stacks`` were read."""
+    steps: Steps | None = None
+    repeated_steps: RepeatedSteps | None = None
+    """The previous round's steps after the one from which this round resumed."""
 
     @property
     def display_result(self) -> str:
         return ABORTED if self.result == FAILED and self.kind == FailureKind.ABORTED.value else self.result
+
+    def as_public_json(self) -> dict[str, object]:
+        return {
+            **{key: getattr(self, key) for key in ("round", "start", "end", "result", "cause", "host", "rank")},
+            "steps": self.steps and asdict(self.steps),
+            "repeated_steps": self.repeated_steps and asdict(self.repeated_steps),
+        }
 
 
 @dataclass(slots=True)
@@ -153,6 +164,12 @@ class Report:
     """The reason for a failure in the console's words, if they are known."""
     is_aborted: bool = False
     stop: Stop | None = None
+    steps: Steps | None = None
+    """The steps of the latest round that has any."""
+    repeated_steps: RepeatedSteps | None = None
+    """The sum over all rounds, including the omitted ones."""
+    error: str | None = None
+    """The error message of the rank whose failure ended the run, without its location."""
 
     @property
     def is_stopping(self) -> bool:
@@ -170,17 +187,21 @@ class Report:
     def restarts(self) -> int:
         return self.rounds[-1].round if self.rounds else 0
 
+    @property
+    def activity(self) -> str | None:
+        return self.segments[-1].kind if self.segments and self.result == RUNNING else None
+
     def as_json(self) -> dict[str, object]:
         return {"format": FORMAT, **asdict(self), "segments": [segment._asdict() for segment in self.segments]}
 
     def as_public_json(self) -> dict[str, object]:
         """Return the times and causes, without the command, stacks and output."""
-        keys = ("round", "start", "end", "result", "cause", "host", "rank")
         return {
             **{key: getattr(self, key) for key in ("script", "result", "secs", "totals", "longest_pause_secs")},
-            "activity": self.segments[-1].kind if self.segments and self.result == RUNNING else None,
+            "activity": self.activity,
             "segments": [segment._asdict() for segment in self.segments],
-            "rounds": [{key: getattr(entry, key) for key in keys} for entry in self.rounds],
+            "rounds": [entry.as_public_json() for entry in self.rounds],
+            "repeated_steps": self.repeated_steps and asdict(self.repeated_steps),
             "stop": self.stop and asdict(self.stop),
         }
 
@@ -211,6 +232,9 @@ class Report:
             body.get_optional("reason_lines", body.get_strs) or (),
             bool(body.get_optional("is_aborted", body.get_bool)),
             body.get_optional("stop", lambda key: Stop.from_json(body.get_object(key))),
+            body.get_optional("steps", lambda key: Steps.from_json(body.get_object(key))),
+            body.get_optional("repeated_steps", lambda key: RepeatedSteps.from_json(body.get_object(key))),
+            body.get_optional("error", body.get_str),
         )
 
 
@@ -255,6 +279,8 @@ def _read_round(body: Fields) -> RoundReport:
         body.get_optional("killed", lambda key: KilledRanks.from_json(body.get_object(key))),
         list(map(StopFailure.from_json, body.get_optional("stop_failures", body.get_objects) or ())),
         body.get_optional("stack_age_secs", lambda key: read_secs(body, key)) or 0.0,
+        body.get_optional("steps", lambda key: Steps.from_json(body.get_object(key))),
+        body.get_optional("repeated_steps", lambda key: RepeatedSteps.from_json(body.get_object(key))),
     )
 
 

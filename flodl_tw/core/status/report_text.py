@@ -11,8 +11,9 @@ from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.diagnosis.stop_errors import describe_peer_kill, describe_stop_failure
 from flodl_tw.core.formatting import ACTIVITY_NAMES, describe_kill, format_count, format_duration
 from flodl_tw.core.sanitize import make_printable, truncate
-from flodl_tw.core.status.report import DONE, FAILED, Report, RoundReport
+from flodl_tw.core.status.report import DONE, FAILED, RUNNING, Report, RoundReport
 from flodl_tw.core.status.report_evidence import describe_signal, describe_stop, format_group, list_evidence
+from flodl_tw.core.status.step_text import describe_position, describe_repeated, describe_round_steps
 
 MAX_LISTED_HOSTS: Final = 16
 MAX_BRIEF_CHARS: Final = 240
@@ -82,6 +83,19 @@ def list_properties(report: Report) -> Iterator[tuple[str, str]]:
         yield "omitted", format_count(omitted, "earlier round")
 
 
+def list_step_properties(report: Report) -> Iterator[tuple[str, str]]:
+    if report.steps is not None:
+        yield "reached", describe_position(report.steps)
+    if repeated := describe_repeated(report.repeated_steps):
+        yield "repeated", repeated
+
+
+def format_round_steps(entry: RoundReport) -> str | None:
+    if entry.steps is None:
+        return None
+    return describe_round_steps(entry.steps, entry.repeated_steps, has_ended=entry.result != RUNNING)
+
+
 def format_round(report: Report, entry: RoundReport) -> str:
     title = f"round {entry.round}: {_name_result(entry.display_result)}"
     if entry.end is None:
@@ -108,10 +122,16 @@ def list_causes(entry: RoundReport) -> Iterator[tuple[str, ...]]:
 
 
 def format_report(report: Report) -> list[str]:
-    rows = (*list_properties(report), ("time", ", ".join(format_totals(report).values())))
+    rows = (
+        *list_properties(report),
+        ("time", ", ".join(format_totals(report).values())),
+        *list_step_properties(report),
+    )
     lines = [format_headline(report), *(f"  {label:<9}{text}" for label, text in rows if text)]
     for entry in report.rounds:
         lines += ["", format_round(report, entry)]
+        if steps := format_round_steps(entry):
+            lines.append(f"  {steps}")
         for headline, *details in list_causes(entry):
             lines += [f"  {headline}", *(f"    {line}" for line in details)]
         for title, block in list_evidence(entry):

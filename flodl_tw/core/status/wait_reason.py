@@ -29,6 +29,8 @@ class Obstacles:
     fenced: Sequence[str] = ()
     """The stopping hosts that have disconnected. Their ranks may run for ``fence_secs``."""
     fence_secs: int = 0
+    interrupted: Sequence[str] = ()
+    """The hosts that left the last round after Ctrl-C, and have not returned."""
 
 
 class WaitReason(NamedTuple):
@@ -61,6 +63,10 @@ def explain_wait(
         reason = WaitReason(f"waiting for {_format_hosts(obstacles.checking)} to pass the health check")
     elif obstacles.hold_secs:
         reason = WaitReason("waiting ", obstacles.hold_secs, " s before the next round")
+    elif obstacles.interrupted and now.joined_ranks < settings.min_rank_start:
+        status = f"Ctrl-C stopped {_format_hosts(obstacles.interrupted)}"
+        hint = "run the command there again, or end the job with flodl-tw abort"
+        reason = WaitReason(f"{status}: {hint}; ", countdown(settings.cap_secs, now.elapsed) or 0, " s left")
     elif now.joined_ranks < min(settings.min_rank_start, obstacles.joined_ranks):
         status = (
             f"with {format_count(obstacles.joined_ranks, 'rank')}, no world can reach the quorum "

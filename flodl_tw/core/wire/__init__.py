@@ -11,6 +11,7 @@ extensions that only flodl-tw uses are documented where they are declared:
     requests.py                  requests and their replies, with ``startup.py`` and ``host_changes.py``
     notices.py                   lines for the hosts to print, and the exchange of the final summary
     known_stops.py               the stops that are not outages
+    steps.py                     the values in rank 0's step file
     resume.py                    sessions, for failover
     preamble.py                  the start of a tunneled connection
 

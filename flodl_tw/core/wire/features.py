@@ -43,5 +43,7 @@ class Feature(str, Enum):
     """The controller accepts ``without_warning`` in a rank's error, so that a quoted warning changes no blame."""
     KNOWN_STOPS = "known-stops"
     """Ranks whose stop the controller knows of do not pause, and the controller holds the next world for them."""
+    STEPS = "steps"
+    """The controller accepts StepReport."""
 
     __str__ = str.__str__

@@ -80,6 +80,7 @@ class FrameKind(IntEnum):
     STOPPING = 0x62  # This and the next two are in known_stops.py.
     STOP_ACKNOWLEDGED = 0x63
     CONTROLLER_LEAVING = 0x64
+    STEP_REPORT = 0x65  # See steps.py.
     RESUME = 0x68  # This and the following kinds are in resume.py.
     RENEW = 0x69
     ACK = 0x6A

@@ -9,6 +9,7 @@ import { updateButtons } from "./operator.js";
 import { pollOutput } from "./output.js";
 import { showProgress, showRanks } from "./ranks.js";
 import { showConnections, showCurve, showConstraints, showStats, showHeadline, showStore, showDiagnostics } from "./sections.js";
+import { showSteps } from "./steps.js";
 import { showTimeline } from "./timeline.js";
 
 const live = document.getElementById("live");
@@ -47,6 +48,7 @@ function tick() {
     showStatus(lostAt === null || isOver ? run.display_status : "disconnected");
     showHeadline(run, age);
     showStats(run, age);
+    showSteps(run, age, lostAt === null);
     showTimeline(run, age);
     pollGpus(run, lostAt === null && run.phase === "training");
     pollOutput(run, lostAt === null);

@@ -1,6 +1,7 @@
 // The timeline of the whole run, from the same data as flodl-tw report.
 
 import { counted, create, createLines, duration, formatSecs, nameResult, updateSection } from "./elements.js";
+import { describeRoundSteps } from "./steps.js";
 
 const MAX_LINES = 12;
 const ACTIVITY_NAMES = JSON.parse(document.body.dataset.activityNames);
@@ -38,9 +39,11 @@ export function showTimeline(run, age) {
 }
 
 /** Describe an earlier round. Only the last one shows its details at first, unless the headline has the same. */
-function describeRound(run, { round, start, end, result, cause }) {
+function describeRound(run, ended) {
+  const { round, start, end, result, cause } = ended;
   const [headline, ...details] = run.rounds.find((entry) => entry.round === round)?.lines ?? [cause];
   const title = [create("b", {}, `Round ${round}`), ` ${nameResult(result)} after ${formatSecs(end - start)}${headline ? `: ${headline}` : ""}`];
+  if (ended.steps) title.push(" ", create("small", {}, describeRoundSteps(ended)));
   if (!details.length) return create("li", {}, ...title);
   const open = round === run.round - 1 && !details.some((line) => run.details.includes(line));
   const body = create("div", { className: "lines" }, ...createLines(details));

@@ -23,7 +23,7 @@ class WarmRankTests(WarmTestCase):
         until(lambda: self.agent.out.count(b"got SIGUSR1") == 2, "the forwarded signal")
         self.write_script()
         warm += self.restart(signal.SIGUSR2)
-        per_round = {"TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "MASTER_PORT"}
+        per_round = {"TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_ERROR_FILE", "MASTER_PORT", "FLODL_TW_STEP_FILE"}
         for before, after in zip(cold * 2, warm, strict=True):
             self.assertEqual((before["is_warm"], after["is_warm"], after["neighbour"]), (False, True, 2))
             self.assertEqual(after["process"], before["process"])

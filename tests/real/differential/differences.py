@@ -276,7 +276,7 @@ ENVIRONMENT = (
         "`FLODL_*`",
         "Ranks also get flodl's variables. They do not inherit `FLODL_TW_*` options or `FLODL_JOIN_TOKEN`.",
         "flodl programs need the former; the latter configure the launcher.",
-        Rule(r"\$FLODL_(HOST_NAME|INTERNAL_CLUSTER_JSON|INTERNAL_LOCAL_RANK|TW_RANK0_ADDR)", ABSENT, ".+"),
+        Rule(r"\$FLODL_(HOST_NAME|INTERNAL_CLUSTER_JSON|INTERNAL_LOCAL_RANK|TW_(RANK0_ADDR|STEP_FILE))", ABSENT, ".+"),
         Rule(r"\$FLODL_TW_NO_PROBE", "1", ABSENT),
     ),
     Difference(

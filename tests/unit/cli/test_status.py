@@ -136,7 +136,7 @@ class StatusTests(OperatorTestCase):
         self.assertEqual(self.status(self.http(server)), 0)
         self.assertRegex(self.output[-1], "^spare is a spare with 1 rank")
         self.assertRegex("\n".join(self.output), r"\nspare +- +0 ")
-        self.assertRegex(self.output[1], "1 rank.*1 host.*quorum 1.*target 1")
+        self.assertEqual(self.output[1:3], ["  elapsed   1 min 10 s", "  joined    1 rank on 1 host"])
         connection.send(connection.talk.encode_exit(0, 1))
         server.turn()
         self.output.clear()

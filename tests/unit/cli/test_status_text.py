@@ -144,9 +144,10 @@ class StateLinesTests(unittest.TestCase):
         lines = render(members=[make_member(gpus=[H100, "A100", "A100"], ranks=[0, 1, 2])])
         self.assertIn(f"  {H100}, 2 x A100  ", lines[-1])
 
-    def test_a_host_without_gpus_or_libtorch_has_dashes(self) -> None:
+    def test_empty_cells_have_dashes_and_libtorch_is_omitted(self) -> None:
         lines = render(members=[make_member(gpus=[], libtorch="", ranks=[])])
-        self.assertEqual(lines[-1].split(), ["gpu-a", "-", "-", "-", "-", "12", "s"])
+        self.assertEqual(lines[-1].split(), ["gpu-a", "-", "-", "-", "12", "s"])
+        self.assertNotIn("LIBTORCH", lines[-2])
 
     def test_host_table_is_truncated(self) -> None:
         for more, expected in (

@@ -12,7 +12,7 @@ from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.requests import OutputChunk, encode_base64
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
-from flodl_tw.storage.report_reader import read_report
+from flodl_tw.storage.report_reader import read_report, read_saved
 from flodl_tw.testing import ClockedController, make_hello
 from tests.support.in_memory import InMemoryTestCase, window
 from tests.support.repository import ROOT
@@ -59,7 +59,7 @@ class StoredReportTests(InMemoryTestCase):
 
     def test_unfinished_run_is_running_only_if_its_process_is(self):
         self.harness.clock.advance(5)
-        stored = json.loads(self.path.read_text())
+        stored = read_saved(self.path).values
         for change, result, text in (
             ({}, "running", "last recorded"),
             ({"start_ticks": -1}, "cut-off", "without a result"),

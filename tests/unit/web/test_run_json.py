@@ -31,6 +31,7 @@ from tests.support.repository import table
 from tests.support.restarts import rounds
 from tests.support.web_views import RunJsonTestCase
 from tests.unit.core.run.reporting import ReportingWorld
+from tests.unit.core.status.stepping import SteppingWorld
 from tests.unit.core.store.queries import HELLO, many
 
 KINDS = {"int": (int,), "float": (int, float), "str": (str,), "bool": (bool,), "list": (list,), "dict": (dict,)}
@@ -153,6 +154,11 @@ class SchemaTests(RunJsonTestCase, ExaminerTestCase):
         stopping = ReportingWorld()
         stopping.harness.controller.record_signal("SIGTERM", "h0", is_stop=True)
         yield "training", stopping.fetch()
+        resumed = SteppingWorld()
+        resumed.send(33)
+        resumed.restart()
+        resumed.send(21, start_step=20)
+        yield "training", resumed.fetch()
 
     def test_documents_match_the_documented_schema(self) -> None:
         known = read_schema()

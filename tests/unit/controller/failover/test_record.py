@@ -79,11 +79,11 @@ class RecordTests(unittest.TestCase):
 
     def test_unused_store_of_a_resumable_round_is_not_shown(self) -> None:
         run = self.fetch_resumed_run()
-        run["store"] = {"world_size": 4, "workers": 0, "keys": 0, "bytes": 0, "waiting": []}
+        run["store"] = {"world_size": 4, "workers": 1, "keys": 0, "bytes": 0, "waiting": []}
         self.assertEqual((format_store(run), page._store(run)), ([], ""))
         run["failover"]["resumable"] = False
         for text in (format_store(run)[0], page._store(run)):
-            self.assertIn("0 of 4 ranks connected", text)
+            self.assertIn("1 of 4 ranks connected", text)
 
     def test_no_key_of_format_1_was_renamed(self) -> None:
         data = FORMAT_1.read_bytes()

@@ -3,7 +3,7 @@
 import unittest
 from dataclasses import replace
 
-from flodl_tw.core.wire import kills, notices, requests, resume, stop_failures
+from flodl_tw.core.wire import kills, notices, requests, resume, steps, stop_failures
 from flodl_tw.core.wire.extensions import Delivery, Departing, RankLocation, RoundEnded, adapt_frame, get_delivery
 from flodl_tw.core.wire.features import Feature
 from flodl_tw.core.wire.framing import FrameKind
@@ -30,4 +30,4 @@ class DeclarationTests(unittest.TestCase):
         late = {kind for kind in FrameKind if Delivery.AFTER_ABORT in get_delivery(kind)}
         sessions = (resume.Goodbye.KIND, resume.Renew.KIND, resume.Numbered.KIND)
         evidence = (FrameKind.REPORT, requests.OutputChunk.KIND, kills.RanksKilled.KIND, stop_failures.StopFailed.KIND)
-        self.assertEqual(late, {*evidence, notices.Notice.KIND, *sessions})
+        self.assertEqual(late, {*evidence, notices.Notice.KIND, steps.StepReport.KIND, *sessions})

@@ -1,0 +1,101 @@
+"""Writes Trainer's step to ``FLODL_TW_STEP_FILE``, which only rank 0 has."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+VARIABLE = "FLODL_TW_STEP_FILE"
+MAX_STEP = 2**53
+FILE_BYTES = 160
+"""Every write is padded to this length. Truncating the file first would let a kill leave it empty."""
+
+
+class StepWriter:
+    """The step file of one training. No method raises an error of its own."""
+
+    def __init__(self) -> None:
+        self._path = os.environ.get(VARIABLE)
+        self._descriptor: int | None = None
+        self._start_step: Any = 0
+        self._saved_step: Any = 0
+        self._written = b""
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A copy of the Trainer must not use this descriptor, whose number may by then belong to a checkpoint.
+        return {**vars(self), "_path": None, "_descriptor": None}
+
+    @contextmanager
+    def watch(self, handler: Any) -> Iterator[None]:
+        """Follow the events of Trainer's callback handler.
+
+        A callback would have to be first, to count a step whose other callbacks fail. That would move the callbacks
+        that a program finds by their index.
+        """
+        wrappers = {"on_train_begin": self._begin_training, "on_step_end": self._end_step, "on_save": self._end_save}
+        originals = {name: getattr(handler, name) for name in wrappers if self._path and hasattr(handler, name)}
+        for name, original in originals.items():
+            setattr(handler, name, partial(wrappers[name], original))
+        try:
+            yield
+        finally:
+            for name, original in originals.items():
+                setattr(handler, name, original)
+            self._close()
+
+    def record_save(self, state: Any) -> None:
+        self._saved_step = state.global_step
+        # A cleaner of temporary files may have removed this one.
+        self._close()
+        self._write(state)
+
+    def _begin_training(self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **kwargs: Any) -> Any:
+        # The callbacks may refuse the checkpoint.
+        control = original(args, state, *rest, **kwargs)
+        self._start_step = state.global_step
+        self._saved_step = state.global_step
+        self._write(state)
+        return control
+
+    def _end_step(self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **kwargs: Any) -> Any:
+        self._write(state)
+        return original(args, state, *rest, **kwargs)
+
+    def _end_save(self, original: Callable[..., Any], args: Any, state: Any, *rest: Any, **kwargs: Any) -> Any:
+        # StopCallback waits until every rank has written its files.
+        control = original(args, state, *rest, **kwargs)
+        self.record_save(state)
+        return control
+
+    def _write(self, state: Any) -> None:
+        if not self._path:
+            return
+        # Other exceptions, such as that of a program's signal handler, must reach the program.
+        try:
+            data = self._encode(state)
+            if data == self._written:
+                return
+            if self._descriptor is None:
+                self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | os.O_NOFOLLOW, 0o644)
+            os.pwrite(self._descriptor, data, 0)
+            self._written = data
+        except (OSError, TypeError, ValueError):
+            return
+
+    def _encode(self, state: Any) -> bytes:
+        # %d also accepts a float, such as max_steps=1e5.
+        data = b'{"step": %d, "start_step": %d' % (state.global_step, self._start_step)
+        if 0 < state.max_steps <= MAX_STEP:
+            data += b', "total_steps": %d' % state.max_steps
+        if self._saved_step:
+            data += b', "saved_step": %d' % self._saved_step
+        return (data + b"}").ljust(FILE_BYTES)
+
+    def _close(self) -> None:
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            with suppress(OSError):
+                os.close(descriptor)
