@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from itertools import takewhile
 from typing import Final
@@ -16,6 +17,7 @@ EXCERPT_CHARS: Final = 32
 MAX_CONTEXT_CHARS: Final = 24
 """The longest text that an excerpt shows before a difference."""
 MAX_EXCERPTS: Final = 4
+_OPTION_START: Final = re.compile(r" (?=--?[A-Za-z]|[\w.+]+=)")
 
 
 def label_commands(jobs: Sequence[tuple[str | None, Sequence[str]]]) -> list[str]:
@@ -36,6 +38,24 @@ def label_commands(jobs: Sequence[tuple[str | None, Sequence[str]]]) -> list[str
                 needs_options = bool(options) and len(variants[arguments]) > 1
                 labels[script, arguments, options] = f"{label} ({short_options})" if needs_options else label
     return [labels[part] for part in parts]
+
+
+def label_differences(jobs: Sequence[tuple[str | None, Sequence[str]]]) -> list[str]:
+    """Return shorter labels, with only the options that set a job apart from most runs of its script."""
+    parts = [(script, _list_options(script, command)) for script, command in jobs]
+    run_counts = Counter(script for script, _ in parts)
+    counts = Counter((script, option) for script, options in parts for option in set(options))
+    labels = []
+    for script, options in parts:
+        rare = [option for option in options if 2 * counts[script, option] <= run_counts[script]]
+        gap = ["…"] if len(rare) < len(options) else []
+        labels.append(" ".join([make_printable(script or "-", MAX_SCRIPT_CHARS), *rare, *gap]))
+    return labels
+
+
+def _list_options(script: str | None, command: Sequence[str]) -> list[str]:
+    """Return the script's options and then the launcher's, each with its values."""
+    return [option for text in _split_command(script, command) for option in _OPTION_START.split(text) if option]
 
 
 def _split_command(script: str | None, command: Sequence[str]) -> tuple[str, str]:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 
-from flodl_tw.cli.job_labels import label_commands
+from flodl_tw.cli.job_labels import label_commands, label_differences
+from flodl_tw.cli.job_table import Cell, fit_table
 from flodl_tw.cli.screen import choose_colorizer
 from flodl_tw.cli.status_text import format_table
 from flodl_tw.cli.terminal import Printer, log_stored
@@ -21,13 +24,12 @@ from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status.report import CUT_OFF, DONE, RUNNING, STOPPING, Report
 from flodl_tw.core.status.report_evidence import describe_stop, format_group
 from flodl_tw.core.status.report_text import RESULT_NAMES
-from flodl_tw.core.status.timeline import UNKNOWN
+from flodl_tw.core.status.timeline import STALLED, UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.report_reader import read_job_report
 
-HEADER: Final = ("JOB", "STARTED", "DURATION", "SCRIPT", "RESULT", "RESTARTS", "CAUSE")
 MAX_NAME_CHARS: Final = 32
-MAX_CAUSE_CHARS: Final = 120
+_DIRECTORIES: Final = re.compile(r"(?<![\w:/.-])/(?:[^\s/;]+/)+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,9 @@ class JobSummary:
     cause: str | None = None
     command: tuple[str, ...] = ()
     display_result: str = UNKNOWN
+    step: int | None = None
+    stall: str | None = None
+    error: str | None = None
 
 
 def jobs(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -56,12 +61,17 @@ def jobs(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
     if as_json:
         printer.show(json.dumps({"jobs": list(map(asdict, found))}))
     elif found:
-        labels = label_commands([(job.script, job.command) for job in found])
-        for line in format_table([HEADER, *map(_format_row, found, labels)], [job.result for job in found]):
+        for line in format_jobs(found, _get_terminal_columns()):
             printer.show(line)
     else:
         log_stored(f"no job is recorded in {directory.path}; start one with flodl-tw launch")
     return TRANSIENT if printer.failed else 0
+
+
+def _get_terminal_columns() -> int | None:
+    if sys.stdout is None or not sys.stdout.isatty():
+        return None
+    return os.get_terminal_size(sys.stdout.fileno()).columns or None
 
 
 def summarize_jobs(directory: JobDirectory, warn: Callable[[str], None]) -> Iterator[JobSummary]:
@@ -91,6 +101,9 @@ def _summarize(job: JobRecord, report: Report) -> JobSummary:
         cause=None if report.result in (RUNNING, DONE) else _describe_cause(report),
         command=report.command,
         display_result=STOPPING if is_stopping else report.display_result,
+        step=None if report.steps is None else report.steps.step,
+        stall=_find_stall(report),
+        error=report.error,
     )
 
 
@@ -109,21 +122,56 @@ def _describe_cause(report: Report) -> str | None:
     return f"{stop}; {reason}" if report.result in (CUT_OFF, UNKNOWN) else f"{reason}; {stop}"
 
 
-def _format_row(job: JobSummary, label: str) -> tuple[str, ...]:
+def _find_stall(report: Report) -> str | None:
+    """Return the headline of the stall that a job was in when it last saved its report, unless it has ended."""
+    is_stalled = report.result in (RUNNING, UNKNOWN) and any(each.kind == STALLED for each in report.segments[-1:])
+    if not (is_stalled and report.rounds):
+        return None
+    entry = report.rounds[-1]
+    return next(iter(entry.stall_lines), entry.stall) if entry.end is None else None
+
+
+def format_jobs(found: Sequence[JobSummary], max_columns: int | None) -> Iterator[str]:
+    commands = [(job.script, job.command) for job in found]
+    labels = zip(label_commands(commands), label_differences(commands), strict=True)
+    rows = list(map(_format_row, found, labels))
+    if all(job.step is None for job in found):
+        for row in rows:
+            del row["STEP"]
+    return format_table(fit_table(rows, max_columns), [job.result for job in found])
+
+
+def _format_row(job: JobSummary, label: Cell) -> dict[str, Cell]:
     result = RESULT_NAMES[DONE] if job.result == DONE else job.display_result
     cause = job.cause or "-"
-    if job.result == UNKNOWN and job.secs is not None:
-        age = max(0, int(time.time() - job.began_at - job.secs))
-        if job.display_result != STOPPING:
-            result = RUNNING
-            cause = f"last seen on {job.hostname}; its process cannot be checked from here"
+    is_remote = job.result == UNKNOWN and job.secs is not None
+    if job.stall and result != STOPPING:
+        result = STALLED
+        cause = job.stall
+    elif is_remote and result != STOPPING:
+        result = RUNNING
+        cause = f"last seen on {job.hostname}; its process cannot be checked from here"
+    if is_remote:
+        age = max(0, int(time.time() - job.began_at - (job.secs or 0)))
         result += f" {format_duration(age)} ago"
-    return (
-        job.job_id,
-        time.strftime("%Y-%m-%d %H:%M", time.localtime(job.began_at)),
-        "-" if job.secs is None else format_duration(round(job.secs)),
-        label,
-        make_printable(result, MAX_NAME_CHARS),
-        "-" if job.restarts is None else str(job.restarts),
-        make_printable(cause, MAX_CAUSE_CHARS),
-    )
+    return {
+        "JOB": [job.job_id],
+        "STARTED": [time.strftime("%Y-%m-%d %H:%M", time.localtime(job.began_at))],
+        "DURATION": ["-" if job.secs is None else format_duration(round(job.secs))],
+        "SCRIPT": label,
+        "RESULT": [make_printable(result, MAX_NAME_CHARS)],
+        "RESTARTS": ["-" if job.restarts is None else str(job.restarts)],
+        "STEP": ["-" if job.step is None else f"{job.step:,}"],
+        "CAUSE": list(map(make_printable, _shorten_cause(cause, job.error))),
+    }
+
+
+def _shorten_cause(cause: str, error: str | None) -> Iterator[str]:
+    """Yield ever shorter forms of a cause. The rank's own error is the last part to go."""
+    yield cause
+    yield _DIRECTORIES.sub("…/", cause)
+    if error:
+        headline = cause.partition("; ")[0]
+        yield f"{headline}; {error}"
+        yield error
+        yield _DIRECTORIES.sub("…/", error)

@@ -92,7 +92,6 @@ class JobListTests(StoredJobTestCase):
         for line, count in (("jobs", 2), ("jobs --json", 1)):
             lines = self.cli(line)[1].splitlines()
             self.assertEqual([line.isprintable() for line in lines], [True] * count)
-        self.assertLess(len(self.cli("jobs")[1]), 500)
 
     def test_damaged_entries_are_skipped_with_a_warning(self):
         self.add(A, "done")
