@@ -143,6 +143,9 @@ def _describe_activity(run: RunView, status: str, diagnostics: Sequence[Diagnost
 def _describe_training(run: RunView, status: str, *, has_diagnostics: bool) -> str:
     progress = run.get("progress")
     if status == "starting":
+        steps = [entry["steps"] for entry in run["report"]["rounds"][-1:]]
+        if any(each and each["step"] > each["first_step"] for each in steps):
+            return "the program reports steps, but no collective has been seen yet"
         return "no training step yet; the ranks may be importing, connecting or compiling"
     if not (progress and progress["monitored"]):
         if progress and progress["finished"]:

@@ -44,7 +44,17 @@ class StopView(TypedDict, total=False):
     grace: float
 
 
+class StepsView(TypedDict):
+    first_step: int
+    step: int
+
+
+class RoundView(TypedDict):
+    steps: StepsView | None
+
+
 class ReportView(TypedDict):
+    rounds: Sequence[RoundView]
     result: str
     activity: str | None
     stop: StopView | None
