@@ -1,6 +1,7 @@
 """Fine-tuning tools, unmodified, end with the weights of an undisturbed run after kills and stops."""
 
 import functools
+import json
 import os
 import random
 import signal
@@ -83,15 +84,34 @@ class ToolTestCase(FrameworkTestCase):
             path.unlink()
         return pids
 
+    def ask(self, *argv):
+        command = self.command(*argv, environ={"HOME": str(self.directory)})
+        self.wait_for_success(command)
+        return command.out.decode()
+
+    def assert_reported(self, ran):
+        """Compare the report of a stopped job with the steps that its optimizer ran."""
+        report = json.loads(self.ask("report", "--json"))
+        repeated = report["repeated_steps"]
+        self.assertEqual((repeated["count"], repeated["is_lower_bound"]), (len(ran) - len(set(ran)), False))
+        values = [report["steps"][key] for key in ("step", "saved_step", "total_steps")]
+        self.assertEqual(values, [ran[-1], ran[-1], tools.STEPS])
+
     def assert_survives_a_kill_and_a_stop(self, tool, options="", *, fresh=False):
         self.prepare(tool)
         launch = functools.partial(self.launch, f"--auto-resume --max-restarts 1 {options}", fresh=fresh)
         self.hold(25, 37)
         node = launch()
-        os.kill(self.wait_for_ranks(node)[1], signal.SIGKILL)
+        victim = self.wait_for_ranks(node)[1]
+        # Let only rank 0 finish the step, because the report does not count one that a kill interrupts.
+        os.kill(victim, signal.SIGSTOP)
         self.release(25)
+        selection = f"--job={json.loads(self.ask('report', '--json'))['job_id']}"
+        until(lambda: "step 25 of" in self.ask("status", selection), "the step in the status", LONG)
+        os.kill(victim, signal.SIGKILL)
         pids = self.wait_for_ranks(node)
-        self.assertEqual(self.take_steps(), list_steps(1, 25) + list_steps(21, 37), node.err)
+        ran = self.take_steps()
+        self.assertEqual(ran, list_steps(1, 25) + list_steps(21, 37), node.err)
         node.send_signal(signal.SIGTERM)
         self.assertNotEqual(node.wait(LONG), 0)
         self.wait_for_exits(pids)
@@ -99,6 +119,7 @@ class ToolTestCase(FrameworkTestCase):
         self.assertEqual(len(node.lines("flodl-tw: saved ")), 1, node.err)
         self.assertEqual(tool.read_model(self.directory / "out"), [])
         steps = self.take_steps()
+        self.assert_reported(ran + steps)
         self.wait_for_success(launch())
         self.assertEqual(steps + self.take_steps(), list_steps(38, tools.STEPS))
         self.assertEqual(tool.read_model(self.directory / "out"), self.reference)

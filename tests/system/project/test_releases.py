@@ -33,6 +33,8 @@ LIBRARIES = ("twisted.internet.epollreactor", "twisted.internet.task", "klein", 
 PAIR = "--min-rank-start 2 --target-ranks 2"
 # Runs until it is stopped in round 0, and succeeds in round 1.
 RANK = 'echo "$RANK/$WORLD_SIZE/$TORCHELASTIC_RESTART_COUNT"; [ $TORCHELASTIC_RESTART_COUNT = 1 ] || exec sleep 60'
+# An older controller would close the connection if it received this step.
+RANK = """echo '{"step": 1}' > "${FLODL_TW_STEP_FILE:-/dev/null}"; """ + RANK
 
 
 class Process:

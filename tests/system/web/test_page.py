@@ -120,6 +120,31 @@ class BrowserTests(PageTestCase):
             self.assertRegex(body, r'^{"rank":0,"offsets":{"\w+/0":[1-9]\d*}}$')
         self.assert_no_console_errors()
 
+    def test_page_shows_the_steps_and_replaces_a_progress_bar(self) -> None:
+        port, flag = free_port(), self.create_temp_dir() / "more"
+        script = rf"""
+            write() {{ printf '{{"step":%d,"start_step":%d,"saved_step":%d,"total_steps":100}}' $@; }}
+            [ $TORCHELASTIC_RESTART_COUNT = 0 ] && write 33 0 20 > $FLODL_TW_STEP_FILE && exit 1
+            printf 'loss\n\r21/100'
+            until [ -e {flag} ]; do sleep 0.1; done
+            printf '\r50/100'
+            write 50 20 40 > $FLODL_TW_STEP_FILE
+            exec sleep 600
+        """
+        argv = (f"--master-port={port}", "--max-restarts=1", "--no-python", "sh", "-c", script)
+        self.command("launch", *argv).wait_for_output(b"21/100")
+        self.show(f"{LOOPBACK}:{port}")
+        self.wait_for_text("21/100", "#output")
+        flag.touch()
+        self.wait_for_text("50/100", "#output")
+        self.assertEqual(self.text("#output pre").splitlines(), ["loss", "50/100"])
+        self.wait_for_text("Step 50 of 100 (50%)", "#steps")
+        self.assertRegex(self.text("#steps"), r"(?s)saved at step 40, .* ago.*began at step 20.*repeated 13 steps")
+        self.assertIn("from step 0 to 33", self.text("#rounds"))
+        styles = self.browser.run("return [...document.querySelector('.meter').children].map(e => e.style.cssText)")
+        self.assertEqual(styles, ["width: 50%;", "left: 40%;"])
+        self.assert_no_console_errors()
+
     def test_failed_job_leaves_its_final_state(self) -> None:
         port, flag = free_port(), self.create_temp_dir() / "fail"
         program = ("sh", "-c", f"echo up; until [ -e {flag} ]; do sleep 0.1; done; exit 3")

@@ -155,6 +155,7 @@ class EndedJobTests(StoredJobTestCase):
             error = self.failureResultOf(self.find(**args), JobEndedError).value
             self.assertEqual((error.status, error.report.result), (1, "cut-off"))
             self.assertRegex(str(error), f"has ended.* --job {B}")
+            self.assertNotIn("29500", str(error))
 
     def test_unreachable_job_is_not_called_ended(self):
         self.add(A, "running", writer={"machine": "another"})

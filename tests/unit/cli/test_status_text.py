@@ -275,6 +275,11 @@ class StoreLinesTests(unittest.TestCase):
         self.assertEqual(format_store({"store": None}), [])
         self.assertEqual(format_store({}), [])
 
+    def test_store_is_shown_only_if_it_explains_something(self) -> None:
+        self.assertEqual(self.store(workers=8, max_keys=100) + self.store(workers=0), [])
+        self.assertTrue(self.store(workers=8, keys=99, max_keys=100))
+        self.assertTrue(self.store({"key": "/k", "clients": 1, "seconds": 1}, workers=8))
+
     def test_waiters_are_listed(self) -> None:
         self.assertEqual(self.store(), ["store: 4 of 8 ranks connected, 1 key, 2 bytes"])
         self.assertEqual(

@@ -19,8 +19,10 @@ def sample(count, **fields):
 class ReportingWorld:
     """Three hosts of one rank. The ranks in ``old`` have agents without the progress feature."""
 
-    def __init__(self, *limits, restarts=0, old=(), extra_features=(), **controller):
-        settings = replace(window(target_ranks=3), hangs=HangSettings(*limits), rounds=RoundSettings(restarts))
+    def __init__(self, *limits, restarts=0, quorum=1, old=(), extra_features=(), **controller):
+        settings = replace(
+            window(min_rank_start=quorum, target_ranks=3), hangs=HangSettings(*limits), rounds=RoundSettings(restarts)
+        )
         self.harness = ClockedController(settings, **controller)
         self.run = self.harness.controller.run
         self.hosts = [self.harness.dial(f"10.0.0.{rank + 1}") for rank in range(3)]

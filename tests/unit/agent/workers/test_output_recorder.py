@@ -1,0 +1,24 @@
+"""Merging a rank's two streams."""
+
+import unittest
+
+from flodl_tw.agent.workers.output_recorder import OutputRecorder
+from flodl_tw.core.output_tail import OutputTail, format_lines
+
+
+def record(*writes):
+    tail = OutputTail()
+    recorder = OutputRecorder(tail)
+    for stream, data in writes:
+        recorder.feed(stream, data)
+        recorder.flush(stream)
+    return format_lines(tail.read(0)[1], "")
+
+
+class OutputRecorderTests(unittest.TestCase):
+    def test_bar_stays_below_the_other_streams_lines(self):
+        lines = record((2, b"\r1/9"), (1, b"loss 2\n"), (2, b"\r2/9"), (1, b"loss 1\n"))
+        self.assertEqual(lines, ["loss 2", "loss 1", "2/9"])
+
+    def test_bar_does_not_erase_the_other_streams_unfinished_line(self):
+        self.assertEqual(record((1, b"loading"), (2, b"\r1/9"), (2, b"\r2/9")), ["loading", "2/9"])

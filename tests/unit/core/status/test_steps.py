@@ -1,0 +1,170 @@
+"""A job's steps in the report and the other views."""
+
+import json
+import re
+
+from flodl_tw.cli.report_html import format_html
+from flodl_tw.cli.run_text import format_steps, to_state
+from flodl_tw.cli.status_text import strip_countdowns
+from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.status.report import Report
+from flodl_tw.core.status.report_text import format_report
+from flodl_tw.core.status.steps import RepeatedSteps
+from flodl_tw.core.wire.departure import encode_departure
+from flodl_tw.core.wire.extensions import Departing, Ready
+from tests.support.http_messages import build_request
+from tests.support.in_memory import InMemoryTestCase
+from tests.unit.core.status.stepping import SteppingWorld
+
+PAGE = build_request("GET", "/", "Accept: text/html")
+
+
+class StepTestCase(InMemoryTestCase):
+    def setUp(self):
+        super().setUp()
+        self.world = SteppingWorld(restarts=1, quorum=3)
+
+    def read_report(self):
+        stored = json.dumps(self.world.harness.controller.build_report().as_json())
+        return Report.from_json(Fields(json.loads(stored)))
+
+    def format_report(self):
+        return "\n".join(format_report(self.read_report()))
+
+    def format_status(self):
+        return "".join(format_steps(Fields(self.world.fetch()))).strip()
+
+
+class RepeatedStepTests(StepTestCase):
+    def resume(self, before, after):
+        self.world = SteppingWorld()
+        self.world.send(33, **{"is_final": True, **before})
+        self.world.restart()
+        self.world.send(50, **{"start_step": 20, "secs_per_step": 3.0, **after})
+        return self.read_report().repeated_steps
+
+    def test_steps_after_the_checkpoint_are_repeated(self):
+        self.assertEqual(self.resume({}, {}), RepeatedSteps(13, 26))
+        for text in (self.format_report(), format_html(self.read_report())):
+            self.assertIn("from step 0 to 33", text)
+            self.assertIn("from step 20 to 50; repeated 13 steps (about 26 s)", text)
+
+    def test_short_round_takes_the_next_rounds_speed(self):
+        self.assertEqual(self.resume({"secs_per_step": None}, {}), RepeatedSteps(13, 39))
+
+    def test_lost_host_gives_a_lower_bound(self):
+        self.resume({"is_final": False}, {})
+        self.assertRegex(self.format_report(), "(?s)repeated at least 13 steps.*to at least 33")
+
+    def test_checkpoint_after_the_last_report_repeats_nothing(self):
+        self.assertEqual(self.resume({}, {"start_step": 40}).count, 0)
+        self.assertNotIn("repeated", self.format_report())
+
+    def test_different_trainings_are_not_compared(self):
+        later = {"is_later_training": True}
+        for before, after in (({}, {"start_step": None}), ({}, {"total_steps": 200}), (later, {}), ({}, later)):
+            self.assertIsNone(self.resume(before, after))
+
+    def test_another_training_withdraws_the_count(self):
+        self.resume({}, {})
+        self.world.send(1, is_later_training=True)
+        self.assertIsNone(self.read_report().repeated_steps)
+        self.assertIn("from step 0 to 1 in its latest training", self.format_report())
+
+    def test_round_without_steps_is_skipped(self):
+        self.world.send(33, is_final=True)
+        self.world.restart()
+        self.world.restart()
+        self.world.send(21, start_step=20)
+        self.assertEqual(self.read_report().repeated_steps, RepeatedSteps(13, 26, is_lower_bound=True))
+
+    def test_total_includes_omitted_rounds_and_survives_a_failover(self):
+        for start in range(41):
+            self.world.send(start + 1, start_step=start)
+            self.world.harness.controller.resume_report(self.read_report())
+            self.world.end_round()
+            self.world.send(start + 4, start_step=start, is_final=True)
+            self.world.form()
+        self.assertEqual(self.read_report().repeated_steps, RepeatedSteps(120, 240))
+
+    def test_other_hosts_other_rounds_and_overtaken_reports_are_ignored(self):
+        self.world.send(33, is_final=True)
+        self.world.send(50, rank=1, is_final=True)
+        self.world.send(50, round=1, is_final=True)
+        self.world.send(32)
+        self.assertEqual(self.read_report().steps.step, 33)
+
+
+class ViewTests(StepTestCase):
+    def test_every_view_has_the_step(self):
+        self.world.harness.clock.advance(10)
+        state = self.world.get("/state.json")
+        self.assertEqual(self.format_status(), "")
+        self.world.send(1240, total_steps=5000, saved_step=1000, saved_age_secs=5.0, secs_per_step=2.08)
+        self.world.harness.clock.advance(480)
+        text = "step 1,240 of 5,000 (24%), about 2 h 10 min left; saved at step 1,000, 8 min ago"
+        self.assertEqual(self.format_status(), text)
+        self.assertIn(text.capitalize().encode(), self.world.harness.http(PAGE))
+        self.assertRegex(format_html(self.read_report()), "(?s)width: 24.80%.*left: 20.00%")
+        metrics = dict(re.findall(r"^flodl_(\w*step\w*) (\d+)", self.world.get("/metrics"), re.MULTILINE))
+        expected = {"step": "1240", "total_steps": "5000", "saved_step": "1000", "saved_step_age_seconds": "485"}
+        self.assertEqual(metrics, expected)
+        self.assertEqual(self.world.get("/state.json"), state)
+
+    def test_headline_does_not_deny_a_reported_step(self):
+        self.world.harness.clock.advance(1)
+        for step, text in ((20, "no training step yet"), (21, "reports steps")):
+            self.world.send(step, start_step=20)
+            self.assertIn(text, self.world.fetch()["headline"])
+
+    def test_unusable_total_gives_no_estimate(self):
+        for total, suffix in ((None, ""), (0, ""), (4, " of 4 (125%)"), (2**53, f" of {2**53:,} (0%)")):
+            self.world.send(5, total_steps=total)
+            self.assertEqual(self.format_status(), f"step 5{suffix}")
+            self.assertIn(f"step 5{suffix}<", format_html(self.read_report()))
+
+    def test_estimate_needs_a_round_that_is_training(self):
+        for disturb in (
+            lambda world: world.train().report(4, 3, 4, secs=70),
+            SteppingWorld.end_round,
+            SteppingWorld.restart,
+            lambda world: world.harness.controller.record_signal("SIGTERM", "h0", is_stop=True),
+        ):
+            self.world = SteppingWorld()
+            self.world.send(30, saved_step=20)
+            disturb(self.world)
+            self.assertEqual(self.format_status(), "step 30 of 100 (30%); saved at step 20")
+
+    def test_step_changes_the_etag_but_is_no_reason_for_watch_to_print(self):
+        tags = []
+        states = []
+        for step in (1, 2):
+            self.world.harness.clock.advance(20)
+            self.world.send(step)
+            tags += re.findall(rb"(?i)etag: (.*)", self.world.harness.http(build_request("GET", "/run.json")))
+            states.append(strip_countdowns(to_state(Fields(self.world.fetch()))))
+        self.assertNotEqual(*tags)
+        self.assertEqual(*states)
+
+
+class InterruptedHostTests(StepTestCase):
+    def describe_wait(self, signal_name):
+        first, *others = self.world.hosts
+        for host in others:
+            host.send(host.talk.encode_extension(Departing(encode_departure(signal_name))))
+        self.world.harness.turn()
+        for host in others:
+            host.hang_up()
+        self.world.harness.turn()
+        first.send(first.talk.encode_extension(Ready(0)))
+        self.world.harness.clock.advance(20)
+        return self.world.fetch()["headline"]
+
+    def test_ctrl_c_names_the_missing_hosts_and_both_remedies(self):
+        self.assertRegex(self.describe_wait("SIGINT"), "'h1' and 'h2': run the command there again.*flodl-tw abort")
+        self.world.harness.dial("10.0.0.2").join(host="h1")
+        self.world.harness.turn()
+        self.assertIn("stopped host 'h2':", self.world.fetch()["headline"])
+
+    def test_preemption_is_not_called_ctrl_c(self):
+        self.assertIn("add more hosts", self.describe_wait("SIGTERM"))
