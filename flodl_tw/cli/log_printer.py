@@ -8,7 +8,7 @@ from typing import Final
 
 from flodl_tw.agent.console import overwrite_line
 
-BAR_SECS: Final = 60
+BAR_SECS: Final = 30
 """The minimum time between two states of a bar in a pipe, which cannot take back the earlier one."""
 ERASE_PREVIOUS_LINE: Final = "\x1b[A\r\x1b[K"
 
@@ -39,14 +39,13 @@ class LogPrinter:
         self._shown_bar = ""
 
     def update_bar(self, bar: str) -> None:
-        is_still = bar == self._bar
         self._bar = bar
         if not bar.strip() or bar == self._shown_bar:
             return
         if self.can_redraw:
             self.write((ERASE_PREVIOUS_LINE if self._shown_bar else "") + overwrite_line(bar))
             self._shown_bar = bar
-        elif is_still and self.seconds() >= self._bar_due_at:
+        elif self.seconds() >= self._bar_due_at:
             self._bar_due_at = self.seconds() + BAR_SECS
             self.write(bar)
             self._shown_bar = bar

@@ -12,6 +12,8 @@ MAX_TAIL_BYTES: Final = 64 * 1024
 MAX_ROUND_BYTES: Final = 8 << 20
 _STYLING: Final = re.compile(rb"\x1b\[(?:[0-9;]*[mAK]|\?25[hl])|\x1b\]8;[^\x1b\n]*\x1b\\")
 """The colors, links and cursor movements of progress bars and tracebacks."""
+_STRAY_RETURN: Final = re.compile(rb"^([^\r\n]+)\r(?=[^\r\n]+\n)", re.MULTILINE)
+"""A line's only carriage return, as in a value from a file with CRLF. It is not a redraw."""
 _UP_AND_DOWN: Final = b"\x1b[A\n"
 """tqdm writes this between two redraws of a nested bar."""
 
@@ -82,6 +84,7 @@ def format_lines(data: bytes, prefix: str) -> list[str]:
 
     Of a line that was redrawn, such as a progress bar, only the last state remains.
     """
+    data = _STRAY_RETURN.sub(rb"\1\n", data)
     *complete, unfinished = _join_nested_redraws(data).split(b"\n")
     raw_lines = [*complete, unfinished] if _STYLING.sub(b"", unfinished) else complete
     states = (_STYLING.sub(b"", line[slice(*_find_last_redraw(line))]) for line in raw_lines)

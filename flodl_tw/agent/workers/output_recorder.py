@@ -21,24 +21,39 @@ class OutputRecorder:
         """The end of the last line, unless that line is complete."""
         self._stream = STDOUT
         """The stream that wrote it."""
+        self._has_moved = False
+        """Whether that line is a bar that has been moved since its last redraw."""
+        self._is_closed = False
+        """Whether the console has ended that line, so that only a redraw continues it."""
 
     def feed(self, stream: int, data: bytes) -> None:
         self._append(stream, self._buffers[stream].feed(data))
 
-    def flush(self, stream: int) -> None:
+    def flush(self, stream: int, *, closes_line: bool = False) -> None:
         self._append(stream, self._buffers[stream].flush_partial())
+        self._is_closed |= closes_line and stream == self._stream
 
     def _append(self, stream: int, data: bytes) -> None:
         if not data:
             return
-        if self._unfinished and stream != self._stream:
-            bar = self._unfinished[find_bar(self._unfinished) :]
-            if bar and data.endswith(b"\n"):
-                # Move the bar below the other stream's lines, as tqdm.write does on a terminal.
+        bar = self._unfinished[find_bar(self._unfinished) :]
+        if self._unfinished and not data.startswith((b"\n", b"\r\n")):
+            if stream == self._stream:
+                is_redraw = bool(bar) and (data.startswith(b"\r") or bar.endswith(b"\r"))
+                # A token that directly followed the earlier text would not be recognized as a secret.
+                if self._is_closed and not is_redraw:
+                    data = b"\n" + data
+            elif bar.isspace():
+                data = b"\r" + data
+            elif bar and data.endswith(b"\n") and not self._has_moved:
+                # Move the bar below these lines, as tqdm.write does. Moving an idle bar again would fill the tail.
+                self._has_moved = True
                 self._tail.append(b"\r" + data + bar)
                 return
-            self._tail.append(b"\r" if bar else b"\n")
-            self._unfinished = b""
+            else:
+                data = b"\n" + data
         self._tail.append(data)
         self._stream = stream
+        self._has_moved = False
+        self._is_closed = False
         self._unfinished = (self._unfinished + data)[-MAX_BAR_BYTES:].rpartition(b"\n")[2]

@@ -21,14 +21,14 @@ def follow(*polls, can_redraw=False):
 
 
 class LogPrinterTests(unittest.TestCase):
-    def test_pipe_gets_only_the_last_state(self):
-        self.assertEqual(follow("1/9", "2/9", ["loss"], "3/9", "4/9"), ["loss", "4/9"])
+    def test_pipe_gets_the_first_and_the_last_state(self):
+        self.assertEqual(follow("1/9", "2/9", ["loss"], "3/9", "4/9"), ["1/9", "loss", "4/9"])
 
     def test_bar_that_stands_still_is_printed_once(self):
         self.assertEqual(follow(*["9/9"] * 200, ["9/9", "done"]), ["9/9", "done"])
 
-    def test_slow_bar_is_printed_once_a_minute(self):
-        self.assertEqual(follow(*(str(secs // 5) for secs in range(100))), ["0", "12", "19"])
+    def test_moving_bar_is_printed_twice_a_minute(self):
+        self.assertEqual(follow(*(str(secs) for secs in range(100))), ["0", "30", "60", "90", "99"])
 
     def test_terminal_replaces_only_bars(self):
         screen = []

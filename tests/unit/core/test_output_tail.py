@@ -5,6 +5,7 @@ import unittest
 from flodl_tw.core.output_tail import find_bar, format_lines
 
 CASES = (
+    ([b"bad label cat\r in row 17\n"], ["bad label cat", " in row 17"]),
     ([b"loss\n", b"\r1/9", b"\r2/", b"9"], ["loss", "2/9"]),
     ([b"1/9\r", b"2/9\r", b"\n", b"\n", b"done\r\n"], ["2/9", "", "done"]),
     ([b"\r1/9", b"\r   \r", b"loss\n", b"\r\x1b[32m2/9", b"\r\x1b[0m"], ["loss", "2/9"]),

@@ -11,7 +11,7 @@ def record(*writes):
     recorder = OutputRecorder(tail)
     for stream, data in writes:
         recorder.feed(stream, data)
-        recorder.flush(stream)
+        recorder.flush(stream, closes_line=True)
     return format_lines(tail.read(0)[1], "")
 
 
@@ -22,3 +22,15 @@ class OutputRecorderTests(unittest.TestCase):
 
     def test_bar_does_not_erase_the_other_streams_unfinished_line(self):
         self.assertEqual(record((1, b"loading"), (2, b"\r1/9"), (2, b"\r2/9")), ["loading", "2/9"])
+
+    def test_unfinished_line_does_not_erase_the_other_streams_bar(self):
+        self.assertEqual(record((2, b"\r7/9"), (1, b"saving")), ["7/9", "saving"])
+
+    def test_cleared_bar_leaves_no_line(self):
+        self.assertEqual(record((2, b"\r1/9\r   \r"), (1, b"a\n"), (1, b"b\n"), (2, b"\r1/9")), ["a", "b", "1/9"])
+
+    def test_idle_bar_does_not_displace_earlier_lines(self):
+        self.assertEqual(record((2, b"\r" + b"#" * 200), *[(1, b"loss\n")] * 1500).count("loss"), 1500)
+
+    def test_token_after_a_closed_line_is_hidden(self):
+        self.assertEqual(record((1, b"\rshard 3"), (1, b"hf_" + b"aB3d" * 9 + b"\n")), ["shard 3", "(not shown)"])
