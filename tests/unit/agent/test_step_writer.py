@@ -70,3 +70,7 @@ class StepWriterTests(unittest.TestCase):
             self.assertIsNone(self.read().saved_step)
             self.fire("on_step_end", 2)
         self.assertEqual(self.read().step, 2)
+
+    def test_alarm_reaches_the_program(self):
+        with self.writer.watch(self.handler), patch.object(os, "pwrite", side_effect=TimeoutError("too slow")):
+            self.assertRaises(TimeoutError, self.fire, "on_step_end", 1)

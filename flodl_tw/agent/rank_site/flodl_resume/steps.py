@@ -73,7 +73,6 @@ class StepWriter:
     def _write(self, state: Any) -> None:
         if not self._path:
             return
-        # Other exceptions, such as that of a program's signal handler, must reach the program.
         try:
             data = self._encode(state)
             if data == self._written:
@@ -82,7 +81,11 @@ class StepWriter:
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | os.O_NOFOLLOW, 0o644)
             os.pwrite(self._descriptor, data, 0)
             self._written = data
-        except (OSError, TypeError, ValueError):
+        except OSError as error:
+            # The TimeoutError of a program's signal handler has no errno, and must reach the program.
+            if isinstance(error, TimeoutError) and error.errno is None:
+                raise
+        except (TypeError, ValueError):
             return
 
     def _encode(self, state: Any) -> bytes:
