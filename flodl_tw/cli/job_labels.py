@@ -20,7 +20,7 @@ MAX_EXCERPTS: Final = 4
 _OPTION_START: Final = re.compile(r" (?=--?[A-Za-z]|[\w.+]+=)")
 
 
-def label_commands(jobs: Sequence[tuple[str | None, Sequence[str]]]) -> list[str]:
+def label_commands(jobs: Sequence[tuple[str | None, Sequence[str]]], *, is_complete: bool = False) -> list[str]:
     """Return a label for each pair of a script's name and a redacted command line.
 
     A label has the script and its arguments. The launcher's options follow only if nothing else differs.
@@ -29,12 +29,16 @@ def label_commands(jobs: Sequence[tuple[str | None, Sequence[str]]]) -> list[str
     runs: dict[str | None, dict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
     for script, arguments, options in parts:
         runs[script][arguments].add(options)
+
+    def shorten(texts: Collection[str]) -> dict[str, str]:
+        return {text: text for text in texts} if is_complete else _abbreviate(texts)
+
     labels = {}
     for script, variants in runs.items():
-        name = make_printable(script or "-", MAX_SCRIPT_CHARS)
-        for arguments, short_arguments in _abbreviate(variants).items():
+        name = make_printable(script or "-", None if is_complete else MAX_SCRIPT_CHARS)
+        for arguments, short_arguments in shorten(variants).items():
             label = f"{name} {short_arguments}".rstrip()
-            for options, short_options in _abbreviate(variants[arguments]).items():
+            for options, short_options in shorten(variants[arguments]).items():
                 needs_options = bool(options) and len(variants[arguments]) > 1
                 labels[script, arguments, options] = f"{label} ({short_options})" if needs_options else label
     return [labels[part] for part in parts]

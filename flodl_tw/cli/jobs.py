@@ -133,7 +133,7 @@ def _find_stall(report: Report) -> str | None:
 
 def format_jobs(found: Sequence[JobSummary], max_columns: int | None) -> Iterator[str]:
     commands = [(job.script, job.command) for job in found]
-    labels = zip(label_commands(commands), label_differences(commands), strict=True)
+    labels = zip(label_commands(commands, is_complete=max_columns is None), label_differences(commands), strict=True)
     rows = list(map(_format_row, found, labels))
     if all(job.step is None for job in found):
         for row in rows:

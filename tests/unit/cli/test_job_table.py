@@ -34,8 +34,9 @@ class JobTableTests(StoredJobTestCase):
         self.add(A, "failed", reason_lines=CRASH)
         self.assertIn(ERROR, self.format_table(160)[1])
 
-    def test_pipe_has_the_whole_cause(self):
-        self.add(A, "failed", reason_lines=CRASH, error=ERROR)
+    def test_pipe_has_the_whole_cause_and_all_arguments(self):
+        self.add_tuning(A, "failed", 1, reason_lines=CRASH, error=ERROR)
+        self.assertIn("--dataset_name data --lr 1", self.cli("jobs")[1])
         self.assertIn("; ".join(CRASH), self.cli("jobs")[1])
 
     def test_stall_changes_the_table_but_not_the_released_keys(self):
