@@ -8,7 +8,7 @@ from flodl_tw.core.status.steps import RepeatedSteps, Steps
 
 def _format_roughly(secs: float) -> str:
     whole = max(1, round(secs))
-    return f"{whole // 60} min" if 120 <= whole < 3600 else format_duration(whole)
+    return f"{(whole + 30) // 60} min" if 120 <= whole < 3600 else format_duration(whole)
 
 
 def describe_position(steps: Steps, secs_left: float | None = None, now: float | None = None) -> str:

@@ -6,7 +6,7 @@ const formatNumber = (number) => number.toLocaleString("en");
 
 function formatRoughly(secs) {
   const whole = Math.max(1, Math.round(secs));
-  return whole >= 120 && whole < 3600 ? `${Math.floor(whole / 60)} min` : duration(whole);
+  return whole >= 120 && whole < 3600 ? `${Math.round(whole / 60)} min` : duration(whole);
 }
 
 function describeRepeated({ count, secs, is_lower_bound: isLowerBound }) {

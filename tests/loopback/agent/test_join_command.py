@@ -124,6 +124,8 @@ class RankEnvironmentTests(AgentTestCase):
                 group = int(host == "gpu-b")
                 run_id = envelope["flodl_tw"]["run_id"]
                 error_file = Path(environ.pop("TORCHELASTIC_ERROR_FILE"))
+                if environ["RANK"] == "0":
+                    self.assertEqual(Path(environ.pop("FLODL_TW_STEP_FILE")).parent, error_file.parent)
                 self.assertEqual((error_file.name, error_file.parent.exists()), (f"rank.{rank:03d}.json", False))
                 self.assertEqual(environ.pop("FLODL_TW_PROBE_SOCKET").split()[1], str(rank))
                 self.assertTrue(Path(environ.pop("PYTHONPATH"), "sitecustomize.py").is_file())
@@ -626,7 +628,7 @@ class ConfigFileTests(AgentTestCase):
             worker = decode_hex_json(environ["FLODL_INTERNAL_CLUSTER_JSON"])["worker"]
             self.assertEqual((environ["RANK"], worker["host"], worker["data_path"]), (str(index), "gpu-a", "/data"))
             names = {name for name in environ if name.startswith("FLODL_TW_")}
-            self.assertEqual(names, {"FLODL_TW_RANK0_ADDR", "FLODL_TW_PROBE_SOCKET"})
+            self.assertEqual(names - {"FLODL_TW_STEP_FILE"}, {"FLODL_TW_RANK0_ADDR", "FLODL_TW_PROBE_SOCKET"})
             self.assertNotIn(TOKEN, str(environ) + bytes.fromhex(environ["FLODL_INTERNAL_CLUSTER_JSON"]).decode())
         self.assertNotIn(TOKEN, agent.err + controller.log)
 

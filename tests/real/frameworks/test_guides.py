@@ -42,7 +42,7 @@ class ConsoleBlockTests(FrameworkTestCase):
         return directory
 
     def test_tutorial(self) -> None:
-        self.assertIn("train.py:37", (self.run_page("docs/tutorial.md") / "report.html").read_text())
+        self.assertIn("train.py:47", (self.run_page("docs/tutorial.md") / "report.html").read_text())
 
     def test_readme(self) -> None:
         self.run_page("README.md")

@@ -7,6 +7,7 @@ from flodl_tw.cli.report_html import format_html
 from flodl_tw.cli.run_text import format_steps, to_state
 from flodl_tw.cli.status_text import strip_countdowns
 from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.run.events import HostDeparting
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.report_text import format_report
 from flodl_tw.core.status.steps import RepeatedSteps
@@ -167,4 +168,9 @@ class InterruptedHostTests(StepTestCase):
         self.assertIn("stopped host 'h2':", self.world.fetch()["headline"])
 
     def test_preemption_is_not_called_ctrl_c(self):
+        self.assertIn("add more hosts", self.describe_wait("SIGTERM"))
+
+    def test_spare_is_not_asked_to_return(self):
+        event = {"event": HostDeparting.NAME, "host": "spare", "reason": encode_departure("SIGINT")}
+        self.world.harness.controller.reporter.apply(Fields(event), 0)
         self.assertIn("add more hosts", self.describe_wait("SIGTERM"))
