@@ -275,7 +275,8 @@ def run_demo(shell: Shell, description: str, program: list[str]) -> None:
     shell.wait_until(lambda: shell.find_daemon() is None, "the controller to exit")
 
     explain("The controller exits with its run. Its report has this summary, then the details of each round.")
-    shell.run_briefly("flodl-tw", "report", "--state-dir", "state", max_lines=4)
+    has_steps = "examples/train.py" in program
+    shell.run_briefly("flodl-tw", "report", "--state-dir", "state", max_lines=6 if has_steps else 4)
     for host, agent in zip(HOSTS, agents, strict=True):
         if agent.returncode:
             raise DemoError(f"the job failed, and {host} exited with status {agent.returncode}")
