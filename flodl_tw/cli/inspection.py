@@ -94,7 +94,7 @@ def _list_problems(part: Fields, known_error: str | None) -> Iterator[str]:
     if (error := part.get_optional("error", part.get_str)) and error != known_error:
         yield error
     if skipped := part.get_int("skipped_bytes"):
-        yield f"skipped {format_count(skipped, 'byte')}; start the job with --log-dir to keep all output"
+        yield f"skipped {format_count(skipped, 'byte')}; use launch --log-dir or join --log-dir to keep all output"
 
 
 def _print_part(printer: LogPrinter, part: Fields, *, may_continue: bool) -> int:
