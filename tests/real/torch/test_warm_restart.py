@@ -35,4 +35,6 @@ class WarmRestartTests(cases.Newest):
         self.assertEqual(len({draw for report in reports for draw in report["draws"]}), 8)
         for report in reports:
             self.assertEqual(report["settings"], ["INFO", True, str(command.directory / "inductor")])
-            self.assertEqual((report["threads"], report["variables"]), (1, reports[0]["variables"]))
+            # Only rank 0 has the step file's variable.
+            cold = reports[0] if report in reports[:2] else reports[2]
+            self.assertEqual((report["threads"], report["variables"]), (1, cold["variables"]))
