@@ -48,10 +48,6 @@ omegaconf==2.3.1 py-cpuinfo==9.0.0 setuptools==84.2.1 typeshed-client==2.15.0
 """
 """PyPI has only the source of DeepSpeed and ANTLR. Installing them compiles nothing."""
 EXTENDED_SMOKE_TEST = "import deepspeed.launcher.runner, hydra, torch._dynamo, torch.utils.cpp_extension"
-ERROR_STRINGS = """
-const char *cudaGetErrorName(int code) { return "cudaErrorNoDevice"; }
-const char *cudaGetErrorString(int code) { return "no CUDA-capable device is detected"; }
-"""
 
 
 def ensure_environment() -> Path:
@@ -81,7 +77,6 @@ def build() -> None:
     """Replace the first environment with a new one, and test it."""
     steps = torch_env.Steps()
     python = create(steps, DIRECTORY, torch_env.get_directory(NEWEST), "--only-binary=:all:", *REQUIREMENTS.split())
-    install_error_strings(steps, DIRECTORY)
     steps.run("smoke test and bytecode", python, "-I", "-W", "ignore", "-c", SMOKE_TEST)
 
 
@@ -101,18 +96,6 @@ def create(steps: torch_env.Steps, directory: Path, base: Path, *pip_arguments: 
     # Unlike a .pth file, links keep new bytecode out of the base environment.
     shutil.copytree(base / "lib", directory / "lib", copy_function=os.link, dirs_exist_ok=True)
     return python
-
-
-def install_error_strings(steps: torch_env.Steps, directory: Path) -> None:
-    """Override the CUDA stubs that must return strings.
-
-    transformers calls CUDA even without a GPU and catches the error, but torch would crash while formatting it.
-    """
-    site = next(directory.glob("lib/python*/site-packages"))
-    source, library = site / "cuda_errors.c", site / "cuda_errors.so"
-    source.write_text(ERROR_STRINGS)
-    steps.run("CUDA error strings", "gcc", "-shared", "-fPIC", "-o", str(library), str(source))
-    (site / "cuda_errors.pth").write_text(f"import ctypes; ctypes.CDLL({str(library)!r}, ctypes.RTLD_GLOBAL)\n")
 
 
 if __name__ == "__main__":

@@ -41,6 +41,8 @@ DEPENDENCIES = (
 )
 """The packages that DDP imports. Others, such as triton and the CUDA wheels, are omitted."""
 STUBS = Path(__file__).resolve().parent / "torch_stubs.py"
+STUBS_VERSION = 2
+"""Part of the recipe, so that environments with older stubs are rebuilt."""
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "flodl-tw")
 BUILD_TIMEOUT_SECS = 1200.0
 DISK_BYTES = 4 << 30
@@ -48,8 +50,11 @@ DISK_BYTES = 4 << 30
 UNUSED = ("include", "share", "test", "bin/test_*", "lib/*.a", "testing/_internal/distributed/rpc")
 """Parts of torch that no rank reads."""
 PROBE = """
-import os, torch, torch.distributed as dist
+import contextlib, os, torch, torch.distributed as dist
 from torch.distributed.elastic.multiprocessing.errors import record
+# transformers calls CUDA even without a GPU, and catches the error.
+with contextlib.suppress(RuntimeError):
+    torch.cuda.is_current_stream_capturing()
 store = dist.TCPStore("127.0.0.1", 0, 1, True, wait_for_workers=False)
 dist.init_process_group("gloo", store=store, rank=0, world_size=1)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
@@ -77,7 +82,7 @@ def list_requirements(version: str) -> tuple[str, ...]:
 
 def recipe(version: str) -> str:
     """Return the contents of the completion marker. A mismatch triggers a rebuild."""
-    return "\n".join([f"Python {platform.python_version()}", *list_requirements(version), ""])
+    return "\n".join([f"Python {platform.python_version()}", f"stubs {STUBS_VERSION}", *list_requirements(version), ""])
 
 
 def get_directory(version: str) -> Path:

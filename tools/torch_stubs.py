@@ -1,7 +1,7 @@
 """Build stub CUDA libraries so that torch's wheel can be imported on a CPU-only machine.
 
-Every stub function returns cudaErrorNoDevice, and every variable is zero. The stubs contain no CUDA code.
-Requires gcc, readelf and nm.
+Every stub function returns cudaErrorNoDevice, as a number or as text, and every variable is zero. The stubs contain no
+CUDA code. Requires gcc, readelf and nm. After changing what a stub does, increase ``torch_env.STUBS_VERSION``.
 
 usage: torch_stubs.py SITE_PACKAGES
 """
@@ -18,6 +18,17 @@ from pathlib import Path
 
 NO_DEVICE = 100
 """cudaErrorNoDevice."""
+NO_DEVICE_TEXT = "no CUDA-capable device is detected"
+ERROR_STRINGS = {
+    "cudaGetErrorName": "cudaErrorNoDevice",
+    "cudaGetErrorString": NO_DEVICE_TEXT,
+    "cudnnGetErrorString": NO_DEVICE_TEXT,
+    "cusparseGetErrorString": NO_DEVICE_TEXT,
+    "ncclGetErrorString": NO_DEVICE_TEXT,
+    "ncclGetLastError": NO_DEVICE_TEXT,
+    "nvrtcGetErrorString": NO_DEVICE_TEXT,
+}
+"""The functions that return a string. torch would dereference a number while it formats the error."""
 VARIABLE_BYTES = 4096
 """The size of every stub variable. An undefined symbol does not record its real size."""
 IGNORED_SYMBOLS = re.compile(r"_?Py|_ITM|__gmon|__cxa_finalize")
@@ -99,6 +110,8 @@ def format_stub(identifier: str, symbol: str, *, is_variable: bool) -> str:
     label = f'__asm__("{symbol}")'
     if is_variable:
         return f"_Alignas(16) char {identifier}[{VARIABLE_BYTES}] {label};\n"
+    if text := ERROR_STRINGS.get(symbol):
+        return f'const char *{identifier}(void) {label};\nconst char *{identifier}(void) {{ return "{text}"; }}\n'
     return f"int {identifier}(void) {label};\nint {identifier}(void) {{ return {NO_DEVICE}; }}\n"
 
 

@@ -41,8 +41,6 @@ class Environment:
         base = framework_env.DIRECTORY if self.extends_frameworks else torch_env.get_directory(NEWEST)
         formats = ["--only-binary=:all:", *(f"--no-binary={name}" for name in self.source_packages)]
         python = framework_env.create(steps, self.directory, base, *formats, *self.requirements.split())
-        if not self.extends_frameworks:
-            framework_env.install_error_strings(steps, self.directory)
         steps.run("smoke test and bytecode", python, "-I", "-W", "ignore", "-c", self.smoke_test)
 
 

@@ -15,8 +15,8 @@ from tools.torch_env import STUBS
 from tools.torch_stubs import NO_DEVICE
 
 CROSS_COMPILER = "aarch64-linux-gnu-gcc"
-FUNCTIONS = ("cudaMalloc", "_ZN4cuda4initEv", "cabs", "__atomic_load_16", "linux", "launch.cold")
-"""A plain name, a mangled name, two builtins, a predefined macro, and a name that is not a C identifier."""
+FUNCTIONS = ("cudaMalloc", "_ZN4cuda4initEv", "cabs", "__atomic_load_16", "linux", "launch.cold", "cudaGetErrorString")
+"""A plain name, a mangled name, two builtins, a macro, an invalid C identifier, and a function that returns text."""
 VENDOR_LIBRARY = "libimitation-cuda.so.1"
 # The sources include no headers, because the cross compiler's C library is a separate package.
 DECLARATIONS = [f'int function_{index}(void) __asm__("{name}");' for index, name in enumerate(FUNCTIONS)]
@@ -76,6 +76,17 @@ class StubTests(unittest.TestCase):
         self.assertEqual(self.build_stubs(), [VENDOR_LIBRARY])
         self.assertEqual(self.call("call_0"), NO_DEVICE)
         self.assertEqual(self.call("call_1"), NO_DEVICE)
+
+    def test_error_string_is_text(self) -> None:
+        self.create_wheel("gcc")
+        self.bundled.unlink()
+        self.build_stubs()
+        program = (
+            "import ctypes, sys; function = ctypes.CDLL(sys.argv[1]).cudaGetErrorString; "
+            "function.restype = ctypes.c_char_p; print(function(100).decode())"
+        )
+        text = self.run_command(sys.executable, "-c", program, self.torch)
+        self.assertEqual(text, "no CUDA-capable device is detected\n")
 
     def test_variable_is_zero_and_writable(self) -> None:
         self.create_wheel("gcc")
