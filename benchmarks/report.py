@@ -1,4 +1,4 @@
-"""Run the benchmarks, then update the figures in the manual, the README and the changelog.
+"""Run the benchmarks, then update the figures in the manual and the README.
 
 Each section is saved to docs/performance.json when it finishes. A section that fails keeps its earlier results,
 and the others still run. Use an idle machine. The "diagnosis" and "machines" sections are copied there from
@@ -38,11 +38,9 @@ from benchmarks.shared import ROOT, ROWS_VARIABLE
 
 RESULTS = "docs/performance.json"
 CHART = "docs/performance.svg"
-PAGES = ("README.md", "docs/performance.md", "benchmarks/README.md", "CHANGELOG.md")
+PAGES = ("README.md", "docs/performance.md", "benchmarks/README.md")
 USUAL_MACHINE = "2 cores of Intel Xeon, Python 3.11.7"
 """Each page names this machine once. Only the tables from another machine name theirs."""
-PREVIOUS_VERSION = "0.8.0"
-PREVIOUS_COMMIT = "f5a1d1ba"
 FAULTS = {"crash": "Crash", "hang": "Hang", "preemption": "Preemption", "lost node": "Power failure"}
 """The rows of the section "goodput" that go to docs/performance.md, with their labels there."""
 
@@ -61,11 +59,6 @@ def create_scale_section(hosts: int, scenarios: str) -> Section:
     return Section(f"scale --hosts {hosts} --cpu-limit 300 --scenarios {scenarios}", format_rows=format_grid)
 
 
-def format_release(rows: Sequence[Row]) -> str:
-    """Return the comparison with the previous release, whose column shows its version instead of its commit."""
-    return format_table(rows).replace(f"| {PREVIOUS_COMMIT} |", f"| flodl-tw {PREVIOUS_VERSION} |")
-
-
 SECTIONS = {
     "goodput": Section("goodput", omit=f"^({'|'.join(FAULTS)}),|^(detection|restart|recomputation), cold"),
     "spares": Section("goodput --spares --launchers warm torchrun --gap 30", omit=", cold|^(detec|restart|recomp)"),
@@ -75,21 +68,22 @@ SECTIONS = {
     "ssh": Section("ssh", omit=" 8 hosts|2 to 8"),
     "probe": Section("probe --secs 400"),
     "rounds": Section("rounds", "no agent", "…|Ready"),
-    "joins": Section("join", omit="^[128],[06]00 hosts:|steady:|SIGTERM"),
-    "release": Section(f"cpu --against {PREVIOUS_COMMIT}", format_rows=format_release),
+    "joins": Section("join", omit="^[128],[06]00 (hosts:|agents)|steady:|SIGTERM|stalled|start|CPU"),
     "scale": create_scale_section(2048, "killed timeout rack-errors+resume+poll outage"),
     "faults": create_scale_section(
         2048, "raise all-raise hang rack rack-errors final killed+resume+poll timeout+resume+poll killed+tcp"
     ),
     "polling": create_scale_section(1536, "killed+nccl+store"),
     "largest": create_scale_section(12500, "killed"),
-    "agents": Section("agent --agents 16 --peers 4", "no agent", "…|PSS|memory", format_comparisons),
+    "agents": Section(
+        "agent --agents 16 --peers 4", "no agent", "…|at hello|memory|8 ranks|4 agents", format_comparisons
+    ),
     "flodl": Section("flodl", "flodl's launcher"),
-    "forwarding": Section("forward", omit="^(one download|eight uploads)"),
+    "forwarding": Section("forward", omit="^(one download|eight uploads|64 KiB|join)|clients: CPU"),
     "store": Section("store", "TCPStore", "queries$|^WAIT.* 1 client|8 MiB|^memory at"),
     "gloo": Section("gloo"),
     "tls": Section("tls --rounds 3", "plaintext", "^the same"),
-    "monitoring": Section("observe --rounds 1", omit="renders|p99, server CPU|per second"),
+    "monitoring": Section("observe --rounds 1", omit="renders|per listener|per second"),
 }
 CHART_TITLE = "launch --warm-restart against torchrun"
 BARS = (

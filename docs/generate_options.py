@@ -68,10 +68,18 @@ def format_options() -> list[str]:
         for option, names in options.items():
             syntax, text, default = describe(option)
             text += f" Default: {default}." if default else ""
-            limits = option.type.limits
-            text += f" Range: {limits}." if limits not in ("", Integer().limits, Duration().limits) else ""
+            text += format_range(option.type.limits)
             lines.append(f"| `{syntax}` | {', '.join(names)} | {quote_flags(text)} |")
     return lines
+
+
+def format_range(limits: str) -> str:
+    """Return the sentence to append to an option's description, if its range is not the one in the introduction."""
+    if limits in ("", Integer().limits, Duration().limits):
+        return ""
+    if limits in (Integer(0).limits, Duration(0).limits):
+        return " May be 0."
+    return f" Range: {limits}."
 
 
 def quote_flags(text: str) -> str:

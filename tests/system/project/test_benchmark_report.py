@@ -111,7 +111,7 @@ class IndexTests(unittest.TestCase):
         self.assertEqual({name: blocks.count(name) for name in SECTIONS}, dict.fromkeys(SECTIONS, 1))
 
     def test_index_lists_every_benchmark(self) -> None:
-        listed = re.findall(r"(?m)^\| \[(\w+\.py)\]", (ROOT / "benchmarks/README.md").read_text())
+        listed = re.findall(r"(?m)^- \[.+\]\((\w+\.py)\)", (ROOT / "benchmarks/README.md").read_text())
         self.assertCountEqual(listed, [f"{name}.py" for name in list_benchmarks()])
 
 
