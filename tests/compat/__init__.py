@@ -11,14 +11,22 @@ refactoring tool cannot update them.
 from pathlib import Path
 
 DATA = Path(__file__).parent / "data"
-RELEASES = (
-    "19d3281",  # 0.1.0
-    "b9d6d33",  # Also 0.1.0
-    "f0aff18",  # 0.2.0
-    "39431cf",  # 0.3.0
-    "c26de51e",  # 0.4.0
-    "ee51c976",  # 0.5.0
-    "db8d1c3c",  # 0.6.0
-    "5c874a19",  # 0.7.0
-    "f5a1d1ba",  # 0.8.0
-)
+RELEASES = {
+    "19d3281": "0.1.0",
+    "b9d6d33": "0.1.0",
+    "f0aff18": "0.2.0",
+    "39431cf": "0.3.0",
+    "c26de51e": "0.4.0",
+    "ee51c976": "0.5.0",
+    "db8d1c3c": "0.6.0",
+    "5c874a19": "0.7.0",
+    "f5a1d1ba": "0.8.0",
+}
+"""The version of each released commit, oldest first."""
+
+
+def list_releases_since(version: str) -> list[str]:
+    """Return the last commit with this version, and all later ones. Of the two commits of 0.1.0, it omits the first."""
+    commits = list(RELEASES)
+    first = max(index for index, commit in enumerate(commits) if RELEASES[commit] == version)
+    return commits[first:]

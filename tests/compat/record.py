@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.compat import DATA, RELEASES
+from tests.compat import DATA, list_releases_since
 from tests.compat.api import create_instances, describe_parameters, list_flags, load, to_json
 from tests.compat.machine import Machine, read_last_writer, run_with_jobs
 from tests.compat.redaction_cases import list_rows
@@ -354,14 +354,14 @@ def main(release: str) -> None:
         record_state(target / "state")
     if "report" in COMMANDS[release] and not (target / "jobs").exists():
         record_job(target)
-    if release in RELEASES[RELEASES.index("39431cf") :]:
+    if release in list_releases_since("0.3.0"):
         write_entries(target / "secrets.json", dict(list_rows()))
-    if release in RELEASES[RELEASES.index("c26de51e") :] and not (target / "records").exists():
+    if release in list_releases_since("0.4.0") and not (target / "records").exists():
         record_job(target / "failed-command", "--max-restarts 1 --nnodes many")
         record_updated_job(target / "updated-job")
         record_run(target / "records" / "hang.jsonl", is_hang=True)
         record_run(target / "records" / "final-failure.jsonl", is_hang=False)
-    if release in RELEASES[RELEASES.index("ee51c976") :] and not (target / "failed-job").exists():
+    if release in list_releases_since("0.5.0") and not (target / "failed-job").exists():
         record_job(target / "failed-job", "--nproc-per-node 2", EARLY_EXIT_SCRIPT)
         record_quarantine(target / "records" / "quarantine.jsonl")
     if release != "19d3281":

@@ -9,14 +9,17 @@ import signal
 import sys
 import tempfile
 import unittest
+from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.compat import DATA
+from tests.compat import DATA, RELEASES, list_releases_since
 from tests.compat.machine import copy_fixture
 from tests.loopback.forking import spawn, start_server
 from tests.loopback.process import TWISTD_MODULES, WAIT, environment, until
@@ -35,6 +38,33 @@ PAIR = "--min-rank-start 2 --target-ranks 2"
 RANK = 'echo "$RANK/$WORLD_SIZE/$TORCHELASTIC_RESTART_COUNT"; [ $TORCHELASTIC_RESTART_COUNT = 1 ] || exec sleep 60'
 # An older controller would close the connection if it received this step.
 RANK = """echo '{"step": 1}' > "${FLODL_TW_STEP_FILE:-/dev/null}"; """ + RANK
+
+
+class Scenario:
+    """A method that its class replaces with one test per release. Each name ends with the version, as in ``_0_6_0``."""
+
+    def __init__(self, method: Callable[[Any, str], None], since: str) -> None:
+        self.method = method
+        self.since = since
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        delattr(owner, name)
+        for release in list_releases_since(self.since):
+            suffix = RELEASES[release].replace(".", "_")
+            self.add_test(owner, f"{name}_{suffix}", release)
+
+    def add_test(self, owner: type, name: str, release: str) -> None:
+        def test(case: unittest.TestCase) -> None:
+            self.method(case, release)
+
+        assert not hasattr(owner, name), f"{name} is defined twice"
+        test.__name__ = name
+        setattr(owner, name, test)
+
+
+def for_each_release(*, since: str) -> Callable[..., Scenario]:
+    """Run a test with the commit of the version ``since``, and with each later one in ``RELEASES``."""
+    return partial(Scenario, since=since)
 
 
 class Process:
@@ -126,53 +156,13 @@ class MixedReleaseTests(ReleaseTestCase):
         records = map(json.loads, self.assert_exits(controller).splitlines())
         self.assertEqual({record["logger"] for record in records if "event" in record}, {"flodl_tw.journal"})
 
-    def test_b9d6d33_clients_restart_with_the_current_controller(self) -> None:
-        self.check_restart_and_spare(CURRENT, "b9d6d33")
+    @for_each_release(since="0.1.0")
+    def test_current_controller_restarts_the_clients_of(self, release: str) -> None:
+        self.check_restart_and_spare(CURRENT, release)
 
-    def test_current_clients_restart_with_the_b9d6d33_controller(self) -> None:
-        self.check_restart_and_spare("b9d6d33", CURRENT)
-
-    def test_f0aff18_clients_restart_with_the_current_controller(self) -> None:
-        self.check_restart_and_spare(CURRENT, "f0aff18")
-
-    def test_current_clients_restart_with_the_f0aff18_controller(self) -> None:
-        self.check_restart_and_spare("f0aff18", CURRENT)
-
-    def test_39431cf_clients_restart_with_the_current_controller(self) -> None:
-        self.check_restart_and_spare(CURRENT, "39431cf")
-
-    def test_current_clients_restart_with_the_39431cf_controller(self) -> None:
-        self.check_restart_and_spare("39431cf", CURRENT)
-
-    def test_c26de51e_clients_restart_with_the_current_controller(self) -> None:
-        self.check_restart_and_spare(CURRENT, "c26de51e")
-
-    def test_current_clients_restart_with_the_c26de51e_controller(self) -> None:
-        self.check_restart_and_spare("c26de51e", CURRENT)
-
-    def test_ee51c976_clients_restart_with_the_current_controller(self) -> None:
-        self.check_restart_and_spare(CURRENT, "ee51c976")
-
-    def test_current_clients_restart_with_the_ee51c976_controller(self) -> None:
-        self.check_restart_and_spare("ee51c976", CURRENT)
-
-    def test_db8d1c3c_clients_restart_with_the_current_controller(self) -> None:
-        self.check_restart_and_spare(CURRENT, "db8d1c3c")
-
-    def test_5c874a19_clients_restart_with_the_current_controller(self) -> None:
-        self.check_restart_and_spare(CURRENT, "5c874a19")
-
-    def test_f5a1d1ba_clients_restart_with_the_current_controller(self) -> None:
-        self.check_restart_and_spare(CURRENT, "f5a1d1ba")
-
-    def test_current_clients_restart_with_the_db8d1c3c_controller(self) -> None:
-        self.check_restart_and_spare("db8d1c3c", CURRENT)
-
-    def test_current_clients_restart_with_the_5c874a19_controller(self) -> None:
-        self.check_restart_and_spare("5c874a19", CURRENT)
-
-    def test_current_clients_restart_with_the_f5a1d1ba_controller(self) -> None:
-        self.check_restart_and_spare("f5a1d1ba", CURRENT)
+    @for_each_release(since="0.1.0")
+    def test_current_clients_restart_with_the_controller_of(self, release: str) -> None:
+        self.check_restart_and_spare(release, CURRENT)
 
     def check_failover_with_a_spare(self, server: str, client: str, successor: str = "") -> None:
         options = f"{PAIR} --max-restarts 1 --spare-ranks 1 --resume-timeout 10m --state-dir state --after-run exit"
@@ -180,7 +170,7 @@ class MixedReleaseTests(ReleaseTestCase):
         staying, leaving = (self.join(client, host, RANK, "--master-addr=rank0") for host in ("node-a", "node-b"))
         for agent in (staying, leaving):
             agent.wait_for("/2/0")
-        # An f0aff18 controller does not record spares, so they must join again.
+        # A controller of 0.2.0 does not record spares, so they must join again.
         spare = self.join(client, "node-spare", RANK, "--master-addr=rank0")
         controller.wait_for("node-spare")
         if server != "f0aff18":
@@ -197,29 +187,15 @@ class MixedReleaseTests(ReleaseTestCase):
         self.assertEqual(rounds, [["0", "1"], ["1"]])
         self.assert_exits(controller)
 
-    def test_f0aff18_agents_survive_a_restart_of_the_current_controller(self) -> None:
+    def test_0_2_0_agents_survive_a_restart_of_the_current_controller(self) -> None:
         self.check_failover_with_a_spare(CURRENT, "f0aff18")
 
-    def test_current_agents_survive_a_restart_of_the_f0aff18_controller(self) -> None:
+    def test_current_agents_survive_a_restart_of_the_0_2_0_controller(self) -> None:
         self.check_failover_with_a_spare("f0aff18", CURRENT)
 
-    def test_current_controller_resumes_the_run_of_a_39431cf_controller(self) -> None:
-        self.check_failover_with_a_spare("39431cf", "39431cf", successor=CURRENT)
-
-    def test_current_controller_resumes_the_run_of_a_c26de51e_controller(self) -> None:
-        self.check_failover_with_a_spare("c26de51e", "c26de51e", successor=CURRENT)
-
-    def test_current_controller_resumes_the_run_of_an_ee51c976_controller(self) -> None:
-        self.check_failover_with_a_spare("ee51c976", "ee51c976", successor=CURRENT)
-
-    def test_current_controller_resumes_the_run_of_a_db8d1c3c_controller(self) -> None:
-        self.check_failover_with_a_spare("db8d1c3c", "db8d1c3c", successor=CURRENT)
-
-    def test_current_controller_resumes_the_run_of_a_5c874a19_controller(self) -> None:
-        self.check_failover_with_a_spare("5c874a19", "5c874a19", successor=CURRENT)
-
-    def test_current_controller_resumes_the_run_of_an_f5a1d1ba_controller(self) -> None:
-        self.check_failover_with_a_spare("f5a1d1ba", "f5a1d1ba", successor=CURRENT)
+    @for_each_release(since="0.3.0")
+    def test_current_controller_resumes_the_run_of(self, release: str) -> None:
+        self.check_failover_with_a_spare(release, release, successor=CURRENT)
 
     def check_manual_start(self, server: str, client: str) -> None:
         controller = self.start_controller(server, "--start manual")
@@ -230,10 +206,10 @@ class MixedReleaseTests(ReleaseTestCase):
         self.assertIn("0/1", self.assert_exits(agent))
         self.assert_exits(controller)
 
-    def test_19d3281_clients_run_with_the_current_controller(self) -> None:
+    def test_early_0_1_0_clients_run_with_the_current_controller(self) -> None:
         self.check_manual_start(CURRENT, "19d3281")
 
-    def test_current_clients_run_with_the_19d3281_controller(self) -> None:
+    def test_current_clients_run_with_the_early_0_1_0_controller(self) -> None:
         self.check_manual_start("19d3281", CURRENT)
 
     def check_rank_failure_over_tls(self, server: str, client: str) -> None:
@@ -252,7 +228,7 @@ class MixedReleaseTests(ReleaseTestCase):
         self.assert_exits(self.join(client, "node-a", script, "--tls-pin", PIN), 7)
         self.assertIn("diverged", self.assert_exits(self.cli(client, "wait", "--tls-pin", PIN), 1))
 
-    def test_b9d6d33_agent_reports_a_failure_over_pinned_tls(self) -> None:
+    def test_0_1_0_agent_reports_a_failure_over_pinned_tls(self) -> None:
         self.check_rank_failure_over_tls(CURRENT, "b9d6d33")
 
     def test_current_agent_reports_a_failure_over_pinned_tls(self) -> None:
@@ -276,44 +252,22 @@ class MixedReleaseTests(ReleaseTestCase):
             self.assertNotRegex(output, "Unhandled|internal error")
         return agents[0].log.read_text()
 
-    def test_39431cf_agent_with_a_broken_gpu_fails_with_the_current_controller(self) -> None:
+    def test_0_3_0_agent_with_a_broken_gpu_fails_with_the_current_controller(self) -> None:
         self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "39431cf"), r"rank \d on birch")
 
-    def test_39431cf_agent_shows_the_broken_gpu_of_a_current_agent(self) -> None:
+    def test_0_3_0_agent_shows_the_broken_gpu_of_a_current_agent(self) -> None:
         self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, "39431cf", CURRENT), RESET)
 
-    def test_current_agent_with_a_broken_gpu_fails_with_the_39431cf_controller(self) -> None:
+    def test_current_agent_with_a_broken_gpu_fails_with_the_0_3_0_controller(self) -> None:
         self.assertRegex(self.fail_on_a_broken_gpu("39431cf", CURRENT, CURRENT), r"rank \d of host .birch")
 
-    def test_c26de51e_agent_reports_its_broken_gpu_to_the_current_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "c26de51e"), RESET)
+    @for_each_release(since="0.4.0")
+    def test_current_controller_learns_of_a_broken_gpu_from_an_agent_of(self, release: str) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, release), RESET)
 
-    def test_current_agent_reports_its_broken_gpu_to_the_c26de51e_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu("c26de51e", "c26de51e", CURRENT), RESET)
-
-    def test_ee51c976_agent_reports_its_broken_gpu_to_the_current_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "ee51c976"), RESET)
-
-    def test_current_agent_reports_its_broken_gpu_to_the_ee51c976_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu("ee51c976", "ee51c976", CURRENT), RESET)
-
-    def test_db8d1c3c_agent_reports_its_broken_gpu_to_the_current_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "db8d1c3c"), RESET)
-
-    def test_5c874a19_agent_reports_its_broken_gpu_to_the_current_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "5c874a19"), RESET)
-
-    def test_f5a1d1ba_agent_reports_its_broken_gpu_to_the_current_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu(CURRENT, CURRENT, "f5a1d1ba"), RESET)
-
-    def test_current_agent_reports_its_broken_gpu_to_the_db8d1c3c_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu("db8d1c3c", "db8d1c3c", CURRENT), RESET)
-
-    def test_current_agent_reports_its_broken_gpu_to_the_5c874a19_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu("5c874a19", "5c874a19", CURRENT), RESET)
-
-    def test_current_agent_reports_its_broken_gpu_to_the_f5a1d1ba_controller(self) -> None:
-        self.assertRegex(self.fail_on_a_broken_gpu("f5a1d1ba", "f5a1d1ba", CURRENT), RESET)
+    @for_each_release(since="0.4.0")
+    def test_current_agent_reports_its_broken_gpu_to_the_controller_of(self, release: str) -> None:
+        self.assertRegex(self.fail_on_a_broken_gpu(release, release, CURRENT), RESET)
 
     def test_rank_environment_keeps_every_released_variable(self) -> None:
         self.start_controller(CURRENT, PAIR)
@@ -380,32 +334,12 @@ class StateDirectoryTests(ReleaseTestCase):
         for summary in source.glob("runs/*.json"):
             self.assertIn(summary.stem, listing)
 
-    def test_19d3281_directory_opens(self) -> None:
+    def test_early_0_1_0_directory_opens(self) -> None:
         self.open_state("19d3281", "new-host")
 
-    def test_ee51c976_directory_opens(self) -> None:
-        self.open_state("ee51c976", "old-host")
-
-    def test_db8d1c3c_directory_opens(self) -> None:
-        self.open_state("db8d1c3c", "old-host")
-
-    def test_5c874a19_directory_opens(self) -> None:
-        self.open_state("5c874a19", "old-host")
-
-    def test_f5a1d1ba_directory_opens(self) -> None:
-        self.open_state("f5a1d1ba", "old-host")
-
-    def test_c26de51e_directory_opens(self) -> None:
-        self.open_state("c26de51e", "old-host")
-
-    def test_39431cf_directory_opens(self) -> None:
-        self.open_state("39431cf", "old-host")
-
-    def test_f0aff18_directory_opens(self) -> None:
-        self.open_state("f0aff18", "old-host")
-
-    def test_b9d6d33_directory_opens(self) -> None:
-        self.open_state("b9d6d33", "old-host")
+    @for_each_release(since="0.1.0")
+    def test_current_controller_opens_the_directory_of(self, release: str) -> None:
+        self.open_state(release, "old-host")
 
     def test_token_and_history_survive_a_host_name_change(self) -> None:
         self.open_state("b9d6d33", "new-host")
