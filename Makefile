@@ -111,23 +111,23 @@ stress: framework-env
 # Needs nftables. The outage tests mostly wait, so each of those that always run has its own worker.
 network: torch-env
 	NETWORK_TESTS=1 $(PYTEST) -n 2 --dist load tests/real/torch/test_network.py
-	NETWORK_TESTS=1 $(PYTEST) -n 12 --dist load --maxschedchunk 1 $(if $(filter 1,$(FULL)),,-k 'not full_only') tests/real/outages
+	NETWORK_TESTS=1 $(PYTEST) -n 12 --dist load --maxschedchunk 1 tests/real/outages
 
 ## Test torch's NCCL process groups on a simulated device. FULL=1 adds torch 2.6.
 # Needs gcc.
 nccl: torch-env
-	NCCL_TESTS=1 NCCL_FULL=$(FULL) $(PYTEST) -n 2 tests/real/nccl
+	NCCL_TESTS=1 $(PYTEST) -n 2 tests/real/nccl
 
 ## Compare the same jobs under real torchrun and under `flodl-tw launch`. FULL=1 adds torch 2.6 and more outages.
 # Needs nftables and network namespaces. The outages mostly wait, so they get a third worker.
 differential: torch-env
-	DIFFERENTIAL_TESTS=1 DIFFERENTIAL_FULL=$(FULL) $(PYTEST) -n 3 tests/real/differential
+	DIFFERENTIAL_TESTS=1 $(PYTEST) -n 3 tests/real/differential
 
 ## Crash and stop the examples and TRL, with real FSDP2, Trainer and Lightning. FULL=1 adds more tools and faults.
 # Needs g++ and ninja. FULL=1 downloads two pretrained models.
 frameworks: framework-env
 	$(BIN)/python -m tools.tuning_env $(if $(filter 1,$(FULL)),,trl)
-	FRAMEWORK_TESTS=1 FRAMEWORK_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks tests/real/resume
+	FRAMEWORK_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 2 tests/real/frameworks tests/real/resume
 
 ## Score the final message of each job in the fault corpus beside torchrun's.
 # Needs gcc. It skips the cases whose namespaces, cgroup or /dev/fuse it cannot use, and says so.
@@ -196,18 +196,18 @@ flodl: flodl-build
 ## Run jobs on a real Slurm in namespaces. FULL=1 adds the slow cases.
 # Needs root and tests/real/slurm/install.sh. Each test has its own cluster and mostly waits.
 slurm: torch-env framework-env
-	SLURM_TESTS=1 SLURM_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
+	SLURM_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
 
 ## Apply the manifests to a real Kubernetes in namespaces. FULL=1 adds the slow cases.
 # Needs Debian, root, micromamba and nftables. Without cgroup v1, it skips and says so.
 # The first run downloads the cluster's programs.
 kubernetes: torch-env
-	KUBERNETES_FULL=$(FULL) $(BIN)/python -m tests.real.kubernetes
+	$(BIN)/python -m tests.real.kubernetes
 
 ## Start jobs through the real sshd in namespaces. FULL=1 adds the slow cases.
 # Needs root, OpenSSH, tcsh, fish and Rust. Each test has its own hosts, and many wait for a timeout.
 ssh: torch-env flodl-build
-	SSH_TESTS=1 SSH_FULL=$(FULL) $(PYTEST) --dist load --maxschedchunk 1 -n 6 tests/real/ssh
+	SSH_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 6 tests/real/ssh
 
 ## Run the tests of test and test-full under Twisted's runner, one at a time.
 trial: $(VENV)/ready

@@ -41,7 +41,7 @@ JOB_VARIABLE = re.compile(
     r"(FLODL|PET|SLURMD?|TORCHELASTIC)_.*|.*_VISIBLE_DEVICES|LOGLEVEL|PYTHON_EXEC|PYTHONWARNINGS|STATE_DIRECTORY"
 )
 """Variables with which a user or a scheduler changes what the commands do or print."""
-SUITE_VARIABLES = ("FLODL_TESTS", "SLURM_FULL", "SLURM_TESTS")
+SUITE_VARIABLES = ("FLODL_TESTS", "SLURM_TESTS")
 """The Makefile selects tests with these."""
 PLAIN_DIRECTORY = re.compile(r"[/\w.-]{1,12}", re.ASCII)
 PR_SET_THP_DISABLE = 41

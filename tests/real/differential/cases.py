@@ -5,16 +5,13 @@ Text may contain ``{port}``, ``{node}``, ``{nodes}``, ``{dir}`` (the node's work
 
 from __future__ import annotations
 
-import os
 import random
-import unittest
 from collections import Counter
 from dataclasses import dataclass
 
 DEFAULT_SEED = "0"
 DEFAULT_COUNT = 13
 """The number of cases for each torch release."""
-full_only = unittest.skipUnless(os.environ.get("DIFFERENTIAL_FULL") == "1", "run `make differential FULL=1`")
 
 C10D = "--rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port} --rdzv-id job-7"
 RENDEZVOUS = {

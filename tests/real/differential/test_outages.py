@@ -1,6 +1,6 @@
 """Cuts one host of two off under torchrun and under ``launch``. The tests run only with DIFFERENTIAL_TESTS=1.
 
-A case mostly waits, so a test runs all of its jobs at once. DIFFERENTIAL_FULL=1 adds the rest of the table.
+A case mostly waits, so a test runs all of its jobs at once. FULL=1 adds the rest of the table.
 """
 
 import os
@@ -9,9 +9,9 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
 
-from tests.real.differential.cases import full_only
 from tests.real.outages.jobs import C10D, CONTINUES, STATIC, create_launch_mode, create_torchrun_mode, measure_outage
 from tests.real.outages.lab import ALL, CONTROL
+from tests.support.full import full_only
 from tools.torch_env import NEWEST, python_with
 
 RESTARTS = f"--nnodes=2 --max-restarts=3 {C10D}"

@@ -1,7 +1,7 @@
 """Compares ``launch`` with the oldest and the newest torchrun. The tests run only with DIFFERENTIAL_TESTS=1.
 
 DIFFERENTIAL_SEED and DIFFERENTIAL_CASES choose other cases, and DIFFERENTIAL_ONLY=N repeats one of them.
-The oldest torchrun also needs DIFFERENTIAL_FULL=1.
+The oldest torchrun also needs FULL=1.
 """
 
 import os
@@ -9,9 +9,10 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from tests.real.differential.cases import DEFAULT_COUNT, DEFAULT_SEED, full_only, generate_cases
+from tests.real.differential.cases import DEFAULT_COUNT, DEFAULT_SEED, generate_cases
 from tests.real.differential.differences import ABSENT, DIFFERENCES, find_rules
 from tests.real.differential.jobs import Job
+from tests.support.full import full_only
 from tools.torch_env import NEWEST, OLDEST, python_with
 
 

@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import time
-import unittest
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,6 @@ PROGRAMS = Path(__file__).parent / "programs"
 ENVIRON = cases.ENVIRON | {"HF_HUB_OFFLINE": "1", "DS_ACCELERATOR": "cpu"}
 PRELOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "torch.distributed.checkpoint")
 EXTENDED_PRELOADED = ("deepspeed", "hydra", "torch._dynamo", "torch.distributed.run", "torch.utils.cpp_extension")
-full_only = unittest.skipUnless(os.environ.get("FRAMEWORK_FULL") == "1", "run `make frameworks FULL=1`")
 
 
 class FrameworkTestCase(cases.TorchTestCase):

@@ -3,7 +3,8 @@
 import re
 import shlex
 
-from tests.real.frameworks.cases import PROGRAMS, ExtendedTestCase, full_only
+from tests.real.frameworks.cases import PROGRAMS, ExtendedTestCase
+from tests.support.full import full_only
 from tests.support.ports import free_port
 from tests.support.repository import ROOT
 

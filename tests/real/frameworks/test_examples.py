@@ -5,8 +5,9 @@ import re
 import signal
 
 from tests.loopback.process import until
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
 from tests.real.torch.cases import LONG
+from tests.support.full import full_only
 from tests.support.ports import free_port
 from tests.support.repository import ROOT
 

@@ -2,7 +2,8 @@
 
 import fcntl
 
-from tests.real.frameworks.cases import ExtendedTestCase, full_only
+from tests.real.frameworks.cases import ExtendedTestCase
+from tests.support.full import full_only
 
 SLOW_COMPILER = """#!/bin/sh
 case " $* " in *" -c "*) sleep 8;; esac

@@ -1,6 +1,7 @@
 """A Hydra application gets the same configuration as under torchrun, and restarts. See docs/frameworks.md."""
 
-from tests.real.frameworks.cases import ExtendedTestCase, full_only
+from tests.real.frameworks.cases import ExtendedTestCase
+from tests.support.full import full_only
 
 OVERRIDES = ("optimizer.lr=0.1", "+tags.name=lr-${optimizer.lr}", "hydra.job.chdir=true", "hydra.run.dir=runs/first")
 

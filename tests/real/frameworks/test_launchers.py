@@ -6,8 +6,9 @@ import subprocess
 from pathlib import Path
 
 from tests.loopback.agents import BASE
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
 from tests.real.torch.cases import LONG
+from tests.support.full import full_only
 from tests.support.ports import free_port
 
 SLURM = {"SLURM_NTASKS": "1", "SLURM_PROCID": "0", "SLURM_NTASKS_PER_NODE": "1", "SLURM_JOB_NAME": "train"}

@@ -5,8 +5,9 @@ from __future__ import annotations
 import signal
 
 from tests.loopback.process import until
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
 from tests.real.torch.cases import LONG
+from tests.support.full import full_only
 
 
 class WarmRestartTests(FrameworkTestCase):

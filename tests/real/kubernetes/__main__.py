@@ -1,4 +1,4 @@
-"""Start the lab, and run its tests. KUBERNETES_FULL=1 adds the slow ones.
+"""Start the lab, and run its tests. FULL=1 adds the slow ones.
 
 usage: python -m tests.real.kubernetes [PYTEST_OPTION ...]
 
@@ -17,6 +17,7 @@ import subprocess
 import sys
 
 from tests.real.kubernetes.lab import CONTROLLERS, ENVIRON, HERE, find_own_cgroups, run_lab
+from tests.support.full import IS_FULL
 from tools.torch_env import NEWEST, python_with
 
 TOOLS = ("ip", "nft", "nsenter", "openssl", "unshare")
@@ -54,14 +55,13 @@ def main():
         return 0
     check_machine()
     subprocess.run([HERE / "install.sh"], check=True)
-    is_full = os.environ.get("KUBERNETES_FULL") == "1"
     with run_lab(python_with(NEWEST)) as lab:
         # The tests mostly wait, for example for a cached DNS answer to expire.
         parallel = ("--dist=load", "--maxschedchunk=1", "-n3", f"--ignore={NODE_TESTS}", f"--ignore={CLEANUP_TESTS}")
         statuses = [run_pytest(HERE, *parallel, KUBERNETES_LAB=str(lab.pid))]
-        if is_full:
+        if IS_FULL:
             statuses.append(run_pytest(NODE_TESTS, KUBERNETES_LAB=str(lab.pid)))
-    if is_full:
+    if IS_FULL:
         statuses.append(run_pytest(CLEANUP_TESTS, KUBERNETES_CLEANUP="1"))
     # Status 5 means that -k has selected nothing in that group.
     return int(set(statuses) - {5} != {0})

@@ -1,4 +1,4 @@
-"""The base class of tests in the lab. They run only with KUBERNETES_LAB; KUBERNETES_FULL=1 adds the slow ones."""
+"""The base class of tests in the lab. They run only with KUBERNETES_LAB; FULL=1 adds the slow ones."""
 
 import json
 import os
@@ -9,7 +9,6 @@ import unittest
 from tests.real.kubernetes.lab import TIMEOUT, Lab
 
 INDEX = "batch.kubernetes.io/job-completion-index"
-slow = unittest.skipUnless(os.environ.get("KUBERNETES_FULL") == "1", "run `make kubernetes FULL=1` for the slow tests")
 
 
 def create_object(kind, name, **fields):

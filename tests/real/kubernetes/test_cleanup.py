@@ -65,7 +65,7 @@ class CleanupTests(unittest.TestCase):
         before = describe_machine()
         others = find_lab_cgroups()
         command = [sys.executable, "-m", "tests.real.kubernetes", "-k", "test_eviction_of_a_later_pod"]
-        run = subprocess.Popen(command, cwd=ROOT, env={**os.environ, "KUBERNETES_FULL": ""}, start_new_session=True)
+        run = subprocess.Popen(command, cwd=ROOT, env={**os.environ, "FULL": ""}, start_new_session=True)
         try:
             self.wait_until(lambda: b"train.py" in b"".join(list_processes(find_lab_cgroups() - others).values()))
             cgroups = find_lab_cgroups() - others

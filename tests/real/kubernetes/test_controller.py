@@ -1,7 +1,8 @@
 """controller.yaml and workers.yaml, with and without failover."""
 
-from tests.real.kubernetes.cases import KubernetesTestCase, slow
+from tests.real.kubernetes.cases import KubernetesTestCase
 from tests.real.kubernetes.manifests import TEMPLATES, load_controller, load_workers
+from tests.support.full import full_only
 
 CONTROLLER = "--selector=app=flodl-controller"
 
@@ -25,7 +26,7 @@ class ControllerTests(KubernetesTestCase):
         self.assert_completes(2)
         self.assertEqual(self.list_events().count("start"), 2)
 
-    @slow
+    @full_only
     def test_eviction_of_the_first_worker_replaces_only_that_pod(self):
         self.apply(*load_controller().objects)
         self.start(load_workers())
@@ -34,7 +35,7 @@ class ControllerTests(KubernetesTestCase):
         self.assert_completes(2)
         self.assertEqual(len(self.list_pods(1)), 1)
 
-    @slow
+    @full_only
     def test_seven_workers_train_again_after_losing_the_controller(self):
         self.apply(*load_controller(7).objects)
         self.start(load_workers(pods=7))

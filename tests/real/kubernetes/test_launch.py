@@ -2,8 +2,9 @@
 
 import time
 
-from tests.real.kubernetes.cases import KubernetesTestCase, get_name, slow
+from tests.real.kubernetes.cases import KubernetesTestCase, get_name
 from tests.real.kubernetes.manifests import load_launch
+from tests.support.full import full_only
 
 
 class LaunchTests(KubernetesTestCase):
@@ -44,15 +45,15 @@ class LaunchTests(KubernetesTestCase):
         self.assertEqual(self.list_events()[2:], ["saving", "saving", "saved", "saved", "start", "start"])
         self.assert_completes(2)
 
-    @slow
+    @full_only
     def test_slow_save_at_the_eviction_of_the_first_pod(self):
         self.evict_during_slow_save(0)
 
-    @slow
+    @full_only
     def test_slow_save_at_the_eviction_of_a_later_pod(self):
         self.evict_during_slow_save(1)
 
-    @slow
+    @full_only
     def test_killed_later_pod_is_replaced(self):
         self.start(load_launch())
         self.kill(self.list_pods(1)[0])
@@ -64,7 +65,7 @@ class LaunchTests(KubernetesTestCase):
         pod = self.wait_until(lambda: self.list_pods(index))[0]
         self.kubectl("patch", "pod", get_name(pod), '--patch={"spec": {"schedulingGates": null}}')
 
-    @slow
+    @full_only
     def test_name_of_the_first_pod_resolves_late(self):
         job = load_launch()
         job.pod["schedulingGates"] = [{"name": "lab.invalid/wait"}]
@@ -77,7 +78,7 @@ class LaunchTests(KubernetesTestCase):
         self.assert_completes(2)
         self.assertEqual(len(self.list_pods()), 2)
 
-    @slow
+    @full_only
     def test_name_of_the_first_pod_is_stale(self):
         job = load_launch()
         self.start(job)

@@ -4,7 +4,7 @@ import json
 import re
 import textwrap
 
-from tests.real.kubernetes.cases import KubernetesTestCase, get_ending, slow
+from tests.real.kubernetes.cases import KubernetesTestCase, get_ending
 from tests.real.kubernetes.manifests import (
     GUIDE,
     IMAGE,
@@ -13,6 +13,7 @@ from tests.real.kubernetes.manifests import (
     load_launch,
     load_workers,
 )
+from tests.support.full import full_only
 
 
 class ReportTests(KubernetesTestCase):
@@ -39,14 +40,14 @@ class ReportTests(KubernetesTestCase):
         command = self.crash(load_fragile_launch())
         self.assertIn("simulated bad batch", self.run_in_shell(command))
 
-    @slow
+    @full_only
     def test_report_survives_fs_group(self):
         job = load_fragile_launch(pods=1)
         job.set_user(1000, fsGroup=1000)
         command = self.crash(job)
         self.assertIn("simulated bad batch", self.run_in_shell(command, job.pod["securityContext"]))
 
-    @slow
+    @full_only
     def test_refusal_without_the_change_policy_names_a_remedy_that_works(self):
         job = load_fragile_launch(pods=1)
         job.set_user(1000, fsGroup=1000)
@@ -57,7 +58,7 @@ class ReportTests(KubernetesTestCase):
         self.assertIn("simulated bad batch", self.run_in_shell(f"{chmod} && {command}", job.pod["securityContext"]))
 
 
-@slow
+@full_only
 class LastLinesTests(KubernetesTestCase):
     def test_killed_first_pod_is_named(self):
         self.start(load_launch())
@@ -83,7 +84,7 @@ class LastLinesTests(KubernetesTestCase):
         self.assertNotRegex(message, "host memory ran out|other jobs")
 
 
-@slow
+@full_only
 class RestrictedLevelTests(KubernetesTestCase):
     def start_restricted(self, job):
         self.kubectl("label", "namespace", self.namespace, "pod-security.kubernetes.io/enforce=restricted")

@@ -2,11 +2,12 @@
 
 import time
 
-from tests.real.kubernetes.cases import KubernetesTestCase, get_name, slow
+from tests.real.kubernetes.cases import KubernetesTestCase, get_name
 from tests.real.kubernetes.manifests import load_controller, load_launch, load_workers
+from tests.support.full import full_only
 
 
-@slow
+@full_only
 class NodeTests(KubernetesTestCase):
     def start_on_separate_nodes(self, job):
         job.forbid_shared_nodes()

@@ -2,8 +2,9 @@
 
 import re
 
-from tests.real.kubernetes.cases import KubernetesTestCase, create_object, get_ending, slow
+from tests.real.kubernetes.cases import KubernetesTestCase, create_object, get_ending
 from tests.real.kubernetes.manifests import GUIDE, adapt_command, load_launch, load_trainjob
+from tests.support.full import full_only
 
 PET_SIZE = {"PET_NNODES": 2, "PET_NPROC_PER_NODE": 1}
 
@@ -17,7 +18,7 @@ def load_guide_pod(operator):
     return job.pod
 
 
-@slow
+@full_only
 class TrainJobTests(KubernetesTestCase):
     def test_torch_trains_through_a_crash_in_the_same_pods(self):
         self.start(load_trainjob(has_torch=True))
@@ -34,7 +35,7 @@ class TrainJobTests(KubernetesTestCase):
         self.assert_completes(7)
 
 
-@slow
+@full_only
 class OperatorTests(KubernetesTestCase):
     def add_pod(self, name, template, variables, subdomain):
         """Add a pod with a headless Service, which is the subdomain's or else its own."""

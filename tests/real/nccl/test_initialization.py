@@ -6,13 +6,13 @@ import os
 import re
 import signal
 import time
-import unittest
 
 from flodl_tw.agent.warm.starter import POLL_SECS
 from tests.loopback.process import until
 from tests.real.nccl import cases
 from tests.real.nccl.library import list_initialized
 from tests.real.torch.cases import LONG
+from tests.support.full import full_only
 from tools.torch_env import OLDEST
 
 
@@ -49,6 +49,6 @@ class InitializationTests(cases.NcclTestCase):
         self.assertEqual(list_initialized(self.device_dir), {report["pid"] for report in reports})
 
 
-@unittest.skipUnless(os.environ.get("NCCL_FULL") == "1", "run `make nccl FULL=1`")
+@full_only
 class OldestInitializationTests(InitializationTests):
     version = OLDEST

@@ -19,15 +19,6 @@ from tools.torch_env import NEWEST, python_with
 PAUSING = "pausing the ranks"
 
 
-def full_only(test):
-    """Mark a test that needs ``FULL=1``. The Makefile deselects it by this name.
-
-    Skipping it instead would make xdist give some workers two of the other tests, and others none.
-    """
-    test.full_only = True
-    return test
-
-
 @unittest.skipUnless(os.environ.get("NETWORK_TESTS"), "run `make network`")
 class OutageTestCase(unittest.TestCase):
     """Each test has its own lab. Waits are shorter than the default ``--outage-timeout``, so waiting that out fails."""

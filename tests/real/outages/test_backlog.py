@@ -2,9 +2,10 @@
 
 import re
 
-from tests.real.outages.cases import OutageTestCase, full_only
+from tests.real.outages.cases import OutageTestCase
 from tests.real.outages.jobs import RECOVERY_SECS, create_controller_mode
 from tests.real.outages.lab import HOSTS
+from tests.support.full import full_only
 from tests.support.network import SUBNET, wait_until
 
 BIRCH_ADDRESS = f"{SUBNET}.{HOSTS.index('birch') + 2}"

@@ -2,9 +2,10 @@
 
 import signal
 
-from tests.real.outages.cases import PAUSING, OutageTestCase, full_only
+from tests.real.outages.cases import PAUSING, OutageTestCase
 from tests.real.outages.jobs import RECOVERY_SECS, SPARE, create_controller_mode
 from tests.real.outages.lab import CONTROL
+from tests.support.full import full_only
 from tests.support.network import wait_until
 
 

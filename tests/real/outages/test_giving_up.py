@@ -3,9 +3,10 @@
 import signal
 import time
 
-from tests.real.outages.cases import PAUSING, OutageTestCase, full_only
+from tests.real.outages.cases import PAUSING, OutageTestCase
 from tests.real.outages.jobs import DEFAULT, RESTARTS, SPARE, create_controller_mode
 from tests.real.outages.lab import CONTROL
+from tests.support.full import full_only
 from tests.support.transcripts import read_cause
 
 UNREACHABLE = "birch has not responded"

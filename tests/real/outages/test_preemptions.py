@@ -3,8 +3,9 @@
 import signal
 import time
 
-from tests.real.outages.cases import PAUSING, OutageTestCase, full_only
+from tests.real.outages.cases import PAUSING, OutageTestCase
 from tests.real.outages.jobs import RECOVERY_SECS, RESTARTS, SPARE, create_controller_mode
+from tests.support.full import full_only
 from tests.support.network import wait_until
 
 GRACE = 40

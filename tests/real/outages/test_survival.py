@@ -2,9 +2,10 @@
 
 import time
 
-from tests.real.outages.cases import PAUSING, OutageTestCase, full_only
+from tests.real.outages.cases import PAUSING, OutageTestCase
 from tests.real.outages.jobs import C10D, CONTINUES, DEFAULT, RESTARTS, SPARE, TLS, create_launch_mode
 from tests.real.outages.lab import CONTROL
+from tests.support.full import full_only
 
 LOST_HOST = r"birch has not responded for \d+ s; waiting for it for up to 5 min"
 LOST_CONTROLLER = r"the controller has been unreachable for \d+ s; waiting for it for up to 5 min"

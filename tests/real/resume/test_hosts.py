@@ -4,9 +4,9 @@ import json
 
 from tests.loopback.agents import TOKEN, is_stopped, kill_all, start_ticks
 from tests.loopback.process import LOOPBACK, ProcessTestCase, until
-from tests.real.frameworks.cases import full_only
 from tests.real.resume.cases import PROGRAMS, Result, ResumeTestCase, list_steps, take_numbers
 from tests.real.torch.cases import LONG
+from tests.support.full import full_only
 from tests.support.ports import free_port
 
 RANKS_PER_HOST = 2

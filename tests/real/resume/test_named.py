@@ -2,8 +2,8 @@
 
 import shutil
 
-from tests.real.frameworks.cases import full_only
 from tests.real.resume.cases import ResumeTestCase, list_steps
+from tests.support.full import full_only
 from tools.tuning_env import LLAMA_FACTORY
 
 KEEP_ALL = {"save_total_limit": None}

@@ -5,10 +5,11 @@ Unlike with Gloo, the option's tensors are on the device, and a rank whose peer 
 
 import os
 
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
 from tests.real.nccl import library
 from tests.real.resume.cases import PROGRAMS, list_steps, take_numbers
 from tests.real.torch.cases import LONG
+from tests.support.full import full_only
 
 RANKS = 2
 STEPS = 12

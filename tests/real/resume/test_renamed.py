@@ -5,9 +5,10 @@ import json
 import os
 import subprocess
 
-from tests.real.frameworks.cases import ENVIRON, full_only
+from tests.real.frameworks.cases import ENVIRON
 from tests.real.resume.cases import PROGRAMS, ResumeTestCase, list_steps
 from tests.real.torch.cases import LONG
+from tests.support.full import full_only
 from tools import torch_env
 from tools.tuning_env import LLAMA_FACTORY
 

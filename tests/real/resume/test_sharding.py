@@ -1,8 +1,9 @@
 """Trainer resumes under DeepSpeed and FSDP, whose ranks each write a part of a checkpoint."""
 
 from tests.loopback.agents import BASE
-from tests.real.frameworks.cases import ENVIRON, PRELOADED, full_only
+from tests.real.frameworks.cases import ENVIRON, PRELOADED
 from tests.real.resume.cases import ResumeTestCase, list_steps
+from tests.support.full import full_only
 from tools.framework_env import EXTENDED_DIRECTORY
 from tools.tuning_env import TRL
 

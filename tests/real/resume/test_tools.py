@@ -13,11 +13,12 @@ from pathlib import Path
 from tests.loopback.agents import BASE
 from tests.loopback.forking import start_server
 from tests.loopback.process import until
-from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase, full_only
+from tests.real.frameworks.cases import ENVIRON, FrameworkTestCase
 from tests.real.resume import tools
 from tests.real.resume.cases import list_steps, take_numbers
 from tests.real.torch.cases import LONG
 from tests.support import fork_server
+from tests.support.full import full_only
 
 RUN_MODULE = "import runpy, sys; runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
 SITE = Path(__file__).parent / "site"

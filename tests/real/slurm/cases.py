@@ -1,4 +1,4 @@
-"""The base class of tests on a real Slurm. They run only with SLURM_TESTS=1; SLURM_FULL=1 adds the slow ones."""
+"""The base class of tests on a real Slurm. They run only with SLURM_TESTS=1; FULL=1 adds the slow ones."""
 
 import json
 import os
@@ -16,7 +16,6 @@ from tools.torch_env import NEWEST, python_with
 C10D = "--rdzv-backend c10d --rdzv-endpoint node1:29500 --rdzv-id $SLURM_JOB_ID"
 FINAL_STATES = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL", "PREEMPTED")
 """A running job also passes through brief states, such as SIGNALING and RESIZING."""
-slow = unittest.skipUnless(os.environ.get("SLURM_FULL") == "1", "set SLURM_FULL=1 to run the slow Slurm tests")
 
 
 @unittest.skipUnless(os.environ.get("SLURM_TESTS") == "1", "run `make slurm` to test on a real Slurm")

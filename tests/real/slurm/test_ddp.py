@@ -2,7 +2,8 @@
 
 import shutil
 
-from tests.real.slurm.cases import SlurmTestCase, slow
+from tests.real.slurm.cases import SlurmTestCase
+from tests.support.full import full_only
 from tests.support.repository import ROOT
 
 
@@ -46,7 +47,7 @@ class DdpTests(SlurmTestCase):
         self.assertEqual(self.query_job()["Restarts"], "0")
         self.assert_right_weights(checkpoint)
 
-    @slow
+    @full_only
     def test_scancel_saves_despite_data_loader_workers(self):
         self.submit_template("-N2", self.program)
         self.wait_for_events(2, "step", step=21)

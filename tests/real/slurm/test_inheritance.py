@@ -2,7 +2,8 @@
 
 from collections import defaultdict
 
-from tests.real.slurm.cases import SlurmTestCase, slow
+from tests.real.slurm.cases import SlurmTestCase
+from tests.support.full import full_only
 
 LAUNCH = "flodl-tw launch --rdzv-conf join_timeout=60 rank.py"
 CONTAINER = "unshare --pid --fork --mount-proc"
@@ -60,7 +61,7 @@ class InheritanceTests(SlurmTestCase):
         self.shell("srun -N2 --gpus-per-node 2 bash -c '[ $SLURM_PROCID != 0 ] || . ./cases.sh' >>out 2>&1")
         self.assert_worlds({name: size for name, (_, size) in cases.items()})
 
-    @slow
+    @full_only
     def test_tasks_of_a_step_with_a_terminal_form_one_job(self):
         self.run_in_terminal(f"CASE=direct srun -N2 --pty {LAUNCH}")
         self.run_in_terminal("CASE=wrapper srun -N2 --pty bash wrapper.sh")

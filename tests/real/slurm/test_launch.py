@@ -2,7 +2,8 @@
 
 import re
 
-from tests.real.slurm.cases import C10D, SlurmTestCase, slow
+from tests.real.slurm.cases import C10D, SlurmTestCase
+from tests.support.full import full_only
 
 
 class LaunchTests(SlurmTestCase):
@@ -39,7 +40,7 @@ class LaunchTests(SlurmTestCase):
             endpoint = "node1:" + re.findall(r"dashboard: http://.*:(\d+)", self.read("out"))[-1]
             self.assertIn("token", self.shell(f"! HOME=/run/tmp flodl-tw stacks {endpoint} 2>&1"))
 
-    @slow
+    @full_only
     def test_ranks_get_one_sigterm(self):
         for command in ("scancel", "scontrol requeue") * 3:
             self.submit("-N4", "srun flodl-tw launch --max-restarts 3 rank.py 2")
@@ -50,7 +51,7 @@ class LaunchTests(SlurmTestCase):
             self.shell(f"scancel {self.job}")
             self.assert_ends("CANCELLED")
 
-    @slow
+    @full_only
     def test_program_under_a_shell_gets_one_sigterm(self):
         self.submit("-N1", "srun flodl-tw launch --no-python bash -c 'python rank.py 3; exit'")
         self.wait_for_events(1, "start")
@@ -58,7 +59,7 @@ class LaunchTests(SlurmTestCase):
         self.wait_for_events(1, "saved")
         self.assertEqual(len(self.find_events("SIGTERM")), 1)
 
-    @slow
+    @full_only
     def test_ranks_get_one_sigusr1_and_continue(self):
         self.submit("-N2 --time 10 --signal USR1@180", "srun flodl-tw launch rank.py")
         self.wait_for_events(2, "start")
@@ -67,20 +68,20 @@ class LaunchTests(SlurmTestCase):
         self.assert_completes(2)
         self.assertEqual(len(self.find_events("SIGUSR1")), 2)
 
-    @slow
+    @full_only
     def test_job_survives_suspension(self):
         self.submit("-N2", "srun flodl-tw launch rank.py")
         self.wait_for_events(2, "start")
         self.shell(f"scontrol suspend {self.job}; sleep 45; scontrol resume {self.job}; sleep 5")
         self.assert_completes(2)
 
-    @slow
+    @full_only
     def test_array_tasks_share_nodes(self):
         self.submit("-N2 --nodelist node[1-2] --array 0-2", "srun flodl-tw launch rank.py")
         ports = {event["environ"]["MASTER_PORT"] for event in self.wait_for_events(6, "start", world_size=2)}
         self.assertEqual(len(ports), 3)
 
-    @slow
+    @full_only
     def test_jobs_with_one_port_take_turns(self):
         self.submit("-N2 --nodelist node[1-2] --array 0-1", f"srun flodl-tw launch --nnodes 2 {C10D} rank.py")
         self.wait_until(lambda: "serves a job with another" in self.read("out"))

@@ -1,6 +1,7 @@
 """Surplus, unhealthy and dead nodes. A job must never wait for a node that cannot join."""
 
-from tests.real.slurm.cases import SlurmTestCase, slow
+from tests.real.slurm.cases import SlurmTestCase
+from tests.support.full import full_only
 
 
 def delay(node, event):
@@ -54,19 +55,19 @@ class NodeTests(SlurmTestCase):
         self.assert_ends("FAILED", 1)
         self.assertEqual({event["host"] for event in self.find_events("done")}, {"node2", "node3"})
 
-    @slow
+    @full_only
     def test_spare_whose_health_check_outlasts_the_job_gets_the_result(self):
         check = "--health-check '[ $(hostname) != node3 ] || sleep 20'"
         self.launch(3, f"--nnodes 2 --rdzv-conf last_call_timeout=1 {check}")
         self.assert_completes(2)
 
-    @slow
+    @full_only
     def test_any_node_can_lose_the_race_to_join(self):
         for _ in range(8):
             self.launch(3, "--nnodes 2")
             self.assert_completes(2)
 
-    @slow
+    @full_only
     def test_spare_replaces_a_dead_node_after_the_join_timeout(self):
         self.launch(3, f"--nnodes 2 --rdzv-conf join_timeout=20 {delay('node3', 'start')}")
         self.wait_for_spare()
@@ -75,7 +76,7 @@ class NodeTests(SlurmTestCase):
         self.cluster.mark_down("node2")
         self.assert_completes(2)
 
-    @slow
+    @full_only
     def test_dead_node_without_a_spare_ends_the_job(self):
         self.launch(2, "--outage-timeout 25")
         self.wait_for_events(2, "start")

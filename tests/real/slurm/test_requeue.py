@@ -6,8 +6,9 @@ import sys
 import time
 from pathlib import Path
 
-from tests.real.slurm.cases import SlurmTestCase, slow
+from tests.real.slurm.cases import SlurmTestCase
 from tests.support.console_blocks import read_recipe
+from tests.support.full import full_only
 from tests.support.repository import ROOT
 from tools import framework_env
 
@@ -45,14 +46,14 @@ class AutoResumeTests(RequeueTestCase):
         self.shell(f"mkdir undisturbed && cd undisturbed && {launch} {program}")
         self.assertEqual(self.read("model-0"), (self.home / "undisturbed/model-0").read_text())
 
-    @slow
+    @full_only
     def test_job_waits_for_a_late_node(self):
         check = "[ $(hostname) != node2 ] || sleep 75"
         self.cluster.environ |= {"FLODL_TW_HEALTH_CHECK": check, "FLODL_TW_HEALTH_CHECK_TIMEOUT": "180"}
         self.submit_template("-N2")
         self.assert_completes(2)
 
-    @slow
+    @full_only
     def test_job_survives_an_outage_of_60_s(self):
         self.submit_template("-N2")
         self.wait_for_events(2, "start")
@@ -63,7 +64,7 @@ class AutoResumeTests(RequeueTestCase):
         self.assert_completes(2)
         self.assertEqual(len(self.find_events("start")), 2)
 
-    @slow
+    @full_only
     def test_job_is_requeued_if_it_fails_before_slurm_removes_the_node(self):
         self.submit_template("-N2", "sh -c 'echo $PPID >launcher.$RANK; exec python rank.py'")
         self.wait_for_events(2, "start")
@@ -73,7 +74,7 @@ class AutoResumeTests(RequeueTestCase):
         self.resume_after_requeue()
         self.assert_completes(2)
 
-    @slow
+    @full_only
     def test_job_is_requeued_although_srun_has_missed_the_exit_of_a_task(self):
         self.cluster.environ["FLODL_TW_OUTAGE_TIMEOUT"] = "25"
         self.submit_template("-N2")
@@ -103,7 +104,7 @@ class ElasticTests(RequeueTestCase):
         self.lose("node2")
         self.wait_for_events(1, "start", round=1)
 
-    @slow
+    @full_only
     def test_program_that_keeps_failing_after_a_lost_node_is_requeued_once(self):
         self.shrink()
         (self.home / "rank.py").write_text("raise SystemExit(42)")
@@ -112,14 +113,14 @@ class ElasticTests(RequeueTestCase):
         self.assert_ends("FAILED", 42)
         self.assertEqual(self.query_job()["Restarts"], "1")
 
-    @slow
+    @full_only
     def test_signal_after_a_lost_node_is_not_requeued(self):
         self.shrink()
         (event,) = self.find_events("start", round=1)
         self.shell(f"scancel --signal=TERM {self.job}.{event['environ']['SLURM_STEP_ID']}")
         self.assert_not_requeued()
 
-    @slow
+    @full_only
     def test_job_that_finishes_without_an_unhealthy_node_is_not_requeued(self):
         self.cluster.environ["FLODL_TW_HEALTH_CHECK"] = "[ $(hostname) != node2 ]"
         self.submit_template("-N2")

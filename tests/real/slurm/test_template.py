@@ -1,6 +1,7 @@
 """``deploy/slurm/train.sbatch``: when it requeues the job, and when it must not."""
 
-from tests.real.slurm.cases import SlurmTestCase, slow
+from tests.real.slurm.cases import SlurmTestCase
+from tests.support.full import full_only
 
 
 class TemplateTests(SlurmTestCase):
@@ -19,7 +20,7 @@ class TemplateTests(SlurmTestCase):
         self.resume_after_requeue()
         self.assert_completes(3)
 
-    @slow
+    @full_only
     def test_job_is_requeued_if_the_other_nodes_have_given_up_on_the_first(self):
         self.cluster.environ["FLODL_TW_OUTAGE_TIMEOUT"] = "25"
         self.start(3)
@@ -45,7 +46,7 @@ class TemplateTests(SlurmTestCase):
         self.assertEqual(len(self.find_events("saved")), 2)
         self.assertEqual(list(self.home.glob(".token*")), [])
 
-    @slow
+    @full_only
     def test_job_is_requeued_if_the_first_node_dies_after_another(self):
         self.start(3)
         self.cluster.crash("node2")
@@ -55,7 +56,7 @@ class TemplateTests(SlurmTestCase):
         self.cluster.mark_down("node1")
         self.wait_until(lambda: self.query_job()["JobState"] == "PENDING")
 
-    @slow
+    @full_only
     def test_only_the_array_task_that_is_out_of_time_is_requeued(self):
         self.submit_template("-N1 --array 0-1")
         self.wait_for_events(2, "start")
@@ -63,7 +64,7 @@ class TemplateTests(SlurmTestCase):
         states = {f"{self.job}_0:RUNNING", f"{self.job}_1:PENDING"}
         self.wait_until(lambda: set(self.shell("squeue --array --noheader --format=%i:%T").split()) == states)
 
-    @slow
+    @full_only
     def test_scancel_during_a_preemption_saves_and_cancels(self):
         self.start(2, save_secs=8)
         self.preempt()
@@ -72,7 +73,7 @@ class TemplateTests(SlurmTestCase):
         self.assert_ends("CANCELLED")
         self.assertEqual(len(self.find_events("saved")), 2)
 
-    @slow
+    @full_only
     def test_failure_after_an_earlier_preemption_is_not_requeued(self):
         self.start(1)
         self.preempt()
@@ -80,7 +81,7 @@ class TemplateTests(SlurmTestCase):
         self.resume_after_requeue()
         self.assert_ends("FAILED", 42)
 
-    @slow
+    @full_only
     def test_scontrol_requeue_saves_and_resumes(self):
         self.start(2, save_secs=2)
         self.shell(f"scontrol requeue {self.job}")
@@ -88,7 +89,7 @@ class TemplateTests(SlurmTestCase):
         self.assert_completes(2)
         self.assertEqual((len(self.find_events("saved")), len(self.find_events("SIGTERM"))), (2, 2))
 
-    @slow
+    @full_only
     def test_single_node_is_requeued_at_the_time_limit(self):
         self.start(1)
         self.shell(f"scancel --batch --signal=USR1 {self.job}")
@@ -96,13 +97,13 @@ class TemplateTests(SlurmTestCase):
         self.assert_completes(1)
         self.assertEqual(len(self.find_events("saved")), 1)
 
-    @slow
+    @full_only
     def test_every_gpu_gets_a_rank(self):
         self.submit_template("--gpus-per-node=8")
         self.assert_completes(32)
 
 
-@slow
+@full_only
 class SlurmdTimeoutTests(SlurmTestCase):
     slurmd_timeout = 30
 

@@ -1,6 +1,7 @@
 """Common forms of batch script, run with both torchrun and ``flodl-tw launch``."""
 
-from tests.real.slurm.cases import C10D, SlurmTestCase, slow
+from tests.real.slurm.cases import C10D, SlurmTestCase
+from tests.support.full import full_only
 
 COMPARED = (
     *("SLURMD_NODENAME", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "WORLD_SIZE", "CUDA_VISIBLE_DEVICES"),
@@ -33,7 +34,7 @@ class TutorialTests(SlurmTestCase):
         self.assert_completes(2)
         self.assertEqual(self.find_events("start", rank=0)[0]["host"], "node2")
 
-    @slow
+    @full_only
     def test_c10d_with_the_first_nodes_address(self):
         script = (
             "ip=$(srun -N1 -n1 -w node1 hostname --ip-address)\n"
@@ -41,7 +42,7 @@ class TutorialTests(SlurmTestCase):
         )
         self.compare("-n2 --gpus-per-task 1", script, 2)
 
-    @slow
+    @full_only
     def test_one_step_per_node(self):
         step = "srun -N1 -n1 -w node$((i + 1)) torchrun --nnodes 2 --node-rank $i --master-addr node1 rank.py"
         self.compare("", f"for i in 0 1; do {step} & done; wait", 2, "RANK")

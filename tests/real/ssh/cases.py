@@ -1,4 +1,4 @@
-"""The base class of tests with the real sshd. They run only with SSH_TESTS=1; SSH_FULL=1 adds the slow ones."""
+"""The base class of tests with the real sshd. They run only with SSH_TESTS=1; FULL=1 adds the slow ones."""
 
 import json
 import os
@@ -11,7 +11,6 @@ from tests.real.ssh.lab import Lab, find_missing_prerequisites
 from tests.support.network import TIMEOUT_SECS, wait_until
 
 HOSTS = ("alder", "birch", "cedar")
-slow = unittest.skipUnless(os.environ.get("SSH_FULL") == "1", "set SSH_FULL=1 to run the slow ssh tests")
 
 
 @unittest.skipUnless(os.environ.get("SSH_TESTS") == "1", "run `make ssh` to test with the real sshd")

@@ -5,7 +5,8 @@ import sysconfig
 from pathlib import Path
 
 import flodl_tw
-from tests.real.ssh.cases import SshTestCase, slow
+from tests.real.ssh.cases import SshTestCase
+from tests.support.full import full_only
 
 ROOT = Path(flodl_tw.__file__).parents[1]
 UNHELPFUL = (
@@ -50,7 +51,7 @@ class ConfigTests(SshTestCase):
         first.wait()
         self.assert_completes(second, "alder", "birch")
 
-    @slow
+    @full_only
     def test_existing_master_is_used_and_survives(self):
         self.boot("alder")
         self.lab.configure_ssh("ControlMaster auto", "ControlPath /run/shared-%C")

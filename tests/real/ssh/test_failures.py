@@ -4,7 +4,8 @@ import re
 import signal
 import time
 
-from tests.real.ssh.cases import SshTestCase, slow
+from tests.real.ssh.cases import SshTestCase
+from tests.support.full import full_only
 
 
 class LostHostTests(SshTestCase):
@@ -20,7 +21,7 @@ class LostHostTests(SshTestCase):
         self.assert_blames(launcher, "birch")
         self.assertEqual(self.list_hosts("saved"), ["alder", "birch"])
 
-    @slow
+    @full_only
     def test_ctrl_c_stops_a_host_that_is_cut_off_without_an_outage_timeout(self):
         launcher = self.start_training("--outage-timeout=0")
         self.lab.pull_cable("birch")
@@ -35,7 +36,7 @@ class LostHostTests(SshTestCase):
         self.wait_for_start(launcher, 2, round=1)
         self.assert_completes(launcher, "alder", "birch")
 
-    @slow
+    @full_only
     def test_host_is_retried_until_it_has_booted(self):
         launcher = self.start_training("--max-restarts=1", "--outage-timeout=25")
         self.lab.power_off("birch")
@@ -45,7 +46,7 @@ class LostHostTests(SshTestCase):
         self.wait_for_start(launcher, 2, round=1)
         self.assert_completes(launcher, "alder", "birch")
 
-    @slow
+    @full_only
     def test_host_that_stays_off_ends_the_job_at_the_join_timeout(self):
         launcher = self.start_training("--max-restarts=1", "--outage-timeout=25", "--rdzv-conf=join_timeout=20")
         self.lab.power_off("birch")
@@ -76,7 +77,7 @@ class LostHostTests(SshTestCase):
         self.assert_ends(launcher, 1)
         self.assertEqual(self.list_hosts("signal", signal="SIGTERM"), ["alder", "birch"])
 
-    @slow
+    @full_only
     def test_host_of_a_frozen_agent_rejoins_after_its_ranks_have_saved(self):
         launcher = self.start_training("--max-restarts=1", environ={"SAVE_SECS": "4"})
         rank = next(pid for pid, argv in self.lab.list_processes().items() if argv[1:] == ["-u", "rank.py"])

@@ -9,7 +9,8 @@ import yaml
 
 from tests.real.flodl.cases import WEIGHTS
 from tests.real.flodl.cluster import ENVIRON, PORT, PROGRAM
-from tests.real.ssh.cases import SshTestCase, slow
+from tests.real.ssh.cases import SshTestCase
+from tests.support.full import full_only
 from tests.support.network import BRIDGE_ADDRESS, wait_until
 from tests.support.store_client import PING, PONG
 from tests.unit.core.store.queries import HELLO
@@ -131,7 +132,7 @@ class ClusterFileTests(SshTestCase):
         launcher.send_signal(signal.SIGKILL)
         self.assert_ends(launcher, 137)
 
-    @slow
+    @full_only
     def test_pulled_cable_leaves_no_process_behind_a_tunnel(self):
         # birch's agent is connected to its own sshd, which keeps that connection open.
         self.boot("alder", "birch")

@@ -4,7 +4,8 @@ import re
 import signal
 import time
 
-from tests.real.ssh.cases import SshTestCase, slow
+from tests.real.ssh.cases import SshTestCase
+from tests.support.full import full_only
 from tests.support.network import wait_until
 
 BOTH = ["alder", "birch"]
@@ -33,7 +34,7 @@ class OutageTests(SshTestCase):
     def test_job_survives_an_outage_of_45_s(self):
         self.assert_survives_outage(self.start_training("--max-restarts=1"))
 
-    @slow
+    @full_only
     def test_host_that_returns_kills_its_paused_rank_before_it_joins(self):
         launcher = self.start_training("--nnodes=1:2", "--max-restarts=3")
         ranks = {pid for pid, argv in self.lab.list_processes().items() if argv[1:] == ["-u", "rank.py"]}
@@ -46,7 +47,7 @@ class OutageTests(SshTestCase):
         self.assertEqual(ranks & self.lab.list_processes().keys(), set())
         self.assert_completes(launcher, *BOTH)
 
-    @slow
+    @full_only
     def test_host_that_never_pauses_lets_its_rank_save_before_it_joins(self):
         # Depending on TCP's back-off, each side gives up after 30 to 65 s. The save must outlast the difference.
         options = "--max-restarts=1", "--outage-timeout=25", "--stop-grace=60"
@@ -61,7 +62,7 @@ class OutageTests(SshTestCase):
         self.assertEqual(self.list_hosts("saved"), BOTH)
         self.assert_completes(launcher, *BOTH)
 
-    @slow
+    @full_only
     def test_next_world_waits_for_a_saving_rank_although_the_first_new_login_drops(self):
         options = "--max-restarts=1", "--outage-timeout=25", "--stop-grace=70"
         launcher = self.start_training(*options, environ={"SAVE_SECS": "60"})
@@ -76,7 +77,7 @@ class OutageTests(SshTestCase):
         self.assertEqual(order, ["start", "start", "saved", "saved", "start", "start"])
         self.assert_completes(launcher, *BOTH)
 
-    @slow
+    @full_only
     def test_host_is_not_lost_if_its_keepalive_process_is_killed(self):
         launcher = self.start_training()
         processes = self.lab.list_processes().items()
@@ -87,7 +88,7 @@ class OutageTests(SshTestCase):
         time.sleep(55)
         self.assert_completes(launcher, *BOTH)
 
-    @slow
+    @full_only
     def test_ranks_that_print_a_lot_continue_during_an_outage(self):
         launcher = self.start_training(environ={"VERBOSE": "1"})
         self.lab.begin_outage("birch")
@@ -98,7 +99,7 @@ class OutageTests(SshTestCase):
         self.lab.end_outage("birch")
         self.assert_ends(launcher, 0)
 
-    @slow
+    @full_only
     def test_spare_replaces_a_host_without_power_which_later_rejoins(self):
         launcher = self.start_with_spare("--max-restarts=2")
         self.lab.power_off("birch")
@@ -108,7 +109,7 @@ class OutageTests(SshTestCase):
         launcher.wait_for("birch: joined .* as a spare")
         self.assert_completes(launcher, "alder", "cedar")
 
-    @slow
+    @full_only
     def test_host_that_reboots_while_the_job_waits_is_started_again(self):
         launcher = self.start_training("--max-restarts=1")
         self.lab.power_off("birch")
@@ -117,7 +118,7 @@ class OutageTests(SshTestCase):
         self.wait_for_start(launcher, 2, round=1)
         self.assert_completes(launcher, *BOTH)
 
-    @slow
+    @full_only
     def test_host_that_dies_before_it_joins_fails_the_start_but_a_slow_one_does_not(self):
         self.boot(*BOTH)
         (self.work / "sitecustomize.py").write_text(SLOW_START)
@@ -177,7 +178,7 @@ class StopTests(SshTestCase):
         launcher.press_ctrl("C")
         self.assert_stop_does_not_wait(launcher)
 
-    @slow
+    @full_only
     def test_ctrl_c_does_not_wait_for_an_unreachable_host(self):
         launcher = self.start_training(LONG_GRACE)
         self.lab.begin_outage("birch")
@@ -185,7 +186,7 @@ class StopTests(SshTestCase):
         launcher.press_ctrl("C")
         self.assert_stop_does_not_wait(launcher)
 
-    @slow
+    @full_only
     def test_ctrl_c_does_not_wait_for_an_outage_that_begins_during_the_save(self):
         (self.work / "hold").touch()
         launcher = self.start_training(LONG_GRACE)
@@ -195,14 +196,14 @@ class StopTests(SshTestCase):
         (self.work / "hold").unlink()
         self.assert_stop_does_not_wait(launcher)
 
-    @slow
+    @full_only
     def test_ranks_of_a_job_that_needs_all_its_hosts_save_if_the_launcher_is_unreachable(self):
         self.start_training("--max-restarts=1", "--outage-timeout=30")
         self.lab.begin_outage("birch")
         self.wait_for_events(1, "saved", host="birch")
         self.assertEqual(self.list_signals("birch"), ["SIGTERM"])
 
-    @slow
+    @full_only
     def test_stop_waits_for_the_ranks_of_a_killed_or_frozen_agent(self):
         (self.work / "hold").touch()
         launcher = self.start_training(LONG_GRACE)

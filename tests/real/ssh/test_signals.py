@@ -3,7 +3,8 @@
 import signal
 import time
 
-from tests.real.ssh.cases import SshTestCase, slow
+from tests.real.ssh.cases import SshTestCase
+from tests.support.full import full_only
 from tests.support.network import wait_until
 
 BOTH = ["alder", "birch"]
@@ -109,7 +110,7 @@ class SignalTests(SshTestCase):
     def test_job_continues_after_ctrl_z(self):
         self.assert_survives_suspension(3)
 
-    @slow
+    @full_only
     def test_job_continues_after_ctrl_z_that_outlasts_the_heartbeat_timeout(self):
         self.assert_survives_suspension(45)
 

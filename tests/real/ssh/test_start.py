@@ -5,7 +5,8 @@ from pathlib import Path
 
 import flodl_tw
 from flodl_tw.core.version import VERSION
-from tests.real.ssh.cases import SshTestCase, slow
+from tests.real.ssh.cases import SshTestCase
+from tests.support.full import full_only
 from tests.support.network import wait_until
 
 CORE = Path(flodl_tw.__file__).parent / "core"
@@ -131,7 +132,7 @@ class RouteTests(SshTestCase):
         self.lab.kill(idle_client.pid)
         self.assert_completes(launcher, "alder")
 
-    @slow
+    @full_only
     def test_32_logins_through_one_sshd(self):
         self.lab.boot("alder")
         self.lab.configure_ssh("Host node*", "HostName alder")

@@ -5,7 +5,8 @@ import os
 import select
 import signal
 
-from tests.real.ssh.cases import SshTestCase, slow
+from tests.real.ssh.cases import SshTestCase
+from tests.support.full import full_only
 from tests.support.network import TIMEOUT_SECS
 from tools.torch_env import NEWEST, python_with
 
@@ -160,7 +161,7 @@ class OutputTests(SshTestCase):
     def test_slow_reader_gets_every_byte(self):
         self.assert_relays(48)
 
-    @slow
+    @full_only
     def test_gigabyte_of_output_does_not_accumulate(self):
         self.assert_relays(512)
 
