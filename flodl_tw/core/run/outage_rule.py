@@ -8,7 +8,11 @@ case that applies decides:
 3. The job can continue without the host, or it has failed for good: give up early.
 4. Otherwise, wait for ``--outage-timeout``.
 
-For a host that has left, the second case never applies, and the third always does.
+The first two cases last until the early limit has passed since the last collective, or since the controller was last
+isolated. The second also lasts until an attempt to reach the host has failed after that isolation.
+
+The caller, ``OutagePolicy``, handles a host that has left. It passes a ``JobStatus`` for which the second case never
+applies, and the third always does.
 """
 
 from __future__ import annotations
@@ -58,14 +62,23 @@ def should_give_up(outage: Outage, job: JobStatus, now: float, *, timeout_secs: 
     """Return whether to give up on a host. ``timeout_secs`` is ``--outage-timeout``."""
     if outage.has_outlasted(timeout_secs):
         return True
-    # Once the controller's own outage has ended, its connections return one by one.
-    if not job.can_do_without or outage.failed_at <= job.isolated_at:
+    has_recent_collective = now < job.progressed_at + early_secs
+    if has_recent_collective:
         return False
+    is_recently_isolated = now < job.isolated_at + early_secs
+    # Once the controller's own outage has ended, its connections return one by one.
+    has_failed_since_isolation = outage.failed_at > job.isolated_at
+    if is_recently_isolated or not has_failed_since_isolation:
+        return False
+    return job.can_do_without and now >= _compute_early_deadline(outage, job, early_secs)
+
+
+def _compute_early_deadline(outage: Outage, job: JobStatus, early_secs: float) -> float:
     is_slow_to_return = outage.is_backing_off and not job.has_failed
     contact_at = outage.heard_at
     if is_slow_to_return:
         contact_at = max(contact_at, job.started_at) + early_secs * RETRANSMISSION_SHARE
-    return now >= max(contact_at, job.progressed_at, job.isolated_at) + early_secs
+    return contact_at + early_secs
 
 
 def compute_pause_secs(early_secs: int) -> int:

@@ -1,4 +1,18 @@
-"""Decides which checkpoint to load. Every rank decides from the same values, and so raises the same error."""
+"""Decides which checkpoint to load. Every rank decides from the same values, and so raises the same error.
+
+``choose_checkpoint`` makes these decisions in order:
+
+1. If rank 0 sees no checkpoint, begin a new record. Otherwise, if the user has created the override file, adopt the
+   checkpoints. Without that file, refuse if the record is missing, if a setting has changed, or if the training has
+   finished, unless it finished in an earlier round of this job.
+2. If the program trains more than once in this directory, load nothing.
+3. Choose the newest checkpoint that is complete on every rank. A training's final checkpoint counts only if the user
+   has since made the training longer.
+4. Refuse if the record lacks that checkpoint, or a later one that has Trainer's state.
+5. If there is none to choose, start at step 0. Refuse instead if only a final checkpoint is complete, if the ranks see
+   different files, or if an incomplete checkpoint was not the training's first.
+6. Refuse if Trainer would replace the program's new batch size with the checkpoint's.
+"""
 
 from __future__ import annotations
 
@@ -43,15 +57,16 @@ class Survey:
 
 def choose_checkpoint(survey: Survey) -> tuple[int, Record]:
     """Return the step to resume from, or 0, and the new record. Raise CannotResumeError if neither is safe."""
-    own = survey.views[0]
-    has_checkpoints = any(checkpoint.has_content for checkpoint in own.values())
+    rank0_view = survey.views[0]
+    has_checkpoints = any(checkpoint.has_content for checkpoint in rank0_view.values())
     record = _continue_record(survey) if has_checkpoints else Record(survey.settings)
     if record.is_reused:
         return 0, record
     complete = list_complete(survey, record)
     step = max((step for step in complete if _can_continue(survey, step, record.saves.get(step))), default=0)
-    for later in sorted(own):
-        if later >= step and own[later].has_state and later not in record.saves:
+    for later in sorted(rank0_view):
+        is_from_other_training = rank0_view[later].has_state and later not in record.saves
+        if later >= step and is_from_other_training:
             problem = f"checkpoint-{later} was written without --auto-resume, or belongs to an abandoned training"
             raise _offer_override(survey, problem, "Move it away, or use a new output_dir")
     if not step:
@@ -86,10 +101,10 @@ def describe_batch_change(survey: Survey, saved: int | None) -> str | None:
 
 def find_unshared(survey: Survey) -> tuple[int, int] | None:
     """Return a rank that sees other files than rank 0, and the step of their checkpoint."""
-    own = survey.views[0]
+    rank0_view = survey.views[0]
     for rank, view in enumerate(survey.views):
-        for step in sorted({*own, *view}, reverse=True):
-            if not _may_be_shared(own.get(step), view.get(step)):
+        for step in sorted({*rank0_view, *view}, reverse=True):
+            if not _may_be_shared(rank0_view.get(step), view.get(step)):
                 return rank, step
     return None
 
@@ -130,10 +145,10 @@ def _continue_record(survey: Survey) -> Record:
 
 
 def _adopt_checkpoints(survey: Survey) -> Record:
-    own = survey.views[0]
+    rank0_view = survey.views[0]
     old = survey.record or Record({})
-    unknown = [step for step in own if step not in old.saves]
-    ranks = max((own[step].rng_count for step in unknown), default=0)
+    unknown = [step for step in rank0_view if step not in old.saves]
+    ranks = max((rank0_view[step].rng_count for step in unknown), default=0)
     saves = {step: Save(max(ranks, 1), has_other_length=True) for step in unknown}
     has_other_length = any(old.settings.get(name) != survey.settings.get(name) for name in LENGTH_SETTINGS)
     for step, save in old.saves.items():
@@ -151,7 +166,7 @@ def _is_complete(survey: Survey, step: int, save: Save | None) -> bool:
 
 def _check_starting_over(survey: Survey, record: Record, complete: list[int]) -> None:
     """Raise CannotResumeError unless training has never completed a checkpoint."""
-    own = survey.views[0]
+    rank0_view = survey.views[0]
     if complete:
         raise PermanentCannotResumeError(
             f"{get_path(survey.directory, max(complete))} holds the trained model, and is the only checkpoint left. "
@@ -164,7 +179,7 @@ def _check_starting_over(survey: Survey, record: Record, complete: list[int]) ->
             "put output_dir on storage that all hosts share, and copy every host's files there"
         )
     for step, save in sorted(record.saves.items(), reverse=True):
-        if step in own and own[step].has_content and not save.is_first:
+        if step in rank0_view and rank0_view[step].has_content and not save.is_first:
             raise PermanentCannotResumeError(
                 f"{get_path(survey.directory, step)} is incomplete, and no earlier checkpoint is left; restore its "
                 "files, or use a new output_dir. To continue with the files that it has, which changes the result, "
@@ -172,14 +187,14 @@ def _check_starting_over(survey: Survey, record: Record, complete: list[int]) ->
             )
 
 
-def _may_be_shared(own: Checkpoint | None, other: Checkpoint | None) -> bool:
+def _may_be_shared(on_rank0: Checkpoint | None, on_other: Checkpoint | None) -> bool:
     """Return whether rank 0 and another rank may be looking at the same checkpoint."""
-    if own is None:
+    if on_rank0 is None:
         return False
-    if other is not None and other.has_state:
+    if on_other is not None and on_other.has_state:
         # Only rank 0 notices a torn state.
-        return own.has_content
-    return not own.has_state
+        return on_rank0.has_content
+    return not on_rank0.has_state
 
 
 def _offer_override(survey: Survey, problem: str, remedy: str = "Use a new output_dir") -> CannotResumeError:
