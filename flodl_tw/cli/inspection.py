@@ -19,7 +19,7 @@ from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.wire.progress import read_frame
+from flodl_tw.core.wire.stacks import read_frame
 
 POLL_SECS: Final = 1.0
 MAX_LISTED_HOSTS: Final = 4

@@ -12,7 +12,7 @@ from flodl_tw.controller.controller import Controller
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.status.stack_groups import StackGroups
-from flodl_tw.core.wire.progress import RankStack
+from flodl_tw.core.wire.stacks import RankStack
 
 MAX_RECENT_STACKS: Final = 16
 

@@ -14,7 +14,8 @@ from flodl_tw.agent.workers.guardian import Deadlines
 from flodl_tw.agent.workers.monitor import RankMonitor
 from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
 from flodl_tw.core.wire.join_policy import REPLY_SECS
-from flodl_tw.core.wire.progress import ACTIVE, FINISHED, NO_SIGNAL, STARTING, RankSample, RankStack
+from flodl_tw.core.wire.progress import ACTIVE, FINISHED, NO_SIGNAL, STARTING, RankSample
+from flodl_tw.core.wire.stacks import RankStack
 from tests.simulation.network import Connection, find_recovery_secs
 from tests.simulation.outage_rules import NOT_PAUSED
 from tests.support.evidence import IdleCollector

@@ -6,7 +6,7 @@ import math
 import os
 import shlex
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -17,14 +17,15 @@ from twisted.internet.interfaces import IReactorTime
 from flodl_tw.agent.console import ROUTINE, Log
 from flodl_tw.agent.control.link import JoinLink
 from flodl_tw.agent.round.rank_location import build_location, omit_sent_path
+from flodl_tw.agent.round.replaced_store import find_replaced_stores, is_connecting_to_store
 from flodl_tw.agent.workers.monitor import RankMonitor
-from flodl_tw.agent.workers.probe_link import Collective, StoreAddress
+from flodl_tw.agent.workers.probe_link import Collective
 from flodl_tw.agent.workers.processes import Children
-from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.extensions import ControllerFrame, HangDeclared, LocateRanks, StallReported
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.progress import ACTIVE, RANKS_PER_REPORT, WAITING, RankStack, encode_progress
+from flodl_tw.core.wire.progress import ACTIVE, RANKS_PER_REPORT, WAITING, encode_progress
+from flodl_tw.core.wire.stacks import RankStack
 from flodl_tw.util.timers import PendingCall, after
 
 REPLY_SECS: Final = 0.2
@@ -127,21 +128,11 @@ class ProgressReporter:
             )
             self.link.send_progress(payload)
 
-    def _list_replaced_stores(self) -> Iterator[tuple[int, StoreAddress, tuple[str, int]]]:
-        """Yield each rank that cannot reach a store of the program's choice, that address, and the right one."""
-        for rank, address in self.monitor.find_unreachable_stores():
-            if self.store is not None and (address.host, address.port) != self.store:
-                yield rank, address, self.store
-
     def _check_store(self) -> None:
-        """Give the remedy if the program has replaced the store's address, which happens to work under torchrun."""
-        for rank, address, store in self._list_replaced_stores():
+        for replaced in find_replaced_stores(self.monitor, self.store):
             if not self._has_logged_store:
                 self._has_logged_store = True
-                self.log(
-                    f"rank {rank} cannot connect to {format_endpoint(address.host, address.port)}, which the program "
-                    f"chose; the store is at {format_endpoint(*store)}: {_suggest_remedy(address, store)}"
-                )
+                self.log(replaced.describe())
 
     async def _locate_rank(self, rank: int, *, reads_recorder: bool) -> None:
         reading = self.monitor.get_stack(rank)
@@ -177,22 +168,8 @@ class ProgressReporter:
         if self._timer is None:
             return
         location = build_location(self.round, stack, collective)
-        is_connecting = any(frame.function == "_create_c10d_store" for frame in stack.frames)
-        for rank, address, store in self._list_replaced_stores() if is_connecting else ():
-            if rank == stack.rank:
-                override = _describe_override(address, store)
-                hint = _suggest_remedy(address, store)
-                location = replace(location, store_override=override, store_hint=hint)
+        if is_connecting_to_store(stack):
+            for replaced in find_replaced_stores(self.monitor, self.store):
+                if replaced.rank == stack.rank:
+                    location = replace(location, store_override=replaced.override, store_hint=replaced.remedy)
         self.link.send_extension(omit_sent_path(location, self._sent_paths))
-
-
-def _describe_override(address: StoreAddress, store: tuple[str, int]) -> str:
-    if not address.is_from_environment:
-        return f"init_method='tcp://{format_endpoint(address.host, address.port)}'"
-    values = zip(("MASTER_ADDR", "MASTER_PORT"), (address.host, address.port), store, strict=True)
-    return " and ".join(f"{name}={value}" for name, value, original in values if value != original)
-
-
-def _suggest_remedy(address: StoreAddress, store: tuple[str, int]) -> str:
-    hint = "leave MASTER_ADDR and MASTER_PORT unchanged and use init_method='env://'"
-    return hint if address.port == store[1] else f"use flodl-tw launch --master-port {address.port}, or {hint}"

@@ -13,7 +13,7 @@ from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.sanitize import truncate
 from flodl_tw.core.wire.extensions import RankLocation
 from flodl_tw.core.wire.framing import MAX_LATER_BYTES
-from flodl_tw.core.wire.progress import MAX_LISTED_THREADS, RankStack
+from flodl_tw.core.wire.stacks import MAX_LISTED_THREADS, RankStack
 
 MAX_THREAD_CHARS: Final = 160
 _COLLECTIVE_FILES: Final = ("/torch/distributed/distributed_c10d.py", "/torch/distributed/c10d_logger.py")

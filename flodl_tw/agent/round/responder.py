@@ -14,7 +14,6 @@ from flodl_tw.agent.workers.processes import Child
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.output_tail import archived_bytes_per_rank
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.progress import RankStack
 from flodl_tw.core.wire.requests import (
     CHUNK_BYTES,
     Handler,
@@ -24,6 +23,7 @@ from flodl_tw.core.wire.requests import (
     encode_base64,
     split_chunks,
 )
+from flodl_tw.core.wire.stacks import RankStack
 
 
 @dataclass(eq=False)

@@ -25,7 +25,8 @@ from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.source_lines import add_source_lines
 from flodl_tw.agent.workers.work_meter import WorkMeter
 from flodl_tw.core.frames import SHUTDOWN
-from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample, RankStack
+from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IN_DEBUGGER, NO_SIGNAL, STARTING, RankSample
+from flodl_tw.core.wire.stacks import RankStack
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.threads import BoundedCaller, defer_to_daemon_thread

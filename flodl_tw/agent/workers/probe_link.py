@@ -33,17 +33,8 @@ from flodl_tw.core.frames import (
 from flodl_tw.core.json_fields import MAX_U32
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.wire.progress import (
-    ACTIVE,
-    ALL_RANKS,
-    FINISHED,
-    IDLE,
-    MAX_FRAMES,
-    NO_SIGNAL,
-    STARTING,
-    UNKNOWN,
-    WAITING,
-)
+from flodl_tw.core.wire.progress import ACTIVE, FINISHED, IDLE, NO_SIGNAL, STARTING, UNKNOWN, WAITING
+from flodl_tw.core.wire.stacks import ALL_RANKS, MAX_FRAMES
 from flodl_tw.net.sockets import get_peer_credentials
 from flodl_tw.util.one_shot import OneShot
 

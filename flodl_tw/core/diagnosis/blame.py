@@ -23,7 +23,8 @@ from flodl_tw.core.store.key_owners import find_key_owner, format_gloo_key
 from flodl_tw.core.store.keyspace import KeySpace
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.wire.extensions import RankLocation
-from flodl_tw.core.wire.progress import ASYNC_WAIT, IDLE, WAITING
+from flodl_tw.core.wire.progress import IDLE, WAITING
+from flodl_tw.core.wire.stacks import ASYNC_WAIT
 
 MIN_DISK_WAIT_SECS: Final = 5
 # These three tables name functions of torch.distributed, checked against torch 2.16.

@@ -15,7 +15,8 @@ from flodl_tw.core.formatting import format_count, format_duration, format_ranks
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.events import HangTimeoutInactive
 from flodl_tw.core.wire.extensions import RankLocation
-from flodl_tw.core.wire.progress import ALL_RANKS, MAX_LISTED_THREADS, NO_SIGNAL, WAITING
+from flodl_tw.core.wire.progress import NO_SIGNAL, WAITING
+from flodl_tw.core.wire.stacks import ALL_RANKS, MAX_LISTED_THREADS
 
 MAX_PLACES: Final = 32
 MAX_LISTED_HOSTS: Final = 3

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from flodl_tw.core.wire.progress import RankStack
+from flodl_tw.core.wire.stacks import RankStack
 
 MAX_GROUPS: Final = 128
 

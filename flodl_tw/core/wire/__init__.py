@@ -8,6 +8,7 @@ extensions that only flodl-tw uses are documented where they are declared:
     assignment.py                the envelope's ``flodl_tw`` object
     extensions.py                the JSON codec, and the frames for rounds, roll calls and stalls
     rank_errors.py, progress.py  a rank's error, and the binary progress reports
+    stacks.py                    a rank's stack
     requests.py                  requests and their replies, with ``startup.py`` and ``host_changes.py``
     notices.py                   lines for the hosts to print, and the exchange of the final summary
     known_stops.py               the stops that are not outages

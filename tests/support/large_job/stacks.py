@@ -9,7 +9,7 @@ from flodl_tw.agent.round.rank_location import build_location, omit_sent_path
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.extensions import RankLocation
-from flodl_tw.core.wire.progress import ALL_RANKS, RankStack
+from flodl_tw.core.wire.stacks import ALL_RANKS, RankStack
 
 PACKAGES = "/opt/env/lib/python3.11/site-packages"
 LOOP_CODE = "batch_output = self.optimization.run(trainer.optimizers[0], batch_index, kwargs)"

@@ -8,7 +8,6 @@ from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.output_tail import MAX_TAIL_BYTES
 from flodl_tw.core.status.stack_groups import MAX_GROUPS, StackGroups
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
-from flodl_tw.core.wire.progress import RankStack
 from flodl_tw.core.wire.requests import (
     MAX_RESPONSE_BYTES,
     UPLOAD_SECS,
@@ -17,6 +16,7 @@ from flodl_tw.core.wire.requests import (
     encode_base64,
     split_chunks,
 )
+from flodl_tw.core.wire.stacks import RankStack
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web import gpu_json
 from flodl_tw.web.resource import MAX_INSPECTIONS

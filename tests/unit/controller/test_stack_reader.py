@@ -7,7 +7,7 @@ import unittest
 from flodl_tw.controller.stack_collector import StackReader
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.json_fields import Fields, ShapeError
-from flodl_tw.core.wire.progress import RankStack
+from flodl_tw.core.wire.stacks import RankStack
 
 STACK = RankStack(0, "probe", (StackFrame("step", "train.py", 8, "loss.backward()"),))
 

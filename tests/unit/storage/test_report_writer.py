@@ -8,8 +8,8 @@ from flodl_tw.core.status.report import RoundReport
 from flodl_tw.core.status.report_evidence import list_evidence
 from flodl_tw.core.tokens import REDACTED
 from flodl_tw.core.wire.negotiation import Feature
-from flodl_tw.core.wire.progress import RankStack
 from flodl_tw.core.wire.requests import ReplyChunk, Request, encode_base64
+from flodl_tw.core.wire.stacks import RankStack
 from flodl_tw.storage import report_writer
 from flodl_tw.util.files import write_atomically
 from tests.support.stored_report import WriterTestCase

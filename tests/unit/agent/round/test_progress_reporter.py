@@ -12,7 +12,7 @@ from flodl_tw.agent.round.progress_reporter import HANG_GRACE_SECS, ProgressRepo
 from flodl_tw.agent.workers.probe_link import StoreAddress
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.extensions import HangDeclared, LocateRanks, StallReported
-from flodl_tw.core.wire.progress import RankStack
+from flodl_tw.core.wire.stacks import RankStack
 
 ROUND, GRACE = 3, 30.0
 

@@ -10,7 +10,7 @@ from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.extensions import RankLocation, adapt_frame, decode_extension, encode_extension
 from flodl_tw.core.wire.framing import HEADER_BYTES, MAX_LATER_BYTES, ZERO_KEY
 from flodl_tw.core.wire.negotiation import ALL_FEATURES, Feature
-from flodl_tw.core.wire.progress import ALL_RANKS, RankStack
+from flodl_tw.core.wire.stacks import ALL_RANKS, RankStack
 from tests.support.in_memory import InMemoryTestCase
 from tests.unit.core.run.reporting import ReportingWorld
 

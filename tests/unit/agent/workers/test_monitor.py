@@ -13,7 +13,8 @@ from flodl_tw.agent.workers.probe_link import ProbeLink
 from flodl_tw.agent.workers.process_usage import Usage
 from flodl_tw.core.frames import SHUTDOWN
 from flodl_tw.core.wire.features import Feature
-from flodl_tw.core.wire.progress import RankStack, decode_progress
+from flodl_tw.core.wire.progress import decode_progress
+from flodl_tw.core.wire.stacks import RankStack
 from flodl_tw.util.threads import BoundedCaller
 
 

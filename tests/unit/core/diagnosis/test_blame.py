@@ -10,7 +10,8 @@ from flodl_tw.core.store.keyspace import MAX_REUSED_RANKS
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.wire.extensions import RankLocation
-from flodl_tw.core.wire.progress import ACTIVE, WAITING, RankStack
+from flodl_tw.core.wire.progress import ACTIVE, WAITING
+from flodl_tw.core.wire.stacks import RankStack
 from tests.unit.core.run.reporting import sample
 
 BUSY = RankLocation(0, 0, "train", "a.py", 1, False)

@@ -7,7 +7,7 @@ from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.report import Report, RoundReport, SharedStack
 from flodl_tw.core.status.stack_groups import StackGroups
-from flodl_tw.core.wire.progress import RankStack
+from flodl_tw.core.wire.stacks import RankStack
 
 FRAMES = (StackFrame("cleanup", "utils.py", 16),)
 HANDLED = "OutOfMemoryError from losses.py:7"

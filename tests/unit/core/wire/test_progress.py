@@ -6,7 +6,8 @@ from flodl_tw.core.errors import WireError
 from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire import progress
 from flodl_tw.core.wire.framing import MAX_LATER_BYTES
-from flodl_tw.core.wire.progress import RankSample, RankStack, decode_progress, encode_progress
+from flodl_tw.core.wire.progress import RankSample, decode_progress, encode_progress
+from flodl_tw.core.wire.stacks import RankStack
 
 RANKS = [RankSample("a", "R", {1: 2, 3: 1 << 40}, 99, 250, 1 << 36, 1, 2, 3), RankSample("-", "?", {})]
 
