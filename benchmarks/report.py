@@ -55,15 +55,17 @@ class Section:
     format_rows: Callable[[Sequence[Row]], str] = format_table
 
 
-def create_scale_section(hosts: int, scenarios: str) -> Section:
-    return Section(f"scale --hosts {hosts} --cpu-limit 300 --scenarios {scenarios}", format_rows=format_grid)
+def create_scale_section(hosts: int, scenarios: str, omit: str = "") -> Section:
+    return Section(f"scale --hosts {hosts} --cpu-limit 300 --scenarios {scenarios}", omit=omit, format_rows=format_grid)
 
 
 SECTIONS = {
     "goodput": Section("goodput", omit=f"^({'|'.join(FAULTS)}),|^(detection|restart|recomputation), cold"),
     "spares": Section("goodput --spares --launchers warm torchrun --gap 30", omit=", cold|^(detec|restart|recomp)"),
-    "promotion": Section("restart_spare", omit="imports, CPU"),
-    "restarts": Section("restart", "torchrun", "first line|(DDP|Lightning): (memory|.*cold)|restart, cold"),
+    "promotion": Section("restart_spare", omit="imports"),
+    "restarts": Section(
+        "restart", "torchrun", "first line|Lightning: SIGKILL|(DDP|Lightning): (memory|.*cold)|restart, cold"
+    ),
     "startup": Section("startup"),
     "ssh": Section("ssh", omit=" 8 hosts|2 to 8"),
     "probe": Section("probe --secs 400"),
@@ -71,7 +73,9 @@ SECTIONS = {
     "joins": Section("join", omit="^[128],[06]00 (hosts:|agents)|steady:|SIGTERM|stalled|start|CPU"),
     "scale": create_scale_section(2048, "killed timeout rack-errors+resume+poll outage"),
     "faults": create_scale_section(
-        2048, "raise all-raise hang rack rack-errors final killed+resume+poll timeout+resume+poll killed+tcp"
+        2048,
+        "raise all-raise hang rack rack-errors final killed+resume+poll timeout+resume+poll killed+tcp",
+        omit="^all ranks|peers wait|no restart left|killed, `--resume",
     ),
     "polling": create_scale_section(1536, "killed+nccl+store"),
     "largest": create_scale_section(12500, "killed"),
@@ -80,9 +84,9 @@ SECTIONS = {
     ),
     "flodl": Section("flodl", "flodl's launcher"),
     "forwarding": Section("forward", omit="^(one download|eight uploads|64 KiB|join)|clients: CPU"),
-    "store": Section("store", "TCPStore", "queries$|^WAIT.* 1 client|8 MiB|^memory at"),
-    "gloo": Section("gloo"),
-    "tls": Section("tls --rounds 3", "plaintext", "^the same"),
+    "store": Section("store", "TCPStore", "queries$|^WAIT|64 clients|wake-up|handshakes|8 MiB|^memory at"),
+    "gloo": Section("gloo", omit="elapsed"),
+    "tls": Section("tls --rounds 3", "plaintext", "^the same|latency|alone"),
     "monitoring": Section("observe --rounds 1", omit="renders|per listener|per second"),
 }
 CHART_TITLE = "launch --warm-restart against torchrun"
