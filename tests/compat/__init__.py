@@ -8,8 +8,11 @@ These modules never import ``flodl_tw`` with an import statement. They name rele
 refactoring tool cannot update them.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
+from typing import TypeVar
 
+T = TypeVar("T")
 DATA = Path(__file__).parent / "data"
 RELEASES = {
     "19d3281": "0.1.0",
@@ -21,6 +24,7 @@ RELEASES = {
     "db8d1c3c": "0.6.0",
     "5c874a19": "0.7.0",
     "f5a1d1ba": "0.8.0",
+    "0be2cb7c": "0.9.0",
 }
 """The version of each released commit, oldest first."""
 
@@ -30,3 +34,10 @@ def list_releases_since(version: str) -> list[str]:
     commits = list(RELEASES)
     first = max(index for index, commit in enumerate(commits) if RELEASES[commit] == version)
     return commits[first:]
+
+
+def get_entry(table: Mapping[str, T], release: str) -> T:
+    """Return a release's entry in a table. A release without one inherits that of its predecessor."""
+    commits = list(RELEASES)
+    history = commits[: commits.index(release) + 1]
+    return next(table[commit] for commit in reversed(history) if commit in table)

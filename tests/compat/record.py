@@ -1,10 +1,15 @@
-"""Record a release's interface and stored data in ``data/RELEASE``. Run it from the repository root:
+"""Record a release's interface and stored data in ``data/RELEASE``.
 
+Add the commit to ``RELEASES``, and a class to ``test_behaviour.py``. Extend the tables below and ``ADDED_SCENARIOS``
+only if the release has something new. Then run these commands from the repository root:
+
+python -m tools.framework_env
 git archive --prefix=release/ RELEASE flodl_tw twisted | tar -x -C DIRECTORY
 PYTHONPATH=DIRECTORY/release:. python -P -m tests.compat.record RELEASE
 
 The release sees an invented host name and boot ID. It uses a fixed port and directory, so run one recorder at a time,
-preferably in new network and PID namespaces.
+preferably in new network, PID and UTS namespaces. Set the host name there to ``old-host``, because Trainer reads the
+real one. The recorder keeps existing directories, so delete one to record it again.
 """
 
 from __future__ import annotations
@@ -27,11 +32,13 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from tests.compat import DATA, list_releases_since
+from tests.compat import DATA, get_entry, list_releases_since
 from tests.compat.api import create_instances, describe_parameters, list_flags, load, to_json
 from tests.compat.machine import Machine, read_last_writer, run_with_jobs
 from tests.compat.redaction_cases import list_rows
 from tests.compat.scenarios import observe
+from tests.support.repository import ROOT
+from tools import framework_env
 
 # Names by module. A star selects every public name that the module defines.
 COMMON = {"core.wire": "*", "core.messages": "*", "tap": "makeService"}
@@ -76,10 +83,6 @@ NAMES["39431cf"] = NAMES["f0aff18"] | {
 NAMES["c26de51e"] = NAMES["39431cf"] | {
     "core.wire.extensions": NAMES["39431cf"]["core.wire.extensions"] + " GpuWarning CheckHost Checked"
 }
-NAMES["ee51c976"] = NAMES["c26de51e"]
-NAMES["db8d1c3c"] = NAMES["ee51c976"]
-NAMES["5c874a19"] = NAMES["db8d1c3c"]
-NAMES["f5a1d1ba"] = NAMES["5c874a19"]
 COMMANDS = {
     "19d3281": "join run status start abort rehearse token",
     "b9d6d33": "join run status events runs wait start abort restart rehearse replay token tunnel",
@@ -89,19 +92,11 @@ COMMANDS = {
 COMMANDS["39431cf"] = COMMANDS["f0aff18"] + " report"
 COMMANDS["c26de51e"] = COMMANDS["39431cf"] + " controller"
 COMMANDS["ee51c976"] = COMMANDS["c26de51e"] + " jobs"
-COMMANDS["db8d1c3c"] = COMMANDS["ee51c976"]
-COMMANDS["5c874a19"] = COMMANDS["db8d1c3c"]
-COMMANDS["f5a1d1ba"] = COMMANDS["5c874a19"]
 ENUMS = {
     "b9d6d33": "core.refusals:RefusalCode core.ends:ConnectionEnd core.ends:ForwardEnd core.ends:LinkEnd",
     "f0aff18": "core.wire.refusals:RefusalCode core.close_reasons:DropReason :FailureKind",
 }
-ENUMS["39431cf"] = ENUMS["f0aff18"]
-ENUMS["c26de51e"] = ENUMS["39431cf"] + " core.wire.features:Feature core.wire.host_changes:ChangeKind"
-ENUMS["ee51c976"] = ENUMS["c26de51e"]
-ENUMS["db8d1c3c"] = ENUMS["ee51c976"]
-ENUMS["5c874a19"] = ENUMS["db8d1c3c"]
-ENUMS["f5a1d1ba"] = ENUMS["5c874a19"]
+ENUMS["c26de51e"] = ENUMS["f0aff18"] + " core.wire.features:Feature core.wire.host_changes:ChangeKind"
 STATE_PORT = 29517
 TOKEN = "0f" * 16
 HOSTNAME = "old-host"
@@ -160,6 +155,10 @@ if os.environ["RANK"] != "0":
 while not os.path.exists("fail"): time.sleep(0.1)
 raise RuntimeError("CUDA error: unspecified launch failure")
 """
+TRAINER_PROGRAM = ROOT / "tests/real/resume/programs/unaware.py"
+TRAINER_CASE = {"features": ["reads-model"], "faults": [["optimizer.pt", 15, 0, "kill-late"]]}
+"""Completes checkpoints 5 and 10, and tears checkpoint 15. It overwrites none, so the record has no file times."""
+TRAINER_ARGUMENTS = "--dataset tiny --job_id 1"
 
 
 def describe(path: str) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -184,7 +183,7 @@ def describe(path: str) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def describe_api(release: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    for module, names in NAMES[release].items():
+    for module, names in get_entry(NAMES, release).items():
         source = inspect.getsource(load(f"{module}:"))
         defined = re.findall(r"^(?:def |class |(?=\w+(?:: Final.*)? = ))([A-Za-z]\w*)", source, re.MULTILINE)
         for name in defined if names == "*" else load(f"{module}:__all__") if names == "__all__" else names.split():
@@ -331,6 +330,35 @@ def record_quarantine(target: Path) -> None:
             shutil.copyfile(record, target)
 
 
+def check_anonymous(directory: Path) -> None:
+    """Exit if a file names this machine or its paths. torch does not compress pickles, so they are searched too."""
+    paths = (ROOT, Path.home(), framework_env.DIRECTORY, Path(load(":__file__")).parent)
+    names = {socket.gethostname(), *map(str, paths)} - {HOSTNAME}
+    # A shorter name could occur in a tensor by chance.
+    identifiers = [name for name in names if len(name) >= 4]
+    for path in filter(Path.is_file, directory.rglob("*")):
+        for identifier in identifiers:
+            if identifier.encode() in path.read_bytes():
+                sys.exit(f"{path} contains {identifier!r}; keep that value out of the recording")
+
+
+def record_training(target: Path) -> None:
+    """Copy the ``output_dir`` of a Trainer that is killed during a save, and the digest of its last saved weights."""
+    python = framework_env.DIRECTORY / "bin" / "python"
+    command = f"{LAUNCH} --nproc-per-node 2 --auto-resume train.py {TRAINER_ARGUMENTS}"
+    variables = {"CASE": json.dumps(TRAINER_CASE), "PYTHON_EXEC": str(python), "HF_HUB_OFFLINE": "1"}
+    with create_work_dir() as directory:
+        shutil.copyfile(TRAINER_PROGRAM, directory / "train.py")
+        with start_command(directory, command, GLOO_SOCKET_IFNAME="lo", **variables) as process:
+            process.wait(300)
+        if not any(directory.glob("fault-*")):
+            sys.exit("the training ended before the save that it should tear; see its output above")
+        check_anonymous(directory / "out")
+        shutil.copytree(directory / "out", target / "out")
+        digest = (directory / "saved-10-0").read_text()
+        write_entries(target / "training.json", {"arguments": TRAINER_ARGUMENTS, "digest": digest})
+
+
 def write_entries(path: Path, entries: dict[str, Any]) -> None:
     lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(value)}" for key, value in entries.items())
     path.write_text(f"{{\n{lines}\n}}\n")
@@ -347,12 +375,12 @@ def main(release: str) -> None:
         for name, value in create_instances().items()
     }
     write_entries(target / "attributes.json", attributes)
-    commands = ["flodl-controller", "flodl-tw", *(f"flodl-tw {name}" for name in COMMANDS[release].split())]
+    commands = ["flodl-controller", "flodl-tw", *(f"flodl-tw {name}" for name in get_entry(COMMANDS, release).split())]
     entry_point = "cli:main" if release == "19d3281" else "cli.main:main"
     write_entries(target / "flags.json", {command: list_flags(command, entry_point) for command in commands})
     if not (target / "state").exists():
         record_state(target / "state")
-    if "report" in COMMANDS[release] and not (target / "jobs").exists():
+    if "report" in get_entry(COMMANDS, release) and not (target / "jobs").exists():
         record_job(target)
     if release in list_releases_since("0.3.0"):
         write_entries(target / "secrets.json", dict(list_rows()))
@@ -369,10 +397,12 @@ def main(release: str) -> None:
             topics, log = observe(release)
         (target / "observations.json").write_text(json.dumps(topics, default=sorted, indent=1) + "\n")
         (target / "events.jsonl").write_text(log)
-        codes = {path.partition(":")[2]: to_json(list(load(path))) for path in ENUMS[release].split()}
+        codes = {path.partition(":")[2]: to_json(list(load(path))) for path in get_entry(ENUMS, release).split()}
         source = "".join(path.read_text() for path in Path(load(":__file__")).parent.rglob("*.py"))
         codes["environment"] = sorted(set(re.findall(r'"((?:FLODL|TORCHELASTIC)_[A-Z_]*[A-Z])"', source)))
         write_entries(target / "codes.json", codes)
+    if release in list_releases_since("0.9.0") and not (target / "auto-resume").exists():
+        record_training(target / "auto-resume")
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 from twisted.internet.testing import MemoryReactorClock
 
+from tests.compat import get_entry
 from tests.compat.api import load, to_json
 
 TOKEN = bytes(range(16))
@@ -540,6 +541,22 @@ def thread_and_warning_frames(observer: Observer) -> None:
     observer.add("frames", json.loads(payload), "error report with a warning ", exact=True)
 
 
+def known_stop_frames_and_event(observer: Observer) -> None:
+    client = load("testing:SimulatedClient")(4, TOKEN)
+    for path, values in {
+        "known_stops:Stopping": (30.0,),
+        "known_stops:StopAcknowledged": (),
+        "known_stops:ControllerLeaving": (),
+    }.items():
+        observer.add("frames", client.encode_extension(load(f"core.wire.{path}")(*values)).hex(), path, exact=True)
+    observer.add("frames", load("core.wire.notices:FENCE"), "notice of a delayed world", exact=True)
+    negotiation = load("core.wire.negotiation:")
+    options = negotiation.encode_options(negotiation.JoinOptions(has_no_earlier_ranks=True))
+    observer.add("frames", options.hex(), "options of a host without earlier ranks", exact=True)
+    event = load("core.run.events:WorldDelayed")
+    observer.add("event fields", dict.fromkeys(field.name for field in fields(event)), event.NAME)
+
+
 def restart_logs(observer: Observer) -> None:
     """Read the restart logs that the earlier scenarios have written."""
     for path in observer.directory.glob("*/*.restarts"):
@@ -559,13 +576,14 @@ ADDED_SCENARIOS["ee51c976"] = (*ADDED_SCENARIOS["c26de51e"], early_exit, import_
 ADDED_SCENARIOS["db8d1c3c"] = (*ADDED_SCENARIOS["ee51c976"], kill_and_call_path_frames, restart_logs)
 ADDED_SCENARIOS["5c874a19"] = (*ADDED_SCENARIOS["db8d1c3c"], stop_failure_and_batch_frames)
 ADDED_SCENARIOS["f5a1d1ba"] = (*ADDED_SCENARIOS["5c874a19"], outage_options_and_events, thread_and_warning_frames)
+ADDED_SCENARIOS["0be2cb7c"] = (*ADDED_SCENARIOS["f5a1d1ba"], known_stop_frames_and_event)
 
 
 def observe(release: str) -> tuple[dict[str, set[str]], str]:
     """Run the scenarios that ``release`` supports. Return the observations by topic, and the event log."""
     with tempfile.TemporaryDirectory() as directory:
         observer = Observer(Path(directory))
-        for scenario in (*SCENARIOS, *ADDED_SCENARIOS[release]):
+        for scenario in (*SCENARIOS, *get_entry(ADDED_SCENARIOS, release)):
             scenario(observer)
         log = Path(directory, "events.jsonl").read_text()
     for event in map(json.loads, log.splitlines()):

@@ -12,7 +12,7 @@ from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import StringTransport
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.compat import DATA
+from tests.compat import DATA, list_releases_since
 from tests.compat.api import load, run_cli
 from tests.compat.machine import OTHER_MACHINE, Machine, copy_fixture, imitate, read_last_writer, run_with_jobs
 from tests.compat.scenarios import TOKEN, flatten, observe
@@ -192,6 +192,16 @@ class Version070Tests(Version060Tests):
 
 class Version080Tests(Version070Tests):
     release = DATA / "f5a1d1ba"
+
+
+class Version090Tests(Version080Tests):
+    release = DATA / "0be2cb7c"
+
+
+class ReleaseTableTests(SynchronousTestCase):
+    def test_every_release_has_a_class(self) -> None:
+        classes = [each for each in globals().values() if isinstance(each, type) and issubclass(each, RecordedTests)]
+        self.assertEqual([each.release.name for each in classes], list_releases_since("0.1.0"))
 
 
 class ProgramTests(SynchronousTestCase):
