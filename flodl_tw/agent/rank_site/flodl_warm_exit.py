@@ -16,6 +16,8 @@ HARMLESS_FINALIZERS = (
     "builtins.",
     "multiprocessing.",
     "socket.",
+    "ssl.",
+    "datasets.arrow_dataset.",
     "filelock.",
     "rich.",
     "torch.",
