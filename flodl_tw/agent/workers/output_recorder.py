@@ -41,7 +41,7 @@ class OutputRecorder:
             if stream == self._stream:
                 is_redraw = bool(bar) and (data.startswith(b"\r") or bar.endswith(b"\r"))
                 # A token that directly followed the earlier text would not be recognized as a secret.
-                if self._is_closed and not is_redraw:
+                if (self._is_closed or self._has_moved) and not is_redraw:
                     data = b"\n" + data
             elif bar.isspace():
                 data = b"\r" + data

@@ -6,12 +6,12 @@ from flodl_tw.agent.workers.output_recorder import OutputRecorder
 from flodl_tw.core.output_tail import OutputTail, format_lines
 
 
-def record(*writes):
+def record(*writes, closes_line=True):
     tail = OutputTail()
     recorder = OutputRecorder(tail)
     for stream, data in writes:
         recorder.feed(stream, data)
-        recorder.flush(stream, closes_line=True)
+        recorder.flush(stream, closes_line=closes_line)
     return format_lines(tail.read(0)[1], "")
 
 
@@ -34,3 +34,7 @@ class OutputRecorderTests(unittest.TestCase):
 
     def test_token_after_a_closed_line_is_hidden(self):
         self.assertEqual(record((1, b"\rshard 3"), (1, b"hf_" + b"aB3d" * 9 + b"\n")), ["shard 3", "(not shown)"])
+
+    def test_token_after_a_moved_bar_is_hidden(self):
+        writes = (1, b"\rshard 9"), (2, b"retrying\n"), (1, b"hf_" + b"aB3d" * 9 + b"\n")
+        self.assertEqual(record(*writes, closes_line=False), ["retrying", "shard 9", "(not shown)"])
