@@ -47,7 +47,8 @@ class Cluster:
     def start(self):
         # The v2 plugin needs systemd. Older releases cannot disable cgroups, but their v1 plugin stays idle.
         version = subprocess.check_output(["unshare", "--net", "slurmd", "-V"], env=self.environ, text=True).split()[1]
-        plugin = "disabled" if version >= "24.11" else "cgroup/v1"
+        release = tuple(map(int, version.split(".")[:2]))
+        plugin = "disabled" if release >= (24, 11) else "cgroup/v1"
         (self.directory / "cgroup.conf").write_text(f"CgroupPlugin={plugin}\n")
         self._boot("login")
         for name in NODES:
