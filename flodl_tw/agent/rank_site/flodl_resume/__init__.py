@@ -19,6 +19,7 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     weights       a checksum that shows whether Trainer has restored the model
     stopping      the Trainer callback that saves at a stop
     steps         the step file, from which the status shows how far the job is
+    wrapping      wraps the methods of Trainer's callback handler
     handlers      the signal handlers, and the file in which the agent reads whose they are
     peers         the ranks' collectives
     console       the lines that rank 0 prints

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
+
+from .wrapping import wrap_method
 
 VARIABLE = "FLODL_TW_STEP_FILE"
 MAX_STEP = 2**53
@@ -30,21 +31,14 @@ class StepWriter:
 
     @contextmanager
     def watch(self, handler: Any) -> Iterator[None]:
-        """Follow the events of Trainer's callback handler.
-
-        A callback would have to be first, to count a step whose other callbacks fail. That would move the callbacks
-        that a program finds by their index.
-        """
+        """Follow the events of Trainer's callback handler. A step counts even if one of its callbacks fails."""
         wrappers = {"on_train_begin": self._begin_training, "on_step_end": self._end_step, "on_save": self._end_save}
-        originals = {name: getattr(handler, name) for name in wrappers if self._path and hasattr(handler, name)}
-        for name, original in originals.items():
-            setattr(handler, name, partial(wrappers[name], original))
-        try:
+        with ExitStack() as stack:
+            stack.callback(self._close)
+            for name, wrapper in wrappers.items():
+                if self._path and hasattr(handler, name):
+                    stack.enter_context(wrap_method(handler, name, wrapper))
             yield
-        finally:
-            for name, original in originals.items():
-                setattr(handler, name, original)
-            self._close()
 
     def record_save(self, state: Any) -> None:
         self._saved_step = state.global_step
