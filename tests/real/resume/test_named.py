@@ -1,4 +1,4 @@
-"""A job whose program names a checkpoint loads it once, and then continues from its own."""
+"""A job whose program names a checkpoint loads it in every round, until Trainer has deleted it."""
 
 import shutil
 
@@ -21,34 +21,44 @@ class NamedCheckpointTests(ResumeTestCase):
         case = {"checkpoint": "out/checkpoint-5", "arguments": KEEP_ALL}
         self.launch("--rdzv-id same", faults=[["step", 21, 0, "SIGKILL"]], **case)
         # The first round fails before it can record anything.
-        faults = [["start", 0, 0, "exit"], ["step", 12, 0, "SIGKILL"]]
+        faults = [["start", 0, 0, "exit"], ["step", 11, 0, "delete-named"], ["step", 12, 0, "SIGKILL"]]
         result = self.launch("--rdzv-id same --max-restarts 2", faults=faults, **case)
         self.assertEqual(result.steps, list_steps(6, 12) + list_steps(11, 22), result.console)
         self.assertIn("up to checkpoint-20, may be deleted", *result.warnings)
         self.assert_undisturbed(result)
 
-    def test_requeued_job_continues(self):
+    def test_restart_loads_it_again_while_it_exists(self):
         self.crash()
         shutil.move(self.directory / "out", self.directory / "earlier")
-        self.variables = {"SLURM_JOB_ID": "7"}
-        self.launch(checkpoint="earlier/checkpoint-5", faults=[["step", 12, 0, "SIGTERM"]])
-        self.variables["SLURM_RESTART_COUNT"] = "1"
-        result = self.launch(checkpoint="earlier/checkpoint-5")
-        self.assertEqual(result.steps, list_steps(13, 22), result.console)
+        faults = [["step", 12, 0, "SIGKILL"], ["step", 16, 0, "SIGKILL"]]
+        result = self.launch("--max-restarts 1", checkpoint="earlier/checkpoint-5", faults=faults)
+        self.assertEqual(result.steps, list_steps(6, 12) + list_steps(6, 16), result.console)
+        self.assertIn("remove resume_from_checkpoint", *result.warnings)
+        result = self.launch()
+        self.assertEqual(result.steps, list_steps(16, 22), result.console)
         self.assert_undisturbed(result)
 
-    def test_program_that_resets_a_state_at_each_load_rewinds(self):
-        for feature, optimizer, first in (
-            ("new-optimizer", "adamw_torch", 11),
-            ("new-optimizer", "sgd", 16),
-            ("new-schedule", "sgd", 11),
+    def test_requeued_job_continues_after_rotation_has_deleted_it(self):
+        self.crash()
+        self.variables = {"SLURM_JOB_ID": "7"}
+        self.launch(checkpoint="out/checkpoint-10", faults=[["step", 16, 0, "SIGTERM"]])
+        self.variables["SLURM_RESTART_COUNT"] = "1"
+        result = self.launch(checkpoint="out/checkpoint-10")
+        self.assertEqual(result.steps, list_steps(17, 22), result.console)
+        self.assert_undisturbed(result)
+
+    def test_program_that_resets_a_state_at_each_load_gets_no_other_checkpoint(self):
+        for feature, optimizer, later_steps in (
+            ("new-optimizer", "adamw_torch", []),
+            ("new-optimizer", "sgd", [21, 22]),
+            ("new-schedule", "sgd", []),
         ):
             self.directory = self.create_temp_dir()
             case = {"features": [feature], "arguments": {"optim": optimizer}}
             self.crash(**case)
-            faults = [["step", 16, 0, "SIGKILL"]]
+            faults = [["step", 21, 0, "SIGKILL"]]
             result = self.launch("--max-restarts 1", checkpoint="out/checkpoint-10", faults=faults, **case)
-            self.assertEqual(result.steps, list_steps(11, 16) + list_steps(first, 22), result.console)
+            self.assertEqual(result.steps, list_steps(11, 21) + later_steps, result.console)
 
     def test_mistyped_path_leaves_the_record_alone(self):
         self.crash()

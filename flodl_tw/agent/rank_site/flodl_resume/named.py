@@ -1,7 +1,8 @@
 """Decides which checkpoint to load if the program passes ``resume_from_checkpoint``.
 
-The program gets the one that it names, unless this job has loaded that one before, and has saved since. Every round
-runs the same command, so it would otherwise rewind, and Trainer would delete the job's newer checkpoints.
+The program gets the one that it names, even if that rewinds the job, because it may read files of its own from that
+path. The exception is a checkpoint in ``output_dir`` that this job has loaded before, and that Trainer has since
+deleted. Every further round would fail, so the job continues from the latest checkpoint that it has written.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import os
 from dataclasses import replace
 from typing import Any
 
-from .checkpoints import list_steps, read_state_time
+from .checkpoints import get_path, list_steps, read_state_time
 from .choice import Survey, list_complete
 from .record import Origin, Record
 from .settings import describe_changes
@@ -32,7 +33,9 @@ def follow_program(survey: Survey) -> tuple[int, Record]:
         return 0, record
     if _is_same_job(old.origin, origin):
         record.saves = old.saves
-        return _find_latest(survey, record), record
+        if origin is not None and _is_deleted(survey, origin.path):
+            return _find_latest(survey, record), record
+        return 0, record
     # The program passes True, or otherwise continues this directory's own training.
     if origin is None or os.path.dirname(origin.path) == survey.directory:
         record.saves = {step: replace(save, precedes_origin=True) for step, save in old.saves.items()}
@@ -47,6 +50,15 @@ def _is_same_job(old: Origin | None, new: Origin | None) -> bool:
     # One allocation may run several launches.
     is_requeued = bool(new.slurm_job) and old.slurm_job == new.slurm_job and old.requeues < new.requeues
     return is_restart or is_requeued
+
+
+def _is_deleted(survey: Survey, path: str) -> bool:
+    """Return whether ``path`` is a numbered checkpoint in ``output_dir``, and no rank sees its files."""
+    number = path.rpartition("-")[2]
+    if not number.isdecimal() or path != get_path(survey.directory, int(number)):
+        return False
+    step = int(number)
+    return not any(step in view and view[step].has_content for view in survey.views)
 
 
 def _find_latest(survey: Survey, record: Record) -> int:
@@ -66,7 +78,7 @@ def describe_rewind(directory: str, state: dict[str, Any]) -> str | None:
         return None
     return (
         f"training rewinds to step {step}, so later checkpoints in {directory}, up to checkpoint-{max(saved)}, "
-        "may be deleted or overwritten; to keep them, use another output_dir"
+        "may be deleted or overwritten; to keep them, remove resume_from_checkpoint, or use another output_dir"
     )
 
 

@@ -1,5 +1,6 @@
 """Which checkpoint is loaded if the program names one. Step 0 stands for that one."""
 
+import shutil
 from dataclasses import replace
 
 from flodl_tw.agent.rank_site.flodl_resume.named import describe_rewind, follow_program
@@ -14,10 +15,22 @@ class NamedTests(ChoiceTestCase):
         self.save(20)
         self.assertEqual(self.follow(), 0)
         self.save(10)
+        shutil.rmtree(self.origin.path)
 
     def follow(self, settings=SETTINGS, **changes):
         step, self.record = follow_program(self.survey(settings, origin=replace(self.origin, **changes)))
         return step
+
+    def test_checkpoint_that_still_exists_is_never_replaced(self):
+        self.save(5)
+        self.assertEqual([self.follow(round=1), self.follow(job="second", requeues=1)], [0, 0])
+
+    def test_path_that_trainer_does_not_rotate_is_never_replaced(self):
+        for step, name in enumerate(("best", "best-5", "checkpoint-05", "earlier/checkpoint-5"), 11):
+            path = str(self.directory / name)
+            self.follow(path=path)
+            self.save(step)
+            self.assertEqual(self.follow(path=path, round=1), 0, name)
 
     def test_later_rounds_skip_abandoned_incomplete_and_final_checkpoints(self):
         self.save(15, ranks=[0])
