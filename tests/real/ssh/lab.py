@@ -81,7 +81,8 @@ class Lab(Network):
         head.wait_for("ready")
         self._on_head = ("nsenter", f"--uts=/proc/{head.pid}/ns/uts")
         self._proc = Path(f"/proc/{head.popen.pid}/root/proc")
-        self._own_pids = set(self._read_command_lines())
+        # The shell's command line is empty during its exec.
+        self._own_pids = {int(name) for name in os.listdir(self._proc) if name.isdecimal()}
 
     def trust(self, *names):
         """Make these the only hosts in ``known_hosts``."""

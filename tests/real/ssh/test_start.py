@@ -120,7 +120,10 @@ class RouteTests(SshTestCase):
     def test_firewall_that_admits_only_ssh(self):
         self.boot("alder", "birch")
         self.lab.run("ip", "rule", "add", "ipproto", "tcp", "sport", "29400", "blackhole")
-        self.assert_start_fails(self.launch("--rdzv-endpoint=head:29400", "rank.py"), "birch", "29400")
+        launcher = self.launch("--rdzv-endpoint=head:29400", "rank.py")
+        self.assert_start_fails(launcher)
+        # On a busy machine, the job can end before the slower host has timed out too.
+        self.assertRegex(launcher.stderr, "(alder|birch).*cannot connect to the controller at head:29400")
 
     def test_connections_that_sshd_drops_are_retried(self):
         self.lab.boot("alder", "MaxStartups=1")
