@@ -3,6 +3,8 @@
 import atexit
 import gc
 import io
+import os
+import stat
 
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:
@@ -53,10 +55,32 @@ def _flush_files() -> bool:
         kinds = [kind for kind in set(map(type, objects)) if any("__del__" in vars(base) for base in kind.__mro__)]
         if not all(f"{kind.__module__}.".startswith(HARMLESS_FINALIZERS) for kind in kinds):
             return False
-        buffered = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
-        for file in [each for each in objects if type(each) in buffered]:
-            if not file.closed and file.writable():
+        file_types = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO}
+        files = [each for each in objects if type(each) in file_types and not each.closed]
+        # A native writer, such as PyArrow's, flushes in a destructor that Python cannot see.
+        if _list_written_descriptors() - {file.fileno() for file in files if type(file) is io.FileIO}:
+            return False
+        for file in files:
+            if file.writable():
                 file.flush()
     except Exception:
         return False
     return True
+
+
+def _list_written_descriptors() -> "set[int]":
+    """Return the descriptors of the files that are open for writing, except deleted ones and the standard streams."""
+    descriptors = set()
+    for name in os.listdir("/proc/self/fd"):
+        link = f"/proc/self/fd/{name}"
+        try:
+            # The link's own mode shows how the file was opened.
+            is_written = os.lstat(link).st_mode & stat.S_IWUSR
+            if not is_written or not os.readlink(link).startswith("/"):
+                continue
+            status = os.stat(link)
+        except FileNotFoundError:
+            continue
+        if stat.S_ISREG(status.st_mode) and status.st_nlink:
+            descriptors.add(int(name))
+    return descriptors - {0, 1, 2}

@@ -15,25 +15,33 @@ sys.path.append(sys.argv[1])
 import flodl_warm_exit
 flodl_warm_exit.install()
 atexit.register(print, "handler")
-import datasets
+import datasets, pyarrow
 
 class Results(datasets.Dataset):
     def __del__(self):
         pass
 
+def train():
+    cycle = [{output}]
+    cycle.append(cycle)
+    cycle[0].write(b"kept")
+    1 / 0
+
 rows = {kind}.from_dict(dict(text=["a"]))
 connection = ssl.create_default_context().wrap_socket(socket.socket(), server_hostname="localhost")
-1 / 0
+train()
 """
 
 
 class WarmExitTests(FrameworkTestCase):
     environment = tuning_env.TRL.directory
 
-    def crash(self, kind):
-        command = (self.python, "-c", PROGRAM.format(kind=kind), rank_site.__path__[0])
-        result = subprocess.run(command, env=BASE, capture_output=True, text=True, timeout=LONG)
+    def crash(self, kind, output="open('output', 'wb')"):
+        directory = self.create_temp_dir()
+        command = (self.python, "-c", PROGRAM.format(kind=kind, output=output), rank_site.__path__[0])
+        result = subprocess.run(command, cwd=directory, env=BASE, capture_output=True, text=True, timeout=LONG)
         self.assertIn("ZeroDivisionError", result.stderr)
+        self.assertEqual((directory / "output").read_text(), "kept")
         return result.stdout.split()
 
     def test_dataset_and_tls_connection_do_not_delay_the_exit(self):
@@ -41,3 +49,7 @@ class WarmExitTests(FrameworkTestCase):
 
     def test_dataset_with_the_programs_finalizer_is_collected(self):
         self.assertEqual(self.crash("Results"), ["handler", "collected"])
+
+    def test_native_writer_keeps_its_data(self):
+        output = "pyarrow.output_stream('output', buffer_size=4096)"
+        self.assertEqual(self.crash("datasets.Dataset", output), ["handler", "collected"])
