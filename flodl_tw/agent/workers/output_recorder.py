@@ -9,6 +9,8 @@ from flodl_tw.core.output_tail import OutputTail, find_bar
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
 MAX_BAR_BYTES: Final = 2048
+VALUE_PREFIXES: Final = (b"=", b":", b" ", b'"', b"'")
+"""Text that ends with one of these may name a secret, which is recognized only if it follows on the same line."""
 
 
 class OutputRecorder:
@@ -40,8 +42,9 @@ class OutputRecorder:
         if self._unfinished and not data.startswith((b"\n", b"\r\n")):
             if stream == self._stream:
                 is_redraw = bool(bar) and (data.startswith(b"\r") or bar.endswith(b"\r"))
+                ends_moved_bar = self._has_moved and not bar.endswith(VALUE_PREFIXES)
                 # A token that directly followed the earlier text would not be recognized as a secret.
-                if (self._is_closed or self._has_moved) and not is_redraw:
+                if (self._is_closed or ends_moved_bar) and not is_redraw:
                     data = b"\n" + data
             elif bar.isspace():
                 data = b"\r" + data

@@ -38,3 +38,7 @@ class OutputRecorderTests(unittest.TestCase):
     def test_token_after_a_moved_bar_is_hidden(self):
         writes = (1, b"\rshard 9"), (2, b"retrying\n"), (1, b"hf_" + b"aB3d" * 9 + b"\n")
         self.assertEqual(record(*writes, closes_line=False), ["retrying", "shard 9", "(not shown)"])
+
+    def test_moved_bar_keeps_a_password_beside_its_name(self):
+        writes = (1, b"\rpassword="), (2, b"retrying\n"), (1, b"aB3d9xQ7aB3d\n")
+        self.assertEqual(record(*writes, closes_line=False), ["retrying", "password=(not shown)"])
