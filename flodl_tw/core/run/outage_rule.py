@@ -11,8 +11,8 @@ case that applies decides:
 The first two cases last until the early limit has passed since the last collective, or since the controller was last
 isolated. The second also lasts until an attempt to reach the host has failed after that isolation.
 
-The caller, ``OutagePolicy``, handles a host that has left. It passes a ``JobStatus`` for which the second case never
-applies, and the third always does.
+The caller, ``OutagePolicy``, handles a host that has left. It passes a ``JobStatus`` in which the controller was never
+isolated, and the job can do without the host.
 """
 
 from __future__ import annotations
