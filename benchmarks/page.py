@@ -255,7 +255,7 @@ def pictures(reactor: Any, browser: Browser, only: str = "") -> None:
             browser.run(script)
             if not script:
                 page_height = browser.run("return document.documentElement.scrollHeight")
-                max_height = 880 if width > 600 else 1500
+                max_height = 905 if width > 600 else 1500
                 browser.command("Emulation.setDeviceMetricsOverride", height=min(page_height, max_height), **size)
             time.sleep(0.6)
             browser.driver.save_screenshot(str(SCREENSHOTS / f"{name}.png"))
