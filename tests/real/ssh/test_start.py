@@ -121,9 +121,9 @@ class RouteTests(SshTestCase):
         self.boot("alder", "birch")
         self.lab.run("ip", "rule", "add", "ipproto", "tcp", "sport", "29400", "blackhole")
         launcher = self.launch("--rdzv-endpoint=head:29400", "rank.py")
-        self.assert_start_fails(launcher)
+        self.assert_start_fails(launcher, "head:29400")
         # On a busy machine, the job can end before the slower host has timed out too.
-        self.assertRegex(launcher.stderr, "(alder|birch).*cannot connect to the controller at head:29400")
+        self.assertRegex(launcher.stderr, "(alder|birch).*cannot connect to the controller")
 
     def test_connections_that_sshd_drops_are_retried(self):
         self.lab.boot("alder", "MaxStartups=1")
