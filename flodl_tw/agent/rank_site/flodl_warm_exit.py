@@ -56,31 +56,32 @@ def _flush_files() -> bool:
         if not all(f"{kind.__module__}.".startswith(HARMLESS_FINALIZERS) for kind in kinds):
             return False
         file_types = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO}
-        files = [each for each in objects if type(each) in file_types and not each.closed]
-        # A native writer, such as PyArrow's, flushes in a destructor that Python cannot see.
-        if _list_written_descriptors() - {file.fileno() for file in files if type(file) is io.FileIO}:
-            return False
-        for file in files:
-            if file.writable():
+        known = {0, 1, 2}
+        # This comes first, because the collection does not reach a file that a daemon thread keeps alive.
+        for file in [each for each in objects if type(each) in file_types]:
+            if type(file) is io.FileIO:
+                try:  # noqa: SIM105  contextlib may not be loaded.
+                    known.add(file.fileno())
+                except ValueError:
+                    pass
+            elif not file.closed and file.writable():
                 file.flush()
+        # A native writer, such as PyArrow's, flushes in a destructor that Python cannot see.
+        others = set(map(int, os.listdir("/proc/self/fd"))) - known
+        return not any(map(_is_written_file, others))
     except Exception:
         return False
-    return True
 
 
-def _list_written_descriptors() -> "set[int]":
-    """Return the descriptors of the files that are open for writing, except deleted ones and the standard streams."""
-    descriptors = set()
-    for name in os.listdir("/proc/self/fd"):
-        link = f"/proc/self/fd/{name}"
-        try:
-            # The link's own mode shows how the file was opened.
-            is_written = os.lstat(link).st_mode & stat.S_IWUSR
-            if not is_written or not os.readlink(link).startswith("/"):
-                continue
-            status = os.stat(link)
-        except FileNotFoundError:
-            continue
-        if stat.S_ISREG(status.st_mode) and status.st_nlink:
-            descriptors.add(int(name))
-    return descriptors - {0, 1, 2}
+def _is_written_file(descriptor: int) -> bool:
+    """Return whether a descriptor is open for writing, and belongs to a regular file that has not been deleted."""
+    link = f"/proc/self/fd/{descriptor}"
+    try:
+        # The link's own mode shows how the file was opened.
+        is_written = os.lstat(link).st_mode & stat.S_IWUSR
+        if not is_written or not os.readlink(link).startswith("/"):
+            return False
+        status = os.stat(link)
+    except FileNotFoundError:
+        return False
+    return stat.S_ISREG(status.st_mode) and status.st_nlink > 0

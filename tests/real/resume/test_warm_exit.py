@@ -9,7 +9,7 @@ from tests.real.torch.cases import LONG
 from tools import tuning_env
 
 PROGRAM = """
-import atexit, gc, socket, ssl, sys
+import atexit, gc, os, socket, ssl, sys, threading, time
 atexit.register(lambda: print("frozen" if gc.get_freeze_count() else "collected"))
 sys.path.append(sys.argv[1])
 import flodl_warm_exit
@@ -20,6 +20,11 @@ import datasets, pyarrow
 class Results(datasets.Dataset):
     def __del__(self):
         pass
+
+def share_with_daemon(file):
+    threading.Thread(target=lambda: time.sleep(600) or file, daemon=True).start()
+    os.open("other", os.O_CREAT | os.O_WRONLY)
+    return file
 
 def train():
     cycle = [{output}]
@@ -52,4 +57,8 @@ class WarmExitTests(FrameworkTestCase):
 
     def test_native_writer_keeps_its_data(self):
         output = "pyarrow.output_stream('output', buffer_size=4096)"
+        self.assertEqual(self.crash("datasets.Dataset", output), ["handler", "collected"])
+
+    def test_native_writer_does_not_prevent_the_flush_of_a_daemon_threads_file(self):
+        output = "share_with_daemon(open('output', 'wb'))"
         self.assertEqual(self.crash("datasets.Dataset", output), ["handler", "collected"])
