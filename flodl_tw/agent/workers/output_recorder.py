@@ -5,12 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from flodl_tw.agent.workers.output import PlainBuffer
-from flodl_tw.core.output_tail import OutputTail, find_bar
+from flodl_tw.core.output_tail import OutputTail, find_bar, format_lines
+from flodl_tw.core.tokens import REDACTED
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
 MAX_BAR_BYTES: Final = 2048
-VALUE_PREFIXES: Final = (b"=", b":", b" ", b'"', b"'")
-"""Text that ends with one of these may name a secret, which is recognized only if it follows on the same line."""
 
 
 class OutputRecorder:
@@ -42,9 +41,8 @@ class OutputRecorder:
         if self._unfinished and not data.startswith((b"\n", b"\r\n")):
             if stream == self._stream:
                 is_redraw = bool(bar) and (data.startswith(b"\r") or bar.endswith(b"\r"))
-                ends_moved_bar = self._has_moved and not bar.endswith(VALUE_PREFIXES)
                 # A token that directly followed the earlier text would not be recognized as a secret.
-                if (self._is_closed or ends_moved_bar) and not is_redraw:
+                if not is_redraw and (self._is_closed or self._would_expose_secret(bar, data)):
                     data = b"\n" + data
             elif bar.isspace():
                 data = b"\r" + data
@@ -60,3 +58,14 @@ class OutputRecorder:
         self._has_moved = False
         self._is_closed = False
         self._unfinished = (self._unfinished + data)[-MAX_BAR_BYTES:].rpartition(b"\n")[2]
+
+    def _would_expose_secret(self, bar: bytes, data: bytes) -> bool:
+        """Return whether appending ``data`` to a moved bar hides fewer secrets than starting a new line does.
+
+        A new line is not always safer, because it can separate a password from its name.
+        """
+        return self._has_moved and _count_secrets(bar + data) < _count_secrets(bar + b"\n" + data)
+
+
+def _count_secrets(data: bytes) -> int:
+    return sum(line.count(REDACTED) for line in format_lines(data, ""))

@@ -42,3 +42,12 @@ class OutputRecorderTests(unittest.TestCase):
     def test_moved_bar_keeps_a_password_beside_its_name(self):
         writes = (1, b"\rpassword="), (2, b"retrying\n"), (1, b"aB3d9xQ7aB3d\n")
         self.assertEqual(record(*writes, closes_line=False), ["retrying", "password=(not shown)"])
+
+    def test_secret_is_hidden_wherever_the_other_stream_interrupts_its_line(self):
+        secret = b"aB3d" * 9
+        for form in (b"Bearer %s", b"--password %s", b"password: \x1b[1m%s", b"postgres://u:%s@db", b"hf_%s"):
+            text = form % secret + b"\n"
+            splits = [(text[:index], text[index:]) for index in range(1, len(text))]
+            for first, rest in (*splits, (b"shard 9", text)):
+                lines = record((1, b"\r" + first), (2, b"retrying\n"), (1, rest), closes_line=False)
+                self.assertNotIn("aB3d", "".join(lines), first)
