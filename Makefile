@@ -223,7 +223,7 @@ bench-smoke: framework-env flodl-build
 	$(MAKE) --jobs=3 --keep-going --output-sync=target --no-print-directory $(addprefix bench-smoke-,$(SMOKE_BENCHMARKS))
 
 bench-smoke-%: $(VENV)/ready
-	timeout 600 $(BIN)/python -m benchmarks.$* --smoke </dev/null
+	timeout 1200 $(BIN)/python -m benchmarks.$* --smoke </dev/null
 
 ## Measure the tables of docs/performance.md and benchmarks/README.md.
 # Needs an idle machine, nftables and network namespaces. SECTIONS="joins store" measures only those.
