@@ -75,6 +75,14 @@ def alive(pid: int) -> bool:
     return status.rpartition(")")[2].split()[0] != "Z"
 
 
+def has_exited(pid: int) -> bool:
+    """Return whether all threads have exited. A zombie keeps its locks and ports until its last thread is gone."""
+    try:
+        return not alive(pid) and len(os.listdir(f"/proc/{pid}/task")) <= 1
+    except OSError:
+        return True
+
+
 def environment(extra: Mapping[str, str]) -> dict[str, str]:
     """Return ``os.environ`` without the variables that configure a controller, plus ``extra``."""
     excluded = ("STATE_DIRECTORY", "NOTIFY_SOCKET", *(["XDG_STATE_HOME"] if "HOME" in extra else []))
@@ -188,7 +196,7 @@ class Twistd:
         """Wait for the server to exit, even if it has daemonized."""
         if self._daemon is None:
             self.wait(seconds)
-        until(lambda: not alive(self.pid), "the server to exit", seconds)
+        until(lambda: has_exited(self.pid), "the server to exit", seconds)
 
     def send_signal(self, number: int) -> None:
         os.kill(self.pid, number)
