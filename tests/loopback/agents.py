@@ -214,6 +214,9 @@ class Command:
     def close(self) -> None:
         """Kill the process and its children's sessions, and remove its directory."""
         if self.process.poll() is None:
+            # A child that started during the scan would survive, and write to a directory that is being removed.
+            with suppress(ProcessLookupError):
+                self.send_signal(signal.SIGSTOP)
             left = in_sessions([self.pid, *self.children()])
             seen = {pid: start_ticks(pid) for pid in left}
             prefixes = set(filter(None, map(_read_error_prefix, left)))
