@@ -147,8 +147,8 @@ def legacy_getattr(module_name: str) -> Callable[[str], Any]:
         if target := RENAMED.get(f"{old_path}:{name}"):
             path, _, new_name = target.partition(":")
             return getattr(import_module(f"flodl_tw.{path}"), new_name)
-        if old_path in MOVED_MODULES and (name == "__all__" or not name.startswith("__")):
-            names = vars(import_module(f"flodl_tw.{MOVED_MODULES[old_path]}"))
+        if name == "__all__" or (old_path in MOVED_MODULES and not name.startswith("__")):
+            names = vars(import_module(f"flodl_tw.{MOVED_MODULES.get(old_path, old_path)}"))
             if name in names:
                 return names[name]
             if name == "__all__":

@@ -118,6 +118,12 @@ class ApiTests(unittest.TestCase):
         self.assertLessEqual({"ControllerServer", "ControllerSettings"}, set(load(":__all__")))
         self.assertRegex(load(":__version__"), r"^\d+\.\d+\.\d+")
 
+    def test_star_import_includes_the_names_that_have_moved(self) -> None:
+        names = {}
+        exec("from flodl_tw.core.wire.progress import *", names)
+        self.assertIs(names["RankStack"], load("core.wire.stacks:RankStack"))
+        self.assertIs(names["decode_progress"], load("core.wire.progress:decode_progress"))
+
     def test_entry_points(self) -> None:
         project = tomllib.loads((DATA.parents[2] / "pyproject.toml").read_text())["project"]
         self.assertIs(resolve_name(project["scripts"]["flodl-tw"]), load("cli.main:main"))
