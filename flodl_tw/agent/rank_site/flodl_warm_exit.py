@@ -3,8 +3,6 @@
 import atexit
 import gc
 import io
-import os
-import stat
 
 TYPE_CHECKING = False
 if TYPE_CHECKING or __package__:
@@ -18,8 +16,6 @@ HARMLESS_FINALIZERS = (
     "builtins.",
     "multiprocessing.",
     "socket.",
-    "ssl.",
-    "datasets.arrow_dataset.",
     "filelock.",
     "rich.",
     "torch.",
@@ -55,33 +51,10 @@ def _flush_files() -> bool:
         kinds = [kind for kind in set(map(type, objects)) if any("__del__" in vars(base) for base in kind.__mro__)]
         if not all(f"{kind.__module__}.".startswith(HARMLESS_FINALIZERS) for kind in kinds):
             return False
-        file_types = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO}
-        known = {0, 1, 2}
-        # This comes first, because the collection does not reach a file that a daemon thread keeps alive.
-        for file in [each for each in objects if type(each) in file_types]:
-            if type(file) is io.FileIO:
-                try:  # noqa: SIM105  contextlib may not be loaded.
-                    known.add(file.fileno())
-                except ValueError:
-                    pass
-            elif not file.closed and file.writable():
+        buffered = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
+        for file in [each for each in objects if type(each) in buffered]:
+            if not file.closed and file.writable():
                 file.flush()
-        # A native writer, such as PyArrow's, flushes in a destructor that Python cannot see.
-        others = set(map(int, os.listdir("/proc/self/fd"))) - known
-        return not any(map(_is_written_file, others))
     except Exception:
         return False
-
-
-def _is_written_file(descriptor: int) -> bool:
-    """Return whether a descriptor is open for writing, and belongs to a regular file that has not been deleted."""
-    link = f"/proc/self/fd/{descriptor}"
-    try:
-        # The link's own mode shows how the file was opened.
-        is_written = os.lstat(link).st_mode & stat.S_IWUSR
-        if not is_written or not os.readlink(link).startswith("/"):
-            return False
-        status = os.stat(link)
-    except FileNotFoundError:
-        return False
-    return stat.S_ISREG(status.st_mode) and status.st_nlink > 0
+    return True
