@@ -64,7 +64,11 @@ class OutputRecorder:
 
         A new line is not always safer, because it can separate a password from its name.
         """
-        return self._has_moved and _count_secrets(bar + data) < _count_secrets(bar + b"\n" + data)
+        if not self._has_moved:
+            return False
+        # Redacting a whole burst of output would block the reactor.
+        line = data.partition(b"\n")[0]
+        return _count_secrets(bar + line) < _count_secrets(bar + b"\n" + line)
 
 
 def _count_secrets(data: bytes) -> int:

@@ -1,6 +1,7 @@
 """Merging a rank's two streams."""
 
 import unittest
+from unittest import mock
 
 from flodl_tw.agent.workers.output_recorder import OutputRecorder
 from flodl_tw.core.output_tail import OutputTail, format_lines
@@ -51,3 +52,10 @@ class OutputRecorderTests(unittest.TestCase):
             for first, rest in (*splits, (b"shard 9", text)):
                 lines = record((1, b"\r" + first), (2, b"retrying\n"), (1, rest), closes_line=False)
                 self.assertNotIn("aB3d", "".join(lines), first)
+
+    def test_only_the_first_line_after_a_moved_bar_is_searched_for_secrets(self):
+        writes = (1, b"\rshard 9"), (2, b"retrying\n"), (1, b"done\n" + b"loss 1\n" * 1000)
+        with mock.patch("flodl_tw.agent.workers.output_recorder.format_lines", wraps=format_lines) as search:
+            lines = record(*writes, closes_line=False)
+        self.assertEqual(lines.count("loss 1"), 1000)
+        self.assertLess(sum(len(call.args[0]) for call in search.call_args_list), 100)
