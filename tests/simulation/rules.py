@@ -1,5 +1,6 @@
 """Checks the rules of ``docs/reference/guarantees.md`` against what the simulated ranks and faults really did."""
 
+import re
 from dataclasses import dataclass
 
 from flodl_tw.agent.control.resumable_link import RECONNECT_SECS
@@ -7,6 +8,8 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 
 PROMPT_SECS = 5
 """The time in which a host must exit, in addition to its ranks' grace period."""
+PROTOCOL_ERROR = re.compile(r"protocol|(?<!wait is )expected")
+"""The advice after a hang, "if this wait is expected", is not one."""
 
 
 @dataclass
@@ -157,7 +160,7 @@ def find_violations(job):
             yield f"blame: {cause}"
     for node in job.hosts:
         yield from _check_node(job, ending, node)
-    yield from (f"protocol: {line}" for line in job.trace if "protocol" in line or "expected" in line)
+    yield from (f"protocol: {line}" for line in job.trace if PROTOCOL_ERROR.search(line))
 
 
 def _is_justified(job, ending):

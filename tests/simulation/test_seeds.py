@@ -12,3 +12,6 @@ class SeedTests(SimulationTestCase):
 
     def test_launcher_waits_for_a_replacement_that_is_retrying(self):
         self.assertEqual(self.play_seed(2565, outage_share=0), [], self.describe())
+
+    def test_advice_after_a_final_hang_is_not_a_protocol_error(self):
+        self.assertEqual(self.play_seed(11376), [], self.describe())
