@@ -7,6 +7,7 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     surveying     gathers what all ranks see, as the inputs of the choice
     choice        decides which checkpoint to load, or refuses
     named         decides the same for a program that names a checkpoint
+    start         the five ways in which a training begins, and their messages
     sharding      recognizes the kinds of sharding whose optimizer Trainer does not restore
     checkpoints   lists what one rank sees in ``output_dir``
     directory     keeps the record up to date, and marks a training as finished
@@ -21,7 +22,8 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     steps         the step file, from which the status shows how far the job is
     wrapping      wraps the methods of Trainer's callback handler
     handlers      the signal handlers, and the file in which the agent reads whose they are
-    peers         the ranks' collectives
+    peers         the ranks' collectives, and the protocol that they form
+    releases      the protocol's versions, and the data of earlier releases
     console       the lines that rank 0 prints
 
 The final weights must equal those of an undisturbed run. In doubt, every rank raises ``CannotResumeError`` before the

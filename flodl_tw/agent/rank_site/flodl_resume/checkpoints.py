@@ -9,11 +9,10 @@ import json
 import os
 import re
 import zipfile
-from collections import OrderedDict
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from .record import Record
+from .releases import encode_view, is_older_view  # noqa: F401  0.10.0 defined these here.
 
 STATE_NAME = "trainer_state.json"
 RNG_PREFIX = "rng_state"
@@ -73,18 +72,6 @@ def list_checkpoints(directory: str, rank: int, record: Record | None, *, is_wri
         checkpoint = Checkpoint(has_state, has_own_part)
         found[step] = _inspect(path, checkpoint) if is_writer else checkpoint
     return found
-
-
-def encode_view(view: dict[int, Checkpoint]) -> dict[int, Any]:
-    """Return a rank's checkpoints in a form that 0.9.0, whose Checkpoint has fewer fields, can also unpickle."""
-    # Every rank holds the views of all ranks, so equal checkpoints share one object.
-    shared = {each: SimpleNamespace(**each._asdict()) for each in view.values()}
-    return OrderedDict((step, shared[each]) for step, each in view.items())
-
-
-def is_older_view(view: dict[int, Any]) -> bool:
-    """Return whether a rank of 0.9.0 has sent this view. It uses a plain dictionary, unlike ``encode_view``."""
-    return not isinstance(view, OrderedDict)
 
 
 def _inspect(path: str, checkpoint: Checkpoint) -> Checkpoint:

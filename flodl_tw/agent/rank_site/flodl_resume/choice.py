@@ -23,6 +23,7 @@ from typing import Any
 
 from .checkpoints import Checkpoint, get_path
 from .record import OVERRIDE_NAME, RECORD_NAME, CannotResumeError, Origin, PermanentCannotResumeError, Record, Save
+from .releases import PROTOCOL
 from .settings import describe_changes
 
 LENGTH_SETTINGS = ("max_steps", "num_train_epochs")
@@ -53,6 +54,8 @@ class Survey:
     """Whether the ranks' datasets differ, which may be intended."""
     has_older_ranks: bool = False
     """Whether any rank runs 0.9.0. All must then choose as it does, and make only the collectives that it makes."""
+    protocol: int = PROTOCOL
+    """The lowest protocol version among the ranks."""
 
 
 def choose_checkpoint(survey: Survey) -> tuple[int, Record]:

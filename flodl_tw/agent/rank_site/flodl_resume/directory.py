@@ -11,6 +11,7 @@ from typing import Any
 
 from .checkpoints import list_steps
 from .record import RECORD_NAME, Record, Save, write_record
+from .releases import PROTOCOL
 
 
 class Directory:
@@ -23,7 +24,8 @@ class Directory:
         """Whether a training has begun here. A call of ``train`` that failed to load a checkpoint does not count."""
         self.has_finished = False
         self.has_older_ranks = False
-        """The result of the survey, which a second training here does not repeat."""
+        self.protocol = PROTOCOL
+        """These two are results of the survey, which a second training here does not repeat."""
         self._rank = args.process_index
         self._ranks = args.world_size
         self._writer_pid = os.getpid() if args.should_save else None

@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
+from importlib import import_module
 from typing import Any
 
 GLOBAL_BATCH = "global batch size"
@@ -31,7 +32,7 @@ _MAY_CHANGE = re.compile(
     )
 )
 """The names of the arguments that may change between launches."""
-_PER_JOB = ("job_id", "wandb_run_name", "cache_dir")
+PER_JOB = ("job_id", "wandb_run_name", "cache_dir")
 """These may change too, because they often contain the scheduler's job ID. The records of 0.9.0 have them."""
 _LOSS_PREFIX = "vllm_importance_sampling_"
 """Unlike vLLM's other settings, these change the loss."""
@@ -50,14 +51,14 @@ def describe_training(trainer: Any, argv: Sequence[str]) -> dict[str, Any]:
     settings["model"] = os.path.normpath(str(model_path))
     with suppress(TypeError, AttributeError, NotImplementedError):
         settings["dataset size"] = len(trainer.train_dataset)
-    settings.update(_describe_command(argv))
+    settings.update(describe_command(argv))
     return settings
 
 
 def _select(values: dict[str, Any]) -> dict[str, Any]:
     selected = {}
     for name, value in values.items():
-        may_change = name in _PER_JOB or _MAY_CHANGE.search(name)
+        may_change = name in PER_JOB or _MAY_CHANGE.search(name)
         if may_change and not name.startswith(_LOSS_PREFIX):
             continue
         if isinstance(value, Enum):
@@ -79,7 +80,7 @@ def sample_rows(dataset: Any) -> int | None:
     return compute_checksum(sorted(rows.items()))
 
 
-def _describe_command(argv: Sequence[str], exempt: Sequence[str] = _PER_JOB) -> dict[str, Any]:
+def describe_command(argv: Sequence[str], exempt: Sequence[str] = PER_JOB) -> dict[str, Any]:
     """Return a checksum of each option's values, because they may be secret. Hydra's ``key=value`` is an option too."""
     values: dict[str, list[str]] = {}
     name = ""
@@ -100,12 +101,9 @@ def _describe_command(argv: Sequence[str], exempt: Sequence[str] = _PER_JOB) -> 
 
 
 def upgrade_settings(old: dict[str, Any], argv: Sequence[str]) -> dict[str, Any]:
-    """Return recorded settings without the arguments that only 0.9.0 compared."""
-    command = {name: value for name, value in old.items() if name.startswith(ARGUMENT_PREFIX)}
-    if command == _describe_command(argv, exempt=()):
-        # That version took a positional argument after one of them for a further value.
-        old = {**old, **_describe_command(argv)}
-    return {name: value for name, value in old.items() if re.split("[ .]", name)[-1] not in _PER_JOB}
+    """Call the function of this name in ``releases``, which imports this module. 0.10.0 defined it here."""
+    upgraded: dict[str, Any] = import_module(".releases", __package__).upgrade_settings(old, argv)
+    return upgraded
 
 
 def compute_checksum(value: object) -> int:

@@ -10,13 +10,14 @@ from typing import Any
 
 import transformers
 
-from .checkpoints import encode_view, is_older_view, list_checkpoints
+from .checkpoints import list_checkpoints
 from .choice import Survey
 from .console import announce
 from .directory import Directory, get_round
 from .peers import Peers
 from .record import OVERRIDE_NAME, Origin, Record, read_record
-from .settings import DATASET_CHECKSUM, describe_training, sample_rows, upgrade_settings
+from .releases import PROTOCOL_0_10, encode_view, read_protocol, upgrade_settings
+from .settings import DATASET_CHECKSUM, describe_training, sample_rows
 
 KEEPS_BATCH_SIZE_SINCE = (5, 2)
 """Earlier versions of Trainer replace the program's batch size with that of the checkpoint."""
@@ -30,12 +31,14 @@ def take_survey(trainer: Any, directory: Directory, peers: Peers, named: Any, jo
     origin = _describe_origin(named, job)
     # Other ranks may have their own seeds and data.
     own = _start_survey(trainer, directory.path, record, rows) if rank == 0 else None
+
     # A rank of 0.9.0 makes only this collective, and expects this pair.
     gathered = peers.gather((own, encode_view(view)))
     views = [each for _, each in gathered]
-    survey: Survey = replace(gathered[0][0], views=views)
-    if any(map(is_older_view, views)):
+    survey: Survey = replace(gathered[0][0], views=views, protocol=min(map(read_protocol, views)))
+    if survey.protocol < PROTOCOL_0_10:
         return replace(survey, origin=origin, has_older_ranks=True)
+
     recorded_origin = None if record is None else record.origin
     additions = (origin, recorded_origin, _get_required_batch_size(trainer.args)) if rank == 0 else None
     gathered = peers.gather((additions, rows))

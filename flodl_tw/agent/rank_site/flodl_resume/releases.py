@@ -1,0 +1,49 @@
+"""Lets a rank work with the ranks and the records of earlier releases. ``peers`` describes the protocol."""
+
+from __future__ import annotations
+
+import re
+from collections import OrderedDict
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+from .settings import ARGUMENT_PREFIX, PER_JOB, describe_command
+
+PROTOCOL_0_9 = 1
+PROTOCOL_0_10 = 2
+PROTOCOL_0_11 = 3
+PROTOCOL = PROTOCOL_0_11
+"""This release's version of the protocol. A world uses the lowest version among its ranks."""
+
+
+def encode_view(view: dict[int, Any]) -> dict[int, Any]:
+    """Return a rank's checkpoints and its protocol version, in a form that every release can unpickle."""
+    # The Checkpoint of 0.9.0 has fewer fields. Every rank holds all views, so equal checkpoints share one object.
+    shared = {each: SimpleNamespace(**each._asdict()) for each in view.values()}
+    encoded = OrderedDict((step, shared[each]) for step, each in view.items())
+
+    # Earlier releases ignore an attribute, but would take another key for a step.
+    vars(encoded)["protocol"] = PROTOCOL
+    return encoded
+
+
+def is_older_view(view: dict[int, Any]) -> bool:
+    """Return whether a rank of 0.9.0 has sent this view. It uses a plain dictionary, unlike ``encode_view``."""
+    return not isinstance(view, OrderedDict)
+
+
+def read_protocol(view: dict[int, Any]) -> int:
+    """Return the protocol version of the rank that has sent this view."""
+    if is_older_view(view):
+        return PROTOCOL_0_9
+    return getattr(view, "protocol", PROTOCOL_0_10)
+
+
+def upgrade_settings(old: dict[str, Any], argv: Sequence[str]) -> dict[str, Any]:
+    """Return recorded settings without the arguments that only 0.9.0 compared."""
+    command = {name: value for name, value in old.items() if name.startswith(ARGUMENT_PREFIX)}
+    if command == describe_command(argv, exempt=()):
+        # That version took a positional argument after one of them for a further value.
+        old = {**old, **describe_command(argv)}
+    return {name: value for name, value in old.items() if re.split("[ .]", name)[-1] not in PER_JOB}
