@@ -1,9 +1,9 @@
 """Build environments with fine-tuning tools that use transformers' Trainer, for the tests of ``--auto-resume``.
 
-TRL's environment extends the first one of ``framework_env.py``. LLaMA-Factory, ms-swift and axolotl need older
+TRL's environments extend the first one of ``framework_env.py``. LLaMA-Factory, ms-swift and axolotl need older
 libraries, so each has an environment of its own. The exit status is 1 if a build fails.
 
-usage: python -m tools.tuning_env [trl] [llamafactory] [swift] [axolotl]
+usage: python -m tools.tuning_env [trl] [trl-extended] [old-accelerate] [llamafactory] [swift] [axolotl]
 """
 
 from __future__ import annotations
@@ -53,6 +53,21 @@ dill==0.4.1 multiprocess==0.70.19 pandas==3.1.2 pyarrow==27.0.0 python-dateutil=
 """,
     "import peft, trl.scripts.sft; from transformers import LlamaForCausalLM; from trl import SFTTrainer",
     extends_frameworks=True,
+)
+TRL_EXTENDED = Environment(
+    "trl-extended",
+    f"bitsandbytes==0.51.0 {TRL.requirements} {framework_env.EXTENDED_REQUIREMENTS}",
+    f"import bitsandbytes, deepspeed.launcher.runner, accelerate.commands.accelerate_cli; {TRL.smoke_test}",
+    extends_frameworks=True,
+    source_packages=("deepspeed", "antlr4-python3-runtime"),
+)
+"""Adds DeepSpeed and bitsandbytes, whose imports would slow down the other tests of TRL."""
+OLD_ACCELERATE = Environment(
+    "old-accelerate",
+    framework_env.REQUIREMENTS.replace("accelerate==1.16.0", "accelerate==1.11.0")
+    + framework_env.EXTENDED_REQUIREMENTS,
+    "import accelerate.commands.accelerate_cli, deepspeed.launcher.runner; assert accelerate.__version__ == '1.11.0'",
+    source_packages=TRL_EXTENDED.source_packages,
 )
 LLAMA_FACTORY = Environment(
     "llamafactory",
@@ -122,7 +137,9 @@ xxhash==4.1.0 yarl==1.25.1
     source_packages=("axolotl-contribs-lgpl",),
 )
 """Has only the libraries that supervised fine-tuning imports. axolotl declares support for torch up to 2.13."""
-ENVIRONMENTS = {environment.name: environment for environment in (TRL, LLAMA_FACTORY, SWIFT, AXOLOTL)}
+ENVIRONMENTS = {
+    environment.name: environment for environment in (TRL, TRL_EXTENDED, OLD_ACCELERATE, LLAMA_FACTORY, SWIFT, AXOLOTL)
+}
 
 if __name__ == "__main__":
     if unknown := set(sys.argv[1:]) - ENVIRONMENTS.keys():

@@ -9,8 +9,11 @@ from pathlib import Path
 from tests.loopback.forking import start_server
 from tests.real.frameworks.cases import ENVIRON, PRELOADED, FrameworkTestCase
 from tests.real.torch.cases import LONG
+from tests.support.releases import extract
 
 PROGRAMS = Path(__file__).parent / "programs"
+RELEASE_0_9 = "0be2cb7c"
+RELEASE_0_10 = "a385c20b"
 
 
 @dataclass
@@ -29,6 +32,11 @@ class Result:
 
 def list_steps(first, last):
     return list(range(first, last + 1))
+
+
+def select_release(release, *ranks):
+    """Return the ``sites`` with which these ranks run an earlier release."""
+    return dict.fromkeys(ranks, str(extract(release) / "flodl_tw/agent/rank_site"))
 
 
 def take_numbers(path):

@@ -22,6 +22,9 @@ class DatasetTests(ResumeTestCase):
         case = create_case("unseeded")
         self.assertIn("a seed", *self.crash(**case).warnings)
         self.assert_refused("has no seed", **case)
+        named = self.launch(checkpoint=True, **case)
+        self.assertEqual(named.status, 0, named.console)
+        self.assertIn("rows have changed", named.warnings[0])
 
     def test_rows_that_cannot_be_sampled(self):
         case = create_case("no-sampling")

@@ -60,6 +60,14 @@ class NamedCheckpointTests(ResumeTestCase):
             result = self.launch("--max-restarts 1", checkpoint="out/checkpoint-10", faults=faults, **case)
             self.assertEqual(result.steps, list_steps(11, 21) + later_steps, result.console)
 
+    def test_changes_are_named_but_not_refused(self):
+        self.crash()
+        result = self.launch(features=["searches"], arguments={"learning_rate": 0.02, "gradient_accumulation_steps": 2})
+        self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
+        self.assertIn(
+            "learning_rate was 0.01, and is now 0.02; global batch size was 8, and is now 16", *result.warnings
+        )
+
     def test_mistyped_path_leaves_the_record_alone(self):
         self.crash()
         for path in ("uot/checkpoint-5", "out"):

@@ -1,11 +1,10 @@
 """The ranks and the records of 0.9.0 work together with the current ones."""
 
-from tests.real.resume.cases import ResumeTestCase, list_steps
-from tests.support.releases import extract
+from tests.real.resume.cases import RELEASE_0_9, ResumeTestCase, list_steps, select_release
 
 
 def select_older(*ranks):
-    return dict.fromkeys(ranks, str(extract("0be2cb7c") / "flodl_tw/agent/rank_site"))
+    return select_release(RELEASE_0_9, *ranks)
 
 
 class UpgradeTests(ResumeTestCase):

@@ -7,8 +7,12 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     surveying     gathers what all ranks see, as the inputs of the choice
     choice        decides which checkpoint to load, or refuses
     named         decides the same for a program that names a checkpoint
+    torn          sets aside a half-written checkpoint that the program has chosen
     start         the five ways in which a training begins, and their messages
     sharding      recognizes the kinds of sharding whose optimizer Trainer does not restore
+    optimizers    handles the other optimizers that Trainer does not load correctly
+    adapters      does the same for PEFT's adapters
+    versions      compares the version of transformers
     checkpoints   lists what one rank sees in ``output_dir``
     directory     keeps the record up to date, and marks a training as finished
     record        the file that says which training those checkpoints belong to
@@ -20,14 +24,15 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     weights       a checksum that shows whether Trainer has restored the model
     stopping      the Trainer callback that saves at a stop
     steps         the step file, from which the status shows how far the job is
-    wrapping      wraps the methods of Trainer's callback handler
+    wrapping      wraps the methods of one object during a training
     handlers      the signal handlers, and the file in which the agent reads whose they are
     peers         the ranks' collectives, and the protocol that they form
     releases      the protocol's versions, and the data of earlier releases
     console       the lines that rank 0 prints
 
 The final weights must equal those of an undisturbed run. In doubt, every rank raises ``CannotResumeError`` before the
-first step. Nothing here deletes a checkpoint, and only ``conversion`` uses internals of transformers.
+first step. Nothing here deletes a checkpoint. Only ``conversion``, ``adapters`` and ``optimizers`` use internals of
+transformers.
 """
 
 import sys

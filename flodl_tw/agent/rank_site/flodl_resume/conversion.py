@@ -1,7 +1,7 @@
 """Applies transformers' rules for loading a checkpoint, which ``save_pretrained`` applies in reverse.
 
-This is the only module that uses internals of transformers. It imports them on first use, so that a version which
-changes them affects only the models that need a conversion.
+These are internals of transformers. This module imports them on first use, so that a version which changes them
+affects only the models that need a conversion.
 """
 
 from __future__ import annotations

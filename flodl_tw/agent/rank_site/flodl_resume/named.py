@@ -70,6 +70,19 @@ def _find_latest(survey: Survey, record: Record) -> int:
     return max((step for step in complete if not survey.views[0][step].is_final), default=0)
 
 
+def describe_changed_training(survey: Survey) -> str | None:
+    """Return a warning about the changes for which a program that names no checkpoint would be refused."""
+    if survey.record is None:
+        return None
+    changes = describe_changes(survey.record.settings, survey.settings)
+    if not changes:
+        return None
+    return (
+        f"this training differs from the last one in {survey.directory}: {changes}. "
+        "Unless that is intended, undo the change, or start over in a new output_dir"
+    )
+
+
 def describe_rewind(directory: str, state: dict[str, Any]) -> str | None:
     """Return a warning if the directory has checkpoints after the one with this state of Trainer."""
     step = state.get("global_step")

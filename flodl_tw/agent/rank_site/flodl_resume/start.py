@@ -7,15 +7,15 @@ from collections.abc import Iterator
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from . import sharding
+from . import adapters, optimizers, sharding
 from .checkpoints import STATE_NAME, get_path, read_state
 from .choice import Survey, describe_batch_change
-from .named import describe_rewind, describe_undone_rewind
+from .named import describe_changed_training, describe_rewind, describe_undone_rewind
 from .record import Record
 
 DIFFERENT_ROWS = (
     "the ranks' datasets have different rows. Unless that is intended, give each split and shuffle a seed, "
-    "or this job will be unable to resume"
+    "or a restart cannot continue with the same data"
 )
 
 
@@ -72,16 +72,21 @@ def describe_start(start: Start, trainer: Any, survey: Survey, record: Record) -
     if start.case is Case.NEW:
         yield f"starting at step 0, because {survey.directory} has no checkpoint to resume from"
         warnings.append(sharding.describe_risk(trainer))
+        warnings.append(optimizers.describe_risk())
+        warnings.append(adapters.describe_risk(trainer))
     elif start.case is Case.RESUMED:
         yield f"resuming from {start.path}"
         warnings.append(describe_undone_rewind(record, start.step))
     elif start.case is Case.NAMED:
         yield f"resuming from {start.path}, which the program chose"
         state = read_state(start.path)
+        warnings.append(describe_changed_training(survey))
+        warnings.append(optimizers.describe_missing_deepspeed(trainer, start.path))
         warnings.append(describe_batch_change(survey, state.get("train_batch_size")))
         warnings.append(describe_rewind(survey.directory, state))
     elif start.case is Case.NAMED_BUT_DELETED:
         yield f"resuming from {start.path}, which this job wrote, because {start.named} has been deleted"
+        warnings.append(optimizers.describe_missing_deepspeed(trainer, start.path))
 
     if survey.has_different_rows and start.case in (Case.NEW, Case.NAMED):
         warnings.append(DIFFERENT_ROWS)

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from dataclasses import replace
 from typing import Any
-
-import transformers
 
 from .checkpoints import list_checkpoints
 from .choice import Survey
@@ -18,6 +15,7 @@ from .peers import Peers
 from .record import OVERRIDE_NAME, Origin, Record, read_record
 from .releases import PROTOCOL_0_10, encode_view, read_protocol, upgrade_settings
 from .settings import DATASET_CHECKSUM, describe_training, sample_rows
+from .versions import is_trainer_before
 
 KEEPS_BATCH_SIZE_SINCE = (5, 2)
 """Earlier versions of Trainer replace the program's batch size with that of the checkpoint."""
@@ -79,6 +77,5 @@ def _describe_origin(named: Any, job: str) -> Origin | None:
 
 
 def _get_required_batch_size(args: Any) -> int | None:
-    match = re.match(r"([0-9]+)\.([0-9]+)", getattr(transformers, "__version__", ""))
-    is_replaced = match is not None and (int(match[1]), int(match[2])) < KEEPS_BATCH_SIZE_SINCE
+    is_replaced = is_trainer_before(KEEPS_BATCH_SIZE_SINCE)
     return args.train_batch_size if is_replaced and not args.auto_find_batch_size else None

@@ -1,4 +1,4 @@
-"""Wraps the methods of Trainer's callback handler during a training.
+"""Wraps the methods of one object, such as Trainer's callback handler, during a training.
 
 Code that must run before the program's callbacks cannot be a callback itself. Inserting one would move those that a
 program finds by their index.

@@ -1,0 +1,106 @@
+"""Corrects Trainer's load of a PEFT adapter, and recognizes the adapters that it does not load.
+
+Trainer leaves the device and the dtype to PEFT. Every rank then reads the file onto GPU 0, and widens a bfloat16
+adapter to float32. The next resume rounds those wider weights, so they no longer match their checksum.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+from .versions import is_trainer_before
+from .wrapping import wrap_method
+
+LOAD_METHOD = "_load_from_checkpoint"
+CONFIG_NAME = "adapter_config.json"
+LOADS_ALL_ADAPTERS_SINCE = (5, 27)
+"""The earliest version of transformers that is known to do so. 5.19 does not."""
+
+
+def correct_load(trainer: Any, *, keeps_dtype: bool) -> AbstractContextManager[None]:
+    """Return a context in which Trainer loads a checkpoint's adapters through host memory."""
+    if _is_sharded(trainer) or not hasattr(trainer, LOAD_METHOD):
+        return nullcontext()
+    # With model_init, the model does not exist until this method is called.
+    return wrap_method(trainer, LOAD_METHOD, partial(_load_checkpoint, trainer, keeps_dtype))
+
+
+def _load_checkpoint(trainer: Any, keeps_dtype: bool, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    model = trainer.model
+    if not _is_peft_model(model):
+        return load(*args, **kwargs)
+
+    # An adapter that the load creates has no dtype to keep.
+    kept = set(model.peft_config) if keeps_dtype else set()
+    with wrap_method(model, "load_adapter", partial(_load_adapter, kept)):
+        return load(*args, **kwargs)
+
+
+def _load_adapter(kept: set[str], load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    # The program's own wrapper of this method may already add these arguments.
+    signature = inspect.signature(load, follow_wrapped=False)
+    given = signature.bind_partial(*args, **kwargs).arguments
+
+    defaults: dict[str, Any] = {"torch_device": "cpu"}
+    if given.get("adapter_name") in kept:
+        defaults["autocast_adapter_dtype"] = False
+
+    # Old versions of PEFT lack these parameters, and a subclass of Trainer may pass its own values.
+    added = {name: value for name, value in defaults.items() if name in signature.parameters and name not in given}
+    return load(*args, **kwargs, **added)
+
+
+def describe_risk(trainer: Any) -> str | None:
+    """Return a warning if Trainer will save only this model's adapter, and then be unable to load it."""
+    model = trainer.model
+    if _is_peft_model(model):
+        return None
+
+    if _is_peft_model(getattr(model, "_orig_mod", None)):
+        remedy = "use Trainer's torch_compile setting instead of torch.compile"
+    elif getattr(model, "_hf_peft_config_loaded", False):
+        remedy = "add the adapter with PEFT's get_peft_model, or load it with PeftModel.from_pretrained"
+    else:
+        return None
+
+    if _is_sharded(trainer) or _has_own_load(trainer):
+        return None
+    return f"this job may be unable to resume, because Trainer loads an adapter only into a PeftModel; {remedy}"
+
+
+def describe_skipped_adapter(path: str) -> str | None:
+    """Return the cause and the remedy if this Trainer loads only the adapters in the checkpoint's subdirectories."""
+    if not is_trainer_before(LOADS_ALL_ADAPTERS_SINCE) or not _has_adapter(path):
+        return None
+    if not any(_has_adapter(os.path.join(path, name)) for name in os.listdir(path)):
+        return None
+    major, minor = LOADS_ALL_ADAPTERS_SINCE
+    return (
+        "It has a second adapter, which older versions of Trainer load instead of the trained one; "
+        f"upgrade transformers to {major}.{minor} or later, and run the job again"
+    )
+
+
+def _has_adapter(directory: str) -> bool:
+    return os.path.exists(os.path.join(directory, CONFIG_NAME))
+
+
+def _is_peft_model(model: Any) -> bool:
+    peft_class: Any = getattr(sys.modules.get("peft"), "PeftModel", ())
+    return isinstance(model, peft_class)
+
+
+def _is_sharded(trainer: Any) -> bool:
+    """Return whether DeepSpeed or FSDP loads the weights, from files of its own."""
+    return bool(trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled)
+
+
+def _has_own_load(trainer: Any) -> bool:
+    """Return whether a subclass or a patch has replaced Trainer's load."""
+    return getattr(getattr(trainer, LOAD_METHOD, None), "__module__", None) != "transformers.trainer"

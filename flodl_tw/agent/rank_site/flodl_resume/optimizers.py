@@ -1,0 +1,60 @@
+"""Handles the optimizers whose state Trainer skips, refuses to load, or loads in an unusable form."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any
+
+
+def describe_risk() -> str | None:
+    """Return a warning if Trainer will refuse to call ``torch.load``, which it does before torch 2.6."""
+    # A program may have replaced this function in Trainer's module.
+    check = getattr(sys.modules.get("transformers.trainer"), "check_torch_load_is_safe", None)
+    if check is None:
+        return None
+    try:
+        check()
+    except ValueError:
+        return (
+            "this job may be unable to resume, because Trainer refuses to load an optimizer with this version of "
+            "torch; upgrade torch to 2.6 or later"
+        )
+    return None
+
+
+def describe_missing_deepspeed(trainer: Any, path: str) -> str | None:
+    """Return the problem and its remedy if only DeepSpeed could load this checkpoint's optimizer, and is off."""
+    if trainer.is_deepspeed_enabled:
+        return None
+    try:
+        names = os.listdir(path)
+    except OSError:
+        # Trainer reports this.
+        return None
+
+    has_deepspeed = any(name.startswith("global_step") and os.path.isdir(os.path.join(path, name)) for name in names)
+    if not has_deepspeed or any("optimizer" in name for name in names):
+        return None
+    return (
+        "DeepSpeed wrote this checkpoint, but is now off, so Trainer cannot restore the optimizer. "
+        "Turn DeepSpeed on again, with accelerate's configuration file or Trainer's deepspeed setting"
+    )
+
+
+def unmark_paged_state(optimizer: Any) -> None:
+    """Tell a paged optimizer of bitsandbytes that its loaded state is in ordinary memory.
+
+    A saved tensor keeps its ``is_paged`` mark, but not its managed memory. Prefetching it would end the process.
+    """
+    # Accelerate wraps the optimizer.
+    optimizer = getattr(optimizer, "optimizer", optimizer)
+    paged_tensors = getattr(getattr(optimizer, "page_mng", None), "paged_tensors", None)
+    if paged_tensors is None:
+        return
+
+    managed = {tensor.data_ptr() for tensor in paged_tensors}
+    for state in optimizer.state.values():
+        for value in state.values():
+            if getattr(value, "is_paged", False) and value.data_ptr() not in managed:
+                value.is_paged = False

@@ -1,0 +1,12 @@
+"""Compares the version of transformers that the program has imported."""
+
+from __future__ import annotations
+
+import re
+import sys
+
+
+def is_trainer_before(version: tuple[int, int]) -> bool:
+    """Return whether transformers is older than this major and minor version. An unknown version counts as new."""
+    match = re.match(r"([0-9]+)\.([0-9]+)", getattr(sys.modules.get("transformers"), "__version__", ""))
+    return match is not None and (int(match[1]), int(match[2])) < version
