@@ -15,8 +15,10 @@ from flodl_tw.agent.workers.shells import is_fatal, is_shell
 from flodl_tw.config.command_options import AUTO_RESUME
 from flodl_tw.config.reader import OptionReader
 
-INIT_PROGRAMS: Final = frozenset({b"tini", b"docker-init", b"dumb-init", b"catatonit", b"podman-init"})
-"""These pass the signal on to their child, and end the container when it exits."""
+INIT_PROGRAMS: Final = frozenset(
+    {b"tini", b"tini-static", b"docker-init", b"dumb-init", b"catatonit", b"podman-init", b"starter", b"starter-suid"}
+)
+"""These pass the signal on to their child, and end the container when it exits. The starters are Apptainer's."""
 WARNING: Final = (
     "the ranks may not save at a stop, because the scheduler may signal only the shell that runs this command. "
     "Put exec before the command, without a pipe or &; no line after it will run."

@@ -82,6 +82,9 @@ class ParentShellTests(AgentTestCase):
             ((), f"KUBERNETES_SERVICE_HOST=127.0.0.1 {RUNNER} {LAUNCH}", 1),
             ((sys.executable, "parent.py", "tini"), LAUNCH, 1),
             ((sys.executable, "parent.py", "tini"), f"exec {LAUNCH}", 0),
+            ((sys.executable, "parent.py", "tini-static"), LAUNCH, 1),
+            ((sys.executable, "parent.py", "starter"), LAUNCH, 1),
+            ((sys.executable, "parent.py", "starter-suid"), LAUNCH, 1),
             ((sys.executable, "parent.py", "systemd"), LAUNCH, 0),
         ):
             self.assertEqual(self.count_warnings(script, (*CONTAINER, *parent, "sh")), count, (parent, script))
