@@ -15,6 +15,7 @@ from flodl_tw.agent.outcome import permanent, transient
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
 from flodl_tw.cli.start.host_plan import plan_host
+from flodl_tw.cli.start.named_checkpoint import check_named_checkpoint
 from flodl_tw.cli.start.parent_shell import check_parent_shell
 from flodl_tw.cli.start.process import can_share_terminal, run_job
 from flodl_tw.cli.terminal import prepare_reactor
@@ -25,7 +26,14 @@ from flodl_tw.config.shared_options import RANK_MULTIPLE
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError, TemporaryError
-from flodl_tw.launch.agent_settings import allow_reordering, configure_ranks, is_placeholder, read_options
+from flodl_tw.launch.accelerate.command import Expansion, describe_job, expand_accelerate, is_accelerate_launch
+from flodl_tw.launch.agent_settings import (
+    allow_reordering,
+    configure_ranks,
+    is_placeholder,
+    read_options,
+    read_own_options,
+)
 from flodl_tw.launch.arguments import describe_unused
 from flodl_tw.launch.hangup import TerminalJob
 from flodl_tw.launch.job import build_launch_settings
@@ -59,12 +67,23 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         return launch_hosts(args, program, environ, console)
     if args.get(opt.REMOTE_PYTHON.name) is not None:
         raise SettingError("--remote-python", "", "it needs --hostfile or --cluster", "add one, or remove it")
-    options, agent_options = read_options(args, environ, console)
+
+    words = [str(args["script"]), *program]
+    own = read_own_options(args, environ)
+    console.read_format(own)
+    uses_accelerate = is_accelerate_launch(own, words)
+    expansion = expand_accelerate(own, words) if uses_accelerate else Expansion(words)
+    script = expansion.script
+    environ = {**environ, **expansion.variables}
+
+    options, agent_options = read_options(args, environ, console, expansion.defaults)
     warn = partial(console.show, level="warn")
     job = read_rendezvous(options, warn)
-    script = [str(args["script"]), *program]
+
     failure = None
     try:
+        if expansion.error is not None:
+            raise expansion.error
         program = build_program(options, script, console.show)
         check_script(find_program(program))
     except (SettingError, TemporaryError) as error:
@@ -106,7 +125,11 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         raise
     if job.nnodes[1] == 1 and len(choice.devices) % options[RANK_MULTIPLE]:
         raise options.error(RANK_MULTIPLE, "it does not divide --nproc-per-node", "change one of them")
-    for line in (*describe_unused(options), *check_parent_shell(options), *warnings, *choice.notes):
+
+    if uses_accelerate:
+        console.show(describe_job(job.nnodes, len(choice.devices), script[0]))
+    resume_warnings = (*check_parent_shell(options), *check_named_checkpoint(options, script))
+    for line in (*describe_unused(options), *resume_warnings, *warnings, *choice.notes):
         warn(line)
     settings = replace(configure_ranks(options, settings, choice, environ, warn), terminal=can_share_terminal(options))
     return _run_node(console, options, job, allow_reordering(options, settings), choice)

@@ -12,6 +12,7 @@ from typing import Final
 
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.settings import AgentSettings
+from flodl_tw.cli.start.named_checkpoint import check_named_checkpoint
 from flodl_tw.cli.start.parent_shell import check_parent_shell
 from flodl_tw.cli.start.process import run_job
 from flodl_tw.cli.terminal import prepare_reactor
@@ -20,6 +21,7 @@ from flodl_tw.config.command_options import LOG_DIR, STDIN
 from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.errors import SettingError
+from flodl_tw.launch.accelerate.command import refuse_hostfile
 from flodl_tw.launch.arguments import describe_unused, read_variables
 from flodl_tw.launch.job import Job
 from flodl_tw.launch.node import LocalController
@@ -56,8 +58,9 @@ def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mappin
         problem = f"each of the {step.tasks} tasks of srun would start every host"
         raise SettingError(flag, "", problem, "remove it, or run the command without srun")
     program = [str(args["script"]), *program]
+    refuse_hostfile(options, program)
     plan = read_ssh_configs(read_plan(options, program, warn), options)
-    for line in (*describe_unused(options), *check_parent_shell(options)):
+    for line in (*describe_unused(options), *check_parent_shell(options), *check_named_checkpoint(options, program)):
         warn(line)
     fleet_settings = build_fleet_settings(plan, options)
     log_dir = None if not options[LOG_DIR] else Path(options[LOG_DIR] or "").absolute()

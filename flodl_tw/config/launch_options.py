@@ -152,7 +152,7 @@ def build_launch_command(*parents: Command) -> Command:
         "Run a torchrun command line, the same on every host.",
         "--nproc-per-node 8 --max-restarts 3 --hang-timeout 10m --hang-startup-timeout 1h train.py",
         groups,
-        Argument("script", "SCRIPT", "Training script, followed by its own arguments.", is_required=True),
+        Argument("script", "SCRIPT", "Script or accelerate launch, and its arguments.", is_required=True),
         common=tuple(options[name] for name in _COMMON),
         has_program=True,
         usage="[options] SCRIPT [ARGS...]",

@@ -3,6 +3,7 @@
 Read ``Job.run`` in ``job.py`` first, and then ``cli/launch.py``, which builds its parts. Every node runs the same
 command and has an agent. Unless the job uses a separate controller, one node also runs that, in the same process.
 
+    Expansion        the script, and the variables and options that ``accelerate launch`` adds to it
     Rendezvous       torchrun's endpoint, node count and timeouts, for which ``slurm.py`` can supply defaults
     LocalController  the controller in this process, if any; ``run`` and jobs over ssh use it too
     Node             a ``LocalController`` that decides whether the controller belongs on this node

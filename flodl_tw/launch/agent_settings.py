@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.gpu.devices import MIG, DeviceSelection
@@ -15,13 +16,15 @@ from flodl_tw.agent.gpu.visibility import GpuView
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import DEVICES, LOG_DIR, MASTER_ADDR, NODE_RANK
-from flodl_tw.config.reader import OptionReader, environment_name, parse_value
+from flodl_tw.config.reader import OptionReader, SourcedValue, environment_name, parse_value
 from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.arguments import read_variables
 from flodl_tw.launch.ranks import read_rank_setups
 from flodl_tw.launch.slurm import divide_gpus, is_node_rank_from_slurm, read_slurm_defaults
 from flodl_tw.launch.store_tls import detect_store_tls
+
+_EXCLUDED_VARIABLES: Final = frozenset(map(environment_name, opt.NOT_INHERITED))
 
 
 def is_placeholder(name: str, value: object) -> bool:
@@ -31,23 +34,40 @@ def is_placeholder(name: str, value: object) -> bool:
     return name == LOG_DIR.name and value in ("", os.devnull)
 
 
+def read_own_options(args: Mapping[str, object], environ: Mapping[str, str]) -> OptionReader:
+    """Return the options that the command line and the variables set, without the defaults of accelerate or Slurm."""
+    accepted = _select_variables(environ)
+    return OptionReader(args, accepted, _read_torchrun_defaults(args, accepted))
+
+
+def _select_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    return {name: text for name, text in environ.items() if name not in _EXCLUDED_VARIABLES}
+
+
+def _read_torchrun_defaults(args: Mapping[str, object], environ: Mapping[str, str]) -> dict[str, SourcedValue]:
+    defaults = read_variables(args, environ)
+    return {name: value for name, value in defaults.items() if not is_placeholder(name, value.text)}
+
+
 def read_options(
-    args: Mapping[str, object], environ: Mapping[str, str], console: Console
+    args: Mapping[str, object],
+    environ: Mapping[str, str],
+    console: Console,
+    accelerate_defaults: Mapping[str, SourcedValue] | None = None,
 ) -> tuple[OptionReader, OptionReader]:
     """Return the launcher's options and the agent's.
 
     For the launcher, ``--master-addr`` is torchrun's address. For the agent, it selects which store the ranks use.
     """
-    excluded = {environment_name(name) for name in opt.NOT_INHERITED}
-    accepted = {name: text for name, text in environ.items() if name not in excluded}
-    defaults = read_variables(args, accepted)
-    defaults = {name: value for name, value in defaults.items() if not is_placeholder(name, value.text)}
+    accepted = _select_variables(environ)
+    defaults = dict(accelerate_defaults or {}) | _read_torchrun_defaults(args, accepted)
     defaults = read_slurm_defaults(OptionReader(args, accepted, defaults)) | defaults
     accepted |= divide_gpus(OptionReader(args, accepted, defaults))
     options = OptionReader(args, accepted, defaults)
     console.read_format(options)
+
     store_variable = environment_name(MASTER_ADDR.name)
-    for name in sorted(excluded & environ.keys() - {store_variable}):
+    for name in sorted(_EXCLUDED_VARIABLES & environ.keys() - {store_variable}):
         console.show(f"{name} has no effect. flodl-tw launch --help lists the options.", "warn")
     store = environ.get(store_variable) or "controller"
     # Check the value here, so that an error names the variable and not torchrun's option.

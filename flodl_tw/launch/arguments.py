@@ -37,6 +37,7 @@ _EQUIVALENTS: Final = {
     **dict.fromkeys(("-n", "--gpus", "--num-gpus"), "use --nproc-per-node for the number of ranks on each host"),
     "--num-processes": "use --nproc-per-node, which counts the ranks on each host, not in total",
     **dict.fromkeys(("--num-nodes", "--num-machines"), "use --nnodes"),
+    "--config-file": "put it after accelerate's command, as in flodl-tw launch accelerate launch --config_file FILE",
     "--include": "list only those hosts in --hostfile, and choose their GPUs with --devices",
     "--exclude": "remove those hosts from --hostfile, or choose GPUs with --devices",
     "--ssh-port": "set Port for those hosts in ~/.ssh/config",

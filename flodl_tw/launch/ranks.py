@@ -31,6 +31,7 @@ from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.core.membership.ledger import MAX_DEVICES
 from flodl_tw.core.python_command import is_python
 from flodl_tw.core.sanitize import format_value
+from flodl_tw.launch.other_launchers import advise_on_interpreter
 from flodl_tw.launch.slurm import read_step
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
@@ -41,12 +42,12 @@ TOOL_MARKERS: Final = ("pipx_metadata.json", "uv-receipt.toml")
 def build_program(options: OptionReader, script: list[str], log: Log) -> list[str]:
     """Return the command that runs ``script``, which includes its arguments."""
     if not (options[opt.NO_PYTHON] or options[opt.MODULE]) and _is_interpreter(script[0]):
-        hint = "remove it, as in flodl-tw launch train.py; to choose the interpreter, set PYTHON_EXEC"
+        hint = advise_on_interpreter(script[1:])
         raise SettingError("script", format_value(script[0]), "launch runs the script with Python itself", hint)
     if options[opt.RUN_PATH]:
-        return [_choose_python(options, log), "-u", *script]
+        return [choose_python(options, log), "-u", *script]
     if not options[opt.NO_PYTHON]:
-        return [_choose_python(options, log), "-u", *(["-m"] if options[opt.MODULE] else []), *script]
+        return [choose_python(options, log), "-u", *(["-m"] if options[opt.MODULE] else []), *script]
     if options[opt.MODULE]:
         raise SettingError("--no-python", "", "conflicts with --module", "remove one of them")
     return script
@@ -63,7 +64,7 @@ def _is_interpreter(name: str) -> bool:
         return isinstance(error, FileNotFoundError)
 
 
-def _choose_python(options: OptionReader, log: Log) -> str:
+def choose_python(options: OptionReader, log: Log) -> str:
     """Return ``$PYTHON_EXEC`` or this interpreter, or the active one if this is a tool installation without torch."""
     path = options.environ.get("PATH")
     if python := options.get_env("PYTHON_EXEC"):
@@ -165,7 +166,7 @@ def _count_accelerators(options: OptionReader, device_type: str) -> tuple[int, s
 
 
 def _query_torch(options: OptionReader, device_type: str) -> tuple[int, str]:
-    return query_device_count(device_type, _choose_python(options, lambda *line: None), options.environ)
+    return query_device_count(device_type, choose_python(options, lambda *line: None), options.environ)
 
 
 def _assume_devices(options: OptionReader, count: int) -> DeviceSelection:

@@ -79,7 +79,7 @@ def read_rendezvous(
     options: OptionReader, warn: Callable[[str], None], endpoint: tuple[str, int] | None = None, default_nodes: int = 1
 ) -> Rendezvous:
     """Return the rendezvous options, or raise SettingError. Pass ``endpoint`` if this command starts every node."""
-    nnodes = _read_nnodes(options, default_nodes)
+    nnodes = read_nnodes(options, default_nodes)
     rank = options[NODE_RANK]
     name = options[opt.RDZV_BACKEND]
     backend = _BACKENDS.get(name, _Backend(is_known=False))
@@ -163,7 +163,7 @@ def _is_at_least(text: str, secs: int) -> bool:
         return False
 
 
-def _read_nnodes(options: OptionReader, default: int) -> tuple[int, int]:
+def read_nnodes(options: OptionReader, default: int) -> tuple[int, int]:
     parts = options.get(opt.NNODES, str(default)).split(":")
     counts = [parse_value(Integer(1, MAX_NODES), options.source(opt.NNODES), part.strip()) for part in parts]
     if len(counts) > 2 or counts[0] > counts[-1]:

@@ -16,6 +16,7 @@ from flodl_tw.agent.warm.program import find_program_error
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.core.python_command import PythonCommand
 from flodl_tw.core.sanitize import format_value, make_printable
+from flodl_tw.launch.other_launchers import SHELL_ADVICE, advise_on_command, is_launcher
 
 
 def check_script(argv: Sequence[str]) -> None:
@@ -34,15 +35,15 @@ def check_script(argv: Sequence[str]) -> None:
             try:
                 os.stat(name)
             except FileNotFoundError:
-                if _is_command(name, argv[0]):
-                    # With --no-python, a command such as trl would start a launcher of its own in every rank.
-                    hint = "run its module with -m, as in -m trl.scripts.sft; if it starts no launcher, use --no-python"
+                if is_launcher(name) or _is_command(name, argv[0]):
+                    hint = advise_on_command(name)
                     raise SettingError("script", format_value(name), "it is a command, not a file", hint) from None
                 problem = "there is no such file" + ("" if os.path.isabs(name) else f" in {os.getcwd()}")
                 hint = "check the path on every host" + ("" if name.endswith(".py") else ", or use -m for a module")
                 raise SettingError("script", format_value(name), problem, hint) from None
             if _is_shell_script(name):
                 hint = (
+                    f"{SHELL_ADVICE}; otherwise, "
                     f"run it with a shell, as in flodl-tw launch --no-python bash {make_printable(shlex.quote(name))}"
                 )
                 raise TemporaryError(f"script {format_value(name)}: it is a shell script, not Python; {hint}")

@@ -136,3 +136,8 @@ check()
             rendezvous = f"--rdzv-endpoint 127.0.0.1:{free_port()} --rdzv-conf last_call_timeout=1"
             node = self.launch(f"--nnodes {nnodes} {rendezvous}", "")
             self.assertEqual((node.wait(), len(node.lines("global batch size"))), (0, count), node.err)
+
+    def test_named_checkpoint_is_warned_about_once(self):
+        program = ("sh", "-c", "exit 3", "sh", f"--resume_from_checkpoint={self.create_temp_dir()}")
+        node = self.launch("--max-restarts 1", "", *program)
+        self.assertEqual((node.wait(), len(node.lines("every restart or requeue rewinds"))), (3, 1), node.err)

@@ -19,6 +19,8 @@ from tests.support.ports import free_port
 from tools import framework_env
 
 PROGRAMS = Path(__file__).parent / "programs"
+ACCELERATE = str(framework_env.DIRECTORY / "bin/accelerate")
+"""The real command's script. Run it with the test's Python, because an extended environment has no copy."""
 # Without DS_ACCELERATOR, importing DeepSpeed prints a line, which start_server would take for the server's reply.
 ENVIRON = cases.ENVIRON | {"HF_HUB_OFFLINE": "1", "DS_ACCELERATOR": "cpu"}
 PRELOADED = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "torch.distributed.checkpoint")

@@ -16,7 +16,9 @@ class ShellScriptTests(unittest.TestCase):
             check_script([program, "-u", str(Path(directory, name))])
 
     def test_error_suggests_no_python(self):
-        with self.assertRaisesRegex(TemporaryError, "--no-python bash .*train.sh"):
+        with self.assertRaisesRegex(
+            TemporaryError, "if it calls a launcher.*; otherwise, .*--no-python bash .*train.sh"
+        ):
             self.check("train.sh", "#!/bin/sh\npython train.py\n")
 
     def test_other_programs_are_left_to_run(self):

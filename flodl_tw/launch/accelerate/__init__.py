@@ -1,0 +1,10 @@
+"""Accepts ``accelerate launch ...`` in place of a script.
+
+That command turns its options and its configuration file into environment variables and torchrun's options. A child
+process lets it do so, once on each host, and an ordinary launch follows. flodl-tw thus needs no copy of its rules.
+
+    command   recognizes the command, and replaces it with the script
+    options   decides which of accelerate's values apply
+    query     runs the child, and reads its answer
+    child     the child's program
+"""

@@ -1,0 +1,52 @@
+"""Advice for a command in place of a script.
+
+It must never lead to a launcher inside a rank. Such a job trains, but nothing watches its real ranks, and a failure is
+blamed on the wrong one.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Final
+
+from flodl_tw.core.python_command import PythonCommand
+
+SHELL_ADVICE: Final = "if it calls a launcher such as torchrun, use flodl-tw launch on that line instead"
+_SHELLS: Final = ("sh", "bash", "dash", "zsh")
+_REMOVE: Final = "remove it, because flodl-tw launch replaces it, as in flodl-tw launch --nproc-per-node 8 train.py"
+_ACCELERATE: Final = "write the command as flodl-tw launch accelerate launch train.py"
+_LAUNCHERS: Final = {
+    **dict.fromkeys(("torchrun", "torch.distributed.run", "torch.distributed.launch"), _REMOVE),
+    **dict.fromkeys(("deepspeed", "deepspeed.launcher.runner", "deepspeed.launcher.launch"), _REMOVE),
+    **dict.fromkeys(("mpirun", "mpiexec"), _REMOVE),
+    **dict.fromkeys(("accelerate", "accelerate-launch"), _ACCELERATE),
+    **dict.fromkeys(("accelerate.commands.launch", "accelerate.commands.accelerate_cli"), _ACCELERATE),
+    "fabric": "remove fabric run, and set its variables, as in LT_CLI_USED=1 LT_DEVICES=8 flodl-tw launch "
+    "--nproc-per-node 8 train.py",
+    "trl": "run its training module instead, as in flodl-tw launch -m trl.scripts.sft",
+    "srun": "put it first, as in srun flodl-tw launch train.py",
+}
+"""The advice for each command or module that starts ranks itself."""
+
+
+def is_launcher(name: str) -> bool:
+    return name in _LAUNCHERS
+
+
+def advise_on_command(name: str) -> str:
+    """Return what to run instead of this command."""
+    if name in _LAUNCHERS:
+        return _LAUNCHERS[name]
+    if name in _SHELLS:
+        return f"check its script: {SHELL_ADVICE}; otherwise, add --no-python"
+    return "run its training module with -m, as in -m trl.scripts.sft; use --no-python only if it starts no launcher"
+
+
+def advise_on_interpreter(arguments: Sequence[str]) -> str:
+    """Return what to run instead of Python with these arguments."""
+    command = PythonCommand.parse(arguments)
+    name = command.module or os.path.basename(command.script or "")
+    if name in _LAUNCHERS:
+        return f"remove it. {name} is a launcher too: {_LAUNCHERS[name]}"
+    return "remove it, as in flodl-tw launch train.py; to choose the interpreter, set PYTHON_EXEC"
