@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Run `sbatch train.sbatch python train.py` from a directory shared by all nodes.
+# `sbatch train.sbatch accelerate launch ...` works too, if its num_machines equals the number of nodes.
 # On SIGTERM, ranks should save a checkpoint and exit. The requeued job resumes from it.
 # If the program uses Hugging Face's Trainer, `FLODL_TW_AUTO_RESUME=1 sbatch ...` makes it do both.
 #SBATCH --nodes=4
@@ -48,11 +49,18 @@ if [[ ${auto_resume,,} =~ ^\ *(1|true|yes|y|on)\ *$ ]]; then
     min_nodes=$SLURM_NNODES
 fi
 
+# flodl-tw reads accelerate's command itself, instead of running it in each rank. That command fixes the number of nodes.
+program=(--no-python "$@")
+if [[ ${1:-} == accelerate && ${2:-} == launch ]]; then
+    program=("$@")
+    min_nodes=$SLURM_NNODES
+fi
+
 # Some Slurm releases do not pass --cpus-per-task on to srun.
 srun --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
     flodl-tw launch --nnodes "$min_nodes:$SLURM_NNODES" --token-file "$token" \
     --rdzv-endpoint "$SLURMD_NODENAME:$port" --rdzv-id "$SLURM_JOB_ID" --rdzv-conf last_call_timeout=60 \
-    --max-restarts 3 --stop-grace 120 --no-python "$@" &
+    --max-restarts 3 --stop-grace 120 "${program[@]}" &
 step=$!
 
 read_report() {
@@ -63,8 +71,9 @@ read_report() {
 watch_srun() {
     local steps has_started=
     while sleep 20 && kill -0 "$step"; do
-        steps=$(squeue --noheader --steps --jobs="$job" --format=%j) || continue
-        if [[ $steps == *flodl-tw* ]]; then
+        # squeue would fetch the steps of the whole cluster, even with --jobs.
+        steps=$(scontrol show step "$job") || continue
+        if [[ $steps == *Name=flodl-tw* ]]; then
             has_started=yes
         elif [[ $has_started && $(read_report) == *'"state": "stopped"'* ]]; then
             sleep 10
@@ -91,6 +100,29 @@ done
 wait "$step" && exit
 status=$?
 
+# slurmctld may be too busy to answer.
+retry() {
+    for _ in 1 2 3; do
+        "$@" && return
+        sleep 5
+    done
+    "$@"
+}
+
+# Print the job's number of nodes, or nothing unless it is running.
+count_nodes() {
+    squeue --noheader --jobs="$job" --states=running,signaling,resizing --format=%D
+}
+
+# scontrol would also requeue a job that the user has cancelled since the last attempt.
+requeue_if_running() {
+    local count
+    count=$(count_nodes) || return
+    if [[ $count ]]; then
+        scontrol requeue "$job"
+    fi
+}
+
 has_failed_and_lost_node() {
     local report count deadline=0
     report=$(read_report)
@@ -102,7 +134,7 @@ has_failed_and_lost_node() {
     if [[ $(grep -o '"kind": [^,]*' <<<"$report" | tail -n 1) =~ host-lost|preempted ]]; then
         deadline=$((SECONDS + 480))
     fi
-    while count=$(squeue --noheader --jobs="$job" --states=running,signaling,resizing --format=%D) && [[ $count ]]; do
+    while count=$(retry count_nodes) && [[ $count ]]; do
         ((count < SLURM_NNODES)) && return
         ((SECONDS < deadline)) || break
         echo "waiting up to $((deadline - SECONDS)) s for Slurm to remove the lost node" >&2
@@ -111,12 +143,15 @@ has_failed_and_lost_node() {
     return 1
 }
 
-# Slurm does not requeue a preempted job that exits within its GraceTime. A cancelled job is no longer running.
-preempted_at=$(squeue --noheader --jobs="$job" --states=running,signaling --Format=PreemptTime)
-if [[ $preempted_at && ($is_out_of_time || $preempted_at == *[0-9]*) ]]; then
-    scontrol requeue "$job"
+is_preempted() {
+    [[ $(retry squeue --noheader --jobs="$job" --states=running,signaling --Format=PreemptTime) == *[0-9]* ]]
+}
+
+# Slurm does not requeue a preempted job that exits within its GraceTime.
+if [[ $is_out_of_time ]] || is_preempted; then
+    retry requeue_if_running || true
 elif has_failed_and_lost_node; then
     echo "requeueing job $job, because it has lost a node" >&2
-    scontrol requeue "$job" || true
+    retry requeue_if_running || true
 fi
 exit "$status"

@@ -1,5 +1,8 @@
 """``deploy/slurm/train.sbatch``: when it requeues the job, and when it must not."""
 
+import re
+import shutil
+
 from tests.real.slurm.cases import SlurmTestCase
 from tests.support.full import full_only
 
@@ -31,6 +34,16 @@ class TemplateTests(SlurmTestCase):
         self.cluster.mark_down("node1")
         self.resume_after_requeue()
         self.assert_completes(3)
+
+    def test_each_task_of_an_array_asks_only_for_its_own_steps(self):
+        # The cluster's directory is first on PATH.
+        recorder = self.cluster.directory / "scontrol"
+        recorder.write_text(f'#!/bin/sh\n{shutil.which("scontrol")} "$@" | tee -a "$HOME/$2.$SLURM_ARRAY_TASK_ID"\n')
+        recorder.chmod(0o755)
+        self.submit_template("-N1 --array 0-1")
+        self.wait_until(lambda: all("Name=flodl-tw" in self.read(f"step.{task}") for task in (0, 1)))
+        for task in (0, 1):
+            self.assertEqual(set(re.findall(r"StepId=(\w+)", self.read(f"step.{task}"))), {f"{self.job}_{task}"})
 
     def test_crashed_rank_restarts(self):
         self.start(2)
