@@ -8,6 +8,7 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     choice        decides which checkpoint to load, or refuses
     named         decides the same for a program that names a checkpoint
     torn          sets aside a half-written checkpoint that the program has chosen
+    deletion      keeps the program from then deleting a complete one in its place
     start         the five ways in which a training begins, and their messages
     sharding      recognizes the kinds of sharding whose optimizer Trainer does not restore
     optimizers    handles the other optimizers that Trainer does not load correctly
@@ -28,7 +29,7 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     handlers      the signal handlers, and the file in which the agent reads whose they are
     peers         the ranks' collectives, and the protocol that they form
     releases      the protocol's versions, and the data of earlier releases
-    console       the lines that rank 0 prints
+    console       the lines that a rank prints
 
 The final weights must equal those of an undisturbed run. In doubt, every rank raises ``CannotResumeError`` before the
 first step. Nothing here deletes a checkpoint. Only ``conversion``, ``adapters`` and ``optimizers`` use internals of

@@ -43,17 +43,24 @@ def _load_checkpoint(trainer: Any, keeps_dtype: bool, load: Callable[..., Any], 
 
 
 def _load_adapter(kept: set[str], load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    # The program's own wrapper of this method may already add these arguments.
-    signature = inspect.signature(load, follow_wrapped=False)
-    given = signature.bind_partial(*args, **kwargs).arguments
-
+    name = args[1] if len(args) > 1 else kwargs.get("adapter_name")
     defaults: dict[str, Any] = {"torch_device": "cpu"}
-    if given.get("adapter_name") in kept:
+    if name in kept:
         defaults["autocast_adapter_dtype"] = False
 
-    # Old versions of PEFT lack these parameters, and a subclass of Trainer may pass its own values.
-    added = {name: value for name, value in defaults.items() if name in signature.parameters and name not in given}
-    return load(*args, **kwargs, **added)
+    accepted = {key: value for key, value in defaults.items() if _may_accept(load, key)}
+    try:
+        return load(*args, **{**accepted, **kwargs})
+    except TypeError:
+        # The program or its wrapper of this method passes such an argument too. Any other error recurs.
+        return load(*args, **kwargs)
+
+
+def _may_accept(function: Callable[..., Any], name: str) -> bool:
+    """Return False if an old PEFT lacks this parameter. A wrapper such as ms-swift's passes all arguments on."""
+    parameters = inspect.signature(function).parameters
+    is_wrapper = any(each.kind is each.VAR_POSITIONAL for each in parameters.values())
+    return is_wrapper or name in parameters
 
 
 def describe_risk(trainer: Any) -> str | None:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from .checkpoints import list_steps
+from .deletion import DeletionGuard
 from .record import RECORD_NAME, Record, Save, write_record
 from .releases import PROTOCOL
 
@@ -26,6 +27,7 @@ class Directory:
         self.has_older_ranks = False
         self.protocol = PROTOCOL
         """These two are results of the survey, which a second training here does not repeat."""
+        self.deletion_guard = DeletionGuard()
         self._rank = args.process_index
         self._ranks = args.world_size
         self._writer_pid = os.getpid() if args.should_save else None

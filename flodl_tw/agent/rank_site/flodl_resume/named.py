@@ -79,6 +79,7 @@ def describe_changed_training(survey: Survey) -> str | None:
         return None
     return (
         f"this training differs from the last one in {survey.directory}: {changes}. "
+        "It continues with the checkpoint's weights and learning rate. "
         "Unless that is intended, undo the change, or start over in a new output_dir"
     )
 

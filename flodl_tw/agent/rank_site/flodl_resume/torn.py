@@ -15,6 +15,7 @@ from .record import CannotResumeError
 from .releases import PROTOCOL_0_11
 
 if TYPE_CHECKING:
+    from .directory import Directory
     from .peers import Peers
 
 PREFIX = "_incomplete-"
@@ -33,7 +34,7 @@ class Vote(NamedTuple):
     new_name: str
 
 
-def set_aside_if_torn(survey: Survey, named: Any, peers: Peers, *, is_writer: bool) -> None:
+def set_aside_if_torn(survey: Survey, named: Any, peers: Peers, directory: Directory) -> None:
     """If the program has chosen a torn checkpoint, rename it and raise TornCheckpointError on every rank.
 
     All ranks must call this, even without ``named``, because the program's search may find something only on some.
@@ -42,7 +43,8 @@ def set_aside_if_torn(survey: Survey, named: Any, peers: Peers, *, is_writer: bo
     if step is None:
         return
 
-    path = get_path(survey.directory, step)
+    # The survey has rank 0's path, which may differ from this host's.
+    path = get_path(directory.path, step)
     # The program has seeded the random module, which would therefore repeat its names.
     own = Vote(_has_chosen(named, path), bool(read_state(path)), f"{PREFIX}{step}-{os.urandom(4).hex()}")
     votes = [Vote(*each) for each in peers.gather(tuple(own))]
@@ -50,10 +52,13 @@ def set_aside_if_torn(survey: Survey, named: Any, peers: Peers, *, is_writer: bo
         return
 
     new_name = votes[0].new_name
-    failure = _rename(path, os.path.join(survey.directory, new_name)) if is_writer else None
+    failure = _rename(path, os.path.join(directory.path, new_name)) if directory.is_writer else None
     # This also waits for the writers, because the first exit ends the round.
     failures = [each for each in peers.gather(failure) if each]
-    raise TornCheckpointError(_describe(path, new_name, failures))
+    if not failures:
+        two_highest = sorted(survey.views[0])[-2:]
+        directory.deletion_guard.start(get_path(directory.path, each) for each in two_highest)
+    raise TornCheckpointError(_describe(get_path(survey.directory, step), new_name, failures))
 
 
 def _find_candidate(survey: Survey) -> int | None:

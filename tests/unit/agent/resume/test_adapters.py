@@ -27,6 +27,11 @@ class PatchedModel(PeftModel):
         return super().load_adapter(*args, torch_device="cuda:1", **kwargs)
 
 
+class WrappedModel(PeftModel):
+    def load_adapter(self, path, *args, **kwargs):
+        return super().load_adapter(path, *args, **kwargs)
+
+
 class AdapterTests(ChoiceTestCase):
     def load(self, model, *args, keeps_dtype=True, **kwargs):
         trainer = SimpleNamespace(model=model, is_deepspeed_enabled=False, is_fsdp_enabled=False)
@@ -45,6 +50,9 @@ class AdapterTests(ChoiceTestCase):
     def test_arguments_of_the_program_take_precedence(self):
         self.assertEqual(self.load(PeftModel(), "default", "cuda:1", autocast_adapter_dtype=True), ("cuda:1", True))
         self.assertEqual(self.load(PatchedModel(), "default"), ("cuda:1", True))
+
+    def test_wrapper_passes_the_arguments_on(self):
+        self.assertEqual(self.load(WrappedModel(), adapter_name="default"), ("cpu", False))
 
     def test_old_peft_gets_no_new_argument(self):
         self.assertEqual(self.load(OldModel(), "default"), {})

@@ -1,13 +1,15 @@
 """When a half-written checkpoint is set aside. Two threads stand in for the ranks."""
 
 import errno
+import io
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from threading import Barrier
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
+from flodl_tw.agent.rank_site.flodl_resume.deletion import DeletionGuard
 from flodl_tw.agent.rank_site.flodl_resume.record import PermanentCannotResumeError
 from flodl_tw.agent.rank_site.flodl_resume.releases import PROTOCOL_0_10
 from flodl_tw.agent.rank_site.flodl_resume.torn import set_aside_if_torn
@@ -17,6 +19,8 @@ from tests.unit.agent.resume.cases import ChoiceTestCase
 class TornTests(ChoiceTestCase):
     def setUp(self):
         super().setUp()
+        self.guard = DeletionGuard()
+        self.addCleanup(self.guard.stop)
         self.complete = self.save(5)
         self.torn = self.tear(10)
 
@@ -40,7 +44,10 @@ class TornTests(ChoiceTestCase):
 
         def run(rank):
             peers = SimpleNamespace(gather=partial(gather, rank))
-            set_aside_if_torn(survey, choices[rank], peers, is_writer=rank in writers)
+            path = fields.get("directories", [self.directory] * 2)[rank]
+            guard = Mock() if rank else self.guard
+            directory = SimpleNamespace(path=str(path), is_writer=rank in writers, deletion_guard=guard)
+            set_aside_if_torn(survey, choices[rank], peers, directory)
 
         with ThreadPoolExecutor(2) as pool:
             futures = [pool.submit(run, rank) for rank in (0, 1)]
@@ -84,8 +91,23 @@ class TornTests(ChoiceTestCase):
         self.assert_left_alone()
 
     def test_state_that_one_rank_can_read(self):
-        with patch(f"{set_aside_if_torn.__module__}.read_state", side_effect=[{}, {"global_step": 10}]):
-            self.assert_left_alone()
+        other = self.create_directory()
+        for step in (5, 10):
+            self.save(step, directory=other)
+        self.assert_left_alone(directories=[self.directory, other])
+
+    def test_program_that_then_deletes_its_newest_checkpoint_loses_nothing(self):
+        stderr = self.enterContext(patch("sys.stderr", io.StringIO()))
+        original = shutil.rmtree
+        for newest in (self.torn, self.complete):
+            self.run_ranks()
+            unrelated = self.save(1)
+            shutil.rmtree(unrelated)
+            shutil.rmtree(newest)
+            self.assertEqual((self.complete.exists(), unrelated.exists()), (True, False))
+            self.assertIn(f"not deleting {newest}", stderr.getvalue())
+            self.assertIs(shutil.rmtree, original)
+            self.tear(10)
 
     def test_only_checkpoint_stays_unless_it_is_the_first(self):
         shutil.rmtree(self.complete)
@@ -94,5 +116,5 @@ class TornTests(ChoiceTestCase):
         self.assertIn("renamed", str(self.run_ranks()))
 
     def test_world_with_an_older_rank_makes_no_collective(self):
-        set_aside_if_torn(self.survey(protocol=PROTOCOL_0_10), True, peers=None, is_writer=True)
+        set_aside_if_torn(self.survey(protocol=PROTOCOL_0_10), True, peers=None, directory=None)
         self.assertTrue(self.torn.exists())
