@@ -24,7 +24,7 @@ _LAUNCHERS: Final = {
     **dict.fromkeys(("accelerate.commands.launch", "accelerate.commands.accelerate_cli"), _ACCELERATE),
     "fabric": "remove fabric run, and set its variables, as in LT_CLI_USED=1 LT_DEVICES=8 flodl-tw launch "
     "--nproc-per-node 8 train.py",
-    "trl": "run its training module instead, as in flodl-tw launch -m trl.scripts.sft",
+    "trl": "run its training module instead, as in flodl-tw launch -m trl.scripts.sft for trl sft",
     "srun": "put it first, as in srun flodl-tw launch train.py",
 }
 """The advice for each command or module that starts ranks itself."""
@@ -38,8 +38,10 @@ def advise_on_command(name: str) -> str:
     """Return what to run instead of this command."""
     if name in _LAUNCHERS:
         return _LAUNCHERS[name]
+    if name == "env":
+        return "put it and its variables before flodl-tw"
     if name in _SHELLS:
-        return f"check its script: {SHELL_ADVICE}; otherwise, add --no-python"
+        return f"check its script: {SHELL_ADVICE}; otherwise, add --no-python directly before {name}"
     return "run its training module with -m, as in -m trl.scripts.sft; use --no-python only if it starts no launcher"
 
 
@@ -49,4 +51,4 @@ def advise_on_interpreter(arguments: Sequence[str]) -> str:
     name = command.module or os.path.basename(command.script or "")
     if name in _LAUNCHERS:
         return f"remove it. {name} is a launcher too: {_LAUNCHERS[name]}"
-    return "remove it, as in flodl-tw launch train.py; to choose the interpreter, set PYTHON_EXEC"
+    return "remove it, and keep the rest of the command; to choose the interpreter, set PYTHON_EXEC"

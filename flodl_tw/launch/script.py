@@ -42,10 +42,9 @@ def check_script(argv: Sequence[str]) -> None:
                 hint = "check the path on every host" + ("" if name.endswith(".py") else ", or use -m for a module")
                 raise SettingError("script", format_value(name), problem, hint) from None
             if _is_shell_script(name):
-                hint = (
-                    f"{SHELL_ADVICE}; otherwise, "
-                    f"run it with a shell, as in flodl-tw launch --no-python bash {make_printable(shlex.quote(name))}"
-                )
+                # This also holds after accelerate launch, which has the same option.
+                replacement = f"--no-python bash {make_printable(shlex.quote(name))}"
+                hint = f"{SHELL_ADVICE}; otherwise, replace it with {replacement}"
                 raise TemporaryError(f"script {format_value(name)}: it is a shell script, not Python; {hint}")
 
 

@@ -55,8 +55,8 @@ def expand_accelerate(own: OptionReader, words: list[str]) -> Expansion:
         python = choose_python(own, lambda *line: None)
         answer = query_accelerate(python, words[2:], own.environ, checks_port=checks_port)
     except (SettingError, TemporaryError) as error:
-        if not names_endpoint(own):
-            # Only accelerate could have said where the other hosts are.
+        if not (names_endpoint(own) and opt.NNODES in own):
+            # Only accelerate could have said whether there are other hosts, and where.
             raise
         return Expansion(words, error=error)
 

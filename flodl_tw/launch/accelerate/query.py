@@ -25,7 +25,10 @@ MAX_DETAIL_CHARS: Final = 600
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _DIRECT_HINT: Final = "flodl-tw launch SCRIPT runs the script as a distributed job, without accelerate's file"
 _REFUSALS: Final = {
-    "plain": ("with one process or on CPUs, it would not call torchrun", _DIRECT_HINT),
+    "plain": (
+        "with one process or on CPUs, it would not call torchrun",
+        f"{_DIRECT_HINT}. On CPUs, also set ACCELERATE_USE_CPU=1",
+    ),
     "mpirun": ("it would call mpirun instead of torchrun", f"on every host, {_DIRECT_HINT}"),
     "deepspeed": (
         "it would use DeepSpeed's launcher {} instead of torchrun",

@@ -110,6 +110,7 @@ class AccelerateTests(AgentTestCase):
             ("", r"raise ValueError('bad\n{file}\x1b')", r"ValueError: bad \{file\}\\x1b; check"),
             ("", "import missing_package", "missing_package.*; install"),
             ("", "sys.exit(0)", "described no job"),
+            (f"--rdzv-endpoint {LOOPBACK}:{free_port()} --node-rank 1", "open('missing.yaml')", "missing.yaml"),
             ("--hostfile hosts", "", "--hostfile 'hosts': .* on every host"),
         ):
             node = self.launch(options, ACTION=action)

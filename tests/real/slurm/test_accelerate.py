@@ -39,3 +39,14 @@ class AccelerateTests(SlurmTestCase):
             self.submit_template("-N2", COMMAND)
             self.assert_ends("FAILED", 2)
             self.assertIn(text, self.read("out"))
+
+    @full_only
+    def test_template_fails_if_accelerate_fails_on_one_node(self):
+        self.configure()
+        wrapper = self.home / "python"
+        wrapper.write_text(f'#!/bin/sh\n[ $(hostname) != node2 ] && exec {self.cluster.environ["PYTHON_EXEC"]} "$@"\n')
+        wrapper.chmod(0o755)
+        self.cluster.environ["PYTHON_EXEC"] = str(wrapper)
+        self.submit_template("-N2", COMMAND)
+        self.assert_ends("FAILED", 2)
+        self.assertRegex(self.read("out"), "node2.*unhealthy.*described no job")

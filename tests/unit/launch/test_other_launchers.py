@@ -32,3 +32,7 @@ class HintTests(TestCase):
 
     def test_shell(self):
         self.assertRegex(self.read_hint("sh run.sh"), "if it calls a launcher.*; otherwise, add --no-python")
+
+    def test_hint_does_not_drop_the_rest_of_an_accelerate_command(self):
+        self.assertIn("keep the rest", self.read_hint("python train.py"))
+        self.assertIn("before flodl-tw", self.read_hint("env NAME=1 accelerate launch train.py"))
