@@ -27,12 +27,15 @@ class TornCheckpointTests(ResumeTestCase):
         self.assert_undisturbed(self.launch(features=["passes-true"]))
 
     def test_program_that_catches_the_error_needs_no_second_restart(self):
-        for features in (["tries-to-resume"], ["searches", "deletes-torn"]):
-            self.directory = self.create_temp_dir()
-            result = self.launch("--max-restarts 1", features=features, faults=tear(10))
-            self.assertEqual(result.steps, list_steps(1, 10) + list_steps(6, 22), result.console)
-            self.assertEqual(result.console.count("not deleting"), features.count("deletes-torn"))
-            self.assert_undisturbed(result)
+        result = self.launch("--max-restarts 1", features=["tries-to-resume"], faults=tear(10))
+        self.assertEqual(result.steps, list_steps(1, 10) + list_steps(6, 22), result.console)
+        self.assertEqual(self.list_saved(), [20, 22])
+        self.assert_undisturbed(result)
+
+    def test_program_that_deletes_its_newest_checkpoint_keeps_the_complete_one(self):
+        result = self.launch("--max-restarts 2", features=["searches", "deletes-torn"], faults=tear(10))
+        self.assertEqual(result.steps, list_steps(1, 10) + list_steps(6, 22), result.console)
+        self.assert_undisturbed(result)
 
     def test_world_with_an_older_rank_renames_nothing(self):
         self.launch(faults=tear(10))

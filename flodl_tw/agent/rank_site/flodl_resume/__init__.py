@@ -29,7 +29,7 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     handlers      the signal handlers, and the file in which the agent reads whose they are
     peers         the ranks' collectives, and the protocol that they form
     releases      the protocol's versions, and the data of earlier releases
-    console       the lines that a rank prints
+    console       the lines that rank 0 prints
 
 The final weights must equal those of an undisturbed run. In doubt, every rank raises ``CannotResumeError`` before the
 first step. Nothing here deletes a checkpoint. Only ``conversion``, ``adapters`` and ``optimizers`` use internals of

@@ -49,11 +49,15 @@ def _load_adapter(kept: set[str], load: Callable[..., Any], /, *args: Any, **kwa
         defaults["autocast_adapter_dtype"] = False
 
     accepted = {key: value for key, value in defaults.items() if _may_accept(load, key)}
-    try:
-        return load(*args, **{**accepted, **kwargs})
-    except TypeError:
-        # The program or its wrapper of this method passes such an argument too. Any other error recurs.
-        return load(*args, **kwargs)
+    while True:
+        try:
+            return load(*args, **{**accepted, **kwargs})
+        except TypeError as error:
+            # A wrapper of this method may pass one of these arguments too. Python's message then names it.
+            conflict = next((key for key in accepted if repr(key) in str(error)), None)
+            if conflict is None:
+                raise
+            del accepted[conflict]
 
 
 def _may_accept(function: Callable[..., Any], name: str) -> bool:

@@ -1,4 +1,4 @@
-"""The lines that a rank prints. Rank 0 speaks for the job."""
+"""The lines that rank 0 prints."""
 
 from __future__ import annotations
 
@@ -10,10 +10,7 @@ from typing import Any
 def announce(args: Any, text: str, *, has_progress_bar: bool = False) -> None:
     """Print a line if this is rank 0. A progress bar has left its own line unfinished."""
     if args.process_index == 0:
-        print_line(text, start="\n" if has_progress_bar else "")
-
-
-def print_line(text: str, *, start: str = "") -> None:
-    printable = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
-    with suppress(OSError):
-        print(f"{start}flodl-tw: {printable}", file=sys.stderr, flush=True)
+        printable = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+        start = "\n" if has_progress_bar else ""
+        with suppress(OSError):
+            print(f"{start}flodl-tw: {printable}", file=sys.stderr, flush=True)

@@ -8,34 +8,43 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from .console import print_line
+from .record import CannotResumeError
 from .wrapping import wrap_method
 
 
 class DeletionGuard:
-    """Skips one call of ``shutil.rmtree``, between the error and the next call of ``train``."""
+    """Wraps ``shutil.rmtree`` between the error and the next call of ``train``."""
 
     def __init__(self) -> None:
-        self._paths: set[str] = set()
+        self._torn: str | None = None
+        self._complete: str | None = None
         self._wrappers = ExitStack()
 
-    def start(self, paths: Iterable[str]) -> None:
-        """Skip the first deletion of any of these paths."""
-        self._paths = {os.path.realpath(path) for path in paths}
+    def start(self, torn: str, complete: str | None) -> None:
+        """Guard the old path of the torn checkpoint, and the newest complete one, if there is one."""
+        self._torn = os.path.realpath(torn)
+        self._complete = os.path.realpath(complete) if complete else None
         self._wrappers.enter_context(wrap_method(shutil, "rmtree", self._remove_tree))
 
     def stop(self) -> None:
-        self._paths = set()
+        # A module that was imported meanwhile may keep the wrapper.
+        self._torn = None
+        self._complete = None
         self._wrappers.close()
 
     def _remove_tree(self, rmtree: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
-        is_guarded = isinstance(path, (str, os.PathLike)) and os.path.realpath(path) in self._paths
-        if is_guarded:
-            self.stop()
-            print_line(f"not deleting {path}, because the half-written checkpoint has already been set aside")
-        else:
+        target = os.path.realpath(path)
+        if target == self._complete:
+            # Only skipping the call would hang a program that waits for the directory to disappear.
+            raise CannotResumeError(
+                f"the program tried to delete {target}, which is complete. The half-written checkpoint has already "
+                "been set aside; if no restart follows, run the job again"
+            )
+
+        is_set_aside = target == self._torn and not os.path.exists(target)
+        if not is_set_aside:
             rmtree(path, *args, **kwargs)

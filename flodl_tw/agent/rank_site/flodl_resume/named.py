@@ -79,8 +79,8 @@ def describe_changed_training(survey: Survey) -> str | None:
         return None
     return (
         f"this training differs from the last one in {survey.directory}: {changes}. "
-        "It continues with the checkpoint's weights and learning rate. "
-        "Unless that is intended, undo the change, or start over in a new output_dir"
+        "Trainer restores the saved optimizer, so a new learning rate may have no effect. "
+        "Unless the change is intended, undo it, or start over in a new output_dir"
     )
 
 

@@ -55,9 +55,10 @@ def set_aside_if_torn(survey: Survey, named: Any, peers: Peers, directory: Direc
     failure = _rename(path, os.path.join(directory.path, new_name)) if directory.is_writer else None
     # This also waits for the writers, because the first exit ends the round.
     failures = [each for each in peers.gather(failure) if each]
-    if not failures:
-        two_highest = sorted(survey.views[0])[-2:]
-        directory.deletion_guard.start(get_path(directory.path, each) for each in two_highest)
+
+    assert survey.record is not None
+    complete = list_complete(survey, survey.record)
+    directory.deletion_guard.start(path, get_path(directory.path, max(complete)) if complete else None)
     raise TornCheckpointError(_describe(get_path(survey.directory, step), new_name, failures))
 
 

@@ -49,7 +49,7 @@ class AdapterTests(ChoiceTestCase):
 
     def test_arguments_of_the_program_take_precedence(self):
         self.assertEqual(self.load(PeftModel(), "default", "cuda:1", autocast_adapter_dtype=True), ("cuda:1", True))
-        self.assertEqual(self.load(PatchedModel(), "default"), ("cuda:1", True))
+        self.assertEqual(self.load(PatchedModel(), "default"), ("cuda:1", False))
 
     def test_wrapper_passes_the_arguments_on(self):
         self.assertEqual(self.load(WrappedModel(), adapter_name="default"), ("cpu", False))

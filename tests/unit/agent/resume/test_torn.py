@@ -1,7 +1,6 @@
 """When a half-written checkpoint is set aside. Two threads stand in for the ranks."""
 
 import errno
-import io
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -10,7 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
 from flodl_tw.agent.rank_site.flodl_resume.deletion import DeletionGuard
-from flodl_tw.agent.rank_site.flodl_resume.record import PermanentCannotResumeError
+from flodl_tw.agent.rank_site.flodl_resume.record import CannotResumeError, PermanentCannotResumeError
 from flodl_tw.agent.rank_site.flodl_resume.releases import PROTOCOL_0_10
 from flodl_tw.agent.rank_site.flodl_resume.torn import set_aside_if_torn
 from tests.unit.agent.resume.cases import ChoiceTestCase
@@ -77,6 +76,8 @@ class TornTests(ChoiceTestCase):
     def test_failed_rename_is_raised_on_all_ranks(self):
         with patch("os.rename", side_effect=OSError(errno.EACCES, "Permission denied")):
             self.assertRegex(str(self.run_ranks()), r"checkpoint-10, .*\(Permission denied\). Move it")
+        shutil.rmtree(self.torn)
+        self.assertFalse(self.torn.exists())
 
     def test_other_choices(self):
         for choice in (None, False, self.complete, self.directory / "elsewhere/checkpoint-10"):
@@ -97,17 +98,18 @@ class TornTests(ChoiceTestCase):
         self.assert_left_alone(directories=[self.directory, other])
 
     def test_program_that_then_deletes_its_newest_checkpoint_loses_nothing(self):
-        stderr = self.enterContext(patch("sys.stderr", io.StringIO()))
         original = shutil.rmtree
-        for newest in (self.torn, self.complete):
-            self.run_ranks()
-            unrelated = self.save(1)
-            shutil.rmtree(unrelated)
-            shutil.rmtree(newest)
-            self.assertEqual((self.complete.exists(), unrelated.exists()), (True, False))
-            self.assertIn(f"not deleting {newest}", stderr.getvalue())
-            self.assertIs(shutil.rmtree, original)
-            self.tear(10)
+        self.run_ranks()
+        unrelated = self.save(1)
+        shutil.rmtree(unrelated)
+        shutil.rmtree(self.torn)
+        for _ in range(2):
+            with self.assertRaisesRegex(CannotResumeError, "checkpoint-5, which is complete"):
+                shutil.rmtree(self.complete, ignore_errors=True)
+        self.assertEqual((self.complete.exists(), unrelated.exists()), (True, False))
+
+        self.guard.stop()
+        self.assertIs(shutil.rmtree, original)
 
     def test_only_checkpoint_stays_unless_it_is_the_first(self):
         shutil.rmtree(self.complete)
