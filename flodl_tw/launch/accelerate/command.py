@@ -20,7 +20,7 @@ from flodl_tw.launch.slurm import read_step
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Expansion:
-    """What the words after the options of ``launch`` stand for. Keep it until the job ends, because of ``port``."""
+    """The script to launch, with the environment variables and option defaults that accelerate adds, if any."""
 
     script: list[str]
     """The script and its arguments."""
@@ -29,6 +29,7 @@ class Expansion:
     error: SettingError | TemporaryError | None = None
     """Why this host cannot start, which the other hosts should learn."""
     port: Reservation | None = None
+    """The reservation of accelerate's port. It ends when this object is freed, so keep that until the job ends."""
 
 
 def is_accelerate_launch(options: OptionReader, words: Sequence[str]) -> bool:

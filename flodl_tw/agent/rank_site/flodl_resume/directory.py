@@ -25,8 +25,9 @@ class Directory:
         """Whether a training has begun here. A call of ``train`` that failed to load a checkpoint does not count."""
         self.has_finished = False
         self.has_older_ranks = False
+        """Whether any rank runs 0.9.0."""
         self.protocol = PROTOCOL
-        """These two are results of the survey, which a second training here does not repeat."""
+        """The ranks' lowest protocol version. It is kept because a second training here takes no survey."""
         self.deletion_guard = DeletionGuard()
         self._rank = args.process_index
         self._ranks = args.world_size

@@ -1,4 +1,4 @@
-"""Where a training begins, and what rank 0 says about that."""
+"""Determines the checkpoint from which a training begins, and builds rank 0's messages about it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Case(Enum):
     NAMED_BUT_DELETED = auto()
     """A later checkpoint of this job replaces the one that the program names."""
     MISTYPED = auto()
-    """What the program names is no checkpoint. Trainer raises an error, which the program may catch."""
+    """The named checkpoint does not exist. Trainer raises an error, which the program may catch."""
 
 
 class Start(NamedTuple):

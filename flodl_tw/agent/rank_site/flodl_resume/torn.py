@@ -23,7 +23,7 @@ PREFIX = "_incomplete-"
 
 
 class TornCheckpointError(CannotResumeError, ValueError, FileNotFoundError):
-    """Trainer raises one of the last two for such a checkpoint, so a program may catch either and train again."""
+    """The chosen checkpoint is half written. A program may catch this like Trainer's own errors, and train again."""
 
 
 class Vote(NamedTuple):
@@ -45,20 +45,15 @@ def set_aside_if_torn(survey: Survey, named: Any, peers: Peers, directory: Direc
 
     # The survey has rank 0's path, which may differ from this host's.
     path = get_path(directory.path, step)
-    # The program has seeded the random module, which would therefore repeat its names.
-    own = Vote(_has_chosen(named, path), bool(read_state(path)), f"{PREFIX}{step}-{os.urandom(4).hex()}")
-    votes = [Vote(*each) for each in peers.gather(tuple(own))]
-    if any(vote.can_read_state for vote in votes) or not any(vote.has_chosen for vote in votes):
+    new_name = _hold_vote(path, step, named, peers)
+    if new_name is None:
         return
 
-    new_name = votes[0].new_name
     failure = _rename(path, os.path.join(directory.path, new_name)) if directory.is_writer else None
     # This also waits for the writers, because the first exit ends the round.
     failures = [each for each in peers.gather(failure) if each]
 
-    assert survey.record is not None
-    complete = list_complete(survey, survey.record)
-    directory.deletion_guard.start(path, get_path(directory.path, max(complete)) if complete else None)
+    directory.deletion_guard.start(path, _find_newest_complete(survey, directory.path))
     raise TornCheckpointError(_describe(get_path(survey.directory, step), new_name, failures))
 
 
@@ -75,6 +70,24 @@ def _find_candidate(survey: Survey) -> int | None:
 
     is_dispensable = record.saves[step].is_first or list_complete(survey, record)
     return step if is_dispensable else None
+
+
+def _hold_vote(path: str, step: int, named: Any, peers: Peers) -> str | None:
+    """Return the checkpoint's new name if any rank has chosen it and none can read its state. This is a collective."""
+    # The program has seeded the random module, which would therefore repeat its names.
+    new_name = f"{PREFIX}{step}-{os.urandom(4).hex()}"
+    own = Vote(_has_chosen(named, path), bool(read_state(path)), new_name)
+    votes = [Vote(*each) for each in peers.gather(tuple(own))]
+
+    is_chosen = any(vote.has_chosen for vote in votes)
+    is_readable = any(vote.can_read_state for vote in votes)
+    return votes[0].new_name if is_chosen and not is_readable else None
+
+
+def _find_newest_complete(survey: Survey, directory: str) -> str | None:
+    assert survey.record is not None
+    steps = list_complete(survey, survey.record)
+    return get_path(directory, max(steps)) if steps else None
 
 
 def _has_chosen(named: Any, highest: str) -> bool:
