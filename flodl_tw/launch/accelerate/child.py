@@ -16,6 +16,7 @@ import sys
 from argparse import Namespace
 from collections.abc import Callable
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -66,7 +67,10 @@ class Interceptor:
         if args.num_machines > 1 or not self._checks_port:
             vars(import_module("accelerate.utils.launch"))["is_port_in_use"] = lambda port=None: False
 
-        self._args = args
+        self._args = copy(args)
+        # Accelerate fails without this value, but launch can number the hosts itself.
+        if args.num_machines > 1 and args.machine_rank is None:
+            args.machine_rank = 0
         launcher(args)
 
     def _report_job(self, torchrun_args: Namespace) -> NoReturn:
@@ -75,14 +79,14 @@ class Interceptor:
         variables = {name: text for name, text in os.environ.items() if self._original_environ.get(name) != text}
         self.answer(
             script=[torchrun_args.training_script, *torchrun_args.training_script_args],
-            options=_select_options(torchrun_args, machines),
+            options=_select_options(torchrun_args, self._args),
             variables=variables,
             machines=machines,
             address=str(address or ""),
         )
 
 
-def _select_options(torchrun_args: Namespace, machines: int) -> dict[str, str]:
+def _select_options(torchrun_args: Namespace, args: Namespace) -> dict[str, str]:
     """Return the options that accelerate has set, by the names of their flags."""
     values = vars(torchrun_args)
     defaults = vars(import_module("torch.distributed.run").get_args_parser().parse_args(["script"]))
@@ -91,9 +95,9 @@ def _select_options(torchrun_args: Namespace, machines: int) -> dict[str, str]:
 
     # These count even if they equal torchrun's defaults, because flodl-tw has other ones.
     names.add("nproc_per_node")
-    if machines > 1:
+    if args.num_machines > 1 and args.machine_rank is not None:
         names.add("node_rank")
-    if machines > 1 and not torchrun_args.rdzv_endpoint:
+    if args.num_machines > 1 and not torchrun_args.rdzv_endpoint:
         names.add("master_addr")
     return {name.replace("_", "-"): str(values[name]) for name in names}
 

@@ -98,6 +98,12 @@ class AccelerateTests(FrameworkTestCase):
         second.wait_for_log("started the controller", LONG)
         self.assertEqual(len(self.take_ranks([self.start_launch(), second])), 2)
 
+    def test_hosts_without_a_file_need_no_machine_rank(self):
+        line = f"--multi_gpu --num_machines=2 --num_processes=2 --main_process_ip={LOOPBACK}"
+        arguments = [*line.split(), f"--main_process_port={free_port()}"]
+        hosts = [self.start_launch(*arguments) for _ in range(2)]
+        self.assertEqual([rank["GROUP_RANK"] for rank in self.take_ranks(hosts)], ["0", "1"])
+
     def assert_refused(self, reason, config, *arguments):
         self.configure(config)
         node = self.start_launch(*arguments)
