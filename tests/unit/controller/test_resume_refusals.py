@@ -3,7 +3,9 @@
 from dataclasses import replace
 
 from flodl_tw.agent.rank_site.flodl_resume.choice import FinishedError
+from flodl_tw.agent.rank_site.flodl_resume.deletion import DeletionRefusedError
 from flodl_tw.agent.rank_site.flodl_resume.record import CannotResumeError, PermanentCannotResumeError
+from flodl_tw.agent.rank_site.flodl_resume.torn import TornCheckpointError
 from flodl_tw.core.wire.assignment import parse_assignment
 from flodl_tw.core.wire.rank_errors import HANDLED, LOGGED
 from flodl_tw.testing import ClockedController, make_hello
@@ -45,6 +47,12 @@ class RefusalTests(InMemoryTestCase):
 
     def test_rank_that_survived_its_refusal_and_failed_later_restarts(self):
         self.assertFalse(self.is_final(Cluster(), describe(PermanentCannotResumeError, HANDLED), 3))
+
+    def test_torn_checkpoint_is_not_the_second_failure_of_a_host(self):
+        for error in (describe(TornCheckpointError), describe(DeletionRefusedError), BUG):
+            cluster = Cluster("abs").play("crash:a")
+            self.assertFalse(self.is_final(cluster, error))
+            self.assertEqual("a" in cluster.run.window.quarantine, error is BUG, error)
 
     def test_later_round_restarts(self):
         self.assertFalse(self.is_final(Cluster().play("crash:b")))

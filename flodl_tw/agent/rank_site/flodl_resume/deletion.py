@@ -16,6 +16,10 @@ from .record import CannotResumeError
 from .wrapping import wrap_method
 
 
+class DeletionRefusedError(CannotResumeError):
+    """The controller recognizes this class by its name, and does not count it toward a host's quarantine."""
+
+
 class DeletionGuard:
     """Wraps ``shutil.rmtree`` between the error and the next call of ``train``."""
 
@@ -37,10 +41,11 @@ class DeletionGuard:
         self._wrappers.close()
 
     def _remove_tree(self, rmtree: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
-        target = os.path.realpath(path)
+        # With ignore_errors, a program may pass the None of a search that found nothing.
+        target = os.path.realpath(path) if path else ""
         if target == self._complete:
             # Only skipping the call would hang a program that waits for the directory to disappear.
-            raise CannotResumeError(
+            raise DeletionRefusedError(
                 f"the program tried to delete {target}, which is complete. The half-written checkpoint has already "
                 "been set aside; if no restart follows, run the job again"
             )

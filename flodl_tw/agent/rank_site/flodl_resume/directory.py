@@ -71,6 +71,12 @@ def get_directory(args: Any) -> Directory:
     return _directories[path]
 
 
+def stop_deletion_guards() -> None:
+    """Stop the guards of all directories, because the program may train again in another one."""
+    for directory in _directories.values():
+        directory.deletion_guard.stop()
+
+
 def get_round() -> tuple[str, int]:
     """Return the job's run ID, and the number of its round."""
     return os.environ.get("TORCHELASTIC_RUN_ID", ""), int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))

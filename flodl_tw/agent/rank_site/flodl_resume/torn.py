@@ -23,7 +23,10 @@ PREFIX = "_incomplete-"
 
 
 class TornCheckpointError(CannotResumeError, ValueError, FileNotFoundError):
-    """The chosen checkpoint is half written. A program may catch this like Trainer's own errors, and train again."""
+    """The chosen checkpoint is half written. A program may catch this like Trainer's own errors, and train again.
+
+    The controller recognizes this class by its name, and does not count it toward a host's quarantine.
+    """
 
 
 class Vote(NamedTuple):

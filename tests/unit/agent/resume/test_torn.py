@@ -111,6 +111,13 @@ class TornTests(ChoiceTestCase):
         self.guard.stop()
         self.assertIs(shutil.rmtree, original)
 
+    def test_guard_passes_on_the_result_of_an_empty_search(self):
+        with patch("shutil.rmtree") as rmtree:
+            self.run_ranks()
+            shutil.rmtree(None, ignore_errors=True)
+            self.guard.stop()
+        rmtree.assert_called_once_with(None, ignore_errors=True)
+
     def test_only_checkpoint_stays_unless_it_is_the_first(self):
         shutil.rmtree(self.complete)
         self.assert_left_alone()
