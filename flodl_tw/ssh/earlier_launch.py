@@ -104,6 +104,11 @@ def _query(address: str) -> CutOffAgent | None:
 def _has_contact(link: JoinLink) -> bool:
     if link.ended or link.contact.is_cut_off:
         return False
+
+    # After an outage, this announcement can come from the kernel of a launcher that has already exited.
+    if link.contact.is_controller_leaving:
+        return False
+
     # With --outage-timeout 0, nothing watches the connection before it times out.
     status = read_tcp_status(cast(Any, link.transport))
     return status is None or not status.is_unanswered or status.quiet_secs < RECENT_SECS

@@ -19,8 +19,8 @@ from flodl_tw.ssh.earlier_launch import (
 from tests.support.waiting import ReactorTestCase, waits
 
 
-def create_workers(*, is_cut_off=False, has_link_ended=False, status=None):
-    contact = SimpleNamespace(is_cut_off=is_cut_off, timeout_secs=300)
+def create_workers(*, is_cut_off=False, has_link_ended=False, is_controller_leaving=False, status=None):
+    contact = SimpleNamespace(is_cut_off=is_cut_off, is_controller_leaving=is_controller_leaving, timeout_secs=300)
     link = SimpleNamespace(ended=has_link_ended, contact=contact, transport=status)
     return SimpleNamespace(link=link, settings=SimpleNamespace(stop_grace=30))
 
@@ -74,6 +74,16 @@ class EarlierLaunchTests(ReactorTestCase):
         self.assertFalse(await deferToThread(wait_for_agents, agents, 0))
         for factory.get_workers in (create_workers, lambda: None):
             self.assertTrue(await deferToThread(wait_for_agents, agents, 0))
+
+    @waits
+    async def test_late_message_from_a_launcher_that_has_exited_does_not_end_the_wait(self):
+        factory = self.listen(create_workers(is_cut_off=True))
+        agents = await self.find()
+
+        just_heard = TcpStatus(is_unanswered=True, quiet_secs=0.004)
+        factory.get_workers = lambda: create_workers(is_controller_leaving=True, status=just_heard)
+        self.assertFalse(await deferToThread(wait_for_agents, agents, 0))
+        self.assertEqual(len(await self.find()), 1)
 
     def test_silent_agent_counts_only_if_it_was_cut_off_before(self):
         self.patch(earlier_launch, "REPLY_SECS", 0.01)
