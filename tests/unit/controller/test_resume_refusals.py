@@ -9,6 +9,7 @@ from flodl_tw.agent.rank_site.flodl_resume.torn import TornCheckpointError
 from flodl_tw.core.wire.assignment import parse_assignment
 from flodl_tw.core.wire.rank_errors import HANDLED, LOGGED
 from flodl_tw.testing import ClockedController, make_hello
+from tests.support.examiner import DOWN, RESET, ExaminerTestCase
 from tests.support.in_memory import InMemoryTestCase
 from tests.support.restarts import BUG, Cluster, rounds
 from tests.unit.controller.agent_cluster import AgentCluster
@@ -78,3 +79,21 @@ class UniqueIdTests(InMemoryTestCase):
         harness.turn()
         group = parse_assignment(peer.messages()[-1], devices=1, controller_address=("head", 1)).group
         self.assertEqual((group.run_id, group.unique_id), ("none", harness.controller.run.run_id))
+
+
+class TornCheckpointTests(ExaminerTestCase):
+    def list_quarantined(self, host, change):
+        """End a round with a torn checkpoint on host a, while ``host`` reports a fault."""
+        self.form(rounds(2, spare_ranks=1))
+        self.changes[host] = (change,)
+        self.crash(describe(TornCheckpointError))
+        return list(self.job.window.quarantine)
+
+    def test_link_of_another_host_is_not_blamed(self):
+        self.assertEqual(self.list_quarantined("b", DOWN), [])
+
+    def test_gpu_of_another_host_is_not_blamed(self):
+        self.assertEqual(self.list_quarantined("b", RESET), [])
+
+    def test_host_whose_own_gpu_is_broken_is_still_replaced(self):
+        self.assertEqual(self.list_quarantined("a", RESET), ["a"])
