@@ -129,7 +129,8 @@ class MergedOutput:
         """Name the first few agents of an earlier launch that hosts wait for. Their PIDs differ, so no lines merge."""
         self._delay_count += 1
         if self._delay_count <= MAX_LISTED_PROBLEMS:
-            problem = f"an earlier launch of this command has lost its controller, but its agent (PID {pid}) has ranks"
+            state = "an earlier launch of this command is stopping or has lost its controller"
+            problem = f"{state}, but its agent (PID {pid}) has ranks"
             self.log(host, f"{problem}; waiting up to {format_duration(secs)} for them to exit", "warn")
         elif self._delay_count == MAX_LISTED_PROBLEMS + 1:
             self.log("", "more hosts are waiting for the earlier launch", "warn")
