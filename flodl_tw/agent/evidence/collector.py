@@ -169,6 +169,7 @@ class Collector:
         """Return whether a GPU fault may have ended the last round, so that a slow driver is worth waiting for."""
         job = self._round.describe_job()
         raised = [error for error in job.errors.values() if error.line]
+        # An error without symptoms is the script's own. A torn checkpoint does not suggest a GPU fault either.
         has_script_error = any(classify(error) <= {Symptom.TORN_CHECKPOINT} for error in raised)
         return bool(list_cuda_failures(job)) or (self._round.are_gpus_suspect and not has_script_error)
 

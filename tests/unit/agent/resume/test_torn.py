@@ -8,6 +8,7 @@ from threading import Barrier
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
+from flodl_tw.agent.rank_site.flodl_resume import directory as directories
 from flodl_tw.agent.rank_site.flodl_resume.deletion import DeletionGuard
 from flodl_tw.agent.rank_site.flodl_resume.record import CannotResumeError, PermanentCannotResumeError
 from flodl_tw.agent.rank_site.flodl_resume.releases import PROTOCOL_0_10
@@ -117,6 +118,18 @@ class TornTests(ChoiceTestCase):
             shutil.rmtree(None, ignore_errors=True)
             self.guard.stop()
         rmtree.assert_called_once_with(None, ignore_errors=True)
+
+    @patch.dict(directories._directories, clear=True)
+    def test_guards_of_all_directories_stop_together(self):
+        args = SimpleNamespace(output_dir=str(self.directory), process_index=0, world_size=1, should_save=True)
+        directories.get_directory(args).deletion_guard = self.guard
+        args.output_dir = str(self.directory / "other")
+        directories.get_directory(args)
+        self.run_ranks()
+
+        directories.stop_deletion_guards()
+        shutil.rmtree(self.complete)
+        self.assertFalse(self.complete.exists())
 
     def test_only_checkpoint_stays_unless_it_is_the_first(self):
         shutil.rmtree(self.complete)
