@@ -9,11 +9,11 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Final
 
 from flodl_tw.core.secret_names import KEYWORDS, Source, is_label, is_secret, looks_generated
-from flodl_tw.core.tokens import REDACTED, redact_known_tokens
+from flodl_tw.core.tokens import REDACTED, find_known_tokens, redact_known_tokens
 
 MIN_SECRET_CHARS: Final = 6
 """Shorter values, such as ``false``, would match ordinary text."""
@@ -81,6 +81,24 @@ def redact_secrets(text: str) -> str:
         text = text.replace(secret, REDACTED)
     text = redact_known_tokens(text)
     return _redact_short_text(text) if len(text) <= MAX_CACHED_CHARS else _redact_patterns(text)
+
+
+def redact_parts(parts: Sequence[str]) -> list[str]:
+    """Redact the consecutive parts of one text. A secret that spans several parts is hidden in each of them."""
+    text = "".join(parts)
+    spans = _find_secrets(text) + find_known_tokens(text)
+    for secret in filter(text.__contains__, _secrets):
+        spans += [found.span() for found in re.finditer(re.escape(secret), text)]
+
+    mask = bytearray(len(text))
+    for start, end in spans:
+        mask[start:end] = MASK * (end - start)
+
+    hidden = re.compile(MASK + b"+")
+    redacted = []
+    for start, end in pairwise(accumulate(map(len, parts), initial=0)):
+        redacted.append(_replace(text[start:end], [found.span() for found in hidden.finditer(mask[start:end])]))
+    return redacted
 
 
 def redact_command(argv: Sequence[str]) -> list[str]:

@@ -95,6 +95,11 @@ def redact_known_tokens(text: str) -> str:
     return text
 
 
+def find_known_tokens(text: str) -> list[tuple[int, int]]:
+    """Return the positions of what ``redact_known_tokens`` hides."""
+    return [found.span() for token in _known_tokens for found in re.finditer(token, text, re.IGNORECASE)]
+
+
 def format_path(path: str) -> str:
     """Format a path on one line. Redact a token that was passed as a path by mistake."""
     if _TOKEN.fullmatch(path):

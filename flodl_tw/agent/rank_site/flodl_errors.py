@@ -18,6 +18,8 @@ SUFFIX = ".traceback"
 The file has a line with the process's PID, a line with the ranks on which a checkpoint failed, and the traceback.
 """
 MAX_PART_CHARS = 1 << 16
+KEPT_END_CHARS = 1 << 14
+RANK_HEADER = "\nTraceback (most recent call last): (RANK"
 MAX_DUMPED_THREADS = 90
 """faulthandler dumps only the newest 100 threads. The margin is for threads that native code started."""
 is_shutting_down = False
@@ -111,10 +113,22 @@ def write_record(path: str, text: str) -> None:
 
 
 def _shorten(part: str) -> str:
-    """Truncate a long message. If it quotes the traceback of each rank, keep only complete ones."""
+    """Drop the middle of a long message. If it quotes the traceback of each rank, keep only the first complete ones."""
     if len(part) <= MAX_PART_CHARS:
         return part
-    return part[:MAX_PART_CHARS].rsplit("\nTraceback (most recent call last): (RANK", 1)[0]
+    if RANK_HEADER in part[:MAX_PART_CHARS]:
+        return part[:MAX_PART_CHARS].rsplit(RANK_HEADER, 1)[0]
+
+    # Only the agent can redact, so cut either between lines or far from their ends, which are all that it shows.
+    start = part[: MAX_PART_CHARS - KEPT_END_CHARS]
+    end = part[-KEPT_END_CHARS:]
+    margin = KEPT_END_CHARS // 2
+    if "\n" not in part[len(start) - margin : -margin]:
+        return f"{start} … {end}"
+
+    if "\n" in start[-margin:]:
+        start = start.rpartition("\n")[0]
+    return start + "\n" + end.partition("\n")[2]
 
 
 def _find_failed_ranks(error: BaseException) -> "list[int]":

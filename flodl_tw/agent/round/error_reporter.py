@@ -18,7 +18,7 @@ from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 from flodl_tw.agent.gpu.status import GpuUsage, query_usage
 from flodl_tw.agent.workers.exit_watcher import is_in_session
 from flodl_tw.agent.workers.log_files import MAX_EXIT_AGE_SECS, ErrorFiles
-from flodl_tw.agent.workers.processes import TAIL_BYTES, Child
+from flodl_tw.agent.workers.processes import Child
 from flodl_tw.agent.workers.tracebacks import RECENT_SECS, TracebackWatcher
 from flodl_tw.core.diagnosis.child_errors import explain_broken_pipe
 from flodl_tw.core.diagnosis.recent_output import RecentOutput
@@ -28,7 +28,7 @@ from flodl_tw.core.diagnosis.stderr import (
     explain_crashed_subprocess,
     parse_stderr_tail,
 )
-from flodl_tw.core.diagnosis.stderr_tail import StderrTail
+from flodl_tw.core.diagnosis.stderr_tail import TAIL_BYTES, StderrTail
 from flodl_tw.core.wire.rank_errors import LOGGED, RankError, sanitize_field
 from flodl_tw.util.threads import defer_to_daemon_thread
 from flodl_tw.util.timers import PendingCall, after

@@ -11,9 +11,10 @@ from twisted.internet.protocol import ProcessProtocol
 from twisted.python.failure import Failure
 
 from flodl_tw.agent.workers.output import LinePrefixer
-from flodl_tw.agent.workers.processes import TAIL_BYTES, get_exit_code
+from flodl_tw.agent.workers.processes import get_exit_code
 from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
+from flodl_tw.core.diagnosis.stderr_tail import TAIL_BYTES
 from flodl_tw.core.formatting import format_exit_code
 from flodl_tw.core.redaction import register_secrets
 from flodl_tw.util.one_shot import OneShot

@@ -19,7 +19,7 @@ from typing import Final
 
 from flodl_tw.core.diagnosis.rich_text import convert_tracebacks
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
-from flodl_tw.core.diagnosis.stderr_tail import FAULT, MAX_THREADS
+from flodl_tw.core.diagnosis.stderr_tail import FAULT, MAX_THREADS, TAIL_BYTES
 from flodl_tw.core.diagnosis.traceback_text import (
     EXCEPTION,
     NO_LOCATION,
@@ -35,6 +35,7 @@ from flodl_tw.core.diagnosis.traceback_text import (
 from flodl_tw.core.diagnosis.warning_text import is_logged_warning, is_routine_log, omit_warnings
 from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.json_fields import ShapeError, decode_object
+from flodl_tw.core.long_lines import trim_cut_line
 from flodl_tw.core.sanitize import strip_escapes
 from flodl_tw.core.wire.rank_errors import CHECKPOINT_ERROR, CRASH, NO_EXCEPTION, RankError, add_remarks, sanitize_field
 
@@ -173,6 +174,8 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False, recent_bytes:
     ``has_crashed`` means that the process died of a signal for which faulthandler prints a stack. The last
     ``recent_bytes`` were written just before the process chose to exit, so a warning among them may be its reason.
     """
+    if len(stderr) == TAIL_BYTES:
+        stderr = trim_cut_line(stderr)
     text = strip_escapes(stderr.decode("utf-8", "replace"))
     crash = None
     location = NO_LOCATION

@@ -10,6 +10,8 @@ from flodl_tw.core.output_tail import OutputTail
 FAULT: Final = (
     r"Fatal Python error: (Segmentation fault|Bus error|Illegal instruction|Floating.point exception|Aborted)"
 )
+TAIL_BYTES: Final = 49152
+"""Amount of stderr kept to explain a failure. C++ and Python stacks can follow the reason for an abort."""
 MAX_STACK_BYTES: Final = 128 * 1024
 """faulthandler prints up to 100 frames of a thread, each with two names of up to 500 characters."""
 MAX_LINE_BYTES: Final = 16 * 1024

@@ -13,8 +13,9 @@ from typing import Final
 from flodl_tw.core.error_path import MAX_CALLEES, MAX_HANDLED, MAX_SHOWN_FRAMES, NO_PATH, ErrorPath, sanitize_entry
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.json_fields import MAX_U32, Fields, ShapeError, decode_object, encode_json
+from flodl_tw.core.long_lines import shorten_line
 from flodl_tw.core.redaction import redact_secrets
-from flodl_tw.core.sanitize import shorten, strip_escapes, truncate
+from flodl_tw.core.sanitize import MAX_KEPT_LINES, shorten, strip_escapes, truncate
 from flodl_tw.core.wire.framing import MAX_LATER_BYTES
 
 MAX_FIELD_CHARS: Final = {"type": 120, "message": 580, "line": 300}
@@ -32,6 +33,8 @@ CRASH: Final = "crash"
 CHECKPOINT_ERROR: Final = "CheckpointException"
 """The ``type`` of a failed distributed checkpoint. The failed ranks follow it, if they are known."""
 MAX_REMARK_CHARS: Final = 240
+MAX_REDACTED_CHARS: Final = 128 * 1024
+"""Redacting all of a longer text would block the reactor."""
 MAX_PATH_ENTRIES: Final = {"callees": MAX_CALLEES, "callers": MAX_SHOWN_FRAMES, "handled": MAX_HANDLED}
 
 
@@ -79,12 +82,20 @@ def remove_remarks(message: str) -> str:
 
 def sanitize_field(name: str, text: str, max_chars: int | None = None) -> str:
     """Collapse text to one printable line without secrets, shortened to ``max_chars`` or the field's limit."""
+    if len(text) > MAX_REDACTED_CHARS:
+        text = _drop_middle(text)
     text = redact_secrets(strip_escapes(text))
     limit = max_chars or MAX_FIELD_CHARS[name]
     line = shorten(text, limit) if name == "message" else truncate(" ".join(text.split()), limit)
     if line.isprintable():
         return line
     return "".join(char if char.isprintable() else "?" for char in line)
+
+
+def _drop_middle(text: str) -> str:
+    # The first lines are cut one by one, because each can name a problem, such as missing and unexpected keys.
+    parts = text.encode("utf-8", "replace").split(b"\n", MAX_KEPT_LINES)
+    return b"\n".join(map(shorten_line, parts)).decode()
 
 
 def encode_report(rank: int, error: RankError, *, includes_path: bool = False) -> bytes:
