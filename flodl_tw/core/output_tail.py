@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Final
 
-from flodl_tw.core.redaction import mask_registered_secrets, redact_secrets
+from flodl_tw.core.redaction import mask_registered_secrets, redact_parts, redact_secrets
 from flodl_tw.core.sanitize import make_printable
 
 MAX_TAIL_BYTES: Final = 64 * 1024
 MAX_ROUND_BYTES: Final = 8 << 20
+CURSOR_UP: Final = b"\x1b[A"
+ERASE_LINE: Final = b"\r \r"
+"""Replaces an unfinished line, even if the text that follows is empty."""
+_CUT_LINE: Final = re.compile(rb"\A[^\r\n]*(?:\r*\n)?")
 _STYLING: Final = re.compile(rb"\x1b\[(?:[0-9;]*[mAK]|\?25[hl])|\x1b\]8;[^\x1b\n]*\x1b\\")
 """The colors, links and cursor movements of progress bars and tracebacks."""
 _STRAY_RETURN: Final = re.compile(rb"^([^\r\n]+)\r(?=[^\r\n]+\n)", re.MULTILINE)
 """A line's only carriage return, as in a value from a file with CRLF. It is not a redraw."""
-_UP_AND_DOWN: Final = b"\x1b[A\n"
+_UP_AND_DOWN: Final = CURSOR_UP + b"\n"
 """tqdm writes this between two redraws of a nested bar."""
 
 
@@ -37,10 +42,11 @@ class OutputTail:
         del self._data[: max(0, len(self._data) - self._max_bytes)]
 
     def write_at(self, offset: int, data: bytes) -> None:
-        """Append ``data``, discarding earlier data unless the two are contiguous."""
-        if offset != self.end:
-            self._data.clear()
-            self.end = offset
+        """Replace everything from ``offset`` on. Discard the earlier data too if that would leave a gap."""
+        first = self.end - len(self._data)
+        kept = offset - first if first <= offset <= self.end else 0
+        del self._data[kept:]
+        self.end = offset
         self.append(data)
 
     def read(self, offset: int) -> tuple[int, bytes]:
@@ -51,9 +57,20 @@ class OutputTail:
 
     def read_masked(self, offset: int) -> tuple[int, bytes]:
         """Like ``read``, but hide this host's secrets, which the controller may not know."""
-        first, data = self.read(0)
-        start = max(first, offset)
-        return start, mask_registered_secrets(data)[start - first :]
+        start, data = self.read(offset)
+        masked = mask_registered_secrets(bytes(self._data))
+        return start, masked[len(masked) - len(data) :]
+
+    def read_lines(self, offset: int) -> tuple[int, bytes]:
+        """Like ``read``, but skip a first line that may have lost its start, and with it the name of a secret."""
+        start, data = self.read(offset)
+        whole = _CUT_LINE.sub(b"", data) if start > offset else data
+        return start + len(data) - len(whole), whole
+
+
+def has_text(data: bytes) -> bool:
+    """Return whether ``data`` has anything other than styling."""
+    return bool(_STYLING.sub(b"", data))
 
 
 def _join_nested_redraws(data: bytes) -> bytes:
@@ -64,7 +81,7 @@ def _join_nested_redraws(data: bytes) -> bytes:
 def _find_last_redraw(line: bytes) -> tuple[int, int]:
     """Return the bounds of the last text that follows a carriage return, or else of the line's first text."""
     end = len(line)
-    while (start := line.rfind(b"\r", 0, end) + 1) and not _STYLING.sub(b"", line[start:end]):
+    while (start := line.rfind(b"\r", 0, end) + 1) and not has_text(line[start:end]):
         end = start - 1
     return start, end
 
@@ -84,11 +101,29 @@ def format_lines(data: bytes, prefix: str) -> list[str]:
 
     Of a line that was redrawn, such as a progress bar, only the last state remains.
     """
-    data = _STRAY_RETURN.sub(rb"\1\n", data)
-    *complete, unfinished = _join_nested_redraws(data).split(b"\n")
-    raw_lines = [*complete, unfinished] if _STYLING.sub(b"", unfinished) else complete
-    states = (_STYLING.sub(b"", line[slice(*_find_last_redraw(line))]) for line in raw_lines)
-    lines = (state.decode("utf-8", "replace").removeprefix(prefix) for state in states)
     # A private key spans several lines.
-    text = redact_secrets("".join(f"{line}\n" for line in lines))
+    text = redact_secrets("".join(f"{line}\n" for _, line in _split_lines(data, prefix)))
     return [make_printable(line.expandtabs()) for line in text.split("\n")[:-1]]
+
+
+def index_lines(data: bytes, prefix: str) -> dict[int, str]:
+    """Like ``format_lines``, but map the offset at which each line ends to that line."""
+    lines = dict(_split_lines(data, prefix))
+    redacted = redact_parts([f"{line}\n" for line in lines.values()])
+    printable = (make_printable(line.removesuffix("\n").expandtabs()) for line in redacted)
+    return dict(zip(lines, printable, strict=True))
+
+
+def _split_lines(data: bytes, prefix: str) -> Iterator[tuple[int, str]]:
+    """Yield the offset at which each line ends, and the line's last state."""
+    data = _STRAY_RETURN.sub(rb"\1\n", data)
+    lines = _join_nested_redraws(data).split(b"\n")
+    if not has_text(lines[-1]):
+        lines.pop()
+
+    end = 0
+    for line in lines:
+        end = min(end + len(line) + 1, len(data))
+        states = line.rpartition(ERASE_LINE)[2]
+        state = _STYLING.sub(b"", states[slice(*_find_last_redraw(states))])
+        yield end, state.decode("utf-8", "replace").removeprefix(prefix)

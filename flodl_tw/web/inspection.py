@@ -74,7 +74,7 @@ async def _read_round(
     if not tail.end and rank in output.tails:
         tail = output.tails[rank]
         problem = None
-    start, data = tail.read(offset)
+    start, data = tail.read_lines(offset)
     return {
         "key": key,
         "run_id": output.run_id,

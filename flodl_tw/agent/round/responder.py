@@ -97,6 +97,7 @@ class Responder:
             return
         self._has_uploaded = True
         for rank, child in self.children.items():
-            start, data = child.output.read_masked(child.output.end - archived_bytes_per_rank(self.world_size))
-            for offset, text in split_chunks(data):
-                self.link.send_extension(OutputChunk(self.round, rank, start + offset, text))
+            start, data = child.output.read_masked(0)
+            excess = max(0, len(data) - archived_bytes_per_rank(self.world_size))
+            for offset, text in split_chunks(data[excess:]):
+                self.link.send_extension(OutputChunk(self.round, rank, start + excess + offset, text))

@@ -2,74 +2,53 @@
 
 from __future__ import annotations
 
-from typing import Final
-
-from flodl_tw.agent.workers.output import PlainBuffer
-from flodl_tw.core.output_tail import OutputTail, find_bar, format_lines
-from flodl_tw.core.tokens import REDACTED
+from flodl_tw.core.line_assembler import LineAssembler
+from flodl_tw.core.long_lines import shorten_line
+from flodl_tw.core.output_tail import ERASE_LINE, OutputTail, format_lines
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
-MAX_BAR_BYTES: Final = 2048
 
+class OutputRecorder(OutputTail):
+    """A tail of whole lines. Each comes from one stream, so neither timing nor the other stream can split a secret.
 
-class OutputRecorder:
-    """Records the streams without the console's prefixes, which turn each redraw of a progress bar into a line."""
+    A read first appends a *preview* of the unfinished lines. It has the form of a progress bar, which later text
+    replaces.
+    """
 
-    def __init__(self, tail: OutputTail) -> None:
-        self._tail = tail
-        self._buffers = {STDOUT: PlainBuffer(), STDERR: PlainBuffer()}
-        self._unfinished = b""
-        """The end of the last line, unless that line is complete."""
-        self._stream = STDOUT
-        """The stream that wrote it."""
-        self._has_moved = False
-        """Whether that line is a bar that has been moved since its last redraw."""
-        self._is_closed = False
-        """Whether the console has ended that line, so that only a redraw continues it."""
+    def __init__(self) -> None:
+        super().__init__()
+        self._streams = {STDOUT: LineAssembler(), STDERR: LineAssembler()}
+        self._preview = b""
+        """The preview with which the tail ends, if any."""
 
     def feed(self, stream: int, data: bytes) -> None:
-        self._append(stream, self._buffers[stream].feed(data))
+        self._append_lines(self._streams[stream].feed(data))
 
-    def flush(self, stream: int, *, closes_line: bool = False) -> None:
-        self._append(stream, self._buffers[stream].flush_partial())
-        self._is_closed |= closes_line and stream == self._stream
+    def finish(self) -> None:
+        """Store the unfinished lines, because both streams have closed."""
+        for stream, assembler in self._streams.items():
+            self._append_lines(assembler.peek())
+            self._streams[stream] = LineAssembler()
 
-    def _append(self, stream: int, data: bytes) -> None:
-        if not data:
-            return
-        bar = self._unfinished[find_bar(self._unfinished) :]
-        if self._unfinished and not data.startswith((b"\n", b"\r\n")):
-            if stream == self._stream:
-                is_redraw = bool(bar) and (data.startswith(b"\r") or bar.endswith(b"\r"))
-                # A token that directly followed the earlier text would not be recognized as a secret.
-                if not is_redraw and (self._is_closed or self._would_expose_secret(bar, data)):
-                    data = b"\n" + data
-            elif bar.isspace():
-                data = b"\r" + data
-            elif bar and data.endswith(b"\n") and not self._has_moved:
-                # Move the bar below these lines, as tqdm.write does. Moving an idle bar again would fill the tail.
-                self._has_moved = True
-                self._tail.append(b"\r" + data + bar)
-                return
-            else:
-                data = b"\n" + data
-        self._tail.append(data)
-        self._stream = stream
-        self._has_moved = False
-        self._is_closed = False
-        self._unfinished = (self._unfinished + data)[-MAX_BAR_BYTES:].rpartition(b"\n")[2]
+    def read(self, offset: int) -> tuple[int, bytes]:
+        preview = self._build_preview()
+        rereads_preview = offset <= self.end - len(self._preview)
+        if rereads_preview and preview.startswith(self._preview):
+            # Repeating a growing line, such as a row of dots, would soon fill the tail.
+            self.append(preview.removeprefix(self._preview))
+        elif preview != self._preview or offset < self.end:
+            self.append(preview)
+        self._preview = preview
+        return super().read(offset)
 
-    def _would_expose_secret(self, bar: bytes, data: bytes) -> bool:
-        """Return whether appending ``data`` to a moved bar hides fewer secrets than starting a new line does.
+    def _append_lines(self, lines: bytes) -> None:
+        if lines:
+            self.append(ERASE_LINE + lines if self._preview else lines)
+            self._preview = b""
 
-        A new line is not always safer, because it can separate a password from its name.
-        """
-        if not self._has_moved:
-            return False
-        # Redacting a whole burst of output would block the reactor.
-        line = data.partition(b"\n")[0]
-        return _count_secrets(bar + line) < _count_secrets(bar + b"\n" + line)
-
-
-def _count_secrets(data: bytes) -> int:
-    return sum(line.count(REDACTED) for line in format_lines(data, ""))
+    def _build_preview(self) -> bytes:
+        # Readers can replace only one line. Each stream is redacted before it shares that line with the other.
+        lines = [line for assembler in self._streams.values() for line in format_lines(assembler.peek(), "")]
+        if lines:
+            return b"\r" + shorten_line("  ".join(lines).encode())
+        return ERASE_LINE if self._preview else b""

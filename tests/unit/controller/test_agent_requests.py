@@ -164,14 +164,14 @@ class InspectionTests(InMemoryTestCase):
         data = b"x" * MAX_TAIL_BYTES + b"\n[h0:r0] \x1b[2J\xff\n"
         reply(host, {"offset": 0, "data": encode_base64(data)})
         (part,) = self.read(client)["rounds"]
-        self.assertEqual((part["lines"][1], part["skipped_bytes"]), ("\\x1b[2J\ufffd", len(data) - MAX_TAIL_BYTES))
+        self.assertEqual((part["lines"], part["skipped_bytes"]), (["\\x1b[2J\ufffd"], MAX_TAIL_BYTES + 1))
 
     def test_uploads_after_an_abort_outlive_the_hosts(self):
         first, second = self.form(2)
         first.send(first.talk.encode_exit(0, 1))
         self.harness.turn()
         for rank in (0, 1):
-            send(second, OutputChunk(0, rank, 10, encode_base64(b"last\n")))
+            send(second, OutputChunk(0, rank, 6, encode_base64(b"cut\nlast\n")))
         self.harness.clock.advance(UPLOAD_SECS)
         self.harness.turn()
         self.assertTrue(first.closed and second.closed)
