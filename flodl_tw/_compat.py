@@ -113,6 +113,8 @@ RENAMED: Final[dict[str, str]] = {
     "sockets:tcp_socket": "net.sockets:get_tcp_socket",
     "sockets:tune_link": "net.sockets:tune_control_connection",
     "ssh.handover:HandoverFactory": "ssh.previous_agent:SuccessorFactory",
+    "cli.inspection:logs": "cli.logs:logs",
+    "cli.inspection:print_logs": "cli.logs:print_logs",
     "controller:AfterRun": "core.run.settings:AfterRun",
     "run:OnLoss": "core.run.settings:OnLoss",
     "run:RunSettings": "core.run.settings:RunSettings",

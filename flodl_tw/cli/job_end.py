@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from contextlib import suppress
 from typing import Final
 
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from flodl_tw.cli.client import ControllerClient, RequestError
 from flodl_tw.core.json_fields import Fields
-from flodl_tw.core.status.report import STOPPING, Stop
-from flodl_tw.storage.job_dir import JobDirectory
-from flodl_tw.storage.report_reader import is_launcher_alive, read_job_report
+from flodl_tw.core.status.report import DONE, FAILED, INTERRUPTED, STOPPING, Report, Stop
+from flodl_tw.storage.job_dir import JobDirectory, JobRecord
+from flodl_tw.storage.report_reader import is_launcher_alive, read_job_output, read_job_report
 
 EXIT_SECS: Final = 10.0
 """Time for the launcher to exit after the grace period. It may stay longer, for example while a pager is open."""
+STORE_SECS: Final = 5.0
+"""Time for the launcher to write its files, which it does after it has closed its port."""
 POLL_SECS: Final = 0.2
 
 
@@ -45,10 +49,30 @@ async def wait_for_controller_exit(client: ControllerClient, run: Fields) -> Non
 
 def wait_for_launcher_exit(directory: JobDirectory, job_id: str) -> None:
     """Block until the records of a job that has a result show that its launcher has exited."""
-    jobs = {job.job_id: job for job in directory.read_records(lambda line: None)}
     with suppress(LookupError, OSError, ValueError):
-        report = read_job_report(directory, jobs[job_id], lambda line: None)
+        job = directory.read_job(job_id)
+        report = read_job_report(directory, job, lambda line: None)
         stop = report.stop or Stop(at=report.secs, grace=0)
         deadline = time.monotonic() + _get_secs_left(stop, time.time() - report.began_at)
-        while time.monotonic() < deadline and is_launcher_alive(directory, jobs[job_id]):
+        while time.monotonic() < deadline and is_launcher_alive(directory, job):
             time.sleep(POLL_SECS)
+
+
+async def wait_for_stored_result(clock: IReactorTime, directory: JobDirectory, job_id: str) -> Report | None:
+    """Wait briefly for a job to store its last output. Return its report if it has recorded how it ended."""
+    deadline = clock.seconds() + STORE_SECS
+    try:
+        job = directory.read_job(job_id)
+        while clock.seconds() < deadline and not _has_stored_everything(directory, job):
+            await deferLater(clock, POLL_SECS)
+        report = read_job_report(directory, job, lambda line: None)
+    except (LookupError, OSError, ValueError):
+        return None
+    return report if report.result in (DONE, FAILED, INTERRUPTED) else None
+
+
+def _has_stored_everything(directory: JobDirectory, job: JobRecord) -> bool:
+    if read_job_output(directory, job.job_id, lambda line: None).is_final:
+        return True
+    # A killed or older launcher stores nothing more. One on another machine removes its token before it has finished.
+    return job.hostname == socket.gethostname() and not is_launcher_alive(directory, job)

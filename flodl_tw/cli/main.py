@@ -34,7 +34,8 @@ LOG_LEVELS: Final = {"launch": "WARNING", "run": "WARNING", "join": "INFO"}
 MODULES: Final = {
     **dict.fromkeys(("start", "abort", "restart", "exclude", "include"), "operator"),
     **dict.fromkeys(("status", "wait"), "status"),
-    **dict.fromkeys(("stacks", "logs"), "inspection"),
+    "stacks": "inspection",
+    "logs": "logs",
 }
 """Modules that are not named after their command. Imported on demand, so that an agent loads no HTTP client."""
 

@@ -21,6 +21,7 @@ from flodl_tw.core.errors import PERMANENT
 from flodl_tw.core.formatting import format_count, format_ranks
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.report import Report
 from flodl_tw.net.connector import create_tls_wrapper
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.web.hello_json import hello_to_json
@@ -34,6 +35,14 @@ OK: Final = 0
 LineWriter = Callable[[str], object]
 ClientOperation = Callable[[ControllerClient, LineWriter], Awaitable[int]]
 """Sends requests, prints the result through the callback and returns the exit status."""
+ReportPrinter = Callable[[Report, LineWriter], None]
+"""Takes the place of an operation if the job has ended."""
+
+
+def _print_last_round(report: Report, write: LineWriter) -> None:
+    # Scripts take anything on stdout for the answer of a running job.
+    for line in format_last_round(report):
+        print_to_stderr(line)
 
 
 def start(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -63,8 +72,10 @@ def _change_run(options: OptionReader, send: ClientOperation) -> int:
     return run_operation(options, send, load_token(options, terminal.log)[0], changes_run=True)
 
 
-def run_with_token(options: OptionReader, send: ClientOperation, *, output_rank: int | None = None) -> int:
-    return run_operation(options, send, load_token(options, terminal.log)[0], output_rank=output_rank)
+def run_with_token(
+    options: OptionReader, send: ClientOperation, *, print_ended: ReportPrinter = _print_last_round
+) -> int:
+    return run_operation(options, send, load_token(options, terminal.log)[0], print_ended=print_ended)
 
 
 def run_with_color(options: OptionReader, show: ClientOperation) -> int:
@@ -89,15 +100,15 @@ def run_operation(
     paint: Callable[[str], str] = str,
     *,
     changes_run: bool = False,
-    output_rank: int | None = None,
+    print_ended: ReportPrinter = _print_last_round,
 ) -> int:
     """Run ``operation`` on the controller that ``options`` select, and return its exit status.
 
-    If the job has ended, print its report instead, with the output of no other rank than ``output_rank``, if given.
+    If the job has ended, pass its report to ``print_ended`` instead.
     """
     reactor = terminal.prepare_reactor()
     finder = ControllerFinder(reactor, options, token, changes_run=changes_run)
-    return _run(reactor, finder.find, operation, paint, output_rank)
+    return _run(reactor, finder.find, operation, paint, print_ended)
 
 
 def _run(
@@ -105,7 +116,7 @@ def _run(
     find: Callable[[], Awaitable[ControllerClient]],
     operation: ClientOperation,
     paint: Callable[[str], str],
-    output_rank: int | None = None,
+    print_ended: ReportPrinter = _print_last_round,
 ) -> int:
     printer = terminal.Printer(paint)
 
@@ -115,9 +126,7 @@ def _run(
         except RequestError as error:
             terminal.log(str(error))
             if isinstance(error, JobEndedError):
-                # Scripts take anything on stdout for the answer of a running job.
-                for line in format_last_round(error.report, output_rank):
-                    print_to_stderr(line)
+                print_ended(error.report, printer.show)
             return error.status
         return await call_and_report(client, operation, printer.show, terminal.log)
 

@@ -157,6 +157,11 @@ class JobDirectory:
     def read_token(self, job_id: str) -> bytes:
         return read_token_file(str(self.path / job_id / "token"), "the job's token")
 
+    def read_job(self, job_id: str) -> JobRecord:
+        """Return one job's record, or raise OSError or ValueError."""
+        self.check_private()
+        return read_record(self.path / job_id / "job.json")
+
     def read_records(self, warn: Callable[[str], None]) -> list[JobRecord]:
         """Return the usable records, newest first, and report the others through ``warn``."""
         records = []

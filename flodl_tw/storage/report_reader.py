@@ -1,4 +1,4 @@
-"""Reads a run's report from the archive."""
+"""Reads a run's report and a job's last output from the archive."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from flodl_tw.core.run.events import RunEnded
 from flodl_tw.core.status.report import CUT_OFF, RUNNING, Report, infer_kind, read_secs
 from flodl_tw.core.status.report_builder import ReportBuilder
 from flodl_tw.core.status.report_update import apply_update
+from flodl_tw.core.status.stored_output import StoredOutput
 from flodl_tw.core.status.timeline import UNKNOWN
 from flodl_tw.storage.job_dir import JobDirectory, JobRecord
 from flodl_tw.storage.liveness import check_writer
@@ -22,6 +23,7 @@ from flodl_tw.util.files import read_object, read_text
 
 SUFFIX: Final = ".report"
 UPDATE_SUFFIX: Final = ".update"
+OUTPUT_SUFFIX: Final = ".output"
 
 
 def read_saved(run: Path) -> Fields:
@@ -100,6 +102,23 @@ def read_job_report(directory: JobDirectory, job: JobRecord, warn: Callable[[str
         f"job {job.job_id} has no history in {history}: an earlier release started it, it could not write there, "
         f"or the files are only on {job.hostname}; see its output for the result"
     )
+
+
+def read_job_output(directory: JobDirectory, job_id: str, warn: Callable[[str], None]) -> StoredOutput:
+    """Return the output that a job has stored, if any. Report an unreadable file through ``warn``."""
+    try:
+        history = _find_history(directory, directory.read_job(job_id))
+        paths = list(history.glob(f"*{OUTPUT_SUFFIX}"))
+    except (OSError, ValueError):
+        # A newer job has just displaced this one.
+        return StoredOutput()
+
+    for path in paths:
+        try:
+            return StoredOutput.from_json(read_object(path))
+        except (OSError, ValueError) as error:
+            warn(f"{path} is unusable ({error}); see the job's own output or log files")
+    return StoredOutput()
 
 
 def _replay_if_ended(path: Path, warn: Callable[[str], None]) -> Report | None:

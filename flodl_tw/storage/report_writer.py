@@ -16,16 +16,18 @@ from flodl_tw.controller.controller import Controller
 from flodl_tw.controller.stack_collector import request_stacks
 from flodl_tw.core.diagnosis.traceback_text import find_headers, parse_frames
 from flodl_tw.core.frames import limit_frames
-from flodl_tw.core.output_tail import OutputTail, format_lines
+from flodl_tw.core.output_tail import OutputTail, find_bar, format_lines
 from flodl_tw.core.run import events
 from flodl_tw.core.sanitize import truncate
+from flodl_tw.core.status.output_selection import select_tails
 from flodl_tw.core.status.report import RUNNING, Report, RoundReport, SharedStack
 from flodl_tw.core.status.report_update import build_update
 from flodl_tw.core.status.stack_groups import StackGroups
+from flodl_tw.core.status.stored_output import StoredOutput
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.requests import decode_base64
 from flodl_tw.storage.liveness import describe_writer
-from flodl_tw.storage.report_reader import SUFFIX, UPDATE_SUFFIX, read_saved
+from flodl_tw.storage.report_reader import OUTPUT_SUFFIX, SUFFIX, UPDATE_SUFFIX, read_saved
 from flodl_tw.util.files import write_atomically
 from flodl_tw.util.io_thread import FileIoExecutor
 from flodl_tw.util.timers import create_loop
@@ -48,9 +50,7 @@ def _shorten(lines: Sequence[object]) -> tuple[str, ...]:
 
 
 def _add_output(entry: RoundReport, rank: int, host: str, tail: OutputTail, error: RankError | None = None) -> None:
-    start, data = tail.read(0)
-    # A line that lost its beginning may start in the middle of a secret.
-    data = re.sub(rb"^[^\r\n]*(\r?\n)?", b"", data) if start else data
+    _, data = tail.read_lines(0)
     lines = format_lines(data, f"[{host}:r{rank}] ")
     entry.output_rank = rank
     entry.output = _shorten(lines[-MAX_OUTPUT_LINES:])
@@ -82,7 +82,8 @@ def _add_stacks(entry: RoundReport, groups: StackGroups) -> None:
 class ReportWriter:
     """Rewrites ``ID.report`` when a round starts or ends, and periodically, so that a killed run loses little.
 
-    If most of the report is unchanged, a periodic save writes only the difference, to ``ID.update``.
+    If most of the report is unchanged, a periodic save writes only the difference, to ``ID.update``. A job
+    also keeps the last output of its ended rounds, in ``ID.output``.
     """
 
     def __init__(self, controller: Controller, directory: Path, disk: FileIoExecutor) -> None:
@@ -97,13 +98,12 @@ class ReportWriter:
                 controller.resume_report(earlier)
         self._builder = controller.reporter
         self._loop = create_loop(controller.clock, self._refresh)
-        self._tails: dict[int, OutputTail] = {}
-        """Output fetched while the round runs. Hosts upload theirs only when it ends."""
         self._stall: tuple[RoundReport, StackGroups] | None = None
         """The round and the stacks of a stall whose replies are still arriving."""
         self._unsaved: dict[Path, str] = {}
         self._saved: dict[str, object] | None = None
         """The contents of ``ID.report``, unless writing it failed."""
+        self._saved_output = StoredOutput()
         self._saved_at = 0.0
         self._changed_at = 0.0
 
@@ -118,9 +118,7 @@ class ReportWriter:
         elif type(payload) in _SAVED_EVENTS:
             self._save_change()
         rounds = self._builder.report.rounds
-        if type(payload) is events.WorldForming:
-            self._tails = {}
-        elif type(payload) is events.ProgressStalled:
+        if type(payload) is events.ProgressStalled:
             Deferred.fromCoroutine(self._fetch_stacks(rounds[-1], payload.rank))
         elif type(payload) is events.ProgressResumed:
             self._stall = None
@@ -140,6 +138,11 @@ class ReportWriter:
         if self._loop.running:
             self._loop.stop()
             self._save_change()
+
+    def close(self) -> None:
+        """Save for the last time. Output may have arrived since the report became final."""
+        self.stop()
+        self._save_output(is_final=True)
 
     @property
     def _is_wanted(self) -> bool:
@@ -168,17 +171,22 @@ class ReportWriter:
 
     async def _fetch_output(self) -> None:
         run = self._controller.run
-        if run.round is None or run.state.has_ended:
+        output = self._controller.output.latest
+        if run.round is None or run.state.has_ended or output is None:
             return
         entry = self._builder.report.rounds[-1]
         rank = entry.stack_rank or 0
         member = run.round.progress.find_member(rank)
-        tail = self._tails.get(rank) or OutputTail()
-        self._tails = {rank: tail}
+        output.fetched = {kept: tail for kept, tail in output.fetched.items() if kept in (0, rank)}
+        tail = output.fetched.setdefault(rank, OutputTail())
+        start, known = tail.read(0)
         with suppress(*REPLY_ERRORS):
-            reply = await self._controller.requests.send(run, member, "output", rank, tail.end)
-            if (data := decode_base64(reply.get_str("data"))) and entry.end is None:
-                tail.write_at(reply.get_int("offset"), data)
+            # An agent extends an unfinished line, instead of storing it again, only for a reader that rereads it.
+            reply = await self._controller.requests.send(run, member, "output", rank, start + find_bar(known))
+            offset = reply.get_int("offset")
+            data = decode_base64(reply.get_str("data"))
+            if offset + len(data) > tail.end and entry.end is None:
+                tail.write_at(offset, data)
                 _add_output(entry, rank, member.host, tail)
                 if not self._is_steady:
                     self._save()
@@ -188,7 +196,7 @@ class ReportWriter:
         entries = {entry.round: entry for entry in report.rounds}
         output = self._controller.output.latest
         if output and output.run_id == report.run_id and (entry := entries.get(output.number)):
-            rank = (entry.stack_rank or 0) if entry.rank is None else entry.rank
+            rank = entry.shown_rank
             if rank in output.tails and (member := output.find_member(rank)):
                 _add_output(entry, rank, member.host, output.tails[rank], self._builder.errors.get(entry.round))
 
@@ -216,6 +224,17 @@ class ReportWriter:
         else:
             self._saved = current
             self._submit(run.with_suffix(SUFFIX), text)
+        self._save_output(is_final=False)
+
+    def _save_output(self, *, is_final: bool) -> None:
+        report = self._builder.report
+        if not (report.job_id and report.rounds):
+            return
+        output = StoredOutput(select_tails(self._controller.output, report), is_final)
+        if output != self._saved_output:
+            self._saved_output = output
+            path = (self._directory / report.run_id).with_suffix(OUTPUT_SUFFIX)
+            self._submit(path, json.dumps(output.as_json()))
 
     def _submit(self, path: Path, text: str) -> None:
         # Only the newest version waits for a slow disk.
@@ -232,3 +251,4 @@ class ReportWriter:
         except OSError:
             # The archive logs problems with this directory, and the next save tries again.
             self._saved = None
+            self._saved_output = StoredOutput()

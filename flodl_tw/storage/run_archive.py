@@ -103,7 +103,7 @@ class RunArchive(Service):
 
     def stopService(self) -> None:
         super().stopService()
-        self._reports.stop()
+        self._reports.close()
         self._disk.submit(self._directory, self._write_summaries)
         self._disk.submit(self._directory, self._close)
 
@@ -302,7 +302,7 @@ class RunArchive(Service):
 
     def _unlink(self, run_id: str) -> None:
         self._unsaved.pop(self._path(run_id, "json"), None)
-        for suffix in ("json", "jsonl", "report", "update", "restarts"):
+        for suffix in ("json", "jsonl", "report", "update", "restarts", "output"):
             with suppress(OSError):
                 os.unlink(self._path(run_id, suffix))
 

@@ -19,6 +19,18 @@ class RoundOutput:
         self.world_size = round_.world.world_size
         self.members = round_.members
         self.tails = defaultdict[int, OutputTail](partial(OutputTail, archived_bytes_per_rank(self.world_size)))
+        self.fetched: dict[int, OutputTail] = {}
+        """The output that was fetched for the report while the round ran. Hosts upload theirs only when it ends."""
+
+    def merge_tails(self, rank: int) -> OutputTail:
+        """Return all that is known of a rank's output. A dead host uploads none, and a large world's hosts little."""
+        merged = OutputTail()
+        known = [tails[rank] for tails in (self.fetched, self.tails) if rank in tails]
+        for tail in known:
+            start, data = tail.read(0)
+            if tail.end > merged.end:
+                merged.write_at(start, data)
+        return merged
 
     def find_member(self, rank: int) -> Member | None:
         return next((member for member, ranks in self.members.items() if rank in ranks), None)

@@ -132,6 +132,11 @@ class RoundReport:
     def display_result(self) -> str:
         return ABORTED if self.result == FAILED and self.kind == FailureKind.ABORTED.value else self.result
 
+    @property
+    def shown_rank(self) -> int:
+        """The rank whose output matters most: the one to blame, or else the suspect of a stall, or else rank 0."""
+        return (self.stack_rank or 0) if self.rank is None else self.rank
+
     def as_public_json(self) -> dict[str, object]:
         return {
             **{key: getattr(self, key) for key in ("round", "start", "end", "result", "cause", "host", "rank")},

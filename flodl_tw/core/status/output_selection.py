@@ -1,0 +1,35 @@
+"""Chooses the tails that a job keeps on disk, from the output that the controller already has."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from flodl_tw.core.output_tail import index_lines
+from flodl_tw.core.status.output_archive import OutputArchive
+from flodl_tw.core.status.report import Report
+from flodl_tw.core.status.stored_output import StoredTail
+
+_index_lines = lru_cache(maxsize=4)(index_lines)
+"""Every save of the report selects the tails again, but they rarely change."""
+
+
+def select_tails(archive: OutputArchive, report: Report) -> tuple[StoredTail, ...]:
+    """Return the tails of rank 0 and the blamed rank, for the last failed round and the latest one, once ended."""
+    ended = {entry.round: entry for entry in report.rounds if entry.end is not None}
+    rounds = [output for output in archive.rounds if output.run_id == report.run_id and output.number in ended]
+    ranks = {0, *(ended[output.number].shown_rank for output in rounds)}
+
+    tails = []
+    for output in rounds:
+        for rank in sorted(ranks):
+            tail = output.merge_tails(rank)
+            member = output.find_member(rank)
+            if member is None or not tail.end:
+                continue
+
+            start, data = tail.read_lines(0)
+            lines = _index_lines(data, f"[{member.host}:r{rank}] ")
+            ends = tuple(start + end for end in lines)
+            has_failed = output is archive.failed
+            tails.append(StoredTail(output.number, rank, member.host, has_failed, start, ends, tuple(lines.values())))
+    return tuple(tails)
