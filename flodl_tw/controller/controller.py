@@ -341,9 +341,8 @@ class Controller:
         for member, secs in last.outages.list_unpaused_hosts().items():
             self.run.barrier.fence(member, secs)
         self.start()
-        # Free the store, because log events can keep the old run alive.
         if last.round is not None:
-            last.round.store = last.round.evidence.store = None
+            last.round.drop_store()
 
     def _notify(self, run: Run, formed: OneShot[World], ended: OneShot[RunEnd]) -> None:
         if run.round is not None:

@@ -180,6 +180,7 @@ class RoundCycle:
         self.window.close()
         if last is not None and last.store is not None:
             last.store.close("a new round has started")
+            last.drop_store()
         size = round_.world.world_size
         target = self.window.settings.target_ranks
         hosts = len(round_.members)

@@ -97,6 +97,11 @@ class Round:
         """Connected hosts that have finished and stay until the run ends."""
         self._cleanups: list[Callable[[], None]] = []
 
+    def drop_store(self) -> None:
+        """Free the store's memory, because reference cycles and log events keep an ended round alive."""
+        self.store = None
+        self.evidence.store = None
+
     def hold(self, reason: Hold) -> None:
         self.holds.add(reason)
 

@@ -116,6 +116,8 @@ class StoreSession:
         self._cancel()
         self._set_buffered(0)
         self._reader = QueryReader(self.space.limits)
+        # Sessions that woke each other form a reference cycle, which would keep the keys in memory.
+        self._out = StoreEffects()
         self._rest = None
         self._rest_bytes = 0
 

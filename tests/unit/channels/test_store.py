@@ -18,6 +18,7 @@ from flodl_tw.channels.store import CHUNK_BYTES, MAX_IMMEDIATE_WAKEUPS
 from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.store.session import MAX_QUERIES_PER_FEED
 from flodl_tw.core.store.wire import Opcode, StoreLimits
+from flodl_tw.core.wire.extensions import CanRestart, Ready
 from flodl_tw.core.wire.framing import STORE_MAGIC
 from flodl_tw.mux.capacity import Capacity
 from flodl_tw.testing import ClockedController, FakeDial, FakeTransport
@@ -207,6 +208,33 @@ class TestKeySpace(StoreTestCase):
         client.reset()
         del client
         gc.collect()
+        self.assertIsNone(keys())
+
+    def test_keys_are_freed_without_a_collection_when_the_next_round_forms(self) -> None:
+        if gc.isenabled():
+            self.addCleanup(gc.enable)
+        gc.disable()
+        harness = self.create_harness("10.0.0.1")
+        run = harness.controller.run
+        (link,) = self.links
+        link.send(link.talk.encode_extension(CanRestart()))
+        keys = ref(run.store.keys)
+
+        # The last query of each client wakes the other.
+        first = self.client(harness, data=many(Opcode.WAIT, b"/a"))
+        second = self.client(harness, data=q(Opcode.SET, b"/a", b"") + many(Opcode.WAIT, b"/b"))
+        first.send(q(Opcode.SET, b"/b", b""))
+        self.assertEqual((first.received(), second.received()), (OK, OK))
+        first.reset()
+        second.reset()
+
+        run.request_restart("a test")
+        harness.turn()
+        self.assertEqual(run.latest_round.evidence.store.keys.key_count, 2)
+
+        link.send(link.talk.encode_extension(Ready(0)))
+        harness.turn()
+        self.assertEqual(run.round.world.round, 1)
         self.assertIsNone(keys())
 
     def test_keys_of_two_worlds_are_kept_and_no_more(self) -> None:
