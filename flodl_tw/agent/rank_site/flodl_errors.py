@@ -80,7 +80,7 @@ def limit_dump() -> None:
         sys.modules["faulthandler"].enable(file, all_threads=not is_crowded)
 
 
-def find_uncaught() -> "BaseException | None":
+def _find_uncaught() -> "BaseException | None":
     """Return the exception that ended the program, unless it is KeyboardInterrupt."""
     error = getattr(sys, "last_value", None)
     stack = getattr(sys, "last_traceback", None)
@@ -93,7 +93,7 @@ def find_uncaught() -> "BaseException | None":
 
 
 def _record(path: str) -> None:
-    error = find_uncaught()
+    error = _find_uncaught()
     if error is not None:
         write_record(path, f"{os.getpid()}\n{format_error(error, sys.last_traceback)}")
 

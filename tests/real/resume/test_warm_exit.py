@@ -1,6 +1,6 @@
-"""A fine-tuning program that crashes under ``--warm-restart`` keeps the data in PyArrow's buffers.
+"""A program that crashes under ``--warm-restart`` keeps the data in PyArrow's buffers.
 
-Its dataset's finalizer makes it collect garbage, and only that runs the destructor of a native stream in a cycle.
+Only the final garbage collection runs the destructor of a native stream in a cycle.
 """
 
 import subprocess
@@ -17,7 +17,7 @@ sys.path.append(sys.argv[1])
 import flodl_warm_exit
 flodl_warm_exit.install()
 atexit.register(print, "handler")
-import datasets, pyarrow
+import pyarrow
 
 def train():
     cycle = [pyarrow.output_stream({target}, buffer_size=4096)]
@@ -25,7 +25,6 @@ def train():
     cycle[0].write(b"kept")
     1 / 0
 
-rows = datasets.Dataset.from_dict(dict(text=["a"]))
 train()
 """
 

@@ -34,6 +34,27 @@ signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
         self.assertEqual(re.findall(rb"finalized in round (.)", self.agent.out), [b"2", b"3"])
         self.assertEqual(self.agent.out.count(b"pickled State"), 4)
 
+    def test_reference_cycles_are_collected_after_an_exception(self) -> None:
+        # Like a native stream, the generator saves its data without a __del__ method in the program.
+        code = """
+def stream(write=os.write, number=os.environ["TORCHELASTIC_RESTART_COUNT"]):
+    try:
+        yield
+    finally:
+        write(1, f"closed in round {number}\\n".encode())
+cycle = [stream()]
+cycle.append(cycle)
+next(cycle[0])
+sys.excepthook = lambda *_: None
+signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
+"""
+        self.write_script(before_group=code, awaits_probe=True)
+        self.start_run()
+        self.wait_for_server()
+        for _ in range(2):
+            self.assertTrue(self.restart(signal.SIGALRM)[0]["is_warm"], self.agent.err)
+        self.assertEqual(re.findall(rb"closed in round (.)", self.agent.out), [b"0", b"1"])
+
 
 class FrameworkTests(WarmTestCase):
     """Stand-ins with the names of frameworks. ``tests/real/frameworks`` runs the real ones."""
