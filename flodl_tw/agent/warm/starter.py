@@ -1,6 +1,6 @@
 """Chooses between a warm and a cold start for each rank, and keeps the host's fork server current.
 
-The tests are in ``tests/system/agent/test_warm_restart.py``.
+The process tests are in ``tests/system/agent/test_warm_restart.py``.
 """
 
 from __future__ import annotations
@@ -162,6 +162,7 @@ class WarmStarter:
             if server.is_overdue or self.reactor.seconds() >= deadline:
                 server.is_overdue = True
                 return
+            self._log_once_per_round(f"waiting up to {secs:g} s for the fork server to finish importing")
             await deferLater(self.reactor, POLL_SECS / 5)
             self._check_server()
 
