@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from io import TextIOWrapper
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from io import BufferedReader, TextIOWrapper
 from typing import Final
 
 from flodl_tw.cli.terminal import Printer, log
@@ -16,6 +17,8 @@ from flodl_tw.core.run.events import RunEnded, WorldForming
 from flodl_tw.core.sanitize import make_printable
 
 EXIT_CHANGED: Final = 1
+MAX_LINE_BYTES: Final = 64 << 20
+_FORMAT_HINT: Final = "pass a JSON event log (flodl-tw controller --event-log), one object per line"
 
 
 def replay(options: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -23,18 +26,32 @@ def replay(options: Mapping[str, object], program: list[str], environ: Mapping[s
     path = str(options["file"])
     printer = Printer()
     try:
-        with open(path, "rb") as file, TextIOWrapper(file, detect_encoding(file.peek()), "replace") as text:
-            count, differences = replay_decisions((line.encode() for line in text), log)
+        with open(path, "rb") as file:
+            count, differences = replay_decisions(_read_lines(file, path), log)
     except OSError as error:
         hint = "pass the file of flodl-tw controller --event-log, or a saved response of GET /runs/RUN_ID"
         raise SettingError("FILE", make_printable(path), f"it cannot be read ({error.strerror})", hint) from None
     if not count:
-        hint = "pass a JSON event log (flodl-tw controller --event-log), one object per line"
-        raise SettingError("FILE", make_printable(path), "it contains no decisions", hint)
+        raise SettingError("FILE", make_printable(path), "it contains no decisions", _FORMAT_HINT)
     for line in differences:
         printer.show(line)
     printer.show(f"{format_count(count, 'decision')} replayed: {len(differences) or 'none'} changed")
     return EXIT_CHANGED if differences or printer.failed else 0
+
+
+def _read_lines(file: BufferedReader, path: str) -> Iterator[bytes]:
+    """Yield each line in UTF-8. Raise SettingError for a line that is too long, without reading the rest of it."""
+    is_utf16 = detect_encoding(file.peek()) == "utf-16"
+    # readline() counts characters, so UTF-8 is split as Latin-1, which has one for each byte.
+    max_chars = MAX_LINE_BYTES // 2 if is_utf16 else MAX_LINE_BYTES
+
+    with TextIOWrapper(file, "utf-16" if is_utf16 else "latin-1", "replace") as text:
+        for number, line in enumerate(iter(partial(text.readline, max_chars + 1), ""), 1):
+            data = line.removesuffix("\n").encode("utf-16-le" if is_utf16 else "latin-1")
+            if len(data) > MAX_LINE_BYTES:
+                problem = f"line {number} is longer than {MAX_LINE_BYTES >> 20} MiB"
+                raise SettingError("FILE", make_printable(path), problem, _FORMAT_HINT)
+            yield data.decode("utf-16-le" if is_utf16 else "utf-8-sig", "replace").encode()
 
 
 def replay_decisions(
@@ -44,6 +61,9 @@ def replay_decisions(
     count = 0
     differences = []
     for number, line in enumerate(lines, 1):
+        # Logs may contain plain text, and parsing unrelated JSON can take many times its size in memory.
+        if b'"judged"' not in line:
+            continue
         try:
             event = Fields(decode_object(line, "the line"))
             if (
@@ -54,9 +74,7 @@ def replay_decisions(
             logged_reason = event.get_str("why")
             inputs = DecisionInputs.from_fields(event.get_object("judged"))
         except ShapeError as error:
-            # Logs may contain plain text, so report only lines that look like a decision.
-            if b'"judged"' in line:
-                warn(make_printable(f"skipped the decision on line {number}: {error}"))
+            warn(make_printable(f"skipped the decision on line {number}: {error}"))
             continue
         count += 1
         logged = Formed(logged_reason) if event.values["event"] == WorldForming.NAME else Failed(logged_reason)

@@ -6,10 +6,13 @@ import contextlib
 import io
 import json
 import tempfile
+import tracemalloc
 import unittest
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from flodl_tw.cli.replay import replay, replay_decisions
 from flodl_tw.core.errors import SettingError
@@ -89,6 +92,34 @@ class ReplayTests(InMemoryTestCase):
             with self.assertRaises(SettingError) as caught:
                 self.run_replay()
             self.assertIn(problem, str(caught.exception))
+
+    def test_file_without_lines_is_refused_before_it_fills_the_memory(self) -> None:
+        self.path.write_bytes(bytes(4 << 20))
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        with (
+            patch("flodl_tw.cli.replay.MAX_LINE_BYTES", 4096),
+            self.assertRaisesRegex(SettingError, "events.*line 1 is longer than.*--event-log"),
+        ):
+            self.run_replay()
+        self.assertLess(tracemalloc.get_traced_memory()[1], 2 << 20)
+
+    @patch("flodl_tw.cli.replay.MAX_LINE_BYTES", 4096)
+    def test_line_limit_counts_the_bytes_in_the_file(self) -> None:
+        server = self.create_server(target_ranks=1)
+        join_hosts(server, 1)
+        server.turn()
+        (decision,) = (line for line in self.path.read_text().splitlines() if '"judged"' in line)
+
+        for case in product(("utf-8", "utf-16-le", "utf-16-be"), "xé🙂", ("\n", "\r\n", "\r")):
+            encoding, character, end = case
+            longest = character * (4096 // len(character.encode(encoding)))
+            self.path.write_bytes(f"\ufeff{decision}{end}{longest}{end}{decision}".encode(encoding))
+            self.assertEqual(self.run_replay(), (0, ["2 decisions replayed: none changed"]), case)
+
+            self.path.write_bytes(f"\ufeff{decision}{end}{longest}x{end}".encode(encoding))
+            with self.assertRaisesRegex(SettingError, "line 2 is longer"):
+                self.run_replay()
 
 
 class DamagedLogTests(unittest.TestCase):
