@@ -51,6 +51,8 @@ def _format_row(run: Fields, job_id: str | None) -> tuple[str, ...]:
     ended = run.get_optional("ended_at", run.get_number)
     rounds = run.get_objects("rounds")
     last = rounds[-1] if rounds else None
+    # A summary lists only the latest rounds.
+    round_count = 0 if last is None else last.get_int("round") + 1
     world = (
         ("-",) * 3
         if last is None
@@ -67,7 +69,7 @@ def _format_row(run: Fields, job_id: str | None) -> tuple[str, ...]:
         time.strftime("%Y-%m-%d %H:%M", time.localtime(began)),
         "-" if ended is None else format_duration(max(0, int(ended - began))),
         job_id or make_printable(run.get_str("run_id"), 40),
-        str(len(rounds)),
+        str(round_count),
         *(make_printable(cell, 40) for cell in world),
         make_printable(result, MAX_CHARS),
     )

@@ -7,6 +7,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from treq.client import HTTPClient
 from treq.testing import StubTreq
@@ -17,6 +18,8 @@ from flodl_tw.cli.events import MAX_EVENT_BYTES, EventReader, show_events
 from flodl_tw.cli.events import _as_text as as_text
 from flodl_tw.cli.runs import show_runs
 from flodl_tw.cli.screen import RED
+from flodl_tw.core.wire.extensions import CanRestart, Ready
+from flodl_tw.storage import run_archive
 from flodl_tw.testing import ClockedController
 from flodl_tw.web.event_stream import encode_event
 from tests.support.in_memory import join_hosts, window
@@ -110,6 +113,24 @@ class RunsTests(OperatorTestCase):
         self.output.clear()
         self.assertEqual(self.runs(server, as_json=True), 0)
         self.assertEqual(json.loads(self.output[0])["runs"][0]["run_id"], run.run_id)
+
+    @patch.object(run_archive, "MAX_SUMMARY_ROUNDS", 2)
+    def test_count_includes_rounds_that_the_summary_omits(self) -> None:
+        temporary = tempfile.TemporaryDirectory()
+        self.addCleanup(temporary.cleanup)
+        server = self.create_server(settings=window(target_ranks=1), history=Path(temporary.name))
+        (host,) = join_hosts(server, 1)
+        server.turn()
+        host.messages()
+        for number in range(3):
+            host.send(host.talk.encode_extension(CanRestart()))
+            server.controller.run.request_restart("a test")
+            server.turn()
+            host.send(host.talk.encode_extension(Ready(number)))
+            server.turn()
+
+        self.assertEqual(self.runs(server), 0)
+        self.assertIn(f"{server.controller.run.run_id}  4  ", self.output[1])
 
     def test_disabled_history_suggests_state_dir(self) -> None:
         self.assertEqual(self.runs(self.create_server()), 1)
