@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from twisted.application.service import MultiService
+from twisted.copyright import version as twisted_version
 from twisted.python import usage
 
 from flodl_tw._compat import OPTION_DEFAULTS
@@ -36,7 +37,7 @@ from flodl_tw.daemon.startup import build_services, refuse_start
 from flodl_tw.daemon.twistd_options import TWISTD_FLAGS, check_twistd_options, find_pidfile, is_twistd
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.platform import require_linux
-from flodl_tw.util.stdio import open_standard_descriptors
+from flodl_tw.util.stdio import open_standard_descriptors, print_and_exit
 
 if TYPE_CHECKING:
     from flodl_tw.logs.observers import LogOutput
@@ -75,6 +76,14 @@ class Options(usage.Options):
         from flodl_tw.config.help import format_help
 
         return format_help(self.command, CONTROLLER, "--help")
+
+    def opt_help(self) -> None:
+        """Display this help and exit."""
+        print_and_exit(str(self))
+
+    def opt_version(self) -> None:
+        """Display Twisted version and exit."""
+        print_and_exit(f"Twisted version: {twisted_version}")
 
     def parseArgs(self, *args: str) -> None:  # noqa: N802  Twisted's name
         """Reject positional arguments. Unlike Twisted's error, this one shows the argument."""

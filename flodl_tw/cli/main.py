@@ -25,7 +25,7 @@ from flodl_tw.core.redaction import redact_command
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.tokens import TOKEN_VARIABLE, erase_secret_variable, redact_token_like, reject_token_argument
 from flodl_tw.util.platform import is_linux, require_linux
-from flodl_tw.util.stdio import open_standard_descriptors
+from flodl_tw.util.stdio import open_standard_descriptors, print_and_exit
 
 Handler = Callable[[Mapping[str, object], list[str], Mapping[str, str]], int]
 """A command: takes the parsed arguments, the program and the environment, and returns the exit status."""
@@ -65,6 +65,9 @@ class Parser(argparse.ArgumentParser):
 
         return (format_help(self.prog, self._command, "-h, --help") if self._command else format_overview()) + "\n"
 
+    def print_help(self, file: object = None) -> NoReturn:
+        print_and_exit(self.format_help().removesuffix("\n"))
+
     def error(self, message: str, hint: str = "") -> NoReturn:
         # A mistyped argument may contain the token.
         line = f"{make_printable(redact_token_like(message))}; {hint or f'{self.prog} --help lists the options'}"
@@ -89,11 +92,16 @@ class PrintCompletion(argparse.Action):
         raise SystemExit(int(printer.failed))
 
 
+class PrintVersion(argparse.Action):
+    def __call__(self, parser: object, namespace: object, value: object, option: str | None = None) -> NoReturn:
+        print_and_exit(f"flodl-tw {__version__}")
+
+
 def build_parser(only: str | None = None) -> Parser:
     """Build the parser. If ``only`` names a command, skip the others to save startup time."""
     parser = Parser("flodl-tw", allow_abbrev=False)
     parser.add_argument("--completion", action=PrintCompletion, choices=("bash", "zsh"), default=argparse.SUPPRESS)
-    parser.add_argument("--version", action="version", version=f"flodl-tw {__version__}")
+    parser.add_argument("--version", action=PrintVersion, nargs=0, default=argparse.SUPPRESS)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for name, command in COMMANDS.items():
         if name == only or only not in COMMANDS:

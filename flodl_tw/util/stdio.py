@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from typing import NoReturn
 
 
 def open_standard_descriptors() -> None:
@@ -17,6 +18,18 @@ def open_standard_descriptors() -> None:
 def discard_output(descriptor: int) -> None:
     """Redirect to /dev/null, so that Python's final flush cannot fail and change the exit status."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
+
+
+def print_and_exit(text: str) -> NoReturn:
+    """Print the help or the version, and exit. A reader that leaves early, as ``head`` does, is not an error."""
+    try:
+        print(text, flush=True)
+    except BrokenPipeError:
+        discard_output(1)
+    except OSError as error:
+        discard_output(1)
+        raise SystemExit(f"flodl-tw: cannot write to standard output: {error.strerror}") from None
+    raise SystemExit(0)
 
 
 class StderrLine:
