@@ -127,11 +127,12 @@ class ErrorAttribution:
         # Other callers of one line must not displace another line.
         at_other_lines = {rank for line, rank in self._first_rank_by_line.items() if line != error.line}
         peers.sort(key=lambda peer: peer[0] not in at_other_lines)
-        notes = [f"rank {failure.rank} detected the mismatch, but may not have caused it"]
-        notes += [f"rank {rank} was at {_format_peer_place(peer, error)}" for rank, peer in peers[:MAX_PEER_LINES]]
+        places = [f"rank {rank} was at {_format_peer_place(peer, error)}" for rank, peer in peers[:MAX_PEER_LINES]]
+        notes = [f"rank {failure.rank} detected the mismatch, but may not have caused it", *places]
         at_same_line = [peer for _, peer in peers[:MAX_PEER_LINES] if _has_same_line(peer, error)]
         forks = tuple(fork for peer in at_same_line for fork in _list_own_callees(error, peer)[:1])
         failure = replace(failure, detail="the ranks issued mismatched collectives", is_certain=False, forks=forks)
+        failure = replace(failure, peer_notes=tuple(places))
         return failure.with_notes(*(note for note in notes if note not in failure.notes))
 
     def _attribute_checkpoint(self, failure: RunFailure, error: RankError) -> RunFailure:

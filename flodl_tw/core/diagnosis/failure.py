@@ -157,6 +157,8 @@ class RunFailure:
     """Whether this hang or rank failure is attributed to an unreachable host, which may yet report a better cause."""
     has_outage_note: bool = False
     """Whether a note names the hosts that were unreachable when a rank failed for a reason of its own."""
+    peer_notes: tuple[str, ...] = ()
+    """The ``notes`` that say where other ranks were, after mismatched collectives."""
 
     @property
     def remarks(self) -> tuple[str, ...]:

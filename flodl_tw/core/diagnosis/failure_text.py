@@ -60,11 +60,17 @@ def format_update(failure: RunFailure, shown: RunFailure | None) -> list[str]:
 
 
 def format_revision(number: int, failure: RunFailure, shown: RunFailure) -> list[str]:
-    """Correct the cause of a round that has ended, unless only its details have changed."""
-    if (failure.host, failure.rank, failure.detail) == (shown.host, shown.rank, shown.detail):
-        return []
-    headline, *details = format_update(failure, shown)
-    return [f"the root cause in round {number}: {headline}", *details]
+    """Correct the cause of a round that has ended, or add the other side of its mismatch. Ignore other changes."""
+    if (failure.host, failure.rank, failure.detail) != (shown.host, shown.rank, shown.detail):
+        headline, *details = format_update(failure, shown)
+        return [f"the root cause in round {number}: {headline}", *details]
+
+    if set(failure.peer_notes) - set(shown.peer_notes):
+        # The other notes include the hosts' late faults, which are announced separately.
+        _, *details = format_update(replace(failure, notes=failure.peer_notes), shown)
+        return [f"more about the mismatch in round {number}:", *details]
+
+    return []
 
 
 def format_restart(ranks: int | None, used: int, limit: int | None) -> str:

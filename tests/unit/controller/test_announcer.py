@@ -1,5 +1,7 @@
 """The notices that the controller sends to its hosts."""
 
+from dataclasses import replace
+
 from flodl_tw.controller.announcer import EVIDENCE_SECS
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.wire.extensions import Departing, decode_extension
@@ -8,7 +10,7 @@ from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.core.wire.notices import DRAFT, MAX_LINE_CHARS, MAX_LINES, SUMMARY, SUMMARY_REQUEST, Notice
 from flodl_tw.testing.memory import make_hello
 from tests.support.in_memory import InMemoryTestCase
-from tests.support.restarts import Cluster
+from tests.support.restarts import BUG, Cluster
 
 
 class CurrentCluster(Cluster):
@@ -91,6 +93,20 @@ class AnnouncerTests(InMemoryTestCase):
         cluster.harness.controller.announcer.on_notice = notices.append
         cluster.play("timeout:b+throw:a")
         self.assertEqual(notices[-1].lines[0], "the root cause in round 0: rank 0 on a raised an exception:")
+
+    def test_other_side_of_a_mismatch_is_announced_once_after_the_restart(self):
+        mismatch = replace(BUG, type="C++ exception", message="gloo: op.preamble.length <= op.nbytes. 8 vs 4")
+        closed = replace(BUG, message="Connection closed by peer", line="train.py:9 in log")
+        added = ("more about the mismatch in round 0:", "  rank 1 was at train.py:9 in log")
+        for cause, expected in ((mismatch, [added]), (BUG, [])):
+            cluster, notices = Cluster("abc", target=3), []
+            cluster.throw("a", cause)
+            cluster.crash("a")
+            cluster.harness.turn()
+            cluster.harness.controller.announcer.on_notice = notices.append
+            for host in "bc":
+                cluster.throw(host, closed)
+            self.assertEqual([notice.lines for notice in notices], expected)
 
     def test_restart_without_a_reason_is_announced_without_repetition(self):
         cluster, notices = Cluster("ab"), []
