@@ -222,7 +222,7 @@ def _collect_steps(steps: Steps | None, run_secs: float) -> Iterator[Metric]:
     yield _gauge("total_steps", "The step at which training ends, if known.", steps.total_steps if steps else None)
     yield _gauge("saved_step", "The step of the last checkpoint, if known.", steps.saved_step if steps else None)
     age = None if steps is None or steps.saved_at is None else max(0, run_secs - steps.saved_at)
-    yield _gauge("saved_step_age_seconds", "Time since the last save; absent for a loaded checkpoint.", age)
+    yield _gauge("saved_step_age_seconds", "Time since the last save; absent unless this run saw it.", age)
 
 
 def _collect_store(store: WorldStore) -> Iterator[Metric]:

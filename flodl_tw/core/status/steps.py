@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final
 
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.step_file import has_changed
 from flodl_tw.core.wire.steps import MAX_SECS, MAX_STEP, StepReport, read_optional_secs, read_optional_step, read_step
+
+MAX_SAVES: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +62,27 @@ class Steps:
     def estimate_secs_left(self) -> float | None:
         left = (self.total_steps or 0) - self.step
         return _estimate_secs(left, self.secs_per_step) if left > 0 and not self.is_final else None
+
+
+class SaveTimes:
+    """The times of a run's latest saves. An agent knows only those of the current round."""
+
+    def __init__(self) -> None:
+        self._times: dict[int, float] = {}
+
+    def record(self, steps: Steps | None) -> None:
+        if steps is None or steps.saved_step is None or steps.saved_at is None:
+            return
+        self._times.pop(steps.saved_step, None)
+        self._times[steps.saved_step] = steps.saved_at
+        if len(self._times) > MAX_SAVES:
+            del self._times[next(iter(self._times))]
+
+    def add_time(self, steps: Steps) -> Steps:
+        """Return the steps with the time at which their loaded checkpoint was saved, if that is known."""
+        if steps.saved_step is None or steps.saved_at is not None:
+            return steps
+        return replace(steps, saved_at=self._times.get(steps.saved_step))
 
 
 @dataclass(frozen=True, slots=True)

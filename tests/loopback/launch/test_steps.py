@@ -51,8 +51,8 @@ class StepTests(FailoverTestCase):
         job = self.command(name, *options, *words, "train.py", environ=self.environ, cwd=self.home)
         job.wait_for_output(b"50/100")
         selection = f"--job={json.loads(self.ask('jobs', '--json'))['jobs'][0]['job_id']}"
-        expected = "  step 50 of 100 (50%); saved at step 20"
-        until(lambda: self.ask("status", selection).splitlines()[1] == expected, "the step")
+        expected = "  step 50 of 100 (50%); saved at step 20, "
+        until(lambda: self.ask("status", selection).splitlines()[1].startswith(expected), "the step")
         self.assertNotRegex(self.ask("status", selection), "quorum|LIBTORCH|store")
         self.assertEqual(self.ask("logs", selection), "loss 4.5\n50/100\n")
         self.ask("abort", selection)

@@ -10,7 +10,7 @@ from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.run.events import HostDeparting
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.report_text import format_report
-from flodl_tw.core.status.steps import RepeatedSteps
+from flodl_tw.core.status.steps import MAX_SAVES, RepeatedSteps
 from flodl_tw.core.wire.departure import encode_departure
 from flodl_tw.core.wire.extensions import Departing, Ready
 from tests.support.http_messages import build_request
@@ -94,6 +94,52 @@ class RepeatedStepTests(StepTestCase):
         self.world.send(50, round=1, is_final=True)
         self.world.send(32)
         self.assertEqual(self.read_report().steps.step, 33)
+
+
+class SaveAgeTests(StepTestCase):
+    def save(self, step):
+        self.world.send(step, saved_step=step, saved_age_secs=0.0)
+        self.world.harness.clock.advance(10)
+
+    def resume(self, step):
+        self.world.restart()
+        self.world.send(step, start_step=step, saved_step=step)
+
+    def read_age(self):
+        found = re.search(r"^flodl_saved_step_age_seconds (\d+)", self.world.get("/metrics"), re.MULTILINE)
+        return found and int(found[1])
+
+    def test_age_keeps_growing_in_a_crash_loop(self):
+        self.save(20)
+        for age in (10, 20, 30):
+            self.resume(20)
+            self.assertEqual(self.read_age(), age)
+            self.assertIn(f"saved at step 20, {age} s ago", self.format_status())
+            self.world.harness.clock.advance(10)
+
+    def test_age_survives_a_round_that_names_no_save_and_a_failover(self):
+        self.save(20)
+        self.world.restart()
+        self.world.send(0)
+        self.world.harness.controller.resume_report(self.read_report())
+        self.resume(20)
+        self.assertEqual(self.read_report().steps.saved_at, 0)
+
+    def test_older_checkpoint_has_its_own_age_and_a_repeated_save_a_new_one(self):
+        self.save(20)
+        self.save(40)
+        self.resume(20)
+        self.assertEqual(self.read_age(), 20)
+        self.save(40)
+        self.resume(40)
+        self.assertEqual(self.read_age(), 10)
+
+    def test_unseen_or_forgotten_save_has_no_age(self):
+        for step in range(1, MAX_SAVES + 2):
+            self.save(step)
+        for step in (1, 99):
+            self.resume(step)
+            self.assertIsNone(self.read_report().steps.saved_at)
 
 
 class ViewTests(StepTestCase):
