@@ -12,9 +12,9 @@ from typing import Final
 from flodl_tw.core.formatting import ACTIVITY_NAMES
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status import report_text as text
-from flodl_tw.core.status.report import DONE, Report
+from flodl_tw.core.status.report import DONE, RUNNING, Report
 from flodl_tw.core.status.report_evidence import list_evidence
-from flodl_tw.core.status.step_text import describe_position, describe_repeated
+from flodl_tw.core.status.step_text import describe_position, describe_repeated, describe_save
 
 MIN_LABEL_GAP: Final = 0.03
 """The share of the timeline that a round's number needs."""
@@ -92,7 +92,8 @@ def _format_steps(report: Report) -> Iterator[str]:
         yield "</div>"
     yield '<p class="keys">'
     if saved is not None:
-        yield f'<span class="{"saved" if total else ""}">saved at step {saved:,}</span>'
+        label = describe_save(steps, has_ended=report.result != RUNNING)
+        yield f'<span class="{"saved" if total else ""}">{label}</span>'
     if repeated := describe_repeated(report.repeated_steps):
         yield f"<span>the job repeated {repeated}</span>"
     yield "</p>"

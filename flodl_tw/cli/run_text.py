@@ -96,9 +96,10 @@ def format_steps(run: Fields) -> list[str]:
         return []
     report = run.get_object("report")
     left = steps.get_optional("secs_left", lambda key: read_secs(steps, key))
+    has_ended = report.get_str("result") != RUNNING
     # The report's clock stops with the run.
-    now = read_secs(report, "secs") if report.get_str("result") == RUNNING else None
-    return [f"  {describe_position(Steps.from_json(steps), left, now)}"]
+    now = None if has_ended else read_secs(report, "secs")
+    return [f"  {describe_position(Steps.from_json(steps), left, now, has_ended=has_ended)}"]
 
 
 def format_refusals(run: Fields) -> list[str]:

@@ -114,8 +114,9 @@ def _steps(run: Mapping[str, Any]) -> str:
     steps = run["steps"]
     if steps is None:
         return ""
-    now = run["report"]["secs"] if run["report"]["result"] == "running" else None
-    text = describe_position(Steps.from_json(Fields(steps)), steps["secs_left"], now)
+    has_ended = run["report"]["result"] != "running"
+    now = None if has_ended else run["report"]["secs"]
+    text = describe_position(Steps.from_json(Fields(steps)), steps["secs_left"], now, has_ended=has_ended)
     return _tag("p", text.capitalize(), ' class="position"')
 
 

@@ -85,7 +85,7 @@ def list_properties(report: Report) -> Iterator[tuple[str, str]]:
 
 def list_step_properties(report: Report) -> Iterator[tuple[str, str]]:
     if report.steps is not None:
-        yield "reached", describe_position(report.steps)
+        yield "reached", describe_position(report.steps, has_ended=report.result != RUNNING)
     if repeated := describe_repeated(report.repeated_steps):
         yield "repeated", repeated
 

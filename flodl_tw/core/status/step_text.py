@@ -11,7 +11,9 @@ def _format_roughly(secs: float) -> str:
     return f"{(whole + 30) // 60} min" if 120 <= whole < 3600 else format_duration(whole)
 
 
-def describe_position(steps: Steps, secs_left: float | None = None, now: float | None = None) -> str:
+def describe_position(
+    steps: Steps, secs_left: float | None = None, now: float | None = None, *, has_ended: bool = False
+) -> str:
     """Say how far a job is. The last save gets an age if ``now``, in seconds into the run, is given."""
     text = f"step {steps.step:,}"
     if steps.total_steps:
@@ -19,10 +21,16 @@ def describe_position(steps: Steps, secs_left: float | None = None, now: float |
     if secs_left is not None:
         text += f", about {_format_roughly(secs_left)} left"
     if steps.saved_step is not None:
-        text += f"; saved at step {steps.saved_step:,}"
+        text += f"; {describe_save(steps, has_ended=has_ended)}"
         if now is not None and steps.saved_at is not None:
             text += f", {_format_roughly(now - steps.saved_at)} ago"
     return text
+
+
+def describe_save(steps: Steps, *, has_ended: bool) -> str:
+    """Name the last save. If the run has ended without the final steps, rank 0 may have saved again."""
+    bound = " or later" if has_ended and not steps.is_final else ""
+    return f"saved at step {steps.saved_step:,}{bound}"
 
 
 def describe_repeated(repeated: RepeatedSteps | None) -> str:

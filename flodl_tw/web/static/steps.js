@@ -44,7 +44,8 @@ export function showSteps(run, age, isConnected) {
   if (steps.saved_step !== null) {
     const hasAge = steps.saved_at !== null && isConnected && !hasEnded(run);
     const ago = hasAge ? `, ${formatRoughly(report.secs + age - steps.saved_at)} ago` : "";
-    notes.push([steps.total_steps ? "saved" : "", `saved at step ${formatNumber(steps.saved_step)}${ago}`]);
+    const bound = hasEnded(run) && !steps.is_final ? " or later" : "";
+    notes.push([steps.total_steps ? "saved" : "", `saved at step ${formatNumber(steps.saved_step)}${bound}${ago}`]);
   }
   if (steps.round > 0 && steps.round === run.round) notes.push(["", `round ${steps.round} began at step ${formatNumber(steps.first_step)}`]);
   if (report.repeated_steps?.count) notes.push(["", `the job repeated ${describeRepeated(report.repeated_steps)}`]);

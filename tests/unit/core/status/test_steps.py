@@ -13,6 +13,7 @@ from flodl_tw.core.status.report_text import format_report
 from flodl_tw.core.status.steps import MAX_SAVES, RepeatedSteps
 from flodl_tw.core.wire.departure import encode_departure
 from flodl_tw.core.wire.extensions import Departing, Ready
+from tests.support.displays import DisplayTestCase
 from tests.support.http_messages import build_request
 from tests.support.in_memory import InMemoryTestCase
 from tests.unit.core.status.stepping import SteppingWorld
@@ -192,6 +193,18 @@ class ViewTests(StepTestCase):
             states.append(strip_countdowns(to_state(Fields(self.world.fetch()))))
         self.assertNotEqual(*tags)
         self.assertEqual(*states)
+
+
+class WordingTests(DisplayTestCase):
+    def test_save_is_a_lower_bound_if_the_run_ends_before_rank_0(self):
+        for is_final in (False, True):
+            world = SteppingWorld()
+            world.send(36, saved_step=20, is_final=is_final)
+            self.assertNotIn("or later", "".join(self.list_displays(world)))
+            world.run.abort("enough", "here")
+            world.harness.clock.advance(1)
+            for text in self.list_displays(world):
+                self.assertIn("saved at step 20\n" if is_final else "saved at step 20 or later\n", text)
 
 
 class InterruptedHostTests(StepTestCase):
