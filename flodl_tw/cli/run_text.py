@@ -8,7 +8,7 @@ from typing import Final
 from flodl_tw.core.formatting import describe_quarantine, format_duration, format_fraction
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.status.conditions import name_host_status
+from flodl_tw.core.status.conditions import name_host_status, name_run_status
 from flodl_tw.core.status.report import RUNNING, read_secs
 from flodl_tw.core.status.step_text import describe_position
 from flodl_tw.core.status.steps import Steps
@@ -25,7 +25,7 @@ def includes_state(run: Fields) -> bool:
 def to_state(run: Fields) -> Fields:
     """Convert ``run.json`` to the format of ``state.json``, plus the other facts whose changes ``--watch`` prints."""
     window = run.get_object("window")
-    display_status = run.get_optional("display_status", run.get_str)
+    display_status = name_run_status(run)
     members = [
         {
             **{key: member.values.get(key) for key in ("host", "ranks", "gpus")},

@@ -25,6 +25,7 @@ from flodl_tw.core.formatting import (
 )
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable, truncate
+from flodl_tw.core.status.conditions import name_run_status
 from flodl_tw.core.store.keyspace import WARNING_SHARE
 
 MAX_HOSTS: Final = 64
@@ -149,7 +150,7 @@ def _name_run(run: Fields) -> str:
 
 def format_result(address: str, run: Fields) -> list[str]:
     """Return a run's headline and any failure details. Older controllers provide only one combined message."""
-    status = run.get_optional("display_status", run.get_str) or run.get_optional("status", run.get_str)
+    status = name_run_status(run) or run.get_optional("status", run.get_str)
     details = run.get_optional("details", run.get_strs)
     name = _name_run(run)
     if status and (details is not None or status not in FINAL_PHASES):

@@ -26,7 +26,7 @@ from flodl_tw.core.formatting import (
 )
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
-from flodl_tw.core.status.conditions import name_host_status
+from flodl_tw.core.status.conditions import name_host_status, name_run_status
 from flodl_tw.core.status.report_text import RESULT_NAMES
 from flodl_tw.core.status.step_text import describe_position
 from flodl_tw.core.status.steps import Steps
@@ -220,7 +220,9 @@ class Dashboard:
         document = self._run_json.body()
         if self._cache_key[0] is not document or self._cache_key[1:] != (endpoint, required):
             self._cache_key = document, endpoint, required
-            self._body = _render_page(json.loads(document), endpoint, required).encode()
+            run = json.loads(document)
+            run["display_status"] = name_run_status(Fields(run))
+            self._body = _render_page(run, endpoint, required).encode()
         return self._body
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 from flodl_tw.core.diagnosis.failure import FailureKind
+from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.report import RUNNING, STOPPING
 from flodl_tw.core.wire.refusals import RefusalCode
 
@@ -66,9 +67,24 @@ def get_display_status(run: RunView, status: str) -> str:
     return "restarting" if status == "starting" and run["report"]["activity"] == "restarting" else status
 
 
+def name_run_status(run: Fields) -> str | None:
+    """Return the word for a run, as ``nameStatus`` in ``elements.js`` does. Older controllers have none.
+
+    A program without collectives counts as starting for minutes, even if its steps show that it is training.
+    """
+    word = run.get_optional("display_status", run.get_str)
+    steps = run.get_optional("steps", run.get_object)
+    if steps is None or word not in ("starting", "restarting"):
+        return word
+    is_current = steps.get_int("round") == run.get_int("round")
+    return "training" if is_current and steps.get_int("step") > steps.get_int("first_step") else word
+
+
 def name_host_status(status: str, display_status: str | None) -> str:
-    """Return the word for a host's ``status``. While the run is restarting, so are the hosts that are starting."""
-    return "restarting" if (status, display_status) == ("starting", "restarting") else status
+    """Return the word for a host's ``status``. A starting host is restarting or training if the run is."""
+    if status == "starting" and display_status in ("restarting", "training"):
+        return display_status
+    return status
 
 
 def find_own_failures(run: RunView, member: MemberView) -> list[ExitView]:

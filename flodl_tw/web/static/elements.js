@@ -118,3 +118,9 @@ export function hasEnded(run) {
 export function hasSignature(member) {
   return /[^0]/.test(member.dataset_sig) || member.model_sig !== null;
 }
+
+/** Return the word for a run, as name_run_status in core/status/conditions.py does. */
+export function nameStatus({ display_status: word, steps, round }) {
+  const hasTrained = steps?.round === round && steps.step > steps.first_step;
+  return hasTrained && ["starting", "restarting"].includes(word) ? "training" : word;
+}

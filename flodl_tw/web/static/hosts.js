@@ -1,6 +1,6 @@
 // The host grid: one cell per host, styled by state, and details of the selected host.
 
-import { duration, create, sanitize, formatRanges, hasSignature, pluralize } from "./elements.js";
+import { duration, create, sanitize, formatRanges, hasSignature, nameStatus, pluralize } from "./elements.js";
 
 const MAX_LABELLED_HOSTS = 48;
 const MAX_NAME_CHARS = 48;
@@ -33,7 +33,7 @@ export let selected = null; // A name, because indexes shift when hosts leave.
 let current = 0; // The cell that the Tab key reaches.
 
 export function showHosts(run) {
-  members = run.members.map((member) => ({ ...member, state: member.status === "starting" ? run.display_status : member.status }));
+  members = run.members.map((member) => ({ ...member, state: member.status === "starting" ? nameStatus(run) : member.status }));
   // These are the ranks in a next world, which will not form.
   for (const member of members) if (member.state === "stopping" && run.window.open) member.ranks = [];
   const section = document.getElementById("hosts");

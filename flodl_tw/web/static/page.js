@@ -1,6 +1,6 @@
 // Dashboard entry point: renders each run.json and advances the timers between updates.
 
-import { counted, create, hasEnded, nameResult, sanitize, setText } from "./elements.js";
+import { counted, create, hasEnded, nameResult, nameStatus, sanitize, setText } from "./elements.js";
 import { showEvent } from "./events.js";
 import { pollGpus } from "./gpus.js";
 import { showHosts } from "./hosts.js";
@@ -45,7 +45,7 @@ function tick() {
   const isOver = run && hasEnded(run);
   if (lostAt === null && !isOver) age = (performance.now() - shownAt) / 1000;
   if (run) {
-    showStatus(lostAt === null || isOver ? run.display_status : "disconnected");
+    showStatus(lostAt === null || isOver ? nameStatus(run) : "disconnected");
     showHeadline(run, age);
     showStats(run, age);
     showSteps(run, age, lostAt === null);

@@ -1,6 +1,6 @@
 // The rank table and the progress chart.
 
-import { counted, create, createSvg, duration, formatBytes, sanitize, table, updateSection } from "./elements.js";
+import { counted, create, createSvg, duration, formatBytes, nameStatus, sanitize, table, updateSection } from "./elements.js";
 import { inspect } from "./inspector.js";
 
 const MAX_ROWS = 64;
@@ -31,7 +31,7 @@ function describe({ rank, host, state, monitored, finished }, exits, hostStatus)
   if (hostStatus === "lost" || hostStatus === "away") return hostStatus;
   if (run.phase !== "training") return cause ? "stopped" : "–";
   if (stall?.rank === rank && stall.suspects.includes(host)) return "suspected";
-  if (run.status === "starting") return STATES[state] ?? run.display_status;
+  if (run.status === "starting") return STATES[state] ?? nameStatus(run);
   if (straggler?.rank === rank) return "straggler";
   if (monitored === undefined && omitted && run.progress.monitored) return "–";
   return STATES[state] ?? (finished ? "finishing" : !monitored ? "not monitored" : stall ? "stalled" : run.status === "paused" ? "paused" : "training");

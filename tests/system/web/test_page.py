@@ -141,6 +141,7 @@ class BrowserTests(PageTestCase):
         self.wait_for_text("Step 50 of 100 (50%)", "#steps")
         self.assertRegex(self.text("#steps"), r"(?s)saved at step 40, .* ago.*began at step 20.*repeated 13 steps")
         self.assertIn("from step 0 to 33", self.text("#rounds"))
+        self.assertEqual(self.text("h1"), "Training")
         styles = self.browser.run("return [...document.querySelector('.meter').children].map(e => e.style.cssText)")
         self.assertEqual(styles, ["width: 50%;", "left: 40%;"])
         self.assert_no_console_errors()

@@ -196,6 +196,27 @@ class ViewTests(StepTestCase):
 
 
 class WordingTests(DisplayTestCase):
+    def assert_status(self, world, word):
+        status, *_, dashboard = self.list_displays(world)
+        self.assertRegex(status, rf"(?s) is {word}: .*h0 [^\n]* {word}")
+        self.assertRegex(dashboard, rf"(?s)\n{word.capitalize()}\n.*h0\s+{word}")
+
+    def test_job_whose_step_advances_is_called_training_except_in_json(self):
+        world = SteppingWorld()
+        for word in ("starting", "restarting"):
+            world.harness.clock.advance(1)
+            self.assert_status(world, word)
+            world.send(20, start_step=20)
+            self.assert_status(world, word)
+            world.send(21, start_step=20)
+            self.assert_status(world, "training")
+            run = world.fetch()
+            self.assertEqual((run["status"], run["display_status"]), ("starting", word))
+            world.end_round()
+            world.harness.clock.advance(1)
+            self.assertIn(" is restarting: ", self.format_status(world))
+            world.form()
+
     def test_save_is_a_lower_bound_if_the_run_ends_before_rank_0(self):
         for is_final in (False, True):
             world = SteppingWorld()
