@@ -180,7 +180,7 @@ def format_progress(run: Fields) -> list[str]:
     ranks = format_fraction(progress.get_int("monitored_ranks"), run.get_int("joined_ranks"), "rank")
     limit = progress.get_optional("hang_timeout_secs", progress.get_number)
     lines = [
-        f"progress: {ranks} monitored, longest pause {format_duration(int(pause))}, "
+        f"progress: {ranks} monitored, longest pause in training {format_duration(int(pause))}, "
         f"hang timeout {format_duration(int(limit)) if limit else 'off'}"
     ]
     for key in ("stall", "straggler"):

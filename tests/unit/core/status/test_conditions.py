@@ -89,7 +89,7 @@ class StatusTests(InMemoryTestCase):
         run = self.assert_status(world, "starting", word="restarting")
         self.assertEqual({member["status"] for member in run["members"]}, {"starting"})
         self.assertGreaterEqual(run["report"]["totals"]["stalled"], 110)
-        self.assertIn("longest pause 1 min 50 s", format_progress(Fields(run | {"progress": progress}))[0])
+        self.assertIn("longest pause in training 1 min 50 s", format_progress(Fields(run | {"progress": progress}))[0])
 
     def test_abort_is_not_shown_as_a_failure(self):
         world = ReportingWorld().train()
