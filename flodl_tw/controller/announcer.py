@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -57,6 +58,7 @@ class Announcer:
         self._shown: RunFailure | None = None
         """The latest round's stall or cause, as the hosts have printed it."""
         self._has_new_stall = False
+        self._has_pending_advice = False
         self._has_departure = False
         self._told: set[Member] = set()
         """The hosts that know of the current wait, or have the final summary."""
@@ -146,9 +148,13 @@ class Announcer:
         hangs = run.hangs if has_new_stall else None
         # A stall that is already a hang is announced when it ends the round.
         if hangs and hangs.stall and not hangs.is_hang_declared:
-            self._shown = hangs.describe_stall()
-            assert self._shown is not None
+            stall = hangs.describe_stall()
+            assert stall is not None
+            self._shown = stall.without_collective_advice()
+            self._has_pending_advice = bool(stall.collective_advice)
             self._announce(STALL, failure_text.format_stall(self._shown), "warn")
+        if self._has_pending_advice:
+            self._announce_advice()
         if self._witnesses is not None and not any(member in run.links for member in self._witnesses):
             self.finish()
 
@@ -235,6 +241,21 @@ class Announcer:
         # Unacknowledged data would restart TCP's timeout, and so delay the detection of a dead host.
         absent = links.silent.keys() | self._run.window.unreachable
         self._send([member for member in links if member not in absent and member.host != event.host], notice)
+
+    def _announce_advice(self) -> None:
+        """Advise on a stalled collective once the hosts have found no fault, because a console cannot withdraw it."""
+        run = self._run
+        if run.round is None or run.round.is_examining_stall:
+            return
+        self._has_pending_advice = False
+        has_failed = run.round.first_failure is not None or run.state.has_ended
+        if has_failed or run.hangs is None or self._shown is None:
+            return
+
+        stall = run.hangs.describe_stall()
+        if stall is not None and stall.collective_advice:
+            self._shown = replace(self._shown, pause=stall.pause)
+            self._announce(STALL, stall.collective_advice, "warn")
 
     def _announce_restart(self) -> None:
         run = self._run

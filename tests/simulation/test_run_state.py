@@ -101,7 +101,7 @@ TRANSIENT = {
         "assignments_sent_at last_exit_at": "times on this controller's clock",
         "roll_call": "called again",
         "outages abandoned stops": OUTAGES,
-        "is_examined faults unread_sources": "the hosts are examined again",
+        "is_examined is_examining_stall faults unread_sources": "the hosts are examined again",
         "request_changes request_connection_test _cleanups": WIRING,
     },
     ExitTracker: {"_successful": "rebuilt in another order, and sorted when it is read"},

@@ -24,7 +24,7 @@ from flodl_tw.core.store.keyspace import KeySpace
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.wire.extensions import RankLocation
 from flodl_tw.core.wire.progress import IDLE, WAITING
-from flodl_tw.core.wire.stacks import ASYNC_WAIT
+from flodl_tw.core.wire.stacks import ALL_RANKS, ASYNC_WAIT
 
 MIN_DISK_WAIT_SECS: Final = 5
 # These three tables name functions of torch.distributed, checked against torch 2.16.
@@ -34,6 +34,8 @@ PIPELINE_SCHEDULES: Final = ("_step_microbatches", "_wait_batch_p2p")
 POINT_TO_POINT: Final = ("send", "recv", "send_object_list", "recv_object_list", "batch_isend_irecv")
 NON_COLLECTIVES: Final = frozenset((*GROUP_CONSTRUCTORS, *PIPELINE_SCHEDULES, *POINT_TO_POINT))
 """The calls in which a rank can wait for one peer, whatever the other ranks do."""
+OTHER_WAITS: Final = NON_COLLECTIVES | {"", ASYNC_WAIT, "isend", "irecv", "destroy_process_group"}
+"""The calls that do not show that a waiting rank is in a collective."""
 SECOND_INIT: Final = "init_process_group was called again, and read stale keys of the earlier call from the store"
 SECOND_INIT_HINT: Final = "initialize the process group once, or pass each call a PrefixStore with a new prefix"
 SAME_NAME: Final = "two process groups have the same name, and overwrote each other's addresses in the store"
@@ -265,6 +267,23 @@ def find_last_rank(stall: StallEvidence) -> Verdict | None:
     if stall.waiting:
         return Verdict([], f"{format_ranks(list(stall.samples))} is still waiting after its peers finished")
     return _accuse(stall.samples, "is still running after its peers finished")
+
+
+def is_in_one_collective(stall: StallEvidence) -> bool:
+    """Return whether the whole world waits in the same collective. This is no verdict, because it explains nothing."""
+    locations = stall.locations.values()
+    if not 1 < len(locations) == stall.world_size or stall.busy or stall.silent or find_blocked(stall):
+        return False
+    if any(each.handled or each.threads or each.group not in ("", ALL_RANKS) for each in locations):
+        return False
+
+    # A rank can enqueue further NCCL collectives, and wait at any line.
+    if any(each.collective_id for each in locations):
+        return len({(each.collective_id, each.collective) for each in locations}) == 1
+
+    calls = {each.call for each in locations}
+    counters = {frozenset(sample.counters.items()) for sample in stall.samples.values()}
+    return stall.is_deadlocked_on_cpu and len(calls) == len(counters) == 1 and calls.isdisjoint(OTHER_WAITS)
 
 
 class Rule(NamedTuple):

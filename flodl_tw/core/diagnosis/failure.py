@@ -48,6 +48,10 @@ MAX_CURRENT_SECS: Final = 15
 CALLED_FROM: Final = "called from"
 INSIDE: Final = "inside"
 """The label of a frame in an installed package that the program's line has called."""
+ONE_COLLECTIVE: Final = (
+    "all ranks wait in one collective: unless it is just slow, check its arguments and the network; "
+    "with NCCL, try one run with NCCL_P2P_DISABLE=1 or NCCL_IB_DISABLE=1, which slow training"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +125,8 @@ class Pause:
     """Whether that limit only shows that no collective was issued. The ranks may have been computing."""
     has_advice: bool = False
     """Whether a note of the failure says to raise that limit."""
+    is_in_one_collective: bool = False
+    """Whether all ranks wait in one collective, and no verdict, outage or fault is a better lead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +169,13 @@ class RunFailure:
     @property
     def remarks(self) -> tuple[str, ...]:
         """The locations, if any, as one sentence, and then the notes."""
-        return (format_places(self.locations), *self.notes) if self.locations else self.notes
+        notes = (*self.collective_advice, *self.notes)
+        return (format_places(self.locations), *notes) if self.locations else notes
+
+    @property
+    def collective_advice(self) -> tuple[str, ...]:
+        """The note for ranks that wait in one collective, if it applies. Later evidence can withdraw it."""
+        return (ONE_COLLECTIVE,) if self.pause is not None and self.pause.is_in_one_collective else ()
 
     @property
     def symptoms(self) -> frozenset[Symptom]:
@@ -187,6 +199,11 @@ class RunFailure:
 
     def with_notes(self, *notes: str) -> RunFailure:
         return replace(self, notes=(*self.notes, *notes))
+
+    def without_collective_advice(self) -> RunFailure:
+        if self.pause is None or not self.pause.is_in_one_collective:
+            return self
+        return replace(self, pause=replace(self.pause, is_in_one_collective=False))
 
     def with_history(self, note: str) -> RunFailure:
         return replace(self.with_notes(note), history=(*self.history, note))

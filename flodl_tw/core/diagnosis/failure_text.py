@@ -143,6 +143,7 @@ def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[st
     if message := _format_message(failure, raised):
         yield abbreviate(message, MAX_BRIEF_CHARS) if is_brief else message
     if not is_brief:
+        yield from failure.collective_advice
         yield from (note for note in failure.notes if note not in failure.history)
 
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from math import inf
 from typing import Final, NamedTuple
 
-from flodl_tw.core.diagnosis.blame import StallEvidence, Verdict, find_verdict
+from flodl_tw.core.diagnosis.blame import StallEvidence, Verdict, find_verdict, is_in_one_collective
 from flodl_tw.core.diagnosis.counters import select_responsive
 from flodl_tw.core.diagnosis.failure import MAX_CURRENT_SECS, FailureKind, Pause, RankPlace, RunFailure, format_places
 from flodl_tw.core.diagnosis.outages import describe_unreachable
@@ -69,6 +69,7 @@ class _Diagnosis(NamedTuple):
     """The time of each place's oldest stack."""
     threads: tuple[str, ...] = ()
     """Notes about the ranks' other threads that are in a collective."""
+    is_in_one_collective: bool = False
 
 
 class HangDetector:
@@ -229,7 +230,7 @@ class HangDetector:
         if is_new:
             self._report(self._found.stall)
         if is_new and not self._has_timed_out():
-            self._round.request_changes(None)
+            self._round.examine_stall()
         if self._has_timed_out():
             self.is_hang_declared = True
             self._locator.declare_hang(now, self._found.stall.rank)
@@ -446,12 +447,20 @@ class HangDetector:
         if stall.rank is not None and (own := shown.locations.get(stall.rank)):
             stall = replace(stall, function=own.function, file=own.file, line=own.line)
         read_at = tuple(shown.find_oldest_read(place.ranks) for place in places)
-        threads = describe_threads({rank: each for rank, each in shown.locations.items() if rank in samples})
+        located = {rank: each for rank, each in shown.locations.items() if rank in samples}
+        threads = describe_threads(located)
+        evidence = StallEvidence(samples, locations=located, world_size=self._progress.world_size)
+        found = found._replace(is_in_one_collective=is_in_one_collective(evidence))
         return found._replace(stall=stall, shown=shown, places=places, read_at=read_at, threads=threads)
 
     def _add_age(self, place: RankPlace, read_at: float) -> RankPlace:
         secs = self._progress.elapsed_secs - read_at
         return replace(place, age_secs=round(secs)) if secs > MAX_CURRENT_SECS else place
+
+    def _needs_collective_advice(self, found: _Diagnosis) -> bool:
+        round_ = self._round
+        has_lead = found.verdict or round_.faults or round_.evidence.finding or round_.outages.list_recent()
+        return found.is_in_one_collective and not has_lead
 
     def _create_failure(self, found: _Diagnosis) -> RunFailure:
         places = tuple(map(self._add_age, found.places, found.read_at))
@@ -460,7 +469,7 @@ class HangDetector:
         verdict = found.verdict or Verdict([], "")
         pause = self._get_pause(stall)
         advice = self._explain_work(pause)
-        pause = replace(pause, has_advice=bool(advice))
+        pause = replace(pause, has_advice=bool(advice), is_in_one_collective=self._needs_collective_advice(found))
         notes = tuple(filter(None, (*found.threads, verdict.hint, advice)))
         # Only an outage names a host without one of its ranks.
         failure = replace(failure, is_outage=stall.host is not None and stall.rank is None)

@@ -83,6 +83,8 @@ class Round:
         """Asks the hosts for their changes after a failure or, with None, a stall. Returns whether any can reply."""
         self.is_examined = False
         """Whether the hosts have been asked for their changes since the failure."""
+        self.is_examining_stall = False
+        """Whether the hosts have yet to report their changes after a stall."""
         self.faults: list[HostFault] = []
         """The faults in the latest replies, also during a stall."""
         self.unread_sources: dict[str, int] = {}
@@ -116,6 +118,13 @@ class Round:
             if not self.request_changes(failure):
                 self.release(Hold.HOST_CHANGES)
         return Hold.HOST_CHANGES in self.holds
+
+    def examine_stall(self) -> None:
+        """Ask the hosts for the changes that could explain a stall."""
+        # The request can finish before it returns.
+        self.is_examining_stall = True
+        if not self.request_changes(None):
+            self.is_examining_stall = False
 
     def make_resumable(self) -> None:
         """Mark the round as one that survives a controller restart. Its hosts can all restart."""
