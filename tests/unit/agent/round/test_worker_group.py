@@ -178,6 +178,27 @@ class TestOverdueRanks(HostTestCase):
         self.assertEqual(self.expire_grace(), "")
 
 
+class TestErrorsDuringRestart(HostTestCase):
+    rounds = True
+    closed = RankError("RuntimeError", "Connection closed by peer", "a.py:1 in step")
+
+    def list_reports(self, error, *, is_unplanned=True):
+        self.link.deliver(Notice(ROUND_END, is_unplanned=is_unplanned))
+        self.link.deliver(RoundEnded(3, "a reason", 1))
+        self.link.reports.clear()
+        self.patch(self.host._errors, "read_traceback", {0: SimpleNamespace(pid=Child.session, error=error)}.get)
+        return self.exit_first_rank(-SIGTERM)
+
+    def test_lost_peer_is_reported_without_the_exit(self):
+        self.assertEqual(self.list_reports(self.closed), [(4, self.closed)])
+
+    def test_error_that_could_displace_the_cause_is_not_reported(self):
+        self.assertEqual(self.list_reports(replace(self.closed, message="cannot save")), [])
+
+    def test_planned_restart_reports_no_lost_peer(self):
+        self.assertEqual(self.list_reports(self.closed, is_unplanned=False), [])
+
+
 class TestFailedSaves(HostTestCase):
     rounds = True
 
