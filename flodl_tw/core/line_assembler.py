@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from flodl_tw.core.long_lines import MAX_LINE_BYTES, limit_line, shorten_line
+from flodl_tw.core.long_lines import MAX_LINE_BYTES, limit_line
 from flodl_tw.core.output_tail import CURSOR_UP, has_text
 
 MAX_NESTED_BARS: Final = 64
@@ -15,7 +15,8 @@ _SEPARATOR: Final = re.compile(rb"([\r\n])")
 class LineAssembler:
     """Keeps a stream's unfinished line. It decides only at a CR or LF, so the sizes of the writes do not matter.
 
-    A *state* is the text between two such separators. A line is its last state that has any text.
+    A *state* is the text between two such separators. A line is its last state that has any text. The caller must
+    pass each line through ``shorten_line``.
 
     tqdm draws a nested bar by writing newlines, the bar, and as many cursor-ups. Once a line has had such a bar,
     its newline is therefore postponed until the next text shows whether the cursor returns.
@@ -32,6 +33,10 @@ class LineAssembler:
 
     def feed(self, data: bytes) -> bytes:
         """Add ``data``, and return the lines that it finishes."""
+        if b"\n" not in data and b"\r" not in data:
+            self._state = limit_line(self._state + data)
+            return b""
+
         data = self._state + data
         if self._is_plain(data):
             lines, newline, self._state = data.rpartition(b"\n")
@@ -116,5 +121,5 @@ class LineAssembler:
 
 
 def _join(lines: list[bytes]) -> bytes:
-    # Readers would merge a line that ends with a cursor-up into the next bar.
-    return b"".join(shorten_line(line).replace(CURSOR_UP, b"") + b"\n" for line in lines)
+    # Readers would merge a line that ends with a cursor-up into the next bar. A long line must stay over the limit.
+    return b"".join((line if len(line) > MAX_LINE_BYTES else line.replace(CURSOR_UP, b"")) + b"\n" for line in lines)

@@ -22,6 +22,17 @@ def shorten_line(line: bytes) -> bytes:
     return f"{_redact_start(line)} … {_redact_end(line)}".encode()
 
 
+def shorten_lines(data: bytes) -> bytes:
+    return b"\n".join(map(shorten_line, data.split(b"\n")))
+
+
+def estimate_shortened_size(data: bytes) -> int:
+    """Return the approximate length of ``shorten_lines(data)``, without redacting anything."""
+    if len(data) <= MAX_LINE_BYTES:
+        return len(data)
+    return sum(len(line) + 1 if len(line) <= MAX_LINE_BYTES else 2 * KEPT_CHARS for line in data.split(b"\n"))
+
+
 def trim_cut_line(data: bytes) -> bytes:
     """Remove a first line that has lost its start. Keep the end of a long one, which is far from that cut."""
     line = re.split(rb"[\r\n]", data, maxsplit=1)[0]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 from flodl_tw.core.line_assembler import LineAssembler
-from flodl_tw.core.long_lines import shorten_line
-from flodl_tw.core.output_tail import ERASE_LINE, OutputTail, format_lines
+from flodl_tw.core.long_lines import estimate_shortened_size, shorten_line, shorten_lines
+from flodl_tw.core.output_tail import ERASE_LINE, MAX_TAIL_BYTES, OutputTail, format_lines
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
 
@@ -20,17 +22,21 @@ class OutputRecorder(OutputTail):
         self._streams = {STDOUT: LineAssembler(), STDERR: LineAssembler()}
         self._preview = b""
         """The preview with which the tail ends, if any."""
+        self._unread: deque[bytes] = deque()
+        """The lines since the last read. Redacting each long line as it arrives would slow a rank that prints many."""
+        self._unread_size = 0
 
     def feed(self, stream: int, data: bytes) -> None:
-        self._append_lines(self._streams[stream].feed(data))
+        self._queue(self._streams[stream].feed(data))
 
     def finish(self) -> None:
         """Store the unfinished lines, because both streams have closed."""
         for stream, assembler in self._streams.items():
-            self._append_lines(assembler.peek())
+            self._queue(assembler.peek())
             self._streams[stream] = LineAssembler()
 
     def read(self, offset: int) -> tuple[int, bytes]:
+        self._store_unread()
         preview = self._build_preview()
         rereads_preview = offset <= self.end - len(self._preview)
         if rereads_preview and preview.startswith(self._preview):
@@ -41,14 +47,30 @@ class OutputRecorder(OutputTail):
         self._preview = preview
         return super().read(offset)
 
-    def _append_lines(self, lines: bytes) -> None:
-        if lines:
-            self.append(ERASE_LINE + lines if self._preview else lines)
+    def _queue(self, lines: bytes) -> None:
+        if not lines:
+            return
+        self._unread.append(lines)
+        self._unread_size += estimate_shortened_size(lines)
+
+        while self._unread_size - (size := estimate_shortened_size(self._unread[0])) >= MAX_TAIL_BYTES:
+            self._unread_size -= size
+            self.write_at(self.end + len(self._unread.popleft()), b"")
             self._preview = b""
+
+    def _store_unread(self) -> None:
+        if not self._unread:
+            return
+        lines = shorten_lines(b"".join(self._unread))
+        self.append(ERASE_LINE + lines if self._preview else lines)
+        self._preview = b""
+        self._unread.clear()
+        self._unread_size = 0
 
     def _build_preview(self) -> bytes:
         # Readers can replace only one line. Each stream is redacted before it shares that line with the other.
-        lines = [line for assembler in self._streams.values() for line in format_lines(assembler.peek(), "")]
+        unfinished = [shorten_lines(assembler.peek()) for assembler in self._streams.values()]
+        lines = [line for data in unfinished for line in format_lines(data, "")]
         if lines:
             return b"\r" + shorten_line("  ".join(lines).encode())
         return ERASE_LINE if self._preview else b""

@@ -3,6 +3,7 @@
 import random
 import unittest
 from itertools import pairwise
+from unittest import mock
 
 from flodl_tw.agent.workers.output_recorder import OutputRecorder
 from flodl_tw.core.line_assembler import LineAssembler
@@ -112,6 +113,18 @@ class OutputRecorderTests(unittest.TestCase):
         recorder.feed(1, b" shard 3")
         show(recorder)
         self.assertEqual(format_lines(recorder.read(offset)[1], ""), ["loading shard 3"])
+
+    def test_long_lines_are_redacted_only_if_they_are_read(self):
+        with mock.patch("flodl_tw.core.long_lines.redact_parts", side_effect=list) as redact:
+            recorder = feed(*((1, b"%d" % number + b"x" * MAX_LINE_BYTES + b"\n") for number in range(200)))
+            redact.assert_not_called()
+            self.assertEqual([int(line[:3]) for line in show(recorder)], list(range(169, 200)))
+        self.assertLess(redact.call_count, 100)
+
+    def test_unread_lines_keep_their_offsets(self):
+        lines = [b"step %d\n" % step for step in range(10_000)]
+        start, data = feed(*((1, line) for line in lines)).read(0)
+        self.assertEqual((data, len(data)), (b"".join(lines)[start:], 64 * 1024))
 
     def test_line_at_the_limit_stays_whole(self):
         for end in (b"", b"\n", b"\r\n"):
