@@ -19,6 +19,8 @@ The file has a line with the process's PID, a line with the ranks on which a che
 """
 MAX_PART_CHARS = 1 << 16
 KEPT_END_CHARS = 1 << 14
+LINE_END_CHARS = 8000
+"""A long line keeps this much of each end. Both must fit in ``KEPT_END_CHARS``."""
 RANK_HEADER = "\nTraceback (most recent call last): (RANK"
 MAX_DUMPED_THREADS = 90
 """faulthandler dumps only the newest 100 threads. The margin is for threads that native code started."""
@@ -120,15 +122,18 @@ def _shorten(part: str) -> str:
         return part[:MAX_PART_CHARS].rsplit(RANK_HEADER, 1)[0]
 
     # Only the agent can redact, so cut either between lines or far from their ends, which are all that it shows.
-    start = part[: MAX_PART_CHARS - KEPT_END_CHARS]
-    end = part[-KEPT_END_CHARS:]
-    margin = KEPT_END_CHARS // 2
-    if "\n" not in part[len(start) - margin : -margin]:
-        return f"{start} … {end}"
+    part = "\n".join(map(_shorten_line, part.split("\n")))
+    if len(part) <= MAX_PART_CHARS:
+        return part
+    start = part[: MAX_PART_CHARS - KEPT_END_CHARS].rpartition("\n")[0]
+    end = part[-KEPT_END_CHARS:].partition("\n")[2]
+    return f"{start}\n{end}"
 
-    if "\n" in start[-margin:]:
-        start = start.rpartition("\n")[0]
-    return start + "\n" + end.partition("\n")[2]
+
+def _shorten_line(line: str) -> str:
+    if len(line) <= 2 * LINE_END_CHARS:
+        return line
+    return f"{line[:LINE_END_CHARS]} … {line[-LINE_END_CHARS:]}"
 
 
 def _find_failed_ranks(error: BaseException) -> "list[int]":

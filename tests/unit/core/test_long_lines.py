@@ -66,8 +66,9 @@ class HugeMessageTests(unittest.TestCase):
 
     def test_each_of_the_first_lines_keeps_its_start(self):
         keys = '"layer.weight", ' * 10_000
-        message = sanitize_field("message", f"cannot load:\nMissing: {keys}\nUnexpected: {keys}")
-        self.assertRegex(message, "Missing: .*Unexpected: ")
+        text = f"cannot load:\nMissing: {keys}\nUnexpected: {keys}"
+        for message in (sanitize_field("message", text), raise_in_rank(text)):
+            self.assertRegex(message, "Missing: .*Unexpected: ")
 
     def test_rank_records_the_reason_at_the_end(self):
         for separator in (" ", "\n"):
