@@ -21,6 +21,7 @@ EXIT_SECS: Final = 10.0
 STORE_SECS: Final = 5.0
 """Time for the launcher to write its files, which it does after it has closed its port."""
 POLL_SECS: Final = 0.2
+_RESULTS: Final = (DONE, FAILED, INTERRUPTED)
 
 
 def _get_secs_left(stop: Stop, job_secs: float) -> float:
@@ -59,16 +60,25 @@ def wait_for_launcher_exit(directory: JobDirectory, job_id: str) -> None:
 
 
 async def wait_for_stored_result(clock: IReactorTime, directory: JobDirectory, job_id: str) -> Report | None:
-    """Wait briefly for a job to store its last output. Return its report if it has recorded how it ended."""
-    deadline = clock.seconds() + STORE_SECS
+    """Wait for a job to store its last output. Return its report if it has recorded how it ended."""
     try:
         job = directory.read_job(job_id)
-        while clock.seconds() < deadline and not _has_stored_everything(directory, job):
-            await deferLater(clock, POLL_SECS)
+        await _wait_for_files(clock, directory, job, STORE_SECS)
         report = read_job_report(directory, job, lambda line: None)
+
+        # After an abort, the job has its result while its ranks are still saving.
+        if report.stop is not None and report.is_stopping and report.result in _RESULTS:
+            await _wait_for_files(clock, directory, job, _get_secs_left(report.stop, report.secs))
+            report = read_job_report(directory, job, lambda line: None)
     except (LookupError, OSError, ValueError):
         return None
-    return report if report.result in (DONE, FAILED, INTERRUPTED) else None
+    return report if report.result in _RESULTS else None
+
+
+async def _wait_for_files(clock: IReactorTime, directory: JobDirectory, job: JobRecord, secs: float) -> None:
+    deadline = clock.seconds() + secs
+    while clock.seconds() < deadline and not _has_stored_everything(directory, job):
+        await deferLater(clock, POLL_SECS)
 
 
 def _has_stored_everything(directory: JobDirectory, job: JobRecord) -> bool:

@@ -93,6 +93,8 @@ async def _print_result(client: ControllerClient, view: _RankView, directory: Jo
 
     output = read_job_output(directory, client.job_id, view.note)
     view.print_stored(report.run_id, output)
+    if not output.is_final:
+        view.note("the job has not stored its last lines, so some may be missing here")
     view.note(format_headline(report))
     return True
 

@@ -10,7 +10,7 @@ from twisted.internet.testing import MemoryReactorClock
 from flodl_tw.cli.client import RequestError, UnreachableError
 from flodl_tw.cli.job_end import POLL_SECS, STORE_SECS
 from flodl_tw.cli.logs import print_logs
-from flodl_tw.core.status.report import RoundReport
+from flodl_tw.core.status.report import RoundReport, Stop
 from tests.unit.cli.stored_jobs import A, B, StoredJobTestCase
 
 RUN_ID = "0" * 16
@@ -90,11 +90,20 @@ class FollowTests(StoredJobTestCase):
         self.clock.advance(POLL_SECS)
         self.assertEqual((self.successResultOf(following), self.lines), (0, TAIL["lines"]))
 
+    def test_it_waits_for_the_save_after_an_abort(self):
+        path = self.add(A, "failed", stop=Stop(at=5, grace=30))
+        following = self.follow(ended=True)
+        self.clock.pump([STORE_SECS, 20])
+        store(path, TAIL)
+        self.clock.advance(POLL_SECS)
+        self.assertEqual((self.successResultOf(following), self.lines), (0, TAIL["lines"]))
+
     def test_job_without_tails_still_has_a_result(self):
         self.add(A, "done")
         following = self.follow()
         self.clock.advance(STORE_SECS)
         self.assertEqual(self.successResultOf(following), 0)
+        self.assertIn("may be missing", self.notes[-2])
 
     def test_running_or_killed_job_fails_even_if_a_later_one_has_succeeded(self):
         for writer in ({}, {"start_ticks": -1}, {"machine": "other"}):
