@@ -86,17 +86,13 @@ class ErrorAttribution:
         self._first_by_frames: dict[tuple[str, ...], tuple[int, RankError]] = {}
 
     def add(self, host: str, rank: int, error: RankError) -> None:
-        self.add_place(rank, error)
-        signature = _get_signature(error)
-        self._counts[signature] += 1
-        self._hosts[signature].add(host)
-
-    def add_place(self, rank: int, error: RankError) -> None:
-        """Record where a rank failed, without counting its error as one that ranks may share."""
         if len(self._first_rank_by_line) <= MAX_PEER_LINES:
             self._first_rank_by_line.setdefault(error.line, rank)
         if len(self._first_by_frames) <= MAX_PEER_LINES or self._first_rank_by_line.get(error.line) == rank:
             self._first_by_frames.setdefault(error.frames, (rank, error))
+        signature = _get_signature(error)
+        self._counts[signature] += 1
+        self._hosts[signature].add(host)
 
     @cached_property
     def _member_by_rank(self) -> dict[int, Member]:

@@ -182,7 +182,8 @@ class TestErrorsDuringRestart(HostTestCase):
     rounds = True
     closed = RankError("RuntimeError", "Connection closed by peer", "a.py:1 in step")
 
-    def list_reports(self, error, *, is_unplanned=True):
+    def list_reports(self, error, *, is_unplanned=True, cause="op.preamble.length <= op.nbytes"):
+        self.host.rank_errors[1] = replace(self.closed, message=cause)
         self.link.deliver(Notice(ROUND_END, is_unplanned=is_unplanned))
         self.link.deliver(RoundEnded(3, "a reason", 1))
         self.link.reports.clear()
@@ -194,6 +195,9 @@ class TestErrorsDuringRestart(HostTestCase):
 
     def test_error_that_could_displace_the_cause_is_not_reported(self):
         self.assertEqual(self.list_reports(replace(self.closed, message="cannot save")), [])
+
+    def test_lost_peer_is_reported_only_after_a_mismatch(self):
+        self.assertEqual(self.list_reports(self.closed, cause="NCCL error in: a.cpp:1, unhandled cuda error"), [])
 
     def test_planned_restart_reports_no_lost_peer(self):
         self.assertEqual(self.list_reports(self.closed, is_unplanned=False), [])
