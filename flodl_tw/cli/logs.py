@@ -30,6 +30,7 @@ from flodl_tw.storage.job_dir import JobDirectory
 from flodl_tw.storage.report_reader import read_job_output
 
 POLL_SECS: Final = 1.0
+LOG_DIR_HINT: Final = "use launch --log-dir or join --log-dir to keep all output"
 
 
 def logs(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -152,7 +153,7 @@ class _RankView:
         tails = [tail for tail in output.tails if tail.rank == self.rank]
         if output.tails and not tails:
             kept = format_ranks(sorted({tail.rank for tail in output.tails}))
-            self.note(f"the job kept the last output of {kept}, not of rank {self.rank}; use --log-dir to keep all")
+            self.note(f"the job kept the last output of {kept}, not of rank {self.rank}; {LOG_DIR_HINT}")
 
         for tail in tails:
             key = f"{run_id}/{tail.round}"
@@ -191,4 +192,4 @@ class _RankView:
 
 
 def _describe_gap(size: int) -> str:
-    return f"skipped {format_count(size, 'byte')}; use launch --log-dir or join --log-dir to keep all output"
+    return f"skipped {format_count(size, 'byte')}; {LOG_DIR_HINT}"
