@@ -1,4 +1,4 @@
-"""Merging a rank's two streams."""
+"""Assembling whole lines, as seen through the recorder that merges a rank's two streams."""
 
 import random
 import unittest

@@ -4,6 +4,7 @@ import json
 import tempfile
 from pathlib import Path
 
+from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.stored_output import StoredOutput
 from flodl_tw.core.wire.negotiation import Feature, JoinOptions
 from flodl_tw.core.wire.requests import OutputChunk, ReplyChunk, Request, encode_base64
@@ -78,6 +79,16 @@ class StoredOutputTests(InMemoryTestCase):
         self.answer_fetch(b"one\ntwo\n")
         self.fail_rank_2(b"wo\nthree\n", offset=5)
         self.assertEqual([tail.lines for tail in self.read_tails()], [("one", "two", "three"), ("three",)])
+
+    def test_incomplete_upload_does_not_replace_the_fetched_output(self):
+        self.start()
+        self.answer_fetch(b"one\ntwo\n")
+        self.fail_rank_2(b"one\n")
+        self.assertEqual(self.read_tails()[0].lines, ("one", "two"))
+
+    def test_later_format_is_refused(self):
+        error = self.assertRaises(ValueError, StoredOutput.from_json, Fields({"format": 2}))
+        self.assertIn("upgrade flodl-tw", str(error))
 
     def test_separate_controller_stores_no_tails(self):
         self.start(job_id=None)
