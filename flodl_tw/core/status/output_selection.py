@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from flodl_tw.core.output_tail import index_lines
-from flodl_tw.core.status.output_archive import OutputArchive
+from flodl_tw.core.status.output_archive import OutputArchive, RoundOutput
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.stored_output import StoredTail
 
@@ -22,14 +22,19 @@ def select_tails(archive: OutputArchive, report: Report) -> tuple[StoredTail, ..
     tails = []
     for output in rounds:
         for rank in sorted(ranks):
-            tail = output.merge_tails(rank)
-            member = output.find_member(rank)
-            if member is None or not tail.end:
-                continue
-
-            start, data = tail.read_lines(0)
-            lines = _index_lines(data, f"[{member.host}:r{rank}] ")
-            ends = tuple(start + end for end in lines)
-            has_failed = output is archive.failed
-            tails.append(StoredTail(output.number, rank, member.host, has_failed, start, ends, tuple(lines.values())))
+            if tail := _build_tail(output, rank, has_failed=output is archive.failed):
+                tails.append(tail)
     return tuple(tails)
+
+
+def _build_tail(output: RoundOutput, rank: int, *, has_failed: bool) -> StoredTail | None:
+    """Return a rank's redacted lines in one round, or None if the controller has no output of it."""
+    tail = output.merge_tails(rank)
+    member = output.find_member(rank)
+    if member is None or not tail.end:
+        return None
+
+    start, data = tail.read_lines(0)
+    lines = _index_lines(data, f"[{member.host}:r{rank}] ")
+    ends = tuple(start + end for end in lines)
+    return StoredTail(output.number, rank, member.host, has_failed, start, ends, tuple(lines.values()))

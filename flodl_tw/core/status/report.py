@@ -134,7 +134,7 @@ class RoundReport:
 
     @property
     def shown_rank(self) -> int:
-        """The rank whose output matters most: the one to blame, or else the suspect of a stall, or else rank 0."""
+        """The rank whose output the report shows: the one to blame, or else the suspect of a stall, or else rank 0."""
         return (self.stack_rank or 0) if self.rank is None else self.rank
 
     def as_public_json(self) -> dict[str, object]:
