@@ -84,18 +84,22 @@ class HangDetector:
     ) -> None:
         self._found: _Diagnosis | None = None
         self.straggler: StragglerFound | None = None
+
         self._settings = settings
         self._round = round_
         self._progress = round_.progress
         self._locator = RankLocator(round_, links)
         self._publish = publish
+
         self.is_hang_declared = False
         self.is_exit_blocked = False
         self._warning = TimeoutWarning(settings, round_, publish)
+
         self._early_query_secs: float = MIN_TORCH_TIMEOUT_SECS
         self._snapshot: RankSnapshot | None = None
         self._previous_pause: RankSnapshot | None = None
         self._previous_pause_ended_at = 0.0
+
         self._next_exit_query_at = 0.0
         self._next_refresh_at = 0.0
         self._exiting_since: float | None = None
@@ -136,6 +140,8 @@ class HangDetector:
         stall = self.stall
         pause = self._progress.pause_secs
         is_new_tick = progress.record(member, report, now)
+
+        # A collective ends the pause. Its snapshot is kept for _diagnose_previous_pause.
         if report.collectives:
             self._locator.cancel()
             self._found = None
@@ -150,6 +156,7 @@ class HangDetector:
                 if not self._round.is_examined:
                     self._round.faults = []
                 self._publish(ProgressResumed(round(pause)))
+
         if is_new_tick:
             self._examined_ranks = 0
             self._report_straggler()
@@ -159,14 +166,19 @@ class HangDetector:
         return is_new_tick
 
     def _locate_if_due(self, now: float) -> None:
+        """Start the most urgent stack query that is due."""
+        # Only an early query may be replaced before it has finished.
         if self._locator.purpose not in (None, Purpose.EARLY):
             return
+
         progress = self._progress
         is_unreported = self._found is None
         is_watching_exit = not progress.monitored_ranks and not self.is_exit_blocked
+
         if self._has_timed_out() or (is_unreported and self._has_stalled(self._settings.stall_secs)):
             self._locate(now, Purpose.STALL)
         elif is_unreported and self._has_stalled(self._early_query_secs):
+            # torch's own timeout may end the ranks before a stall is reported. Doubling keeps these queries rare.
             self._early_query_secs = 2 * progress.pause_secs
             self._locate(now, Purpose.EARLY)
         elif is_watching_exit and progress.elapsed_secs >= self._next_exit_query_at:
@@ -195,12 +207,15 @@ class HangDetector:
         if query is None:
             return None
         read_at = dict.fromkeys(query.locations, self._progress.elapsed_secs)
+
+        # The verdict was made when the hang was declared. This last query only improves the places.
         if query.purpose is Purpose.HANG:
             assert self._found is not None
             shown = self._found.shown
             shown = shown._replace(locations=shown.locations | query.locations, read_at={**shown.read_at, **read_at})
             self._found = self._add_locations(self._found, shown)
             return self.describe_stall()
+
         samples = self._get_unfinished_samples()
         snapshot = RankSnapshot(self._progress.pause_secs, samples, query.locations, read_at)
         if query.purpose is Purpose.UNMONITORED:
@@ -264,12 +279,14 @@ class HangDetector:
         if self._examined_ranks >= MAX_EXAMINED_RANKS:
             return None
         self._examined_ranks += self._progress.world_size
+
         if found := self._diagnose_previous_pause(waiter):
             host = self._find_work_before_timeout(waiter, found.shown.pause_secs, self._previous_pause_ended_at)
         elif found := self._diagnose_timeout(waiter):
             host = self._find_work_before_timeout(waiter, self._progress.pause_secs, self._progress.elapsed_secs)
         else:
             return None
+
         hang = self._create_failure(found)
         return hang.with_notes(explain_working_ranks(0, TORCH_TIMEOUT, host)) if host and not hang.is_outage else hang
 
@@ -287,12 +304,14 @@ class HangDetector:
         previous = self._previous_pause
         if previous is None or previous.pause_secs <= self._progress.pause_secs:
             return None
+
         current = self._progress.get_samples()
         stuck = {
             rank
             for rank, sample in previous.samples.items()
             if current[rank].counters == sample.counters and current[rank].idle_secs >= sample.idle_secs
         }
+
         found = self._diagnose(previous, waiter) if stuck else None
         suspects = stuck - {waiter}
         is_consistent = found is not None and (found.stall.rank is None or found.stall.rank in suspects)
@@ -302,6 +321,8 @@ class HangDetector:
         """Diagnose the current pause as it was before the rank ``waiter`` timed out."""
         if self._snapshot is None and not self._has_paused_for(MIN_TORCH_TIMEOUT_SECS):
             return None
+
+        # The timeout has changed the ranks' states, so restore those of the snapshot from before it.
         snapshot = self._snapshot or RankSnapshot(0, {}, {}, {})
         samples = self._get_unfinished_samples()
         locations = {}
@@ -310,11 +331,15 @@ class HangDetector:
             # A rank is idle again after init_process_group has failed.
             if current.probe in (FINISHED, NO_SIGNAL, IDLE) or earlier.probe == WAITING:
                 samples[rank] = earlier
+            # The waiter has failed since, but its timeout proves that it was alive and waiting.
             if rank == waiter:
                 samples[rank] = earlier._replace(probe=earlier.probe.replace(IDLE, STARTING), state="S", silent_secs=0)
+
+            # A rank that has reached its process group since the snapshot is no longer at its old place.
             has_arrived = earlier.probe == IDLE and samples[rank].probe != IDLE
             if (location := snapshot.locations.get(rank)) and not has_arrived:
                 locations[rank] = replace(location, is_waiting=True) if rank == waiter else location
+
         found = self._diagnose(snapshot._replace(samples=samples, locations=locations), waiter)
         found = self._prefer_refreshed_places(found, waiter)
         # If no rank is missing at startup, the connection error is the better lead.
@@ -325,9 +350,11 @@ class HangDetector:
         """Show the latest places, unless they may have been read after the rank ``waiter`` timed out."""
         if self._found is None or self._found.shown is self._snapshot:
             return found
+
         shown = self._found.shown
         if waiter is None or waiter not in shown.locations.keys() & shown.samples.keys():
             return found
+
         location = shown.locations[waiter]
         is_waiting = location.is_waiting or shown.samples[waiter].probe == WAITING
         if not is_waiting or location.handled or location.is_exiting:
@@ -373,6 +400,7 @@ class HangDetector:
         is_starting = not self._progress.has_started
         if timeout is None or timeout == startup:
             return is_starting
+
         now = self._progress.elapsed_secs + JITTER_SECS
         is_loading = now - self._progress.yielded_at < timeout
         # Nearly every program prints while it starts, so one line must not override a short startup limit.
@@ -409,12 +437,15 @@ class HangDetector:
         locations = snapshot.locations
         progress.groups.update(samples)
         stall = ProgressStalled(round(snapshot.pause_secs), not progress.has_started)
+
         behind = [rank for rank in progress.groups.find_behind(select_responsive(samples), locations) if rank != waiter]
         located = {rank: locations[rank] for rank in samples if rank in locations}
         has_finished_ranks = bool(self._round.exits.successful_ranks())
         store = self._round.store
         world_size = progress.world_size
         verdict = find_verdict(StallEvidence(samples, behind, located, store, has_finished_ranks, world_size))
+
+        # An outage takes precedence, because it makes healthy ranks look stuck.
         if cut_off := self._find_cut_off_hosts(verdict):
             evidence = describe_unreachable(cut_off, is_current=bool(self._round.outages.list_current()))
             verdict = Verdict([], evidence)
@@ -425,6 +456,7 @@ class HangDetector:
             stall = replace(stall, rank=rank, host=progress.find_member(rank).host, evidence=evidence)
         elif verdict is not None:
             stall = replace(stall, evidence=verdict.evidence)
+
         return self._add_locations(_Diagnosis(stall, verdict, snapshot), snapshot)
 
     def _find_cut_off_hosts(self, verdict: Verdict | None) -> list[Member]:
@@ -440,12 +472,16 @@ class HangDetector:
         return [] if ranks.isdisjoint(verdict.ranks) else recent
 
     def _add_locations(self, found: _Diagnosis, shown: RankSnapshot) -> _Diagnosis:
+        """Return the diagnosis with the ranks' places from ``shown``. Its verdict does not change."""
+        # The last reports of a host that is cut off do not show where its ranks are now.
         unknown = {rank for member in self._round.outages.list_current() for rank in self._round.members[member]}
         samples = {rank: sample for rank, sample in shown.samples.items() if rank not in unknown}
         places = group_places(samples, shown.locations, found.stall.rank, self._round.members)
+
         stall = replace(found.stall, locations=format_places(places) or None)
         if stall.rank is not None and (own := shown.locations.get(stall.rank)):
             stall = replace(stall, function=own.function, file=own.file, line=own.line)
+
         read_at = tuple(shown.find_oldest_read(place.ranks) for place in places)
         located = {rank: each for rank, each in shown.locations.items() if rank in samples}
         threads = describe_threads(located)
@@ -467,10 +503,12 @@ class HangDetector:
         stall = replace(found.stall, secs=max(found.stall.secs, round(self._progress.pause_secs)))
         failure = RunFailure(FailureKind.HANG, f"hang: {stall.summary}", stall.host, stall.rank)
         verdict = found.verdict or Verdict([], "")
+
         pause = self._get_pause(stall)
         advice = self._explain_work(pause)
         pause = replace(pause, has_advice=bool(advice), is_in_one_collective=self._needs_collective_advice(found))
         notes = tuple(filter(None, (*found.threads, verdict.hint, advice)))
+
         # Only an outage names a host without one of its ranks.
         failure = replace(failure, is_outage=stall.host is not None and stall.rank is None)
         return replace(failure, notes=notes, is_certain=verdict.is_certain, locations=places, pause=pause)
