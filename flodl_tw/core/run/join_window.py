@@ -69,6 +69,7 @@ class JoinWindow:
     ) -> None:
         self._advise_late_host = partial(advise_late_host, settings, rearms=rearms)
         self.is_job = settings.is_job
+
         self.quarantine = {} if quarantine is None else quarantine
         self.departing: set[Member] = set()
         """Connected members that have announced their departure."""
@@ -76,6 +77,7 @@ class JoinWindow:
         """Connected members that are cut off by a network outage. No world forms with them."""
         self.backlogged: set[Member] = set()
         """Members that respond again after an outage, but receive nothing until TCP's next retransmission."""
+
         self.settings = settings.window
         """The settings of the current or upcoming round."""
         self._goal = GoalInputs()
@@ -86,6 +88,7 @@ class JoinWindow:
             max_ranks=settings.window.most_ranks,
         )
         self.expected = ExpectedHosts(settings.expected_hosts, settings.required_run_id)
+
         self.armed = False
         """Whether the operator has started the run."""
         self.refused = 0
@@ -93,21 +96,26 @@ class JoinWindow:
         self.auth_failures: Counter[str] = Counter()
         """Unauthenticated connections, by problem."""
         self.refused_hosts = RefusedHosts()
+
         self.barrier = Barrier(seconds, settings.rounds.ready_secs)
         self.is_probing_model = False
         """Whether the coordinator's model signature is still being determined."""
         self._coordinator_secs = 0 if settings.coordinator is None else settings.coordinator.start_secs
+
         self.rounds = settings.rounds
         self.torchrun = TorchrunPolicy(settings)
+
         self._last_join_at = 0.0
         self._refused: set[int] = set()
         self._seconds = seconds
         self._first_opened = self._opened = seconds()
+
         self._initial_settings = settings.window
         self._initial_rounds = settings.rounds
         self._max_ranks = settings.window.most_ranks
         self._closed = False
         self._awaits_replacements = False
+
         self._layout = settings.launch.layout
         self._surplus = 0
         """Ranks that members offer beyond those in the cluster file."""
@@ -192,19 +200,23 @@ class JoinWindow:
         """
         if offer.options.unhealthy:
             return Refusal(RefusalCode.UNHEALTHY, offer.options.unhealthy, "correct this, or replace the host")
+
         decision = self._decide_for_admission() if phase is None else None
         if decision is not None:
             # The window will close at the end of this reactor iteration.
             phase = Phase.FORMING if isinstance(decision, Formed) else Phase.FAILED
+
         is_admitting = phase is None or (self.can_admit_spares and phase in (Phase.FORMING, Phase.TRAINING))
         if refusal := self.torchrun.check_job(offer, is_admitting=is_admitting):
             return refusal
         if phase is not None and not is_admitting:
             return self._create_closed_refusal(phase)
+
         self.ledger.max_ranks = self._compute_rank_limit(offer, is_world_formed=phase is not None)
         self.ledger.max_ranks_source = self._describe_rank_limit()
         refusal = self.ledger.check_offer(offer, self.age)
         is_over_limit = refusal is not None and refusal.code is RefusalCode.TOO_MANY_RANKS
+        # A host that exceeds the limit may still join an open window in place of smaller ones.
         if is_over_limit and phase is None and self._can_displace(offer):
             return None
         return refusal
@@ -229,6 +241,7 @@ class JoinWindow:
             return None  # It gets no ranks, so it needs no capacity.
         if self.torchrun.max_hosts is not None:
             return None  # --nnodes limits hosts instead.
+
         ledger = self.ledger
         world_ranks = ledger.world_ranks
         target = self.settings.target_ranks or 0
@@ -236,13 +249,18 @@ class JoinWindow:
         if ledger.spares:
             # A barred spare cannot replace anyone, so it does not count toward --spare-ranks.
             spare_room += sum(member.size for member in self._find_barred() if member in ledger.spares)
+
+        # The host can only become a spare, so count the places in the largest later world too.
         if is_world_formed:
             largest_world = max(world_ranks, self.rounds.max_ranks or 0)
             if self.rounds.spare_ranks:
                 largest_world = max(largest_world, target)
             return largest_world + spare_room
+
+        # Unless the user has limited the world's size, the host that reaches the target may exceed it.
         if self._max_ranks is None or (world_ranks < target and not self._has_size_limit):
             return None
+
         # Spares must not use up the capacity that the world needs to form.
         waiting_ranks = ledger.joined_ranks - world_ranks
         return max(self._max_ranks + waiting_ranks, world_ranks + spare_room)
@@ -274,10 +292,12 @@ class JoinWindow:
         """Record a refusal and return whether it counts toward ``max_rejects`` (once per name and address)."""
         self.refused_hosts.add(quote_name(offer.hello.host), offer.address, refusal, self.age)
         self.expected.record(offer, refusal)
+
         # A late or unhealthy host is not misconfigured, and must not fail a window that has a quorum.
         is_exempt = refusal.code in (RefusalCode.WINDOW_CLOSED, RefusalCode.UNHEALTHY)
         if is_exempt or self._closed or not self._initial_settings.max_rejects:
             return False
+
         key = hash((offer.hello.host, offer.address))
         if key in self._refused:
             return False
@@ -291,9 +311,11 @@ class JoinWindow:
         has_place = self._has_room(len(offer.hello.local_devices), self._max_ranks) and not self._closed
         is_closing = has_place and self.can_admit_spares and self._decide_for_admission() is not None
         is_spare = not has_place or is_closing or offer.hello.host in self.quarantine
+
         self.barrier.end_hold(offer.hello.host)
         self._last_join_at = self._seconds()
         member = self.torchrun.unidentified = self.ledger.admit(offer, self.age, is_spare=is_spare)
+
         if self._layout.derived and not is_spare:
             self._add_surplus(self._layout.count_surplus(member))
         if offer.options.nnodes is not None:
@@ -302,6 +324,7 @@ class JoinWindow:
             if not is_spare:
                 # Another hello may arrive before the next evaluation.
                 self.refresh()
+
         self.expected.record(offer)
         return member
 
@@ -333,12 +356,14 @@ class JoinWindow:
         """Return the maximum number of seconds until the member receives its assignment."""
         if member in self.ledger.spares:
             return SPARE_WAIT_SECS
+
         barrier = self.barrier
         can_extend_stop = self.rounds.resume_secs or self.unreachable or self.backlogged
         is_open_ended = barrier.awaited or barrier.checking or (can_extend_stop and barrier.stopping)
         if self.rounds.rank_multiple > 1 or is_open_ended:
             # Any host may become a spare when the world forms, and waiting for a lost host can outlast the window.
             return SPARE_WAIT_SECS - 1
+
         secs = max(countdown(self.settings.cap_secs, self.elapsed) or 0, int(barrier.max_delay_secs))
         return secs + self._coordinator_secs
 
@@ -409,14 +434,19 @@ class JoinWindow:
         """Move spares into the world, preferring those that fit its size limit."""
         ledger = self.ledger
         target = self.settings.target_ranks or 0
+
+        # Select the hosts again if the world has room, or if its size is not a multiple of --rank-multiple.
         if self._has_room(1, self._max_ranks) or ledger.world_ranks % self.rounds.rank_multiple:
             chosen = dict.fromkeys(self._select(ledger.world(), self._max_ranks))
             for member in [member for member in ledger.world() if member not in chosen]:
                 ledger.demote(member)
             for member in [member for member in chosen if member in ledger.spares]:
                 ledger.promote_spare(member)
+
+        # --nnodes limits hosts instead of ranks, so no spare was left out for its size.
         if self.torchrun.max_hosts:
             return
+
         for member in sorted(self.find_eligible_spares(), key=lambda member: member.size):
             # An oversized host is better than none, unless the world size must be exact.
             can_take_oversized = ledger.world_ranks < target and self._initial_settings.most_ranks is None
@@ -430,12 +460,14 @@ class JoinWindow:
         """
         if self.torchrun.max_hosts is None or not self.ledger.spares:
             return False
+
         world = list(self.ledger.world())
         smallest = min((member for member in world if member not in previous), key=lambda each: each.size, default=None)
         others = [member for member in world if member is not smallest]
         # refill() can select that host again. The count must include it, or this method could be called forever.
         if smallest is None or self.count_with_spares(others, self._max_ranks, smallest) <= self.usable_ranks:
             return False
+
         self.ledger.demote(smallest)
         self.refill()
         return True
