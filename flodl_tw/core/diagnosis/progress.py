@@ -41,31 +41,37 @@ class WorldProgress:
         self.reports: dict[int, tuple[Member, float, ProgressReport]] = {}
         """The latest reports, by first world rank, with their senders and the value of ``elapsed_secs``."""
         self.world_size = sum(map(len, members.values()))
+
         self.monitored_ranks = 0
         self.monitored_at = 0.0
         """The last ``elapsed_secs`` at which all ranks were monitored, or one had finished or was in a debugger."""
         self.has_started = False
         """Whether every monitored rank has issued a collective, and none is importing or compiling."""
+
         self.elapsed_secs = 0.0
         self.pause_secs = 0.0
         self.longest_pause_secs = 0.0
         self.progressed_at = -inf
         """When a host last reported a collective. Unlike the other times, it is on the controller's clock."""
+
         self.yielded_at = -inf
         """The ``elapsed_secs`` of the last batch in this pause. Ranks report batches only near the round's start."""
         self.worked_at = -inf
         """The ``elapsed_secs`` at which a rank last worked in any other way in this pause."""
         self.working_host = ""
         """The host that reported the latest batch or work."""
+
         self.progressing_secs = 0.0
         self.series: deque[tuple[int, float]] = deque(maxlen=MAX_SERIES_POINTS)
         """Pairs of elapsed seconds and collectives per second."""
         self.groups = GroupCounters()
         self.straggler = StragglerDetector()
+
         self._work: deque[tuple[float, str]] = deque(maxlen=MAX_WORK_RECORDS)
         """The ``elapsed_secs`` and the host of recent batches and work."""
         self._members = members
         self._has_debugger = False
+
         self._reported_at = -MAX_REPORT_GAP_SECS - 1
         self._tick = 0
         self._highest_tick = 0
@@ -80,12 +86,15 @@ class WorldProgress:
         """
         if report.first % RANKS_PER_REPORT or len(report.probes) != min(RANKS_PER_REPORT, member.size - report.first):
             raise ViolationError(f"a progress report from local rank {report.first} does not match the host's ranks")
+
+        # Advance the clock. T and t are the states in /proc of a process that is stopped or traced.
         if report.states.strip("Tt"):  # At least one rank is not stopped.
             gap = now - self._reported_at
             self._reported_at = now
             secs = gap if gap <= MAX_REPORT_GAP_SECS else 1
             self.elapsed_secs += secs
             self.pause_secs += secs
+
         is_new_tick = self._is_new_tick(report.tick)
         if is_new_tick:
             self._finish_tick()
@@ -93,6 +102,8 @@ class WorldProgress:
             self._tick_started_at = self.elapsed_secs
             self._highest_tick = max(self._highest_tick, report.tick)
         self.reports[self._members[member][report.first]] = member, self.elapsed_secs, report
+
+        # Other work does not end a pause, but it can extend the hang timeout.
         if report.has_yielded:
             self.yielded_at = self.elapsed_secs
         if report.has_written:
@@ -100,6 +111,7 @@ class WorldProgress:
         if report.has_yielded or report.has_written:
             self.working_host = member.host
             self._record_work(member.host)
+
         if report.collectives:
             self.progressed_at = now
             self.yielded_at = -inf
@@ -109,6 +121,7 @@ class WorldProgress:
                 self.progressing_secs += self.pause_secs
             self.pause_secs = 0
         elif not self.monitored_ranks or self._has_debugger:
+            # The absence of collectives means nothing if no rank is monitored, or if the user is debugging one.
             self.pause_secs = 0
         elif self.has_started:
             self.longest_pause_secs = max(self.longest_pause_secs, self.pause_secs)
@@ -152,27 +165,33 @@ class WorldProgress:
         return tick > self._highest_tick or secs >= MIN_REPEATED_TICK_SECS
 
     def _finish_tick(self) -> None:
+        """Update the world's state from the reports of the sampling interval that has just ended."""
         probes = "".join([report.probes for _, _, report in self.reports.values()])
         self._has_debugger = any(report.has_debugger for _, _, report in self.reports.values())
         active, starting, idle, unknown = map(probes.replace(WAITING, ACTIVE).count, (ACTIVE, STARTING, IDLE, UNKNOWN))
+        # Idle ranks count only once some rank has a process group, because a program may never create one.
         self.monitored_ranks = active + starting + idle + unknown if active or starting else 0
         if self.monitored_ranks == self.world_size or self._has_debugger or FINISHED in probes:
             self.monitored_at = self.elapsed_secs
         if not self.monitored_ranks:
             return
+
         had_started = self.has_started
         self.has_started = not (starting or idle)
         if self.has_started and not had_started:
             # Exclude startup time from the pause. A rank in the UNKNOWN state has already been silent for 2 s.
             self.pause_secs = min(self.pause_secs, 2 if unknown else 1)
+
         secs = max(1, round(self.elapsed_secs - self._tick_started_at))
         self.series.append((round(self.elapsed_secs), round(self._collectives / secs, 1)))
         self._collectives = 0
+
         self._tick_count += 1
         if self._tick_count % (1 + self.world_size // COMPARED_RANKS_PER_SEC):
             return
         samples = self.get_samples()
         self.groups.update(samples)
         is_simultaneous = all(report.tick == self._tick for _, _, report in self.reports.values())
+        # Counts from different seconds, or from a pause that is no training step, would blame a rank that is not slow.
         if is_simultaneous and not self._has_debugger and self.pause_secs <= MAX_STEP_SECS:
             self.straggler.record(self.groups.find_behind(samples), self.world_size)
