@@ -43,30 +43,39 @@ class GroupCounters:
 
     def __init__(self) -> None:
         self._ranges: dict[int, tuple[int, int]] = {}
+        """The lowest and the highest count in each group at the last update."""
         self._comparable: set[int] = set()
+        """The groups in which a lower count means that a rank lags."""
         self._drifting: set[int] = set()
+        """The groups whose ranks count at different rates."""
         self._totals: dict[int, int] = {}
 
     def update(self, samples: Samples) -> None:
+        """Decide which groups are comparable, from how their counts have changed since the last update."""
         previous = self._ranges
         self._ranges = _find_ranges(samples)
         self._comparable &= self._ranges.keys()
         self._drifting &= self._ranges.keys()
+
         old_totals = self._totals
         self._totals = {rank: sum(each.counters.values()) for rank, each in samples.items()}
         paused = (sample for rank, sample in samples.items() if self._totals[rank] == old_totals.get(rank))
         with_paused_rank = {group for sample in paused for group in sample.counters}
+
         for group, (low, high) in self._ranges.items():
             old_low, old_high = previous.get(group, (0, 0))
             # A busy group's counts are rarely equal when sampled, but they differ by much less than they grow.
             is_growing_together = old_high and low - old_low >= 2 * (high - low)
             if low == high > 0 or is_growing_together or low == old_high > 0:
+                # The ranks agree, keep pace, or the last of them has reached exactly the previous highest count.
                 self._comparable.add(group)
                 self._drifting.discard(group)
             elif old_low < low < old_high < high:
+                # Both ends have advanced, but the lowest count has not even reached the previous highest.
                 self._comparable.discard(group)
                 self._drifting.add(group)
             elif (low, high) == (old_low, old_high) and group not in with_paused_rank:
+                # Every rank of this group is advancing in other groups, so none is waiting here.
                 self._comparable.discard(group)
 
     def find_behind(self, samples: Samples, located: Collection[int] = ()) -> list[int]:
@@ -76,11 +85,14 @@ class GroupCounters:
         """
         ranges = _find_ranges(samples)
         lows = {group: low for group, (low, high) in ranges.items() if low < high and group in self._comparable}
+
         behind = []
         for rank, sample in samples.items():
             is_candidate = sample.probe != WAITING and (rank in located or self._drifting.isdisjoint(sample.counters))
             if not is_candidate:
                 continue
+
+            # A rank that is ahead in any uneven group may be waiting there, so it must be last in all of them.
             at_lowest = {count == lows[group] for group, count in sample.counters.items() if group in lows}
             if at_lowest == {True}:
                 behind.append(rank)
