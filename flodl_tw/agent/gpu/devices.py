@@ -107,6 +107,11 @@ class VisibleGpu:
         """The physical index, or None for a GPU selected by name."""
         return int(self.text) if self.text.isdecimal() else None
 
+    @property
+    def mig_instances(self) -> tuple[str, ...] | None:
+        """The UUIDs of its MIG instances, or None if MIG is disabled or the GPU is unknown."""
+        return self.gpu.mig_instances if self.gpu else None
+
     def is_same(self, other: VisibleGpu) -> bool:
         return self.text.lower() == other.text.lower() or (self.gpu is not None and self.gpu == other.gpu)
 
@@ -147,30 +152,38 @@ class MaskedInventory:
 
     def apply_mask(self, mask: GpuList) -> MaskedInventory:
         entries = [number[1] if (number := _MASK_NUMBER.match(entry)) else entry for entry in mask.entries]
-        hidden = next((position for position, entry in enumerate(entries) if self._ends_mask(entry)), None)
+        end = next((position for position, entry in enumerate(entries) if self._ends_mask(entry)), None)
+
         notes = self.notes
-        if hidden is not None:
-            hides = f"the GPUs after {entries[hidden - 1]}" if hidden else "every GPU"
-            is_gpu = _NUMBER.fullmatch(entries[hidden]) or _OPAQUE.fullmatch(entries[hidden])
-            reason = f", because there is no GPU {entries[hidden]}" if is_gpu else ""
-            notes = (*notes, f"{mask} hides {hides}{reason}")
-        found = self.select(mask, entries[:hidden])
+        if end is not None:
+            invalid = entries[end]
+            hidden = "every GPU" if end == 0 else f"the GPUs after {entries[end - 1]}"
+            is_gpu = _NUMBER.fullmatch(invalid) or _OPAQUE.fullmatch(invalid)
+            reason = f", because there is no GPU {invalid}" if is_gpu else ""
+            notes = (*notes, f"{mask} hides {hidden}{reason}")
+
+        found = self.select(mask, entries[:end])
         return MaskedInventory(self.inventory, dict(enumerate(found)), (*self.masks, mask), notes)
 
     def _ends_mask(self, entry: str) -> bool:
         """Return whether the driver stops reading at this entry, as it does at -1 and at Slurm's NoDevFiles."""
         if not _OPAQUE.fullmatch(entry):
             return not _NUMBER.fullmatch(entry) or int(entry) not in self.gpus
-        gpus = self.inventory.gpus
         if self.inventory.vendor != "NVIDIA" or self.inventory.lost or entry.startswith(MIG):
             return False
-        has_all_uuids = all(gpu.uuid and gpu.mig_instances is None for gpu in gpus)
-        return has_all_uuids and sum(gpu.uuid.lower().startswith(entry.lower()) for gpu in gpus) != 1
+
+        has_all_uuids = all(gpu.uuid and gpu.mig_instances is None for gpu in self.inventory.gpus)
+        return has_all_uuids and len(self._match_uuid(entry)) != 1
+
+    def _match_uuid(self, prefix: str) -> list[Gpu]:
+        """Return the GPUs whose UUID starts with ``prefix``, including those that a mask hides."""
+        return [gpu for gpu in self.inventory.gpus if gpu.uuid.lower().startswith(prefix.lower())]
 
     def select(self, selection: GpuList, entries: Sequence[str]) -> list[VisibleGpu]:
         if len(entries) > MAX_DEVICES:
             problem = f"it has {len(entries)} entries, the limit per host is {MAX_DEVICES}"
             raise selection.error(problem, "list fewer GPUs")
+
         found: list[VisibleGpu] = []
         for entry in entries:
             visible = self._resolve(selection, entry)
@@ -192,22 +205,28 @@ class MaskedInventory:
 
     def _resolve_name(self, selection: GpuList, name: str) -> VisibleGpu:
         # Any unique UUID prefix identifies a GPU. A MIG name matches no UUID.
-        matches = [gpu for gpu in self.inventory.gpus if gpu.uuid.lower().startswith(name.lower())]
+        matches = self._match_uuid(name)
         visible = VisibleGpu(name, matches[0] if len(matches) == 1 else None)
         position = self.find(visible)
         if position is not None:
             # ROCR accepts names, but ranks get a HIP mask, and older HIP releases accept only numbers.
             return self.gpus[position] if self.inventory.vendor == "AMD" else visible
+
         if self.masks:
             problem = f"{name} is hidden by {' and '.join(map(str, self.masks))}"
             raise selection.error(problem, "choose a visible GPU")
-        uuids = [gpu.uuid for gpu in self.inventory.gpus]
-        has_all_uuids = bool(uuids) and all(uuids)
-        if selection.source not in _MASKS and name.startswith("GPU-") and has_all_uuids:
+
+        if selection.source not in _MASKS and self._can_verify(name):
             problem = f"{len(matches) or 'no'} GPU UUIDs on this host start with {name}"
             raise selection.error(problem, "use a prefix that matches exactly one GPU")
         # The driver validates MIG names, and names that the inventory cannot.
         return visible
+
+    def _can_verify(self, name: str) -> bool:
+        """Return whether the inventory would have a matching UUID if ``name`` existed."""
+        uuids = [gpu.uuid for gpu in self.inventory.gpus]
+        has_all_uuids = bool(uuids) and all(uuids)
+        return name.startswith("GPU-") and has_all_uuids
 
 
 def select_devices(
@@ -224,26 +243,20 @@ def select_devices(
     """
     view = _apply_masks(inventory, environ)
     requested = GpuList(source, "all" if option is None else option.strip())
-    is_unverified = inventory.has_no_tool and (view.masks or requested.text != "all")
-    if not view.gpus or (inventory.has_no_tool and not is_unverified):
-        reason = "; ".join([*inventory.notes, *view.notes]) or "the GPU tools found none"
-        if inventory.timed_out or inventory.has_failed:
-            error = ToolError if inventory.has_tool_error else TemporaryError
-            raise error(f"no GPU is available: {reason}; try again, or use {cpu_option} for CPU-only ranks")
-        raise requested.error(f"no GPU is available: {reason}", f"use {cpu_option} for CPU-only ranks")
+    _check_available(view, requested, cpu_option)
+
     chosen = list(view.gpus.values()) if requested.text == "all" else view.select(requested, requested.entries)
     if inventory.lost:
         _check_lost(chosen, inventory)
+
     libtorch, notes = _infer_libtorch(chosen[0].gpu, inventory)
-    if is_unverified:
-        named = view.masks[-1] if requested.text == "all" else requested
-        notes = (
-            f"no GPU tool (such as nvidia-smi) was found, so {named} is not verified "
-            "and the libtorch variant cannot be detected; set it with --libtorch (flodl-tw launch or join)",
-        )
-    if not view.masks and any(each.gpu and each.gpu.mig_instances is not None for each in chosen):
+    if inventory.has_no_tool:
+        notes = (_describe_unverified(view, requested),)
+
+    if not view.masks and any(each.mig_instances is not None for each in chosen):
         chosen = _expand_mig(chosen, requested)
         notes = (*notes, "MIG is enabled: offering the MIG instances instead of their parent GPUs")
+
     devices = _assign_numbers(chosen, view)
     if any(MIG in device.mask for device in devices):
         notes = (*notes, "CUDA allows one MIG instance per process, so --virtual-local-rank is implied")
@@ -268,17 +281,48 @@ def select_by_index(numbers: Sequence[int], inventory: Inventory) -> DeviceSelec
     return DeviceSelection(devices, libtorch, (*inventory.notes, *notes))
 
 
+def _check_available(view: MaskedInventory, requested: GpuList, cpu_option: str) -> None:
+    """Raise unless there are GPUs to select from. Without a vendor tool, a mask or the option must list them."""
+    inventory = view.inventory
+    is_count_unknown = inventory.has_no_tool and not view.masks and requested.text == "all"
+    if view.gpus and not is_count_unknown:
+        return
+
+    reason = "; ".join([*inventory.notes, *view.notes]) or "the GPU tools found none"
+    if inventory.timed_out or inventory.has_failed:
+        error = ToolError if inventory.has_tool_error else TemporaryError
+        raise error(f"no GPU is available: {reason}; try again, or use {cpu_option} for CPU-only ranks")
+    raise requested.error(f"no GPU is available: {reason}", f"use {cpu_option} for CPU-only ranks")
+
+
+def _describe_unverified(view: MaskedInventory, requested: GpuList) -> str:
+    named = view.masks[-1] if requested.text == "all" else requested
+    return (
+        f"no GPU tool (such as nvidia-smi) was found, so {named} is not verified "
+        "and the libtorch variant cannot be detected; set it with --libtorch (flodl-tw launch or join)"
+    )
+
+
 def _check_lost(chosen: Sequence[VisibleGpu], inventory: Inventory) -> None:
     """Raise TemporaryError unless every chosen GPU is known to be one of those that still work."""
     instances = {name for gpu in inventory.gpus for name in gpu.mig_instances or ()}
-    # If the listed indexes have no gap, those after a lost GPU may have shifted onto other GPUs.
-    has_gap = max(gpu.index for gpu in inventory.gpus) >= len(inventory.gpus)
-    first_shifted = MAX_DEVICES if has_gap else min(int(name) if name.isdecimal() else 0 for name in inventory.lost)
+    first_shifted = _find_first_shifted(inventory)
+
     for each in chosen:
         is_shifted = each.index is not None and each.index >= first_shifted
-        if is_shifted or (each.gpu is None and each.text not in instances):
+        is_unlisted = each.gpu is None and each.text not in instances
+        if is_shifted or is_unlisted:
             problem = f"the driver has lost GPU {', '.join(inventory.lost)}"
             raise TemporaryError(f"{problem}; reboot the host, or select working GPUs by UUID (see nvidia-smi -L)")
+
+
+def _find_first_shifted(inventory: Inventory) -> int:
+    """Return the lowest index that a lost GPU makes unreliable, or ``MAX_DEVICES`` if there is none."""
+    has_gap = max(gpu.index for gpu in inventory.gpus) >= len(inventory.gpus)
+    if has_gap:
+        return MAX_DEVICES
+    # If the listed indexes have no gap, those after a lost GPU may have shifted onto other GPUs.
+    return min(int(name) if name.isdecimal() else 0 for name in inventory.lost)
 
 
 def _apply_masks(inventory: Inventory, environ: Mapping[str, str]) -> MaskedInventory:
@@ -289,29 +333,40 @@ def _apply_masks(inventory: Inventory, environ: Mapping[str, str]) -> MaskedInve
     if inventory.has_no_tool:
         # Without a vendor tool, accept any index.
         gpus = {number: VisibleGpu(str(number), None) for number in range(MAX_DEVICES)}
+
     view = MaskedInventory(inventory, gpus)
-    # Unless gres.conf names the vendor, Slurm gives every vendor's variable the same value.
-    has_rocr_mask = environ.get(ROCR_VARIABLE) not in (None, environ.get(CUDA_VARIABLE))
-    has_amd_mask = has_rocr_mask or HIP_VARIABLE in environ
-    is_amd = inventory.vendor == "AMD" or (inventory.has_no_tool and has_amd_mask)
-    # Apply masks in the runtime's order: HIP indexes into ROCR's result, and falls back to CUDA's variable.
-    amd = (ROCR_VARIABLE, HIP_VARIABLE if HIP_VARIABLE in environ else CUDA_VARIABLE)
-    for variable in amd if is_amd else (CUDA_VARIABLE,):
+    for variable in _list_mask_variables(inventory, environ):
         if view.gpus and variable in environ:
             # Unlike an unset mask, an empty one hides every GPU.
             view = view.apply_mask(GpuList(variable, environ[variable]))
     return view
 
 
+def _list_mask_variables(inventory: Inventory, environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the variables that the vendor's runtime reads, in the order in which it applies them."""
+    # Unless gres.conf names the vendor, Slurm gives every vendor's variable the same value.
+    has_rocr_mask = environ.get(ROCR_VARIABLE) not in (None, environ.get(CUDA_VARIABLE))
+    has_amd_mask = has_rocr_mask or HIP_VARIABLE in environ
+    is_amd = inventory.vendor == "AMD" or (inventory.has_no_tool and has_amd_mask)
+    if not is_amd:
+        return (CUDA_VARIABLE,)
+
+    # HIP indexes into ROCR's result, and falls back to CUDA's variable.
+    inner = HIP_VARIABLE if HIP_VARIABLE in environ else CUDA_VARIABLE
+    return ROCR_VARIABLE, inner
+
+
 def _expand_mig(chosen: Sequence[VisibleGpu], requested: GpuList) -> list[VisibleGpu]:
     """Replace each GPU in MIG mode, which CUDA cannot use as a whole, with its instances."""
     expanded = []
     for visible in chosen:
-        instances = visible.gpu.mig_instances if visible.gpu else None
-        if instances == ():
+        if visible.mig_instances is None:
+            expanded.append(visible)
+        elif visible.mig_instances:
+            expanded.extend(VisibleGpu(name, None) for name in visible.mig_instances)
+        else:
             problem = f"GPU {visible.text} is in MIG mode, but nvidia-smi -L lists no instance of it"
             raise requested.error(problem, "create one, disable MIG or select other GPUs")
-        expanded += [VisibleGpu(name, None) for name in instances] if instances else [visible]
     return list(dict.fromkeys(expanded))
 
 
@@ -325,11 +380,14 @@ def _assign_numbers(chosen: Sequence[VisibleGpu], view: MaskedInventory) -> tupl
         if number is None:
             label = _opaque_label(visible, view.inventory)
             number = view.find(visible)
-            number = position if number is None else number
+            if number is None:
+                number = position
             if number in taken:
                 number = next(free for free in range(MAX_DEVICES) if free not in taken)
             taken.add(number)
-        devices.append(Device(number, visible.text, label, visible.gpu.fault if visible.gpu else ""))
+
+        fault = visible.gpu.fault if visible.gpu else ""
+        devices.append(Device(number, visible.text, label, fault))
     return tuple(devices)
 
 
@@ -345,7 +403,9 @@ def _infer_libtorch(first: Gpu | None, inventory: Inventory) -> tuple[str, tuple
     """Return the libtorch variant for the first device, with a warning if it is unknown."""
     # Fall back to any GPU's architecture, which still identifies the vendor.
     arch = next((gpu.arch for gpu in (first, *inventory.gpus) if gpu and gpu.arch), "")
-    if arch or not inventory.gpus:
-        return arch or "cpu", ()
+    if arch:
+        return arch, ()
+    if not inventory.gpus:
+        return "cpu", ()
     note = f"unknown {inventory.vendor} GPU architecture: reporting libtorch as cpu, which skips the vendor check"
     return "cpu", (f"{note}; set --libtorch (flodl-tw launch or join)",)
