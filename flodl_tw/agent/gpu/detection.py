@@ -1,4 +1,7 @@
-"""Detects GPUs and the NCCL version without importing torch or creating a CUDA context."""
+"""Detects GPUs and the NCCL version without importing torch or creating a CUDA context.
+
+The tests are in ``tests/loopback/agent/test_gpu_detection.py``.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +62,8 @@ PRIVATE_PREFIX: Final = "FLODL_"
 """Variables with this prefix are withheld from the tools, because some contain secrets."""
 
 NO_TOOL: Final = "nvidia-smi, rocm-smi and amd-smi were not found on PATH or in the usual directories"
+_GPU_LINE = re.compile("^(GPU )?[0-9]+[,:] ", re.MULTILINE)
+"""Starts a GPU's line in nvidia-smi's CSV, or in the output of ``nvidia-smi -L``."""
 _NCCL = re.compile(r"nvidia_nccl_cu[0-9]+-([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})(?![0-9])")
 
 
@@ -76,6 +81,7 @@ class Tool:
         self.timed_out = False
         self.has_lost_gpu = False
         self._process: subprocess.Popen[bytes] | None = None
+
         found = find_tool(self.name, environ)
         if found is not None:
             try:
@@ -106,6 +112,7 @@ class Tool:
         """Wait until ``deadline`` and return the output, setting ``error`` on failure. Call only once."""
         if self._process is None:
             return ""
+
         try:
             status = self._process.wait(max(0.0, deadline - time.monotonic()))
             assert self._process.stdout is not None
@@ -118,15 +125,20 @@ class Tool:
             return ""
         finally:
             self.close()
-        is_usable = status == 0 or bool(re.search("^(GPU )?[0-9]+[,:] ", text, re.MULTILINE))
+
+        is_usable = status == 0 or bool(_GPU_LINE.search(text))
         self.has_lost_gpu = is_usable and (status == LOST_STATUS or bool(parse_lost_gpus(text)))
+
         if status not in (0, INFOROM_STATUS) and not self.has_lost_gpu:
-            detail = f": {clean(text.splitlines()[0])}" if text else ""
-            cause = f"status {status}" if status > 0 else f"signal {-status}"
-            self.error = f"{self.name} failed with {cause}{detail}"
+            self.error = self._describe_failure(status, text)
         elif not text:
             self.error = f"{self.name} printed nothing"
         return text
+
+    def _describe_failure(self, status: int, output: str) -> str:
+        cause = f"status {status}" if status > 0 else f"signal {-status}"
+        detail = f": {clean(output.splitlines()[0])}" if output else ""
+        return f"{self.name} failed with {cause}{detail}"
 
     def wait(self) -> int | None:
         """Return the exit status, or None if the tool did not start. This never returns if it is stuck in a driver."""
@@ -181,6 +193,14 @@ def _choose_nvidia_query() -> Sequence[str]:
     return NEW_NVIDIA
 
 
+def _describe_unparsed_line(text: str) -> str | None:
+    """Quote the first line of nvidia-smi's CSV that is not a GPU, if there is one."""
+    for line in text.split("\n"):
+        if line.strip() and not parse_nvidia(line):
+            return f"nvidia-smi printed {clean(line)!r}"
+    return None
+
+
 class GpuProbe:
     """The vendor tools, run in parallel with the agent's startup."""
 
@@ -207,6 +227,7 @@ class GpuProbe:
         deadline = time.monotonic() + timeout
         notes: list[str] = []
         vendors = (("NVIDIA", self._nvidia, self._query_nvidia), ("AMD", self._amd, self._query_amd))
+
         try:
             for vendor, tool, query in vendors:
                 if deadline - time.monotonic() > SLOW_WARNING_SECS and tool.is_slow():
@@ -218,37 +239,61 @@ class GpuProbe:
                     return Inventory(vendor, tuple(gpus), tuple(notes), lost=self._lost)
         finally:
             self.close()
-        no_tool = not (self._nvidia.found or self._amd.found)
-        hung = self._nvidia.timed_out or self._amd.timed_out
-        failed = bool(self._nvidia.error or self._nvidia.has_lost_gpu or self._amd.error)
-        return Inventory(None, (), tuple(notes) or (NO_TOOL,), has_no_tool=no_tool, timed_out=hung, has_failed=failed)
+        return self._build_empty_inventory(notes)
+
+    def _build_empty_inventory(self, notes: Sequence[str]) -> Inventory:
+        """Return an inventory that says why neither vendor's tool has listed a GPU."""
+        return Inventory(
+            vendor=None,
+            gpus=(),
+            notes=tuple(notes) or (NO_TOOL,),
+            has_no_tool=not (self._nvidia.found or self._amd.found),
+            timed_out=self._nvidia.timed_out or self._amd.timed_out,
+            has_failed=bool(self._nvidia.error or self._nvidia.has_lost_gpu or self._amd.error),
+        )
 
     def _query_nvidia(self, deadline: float) -> tuple[list[Gpu], str | None]:
-        tool = self._nvidia
-        text = tool.read_output(deadline)
-        for rejected, older in (("gpu_recovery_action", NVIDIA), (r"compute_cap|mig\.mode", OLD_NVIDIA)):
-            if re.search(rejected, text) and not parse_nvidia(text):
-                self._nvidia = tool = Tool(older, self._environ)
-                text = tool.read_output(deadline)
+        """Return the GPUs and a note for the user, if any. Each further run of nvidia-smi replaces ``_nvidia``."""
+        text = self._read_nvidia_csv(deadline)
         gpus = parse_nvidia(text)
-        if tool.has_lost_gpu and gpus:
+        if self._nvidia.has_lost_gpu and gpus:
             self._lost = tuple(parse_lost_gpus(text)) or ("(not identified)",)
-        if tool.error is None and any(gpu.mig_instances is not None for gpu in gpus):
-            self._nvidia = tool = Tool(NVIDIA_LIST, self._environ)
-            instances = parse_mig_instances(tool.read_output(deadline))
-            gpus = [replace(gpu, mig_instances=instances.get(gpu.index) or gpu.mig_instances) for gpu in gpus]
-        if tool.error is not None:
-            return [], tool.error
-        other = [line for line in text.split("\n") if line.strip() and not parse_nvidia(line)]
-        return gpus, f"nvidia-smi printed {clean(other[0])!r}" if other else None
+
+        has_mig = any(gpu.mig_instances is not None for gpu in gpus)
+        if has_mig and self._nvidia.error is None:
+            gpus = self._add_mig_instances(gpus, deadline)
+
+        if self._nvidia.error is not None:
+            return [], self._nvidia.error
+        return gpus, _describe_unparsed_line(text)
+
+    def _read_nvidia_csv(self, deadline: float) -> str:
+        """Return nvidia-smi's output. If the driver rejects a field, fall back to an older query."""
+        text = self._nvidia.read_output(deadline)
+        for rejected_field, older_query in (("gpu_recovery_action", NVIDIA), (r"compute_cap|mig\.mode", OLD_NVIDIA)):
+            if re.search(rejected_field, text) and not parse_nvidia(text):
+                self._nvidia = Tool(older_query, self._environ)
+                text = self._nvidia.read_output(deadline)
+        return text
+
+    def _add_mig_instances(self, gpus: Sequence[Gpu], deadline: float) -> list[Gpu]:
+        self._nvidia = Tool(NVIDIA_LIST, self._environ)
+        instances = parse_mig_instances(self._nvidia.read_output(deadline))
+        return [replace(gpu, mig_instances=instances.get(gpu.index) or gpu.mig_instances) for gpu in gpus]
 
     def _query_amd(self, deadline: float) -> tuple[list[Gpu], str | None]:
-        # The tool fails if one field of one card is unavailable, but still prints the rest.
         text = self._amd.read_output(deadline)
         listed = None if self._amd_list is None else self._amd_list.read_output(deadline)
         gpus = parse_amd(text) if listed is None else parse_amd_smi(text, listed)
-        detail = self._amd.error or (f"{self._amd.name} printed {clean(text.splitlines()[0])!r}" if text else None)
-        return gpus, None if gpus else detail
+
+        # The tool fails if one field of one card is unavailable, but still prints the rest.
+        if gpus:
+            return gpus, None
+        if self._amd.error:
+            return [], self._amd.error
+        if text:
+            return [], f"{self._amd.name} printed {clean(text.splitlines()[0])!r}"
+        return [], None
 
 
 def installed_nccl(paths: Sequence[str]) -> tuple[int, int, int] | None:
@@ -261,6 +306,7 @@ def installed_nccl(paths: Sequence[str]) -> tuple[int, int, int] | None:
             names = [entry.name for entry in directory.glob("nvidia_nccl_cu*.dist-info")]
         except OSError:
             continue
+
         versions = {match.groups() for name in names if (match := _NCCL.match(name))}
         if len(versions) == 1:
             major, minor, patch = (int(part) for part in versions.pop())
