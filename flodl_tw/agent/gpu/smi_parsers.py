@@ -29,9 +29,17 @@ def clean(text: str) -> str:
 
 
 def _format_label(name: str, vendor: str, mib: float | None, arch: str) -> str:
-    named = name if name.upper().startswith(vendor) else f"{vendor} {name}"
-    fields = [*([_format_memory(mib)] if mib else []), *([arch] if arch else [])]
-    return clean(named + (f" ({', '.join(fields)})" if fields else ""))
+    """Return a label such as ``NVIDIA H100 (80GB, sm_90)``, without the details that are unknown."""
+    details = []
+    if mib:
+        details.append(_format_memory(mib))
+    if arch:
+        details.append(arch)
+
+    label = name if name.upper().startswith(vendor) else f"{vendor} {name}"
+    if details:
+        label += f" ({', '.join(details)})"
+    return clean(label)
 
 
 def _format_memory(mib: float) -> str:
@@ -42,9 +50,11 @@ def _format_memory(mib: float) -> str:
     gib = mib / 1024
     if gib < 1:
         return f"{mib:.0f}MB"
+
     rounded = math.ceil(gib - 0.01)
     nominal = math.ceil(rounded / 4) * 4
-    return f"{nominal if nominal <= 48 and gib >= nominal * 14 / 15 else rounded}GB"
+    is_nominal_size = nominal <= 48 and gib >= nominal * 14 / 15
+    return f"{nominal if is_nominal_size else rounded}GB"
 
 
 def _parse_number(text: str) -> float | None:
@@ -58,15 +68,17 @@ def parse_nvidia(text: str) -> list[Gpu]:
 
 def parse_lost_gpus(text: str) -> list[str]:
     """Return the index, or else the PCI address, of each GPU that nvidia-smi reports as lost."""
-    handle = NO_HANDLE.pattern + r" for GPU ?([0-9]{1,2}(?=: )|[0-9a-f:.]{7,16}(?=: ))"
-    row = r"^([0-9]{1,2}),(?:.*\[GPU is lost\]|[^,\n]*, \[(?:Unknown Error|GPU requires reset)\])"
-    return ["".join(names) for names in re.findall(f"{handle}|{row}", text, re.IGNORECASE | re.MULTILINE)]
+    no_handle = NO_HANDLE.pattern + r" for GPU ?([0-9]{1,2}(?=: )|[0-9a-f:.]{7,16}(?=: ))"
+    lost_row = r"^([0-9]{1,2}),(?:.*\[GPU is lost\]|[^,\n]*, \[(?:Unknown Error|GPU requires reset)\])"
+    matches = re.findall(f"{no_handle}|{lost_row}", text, re.IGNORECASE | re.MULTILINE)
+    return [index_or_address or row_index for index_or_address, row_index in matches]
 
 
 def describe_recovery(gpu: str, uuid: str, action: str) -> str:
     """Describe the need for a reset or a reboot. The command has the UUID, because a container renumbers the GPUs."""
     reset = f"run nvidia-smi --gpu-reset -i {uuid}" if uuid else "reset the GPU"
-    return f"the driver reports that GPU {gpu} needs a {action}; {reset if action == 'reset' else 'reboot the host'}"
+    fix = reset if action == "reset" else "reboot the host"
+    return f"the driver reports that GPU {gpu} needs a {action}; {fix}"
 
 
 def parse_recovery(value: str) -> str:
@@ -79,17 +91,27 @@ def _nvidia_gpu(line: str) -> Gpu | None:
     cells = [cell.strip() for cell in line.split(",")]
     if len(cells) not in (4, 5, 6, 7):
         return None
+
+    # The queries for older drivers lack the last columns.
     index, uuid, name, memory, capability, mig_mode, recovery = [*cells, "", "", ""][:7]
     # In place of a value there may be a reason in brackets: [N/A], [Unknown Error], [GPU is lost].
     if not re.fullmatch(r"[0-9]{1,2}", index) or not name or name.startswith("["):
         return None
-    found = re.fullmatch(r"([0-9]{1,3})\.([0-9]{1,2})", capability)
-    digits = "".join(found.groups()) if found else ""
-    label = _format_label(name, "NVIDIA", _parse_number(memory), digits and f"sm_{digits}")
-    known = uuid if re.fullmatch(r"GPU-[0-9A-Za-z-]{1,80}", uuid) else ""
+
+    arch = _parse_capability(capability)
+    label = _format_label(name, "NVIDIA", _parse_number(memory), arch.replace("sm", "sm_"))
+    known_uuid = uuid if re.fullmatch(r"GPU-[0-9A-Za-z-]{1,80}", uuid) else ""
+    mig_instances = () if mig_mode == "Enabled" else None
+
     action = parse_recovery(recovery)
-    fault = describe_recovery(index, known, action) if action else ""
-    return Gpu(int(index), known, label, digits and f"sm{digits}", () if mig_mode == "Enabled" else None, fault)
+    fault = describe_recovery(index, known_uuid, action) if action else ""
+    return Gpu(int(index), known_uuid, label, arch, mig_instances, fault)
+
+
+def _parse_capability(text: str) -> str:
+    """Return the architecture of a compute capability, such as ``sm90`` for 9.0, or else an empty string."""
+    found = re.fullmatch(r"(?P<major>[0-9]{1,3})\.(?P<minor>[0-9]{1,2})", text)
+    return f"sm{found['major']}{found['minor']}" if found else ""
 
 
 def parse_mig_instances(text: str) -> dict[int, tuple[str, ...]]:
@@ -108,9 +130,9 @@ def _find_json(text: str, openers: str) -> object:
 
 def parse_amd(text: str) -> list[Gpu]:
     """Parse rocm-smi's JSON and return the GPUs in HIP order."""
-    cards = _find_json(text, "{")
+    cards = _as_dict(_find_json(text, "{"))
     found: dict[int, Mapping[str, str]] = {}
-    for card, fields in cards.items() if isinstance(cards, dict) else ():
+    for card, fields in cards.items():
         number = re.fullmatch(r"card([0-9]{1,2})", card)
         if number is not None and isinstance(fields, dict):
             # Key capitalization varies between versions.
@@ -141,8 +163,15 @@ def _by_number(text: str) -> dict[int, Mapping[str, object]]:
     """Index amd-smi's entries by GPU. Since ROCm 7, the list is wrapped in an object."""
     value = _find_json(text, "[{")
     entries = value if isinstance(value, list) else _as_dict(value).get("gpu_data")
-    found = [_as_dict(entry) for entry in entries] if isinstance(entries, list) else []
-    return {number: entry for entry in found if type(number := entry.get("gpu")) is int and 0 <= number < 100}
+    if not isinstance(entries, list):
+        return {}
+
+    found = {}
+    for entry in map(_as_dict, entries):
+        number = entry.get("gpu")
+        if type(number) is int and 0 <= number < 100:
+            found[number] = entry
+    return found
 
 
 def _as_dict(value: object) -> Mapping[str, object]:
@@ -150,24 +179,32 @@ def _as_dict(value: object) -> Mapping[str, object]:
 
 
 def _amd_gpus(found: Mapping[int, Mapping[str, str]]) -> list[Gpu]:
-    # HIP and ROCR order GPUs by kernel node ID, which can differ from the card order.
-    nodes = {
-        int(node): fields for fields in found.values() if re.fullmatch(r"[0-9]{1,4}", node := fields.get("node id", ""))
-    }
-    in_order = dict(enumerate(nodes[node] for node in sorted(nodes))) if len(nodes) == len(found) else found
-    return [_amd_gpu(index, in_order[index]) for index in sorted(in_order)]
+    """Return the GPUs in HIP order if each has its own node ID. ``found`` has rocm-smi's fields by card number."""
+    by_node = {}
+    for fields in found.values():
+        node = fields.get("node id", "")
+        if re.fullmatch(r"[0-9]{1,4}", node):
+            by_node[int(node)] = fields
+
+    if len(by_node) == len(found):
+        # HIP and ROCR order GPUs by kernel node ID, which can differ from the card order.
+        return [_amd_gpu(index, by_node[node_id]) for index, node_id in enumerate(sorted(by_node))]
+    return [_amd_gpu(card, found[card]) for card in sorted(found)]
 
 
 def _amd_gpu(index: int, fields: Mapping[str, str]) -> Gpu:
     # The tool prints a hexadecimal ID or a placeholder for an unknown name.
     names = (fields.get(key, "") for key in ("card series", "device name", "card model", "card sku"))
     name = next((name for name in names if name not in ("", "N/A", "unknown") and not _HEX_ID.fullmatch(name)), "GPU")
-    total = _parse_number(fields.get("vram total memory (b)", ""))
+
     unique = fields.get("unique id", "")
     # The tool drops leading zeros, but the ROCm runtime requires all 16 digits.
     uuid = f"GPU-{unique[2:].lower():0>16}" if _HEX_ID.fullmatch(unique) and len(unique) <= 18 else ""
+
+    total_bytes = _parse_number(fields.get("vram total memory (b)", ""))
+    mib = total_bytes / (1 << 20) if total_bytes else None
     arch = _parse_gfx(fields.get("gfx version", ""))
-    return Gpu(index, uuid, _format_label(name, "AMD", total / (1 << 20) if total else None, arch), arch)
+    return Gpu(index, uuid, _format_label(name, "AMD", mib, arch), arch)
 
 
 def _parse_gfx(text: str) -> str:
