@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from flodl_tw.agent.gpu.detection import NVIDIA, Tool
 from flodl_tw.agent.gpu.devices import CUDA_VARIABLE
@@ -25,8 +25,10 @@ MAX_LISTED_PROCESSES: Final = 3
 def _query(environ: Mapping[str, str], timeout: float, *queries: str) -> list[list[list[str]]]:
     """Run the queries in parallel, and return the rows of each. The first column must be a number."""
     deadline = time.monotonic() + timeout
+    tools = [Tool((*NVIDIA[:2], query), environ) for query in queries]
+
     tables = []
-    for query, tool in [(query, Tool((*NVIDIA[:2], query), environ)) for query in queries]:
+    for query, tool in zip(queries, tools, strict=True):
         commas = query.count(",")
         lines = tool.read_output(deadline).splitlines()
         rows = [[cell.strip() for cell in line.split(",", commas)] for line in lines]
@@ -36,6 +38,15 @@ def _query(environ: Mapping[str, str], timeout: float, *queries: str) -> list[li
 
 def is_selected(entry: str, index: str, uuid: str) -> bool:
     return entry == index or (entry.startswith("GPU-") and uuid.startswith(entry))
+
+
+class _Process(NamedTuple):
+    """A row of ``GpuUsage.processes``."""
+
+    pid: str
+    gpu_uuid: str
+    mib: str
+    program: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,21 +62,38 @@ class GpuUsage:
         """Return a hint, if any, for a rank that ran out of memory or chose an invalid device."""
         visible = _find_visible(self.gpus, environ)
         if Symptom.OUT_OF_MEMORY not in classify(error):
-            ranks = int(environ["LOCAL_WORLD_SIZE"])
-            fix = "lower --nproc-per-node (or --nproc)" if ranks > len(visible) else "select the GPU by LOCAL_RANK"
-            counts = (
-                f"the host runs {format_count(ranks, 'rank')} and this one sees {format_count(len(visible), 'GPU')}"
-            )
-            return f"{counts}; {fix}" if visible else ""
-        named = re.search(r"\bGPU ([0-9]{1,3})\b", error.message)
-        ordinal = 0 if len(visible) == 1 else int(named[1] if named else environ["LOCAL_RANK"])
+            return _explain_invalid_device(int(environ["LOCAL_WORLD_SIZE"]), len(visible))
+
+        if len(visible) == 1:
+            ordinal = 0
+        elif named := re.search(r"\bGPU ([0-9]{1,3})\b", error.message):
+            ordinal = int(named[1])
+        else:
+            ordinal = int(environ["LOCAL_RANK"])
         if ordinal >= len(visible):
             return ""
+
         index, uuid = visible[ordinal]
-        rows = [row for row in self.processes if row[1] == uuid and self.sessions.get(row[0], int(row[0])) != session]
-        rows.sort(key=lambda row: -int(row[2]) if row[2].isdecimal() else 0)
-        others = [f"PID {other} ({os.path.basename(name)[:20]}, {mib} MiB)" for other, _, mib, name in rows]
+        others = self._describe_other_processes(uuid, session)
         return f"GPU {index} is in use by {join_truncated(others, MAX_LISTED_PROCESSES)}" if others else ""
+
+    def _describe_other_processes(self, uuid: str, session: int) -> list[str]:
+        """Describe each process outside ``session`` that uses the GPU, starting with the one with the most memory."""
+        others = [
+            process
+            for process in map(_Process._make, self.processes)
+            if process.gpu_uuid == uuid and self.sessions.get(process.pid, int(process.pid)) != session
+        ]
+        others.sort(key=lambda process: int(process.mib) if process.mib.isdecimal() else 0, reverse=True)
+        return [f"PID {pid} ({os.path.basename(program)[:20]}, {mib} MiB)" for pid, _, mib, program in others]
+
+
+def _explain_invalid_device(rank_count: int, gpu_count: int) -> str:
+    if gpu_count == 0:
+        return ""
+    counts = f"the host runs {format_count(rank_count, 'rank')} and this one sees {format_count(gpu_count, 'GPU')}"
+    fix = "lower --nproc-per-node (or --nproc)" if rank_count > gpu_count else "select the GPU by LOCAL_RANK"
+    return f"{counts}; {fix}"
 
 
 def _find_visible(gpus: Sequence[Sequence[str]], environ: Mapping[str, str]) -> Sequence[Sequence[str]]:
@@ -78,6 +106,7 @@ def _find_visible(gpus: Sequence[Sequence[str]], environ: Mapping[str, str]) -> 
 def query_usage(environ: Mapping[str, str]) -> GpuUsage:
     queries = "--query-gpu=index,uuid", "--query-compute-apps=pid,gpu_uuid,used_memory,process_name"
     gpus, processes = _query(environ, USAGE_TIMEOUT_SECS, *queries)
+
     sessions = {}
     for pid, *_ in processes:
         # In a container, the driver can report the host's PIDs. A process that is not visible may be the rank itself.
