@@ -31,13 +31,17 @@ def rank_view(devices: Sequence[Device], index: int, view: GpuView) -> tuple[str
     """Return the ``CUDA_VISIBLE_DEVICES``-style mask (None to inherit it) and LOCAL_RANK for local rank ``index``."""
     if view is GpuView.INHERITED:
         return None, index
+
     own = devices[index].mask
     if view is GpuView.ALL:
         masks = [device.mask for device in devices if device.mask != HIDES_ALL]
-        if not any(MIG in mask for mask in masks):
-            return ",".join(masks) or HIDES_ALL, index
-        view = GpuView.VIRTUAL
-    return own, 0 if view is GpuView.VIRTUAL else index
+        if any(MIG in mask for mask in masks):
+            # CUDA allows one MIG instance per process, which implies the virtual view.
+            return own, 0
+        return ",".join(masks) or HIDES_ALL, index
+    if view is GpuView.VIRTUAL:
+        return own, 0
+    return own, index
 
 
 class RankGpus(NamedTuple):
@@ -51,17 +55,27 @@ class RankGpus(NamedTuple):
 
 
 def find_rank_gpus(devices: Sequence[Device], view: GpuView, environ: Mapping[str, str]) -> RankGpus:
-    def parse(mask: str) -> tuple[str, ...]:
-        entries = mask.replace(",", " ").split()
-        return tuple(takewhile(lambda entry: entry.isdecimal() or entry.startswith(("GPU-", MIG)), entries))
-
     is_assigned = any(device.label for device in devices)
-    if is_assigned or view is not GpuView.INHERITED:
-        by_rank = tuple(parse(device.mask) for device in devices)
-        return RankGpus(tuple(entry for entries in by_rank for entry in entries), by_rank, is_assigned)
-    visible = parse(environ[CUDA_VARIABLE]) if CUDA_VARIABLE in environ else None
-    order = tuple(map(str, range(len(devices)))) if visible is None else visible
-    return RankGpus(visible, tuple(order[index : index + 1] for index in range(len(devices))), is_assigned)
+    if view is GpuView.INHERITED and not is_assigned:
+        return _find_inherited_gpus(len(devices), environ)
+
+    by_rank = tuple(_parse_cuda_mask(device.mask) for device in devices)
+    visible = tuple(entry for entries in by_rank for entry in entries)
+    return RankGpus(visible, by_rank, is_assigned)
+
+
+def _find_inherited_gpus(rank_count: int, environ: Mapping[str, str]) -> RankGpus:
+    """Return the GPUs of ranks that inherit the mask. Each has the GPU at its local rank, if there is one."""
+    visible = _parse_cuda_mask(environ[CUDA_VARIABLE]) if CUDA_VARIABLE in environ else None
+    order = tuple(map(str, range(rank_count))) if visible is None else visible
+    by_rank = tuple(order[rank : rank + 1] for rank in range(rank_count))
+    return RankGpus(visible, by_rank, is_assigned=False)
+
+
+def _parse_cuda_mask(mask: str) -> tuple[str, ...]:
+    """Return the entries before the first invalid one."""
+    entries = mask.replace(",", " ").split()
+    return tuple(takewhile(lambda entry: entry.isdecimal() or entry.startswith(("GPU-", MIG)), entries))
 
 
 def list_visible_gpus(environ: Mapping[str, str]) -> list[str] | None:
@@ -72,14 +86,27 @@ def list_visible_gpus(environ: Mapping[str, str]) -> list[str] | None:
 
     inner = parse(environ.get(HIP_VARIABLE) or environ.get(CUDA_VARIABLE))
     outer = parse(environ.get(ROCR_VARIABLE))
+
     # Slurm may give every vendor's variable the same value. CUDA ignores ROCR's.
     if outer is None or outer == inner or _is_nvidia_host(environ):
         return inner
     if inner is None:
         return outer
-    # HIP's mask indexes into ROCR's, and ends at the first invalid entry.
-    known = {name: name for name in inner if name.startswith("GPU-")} | {str(n): gpu for n, gpu in enumerate(outer)}
-    return [known[entry] for entry in takewhile(known.__contains__, inner)]
+    return _resolve_hip_mask(inner, outer)
+
+
+def _resolve_hip_mask(hip_entries: Sequence[str], rocr_entries: Sequence[str]) -> list[str]:
+    """Return the GPUs of HIP's mask, which indexes into ROCR's and ends at the first invalid entry."""
+    by_position = {str(position): gpu for position, gpu in enumerate(rocr_entries)}
+    gpus = []
+    for entry in hip_entries:
+        if entry in by_position:
+            gpus.append(by_position[entry])
+        elif entry.startswith("GPU-"):
+            gpus.append(entry)
+        else:
+            break
+    return gpus
 
 
 def _is_nvidia_host(environ: Mapping[str, str]) -> bool:
@@ -106,8 +133,14 @@ def _merge(part: Sequence[Device]) -> Device:
     first = part[0]
     if len(part) == 1:
         return first
-    same = all(device.label == first.label for device in part)
-    label = f"{len(part)} x {first.label}" if same else f"{first.label} and {len(part) - 1} more"
-    label = label.encode()[:MAX_TEXT_BYTES].decode(errors="ignore") if first.label else ""
+
+    if not first.label:
+        label = ""
+    elif all(device.label == first.label for device in part):
+        label = f"{len(part)} x {first.label}"
+    else:
+        label = f"{first.label} and {len(part) - 1} more"
+    label = label.encode()[:MAX_TEXT_BYTES].decode(errors="ignore")
+
     fault = next((device.fault for device in part if device.fault), "")
     return replace(first, mask=",".join(device.mask for device in part), label=label, fault=fault)
