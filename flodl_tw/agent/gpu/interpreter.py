@@ -21,7 +21,12 @@ _PATH_OPTIONS: Final = ("-E", "-I", "-s", "-S")
 def find_interpreter(program: Sequence[str], environ: Mapping[str, str]) -> list[str]:
     """Return the Python interpreter and its path options, or an empty list for any other program."""
     search_path = environ.get("PATH", os.defpath)
-    argv = program if is_python(program[0]) else _read_shebang(shutil.which(program[0], path=search_path) or "")
+    if is_python(program[0]):
+        argv = program
+    else:
+        script = shutil.which(program[0], path=search_path) or ""
+        argv = _read_shebang(script)
+
     python = shutil.which(argv[0], path=search_path) if argv and is_python(argv[0]) else None
     options = [option for option in PythonCommand.parse(argv[1:]).options if option in _PATH_OPTIONS]
     return [os.path.abspath(python), *options] if python else []
@@ -31,9 +36,12 @@ def query_interpreter(python: list[str], environ: Mapping[str, str], timeout: fl
     """Return an interpreter's version and module search path, both empty if it fails. This function blocks."""
     if python == [sys.executable]:
         return sys.version.split()[0], list(sys.path)
+
     query = Tool([*python, "-c", _QUERY], environ)
     output = query.read_output(time.monotonic() + timeout)
-    version, *paths = output.splitlines()[-1].split(":") if output and query.error is None else [""]
+    if not output or query.error is not None:
+        return "", []
+    version, *paths = output.splitlines()[-1].split(":")
     return version, paths
 
 
@@ -44,4 +52,7 @@ def _read_shebang(path: str) -> list[str]:
             line = os.fsdecode(file.readline(512))
     except OSError:
         return []
-    return re.sub(r"^\s*\S*/env\s+(-S\s*)?", "", line[2:]).split() if line.startswith("#!") else []
+
+    if not line.startswith("#!"):
+        return []
+    return re.sub(r"^\s*\S*/env\s+(-S\s*)?", "", line.removeprefix("#!")).split()
