@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from flodl_tw.config import controller_options as opt
 from flodl_tw.config import listener
@@ -32,6 +32,9 @@ from flodl_tw.limits import SCALE_VARIABLE, Limits, parse_scale, scaled
 if TYPE_CHECKING:
     from flodl_tw.config.cluster_file import ClusterFile
     from flodl_tw.web.auth import JobIdentity
+
+_NEEDS_RESTARTS: Final = ("needs restarts, which --on-loss continue disables", "remove one of the two options")
+"""The problem and the fix for an option that conflicts with ``--on-loss continue``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,10 +118,12 @@ class ControllerSettings:
             if name not in opt.NAMES:
                 hint = "use a name from twistd flodl-controller --help, spelled with dashes"
                 raise SettingError(f"--{name}", "", "unknown option", hint)
+
         reader = OptionReader(options, environ or {}, variables=variables, scoped=opt.SCOPED)
         path = reader[opt.CLUSTER]
         if path is None:
             return _read_settings(reader, None)
+
         # Imported late, because PyYAML slows down startup.
         from flodl_tw.config.cluster_file import read_cluster_file
 
@@ -129,43 +134,44 @@ class ControllerSettings:
 
 def _read_settings(options: OptionReader, cluster: ClusterFile | None) -> ControllerSettings:
     scale, warning = parse_scale(options.get_env(SCALE_VARIABLE))
-    open_admission = options[opt.OPEN_ADMISSION] or (cluster is not None and cluster.open_admission)
-    if open_admission and options[opt.LOOPBACK_NEEDS_TOKEN]:
-        raise SettingError("--loopback-needs-token", "", "conflicts with --open-admission", "remove one of them")
     warnings = [] if warning is None else [warning]
+    limits = Limits.at(scale)
+
+    open_admission = _read_open_admission(options, cluster)
     token, token_source = _read_token(options, cluster, open_admission, warnings.append)
+
     nccl = options[opt.BACKEND]
-    chosen = options[opt.RENDEZVOUS]
-    default_rendezvous = "native" if nccl else "off"
-    rendezvous = default_rendezvous if chosen is None else chosen
-    if rendezvous.lower() in ("native", "off"):
-        rendezvous = rendezvous.lower()
+    rendezvous = _read_rendezvous(options)
     backends = listener.read_backends(options, rendezvous)
     coordinator = read_coordinator(options, scale)
     resume_secs = read_resume_timeout(options, backends, open_admission=open_admission)
     if resume_secs:
         warnings.append(STORE_WARNING)
-    limits = Limits.at(scale)
-    notes = () if cluster is None else cluster.notes
-    port_file, state_dir, event_log = (options[option] for option in (opt.PORT_FILE, opt.STATE_DIR, opt.EVENT_LOG))
-    settings = ControllerSettings(
+
+    default_quorum = opt.MIN_RANK_START.default if coordinator is None else MIN_WORLD_SIZE
+    run = RunSettings(
+        window=_read_window(options, scale, default_quorum),
+        nccl=nccl,
+        dataset_sig=options[shared.DATASET_SIG],
+        model_sig=options[shared.MODEL_SIG],
+        on_loss=options[opt.ON_LOSS],
+        launch=_read_launch(options, cluster),
+        one_salt=bool(backends),
+        store=_read_store_limits(options),
+        store_by_agent=options[opt.STORE_ADMISSION],
+        rounds=replace(read_rounds(options, scale, limits), resume_secs=resume_secs),
+        linger_secs=limits.linger,
+        coordinator=coordinator,
+        hangs=read_hangs(options),
+    )
+
+    port_file = options[opt.PORT_FILE]
+    state_dir = options[opt.STATE_DIR]
+    event_log = options[opt.EVENT_LOG]
+    return ControllerSettings(
         token=token,
         token_source=token_source,
-        run=RunSettings(
-            window=_read_window(options, scale, opt.MIN_RANK_START.default if coordinator is None else MIN_WORLD_SIZE),
-            nccl=nccl,
-            dataset_sig=options[shared.DATASET_SIG],
-            model_sig=options[shared.MODEL_SIG],
-            on_loss=options[opt.ON_LOSS],
-            launch=_read_launch(options, cluster),
-            one_salt=bool(backends),
-            store=_read_store_limits(options),
-            store_by_agent=options[opt.STORE_ADMISSION],
-            rounds=replace(read_rounds(options, scale, limits), resume_secs=resume_secs),
-            linger_secs=limits.linger,
-            coordinator=coordinator,
-            hangs=read_hangs(options),
-        ),
+        run=run,
         loopback_needs_token=options[opt.LOOPBACK_NEEDS_TOKEN],
         proxies=listener.read_proxies(options),
         introduced=listener.read_send_proxy(options, backends),
@@ -186,15 +192,37 @@ def _read_settings(options: OptionReader, cluster: ClusterFile | None) -> Contro
         event_log=Path(event_log).absolute() if event_log else None,
         advertised=None if cluster is None else cluster.host,
         tls=listener.read_server_tls(options),
-        warnings=(
-            *warnings,
-            *listener.key_permission_warnings(options),
-            *listener.proxy_trust_warnings(options),
-            *listener.store_exposure_warnings(options),
-            *notes,
-        ),
+        warnings=(*warnings, *_list_warnings(options, cluster, run)),
     )
-    return _warn_of_unused_outage_timeout(options, settings)
+
+
+def _read_open_admission(options: OptionReader, cluster: ClusterFile | None) -> bool:
+    open_admission = options[opt.OPEN_ADMISSION] or (cluster is not None and cluster.open_admission)
+    if open_admission and options[opt.LOOPBACK_NEEDS_TOKEN]:
+        raise SettingError("--loopback-needs-token", "", "conflicts with --open-admission", "remove one of them")
+    return open_admission
+
+
+def _read_rendezvous(options: OptionReader) -> str:
+    """Return ``native``, ``off``, or the endpoints to which the rendezvous channel is forwarded."""
+    text = options[opt.RENDEZVOUS]
+    if text is None:
+        is_nccl = options[opt.BACKEND]
+        return "native" if is_nccl else "off"
+    keyword = text.lower()
+    return keyword if keyword in ("native", "off") else text
+
+
+def _list_warnings(options: OptionReader, cluster: ClusterFile | None, run: RunSettings) -> Iterator[str]:
+    """Yield warnings about settings that are valid, but are unsafe or have no effect."""
+    yield from listener.key_permission_warnings(options)
+    yield from listener.proxy_trust_warnings(options)
+    yield from listener.store_exposure_warnings(options)
+    if cluster is not None:
+        yield from cluster.notes
+    if options.get(shared.OUTAGE_TIMEOUT, 0) and not run.outage_secs:
+        modes = "--resume-timeout, --on-loss continue, --coordinator or forwarded channels"
+        yield f"{options.source(shared.OUTAGE_TIMEOUT)} has no effect with {modes}; remove it"
 
 
 def _read_drain(options: OptionReader) -> bool:
@@ -210,6 +238,7 @@ def _read_token(
     """Return the token and its source. The cluster file has the lowest precedence."""
     token, source = load_token(options, warn)
     setting = options.source(shared.TOKEN_FILE) if options[shared.TOKEN_FILE] is not None else TOKEN_VARIABLE
+
     if cluster is not None and cluster.token is not None:
         path = options[opt.CLUSTER] or ""
         if warning := token_permission_warning("--cluster", path):
@@ -218,6 +247,7 @@ def _read_token(
             token = cluster.token
             source = format_path(path)
             setting = "the cluster file's token"
+
     if token is not None and open_admission:
         raise SettingError("--open-admission", "", f"conflicts with {setting}", "remove one of them")
     return token, source
@@ -226,6 +256,9 @@ def _read_token(
 def _read_window(options: OptionReader, scale: float, default_quorum: int) -> WindowSettings:
     join_timeout = options[opt.JOIN_TIMEOUT]
     cap = options.get(opt.MAX_JOIN_TIMEOUT, max(opt.MAX_JOIN_TIMEOUT.default, join_timeout))
+    are_counts_explicit = all(
+        option in options and not options.is_from_file(option) for option in (opt.MIN_RANK_START, opt.TARGET_RANKS)
+    )
     settings = WindowSettings(
         min_rank_start=options.get(opt.MIN_RANK_START, default_quorum),
         target_ranks=options[opt.TARGET_RANKS],
@@ -236,11 +269,9 @@ def _read_window(options: OptionReader, scale: float, default_quorum: int) -> Wi
         window_secs=scaled(join_timeout, scale),
         cap_secs=scaled(cap, scale),
         # As in flodl, the world may exceed the target if the quorum or target is a default or from a cluster file.
-        can_exceed_target=options[opt.TARGET_RANKS] is not None
-        and any(
-            option not in options or options.is_from_file(option) for option in (opt.MIN_RANK_START, opt.TARGET_RANKS)
-        ),
+        can_exceed_target=options[opt.TARGET_RANKS] is not None and not are_counts_explicit,
     )
+
     sources = {option.name: options.source(option) for option in opt.WINDOW.options}
     settings.check(sources.__getitem__)
     return settings
@@ -251,23 +282,20 @@ def read_rounds(options: OptionReader, scale: float, limits: Limits) -> RoundSet
     restarts = options[shared.MAX_RESTARTS]
     spare = options[opt.SPARE_RANKS]
     max_ranks = options[opt.MAX_RANKS]
-    conflict = ("needs restarts, which --on-loss continue disables", "remove one of the two options")
     if restarts and options[opt.ON_LOSS] is OnLoss.CONTINUE:
-        raise SettingError(options.source(shared.MAX_RESTARTS), restarts, *conflict)
+        raise SettingError(options.source(shared.MAX_RESTARTS), restarts, *_NEEDS_RESTARTS)
+
     preemptions = options[shared.MAX_PREEMPTIONS]
     multiple = options[shared.RANK_MULTIPLE]
     if preemptions and options[opt.ON_LOSS] is OnLoss.CONTINUE:
-        raise options.error(shared.MAX_PREEMPTIONS, *conflict)
+        raise options.error(shared.MAX_PREEMPTIONS, *_NEEDS_RESTARTS)
+
     if options.get(opt.TARGET_RANKS, 0) % multiple:
         raise options.error(opt.TARGET_RANKS, f"not a multiple of --rank-multiple {multiple}", "change one of them")
     if spare and not (restarts or preemptions):
         raise SettingError(options.source(opt.SPARE_RANKS), spare, "spares need restarts", "add --max-restarts")
-    if max_ranks is not None and options[opt.ON_LOSS] is OnLoss.CONTINUE:
-        raise SettingError(options.source(opt.MAX_RANKS), max_ranks, *conflict)
-    min_ranks = max(options.get(option, 1) for option in (opt.MIN_RANK_START, opt.TARGET_RANKS))
-    if max_ranks is not None and max_ranks < min_ranks:
-        problem = f"must be at least {min_ranks}, the initial world size"
-        raise SettingError(options.source(opt.MAX_RANKS), max_ranks, problem, "raise it, or lower --target-ranks")
+    _check_max_ranks(options, max_ranks)
+
     outage_secs = options[shared.OUTAGE_TIMEOUT]
     return RoundSettings(
         max_restarts=restarts,
@@ -281,23 +309,27 @@ def read_rounds(options: OptionReader, scale: float, limits: Limits) -> RoundSet
         fatal_exit_codes=options.get(shared.FATAL_EXIT_CODES, frozenset[int]()),
         max_preemptions=preemptions,
         rank_multiple=multiple,
-        outage_secs=outage_secs and scaled(outage_secs, scale),
+        outage_secs=scaled(outage_secs, scale) if outage_secs else 0,
         early_loss_secs=limits.link_stall,
     )
 
 
-def _warn_of_unused_outage_timeout(options: OptionReader, settings: ControllerSettings) -> ControllerSettings:
-    if not options.get(shared.OUTAGE_TIMEOUT, 0) or settings.run.outage_secs:
-        return settings
-    modes = "--resume-timeout, --on-loss continue, --coordinator or forwarded channels"
-    warning = f"{options.source(shared.OUTAGE_TIMEOUT)} has no effect with {modes}; remove it"
-    return replace(settings, warnings=(*settings.warnings, warning))
+def _check_max_ranks(options: OptionReader, max_ranks: int | None) -> None:
+    """Raise SettingError if ``--max-ranks`` is set, but the world cannot restart or already starts larger."""
+    if max_ranks is not None and options[opt.ON_LOSS] is OnLoss.CONTINUE:
+        raise SettingError(options.source(opt.MAX_RANKS), max_ranks, *_NEEDS_RESTARTS)
+
+    min_ranks = max(options.get(opt.MIN_RANK_START, 1), options.get(opt.TARGET_RANKS, 1))
+    if max_ranks is not None and max_ranks < min_ranks:
+        problem = f"must be at least {min_ranks}, the initial world size"
+        raise SettingError(options.source(opt.MAX_RANKS), max_ranks, problem, "raise it, or lower --target-ranks")
 
 
 def read_hangs(options: OptionReader) -> HangSettings:
     """Return the hang timeouts. They depend on the training program, so ``FLODL_NET_TIMEOUT_SCALE`` does not apply."""
     timeout = options[shared.HANG_TIMEOUT]
-    startup = options.get(shared.HANG_STARTUP_TIMEOUT, timeout and max(timeout, shared.HANG_STARTUP_TIMEOUT.default))
+    default_startup = max(timeout, shared.HANG_STARTUP_TIMEOUT.default) if timeout else 0
+    startup = options.get(shared.HANG_STARTUP_TIMEOUT, default_startup)
     return HangSettings(timeout or None, startup or None)
 
 
@@ -311,10 +343,12 @@ def _read_launch(options: OptionReader, cluster: ClusterFile | None) -> LaunchSe
     if options[opt.CONTROL] is not None:
         ceiling = options[opt.FRAME_CEILING]
         relay = RelaySettings(data_channel=options[opt.DATA] is not None, frame_ceiling=ceiling)
+
     walk_in = WorkerFields() if cluster is None else cluster.walk_in
     walk_in = replace(walk_in, nccl_socket_ifname=options[opt.NCCL_SOCKET_IFNAME] or "")
     if cluster is None:
         return LaunchSettings({}, walk_in, relay)
+
     roster = {
         host: replace(fields, nccl_socket_ifname=fields.nccl_socket_ifname or walk_in.nccl_socket_ifname)
         for host, fields in cluster.roster.items()
