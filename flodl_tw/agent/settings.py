@@ -164,16 +164,24 @@ def _diagnose_program(program: str) -> tuple[str, str]:
     """Return the problem of a program that cannot be run, and the fix."""
     has_directory = bool(os.path.dirname(program))
     if not os.path.isfile(program):
+        hint = "give the path of an executable file"
+        if not has_directory:
+            return "it is not on PATH", hint
         problem = "it cannot be executed" if os.path.exists(program) else "there is no such file"
-        return problem if has_directory else "it is not on PATH", "give the path of an executable file"
+        return problem, hint
+
+    problem = "it is not executable" if has_directory else "it is in this directory, but not on PATH"
     path = shlex.quote(program if has_directory else f"./{program}")
-    fixes = [] if os.access(program, os.X_OK) else [f"run chmod +x {path}"]
+    fixes = []
+    if not os.access(program, os.X_OK):
+        fixes.append(f"run chmod +x {path}")
     if not has_directory:
         fixes.append(f"give it as {path}")
+
     hint = " and ".join(fixes)
     if program.endswith(".py"):
         hint += f", or run it with Python: -- python {shlex.quote(program)}"
-    return "it is not executable" if has_directory else "it is in this directory, but not on PATH", hint
+    return problem, hint
 
 
 def is_flodl_program(program: str, marker: bytes = FLODL_MARKER) -> bool:
@@ -197,6 +205,14 @@ def _read_controller(options: OptionReader, file: JoinFile | None) -> tuple[str,
     return controller
 
 
+def _read_token(options: OptionReader, file: JoinFile | None, warn: Callable[[str], None]) -> bytes | None:
+    """Return the token from ``--token-file``, the environment or the ``join:`` block, in that order."""
+    token, _ = load_token(options, warn)
+    if token is None and file is not None:
+        return file.token()
+    return token
+
+
 def _token_reader(options: OptionReader, file: JoinFile | None) -> Callable[[], bytes | None] | None:
     """Return a function that rereads the token, if it came from a regular file. A pipe can be read only once."""
     path = options[shared.TOKEN_FILE]
@@ -215,7 +231,8 @@ def _read_nccl_version(options: OptionReader) -> tuple[int, int, int] | None:
     parts = tuple(int(part or 0) for part in found.groups()) if found else ()
     if len(parts) != 3 or max(parts) >= 1 << 32:
         raise options.error(opt.NCCL_VERSION, "expected MAJOR.MINOR or MAJOR.MINOR.PATCH", "for example 2.23.4")
-    return parts[0], parts[1], parts[2]
+    major, minor, patch = parts
+    return major, minor, patch
 
 
 def _read_log_dir(options: OptionReader) -> Path | None:
@@ -246,20 +263,33 @@ def _read_host(options: OptionReader) -> str:
 
 def read_trust(options: OptionReader) -> ClientTls | None:
     """Return the client TLS settings, or None if TLS is off."""
-    ca, pin, certificate, key = (options[option] for option in (opt.TLS_CA, opt.TLS_PIN, opt.TLS_CERT, opt.TLS_KEY))
+    ca = options[opt.TLS_CA]
+    pin = options[opt.TLS_PIN]
+    certificate = options[opt.TLS_CERT]
+    key = options[opt.TLS_KEY]
+
     if (certificate is None) is not (key is None):
         option = opt.TLS_CERT if key is None else opt.TLS_KEY
         raise options.error(option, "a certificate and key are both required", "pass --tls-cert and --tls-key")
+
     if ca is None and pin is None:
         if certificate is None:
             return None
         raise options.error(opt.TLS_CERT, "the controller must also be verified", "add --tls-ca or --tls-pin")
     if ca is not None and pin is not None:
         raise options.error(opt.TLS_PIN, "it conflicts with --tls-ca", "drop one of the two")
-    pins = [] if pin is None else [item.strip().removeprefix("sha256:") for item in pin.split(",")]
+    return ClientTls(ca, _read_pins(options), certificate, key)
+
+
+def _read_pins(options: OptionReader) -> tuple[bytes, ...]:
+    """Return the SHA-256 digests that ``--tls-pin`` lists."""
+    text = options[opt.TLS_PIN]
+    if text is None:
+        return ()
+    pins = [item.strip().removeprefix("sha256:") for item in text.split(",")]
     if not all(map(_HASH.fullmatch, pins)):
         raise options.error(opt.TLS_PIN, "expected sha256:<64 hex digits>", "flodl-tw token --pki prints it")
-    return ClientTls(ca, tuple(map(bytes.fromhex, pins)), certificate, key)
+    return tuple(map(bytes.fromhex, pins))
 
 
 def _read_advertised(options: OptionReader) -> tuple[str, ...]:
@@ -274,10 +304,12 @@ def _read_preload(options: OptionReader, program: tuple[str, ...], warn: Callabl
     names = [item.strip() for item in (options[opt.PRELOAD] or "").split(",") if item.strip()]
     if not all(part.isidentifier() for name in names for part in name.split(".")):
         raise options.error(opt.PRELOAD, "expected module names", "use names as in import, such as numpy,scipy.signal")
+
     if not options[opt.WARM_RESTART]:
         if names:
             raise options.error(opt.PRELOAD, "it applies only to warm restarts", "add --warm-restart")
         return ()
+
     from flodl_tw.agent.warm.program import find_program_error, list_preloads
 
     if error := find_program_error(program):
@@ -291,6 +323,14 @@ def _read_gpu_ram_share(options: OptionReader) -> float | None:
     if share is not None and share <= 0:
         raise options.error(opt.GPU_RAM_SHARE, "it must be above 0", "give a fraction such as 0.5")
     return share
+
+
+def _detect_gpu_view(executable: str, warn: Callable[[str], None]) -> GpuView:
+    """Return which GPUs each rank sees, judging by the contents of the executable."""
+    if not is_flodl_program(executable):
+        return GpuView.ALL
+    warn(f"{format_value(executable)} is a flodl program, so each rank sees only its own GPU")
+    return GpuView.OWN
 
 
 def read_agent_settings(
@@ -311,11 +351,12 @@ def read_agent_settings(
         options = options.with_file(file.options)
     scale, warning = parse_scale(options.get_env(SCALE_VARIABLE))
     warnings = [] if warning is None else [warning]
+
     settings = AgentSettings(
         controller=_read_controller(options, file),
         host=_read_host(options),
         program=find_program(program),
-        token=token or load_token(options, warnings.append)[0] or (file.token() if file else None),
+        token=token or _read_token(options, file, warnings.append),
         read_token=None if token else _token_reader(options, file),
         libtorch=options[opt.LIBTORCH],
         nccl_version=_read_nccl_version(options) or nccl,
@@ -338,13 +379,15 @@ def read_agent_settings(
         health_check=options[opt.HEALTH_CHECK],
         health_check_timeout=options[opt.HEALTH_CHECK_TIMEOUT],
     )
-    settings = replace(settings, is_trainer=is_flodl_program(settings.program[0], PROBE_VARIABLE.encode()))
-    settings = replace(settings, preload=_read_preload(options, settings.program, warnings.append))
+
+    executable = settings.program[0]
+    is_trainer = is_flodl_program(executable, PROBE_VARIABLE.encode())
+    preload = _read_preload(options, settings.program, warnings.append)
+
     if options[opt.VIRTUAL_LOCAL_RANK]:
-        settings = replace(settings, gpu_view=GpuView.VIRTUAL)
+        gpu_view = GpuView.VIRTUAL
     elif flodl or file is not None:
-        settings = replace(settings, gpu_view=GpuView.OWN)
-    elif is_flodl_program(settings.program[0]):
-        settings = replace(settings, gpu_view=GpuView.OWN)
-        warnings.append(f"{format_value(settings.program[0])} is a flodl program, so each rank sees only its own GPU")
-    return settings, warnings
+        gpu_view = GpuView.OWN
+    else:
+        gpu_view = _detect_gpu_view(executable, warnings.append)
+    return replace(settings, is_trainer=is_trainer, preload=preload, gpu_view=gpu_view), warnings
