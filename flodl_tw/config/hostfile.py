@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from flodl_tw.config.reader import parse_value
 from flodl_tw.config.value_types import Integer
@@ -42,15 +42,24 @@ class SshHost:
     """The output of ``ssh -G`` for this host."""
 
 
+class _Entry(NamedTuple):
+    """A host in a hostfile. ``has_slots_key`` is true if its line has ``slots=N`` or ``max_slots=N``."""
+
+    host: SshHost
+    first_line: int
+    has_slots_key: bool
+
+
 def parse_target(target: str, source: str) -> str:
     """Return the host in ``[USER@]HOST``. Raise SettingError if ssh or a ProxyCommand could misread the target."""
     found = _TARGET.fullmatch(target)
     if found is None:
         raise SettingError(source, format_value(target), "expected HOST or USER@HOST", "name one host in full")
-    if ":" in found[1] and not is_address(found[1]):
+    host = found[1]
+    if ":" in host and not is_address(host):
         hint = "write a number of ranks as HOST slots=N, and set a port in ~/.ssh/config"
         raise SettingError(source, format_value(target), "a host name has no colon", hint)
-    return found[1]
+    return host
 
 
 def read_hostfile(path: str, option: str) -> list[SshHost]:
@@ -66,34 +75,42 @@ def read_hostfile(path: str, option: str) -> list[SshHost]:
 
 def parse_hostfile(data: bytes, source: str) -> list[SshHost]:
     """Return the hosts in the file's order. Raise a SettingError that names the line of a mistake."""
-    hosts: dict[str, SshHost] = {}
-    first_lines: dict[str, int] = {}
-    has_slots_key: set[str] = set()
-    has_repeats = False
     # Comments may be in any encoding.
-    for number, line in enumerate(re.split(r"\r\n?|\n", data.decode(detect_encoding(data), "replace")), 1):
+    text = data.decode(detect_encoding(data), "replace")
+
+    entries: dict[str, _Entry] = {}
+    has_repeats = False
+    for number, line in enumerate(re.split(r"\r\n?|\n", text), 1):
         words = _split_words(line)
         if not words:
             continue
         location = f"{source}, line {number}:"
-        host = _parse_line(words, location)
-        key = host.name.lower()
-        if words[1:]:
-            has_slots_key.add(key)
-        if (first := first_lines.setdefault(key, number)) != number:
-            earlier = hosts[key]
+        entry = _Entry(_parse_line(words, location), first_line=number, has_slots_key=len(words) > 1)
+        key = entry.host.name.lower()
+        if key in entries:
+            entry = _merge_entries(entries[key], entry, location)
             has_repeats = True
-            host_slots = (earlier.slots or 1) + (host.slots or 1)
-            # DeepSpeed and Open MPI also refuse a second slots=N.
-            if key in has_slots_key or earlier.target.lower() != host.target.lower() or host_slots > MAX_DEVICES:
-                hint = f"list each host once, with slots=N for its number of ranks (at most {MAX_DEVICES})"
-                raise SettingError(location, format_value(host.name), f"it is also on line {first}", hint)
-            host = replace(earlier, slots=host_slots)
-        hosts[key] = host
+        entries[key] = entry
+
+    hosts = [entry.host for entry in entries.values()]
     if not hosts:
         raise SettingError(source, "", "it lists no host", "add one line per host, such as node-a slots=8")
-    # In a file with one line per rank, a host that is listed once has one rank.
-    return [replace(host, slots=host.slots or 1) if has_repeats else host for host in hosts.values()]
+    if has_repeats:
+        # In a file with one line per rank, a host that is listed once has one rank.
+        return [replace(host, slots=host.slots or 1) for host in hosts]
+    return hosts
+
+
+def _merge_entries(earlier: _Entry, repeat: _Entry, location: str) -> _Entry:
+    """Return ``earlier`` with the ranks of a line that repeats its host, or raise SettingError if they conflict."""
+    slots = (earlier.host.slots or 1) + (repeat.host.slots or 1)
+    # DeepSpeed and Open MPI also refuse a second slots=N.
+    has_slots_key = earlier.has_slots_key or repeat.has_slots_key
+    has_other_target = earlier.host.target.lower() != repeat.host.target.lower()
+    if has_slots_key or has_other_target or slots > MAX_DEVICES:
+        hint = f"list each host once, with slots=N for its number of ranks (at most {MAX_DEVICES})"
+        raise SettingError(location, format_value(repeat.host.name), f"it is also on line {earlier.first_line}", hint)
+    return earlier._replace(host=replace(earlier.host, slots=slots))
 
 
 def _split_words(line: str) -> list[str]:
@@ -106,15 +123,17 @@ def _split_words(line: str) -> list[str]:
 
 
 def _parse_line(words: list[str], location: str) -> SshHost:
-    found = _COUNTED.fullmatch(words[0])
+    first, *rest = words
+    found = _COUNTED.fullmatch(first)
     if found is None:
-        return SshHost(parse_target(words[0], location), words[0], _parse_slots(words[1:], location))
+        return SshHost(parse_target(first, location), first, _parse_slots(rest, location))
+
     target = (found["user"] or "") + (found["ipv6"] or found["name"])
     slots = parse_value(Integer(1), f"{location} slots", found["slots"])
     hint = "write a number of ranks as HOST slots=N, and set a port in ~/.ssh/config"
     if slots == _SSH_PORT or slots > MAX_DEVICES:
-        raise SettingError(location, format_value(words[0]), f"{slots} looks like a port, not a number of ranks", hint)
-    if words[1:]:
+        raise SettingError(location, format_value(first), f"{slots} looks like a port, not a number of ranks", hint)
+    if rest:
         raise SettingError(location, format_value(" ".join(words)), "expected nothing after HOST:N", hint)
     return SshHost(parse_target(target, location), target, slots)
 
@@ -124,10 +143,12 @@ def _parse_slots(words: list[str], location: str) -> int | None:
     values: dict[str, int] = {}
     for word in words:
         key, _, text = word.partition("=")
-        if (name := key.lower().replace("-", "_")) not in _KEYS or name in values:
+        name = key.lower().replace("-", "_")
+        if name not in _KEYS or name in values:
             hint = "write one host per line, such as node-a slots=8"
             raise SettingError(location, format_value(word), "expected a single slots=N after the host", hint)
         values[name] = parse_value(Integer(1), f"{location} {key}", text)
+
     slots = values.get("slots", values.get("max_slots"))
     limit = min(values.get("max_slots", MAX_DEVICES), MAX_DEVICES)
     if slots is not None and slots > limit:
