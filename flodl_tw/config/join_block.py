@@ -6,7 +6,7 @@ As in ``fdl join``, nothing is expanded, paths are relative to the working direc
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -74,18 +74,35 @@ def read_join_file(path: str, option: str) -> JoinFile:
     if value is None or value.kind == "null":
         raise root.location.error("no join: block", "use a file that has one")
     block = value.block((*KEYS, *IGNORED_KEYS), [item.name for item in COMMANDS["join"].options])
+
+    notes = [*_list_ignored(block), *list_inheritance_warnings(root)]
     warning = token_permission_warning(option, path) if "token" in block.values else None
-    unused = [key for key in block.values if key in IGNORED_KEYS]
-    note = f"{block.location}: flodl-tw ignores {', '.join(unused)}" if unused else None
-    args = block.get("args", lambda value: value.items() if value.scalar is None else [value]) or []
-    literals = list_unexpanded([*map(block.values.get, ("controller", "host", "data_path")), *args])
+    if warning is not None:
+        notes.append(warning)
+    notes += _list_unexpanded_values(block)
+
     return JoinFile(
         block=block,
         options=block.options(_OPTIONS),
         args=block.get("args", _read_args) or (),
-        notes=tuple(line for line in (note, *list_inheritance_warnings(root), warning, *literals) if line is not None),
+        notes=tuple(notes),
         reload=partial(read_join_file, path, option),
     )
+
+
+def _list_ignored(block: Block) -> Iterator[str]:
+    """Yield one warning about the keys that only ``fdl join`` uses, if there are any."""
+    ignored = [key for key in block.values if key in IGNORED_KEYS]
+    if ignored:
+        yield f"{block.location}: flodl-tw ignores {', '.join(ignored)}"
+
+
+def _list_unexpanded_values(block: Block) -> Iterator[str]:
+    values = [block.values.get(key) for key in ("controller", "host", "data_path")]
+    args = block.values.get("args")
+    if args is not None:
+        values.extend(args.items() if args.scalar is None else [args])
+    return list_unexpanded(values)
 
 
 def _read_args(value: YamlValue) -> tuple[str, ...]:
