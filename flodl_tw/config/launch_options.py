@@ -135,18 +135,26 @@ _RARE = (
 )
 
 
-def build_launch_command(*parents: Command) -> Command:
-    """Return the command that accepts torchrun's options and those of ``parents``."""
+def _inherit_groups(parents: tuple[Command, ...]) -> list[Group]:
+    """Return copies of the parents' groups, without repeated options and those in ``NOT_INHERITED``."""
     inherited = []
     seen = set(NOT_INHERITED)
-    for group in (group for parent in parents for group in parent.groups):
-        subset = Group(group.title)
-        subset.options = [option for option in group.options if option.name not in seen]
-        seen.update(option.name for option in subset.options)
-        inherited.append(subset)
+    for parent in parents:
+        for group in parent.groups:
+            subset = Group(group.title)
+            subset.options = [option for option in group.options if option.name not in seen]
+            seen.update(option.name for option in subset.options)
+            inherited.append(subset)
+    return inherited
+
+
+def build_launch_command(*parents: Command) -> Command:
+    """Return the command that accepts torchrun's options and those of ``parents``."""
+    inherited = _inherit_groups(parents)
     restarts = [group for group in inherited if group.title == RESTARTS.title]
     others = [group for group in inherited if group not in restarts]
     groups = (*restarts, OUTAGES, NODES, SSH, SCRIPT, CONSOLE, *others, UNUSED)
+
     options = {option.name: option for group in groups for option in group.options}
     return Command(
         "Run a torchrun command line, the same on every host.",
