@@ -24,16 +24,19 @@ def find_nearest(word: str, names: Collection[str]) -> str | None:
 
     word = word.lower().replace("_", "-")
     longer = [name for name in names if len(word) > 2 and (name.startswith(word) or name.endswith(f"-{word}"))]
-    return next(iter(get_close_matches(word, longer or names, 1, 0 if longer else 0.7)), None)
+    if longer:
+        return get_close_matches(word, longer, n=1, cutoff=0)[0]
+    matches = get_close_matches(word, names, n=1, cutoff=0.7)
+    return matches[0] if matches else None
 
 
 def suggest_command(word: str, flags: Iterable[str]) -> str:
     """Return a hint for a first argument that is neither a command nor one of ``flags``."""
     from flodl_tw.config.help import ALL_COMMANDS
 
-    if word.endswith(".py") or any(
-        word.partition("=")[0].replace("_", "-") in option.flags for option in ALL_COMMANDS["launch"].options
-    ):
+    flag = word.partition("=")[0].replace("_", "-")
+    is_launch_flag = any(flag in option.flags for option in ALL_COMMANDS["launch"].options)
+    if word.endswith(".py") or is_launch_flag:
         return "put a command first, such as flodl-tw launch"
     nearest = _SYNONYMS.get(word) or find_nearest(word, [*ALL_COMMANDS, *flags])
     return f"did you mean {nearest}?" if nearest else "flodl-tw --help lists the commands"
@@ -41,17 +44,33 @@ def suggest_command(word: str, flags: Iterable[str]) -> str:
 
 def suggest_option(arguments: Iterable[str], command: Command) -> str:
     """Return a question or statement that corrects the first unknown option in ``arguments``, or an empty string."""
-    from flodl_tw.config.help import ALL_COMMANDS
-
     names = ["help", *(option.name for option in command.options)]
-    for typed in (argument.partition("=")[0].lstrip("-") for argument in arguments if argument.startswith("-")):
-        word = typed.replace("_", "-")
-        if word not in names and _OPTION_SYNONYMS.get(word) in names:
-            return f"did you mean --{_OPTION_SYNONYMS[word]}?"
-        owners = [name for name, other in ALL_COMMANDS.items() if any(word == item.name for item in other.options)]
-        hints = [f"--{word} belongs to flodl-tw {', '.join(owners)}"] if owners and word not in names else []
-        if nearest := find_nearest(word, names):
-            hints.append(f"did you mean --{nearest}?")
-        if hints:
+    for argument in arguments:
+        if not argument.startswith("-"):
+            continue
+        word = argument.partition("=")[0].lstrip("-").replace("_", "-")
+        if hints := _list_hints(word, names):
             return "; ".join(hints)
     return ""
+
+
+def _list_hints(word: str, names: Collection[str]) -> list[str]:
+    """Return the hints for the option ``word``, which was passed to a command that accepts ``names``."""
+    hints = []
+    if word not in names:
+        synonym = _OPTION_SYNONYMS.get(word)
+        if synonym in names:
+            return [f"did you mean --{synonym}?"]
+        if owners := _find_owners(word):
+            hints.append(f"--{word} belongs to flodl-tw {', '.join(owners)}")
+
+    if nearest := find_nearest(word, names):
+        hints.append(f"did you mean --{nearest}?")
+    return hints
+
+
+def _find_owners(word: str) -> list[str]:
+    """Return the commands that have an option with this name."""
+    from flodl_tw.config.help import ALL_COMMANDS
+
+    return [name for name, command in ALL_COMMANDS.items() if any(option.name == word for option in command.options)]
