@@ -38,17 +38,20 @@ def read_allowed_hosts(options: OptionReader) -> tuple[str, ...]:
 
 
 def read_server_tls(options: OptionReader) -> ServerTls | None:
-    certificate, key, client_ca = (
-        _absolute(options[option]) for option in (opt.TLS_CERT, opt.TLS_KEY, opt.TLS_CLIENT_CA)
-    )
-    if certificate is None or key is None:
-        names = [option.name for option in (opt.TLS_CERT, opt.TLS_KEY, opt.TLS_CLIENT_CA) if option in options]
-        if options[opt.TLS_REQUIRED] or names:
-            problem = "TLS requires a certificate and a key"
-            hint = "set --tls-cert and --tls-key; flodl-tw token --pki DIR creates both"
-            raise SettingError(f"--{(*names, 'tls-required')[0]}", "", problem, hint)
-        return None
-    return ServerTls(certificate, key, client_ca, options[opt.TLS_REQUIRED])
+    certificate = _absolute(options[opt.TLS_CERT])
+    key = _absolute(options[opt.TLS_KEY])
+    client_ca = _absolute(options[opt.TLS_CLIENT_CA])
+    is_required = options[opt.TLS_REQUIRED]
+    if certificate is not None and key is not None:
+        return ServerTls(certificate, key, client_ca, is_required)
+
+    given = [option.name for option in (opt.TLS_CERT, opt.TLS_KEY, opt.TLS_CLIENT_CA) if option in options]
+    if is_required:
+        given.append(opt.TLS_REQUIRED.name)
+    if given:
+        hint = "set --tls-cert and --tls-key; flodl-tw token --pki DIR creates both"
+        raise SettingError(f"--{given[0]}", "", "TLS requires a certificate and a key", hint)
+    return None
 
 
 def _absolute(path: str | None) -> str | None:
@@ -106,13 +109,17 @@ def read_backends(options: OptionReader, rendezvous: str) -> dict[str, tuple[str
 
 
 def _check_backend(options: OptionReader, name: str, endpoint: str) -> None:
+    """Raise SettingError unless ``endpoint`` is a Unix socket, or a TCP port other than the controller's own."""
     try:
         parsed = parse_backend(endpoint)
-        own = ("localhost", options[opt.INTERFACE])
-        if not isinstance(parsed, str) and parsed[1] == read_port(options):
-            host = parsed[0]
-            if host in own or (is_address(host) and classify(host).loopback):
-                raise ValueError("the controller would forward to its own port")
+        own_names = ("localhost", options[opt.INTERFACE])
+        if isinstance(parsed, str):
+            return
+        host, port = parsed
+        if port != read_port(options):
+            return
+        if host in own_names or (is_address(host) and classify(host).loopback):
+            raise ValueError("the controller would forward to its own port")
     except ValueError as error:
         modes = "native, off, " if name == "rendezvous" else ""
         hint = f"use {modes}tcp:HOST:PORT or unix:PATH"
