@@ -137,8 +137,11 @@ class OptionReader:
     def get_all(self, option: AnyOption) -> tuple[str, ...]:
         """Return the values of a repeated option. In an environment variable, they are comma-separated."""
         value = self._options.get(option.name)
-        if value is None and (found := self._find(option.name)):
-            return tuple(item.strip() for item in found.text.split(","))
-        if value is None or isinstance(value, str):
-            return () if value is None else (value,)
-        return tuple(map(str, value)) if isinstance(value, Iterable) else (str(value),)
+        if value is None:
+            found = self._find(option.name)
+            return () if found is None else tuple(item.strip() for item in found.text.split(","))
+        if isinstance(value, str):
+            return (value,)
+        if isinstance(value, Iterable):
+            return tuple(map(str, value))
+        return (str(value),)
