@@ -1,6 +1,8 @@
 """Typed access to YAML nodes. Every error is a one-line SettingError with the key's path and line.
 
 Only known keys are traversed, so nested aliases cannot expand exponentially.
+
+The tests are in ``tests/unit/config/test_cluster_file.py`` and ``test_join_block.py``.
 """
 
 from __future__ import annotations
@@ -228,13 +230,19 @@ class YamlValue:
                 raise value.location.error(problem, "remove one of them")
             found[name] = value
             if name not in known:
-                matches = get_close_matches(name, known, n=1)
-                hint = f"did you mean {matches[0]}?" if matches else f"valid keys are {', '.join(known)}"
-                if (flag := name.replace("_", "-")) in flags:
-                    hint = f"pass --{flag} on the command line"
-                raise value.location.error("unknown key", hint)
+                raise value.location.error("unknown key", _suggest_key(name, known, flags))
+
         # A null value counts as unset.
         return Block(self.location, {name: value for name, value in found.items() if value.kind != "null"})
+
+
+def _suggest_key(name: str, known: Sequence[str], flags: Collection[str]) -> str:
+    """Return the hint for an unknown key."""
+    flag = name.replace("_", "-")
+    if flag in flags:
+        return f"pass --{flag} on the command line"
+    matches = get_close_matches(name, known, n=1)
+    return f"did you mean {matches[0]}?" if matches else f"valid keys are {', '.join(known)}"
 
 
 def list_inheritance_warnings(root: YamlValue) -> Iterator[str]:
@@ -245,7 +253,8 @@ def list_inheritance_warnings(root: YamlValue) -> Iterator[str]:
 
 def list_unexpanded(values: Iterable[YamlValue | None]) -> Iterator[str]:
     """Yield a warning for each value that a shell would expand. Values may be secret, so none is shown."""
-    for value in {value.node: value for value in values if value and value.kind == "str"}.values():
+    strings_by_node = {value.node: value for value in values if value and value.kind == "str"}
+    for value in strings_by_node.values():
         if found := re.search(r"\$[{(A-Za-z_]|(?:^|[:= ])~[\w-]*(?:/|$)", value.scalar or ""):
             syntax = "${VAR}" if "$" in found[0] else "~"
             yield f"{value.location}: {syntax} is not expanded and is used literally; write the value in full"
