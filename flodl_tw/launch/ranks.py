@@ -1,4 +1,7 @@
-"""Builds a node's program, device selection and per-rank settings from the ``launch`` options."""
+"""Builds a node's program, device selection and per-rank settings from the ``launch`` options.
+
+The tests are in ``tests/unit/launch``, mainly ``test_device_choice.py``, ``test_options.py`` and ``test_python.py``.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,8 @@ from flodl_tw.util.output_writer import STDERR, STDOUT
 
 TOOL_MARKERS: Final = ("pipx_metadata.json", "uv-receipt.toml")
 """Files that pipx and ``uv tool install`` put in the environments that they create."""
+_CPU_OPTION: Final = "--nproc-per-node N"
+"""The option that errors suggest for ranks without a GPU."""
 
 
 def build_program(options: OptionReader, script: list[str], log: Log) -> list[str]:
@@ -44,6 +49,7 @@ def build_program(options: OptionReader, script: list[str], log: Log) -> list[st
     if not (options[opt.NO_PYTHON] or options[opt.MODULE]) and _is_interpreter(script[0]):
         hint = advise_on_interpreter(script[1:])
         raise SettingError("script", format_value(script[0]), "launch runs the script with Python itself", hint)
+
     if options[opt.RUN_PATH]:
         return [choose_python(options, log), "-u", *script]
     if not options[opt.NO_PYTHON]:
@@ -72,8 +78,11 @@ def choose_python(options: OptionReader, log: Log) -> str:
             hint = "set it to a Python interpreter, or unset it"
             raise SettingError("PYTHON_EXEC", format_value(python), "there is no such executable", hint)
         return python
-    if not any(os.path.exists(os.path.join(sys.prefix, name)) for name in TOOL_MARKERS) or find_spec("torch"):
+
+    is_tool_installation = any(os.path.exists(os.path.join(sys.prefix, name)) for name in TOOL_MARKERS)
+    if not is_tool_installation or find_spec("torch"):
         return sys.executable
+
     # If both a venv and a conda environment are active, only PATH shows which was activated last.
     python = shutil.which("python", path=path) or shutil.which("python3", path=path)
     if python is None:
@@ -82,13 +91,16 @@ def choose_python(options: OptionReader, log: Log) -> str:
             "Activate your training environment, or set PYTHON_EXEC."
         )
         log(text, "warn")
-    elif PathFinder.find_spec("torch", query_interpreter([python], options.environ, QUERY_SECS)[1]):
+        return sys.executable
+
+    _, search_path = query_interpreter([python], options.environ, QUERY_SECS)
+    if PathFinder.find_spec("torch", search_path):
         text = f"flodl-tw's own environment has no torch; ranks run in {python}. Set PYTHON_EXEC to use another Python."
         log(text, ROUTINE)
     else:
         hint = "If they need it, activate your training environment, or set PYTHON_EXEC."
         log(f"ranks run in {python}, where flodl-tw finds no torch. {hint}", "warn")
-    return python or sys.executable
+    return python
 
 
 class TorchrunDevices:
@@ -107,60 +119,106 @@ class TorchrunDevices:
 def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows_cpu: bool = True) -> DeviceSelection:
     """Return one device per rank, from ``--nproc-per-node`` and ``--devices``.
 
+    1. With ``--devices``, the ranks get the listed GPUs.
+    2. With ``gpu`` or ``auto``, each detected device gets a rank. If ``auto`` finds none, each CPU gets one.
+    3. A number, ``cpu`` or another device type sets only the number of ranks.
+
     Without ``allows_cpu``, as in a health check, only the GPUs that a vendor tool or mask lists are accepted.
     """
-    environ = options.environ
     listed = options[DEVICES]
-    text = options.get(opt.NPROC_PER_NODE, "gpu" if listed else "1").strip()
-    count = min(len(get_usable_cpus()), MAX_DEVICES)
-    if text.isdecimal():
-        count = parse_value(Integer(1, MAX_DEVICES), options.source(opt.NPROC_PER_NODE), text)
-    elif text not in ("cpu", *ANY_TYPE):
-        count, reason = _count_accelerators(options, text) if text.isidentifier() else (0, "it is not a device type")
-        if not count:
-            hint = "use a number, gpu, cpu, auto or an available device type, such as xpu"
-            raise options.error(opt.NPROC_PER_NODE, f"no such device is available: {reason}", hint)
+    nproc = options.get(opt.NPROC_PER_NODE, "gpu" if listed else "1").strip()
+    count = _count_ranks(options, nproc)
     if listed or options[VIRTUAL_LOCAL_RANK]:
-        for line in check_other_vendors(text, environ):
+        for line in check_other_vendors(nproc, options.environ):
             warn(line)
-    if listed or text in ANY_TYPE:
-        source = options.source(DEVICES if listed else opt.NPROC_PER_NODE)
-        inventory = GpuProbe(environ).inventory(warn)
-        for line in check_device_order(inventory, environ) if listed else ():
-            warn(line)
-        try:
-            choice = select_devices(listed, inventory, environ, source=source, cpu_option="--nproc-per-node N")
-            return choice if text in ANY_TYPE else replace(choice, devices=distribute_devices(choice.devices, count))
-        except (SettingError, TemporaryError) as error:
-            # Without a list, the selection's error quotes the list "all", which the user did not write.
-            failure = error
-            if not listed and isinstance(error, SettingError) and error.name == source:
-                failure = options.error(opt.NPROC_PER_NODE, error.limit, error.way_out)
-            may_need_lost = inventory.lost and list_visible_gpus(environ) != []
-            may_have_gpus = inventory.timed_out or may_need_lost
-            if listed or may_have_gpus or not allows_cpu:
-                raise failure from None
-            if others := _count_unlisted(options, text, inventory):
-                return _assume_devices(options, others)
-            if text == "gpu":
-                raise failure from None
-            warn(f"{source} auto found no usable GPU; starting one rank per CPU")
+
+    if listed:
+        choice = _select_listed(options, listed, warn)
+        return choice if nproc in ANY_TYPE else replace(choice, devices=distribute_devices(choice.devices, count))
+
+    if nproc in ANY_TYPE:
+        detected = _detect_devices(options, nproc, warn, allows_cpu=allows_cpu)
+        if detected is not None:
+            return detected
+        warn(f"{options.source(opt.NPROC_PER_NODE)} auto found no usable GPU; starting one rank per CPU")
+
     return _assume_devices(options, count)
+
+
+def _count_ranks(options: OptionReader, nproc: str) -> int:
+    """Return the number of ranks that ``nproc`` asks for. For ``gpu`` and ``auto``, return the fallback to CPUs."""
+    cpus = min(len(get_usable_cpus()), MAX_DEVICES)
+    if nproc in ("cpu", *ANY_TYPE):
+        return cpus
+    if nproc.isdecimal():
+        return parse_value(Integer(1, MAX_DEVICES), options.source(opt.NPROC_PER_NODE), nproc)
+
+    count, reason = _count_accelerators(options, nproc)
+    if not count:
+        hint = "use a number, gpu, cpu, auto or an available device type, such as xpu"
+        raise options.error(opt.NPROC_PER_NODE, f"no such device is available: {reason}", hint)
+    return count
+
+
+def _select_listed(options: OptionReader, listed: str, warn: Callable[[str], None]) -> DeviceSelection:
+    """Return the GPUs that ``--devices`` lists."""
+    source = options.source(DEVICES)
+    inventory = GpuProbe(options.environ).inventory(warn)
+    for line in check_device_order(inventory, options.environ):
+        warn(line)
+    return select_devices(listed, inventory, options.environ, source=source, cpu_option=_CPU_OPTION)
+
+
+def _detect_devices(
+    options: OptionReader, keyword: str, warn: Callable[[str], None], *, allows_cpu: bool
+) -> DeviceSelection | None:
+    """Return every visible GPU, or else the accelerators that no vendor tool lists.
+
+    If there are none, return None for the keyword ``auto``, and raise an error for ``gpu``.
+    """
+    source = options.source(opt.NPROC_PER_NODE)
+    inventory = GpuProbe(options.environ).inventory(warn)
+    try:
+        # Here, --devices is unset or empty. The selection refuses an empty list.
+        return select_devices(options[DEVICES], inventory, options.environ, source=source, cpu_option=_CPU_OPTION)
+    except (SettingError, TemporaryError) as error:
+        failure = error
+        if isinstance(error, SettingError) and error.name == source:
+            # The selection's error quotes the list "all", which the user did not write.
+            failure = options.error(opt.NPROC_PER_NODE, error.limit, error.way_out)
+
+        may_need_lost = inventory.lost and list_visible_gpus(options.environ) != []
+        may_have_gpus = inventory.timed_out or may_need_lost
+        if may_have_gpus or not allows_cpu:
+            raise failure from None
+
+        if others := _count_unlisted(options, keyword, inventory):
+            return _assume_devices(options, others)
+        if keyword == "gpu":
+            raise failure from None
+        return None
 
 
 def _count_unlisted(options: OptionReader, keyword: str, inventory: Inventory) -> int:
     """Return the number of accelerators on a node whose vendor tools, if any, list no GPU."""
     if inventory.gpus or (inventory.has_failed and keyword == "gpu"):
         return 0
+
     # Slurm sets Intel's mask for other GPUs too, so the variables must not hide a failed driver or a hiding mask.
-    if not inventory.has_no_tool or list_visible_gpus(options.environ) is not None:
-        return _query_torch(options, keyword)[0]
-    step = read_step(options)
-    granted = step.gpus if step and step.local_tasks == 1 else 0
-    return count_masked_devices(keyword, options.environ) or granted or _query_torch(options, keyword)[0]
+    if inventory.has_no_tool and list_visible_gpus(options.environ) is None:
+        step = read_step(options)
+        granted = step.gpus if step and step.local_tasks == 1 else 0
+        if count := count_masked_devices(keyword, options.environ) or granted:
+            return count
+
+    count, _ = _query_torch(options, keyword)
+    return count
 
 
 def _count_accelerators(options: OptionReader, device_type: str) -> tuple[int, str]:
+    """Return the number of devices of this type, and the reason if there are none."""
+    if not device_type.isidentifier():
+        return 0, "it is not a device type"
     count = count_masked_devices(device_type, options.environ)
     return (count, "") if count else _query_torch(options, device_type)
 
@@ -173,6 +231,7 @@ def _assume_devices(options: OptionReader, count: int) -> DeviceSelection:
     """Pair local rank N with the Nth visible GPU, without waiting for a driver that may not exist."""
     if count > MAX_DEVICES:
         raise options.error(opt.NPROC_PER_NODE, f"{count} devices exceed the limit of {MAX_DEVICES}", "give a number")
+
     gpus = list_visible_gpus(options.environ)
     visible = dict(enumerate(map(str, range(count)) if gpus is None else gpus))
     if options[VIRTUAL_LOCAL_RANK] and len(visible) < count:
@@ -187,21 +246,28 @@ def read_rank_setups(
     source = options.source(opt.LOCAL_RANKS_FILTER)
     shown = {parse_value(Integer(0), source, item.strip()) for item in listed.split(",")} if listed else None
     template = options[opt.PREFIX_TEMPLATE] or opt.PREFIX_TEMPLATE.default
+
     setups = []
     for index, cpus in enumerate(_read_affinities(options, devices, warn)):
-        redirects, tee = (_read_streams(options, option, index) for option in (opt.REDIRECTS, opt.TEE))
-        hidden = redirects & ~tee if shown is None or index in shown else STDOUT | STDERR
+        redirects = _read_streams(options, opt.REDIRECTS, index)
+        tee = _read_streams(options, opt.TEE, index)
+        is_shown = shown is None or index in shown
+        hidden = redirects & ~tee if is_shown else STDOUT | STDERR
         setups.append(RankSetup(index, options[opt.ROLE], template, hidden, tee, cpus))
     return tuple(setups)
 
 
 def _read_streams(options: OptionReader, option: Option[str, str], local_rank: int) -> int:
+    """Return the streams that the option selects for this rank, as the bits ``STDOUT`` and ``STDERR``."""
     text = options[option]
     if re.fullmatch("[0-3]", text):
         return int(text)
     if not re.fullmatch("[0-9]{1,9}:[0-3](,[0-9]{1,9}:[0-3])*", text):
         raise options.error(option, "expected 0 to 3, or LOCAL_RANK:N pairs", "for example 3 or 0:1,1:2")
-    return {int(rank): int(mask) for rank, mask in (pair.split(":") for pair in text.split(","))}.get(local_rank, 0)
+
+    pairs = (pair.split(":") for pair in text.split(","))
+    masks = {int(rank): int(mask) for rank, mask in pairs}
+    return masks.get(local_rank, 0)
 
 
 def _read_affinities(
@@ -210,6 +276,7 @@ def _read_affinities(
     mode = options[opt.NUMA_BINDING]
     local_cpus = find_local_cpus(options.environ) if mode else {}
     cpus = [local_cpus.get(device.mask.partition(",")[0], frozenset()) for device in devices]
+
     if mode and not all(cpus):
         warn(
             "--numa-binding has no effect on ranks without an NVIDIA GPU, or whose GPU's NUMA node is unknown or "
