@@ -49,27 +49,41 @@ def split_arguments(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split ``argv`` after the script name, and rewrite the options before it as ``--full-name[=VALUE]``."""
     own = []
     rest = deque(argv)
-    argument = ""
-    while rest and rest[0].startswith("-") and (argument := rest.popleft()) != "--":
+    has_separator = False
+    while rest and rest[0].startswith("-"):
+        argument = rest.popleft()
+        if argument == "--":
+            has_separator = True
+            break
         if argument in ("-h", "--help"):
             return [argument], []
-        flag, equals, value = argument.partition("=")
-        if not flag.startswith("--") and len(flag) > 2:
-            flag = argument[:2]
-            equals = "="
-            value = argument[2:]
-        option = _find_option(flag, argument)
-        needs_value = not equals and not isinstance(option.type, Flag)
-        if needs_value and rest and not rest[0].startswith("--"):
-            equals = "="
-            value = rest.popleft()
-        own.append(f"--{option.name}{equals}{value}")
+        own.append(_take_option(argument, rest))
+
     if rest:
-        own.append(rest.popleft())
-    if rest and rest[0] == "--" and argument != "--":
+        script = rest.popleft()
+        own.append(script)
+    if rest and rest[0] == "--" and not has_separator:
         # torchrun also drops the first --.
         rest.popleft()
     return own, list(rest)
+
+
+def _take_option(argument: str, rest: deque[str]) -> str:
+    """Return ``argument`` as ``--full-name[=VALUE]``. If its value is the next argument, remove that from ``rest``."""
+    flag, equals, value = argument.partition("=")
+    if not flag.startswith("--") and len(flag) > 2:
+        # A value may directly follow a short flag, as in -r3.
+        option = _find_option(argument[:2], argument)
+        return f"--{option.name}={argument[2:]}"
+
+    option = _find_option(flag, argument)
+    if equals:
+        return f"--{option.name}={value}"
+
+    needs_value = not isinstance(option.type, Flag)
+    if needs_value and rest and not rest[0].startswith("--"):
+        return f"--{option.name}={rest.popleft()}"
+    return f"--{option.name}"
 
 
 def _find_option(flag: str, argument: str) -> AnyOption:
@@ -83,17 +97,26 @@ def _find_option(flag: str, argument: str) -> AnyOption:
     if spelled == "--resume-timeout":
         hint = "pass it to flodl-tw controller at the endpoint, and set FLODL_TW_MASTER_ADDR=rank0 on every host"
         raise SettingError(spelled, "", "failover needs a separate controller", hint)
+
     # Only torchrun's options can be abbreviated, so that new options never break a command line.
     matches = sorted(f"--{name}" for name in opt.TORCHRUN_NAMES if f"--{name}".startswith(spelled))
     if len(matches) == 1:
         return _FLAGS[matches[0]]
-    problem = f"it could be {' or '.join(matches)}" if matches else "unknown option"
+    raise _build_option_error(argument, matches)
+
+
+def _build_option_error(argument: str, matches: Sequence[str]) -> SettingError:
+    """Return the error for an option that abbreviates several ``matches``, or is unknown."""
+    # Use the whole name, because a single dash before a long one, as in -nnodes, also has -n as its flag.
+    written, _, _ = argument.partition("=")
     suggestion = suggest_option([argument], COMMANDS["launch"])
-    # A single dash before a long name, as in -nnodes, also has -n as its flag.
-    equivalent = _EQUIVALENTS.get(argument.partition("=")[0].replace("_", "-").rstrip(string.digits))
-    hint = "write it in full" if matches else equivalent or suggestion
-    shown = format_value(redact_token_like(argument.partition("=")[0]))
-    raise SettingError(shown, "", problem, hint or "flodl-tw launch --help lists the options")
+    shown = format_value(redact_token_like(written))
+    if matches:
+        return SettingError(shown, "", f"it could be {' or '.join(matches)}", "write it in full")
+
+    equivalent = _EQUIVALENTS.get(written.replace("_", "-").rstrip(string.digits))
+    hint = equivalent or suggestion or "flodl-tw launch --help lists the options"
+    return SettingError(shown, "", "unknown option", hint)
 
 
 def read_variables(args: Mapping[str, object], environ: Mapping[str, str]) -> dict[str, SourcedValue]:
