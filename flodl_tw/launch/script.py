@@ -24,28 +24,42 @@ def check_script(argv: Sequence[str]) -> None:
     # A wrapper may run Python in a container or in another directory.
     if find_program_error(argv):
         return
-    command = PythonCommand.parse(argv[1:])
+
+    python, *arguments = argv
+    command = PythonCommand.parse(arguments)
     # launch substitutes ${local_rank}.
-    if (module := command.module) and "$" not in module:
-        if _is_this_python(argv[0]) and _is_module_missing(module.partition(".")[0]):
-            hint = "check the name, and install it or add its directory to PYTHONPATH"
-            raise TemporaryError(f"module {format_value(module)}: {argv[0]} cannot find it; {hint}")
-    elif (name := command.script) is not None and "$" not in name:
+    if command.module and "$" not in command.module:
+        _check_module(command.module, python)
+    elif command.script is not None and "$" not in command.script:
         with suppress(OSError):
-            try:
-                os.stat(name)
-            except FileNotFoundError:
-                if is_launcher(name) or _is_command(name, argv[0]):
-                    hint = advise_on_command(name)
-                    raise SettingError("script", format_value(name), "it is a command, not a file", hint) from None
-                problem = "there is no such file" + ("" if os.path.isabs(name) else f" in {os.getcwd()}")
-                hint = "check the path on every host" + ("" if name.endswith(".py") else ", or use -m for a module")
-                raise SettingError("script", format_value(name), problem, hint) from None
-            if _is_shell_script(name):
-                # This also holds after accelerate launch, which has the same option.
-                replacement = f"--no-python bash {make_printable(shlex.quote(name))}"
-                hint = f"{SHELL_ADVICE}; otherwise, replace it with {replacement}"
-                raise TemporaryError(f"script {format_value(name)}: it is a shell script, not Python; {hint}")
+            _check_file(command.script, python)
+
+
+def _check_module(module: str, python: str) -> None:
+    top_level, _, _ = module.partition(".")
+    if _is_this_python(python) and _is_module_missing(top_level):
+        hint = "check the name, and install it or add its directory to PYTHONPATH"
+        raise TemporaryError(f"module {format_value(module)}: {python} cannot find it; {hint}")
+
+
+def _check_file(name: str, python: str) -> None:
+    """Raise an error for a command, a missing file or a shell script. An OSError means that the check itself failed."""
+    try:
+        os.stat(name)
+    except FileNotFoundError:
+        if is_launcher(name) or _is_command(name, python):
+            problem = "it is a command, not a file"
+            hint = advise_on_command(name)
+        else:
+            problem = "there is no such file" + ("" if os.path.isabs(name) else f" in {os.getcwd()}")
+            hint = "check the path on every host" + ("" if name.endswith(".py") else ", or use -m for a module")
+        raise SettingError("script", format_value(name), problem, hint) from None
+
+    if _is_shell_script(name):
+        # This also holds after accelerate launch, which has the same option.
+        replacement = f"--no-python bash {make_printable(shlex.quote(name))}"
+        hint = f"{SHELL_ADVICE}; otherwise, replace it with {replacement}"
+        raise TemporaryError(f"script {format_value(name)}: it is a shell script, not Python; {hint}")
 
 
 def _is_command(name: str, python: str) -> bool:
