@@ -75,6 +75,7 @@ def read_step(options: OptionReader) -> Step | None:
         return None
     if is_step_stale(options.environ) or is_interactive(options.environ):
         return None
+
     return Step(
         job=read_number("SLURM_JOB_ID"),
         number=int(step),
@@ -92,22 +93,31 @@ def read_slurm_defaults(options: OptionReader) -> dict[str, SourcedValue]:
     """Return the option values that describe the job step, if this process is one of its tasks."""
     if (step := read_step(options)) is None:
         return {}
+
     values = {}
     if step.gpus and step.tasks == step.nodes:
         values[opt.NPROC_PER_NODE.name] = SourcedValue("gpu", "SLURM_GPUS_ON_NODE")
-    max_nodes = options.get(opt.NNODES, str(step.tasks)).rpartition(":")[2]
+
+    max_nodes = _read_max_nodes(options, default=str(step.tasks))
     if step.tasks < 2 or max_nodes == "1" or options[opt.STANDALONE]:
         return values
+
     values[opt.NNODES.name] = SourcedValue(str(step.tasks), "SLURM_STEP_NUM_TASKS")
     if max_nodes == str(step.tasks):
         # Otherwise the job may span several steps, whose task IDs overlap.
         values[NODE_RANK.name] = SourcedValue(str(step.task), "SLURM_PROCID")
+
     if not options[opt.RDZV_ENDPOINT] and opt.MASTER_ADDR not in options:
         port = FIRST_PORT + (step.job + STEP_STRIDE * step.number) % PORT_COUNT
         values[opt.MASTER_ADDR.name] = SourcedValue(step.first_host, "SLURM_STEP_NODELIST")
         values[opt.MASTER_PORT.name] = SourcedValue(str(port), "SLURM_JOB_ID")
         values[opt.RDZV_ID.name] = SourcedValue(f"{step.job}.{step.number}", "SLURM_JOB_ID")
     return values
+
+
+def _read_max_nodes(options: OptionReader, default: str) -> str:
+    """Return the unparsed ``MAX`` of ``--nnodes [MIN:]MAX``."""
+    return options.get(opt.NNODES, default).rpartition(":")[2]
 
 
 def is_node_rank_from_slurm(options: OptionReader) -> bool:
@@ -125,30 +135,39 @@ def is_endpoint_task(options: OptionReader) -> bool | None:
 
 def count_launchers(options: OptionReader, nnodes: tuple[int, int]) -> int:
     """Return the step's task count if its tasks are all the nodes of this job, otherwise 0."""
+    min_nodes, max_nodes = nnodes
     step = read_step(options)
-    if step is None or nnodes[1] == 1:
+    if step is None or max_nodes == 1:
         return 0
+
     # Other steps can add nodes only if there is room for them and they know the endpoint.
-    if step.tasks < nnodes[1] and options.source(opt.MASTER_ADDR) != "SLURM_STEP_NODELIST":
+    if step.tasks < max_nodes and options.source(opt.MASTER_ADDR) != "SLURM_STEP_NODELIST":
         return 0
-    if step.tasks < nnodes[0]:
+    if step.tasks < min_nodes:
         raise options.error(opt.NNODES, f"srun started only {step.tasks} tasks", "lower it, or request more nodes")
     return step.tasks
 
 
 def describe_misuse(options: OptionReader, nnodes: tuple[int, int]) -> Iterator[str]:
-    """Yield a warning if the launchers do not match the allocation."""
+    """Yield a warning if the launchers do not match the allocation. In a step, only task 0 warns."""
     step = read_step(options)
     nodes = options.get_env("SLURM_JOB_NUM_NODES") or ""
     if step is None:
         if nodes.isdecimal() and nodes != "1":
             yield f"this Slurm job has {nodes} nodes, but this command runs on one. Use srun flodl-tw launch."
-    elif step.task == 0 and step.tasks > nnodes[1] == 1:
+        return
+    if step.task != 0:
+        return
+
+    min_nodes, max_nodes = nnodes
+    has_shared_nodes = step.tasks > step.nodes
+    has_whole_allocation = nodes == str(step.nodes)
+    if max_nodes == 1 and step.tasks > 1:
         yield f"each of the {step.tasks} tasks runs its own job. For one job, omit --nnodes 1 and --standalone."
-    elif step.task == 0 and step.tasks > step.nodes and step.tasks > nnodes[1] > 1:
-        yield f"--nnodes counts tasks, so only {nnodes[1]} of {step.tasks} will train. Use srun --ntasks-per-node 1."
-    elif step.task == 0 and step.tasks < nnodes[0] and nodes == str(step.nodes):
-        yield f"--nnodes needs {nnodes[0]} launchers, but srun started {step.tasks}. Waiting for other steps or jobs."
+    elif has_shared_nodes and 1 < max_nodes < step.tasks:
+        yield f"--nnodes counts tasks, so only {max_nodes} of {step.tasks} will train. Use srun --ntasks-per-node 1."
+    elif has_whole_allocation and step.tasks < min_nodes:
+        yield f"--nnodes needs {min_nodes} launchers, but srun started {step.tasks}. Waiting for other steps or jobs."
 
 
 def divide_gpus(options: OptionReader) -> dict[str, str]:
@@ -159,12 +178,11 @@ def divide_gpus(options: OptionReader) -> dict[str, str]:
     may_share_gpus = step.local_tasks > 1 and bool(step.gpus)
     if not may_share_gpus or DEVICES in options:
         return {}
-    # Only the first of these needs dividing: it overrides the others, or indexes into them.
-    first = next(filter(options.get_env, (HIP_VARIABLE, CUDA_VARIABLE, ROCR_VARIABLE)), CUDA_VARIABLE)
-    masks = {name: text.split(",") for name in (first, *MASK_VARIABLES.values()) if (text := options.get_env(name))}
-    masks = {name: gpus for name, gpus in masks.items() if len(gpus) == step.gpus}
-    if not masks or options.get(opt.NNODES, "1").rpartition(":")[2] == "1":
+
+    masks = _read_undivided_masks(options, step)
+    if not masks or _read_max_nodes(options, default="1") == "1":
         return {}
+
     share = step.gpus // step.local_tasks
     ranks = options.get(opt.NPROC_PER_NODE, "1").strip()
     needed = parse_value(Integer(1), options.source(opt.NPROC_PER_NODE), ranks) if ranks.isdecimal() else 1
@@ -172,7 +190,21 @@ def divide_gpus(options: OptionReader) -> dict[str, str]:
         problem = f"too few GPUs for the ranks of {step.local_tasks} tasks on this node"
         hint = "use srun --ntasks-per-node 1, or pass --devices to share GPUs"
         raise SettingError("SLURM_GPUS_ON_NODE", step.gpus, problem, hint)
-    return {name: ",".join(gpus[share * step.local_task :][:share]) for name, gpus in masks.items()}
+
+    start = share * step.local_task
+    return {name: ",".join(gpus[start : start + share]) for name, gpus in masks.items()}
+
+
+def _read_undivided_masks(options: OptionReader, step: Step) -> dict[str, list[str]]:
+    """Return the entries of each mask variable that lists all of the step's GPUs on this node."""
+    # Only the first of these needs dividing: it overrides the others, or indexes into them.
+    first = next(filter(options.get_env, (HIP_VARIABLE, CUDA_VARIABLE, ROCR_VARIABLE)), CUDA_VARIABLE)
+
+    masks = {}
+    for name in (first, *MASK_VARIABLES.values()):
+        if text := options.get_env(name):
+            masks[name] = text.split(",")
+    return {name: gpus for name, gpus in masks.items() if len(gpus) == step.gpus}
 
 
 def read_slurm_ids(environ: Mapping[str, str]) -> list[str]:
@@ -180,6 +212,7 @@ def read_slurm_ids(environ: Mapping[str, str]) -> list[str]:
     names = []
     if "SLURM_STEP_ID" in environ and is_step_stale(environ):
         environ = {name: text for name, text in environ.items() if name != "SLURM_STEP_ID"}
+
     for template in ("{SLURM_JOB_ID}", "{SLURM_JOB_ID}.{SLURM_STEP_ID}", "{SLURM_ARRAY_JOB_ID}_{SLURM_ARRAY_TASK_ID}"):
         with suppress(KeyError):
             names.append(template.format_map(environ))
