@@ -45,12 +45,22 @@ def _read_process(pid: str) -> _Process | None:
         _, parent, group, _, terminal, *_ = stat.rpartition(")")[2].split()
     except (OSError, ValueError):
         return None
+
     environ = {}
     stdin = ""
     with suppress(OSError):
         environ = {name: value for name, _, value in (entry.partition("=") for entry in read_strings("environ"))}
         stdin = str((PROC / pid / "fd/0").readlink())
-    return _Process(stat.split()[0], parent, group, terminal != "0", stdin.startswith("/dev/pts/"), argv, environ)
+
+    return _Process(
+        pid=stat.split()[0],
+        parent=parent,
+        group=group,
+        has_controlling_terminal=terminal != "0",
+        reads_terminal=stdin.startswith("/dev/pts/"),
+        argv=argv,
+        environ=environ,
+    )
 
 
 def _read_task(environ: Mapping[str, str]) -> _Process | None:
@@ -66,11 +76,13 @@ def is_step_stale(environ: Mapping[str, str]) -> bool:
         # srun sets both counts, but a new job replaces only the first. Those of a heterogeneous step can differ.
         counts = {environ.get("SLURM_TASKS_PER_NODE"), environ.get("SLURM_STEP_TASKS_PER_NODE")} - {None}
         return len(counts) > 1 and "SLURM_HET_SIZE" not in environ
+
     jobs = {environ.get("SLURM_JOB_ID"), task.environ.get("SLURM_JOB_ID")} - {None}
     # A batch script may have called exec, and /proc may hide slurmstepd, so check both.
     is_batch_script = any(re.search(r"/job[0-9]+/slurm_script$", argument) for argument in task.argv[:3])
     parent = _read_process(task.parent)
-    return len(jobs) > 1 or is_batch_script or bool(parent and re.match(r"slurmstepd: \[.*\.batch\]", parent.argv[0]))
+    has_batch_parent = bool(parent and re.match(r"slurmstepd: \[.*\.batch\]", parent.argv[0]))
+    return len(jobs) > 1 or is_batch_script or has_batch_parent
 
 
 def is_interactive(environ: Mapping[str, str]) -> bool:
@@ -81,11 +93,13 @@ def is_interactive(environ: Mapping[str, str]) -> bool:
         return False
     if _has_shell_ancestor(own, environ["SLURM_TASK_PID"]):
         return True
+
     is_pty_step = bool(environ.get("SLURM_PTY_PORT"))
     if task is None:
         return is_pty_step and own.has_controlling_terminal
-    if JUPYTER_VARIABLE in environ and task.environ and JUPYTER_VARIABLE not in task.environ:
+    if _is_notebook_in_task(environ, task):
         return True
+
     # A nested step inherits SLURM_PTY_PORT, but not the terminal. A script keeps its commands in its process group.
     return is_pty_step and task.reads_terminal and task.group != own.group
 
@@ -98,3 +112,9 @@ def _has_shell_ancestor(own: _Process, task_pid: str) -> bool:
         if process is not None and process.is_interactive_shell:
             return True
     return False
+
+
+def _is_notebook_in_task(environ: Mapping[str, str], task: _Process) -> bool:
+    """Return whether this process is under a Jupyter kernel that started inside the task, and not before ``srun``."""
+    task_lacks_variable = bool(task.environ) and JUPYTER_VARIABLE not in task.environ
+    return JUPYTER_VARIABLE in environ and task_lacks_variable
