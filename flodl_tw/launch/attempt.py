@@ -98,12 +98,14 @@ def record_attempt(argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[
     if "--help" in own or "-h" in own:
         yield
         return
+
     state_dir, log_dir, rdzv_id = _read_options(argv[0], own, environ)
     register_secrets(environ, argv)
     # The command line has not been checked for a token yet.
     report = Report(command=tuple(map(redact_token_like, format_command(argv))), began_at=time.time())
     aliases = tuple(map(make_printable, filter(None, (rdzv_id, *read_slurm_ids(environ)))))
     recorder = AttemptRecorder(Attempt(report, aliases), environ, Path(state_dir) if state_dir else None)
+
     with _record_signal(recorder, signal.SIGINT), _record_signal(recorder, signal.SIGTERM):
         recorder.record_start()
         if log_dir:
@@ -140,6 +142,7 @@ def _find_own_arguments(argv: Sequence[str]) -> list[str]:
         if "--" not in argv:
             return [argument for argument in argv if argument in ("-h", "--help")]
         return normalize_flags(argv[1 : argv.index("--")], COMMANDS["run"].options)
+
     own: list[str] = []
     valid: list[str] = []
     for argument in argv[1:]:
