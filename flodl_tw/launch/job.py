@@ -49,6 +49,7 @@ def build_controller_settings(
     if names := options[shared_options.ALLOWED_HOST]:
         # The parser of launch and run joins repeated values with commas.
         values[shared_options.ALLOWED_HOST.name] = [name.strip() for name in names.split(",")]
+
     settings = ControllerSettings.from_options(values, {SCALE_VARIABLE: options.get_env(SCALE_VARIABLE) or ""})
     return replace(settings, run=replace(settings.run, is_job=True))
 
@@ -119,11 +120,13 @@ class Job:
         reporter.start(controller.server)
         outcome = combine_outcomes(await self.agents.run())
         controller.registration.record_outcome(outcome, is_interrupted=bool(controller.stop_status))
+
         await controller.wait_for_result()
         failure = controller.failure
         server = controller.server
         await controller.stop()
         await reporter.finish(server)
+
         status = outcome.status or controller.stop_status or (TRANSIENT if failure else 0)
         if status and controller.writes_error_file:
             if failure:
