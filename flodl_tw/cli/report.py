@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from flodl_tw.cli.terminal import Printer, log_stored
@@ -42,6 +43,7 @@ def report(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         raise TemporaryError(make_printable(str(error))) from None
     except (OSError, ValueError) as error:
         raise TemporaryError(make_printable(f"cannot read the job's history ({error}); see its output")) from None
+
     printer = Printer()
     if page:
         # Imported here, because other commands use this module to find a report.
@@ -51,6 +53,7 @@ def report(args: Mapping[str, object], program: list[str], environ: Mapping[str,
             Path(page).write_text(format_html(found), encoding="utf-8")
         except OSError as error:
             raise unwritable_error("--html", Path(page), error) from None
+
     if options[opt.REPORT_JSON]:
         printer.show(json.dumps(found.as_json()))
     elif not page:
@@ -59,50 +62,53 @@ def report(args: Mapping[str, object], program: list[str], environ: Mapping[str,
 
 
 def find_report(environ: Mapping[str, str], state_dir: Path | None, name: str | None) -> Report:
-    """Return the report of the latest job or run, optionally by ``name``. Raise LookupError if there is none."""
+    """Return the report of the latest job or run, optionally by ``name``. Raise LookupError if there is none.
+
+    The first of these that exists is chosen:
+
+    1. A separate controller's run in ``state_dir``, unless a job or a command began later.
+    2. The job that the latest launcher joined. Raise RemoteReportError if its report is elsewhere.
+    3. The latest command's own report, unless a job or a join began later.
+    4. The latest job.
+    """
     directory = JobDirectory(environ, state_dir)
+    history = _read_history(directory, name)
+
+    if state_dir and (found := _find_run(_list_controller_runs(state_dir, name), history)):
+        return found
+    if found := _find_latest_join(directory, history, name):
+        return found
+    if history.attempt:
+        return history.attempt
+    if history.jobs:
+        return read_job_report(directory, history.jobs[0], log_stored)
+    raise LookupError(_explain_missing_report(directory, state_dir, name))
+
+
+@dataclass(frozen=True)
+class _History:
+    """The records of a job directory from which a report is chosen."""
+
+    jobs: list[JobRecord]
+    """The jobs with the requested name, newest first."""
+    joined: JobRecord | None
+    """The endpoint that the latest launcher was told to join, whatever its job's name."""
+    attempt: Report | None
+    """The latest command's own report, if it has the requested name and none of the above began later."""
+
+
+def _read_history(directory: JobDirectory, name: str | None) -> _History:
     jobs = [job for job in directory.read_records(log_stored) if name in (None, job.job_id, *job.aliases)]
     joined = directory.read_joined(log_stored)
+
     attempt = _find_attempt(directory, name)
-    if attempt and any(job and job.started_at > attempt.began_at for job in (*jobs, joined)):
+    records = [*jobs, joined] if joined else jobs
+    if attempt and any(record.started_at > attempt.began_at for record in records):
         attempt = None
+
     if jobs and name != jobs[0].job_id and not os.access(directory.path, os.W_OK):
         log_stored(f"{directory.path} is read-only here, so a later job may be missing from it")
-    runs: dict[Path, float] = {}
-    # A separate controller's runs are in HOST-PORT/runs.
-    for path in (*state_dir.glob("*/runs"), state_dir / "runs") if state_dir else ():
-        runs |= {run: began_at for run, began_at in list_runs(path).items() if name in (None, run.name)}
-    for run in sorted(runs, key=runs.__getitem__, reverse=True):
-        has_later_job = jobs and jobs[0].started_at > runs[run]
-        has_later_attempt = attempt and attempt.began_at > runs[run]
-        if has_later_job or has_later_attempt:
-            break
-        found = read_report(run, log_stored)
-        # Skip the join window that opens after each run.
-        if found.rounds or found.result != UNKNOWN or len(runs) + len(jobs) == 1:
-            return found
-    is_join_superseded = joined and jobs and jobs[0].started_at >= joined.started_at
-    if joined and name in (None, *joined.aliases) and not is_join_superseded:
-        if not attempt:
-            return _find_joined(directory, jobs, joined)
-        if attempt.began_at == joined.started_at:
-            # This node was never admitted, but the job may have run without it.
-            with suppress(LookupError):
-                return _find_joined(directory, jobs, joined)
-    if attempt:
-        return attempt
-    if jobs:
-        return read_job_report(directory, jobs[0], log_stored)
-    try:
-        directory.check_private()
-    except FileNotFoundError:
-        pass
-    except OSError:
-        # The reason and its remedy have already been printed. The job may well be in that directory.
-        raise LookupError(f"no report can be read from {directory.path}") from None
-    problem = f"--job {format_value(name)}: no such job" if name else "no job is recorded"
-    hint = "run this command on the controller's host; a separate controller needs --state-dir, here and at its start"
-    raise LookupError(f"{problem} in {state_dir or directory.path}; {hint}")
+    return _History(jobs, joined, attempt)
 
 
 def _find_attempt(directory: JobDirectory, name: str | None) -> Report | None:
@@ -115,17 +121,58 @@ def _find_attempt(directory: JobDirectory, name: str | None) -> Report | None:
     return max(reports, key=lambda report: (report.began_at + bool(report.command), report.secs), default=None)
 
 
-def _find_joined(directory: JobDirectory, jobs: list[JobRecord], joined: JobRecord) -> Report:
-    """Return the report of the job that a launcher joined, if its controller shares this directory."""
-    for job in jobs:
-        local = (job.local_address, "localhost", "::1") if job.hostname == joined.hostname else ()
-        is_endpoint = joined.local_address in (*local, *job.remote_hosts)
-        if is_endpoint and job.port == joined.port and job.aliases[:1] == joined.aliases[:1]:
-            found = read_job_report(directory, job, log_stored)
-            slack = 0 if directory.has_ended(job.job_id) or found.result == CUT_OFF else STALE_SECS
-            if found.began_at + found.secs + slack >= joined.started_at:
-                return found
-            break
+def _list_controller_runs(state_dir: Path, name: str | None) -> dict[Path, float]:
+    """Return the time at which each run began, by its path."""
+    runs: dict[Path, float] = {}
+    # A separate controller's runs are in HOST-PORT/runs.
+    for path in (*state_dir.glob("*/runs"), state_dir / "runs"):
+        runs |= {run: began_at for run, began_at in list_runs(path).items() if name in (None, run.name)}
+    return runs
+
+
+def _find_run(runs: Mapping[Path, float], history: _History) -> Report | None:
+    """Return the report of the latest of ``runs``, unless a job or a command began later."""
+    is_only_candidate = len(runs) + len(history.jobs) == 1
+    for run in sorted(runs, key=runs.__getitem__, reverse=True):
+        has_later_job = history.jobs and history.jobs[0].started_at > runs[run]
+        has_later_attempt = history.attempt and history.attempt.began_at > runs[run]
+        if has_later_job or has_later_attempt:
+            return None
+
+        found = read_report(run, log_stored)
+        # Skip the join window that opens after each run.
+        if found.rounds or found.result != UNKNOWN or is_only_candidate:
+            return found
+    return None
+
+
+def _find_latest_join(directory: JobDirectory, history: _History, name: str | None) -> Report | None:
+    """Return the report of the job that the latest launcher joined, unless a job or a command has superseded it."""
+    joined = history.joined
+    if joined is None or name not in (None, *joined.aliases):
+        return None
+    if history.jobs and history.jobs[0].started_at >= joined.started_at:
+        return None
+
+    if history.attempt is None:
+        return _read_joined_report(directory, history.jobs, joined)
+    if history.attempt.began_at == joined.started_at:
+        # This node was never admitted, but the job may have run without it.
+        with suppress(LookupError):
+            return _read_joined_report(directory, history.jobs, joined)
+    return None
+
+
+def _read_joined_report(directory: JobDirectory, jobs: list[JobRecord], joined: JobRecord) -> Report:
+    """Return the joined job's report if its controller shares this directory, or raise RemoteReportError."""
+    job = next((job for job in jobs if _is_join_target(job, joined)), None)
+    if job is not None:
+        found = read_job_report(directory, job, log_stored)
+        slack = 0 if directory.has_ended(job.job_id) or found.result == CUT_OFF else STALE_SECS
+        may_have_run_until = found.began_at + found.secs + slack
+        if may_have_run_until >= joined.started_at:
+            return found
+
     endpoint = format_endpoint(joined.local_address, joined.port)
     earlier = f", or pass --job {jobs[0].job_id} for the last job recorded here" if jobs else ""
     raise RemoteReportError(
@@ -133,3 +180,23 @@ def _find_joined(directory: JobDirectory, jobs: list[JobRecord], joined: JobReco
         f"if it was admitted, run this command there, with its --state-dir if it has one{earlier}",
         joined,
     )
+
+
+def _is_join_target(job: JobRecord, joined: JobRecord) -> bool:
+    local = (job.local_address, "localhost", "::1") if job.hostname == joined.hostname else ()
+    has_address = joined.local_address in (*local, *job.remote_hosts)
+    return has_address and job.port == joined.port and job.aliases[:1] == joined.aliases[:1]
+
+
+def _explain_missing_report(directory: JobDirectory, state_dir: Path | None, name: str | None) -> str:
+    try:
+        directory.check_private()
+    except FileNotFoundError:
+        pass
+    except OSError:
+        # The reason and its remedy have already been printed. The job may well be in that directory.
+        return f"no report can be read from {directory.path}"
+
+    problem = f"--job {format_value(name)}: no such job" if name else "no job is recorded"
+    hint = "run this command on the controller's host; a separate controller needs --state-dir, here and at its start"
+    return f"{problem} in {state_dir or directory.path}; {hint}"
