@@ -12,7 +12,7 @@ from typing import Final
 from flodl_tw.core.formatting import ACTIVITY_NAMES
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.status import report_text as text
-from flodl_tw.core.status.report import DONE, RUNNING, Report
+from flodl_tw.core.status.report import DONE, RUNNING, Report, RoundReport
 from flodl_tw.core.status.report_evidence import list_evidence
 from flodl_tw.core.status.step_text import describe_position, describe_repeated, describe_save
 
@@ -63,20 +63,27 @@ def format_html(report: Report) -> str:
     parts += [f"<dt>{label}</dt><dd>{_escape(value)}</dd>" for label, value in text.list_properties(report)]
     parts += ["</dl></header>", *_format_steps(report), *_format_timeline(report)]
     for entry in report.rounds:
-        parts.append(f'<section id="round-{entry.round}" class="{_escape(entry.display_result)}">')
-        parts.append(f"<h2>{_escape(text.format_round(report, entry))}</h2>")
-        if steps := text.format_round_steps(entry):
-            parts.append(f'<div class="steps">{steps}</div>')
-        for cause, *details in text.list_causes(entry):
-            parts.append(f"<p>{_escape(cause)}</p>")
-            parts += [_format_block(details)] if details else []
-        # If the cause shows the source line, the stack and the traceback would each repeat it.
-        is_located = bool(entry.stack) and len(entry.cause_lines) > 1
-        state = "" if entry.result == DONE or is_located else " open"
-        for title, lines in list_evidence(entry):
-            parts.append(f"<details{state}><summary>{title}</summary>{_format_block(lines)}</details>")
-        parts.append("</section>")
+        parts += _format_round(report, entry)
     return "\n".join([*parts, "</html>\n"])
+
+
+def _format_round(report: Report, entry: RoundReport) -> Iterator[str]:
+    yield f'<section id="round-{entry.round}" class="{_escape(entry.display_result)}">'
+    yield f"<h2>{_escape(text.format_round(report, entry))}</h2>"
+    if steps := text.format_round_steps(entry):
+        yield f'<div class="steps">{steps}</div>'
+
+    for cause, *details in text.list_causes(entry):
+        yield f"<p>{_escape(cause)}</p>"
+        if details:
+            yield _format_block(details)
+
+    # If the cause shows the source line, the stack and the traceback would each repeat it.
+    is_located = bool(entry.stack) and len(entry.cause_lines) > 1
+    state = "" if entry.result == DONE or is_located else " open"
+    for title, lines in list_evidence(entry):
+        yield f"<details{state}><summary>{title}</summary>{_format_block(lines)}</details>"
+    yield "</section>"
 
 
 def _format_steps(report: Report) -> Iterator[str]:
@@ -85,11 +92,13 @@ def _format_steps(report: Report) -> Iterator[str]:
         return
     saved = steps.saved_step
     yield f"<h2>{describe_position(replace(steps, saved_step=None))}</h2>"
+
     if total := steps.total_steps:
         yield f'<div class="meter" aria-hidden="true"><span style="width: {min(1, steps.step / total):.2%}"></span>'
         if saved is not None:
             yield f'<i style="left: {min(1, saved / total):.2%}"></i>'
         yield "</div>"
+
     yield '<p class="keys">'
     if saved is not None:
         label = describe_save(steps, has_ended=report.result != RUNNING)
@@ -101,16 +110,19 @@ def _format_steps(report: Report) -> Iterator[str]:
 
 def _format_timeline(report: Report) -> Iterator[str]:
     total = report.secs or 1
-    last = -1.0
+    last_label = -1.0
     yield '<h2>Timeline by round</h2><div class="marks">'
     for entry in report.rounds:
-        if (position := entry.start / total) >= last + MIN_LABEL_GAP:
-            last = position
+        position = entry.start / total
+        if position >= last_label + MIN_LABEL_GAP:
+            last_label = position
             yield f'<a href="#round-{entry.round}" style="left: min({position:.2%}, 100% - 1rem)">{entry.round}</a>'
+
     yield '</div><div class="strip" aria-hidden="true">'
     for kind, start, end in report.segments:
         title = _escape(f"{ACTIVITY_NAMES.get(kind, kind)} for {text.format_secs(end - start)}")
         yield f'<span class="{_escape(kind)}" style="width: {(end - start) / total:.3%}" title="{title}"></span>'
+
     ticks = "".join(f"<span>{text.format_secs(report.secs * half / 2)}</span>" for half in range(3))
     yield f'</div><div class="axis">{ticks}</div><p class="keys">'
     for kind, label in text.format_totals(report).items():
