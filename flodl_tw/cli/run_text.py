@@ -15,6 +15,19 @@ from flodl_tw.core.status.steps import Steps
 
 MAX_REFUSALS: Final = 5
 _MEASUREMENT: Final = re.compile(r"(?P<subject>\b(?:rank|GPU) [0-9]+)|(?: ?\b[0-9][0-9.]*(?: (?:s|min|h|days)\b)?)+")
+_WINDOW_KEYS: Final = {
+    "min_rank_start": "quorum",
+    "target_ranks": "target",
+    "window_remaining_secs": "window_secs_left",
+    "cap_remaining_secs": "cap_secs_left",
+    "start_mode": "start",
+    "start_armed": "armed",
+    "blocking_on": "blocking_on",
+    "idle": "idle",
+    "usable_ranks": "usable_ranks",
+    "auth_problems": "auth_problems",
+}
+"""For each key of the state, its name in the ``window`` of ``run.json``."""
 
 
 def includes_state(run: Fields) -> bool:
@@ -26,44 +39,13 @@ def to_state(run: Fields) -> Fields:
     """Convert ``run.json`` to the format of ``state.json``, plus the other facts whose changes ``--watch`` prints."""
     window = run.get_object("window")
     display_status = name_run_status(run)
-    members = [
-        {
-            **{key: member.values.get(key) for key in ("host", "ranks", "gpus")},
-            "state": member.values.get("status", member.values.get("state")),
-            # launch declares "cpu" without looking for GPUs.
-            "libtorch": "" if run.values.get("job_id") else member.values.get("libtorch"),
-            "local_devices": member.values.get("devices"),
-            "joined_at_secs": int(member.get_number("joined_at_secs")),
-        }
-        for member in run.get_objects("members")
-    ]
-    failover = run.get_optional("failover", run.get_object)
-    away = () if failover is None else failover.get_strs("away")
-    for row in members:
-        if row["state"] == "stopping" and window.get_bool("open"):
-            # These are its ranks in a next world, which will not form.
-            row["ranks"] = []
-        if row["state"] == "training" and row["host"] in away:
-            row["state"] = "away"
-        elif isinstance(row["state"], str):
-            row["state"] = name_host_status(row["state"], display_status)
-    keys = {
-        "min_rank_start": "quorum",
-        "target_ranks": "target",
-        "window_remaining_secs": "window_secs_left",
-        "cap_remaining_secs": "cap_secs_left",
-        "start_mode": "start",
-        "start_armed": "armed",
-        "blocking_on": "blocking_on",
-        "idle": "idle",
-        "usable_ranks": "usable_ranks",
-        "auth_problems": "auth_problems",
-    }
+    members = _convert_members(run, window, display_status)
     refusals = run.get_optional("refusals", run.get_objects) or ()
     troubles = run.get_optional("troubles", run.get_objects) or ()
+
     state = {
         **{key: run.values.get(key) for key in ("phase", "status", "joined_ranks", "joined_hosts", "more_members")},
-        **{key: window.values.get(name) for key, name in keys.items()},
+        **{key: window.values.get(name) for key, name in _WINDOW_KEYS.items()},
         "members": members,
         "display_status": display_status,
         "elapsed_secs": _get_elapsed_secs(run),
@@ -76,6 +58,35 @@ def to_state(run: Fields) -> Fields:
         # This countdown starts again with the first host, so its expiry is no change.
         state["window_remaining_secs"] = None
     return Fields(state, "run.json's ")
+
+
+def _convert_members(run: Fields, window: Fields, display_status: str | None) -> list[dict[str, object]]:
+    """Return the ``members`` of ``state.json``, each with the state that the table of hosts shows."""
+    members = [_read_member(run, member) for member in run.get_objects("members")]
+    failover = run.get_optional("failover", run.get_object)
+    away = () if failover is None else failover.get_strs("away")
+
+    for member in members:
+        state = member["state"]
+        if state == "stopping" and window.get_bool("open"):
+            # These are its ranks in a next world, which will not form.
+            member["ranks"] = []
+        if state == "training" and member["host"] in away:
+            member["state"] = "away"
+        elif isinstance(state, str):
+            member["state"] = name_host_status(state, display_status)
+    return members
+
+
+def _read_member(run: Fields, member: Fields) -> dict[str, object]:
+    return {
+        **{key: member.values.get(key) for key in ("host", "ranks", "gpus")},
+        "state": member.values.get("status", member.values.get("state")),
+        # launch declares "cpu" without looking for GPUs.
+        "libtorch": "" if run.values.get("job_id") else member.values.get("libtorch"),
+        "local_devices": member.values.get("devices"),
+        "joined_at_secs": int(member.get_number("joined_at_secs")),
+    }
 
 
 def _get_elapsed_secs(run: Fields) -> int | None:
@@ -137,7 +148,9 @@ def format_failover(run: Fields) -> list[str]:
     if failover is None:
         return []
     lines = [f"failover: {failover.get_str('summary')}"]
-    lines += [f"{key}: {', '.join(hosts)}" for key in ("away", "fenced") if (hosts := failover.get_strs(key))]
+    for key in ("away", "fenced"):
+        if hosts := failover.get_strs(key):
+            lines.append(f"{key}: {', '.join(hosts)}")
     if error := failover.get_optional("record_error", failover.get_str):
         lines.append(f"the run record cannot be written: {error}")
     return [make_printable(line, 1000) for line in lines]
@@ -171,22 +184,30 @@ def format_progress(run: Fields) -> list[str]:
     progress = run.get_optional("progress", run.get_object)
     if progress is None or run.get_str("phase") != "training":
         return []
+
     if not progress.get_bool("monitored"):
         if progress.values.get("finished"):
             return ["progress: the ranks are exiting"]
         return ["progress: no collectives yet" if run.values.get("status") == "starting" else "progress: not monitored"]
+
     # Older controllers report only the current round.
     pause = read_secs(run.get_optional("report", run.get_object) or progress, "longest_pause_secs")
     ranks = format_fraction(progress.get_int("monitored_ranks"), run.get_int("joined_ranks"), "rank")
     limit = progress.get_optional("hang_timeout_secs", progress.get_number)
-    lines = [
+    summary = (
         f"progress: {ranks} monitored, longest pause in training {format_duration(int(pause))}, "
         f"hang timeout {format_duration(int(limit)) if limit else 'off'}"
-    ]
+    )
+    return [summary, *_format_findings(progress, run.values.get("headline"))]
+
+
+def _format_findings(progress: Fields, headline: object) -> list[str]:
+    """Format the stall and the straggler, except for one that is already the run's headline."""
+    lines = []
     for key in ("stall", "straggler"):
         if finding := progress.get_optional(key, progress.get_object):
             # Older controllers send only the text.
             found = finding.get_optional("lines", finding.get_strs) or (finding.get_str("text"),)
-            if found[0] != run.values.get("headline"):
+            if found[0] != headline:
                 lines += [f"  {make_printable(line, 1000)}" for line in found]
     return lines
