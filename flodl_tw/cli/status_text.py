@@ -43,6 +43,8 @@ MAX_ERRORS: Final = 8
 MAX_READ_ERRORS: Final = 64
 """The length of ``rank_errors`` at which the controller cuts it off."""
 
+_SAME_AS_CAUSE: Final = ""
+"""The key of the rank errors that are empty or repeat the error of the run's cause."""
 _VERBS: Final = {"failed": "has", "interrupted": "was", "aborted": "was"}
 _SPECIAL = re.compile(r"[^ -~\t\n]")
 
@@ -73,7 +75,8 @@ def _is_column_needed(column: Sequence[str]) -> bool:
 def format_table(rows: Sequence[Sequence[str]], states: Sequence[object]) -> Iterator[str]:
     """Align the columns. The first row is the header; a later row is red if its item in ``states`` is a failure."""
     widths = [max(map(count_columns, column)) for column in zip(*rows, strict=True)]
-    for row, color in zip(rows, (BOLD, *(RED if state in FAILED_STATES else None for state in states)), strict=True):
+    colors = [RED if state in FAILED_STATES else None for state in states]
+    for row, color in zip(rows, (BOLD, *colors), strict=True):
         cells = (cell + " " * (width - count_columns(cell)) for cell, width in zip(row, widths, strict=True))
         yield StyledLine("  ".join(cells).rstrip(), color, is_row=True)
 
@@ -101,30 +104,41 @@ def _describe_closing(state: Fields, *, is_manual: bool, is_idle: bool) -> str:
     return describe_window(remaining, manual=is_manual, quorum=ranks >= min_ranks)
 
 
-def _summarize_window(address: str, state: Fields) -> Iterator[tuple[str, str]]:
+def _describe_joined(state: Fields) -> str:
+    """Describe the hosts that have joined, with the goal if the window is open or the quorum is not met."""
     ranks = state.get_int("joined_ranks")
     min_ranks = state.get_int("min_rank_start")
-    quorum = _get_usable_ranks(state) >= min_ranks
-    goal = format_goal(
-        min_ranks, state.get_optional("target_ranks", state.get_int), " (met)" if quorum else " (not met)"
-    )
+    has_quorum = _get_usable_ranks(state) >= min_ranks
+    target = state.get_optional("target_ranks", state.get_int)
+
+    goal = format_goal(min_ranks, target, " (met)" if has_quorum else " (not met)")
     size = f"{format_count(ranks, 'rank')} on {format_count(state.get_int('joined_hosts'), 'host')}"
-    needs_goal = state.get_str("phase") in OPEN_PHASES or not quorum
-    yield "joined", f"{size}; {goal}" if needs_goal else size
+    needs_goal = state.get_str("phase") in OPEN_PHASES or not has_quorum
+    return f"{size}; {goal}" if needs_goal else size
+
+
+def _summarize_window(address: str, state: Fields) -> Iterator[tuple[str, str]]:
+    """Yield the label and the text of each line about the join window."""
+    yield "joined", _describe_joined(state)
+
     # Launchers before flodl 0.8 do not report the start mode.
     mode = state.get_optional("start_mode", state.get_str)
-    if state.get_str("phase") in OPEN_PHASES:
-        is_idle = bool(state.get_optional("idle", state.get_bool))
-        yield "window", _describe_closing(state, is_manual=mode == "manual", is_idle=is_idle)
-        cap = state.get_optional("cap_remaining_secs", state.get_int)
-        if cap is not None and is_idle:
-            yield "timeout", f"a new run replaces this one in {format_duration(cap)}, unless a host joins"
-        elif cap is not None:
-            yield "timeout", describe_hard_cap(format_duration(cap))
-        if mode is not None and mode != "auto":
-            command = format_command("start", address)
-            request = "requested" if state.get_bool("start_armed") else f"not requested yet ({command})"
-            yield "start", f"{make_printable(mode, 40)}, {request}"
+    if state.get_str("phase") not in OPEN_PHASES:
+        return
+
+    is_idle = bool(state.get_optional("idle", state.get_bool))
+    yield "window", _describe_closing(state, is_manual=mode == "manual", is_idle=is_idle)
+
+    cap = state.get_optional("cap_remaining_secs", state.get_int)
+    if cap is not None and is_idle:
+        yield "timeout", f"a new run replaces this one in {format_duration(cap)}, unless a host joins"
+    elif cap is not None:
+        yield "timeout", describe_hard_cap(format_duration(cap))
+
+    if mode is not None and mode != "auto":
+        command = format_command("start", address)
+        request = "requested" if state.get_bool("start_armed") else f"not requested yet ({command})"
+        yield "start", f"{make_printable(mode, 40)}, {request}"
 
 
 def format_headline(address: str, phase: str, failure: str | None = None, name: str = "The run") -> str:
@@ -133,6 +147,7 @@ def format_headline(address: str, phase: str, failure: str | None = None, name: 
     subject = f"{name} at {address} {_VERBS.get(phase, 'is')} "
     text = subject + make_printable(phase, 40)
     span = slice(len(subject), len(text))
+
     if phase == "aborted":
         text += " by the operator"
     if phase == "stalled" and meaning:
@@ -153,15 +168,18 @@ def format_result(address: str, run: Fields) -> list[str]:
     status = name_run_status(run) or run.get_optional("status", run.get_str)
     details = run.get_optional("details", run.get_strs)
     name = _name_run(run)
+
     if status and (details is not None or status not in FINAL_PHASES):
         text = run.get_object("failure_cause").get_str("detail") if status == "aborted" else run.get_str("headline")
         return [format_headline(address, status, text, name), *format_failure_details(None, details or ())]
+
     if lines := run.get_optional("lines", run.get_strs):
         # An item of ``previous``.
         if run.values.get("failure_kind") == "aborted":
             return [StyledLine(f"{name} at {address} was {make_printable(lines[0], 1000)}.", YELLOW)]
         headline = format_headline(address, run.get_str("phase"), lines[0], name)
         return [headline, *format_failure_details(None, lines[1:])]
+
     cause = run.get_optional("failure_cause", run.get_object)
     if cause is None:
         return [format_headline(address, run.get_str("phase"), run.get_optional("failure", run.get_str), name)]
@@ -183,17 +201,20 @@ def format_state(address: str, state: Fields, failure: str | None = None) -> lis
     lines = [
         format_headline(address, state.get_str("phase"), failure or state.get_optional("blocking_on", state.get_str))
     ]
+
     elapsed = state.get_optional("elapsed_secs", state.get_int)
     summary = [] if elapsed is None else [("elapsed", format_duration(elapsed))]
     if state.values.get("display_status") != "stopping":
         summary += _summarize_window(address, state)
     lines += [StyledLine(f"  {label:<10}{text}", DIM, slice(12)) for label, text in summary]
+
     members = state.get_objects("members")
     if members:
         rows = list(map(_format_row, members[:MAX_HOSTS]))
         columns = zip((*CELL_CHARS, *LAST_COLUMNS), *rows, strict=True)
         table = list(zip(*filter(_is_column_needed, columns), strict=True))
         lines += ["", *format_table(table, [row[-1] for row in rows])]
+
     more = len(members) - MAX_HOSTS + (state.get_optional("more_members", state.get_int) or 0)
     if more > 0:
         lines.append(f"and {format_count(more, 'more host')}; use --json to list all")
@@ -221,26 +242,38 @@ def format_rank_errors(body: Mapping[str, object]) -> list[str]:
     if body.get("status") == "interrupted":
         return []
     fields = Fields(body, "run.json's ")
-    groups: dict[str, dict[int, str]] = {}
-    for entry in fields.get_objects("rank_errors")[:MAX_READ_ERRORS]:
-        error = ": ".join(filter(None, (entry.get_str("type"), entry.get_str("message"))))
-        location = entry.get_str("line")
-        text = f"{error}, at {location}" if location else error
-        key = "" if text in ("", _get_error(fields)) else f"{mask_numbers(error)}, at {location}"
-        groups.setdefault(key, {})[entry.get_int("rank")] = text
-    affected = list(groups.pop("", ()))
-    lines = [f"{format_ranks(affected)}: same error"] if len(affected) > 1 else []
+    groups = _group_rank_errors(fields)
+    ranks_with_cause = list(groups.pop(_SAME_AS_CAUSE, ()))
+
+    lines = []
+    if len(ranks_with_cause) > 1:
+        lines.append(f"{format_ranks(ranks_with_cause)}: same error")
     for errors in list(groups.values())[:MAX_ERRORS]:
-        (first, text), *_ = errors.items()
-        example = f", such as rank {first}" if len(set(errors.values())) > 1 else ""
+        first_rank, text = next(iter(errors.items()))
+        example = f", such as rank {first_rank}" if len(set(errors.values())) > 1 else ""
         lines.append(make_printable(f"{format_ranks(list(errors))}{example}: {text}", 1000))
+
     if len(groups) > MAX_ERRORS:
         lines.append(f"more ranks failed; only the first {MAX_ERRORS} different errors are shown")
     elif len(fields.get_objects("rank_errors")) >= MAX_READ_ERRORS:
         lines.append(f"more ranks may have failed; only the errors of the first {MAX_READ_ERRORS} are listed")
-    if (exited := fields.get_int("exited_ranks")) and body.get("phase") == "training":
+
+    exited = fields.get_int("exited_ranks")
+    if exited and body.get("phase") == "training":
         lines.append(f"exited: {format_count(exited, 'rank')} so far")
     return lines
+
+
+def _group_rank_errors(run: Fields) -> dict[str, dict[int, str]]:
+    """Group the errors that differ only in numbers. Each group maps its ranks to their own texts."""
+    groups: dict[str, dict[int, str]] = {}
+    for entry in run.get_objects("rank_errors")[:MAX_READ_ERRORS]:
+        error = ": ".join(filter(None, (entry.get_str("type"), entry.get_str("message"))))
+        location = entry.get_str("line")
+        text = f"{error}, at {location}" if location else error
+        key = _SAME_AS_CAUSE if text in ("", _get_error(run)) else f"{mask_numbers(error)}, at {location}"
+        groups.setdefault(key, {})[entry.get_int("rank")] = text
+    return groups
 
 
 def format_round_history(body: Mapping[str, object]) -> list[str]:
@@ -248,21 +281,35 @@ def format_round_history(body: Mapping[str, object]) -> list[str]:
     fields = Fields(body, "run.json's ")
     if "round" not in fields:
         return []
+
     shown = fields.get_optional("details", fields.get_strs) or ()
     ended = [
         (end.get_int("round"), _read_cause(end), end.get_int("ended_at_secs")) for end in fields.get_objects("rounds")
     ]
-    quarantined = {entry.get_str("host") for entry in fields.get_optional("quarantine", fields.get_objects) or ()}
-    spares = [(entry.get_str("host"), entry.get_int("ranks")) for entry in fields.get_objects("waiting")]
-    if body.get("phase") in ("done", "failed"):
-        spares = []
+
+    quarantined = _read_quarantined_hosts(fields)
+    spares = _read_spares(fields)
     silent = set(fields.get_optional("silent_hosts", fields.get_strs) or ())
-    waiting = [(host, ranks) for host, ranks in spares if host not in quarantined and host not in silent]
+    unavailable = quarantined | silent
+    waiting = [(host, ranks) for host, ranks in spares if host not in unavailable]
     left = fields.get_optional("restarts_left", fields.get_int)
+
     lines = describe_rounds(fields.get_int("round"), fields.get_int("restarts"), left, ended, waiting, shown)
-    if silent_spares := [host for host, _ in spares if host in silent]:
+    silent_spares = [host for host, _ in spares if host in silent]
+    if silent_spares:
         lines.append(f"spares that are not responding: {', '.join(silent_spares)}")
     return [make_printable(line, 1000) for line in lines]
+
+
+def _read_quarantined_hosts(run: Fields) -> set[str]:
+    entries = run.get_optional("quarantine", run.get_objects) or ()
+    return {entry.get_str("host") for entry in entries}
+
+
+def _read_spares(run: Fields) -> list[tuple[str, int]]:
+    """Return the name and the rank count of each spare. A run that has ended has none."""
+    spares = [(entry.get_str("host"), entry.get_int("ranks")) for entry in run.get_objects("waiting")]
+    return [] if run.values.get("phase") in FINAL_PHASES else spares
 
 
 def _read_cause(end: Fields) -> Sequence[str]:
@@ -292,6 +339,7 @@ def format_store(body: Mapping[str, object]) -> list[str]:
     store = fields.get_object("store")
     if not _is_store_notable(store, is_stalled=body.get("status") == "stalled"):
         return []
+
     expected = format_count(store.get_int("world_size"), "rank")
     keys = format_count(store.get_int("keys"), "key")
     lines = [
