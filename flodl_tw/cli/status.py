@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -89,6 +89,7 @@ def wait(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
         report = find_stored_result(options) if exit_status else None
         if report is None or report.result != DONE:
             return exit_status
+
     printer = Printer()
     printer.show(format_headline(report) if report.result == DONE else "\n".join(format_last_round(report)))
     return OK if report.result == DONE and not printer.failed else REFUSED
@@ -114,13 +115,21 @@ async def show_status(client: ControllerClient, write: LineWriter, *, as_json: b
 
 async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, screen: Screen | None = None) -> int:
     """Print the current run's status on every change, or redraw ``screen``. Return 0 if the run succeeds, else 1."""
+    fetch: Callable[[ControllerClient], Awaitable[StatusSnapshot]]
+    if as_json:
+        fetch = fetch_json_snapshot
+        separator = []
+    else:
+        fetch = fetch_snapshot
+        separator = [""]
+
     run = await track_current_run(client)
     pending_result = Deferred.fromCoroutine(run.wait_for_result())
     last: Fields | None = None
     try:
         while not pending_result.called:
             try:
-                snapshot = await fetch_json_snapshot(client) if as_json else await fetch_snapshot(client)
+                snapshot = await fetch(client)
             except UnreachableError:
                 # ``pending_result`` reports an unreachable controller.
                 pass
@@ -128,14 +137,13 @@ async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, s
                 if snapshot.run_id != run.run_id:
                     break
                 run.phase = snapshot.state.get_str("phase")
+
                 if screen is not None:
                     screen.draw(snapshot.lines)
-                elif last is None or strip_countdowns(snapshot.state) != strip_countdowns(last):
-                    if last is not None and not as_json:
-                        write("")
-                    for line in snapshot.lines:
-                        write(line)
+                else:
+                    _print_if_changed(write, snapshot, last, separator)
                 last = snapshot.state
+
                 if run.phase in FINAL_PHASES:
                     return _exit_status(snapshot.state)
             await deferLater(client.clock, WATCH_SECS if screen is None else DRAW_SECS)
@@ -143,10 +151,25 @@ async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, s
     finally:
         pending_result.addErrback(lambda _: None)
         pending_result.cancel()
+
     if not as_json:
         for line in format_result(client.address, result):
             write(line)
     return _exit_status(result)
+
+
+def _print_if_changed(
+    write: LineWriter, snapshot: StatusSnapshot, last: Fields | None, separator: Sequence[str]
+) -> None:
+    """Print the first snapshot, and each later one whose state differs from ``last`` in more than its countdowns."""
+    if last is not None:
+        if strip_countdowns(snapshot.state) == strip_countdowns(last):
+            return
+        for line in separator:
+            write(line)
+
+    for line in snapshot.lines:
+        write(line)
 
 
 async def wait_for_end(client: ControllerClient, write: LineWriter) -> int:
@@ -189,11 +212,10 @@ class TrackedRun:
                 if misses == 0:
                     lost_at = clock.seconds()
                 misses += 1
-                secs = max(self.resume_secs, self.outage_secs if error.can_be_outage else 0)
-                if misses >= MAX_MISSES and clock.seconds() >= lost_at + secs:
-                    problem = (
-                        f"lost contact with the controller while its run was {make_printable(self.phase, MAX_CHARS)}"
-                    )
+                retry_secs = max(self.resume_secs, self.outage_secs if error.can_be_outage else 0)
+                if misses >= MAX_MISSES and clock.seconds() >= lost_at + retry_secs:
+                    phase = make_printable(self.phase, MAX_CHARS)
+                    problem = f"lost contact with the controller while its run was {phase}"
                     raise UnreachableError(f"{problem}: {error}; see its log for the result") from None
             else:
                 misses = 0
@@ -251,9 +273,8 @@ class StatusSnapshot:
 
 async def fetch_json_snapshot(client: ControllerClient) -> StatusSnapshot:
     body, state = await fetch_state(client)
-    return StatusSnapshot(
-        (await fetch_run(client)).get_str("run_id"), state, [escape_json(body.decode("utf-8"), sys.stdout)]
-    )
+    run = await fetch_run(client)
+    return StatusSnapshot(run.get_str("run_id"), state, [escape_json(body.decode("utf-8"), sys.stdout)])
 
 
 async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) -> StatusSnapshot:
@@ -268,21 +289,30 @@ async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) ->
         # The request for state.json will show whether this is a controller.
         run = Fields({"run_id": ""})
     if includes_state(run):
-        state = to_state(run)
-        run_id = run.get_str("run_id")
-        lines = format_state(client.address, state)
-        if run.get_optional("failure", run.get_str) or "status" in run:
-            lines[:1] = format_result(client.address, run)
-        lines[1:1] = format_steps(run)
-        for format_section in (format_coordinator, format_progress, format_policy, format_failover, format_refusals):
-            lines += format_section(run)
-        return StatusSnapshot(run_id, state, lines + _format_details(run.values) + _format_job(client))
+        return _build_snapshot(client, run)
+
     _, state = await fetch_state(client)
     phase = state.get_str("phase")
     lines = format_state(client.address, state, run.get_optional("failure", run.get_str))
     if (detailed or phase in FINAL_PHASES) and "rank_errors" in run:
         lines += _format_details({**await _fetch_store(client, phase), **run.values})
     return StatusSnapshot(run.get_str("run_id"), state, lines)
+
+
+def _build_snapshot(client: ControllerClient, run: Fields) -> StatusSnapshot:
+    """Format a ``run.json`` that includes the data of ``state.json``."""
+    state = to_state(run)
+    run_id = run.get_str("run_id")
+    headline, *summary = format_state(client.address, state)
+
+    failure_details: list[str] = []
+    if run.get_optional("failure", run.get_str) or "status" in run:
+        headline, *failure_details = format_result(client.address, run)
+
+    lines = [headline, *format_steps(run), *failure_details, *summary]
+    for format_section in (format_coordinator, format_progress, format_policy, format_failover, format_refusals):
+        lines += format_section(run)
+    return StatusSnapshot(run_id, state, lines + _format_details(run.values) + _format_job(client))
 
 
 def _format_job(client: ControllerClient) -> list[str]:
