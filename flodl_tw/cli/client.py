@@ -153,17 +153,14 @@ class ControllerClient:
             if await self.fetch_job_id() != self.job_id:
                 raise RequestError(f"job {self.job_id} has ended, and another server now listens at {self.address}")
             headers.addRawHeader(JOB_HEADER, self.job_id)
+
         payload = None
         if body is not None:
             headers.addRawHeader("Content-Type", "application/json")
             payload = json.dumps(body).encode()
+
         try:
-            # An IPv6 zone (%eth0) is only meaningful on this host.
-            host = self._host.partition("%")[0] if ":" in self._host else self._host.encode("idna").decode("ascii")
-            if path == "/check" and self._token is None:
-                # Without a token, the DNS rebinding check could refuse a name that would work for a real join.
-                host = "localhost"
-            headers.addRawHeader("Host", format_endpoint(host, self._port))
+            headers.addRawHeader("Host", self._format_host_header(path))
             # The URL's host is a placeholder, because treq cannot parse IPv6 zones. A redirect could leak the token.
             return await self._http.request(
                 method,
@@ -175,6 +172,15 @@ class ControllerClient:
             )
         except _FAILURES as error:
             raise self._translate_error(error) from None
+
+    def _format_host_header(self, path: str) -> str:
+        """Return the value of the Host header. Raise ValueError if the host name is malformed."""
+        # An IPv6 zone (%eth0) is only meaningful on this host.
+        host = self._host.partition("%")[0] if ":" in self._host else self._host.encode("idna").decode("ascii")
+        if path == "/check" and self._token is None:
+            # Without a token, the DNS rebinding check could refuse a name that would work for a real join.
+            host = "localhost"
+        return format_endpoint(host, self._port)
 
     def _translate_error(self, error: Exception) -> RequestError:
         translated = self._describe_error(error)
