@@ -77,28 +77,34 @@ async def show_events(
     run = await fetch_run(client)
     if "seq" not in run:
         raise RequestError(f"{client.address} has no event stream: it is an older controller or flodl's launcher")
-    last = run.get_int("seq")
-    reader = EventReader(max(0, last + HISTORY_MARGIN - MAX_RECENT_EVENTS))
+
+    history_end = run.get_int("seq")
+    reader = EventReader(max(0, history_end + HISTORY_MARGIN - MAX_RECENT_EVENTS))
     final_phase: object = None
+
+    def wants_more() -> bool:
+        return follow or reader.seq < history_end
 
     def on_data(data: bytes) -> bool:
         nonlocal final_phase
         for name, event in reader.feed(data):
             write(show(name, event))
             if name in (WindowOpened.NAME, RunEnded.NAME):
+                # A new run's window has no phase, so it clears the result of the previous run.
                 final_phase = decode_object(event.encode(), "an event").get("phase")
-        return follow or reader.seq < last
+        return wants_more()
 
     contact_at = client.clock.seconds()
-    while follow or reader.seq < last:
+    while wants_more():
         try:
             await client.stream(f"/events?since={reader.seq}", on_data)
             contact_at = client.clock.seconds()
         except UnreachableError as error:
             if final_phase is not None:
                 return OK if final_phase == "done" else REFUSED
-            secs = max(get_resume_secs(run), get_outage_secs(run) if error.can_be_outage else 0)
-            if not follow or client.clock.seconds() >= contact_at + secs:
+
+            retry_secs = max(get_resume_secs(run), get_outage_secs(run) if error.can_be_outage else 0)
+            if not follow or client.clock.seconds() >= contact_at + retry_secs:
                 raise
         if follow:
             await deferLater(client.clock, RECONNECT_SECS)
