@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import takewhile
 from typing import Final
 
@@ -30,18 +30,29 @@ def label_commands(jobs: Sequence[tuple[str | None, Sequence[str]]], *, is_compl
     for script, arguments, options in parts:
         runs[script][arguments].add(options)
 
-    def shorten(texts: Collection[str]) -> dict[str, str]:
-        return {text: text for text in texts} if is_complete else _abbreviate(texts)
-
+    shorten = _keep_complete if is_complete else _abbreviate
+    max_name_chars = None if is_complete else MAX_SCRIPT_CHARS
     labels = {}
     for script, variants in runs.items():
-        name = make_printable(script or "-", None if is_complete else MAX_SCRIPT_CHARS)
-        for arguments, short_arguments in shorten(variants).items():
-            label = f"{name} {short_arguments}".rstrip()
-            for options, short_options in shorten(variants[arguments]).items():
-                needs_options = bool(options) and len(variants[arguments]) > 1
-                labels[script, arguments, options] = f"{label} ({short_options})" if needs_options else label
-    return [labels[part] for part in parts]
+        name = make_printable(script or "-", max_name_chars)
+        labels[script] = _label_variants(name, variants, shorten)
+    return [labels[script][arguments, options] for script, arguments, options in parts]
+
+
+def _label_variants(
+    name: str, variants: Mapping[str, set[str]], shorten: Callable[[Collection[str]], dict[str, str]]
+) -> dict[tuple[str, str], str]:
+    """Return the labels of one script's runs, by their arguments and the launcher's options.
+
+    ``variants`` maps the script's arguments to all the launcher's options that they were run with.
+    """
+    labels = {}
+    for arguments, short_arguments in shorten(variants).items():
+        label = f"{name} {short_arguments}".rstrip()
+        for options, short_options in shorten(variants[arguments]).items():
+            needs_options = bool(options) and len(variants[arguments]) > 1
+            labels[arguments, options] = f"{label} ({short_options})" if needs_options else label
+    return labels
 
 
 def label_differences(jobs: Sequence[tuple[str | None, Sequence[str]]]) -> list[str]:
@@ -49,6 +60,7 @@ def label_differences(jobs: Sequence[tuple[str | None, Sequence[str]]]) -> list[
     parts = [(script, _list_options(script, command)) for script, command in jobs]
     run_counts = Counter(script for script, _ in parts)
     counts = Counter((script, option) for script, options in parts for option in set(options))
+
     labels = []
     for script, options in parts:
         rare = [option for option in options if 2 * counts[script, option] <= run_counts[script]]
@@ -76,17 +88,23 @@ def _join(words: Sequence[str]) -> str:
     return shlex.join(map(make_printable, words))
 
 
+def _keep_complete(texts: Collection[str]) -> dict[str, str]:
+    return {text: text for text in texts}
+
+
 def _abbreviate(texts: Collection[str], start: int = 0, max_excerpts: int = MAX_EXCERPTS) -> dict[str, str]:
     """Map each text to an excerpt from ``start``. Where excerpts are equal, add one from the next difference."""
     end = start + EXCERPT_CHARS
     groups: dict[str, list[str]] = defaultdict(list)
     for text in texts:
         groups[text[start:end]].append(text)
+
     labels: dict[str, str] = {}
     for excerpt, group in groups.items():
         if len(group) == 1 or max_excerpts == 1:
             labels |= {text: excerpt + ("…" if len(text) > end else "") for text in group}
             continue
+
         resume = max(end, _find_difference(group))
         gap = "…" if resume > end else ""
         labels |= {text: excerpt + gap + rest for text, rest in _abbreviate(group, resume, max_excerpts - 1).items()}
