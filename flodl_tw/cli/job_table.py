@@ -32,11 +32,13 @@ def _narrow(widths: dict[str, int], causes: Sequence[Cell], max_columns: int) ->
     cause = widths["CAUSE"]
     min_script = min(script, SCRIPT_COLUMNS)
     min_cause = _measure_causes([cell[-1:] for cell in causes], CAUSE_COLUMNS)
+
     others = sum(widths.values()) - script - cause + GAP * (len(widths) - 1)
     room = max_columns - others
     for name in OPTIONAL_COLUMNS:
         if room < min_script + min_cause:
             room += widths.pop(name) + GAP
+
     # The cause gets up to three fifths of the room, and anything that the script does not need.
     cause_share = _measure_causes(causes, max(min_cause, 3 * room // 5))
     widths["SCRIPT"] = min(script, max(MIN_SCRIPT_COLUMNS, room - cause_share))
