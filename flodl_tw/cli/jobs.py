@@ -108,27 +108,39 @@ def _summarize(job: JobRecord, report: Report) -> JobSummary:
 
 
 def _describe_cause(report: Report) -> str | None:
-    """Return the reason in one line, without the stack frames that would push its exception out of sight."""
-    frames = {frame for entry in report.rounds for frame in entry.stack}
-    lines = [line for line in report.reason_lines if line not in frames and not line.startswith(" ")]
-    reason = "; ".join(lines) or report.reason
-    if report.rounds and report.rounds[-1].stop_failures:
-        reason = f"{reason}; a checkpoint may be incomplete"
-    elif report.rounds and (killed := report.rounds[-1].killed):
-        reason = f"{reason}; {format_group(killed)} outlasted the grace period"
+    """Return why a job ended and how its ranks stopped, in one line."""
+    reason = _join_reason_lines(report)
+    if report.rounds:
+        last_round = report.rounds[-1]
+        if last_round.stop_failures:
+            reason = f"{reason}; a checkpoint may be incomplete"
+        elif last_round.killed:
+            reason = f"{reason}; {format_group(last_round.killed)} outlasted the grace period"
+
     stop = describe_stop(report)
     if stop is None:
         return reason
     return f"{stop}; {reason}" if report.result in (CUT_OFF, UNKNOWN) else f"{reason}; {stop}"
 
 
+def _join_reason_lines(report: Report) -> str | None:
+    """Return the reason in one line, without the stack frames that would push its exception out of sight."""
+    frames = {frame for entry in report.rounds for frame in entry.stack}
+    lines = [line for line in report.reason_lines if line not in frames and not line.startswith(" ")]
+    return "; ".join(lines) or report.reason
+
+
 def _find_stall(report: Report) -> str | None:
     """Return the headline of the stall that a job was in when it last saved its report, unless it has ended."""
-    is_stalled = report.result in (RUNNING, UNKNOWN) and any(each.kind == STALLED for each in report.segments[-1:])
-    if not (is_stalled and report.rounds):
+    may_be_running = report.result in (RUNNING, UNKNOWN)
+    is_stalled = bool(report.segments) and report.segments[-1].kind == STALLED
+    if not (may_be_running and is_stalled and report.rounds):
         return None
-    entry = report.rounds[-1]
-    return next(iter(entry.stall_lines), entry.stall) if entry.end is None else None
+
+    last_round = report.rounds[-1]
+    if last_round.end is not None:
+        return None
+    return last_round.stall_lines[0] if last_round.stall_lines else last_round.stall
 
 
 def format_jobs(found: Sequence[JobSummary], max_columns: int | None) -> Iterator[str]:
@@ -142,18 +154,7 @@ def format_jobs(found: Sequence[JobSummary], max_columns: int | None) -> Iterato
 
 
 def _format_row(job: JobSummary, label: Cell) -> dict[str, Cell]:
-    result = RESULT_NAMES[DONE] if job.result == DONE else job.display_result
-    cause = job.cause or "-"
-    is_remote = job.result == UNKNOWN and job.secs is not None
-    if job.stall and result != STOPPING:
-        result = STALLED
-        cause = job.stall
-    elif is_remote and result != STOPPING:
-        result = RUNNING
-        cause = f"last seen on {job.hostname}; its process cannot be checked from here"
-    if is_remote:
-        age = max(0, int(time.time() - job.began_at - (job.secs or 0)))
-        result += f" {format_duration(age)} ago"
+    result, cause = _describe_outcome(job)
     return {
         "JOB": [job.job_id],
         "STARTED": [time.strftime("%Y-%m-%d %H:%M", time.localtime(job.began_at))],
@@ -164,6 +165,26 @@ def _format_row(job: JobSummary, label: Cell) -> dict[str, Cell]:
         "STEP": ["-" if job.step is None else f"{job.step:,}"],
         "CAUSE": list(map(make_printable, _shorten_cause(cause, job.error))),
     }
+
+
+def _describe_outcome(job: JobSummary) -> tuple[str, str]:
+    """Return the result to show for a job, and its cause."""
+    result = RESULT_NAMES[DONE] if job.result == DONE else job.display_result
+    cause = job.cause or "-"
+    is_remote = job.result == UNKNOWN and job.secs is not None
+
+    if result != STOPPING:
+        if job.stall:
+            result = STALLED
+            cause = job.stall
+        elif is_remote:
+            result = RUNNING
+            cause = f"last seen on {job.hostname}; its process cannot be checked from here"
+
+    if is_remote:
+        age = max(0, int(time.time() - job.began_at - (job.secs or 0)))
+        result += f" {format_duration(age)} ago"
+    return result, cause
 
 
 def _shorten_cause(cause: str, error: str | None) -> Iterator[str]:
