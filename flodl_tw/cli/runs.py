@@ -35,9 +35,11 @@ async def show_runs(client: ControllerClient, write: LineWriter, *, as_json: boo
         raise RequestError(
             f"run history is off at {client.address}; start flodl-tw controller with --state-dir and a fixed --port"
         )
+
     if as_json:
         write(escape_json(body.decode("utf-8"), sys.stdout))
         return OK
+
     # A job has only one run, and users know it by the job's ID.
     header = tuple("JOB" if title == "RUN" and client.job_id else title for title in HEADER)
     rows = [_format_row(run, client.job_id) for run in past]
@@ -49,22 +51,18 @@ async def show_runs(client: ControllerClient, write: LineWriter, *, as_json: boo
 def _format_row(run: Fields, job_id: str | None) -> tuple[str, ...]:
     began = run.get_number("began_at")
     ended = run.get_optional("ended_at", run.get_number)
+
     rounds = run.get_objects("rounds")
-    last = rounds[-1] if rounds else None
-    # A summary lists only the latest rounds.
-    round_count = 0 if last is None else last.get_int("round") + 1
-    world = (
-        ("-",) * 3
-        if last is None
-        else (str(last.get_int("hosts")), str(last.get_int("ranks")), last.get_str("receipt"))
-    )
-    result = run.get_optional("phase", run.get_str) or "running"
-    reason = run.get_optional("failure", run.get_str)
-    if interruption := run.get_optional("interruption", run.get_str):
-        result = f"interrupted: {interruption}"
-    elif reason is not None:
-        # The reason for an abort starts with its result.
-        result = reason if run.get_optional("is_aborted", run.get_bool) else f"{result}: {reason}"
+    if rounds:
+        last = rounds[-1]
+        # A summary lists only the latest rounds.
+        round_count = last.get_int("round") + 1
+        world = (str(last.get_int("hosts")), str(last.get_int("ranks")), last.get_str("receipt"))
+    else:
+        round_count = 0
+        world = ("-", "-", "-")
+
+    result = _describe_result(run)
     return (
         time.strftime("%Y-%m-%d %H:%M", time.localtime(began)),
         "-" if ended is None else format_duration(max(0, int(ended - began))),
@@ -73,3 +71,14 @@ def _format_row(run: Fields, job_id: str | None) -> tuple[str, ...]:
         *(make_printable(cell, 40) for cell in world),
         make_printable(result, MAX_CHARS),
     )
+
+
+def _describe_result(run: Fields) -> str:
+    phase = run.get_optional("phase", run.get_str) or "running"
+    reason = run.get_optional("failure", run.get_str)
+    if interruption := run.get_optional("interruption", run.get_str):
+        return f"interrupted: {interruption}"
+    if reason is None:
+        return phase
+    # The reason for an abort starts with its result.
+    return reason if run.get_optional("is_aborted", run.get_bool) else f"{phase}: {reason}"
