@@ -25,13 +25,10 @@ _NAME = re.compile(r"(\*\.)?[0-9A-Za-z_-]+(\.[0-9A-Za-z_-]+)*")
 
 def token(options: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     """Create the token file; ``--pki`` reuses an existing one. Return 1 if the disk is full or stdout fails."""
-    argument = options.get("file")
-    path = DEFAULT_FILE if argument is None else str(argument)
-    if format_path(path) != path:
-        problem = "the name is unprintable or looks like a token"
-        raise SettingError("FILE", format_path(path), problem, f"use a file name such as {DEFAULT_FILE}")
-    pki = options.get("pki")
+    path = _parse_path(options.get("file"))
+    pki = None if options.get("pki") is None else str(options["pki"])
     names = _parse_names(str(options.get("names") or ""), pki is not None)
+
     is_new = pki is None or not os.path.lexists(path)
     try:
         if is_new:
@@ -41,18 +38,28 @@ def token(options: Mapping[str, object], program: list[str], environ: Mapping[st
     except FileExistsError:
         raise SettingError("FILE", path, "already exists", "use that token or choose another file") from None
     except OSError as error:
-        is_full = error.errno in DISK_FULL_ERRNOS
-        hint = "free some space or choose another location" if is_full else "choose a writable directory"
-        failure = SettingError("FILE", path, f"cannot create the file ({error.strerror})", hint)
-        if not is_full:
-            raise failure from None
-        log(str(failure))
+        problem = f"cannot create the file ({error.strerror})"
+        if error.errno not in DISK_FULL_ERRNOS:
+            raise SettingError("FILE", path, problem, "choose a writable directory") from None
+        log(str(SettingError("FILE", path, problem, "free some space or choose another location")))
         return 1
-    pin = "" if pki is None else _create_certificate(str(pki), names, path if is_new else None)
+
+    pin = ""
+    if pki is not None:
+        pin = _create_certificate(pki, names, new_token=path if is_new else None)
+
     printer = Printer()
-    for line in format_instructions(path, socket.gethostname(), None if pki is None else str(pki), pin, is_new=is_new):
+    for line in format_instructions(path, socket.gethostname(), pki, pin, is_new=is_new):
         printer.show(line)
     return 1 if printer.failed else 0
+
+
+def _parse_path(argument: object) -> str:
+    path = DEFAULT_FILE if argument is None else str(argument)
+    if format_path(path) != path:
+        problem = "the name is unprintable or looks like a token"
+        raise SettingError("FILE", format_path(path), problem, f"use a file name such as {DEFAULT_FILE}")
+    return path
 
 
 def _parse_names(argument: str, pki: bool) -> tuple[str, ...]:
