@@ -36,7 +36,10 @@ async def print_stacks(client: ControllerClient, write: LineWriter, *, rank: int
 def _format_group(group: Fields) -> str:
     hosts = group.get_strs("hosts")
     names = ", ".join(hosts) if len(hosts) <= MAX_LISTED_HOSTS else format_count(len(hosts), "host")
-    lines = [f"{format_ranks(group.get_ints('ranks'))} on {names}{' (suspected)' * group.get_bool('suspected')}:"]
+    ranks = format_ranks(group.get_ints("ranks"))
+    suspicion = " (suspected)" if group.get_bool("suspected") else ""
+
+    lines = [f"{ranks} on {names}{suspicion}:"]
     lines += [f"  {read_frame(frame)}" for frame in reversed(group.get_objects("frames"))]
     if handled := group.get_optional("handled", group.get_str):
         lines.append(f"  while handling {handled}")
