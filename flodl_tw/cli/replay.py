@@ -33,6 +33,7 @@ def replay(options: Mapping[str, object], program: list[str], environ: Mapping[s
         raise SettingError("FILE", make_printable(path), f"it cannot be read ({error.strerror})", hint) from None
     if not count:
         raise SettingError("FILE", make_printable(path), "it contains no decisions", _FORMAT_HINT)
+
     for line in differences:
         printer.show(line)
     printer.show(f"{format_count(count, 'decision')} replayed: {len(differences) or 'none'} changed")
@@ -64,18 +65,18 @@ def replay_decisions(
         # Logs may contain plain text, and parsing unrelated JSON can take many times its size in memory.
         if b'"judged"' not in line:
             continue
+
         try:
             event = Fields(decode_object(line, "the line"))
-            if (
-                event.values.get("event") not in (WorldForming.NAME, RunEnded.NAME)
-                or event.values.get("judged") is None
-            ):
+            is_decision = event.values.get("event") in (WorldForming.NAME, RunEnded.NAME)
+            if not is_decision or event.values.get("judged") is None:
                 continue
             logged_reason = event.get_str("why")
             inputs = DecisionInputs.from_fields(event.get_object("judged"))
         except ShapeError as error:
             warn(make_printable(f"skipped the decision on line {number}: {error}"))
             continue
+
         count += 1
         logged = Formed(logged_reason) if event.values["event"] == WorldForming.NAME else Failed(logged_reason)
         current = decide_window(inputs.settings, inputs.status)
