@@ -69,8 +69,9 @@ class Parser(argparse.ArgumentParser):
         print_and_exit(self.format_help().removesuffix("\n"))
 
     def error(self, message: str, hint: str = "") -> NoReturn:
+        hint = hint or f"{self.prog} --help lists the options"
         # A mistyped argument may contain the token.
-        line = f"{make_printable(redact_token_like(message))}; {hint or f'{self.prog} --help lists the options'}"
+        line = f"{make_printable(redact_token_like(message))}; {hint}"
         log(line)
         raise UsageError(line)
 
@@ -117,6 +118,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from flodl_tw.cli.controller import run_controller
 
         return run_controller(argv[1:])
+
     is_portable = not argv or argv[0] in ("token", "replay", *FLAGS)
     console = Console(os.environ, LOG_LEVELS[argv[0]]) if argv and argv[0] in LOG_LEVELS else None
     return run_command(lambda environ: _record_and_dispatch(argv, environ, console), console, is_portable=is_portable)
@@ -140,21 +142,51 @@ def _record_and_dispatch(argv: list[str], environ: Mapping[str, str], console: C
 
 
 def _dispatch(argv: list[str], environ: Mapping[str, str], console: Console | None) -> int:
-    split = argv.index("--") if "--" in argv else len(argv)
-    own_args, program = argv[:split], argv[split + 1 :]
+    own_args, program = _split_program(argv)
+    reject_token_argument(own_args)
+    if own_args and own_args[0] in COMMANDS:
+        own_args = normalize_flags(own_args, COMMANDS[own_args[0]].options)
+
+    parser = build_parser(own_args[0] if own_args else None)
+    parsed, unknown = _parse_known_arguments(parser, own_args)
+    if unknown:
+        _reject_unknown_arguments(parser, parsed.command, unknown, argv)
+    if program and not COMMANDS[parsed.command].has_program:
+        parser.error(f"{parsed.command} does not run a program; remove the arguments after --")
+
+    options = {name.replace("_", "-"): value for name, value in vars(parsed).items()}
+    _warn_of_unknown_variables(options, environ, console)
+
+    with without_openssl_or_gc():
+        module = import_module(f"flodl_tw.cli.{MODULES.get(parsed.command, parsed.command)}")
+    function = getattr(module, parsed.command)
+    command: Handler = function if console is None else partial(function, console=console)
+    return command(options, program, environ)
+
+
+def _split_program(argv: list[str]) -> tuple[list[str], list[str]]:
+    """Return flodl-tw's own arguments, and those after ``launch``'s script or another command's ``--``."""
     if argv[:1] == ["launch"]:
         from flodl_tw.launch.arguments import split_arguments
 
         own_args, program = split_arguments(argv[1:])
-        own_args.insert(0, "launch")
-    reject_token_argument(own_args)
-    if own_args and own_args[0] in COMMANDS:
-        own_args = normalize_flags(own_args, COMMANDS[own_args[0]].options)
-    parser = build_parser(own_args[0] if own_args else None)
-    if own_args and (word := own_args[0]) not in COMMANDS and word.partition("=")[0] not in FLAGS:
-        parser.error(f"unknown command {word!r}", suggest_command(word, FLAGS))
+        return ["launch", *own_args], program
+
+    split = argv.index("--") if "--" in argv else len(argv)
+    return argv[:split], argv[split + 1 :]
+
+
+def _parse_known_arguments(parser: Parser, own_args: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    """Return the parsed arguments and the unknown ones. The parser's later errors name the command."""
+    if own_args:
+        word = own_args[0]
+        is_flag = word.partition("=")[0] in FLAGS
+        if word not in COMMANDS and not is_flag:
+            parser.error(f"unknown command {word!r}", suggest_command(word, FLAGS))
+
     parsed, unknown = parser.parse_known_args(own_args)
     parser.prog = f"flodl-tw {parsed.command}"
+
     if COMMANDS[parsed.command].operand and parsed.address is None:
         if unknown and not unknown[0].startswith("-"):
             # argparse skips an optional argument if an option separates it from the operand.
@@ -162,22 +194,19 @@ def _dispatch(argv: list[str], environ: Mapping[str, str], console: Console | No
             parsed.name = unknown.pop(0)
         elif parsed.job is None and not unknown:
             parser.error("expected HOST[:PORT] NAME, or --job ID NAME")
-    if unknown:
-        lacks_separator = COMMANDS[parsed.command].has_program and split == len(argv) and not unknown[0].startswith("-")
-        hint = " (put PROGRAM and its arguments after --)" if lacks_separator else ""
-        suggestion = "" if lacks_separator else suggest_option(unknown, COMMANDS[parsed.command])
-        if parsed.command == "report" and not unknown[0].startswith("-"):
-            suggestion = "to choose a job, use flodl-tw report --job ID"
-        parser.error(f"unrecognized arguments: {' '.join(redact_command(unknown))}{hint}", suggestion)
-    if program and not COMMANDS[parsed.command].has_program:
-        parser.error(f"{parsed.command} does not run a program; remove the arguments after --")
-    options = {name.replace("_", "-"): value for name, value in vars(parsed).items()}
-    _warn_of_unknown_variables(options, environ, console)
-    with without_openssl_or_gc():
-        module = import_module(f"flodl_tw.cli.{MODULES.get(parsed.command, parsed.command)}")
-    function = getattr(module, parsed.command)
-    command: Handler = function if console is None else partial(function, console=console)
-    return command(options, program, environ)
+    return parsed, unknown
+
+
+def _reject_unknown_arguments(parser: Parser, command_name: str, unknown: list[str], argv: list[str]) -> NoReturn:
+    command = COMMANDS[command_name]
+    message = f"unrecognized arguments: {' '.join(redact_command(unknown))}"
+    is_positional = not unknown[0].startswith("-")
+
+    if is_positional and command.has_program and "--" not in argv:
+        parser.error(f"{message} (put PROGRAM and its arguments after --)")
+    if is_positional and command_name == "report":
+        parser.error(message, "to choose a job, use flodl-tw report --job ID")
+    parser.error(message, suggest_option(unknown, command))
 
 
 def _warn_of_unknown_variables(args: Mapping[str, object], environ: Mapping[str, str], console: Console | None) -> None:
@@ -193,6 +222,7 @@ def run_command(
     command: Callable[[Mapping[str, str]], int], console: Console | None, *, is_portable: bool = False
 ) -> int:
     open_standard_descriptors()
+
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         # Exit on Ctrl-C without a traceback until the reactor installs its handlers.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -201,6 +231,7 @@ def run_command(
         if signal.getsignal(number) is signal.SIG_DFL:
             # These are forwarded to the ranks. Ignore them until the ranks have started.
             signal.signal(number, lambda received, frame: None)
+
     environ = dict(os.environ)
     try:
         for name in (TOKEN_VARIABLE, "FLODL_INTERNAL_AGENT_JSON"):
