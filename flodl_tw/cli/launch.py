@@ -14,7 +14,7 @@ from flodl_tw.agent.gpu.nccl import find_program_nccl
 from flodl_tw.agent.outcome import permanent, transient
 from flodl_tw.agent.runner import AgentRunner
 from flodl_tw.agent.settings import AgentSettings, find_program, read_agent_settings
-from flodl_tw.cli.start.host_plan import plan_host
+from flodl_tw.cli.start.host_plan import HostPlan, plan_host
 from flodl_tw.cli.start.named_checkpoint import check_named_checkpoint
 from flodl_tw.cli.start.parent_shell import check_parent_shell
 from flodl_tw.cli.start.process import can_share_terminal, run_job
@@ -52,26 +52,37 @@ def _raise(error: Exception) -> NoReturn:
 
 
 def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
+    """Start every host of ``--hostfile`` or ``--cluster``, or else only this node. Return the exit status."""
     args = {name: value for name, value in args.items() if not is_placeholder(name, value)}
     if args.get(opt.CLUSTER.name) is None:
-        # These variables may be set for flodl-tw controller, which has the same options.
-        ignored = {environment_name(option.name) for option in (opt.CLUSTER, opt.BACKEND)}
-        environ = {name: text for name, text in environ.items() if name not in ignored}
+        environ = _omit_cluster_variables(environ)
         if args.get(opt.BACKEND.name) is not None:
             hint = "remove it; a PyTorch script chooses its backend in init_process_group()"
             raise SettingError("--backend", "", "it needs --cluster", hint)
+
     if any(option in OptionReader(args, environ) for option in (opt.HOSTFILE, opt.CLUSTER)):
         # Imported here to keep it out of the startup time of other jobs.
         from flodl_tw.cli.ssh_launch import launch_hosts
 
         return launch_hosts(args, program, environ, console)
+
     if args.get(opt.REMOTE_PYTHON.name) is not None:
         raise SettingError("--remote-python", "", "it needs --hostfile or --cluster", "add one, or remove it")
+    return _launch_node(args, [str(args["script"]), *program], environ, console)
 
-    words = [str(args["script"]), *program]
+
+def _omit_cluster_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    # These variables may be set for flodl-tw controller, which has the same options.
+    ignored = {environment_name(option.name) for option in (opt.CLUSTER, opt.BACKEND)}
+    return {name: text for name, text in environ.items() if name not in ignored}
+
+
+def _launch_node(args: Mapping[str, object], words: list[str], environ: Mapping[str, str], console: Console) -> int:
+    """Run this node's ranks, or tell the other nodes why it cannot. ``words`` are the script and its arguments."""
     own = read_own_options(args, environ)
     console.read_format(own)
     uses_accelerate = is_accelerate_launch(own, words)
+    # The expansion holds the reservation of accelerate's port, so it must stay referenced until the job ends.
     expansion = expand_accelerate(own, words) if uses_accelerate else Expansion(words)
     script = expansion.script
     environ = {**environ, **expansion.variables}
@@ -79,6 +90,7 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
     options, agent_options = read_options(args, environ, console, expansion.defaults)
     warn = partial(console.show, level="warn")
     job = read_rendezvous(options, warn)
+    _, max_nodes = job.nnodes
 
     failure = None
     try:
@@ -87,19 +99,40 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         program = build_program(options, script, console.show)
         check_script(find_program(program))
     except (SettingError, TemporaryError) as error:
-        if job.nnodes[1] == 1:
+        if max_nodes == 1:
             raise
         # Connect only to report the error to the other nodes. The program is never started.
-        failure = (permanent if isinstance(error, SettingError) else transient)(str(error))
+        failure = permanent(str(error)) if isinstance(error, SettingError) else transient(str(error))
         program = [sys.executable]
-        job = job if job.launchers else replace(job, is_host=False)
+        if not job.launchers:
+            job = replace(job, is_host=False)
+
     nccl = find_program_nccl(program, environ)
     settings, warnings = read_agent_settings(agent_options, program, nccl=nccl)
     if settings.trust is not None:
         if job.endpoint is None:
             raise SettingError("--rdzv-endpoint", "", "TLS needs a separate controller", "pass its address")
         job = replace(job, is_host=False)
-    settings = replace(
+    settings = _apply_rendezvous(settings, job)
+
+    if failure is not None:
+        settings = replace(settings, program=tuple(script), startup_failure=failure)
+        return _run_node(console, options, job, settings, DeviceSelection((), "cpu"))
+
+    settings, choice = _plan_node(console, options, job, settings)
+    if uses_accelerate:
+        console.show(describe_job(job.nnodes, len(choice.devices), script[0]))
+    resume_warnings = (*check_parent_shell(options), *check_named_checkpoint(options, script))
+    for line in (*describe_unused(options), *resume_warnings, *warnings, *choice.notes):
+        warn(line)
+
+    settings = configure_ranks(options, settings, choice, environ, warn)
+    settings = replace(settings, terminal=can_share_terminal(options))
+    return _run_node(console, options, job, allow_reordering(options, settings), choice)
+
+
+def _apply_rendezvous(settings: AgentSettings, job: Rendezvous) -> AgentSettings:
+    return replace(
         settings,
         controller=job.endpoint or settings.controller,
         run_id=job.run_id,
@@ -107,32 +140,23 @@ def launch(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         node_rank=None if job.ignores_node_rank else settings.node_rank,
         connect_timeout=settings.connect_timeout or job.join_secs,
     )
-    if failure is not None:
-        settings = replace(settings, program=tuple(script), startup_failure=failure)
-        return _run_node(console, options, job, settings, DeviceSelection((), "cpu"))
+
+
+def _plan_node(console: Console, options: OptionReader, job: Rendezvous, settings: AgentSettings) -> HostPlan:
+    """Select this node's devices, or raise SettingError or TemporaryError."""
     try:
-        settings, choice = plan_host(settings, TorchrunDevices(options), warn)
+        plan = plan_host(settings, TorchrunDevices(options), partial(console.show, level="warn"))
     except (SettingError, TemporaryError) as error:
         if job.launchers:
             # Report this node as unhealthy, so that the others do not wait for it.
-            _run_node(
-                console,
-                options,
-                job,
-                replace(settings, detect_devices=partial(_raise, error)),
-                DeviceSelection((), "cpu"),
-            )
+            unhealthy = replace(settings, detect_devices=partial(_raise, error))
+            _run_node(console, options, job, unhealthy, DeviceSelection((), "cpu"))
         raise
-    if job.nnodes[1] == 1 and len(choice.devices) % options[RANK_MULTIPLE]:
-        raise options.error(RANK_MULTIPLE, "it does not divide --nproc-per-node", "change one of them")
 
-    if uses_accelerate:
-        console.show(describe_job(job.nnodes, len(choice.devices), script[0]))
-    resume_warnings = (*check_parent_shell(options), *check_named_checkpoint(options, script))
-    for line in (*describe_unused(options), *resume_warnings, *warnings, *choice.notes):
-        warn(line)
-    settings = replace(configure_ranks(options, settings, choice, environ, warn), terminal=can_share_terminal(options))
-    return _run_node(console, options, job, allow_reordering(options, settings), choice)
+    _, max_nodes = job.nnodes
+    if max_nodes == 1 and len(plan.choice.devices) % options[RANK_MULTIPLE]:
+        raise options.error(RANK_MULTIPLE, "it does not divide --nproc-per-node", "change one of them")
+    return plan
 
 
 def _run_node(
@@ -144,6 +168,7 @@ def _run_node(
     if job.is_host is not False and not can_resume and claim.needs_free_port():
         console.show(f"another job uses {settings.endpoint}; this one takes a free port")
         job = replace(job, endpoint=None)
+
     controller_settings = build_launch_settings(options, job, settings.token)
     reactor = prepare_reactor()
     environ = options.environ
@@ -161,21 +186,40 @@ def _run_node(
         can_host=claim.can_host,
         health_check_secs=settings.health_check_timeout if settings.health_check else 0,
     )
+
     if job.endpoint is None:
-        # The owner of a Slurm job queries it from a login node. Joins and the store stay closed to other machines.
-        is_remote = is_slurm_job(environ) and opt.RDZV_ENDPOINT not in options
-        server = node.start_controller("" if is_remote else LOOPBACK, 0)
-        settings = replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token)
+        settings = _start_own_controller(node, options, settings)
     elif can_rename:
-        if (step := read_step(options)) and step.local_task:
-            # The controller counts tasks by name, and one that exits early would free its reservation.
-            settings = replace(settings, host=f"{settings.host}-task{step.local_task}")
-        settings = replace(settings, host=node.reservation.acquire(job, settings.host))
+        name = _add_task_suffix(settings.host, options)
+        settings = replace(settings, host=node.reservation.acquire(job, name))
     node.host = settings.host
     agents.add(settings, choice, node)
+
     if settings.startup_failure is None:
-        saved = f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err; " if settings.log_dir else ""
-        node.dashboard_line = f"{saved}dashboard: {'https' if settings.trust else 'http'}://{settings.endpoint}/"
+        node.dashboard_line = _format_dashboard_line(settings)
     if node.has_local_controller:
         node.show_dashboard()
     return run_job(TerminalJob(agents, node, JobReporter(reactor, node.registration, settings, console)))
+
+
+def _start_own_controller(node: Node, options: OptionReader, settings: AgentSettings) -> AgentSettings:
+    """Start a controller on a free port, and return ``settings`` with its address and token."""
+    # The owner of a Slurm job queries it from a login node. Joins and the store stay closed to other machines.
+    is_remote = is_slurm_job(options.environ) and opt.RDZV_ENDPOINT not in options
+    server = node.start_controller("" if is_remote else LOOPBACK, 0)
+    return replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token)
+
+
+def _add_task_suffix(host: str, options: OptionReader) -> str:
+    """Return a distinct host name for each of a Slurm step's tasks on this machine. The first keeps ``host``."""
+    step = read_step(options)
+    if step and step.local_task:
+        # The controller counts tasks by name, and one that exits early would free its reservation.
+        return f"{host}-task{step.local_task}"
+    return host
+
+
+def _format_dashboard_line(settings: AgentSettings) -> str:
+    saved = f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err; " if settings.log_dir else ""
+    scheme = "https" if settings.trust else "http"
+    return f"{saved}dashboard: {scheme}://{settings.endpoint}/"
