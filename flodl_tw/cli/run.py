@@ -27,6 +27,7 @@ from flodl_tw.launch.job import build_run_settings
 from flodl_tw.launch.node import LocalController
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.script import check_script
+from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.reactor import IReactor
 
 
@@ -79,33 +80,48 @@ def _run_plan(
 ) -> int:
     settings, choice = host_plan
     hosts = options[opt.HOSTS]
-    ranks = len(choice.devices)
-    if hosts > ranks:
-        raise options.error(opt.HOSTS, f"exceeds the total of {format_count(ranks, 'rank')}", "lower it or add ranks")
-    if ranks % options[shared.RANK_MULTIPLE]:
-        raise options.error(shared.RANK_MULTIPLE, f"does not divide {format_count(ranks, 'rank')}", "change it or -n")
-    # If a GPU check can refuse an agent, the others must not wait for a replacement.
-    expected_hosts = 0 if settings.detect_devices is None else hosts
-    controller_settings = build_run_settings(options, ranks, expected_hosts)
-    if controller_settings.run.hangs.timeout_secs and options[opt.NO_PROBE]:
-        raise options.error(shared.HANG_TIMEOUT, "needs the progress probe", "remove it or --no-probe")
+    controller_settings = _build_controller_settings(options, host_plan, hosts)
+
     if options[opt.DEVICES] is None and options[opt.NPROC] is not None and settings.gpu_view is GpuView.ALL:
         settings = replace(settings, gpu_view=GpuView.INHERITED)
     settings = replace(settings, terminal=can_share_terminal(options))
     agents = AgentRunner(reactor, environ, settings.stop_grace, console)
+
     for note in (*warnings, *check_parent_shell(options), *choice.notes):
         console.show(note)
-    if (nnodes := environ.get("PET_NNODES", "")).rpartition(":")[2] not in ("", "0", "1"):
-        console.show(
-            f"PET_NNODES is {make_printable(nnodes)}, but run uses only this node; use flodl-tw launch", "warn"
-        )
+    _warn_of_other_nodes(environ, console)
 
     controller = LocalController(reactor, controller_settings, console, environ)
     job = TerminalJob(agents, controller, JobReporter(reactor, controller.registration, settings, console))
     server = controller.start_controller(LOOPBACK, 0)
     console.show(f"dashboard: http://{LOOPBACK}:{server.port}/")
+
     # The token never leaves this process.
     settings = replace(settings, controller=(LOOPBACK, server.port), token=server.controller.token, keeps_gpus=True)
     for plan in divide_host(HostPlan(settings, choice), hosts):
         agents.add(plan.settings, plan.choice, controller)
     return run_job(job)
+
+
+def _build_controller_settings(options: OptionReader, plan: HostPlan, hosts: int) -> ControllerSettings:
+    """Return the controller's settings. Raise SettingError if the options do not fit the ranks or each other."""
+    ranks = len(plan.choice.devices)
+    if hosts > ranks:
+        raise options.error(opt.HOSTS, f"exceeds the total of {format_count(ranks, 'rank')}", "lower it or add ranks")
+    if ranks % options[shared.RANK_MULTIPLE]:
+        raise options.error(shared.RANK_MULTIPLE, f"does not divide {format_count(ranks, 'rank')}", "change it or -n")
+
+    # If a GPU check can refuse an agent, the others must not wait for a replacement.
+    expected_hosts = 0 if plan.settings.detect_devices is None else hosts
+    controller_settings = build_run_settings(options, ranks, expected_hosts)
+    if controller_settings.run.hangs.timeout_secs and options[opt.NO_PROBE]:
+        raise options.error(shared.HANG_TIMEOUT, "needs the progress probe", "remove it or --no-probe")
+    return controller_settings
+
+
+def _warn_of_other_nodes(environ: Mapping[str, str], console: Console) -> None:
+    nnodes = environ.get("PET_NNODES", "")
+    max_nodes = nnodes.rpartition(":")[2]
+    if max_nodes not in ("", "0", "1"):
+        line = f"PET_NNODES is {make_printable(nnodes)}, but run uses only this node; use flodl-tw launch"
+        console.show(line, "warn")
