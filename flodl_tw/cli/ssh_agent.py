@@ -44,7 +44,9 @@ def main() -> int:
     console = ForwardingConsole(link)
     link.log = console.show
     status = run_command(partial(_run, job, console, link), console)
-    if select.select([], [STDERR], [], 1)[1]:
+
+    _, writable, _ = select.select([], [STDERR], [], 1)
+    if writable:
         print_to_stderr(format_record(DONE))
     return status
 
@@ -57,6 +59,7 @@ def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Map
         args[opt.NPROC_PER_NODE.name] = job["slots"]
     options, agent_options = read_options(args, environ, console)
     warn = partial(console.show, level="warn")
+
     program = list(map(decode_text, job["program"]))
     if is_torchrun_job:
         program = build_program(options, program, console.show)
@@ -68,21 +71,31 @@ def _run(job: dict[str, Any], console: Console, link: LauncherLink, environ: Map
         token=parse_token(job["token"], "token"),
         flodl=not is_torchrun_job,
     )
-    controller = job["address"] or environ.get("SSH_CONNECTION", "").partition(" ")[0], job["port"]
+
+    controller = _get_controller_address(job, environ)
     _check_route(controller, job["connect_secs"], "--rdzv-endpoint" if is_torchrun_job else "controller.host")
     settings = replace(settings, controller=controller, host=job["host"], run_id=job["run_id"], node_rank=job["index"])
+
     if is_torchrun_job:
         settings, choice = plan_host(settings, TorchrunDevices(options), warn)
-        settings = _name_host_in_output(configure_ranks(options, settings, choice, environ, warn), options)
+        settings = configure_ranks(options, settings, choice, environ, warn)
+        settings = _name_host_in_output(settings, options)
         settings = replace(settings, nnodes=tuple(job["nnodes"]))
     else:
         source = FlodlDevices(job["devices"] or None, environ, GpuProbe(environ))
         settings, choice = plan_host(replace(settings, keeps_gpus=True), source, warn)
+
     for line in (*warnings, *choice.notes):
         warn(line)
     if settings.log_dir is not None:
         console.show(f"rank output is saved to {settings.log_dir}/rank.NNN.out and .err")
     return _run_for_launcher(settings, choice, environ, console, link, job)
+
+
+def _get_controller_address(job: Mapping[str, Any], environ: Mapping[str, str]) -> tuple[str, int]:
+    """Return the address that the launcher has named, or else the source of this SSH login."""
+    login_source = environ.get("SSH_CONNECTION", "").partition(" ")[0]
+    return job["address"] or login_source, job["port"]
 
 
 def _check_route(controller: tuple[str, int], secs: int, setting: str) -> None:
@@ -130,16 +143,19 @@ def _run_for_launcher(
         from flodl_tw.util.timers import create_loop
 
         reactor = prepare_reactor()
+
     index = settings.node_rank or 0
     address = format_address(settings.controller, index)
     # Several lines of the hostfile can name one machine.
     label = f"{settings.endpoint}#{index}"
     is_clear = wait_for_previous_agent(address, console.show, settings.stop_grace, partial(guardian.is_running, label))
     settings = replace(settings, has_no_earlier_ranks=is_clear)
+
     prefix = format_prefix(os.getcwd(), list(map(decode_text, job["program"])))
     # Once this job trains, a wait would protect no files, and could keep out a host that a restart needs.
     if job.get("is_starting"):
         _wait_for_earlier_launch(prefix, console, link)
+
     agents = AgentRunner(reactor, environ, settings.stop_grace, console)
     agent = agents.add(settings, choice, link)
     agent.guardian.controller = label
@@ -160,7 +176,9 @@ def _run_for_launcher(
         create_loop(reactor, link.check_silence, agent, agents.sink).start(1)
         if link.sends_keepalives:
             create_loop(reactor, send_keepalive, agents.sink).start(HOST_KEEPALIVE_SECS)
+
         (outcome,) = await agents.run()
+
         agents.sink.retry(STDERR)
         record = outcome.error_record[:MAX_RECORD_BYTES].decode(errors="replace")
         line = format_record(OUTCOME, status=outcome.status, is_rank_status=outcome.is_rank_status, record=record)
