@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import socket
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,7 @@ from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.slurm import read_step
 from flodl_tw.net.sockets import raise_descriptor_limit
 from flodl_tw.ssh.fleet import Fleet
-from flodl_tw.ssh.plan import build_fleet_settings, build_logins, read_plan, read_ssh_configs
+from flodl_tw.ssh.plan import Plan, build_fleet_settings, build_logins, read_plan, read_ssh_configs
 
 PIPES_PER_HOST: Final = 3
 
@@ -47,37 +47,70 @@ class FleetController(LocalController):
 def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mapping[str, str], console: Console) -> int:
     # For example, FLODL_TW_MASTER_ADDR selects the ranks' store, and is not torchrun's --master-addr.
     agent_variables = {name: environ[name] for name in map(environment_name, opt.NOT_INHERITED) if name in environ}
-    accepted = {name: text for name, text in environ.items() if name not in agent_variables}
-    defaults = read_variables(args, accepted)
-    del defaults[STDIN.name]
-    options = OptionReader(args, accepted, defaults)
+    options = _read_launcher_options(args, environ, agent_variables)
     warn = partial(console.show, level="warn")
     console.read_format(options)
-    if (step := read_step(options)) is not None and step.tasks > 1:
-        flag = options.source(opt.CLUSTER if opt.CLUSTER in options else opt.HOSTFILE)
-        problem = f"each of the {step.tasks} tasks of srun would start every host"
-        raise SettingError(flag, "", problem, "remove it, or run the command without srun")
+    _refuse_several_tasks(options)
+
     program = [str(args["script"]), *program]
     refuse_hostfile(options, program)
     plan = read_ssh_configs(read_plan(options, program, warn), options)
     for line in (*describe_unused(options), *check_parent_shell(options), *check_named_checkpoint(options, program)):
         warn(line)
     fleet_settings = build_fleet_settings(plan, options)
-    log_dir = None if not options[LOG_DIR] else Path(options[LOG_DIR] or "").absolute()
-    if log_dir is not None:
-        # It holds the report. The directory may be meant for the hosts alone.
-        with suppress(OSError):
-            log_dir.mkdir(parents=True, exist_ok=True)
+    log_dir = _prepare_log_dir(options)
+
     raise_descriptor_limit()
     reactor = prepare_reactor()
     name = socket.gethostname()
     controller = FleetController(reactor, plan.controller, console, environ)
     server = controller.start_controller(plan.controller.interface, plan.controller.port)
-    endpoint = plan.controller.interface or plan.address or name, server.port
+    address = plan.controller.interface or plan.address or name
+    endpoint = (address, server.port)
+
     logins = build_logins(plan, options, args, program, server.port, agent_variables)
-    python = [] if plan.nnodes is None or options[opt.NO_PYTHON] else ["python", *["-m"] * options[opt.MODULE]]
-    settings = AgentSettings(endpoint, name, (*python, *program), log_dir=log_dir)
+    settings = AgentSettings(endpoint, name, _build_reported_command(plan, options, program), log_dir=log_dir)
     console.show(f"dashboard: http://{format_endpoint(*endpoint)}/")
     fleet = Fleet(reactor, server.controller, logins, fleet_settings, console)
     reporter = JobReporter(reactor, controller.registration, settings, console, PIPES_PER_HOST * len(logins))
     return run_job(Job(fleet, controller, reporter))
+
+
+def _read_launcher_options(
+    args: Mapping[str, object], environ: Mapping[str, str], agent_variables: Container[str]
+) -> OptionReader:
+    accepted = {name: text for name, text in environ.items() if name not in agent_variables}
+    defaults = read_variables(args, accepted)
+    del defaults[STDIN.name]
+    return OptionReader(args, accepted, defaults)
+
+
+def _refuse_several_tasks(options: OptionReader) -> None:
+    step = read_step(options)
+    if step is not None and step.tasks > 1:
+        flag = options.source(opt.CLUSTER if opt.CLUSTER in options else opt.HOSTFILE)
+        problem = f"each of the {step.tasks} tasks of srun would start every host"
+        raise SettingError(flag, "", problem, "remove it, or run the command without srun")
+
+
+def _prepare_log_dir(options: OptionReader) -> Path | None:
+    """Try to create ``--log-dir``. Return its absolute path, or None if the option is not set."""
+    given = options[LOG_DIR]
+    if not given:
+        return None
+
+    log_dir = Path(given).absolute()
+    # It holds the report. The directory may be meant for the hosts alone.
+    with suppress(OSError):
+        log_dir.mkdir(parents=True, exist_ok=True)
+    return log_dir
+
+
+def _build_reported_command(plan: Plan, options: OptionReader, program: list[str]) -> tuple[str, ...]:
+    """Return the ranks' command for the report. Each host builds the one that it runs."""
+    is_flodl_program = plan.nnodes is None
+    if is_flodl_program or options[opt.NO_PYTHON]:
+        return tuple(program)
+    if options[opt.MODULE]:
+        return ("python", "-m", *program)
+    return ("python", *program)
