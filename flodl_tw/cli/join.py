@@ -58,6 +58,7 @@ def join(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
     probe = start_probe(options, environ)
     file = _load_join_file(options)
     options = options.with_file(file.options) if file else options
+
     is_check = options[opt.CHECK]
     if is_check and not program:
         program = ["true"]
@@ -65,14 +66,17 @@ def join(args: Mapping[str, object], program: list[str], environ: Mapping[str, s
     if file is not None:
         program, notes = file.command(program)
         notes = [*file.notes, *notes]
+
     settings, warnings = read_agent_settings(options, program, nccl=find_program_nccl(program, environ), file=file)
     settings, choice = _plan_from_options(settings, options, environ, probe, console)
     for note in (*notes, *warnings, *choice.notes):
         console.show(note)
+
     if is_check:
         from flodl_tw.cli.operator import check
 
         return check(settings, choice)
+
     for line in check_parent_shell(options):
         console.show(line, "warn")
     return _run_agent(settings, choice, environ, console)
@@ -96,6 +100,7 @@ def join_from_launcher(
         raise SettingError(
             BOOTSTRAP_VARIABLE, "", "not set", "start flodl-tw-agent with fdl join --bin, or use flodl-tw join"
         )
+
     for line in describe_unknown_variables(environ):
         console.show(line, "warn")
     spec = read_bootstrap(bootstrap)
@@ -104,6 +109,7 @@ def join_from_launcher(
     settings, warnings = read_agent_settings(
         options, program, nccl=find_program_nccl(program, environ), token=spec.token, flodl=True
     )
+
     if spec.local_devices is None:
         settings, choice = _plan_from_options(settings, options, environ, probe, console)
     else:
@@ -111,6 +117,7 @@ def join_from_launcher(
         settings, choice = plan_host(
             replace(settings, keeps_gpus=True), source, console.show, can_wait=settings.persist
         )
+
     for note in (*warnings, *choice.notes):
         console.show(note)
     return _run_agent(settings, choice, environ, console)
