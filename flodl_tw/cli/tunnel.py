@@ -27,15 +27,20 @@ def tunnel(args: Mapping[str, object], program: list[str], environ: Mapping[str,
         raise SettingError("HOST[:PORT]", "", "missing argument", "specify the controller's address")
     trust = read_trust(options)
     port = options[opt.PORT]
-    limits = Limits.at(parse_scale(options.get_env(SCALE_VARIABLE))[0])
-    wrap = create_tls_wrapper(trust, controller[0])
+    scale, _ = parse_scale(options.get_env(SCALE_VARIABLE))
+    limits = Limits.at(scale)
+
+    controller_host, _ = controller
+    wrap = create_tls_wrapper(trust, controller_host)
     reactor = terminal.prepare_reactor()
-    proxy = Tunnel(reactor, wrap(create_endpoint(reactor, *controller, limits.connect)).connect, limits, terminal.log)
+    endpoint = wrap(create_endpoint(reactor, *controller, limits.connect))
+    proxy = Tunnel(reactor, endpoint.connect, limits, terminal.log)
     try:
         local = proxy.open(port)
     except CannotListenError as error:
         problem = f"cannot listen on this port ({error.socketError.strerror})"
         raise SettingError(options.source(opt.PORT), port, problem, "choose another --port, or 0 for any") from None
+
     if trust is not None:
         # TLS implies a flodl-tw controller, which reads this preamble and directs flodl's ranks to the tunnel.
         proxy.preamble = partial(encode_tunnel_preamble, VERSION, *local)
