@@ -92,8 +92,13 @@ class RehearsalPlan:
         """
         first = self.good_hosts()[0].hello
         template = replace(first, local_devices=b"\0", gpus=first.gpus[:1])
-        names = {kind: first.host if kind == "duplicate" else f"{HOST_PREFIX}-bad-{kind}" for kind in self.bad}
-        return [RehearsalHost(BAD_KINDS[kind][1](replace(template, host=name)), kind) for kind, name in names.items()]
+
+        hosts = []
+        for kind in dict.fromkeys(self.bad):
+            name = first.host if kind == "duplicate" else f"{HOST_PREFIX}-bad-{kind}"
+            _, add_defect = BAD_KINDS[kind]
+            hosts.append(RehearsalHost(add_defect(replace(template, host=name)), kind))
+        return hosts
 
 
 def rehearse(options: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -173,6 +178,7 @@ class Rehearsal:
             if not self._is_aborted:
                 raise
         await self._disconnect()
+
         for problem in self._problems:
             self.warn(make_printable(f"rehearsal failed: {problem}"))
         if not self._problems:
@@ -195,9 +201,9 @@ class Rehearsal:
         plan = self.plan
         first, *others = self._good
         hosts = format_count(plan.hosts, "host")
-        self.log(
-            f"{hosts} with {format_count(plan.gpus, 'GPU')}{' each' if others else ''}: connecting to {self._endpoint}"
-        )
+        each = " each" if others else ""
+        self.log(f"{hosts} with {format_count(plan.gpus, 'GPU')}{each}: connecting to {self._endpoint}")
+
         # One host joins first to reveal errors that would affect all of them. The last host joins after the bad ones,
         # because it may complete the world and close the join window.
         await self._admit([first])
@@ -207,6 +213,7 @@ class Rehearsal:
             for host in self._bad:
                 self._check_refusal(host)
         await self._admit(others[-1:])
+
         refused = [host for host in self._good if host.refusal]
         if refused:
             # The reason is usually the same for every host.
@@ -215,6 +222,7 @@ class Rehearsal:
         joined = sum(host.is_admitted for host in self._good)
         message = f"all joined: {hosts}" if joined == plan.hosts else f"{joined} of {hosts} joined,"
         self.log(f"{message} with {format_count(joined * plan.gpus, 'rank')}")
+
         if self._members():
             await self._wait_for_world()
             self._training = Deferred()
@@ -229,7 +237,8 @@ class Rehearsal:
         self._problems.append(line)
 
     def _check_refusal(self, host: RehearsalHost) -> None:
-        expected = BAD_KINDS[host.bad or ""][0].value
+        code, _ = BAD_KINDS[host.bad or ""]
+        expected = code.value
         if host.is_admitted:
             self._report_problem(f"{host.name} was admitted; expected a refusal with {expected}")
         elif read_refusal_code(host.refusal) == expected:
@@ -274,6 +283,7 @@ class Rehearsal:
         secs = max(0.0, self._world_deadline - self.clock.seconds())
         if any(link.world is None for link in members):
             self.log(f"waiting up to {secs:.0f} s for the world to form")
+
         deadline = self.clock.seconds() + secs + self._reply_secs
         try:
             for link in members:
@@ -281,6 +291,7 @@ class Rehearsal:
                 world = await link.when_formed().addTimeout(left, self.clock)
         except DeferredTimeoutError:
             await self._fail("timed out waiting for the controller to form the world")
+
         others = world.world_size - sum(len(link.ranks) for link in members)
         note = f", including {format_count(others, 'rank')} from outside this rehearsal" if others else ""
         self.log(
