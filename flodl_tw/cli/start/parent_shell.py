@@ -6,6 +6,7 @@ runtime signals only PID 1, for which the kernel discards a signal that has no h
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from signal import SIGTERM
 from typing import Final
@@ -29,19 +30,26 @@ def check_parent_shell(options: OptionReader) -> list[str]:
     """Return the warning, if it applies. Of a Slurm step's tasks, only the first returns it."""
     if not options[AUTO_RESUME] or options.environ.get("SLURM_PROCID", "0") != "0":
         return []
-    task_pid = options.environ.get("SLURM_TASK_PID")
+    return [WARNING] if _can_shell_lose_sigterm(options.environ) else []
+
+
+def _can_shell_lose_sigterm(environ: Mapping[str, str]) -> bool:
+    """Return whether a scheduler would signal a shell above this command, and no shell would forward the signal."""
+    task_pid = environ.get("SLURM_TASK_PID")
     try:
         ancestors = _list_ancestors(task_pid or "1")
     except (OSError, ValueError, IndexError):
-        return []
+        return False
     if not ancestors or not is_shell(ancestors[-1]):
-        return []
-    is_scheduled = bool(task_pid) or "KUBERNETES_SERVICE_HOST" in options.environ
+        return False
+
+    is_scheduled = bool(task_pid) or "KUBERNETES_SERVICE_HOST" in environ
     if not is_scheduled and not all(map(is_shell, ancestors)):
         # A program in a plain container, such as a test runner, may stop this command itself.
-        return []
+        return False
+
     # An interactive shell survives SIGTERM, and so does one with a trap, which may forward it.
-    return [WARNING] if all(is_fatal(pid, SIGTERM) for pid in ancestors if is_shell(pid)) else []
+    return all(is_fatal(pid, SIGTERM) for pid in ancestors if is_shell(pid))
 
 
 def _list_ancestors(signaled_pid: str) -> list[int]:
@@ -52,10 +60,12 @@ def _list_ancestors(signaled_pid: str) -> list[int]:
         is_signaled = parent == signaled_pid
         if is_signaled and Path("/proc", parent, "comm").read_bytes().strip() in INIT_PROGRAMS:
             return ancestors
+
         _, grandparent, _, its_session = map(bytes.decode, read_proc_stat(parent)[:4])
         if its_session != session:
             # A server such as sshd, tmux or Jupyter has started this command, so exec would not help.
             return []
+
         ancestors.append(int(parent))
         if is_signaled:
             return ancestors
