@@ -49,6 +49,7 @@ class OptionDevices:
         # --nproc overrides devices that come from a file.
         if probe is None or (nproc is not None and options.is_from_file(opt.DEVICES)):
             return select_cpu_devices(nproc or 1)
+
         inventory = probe.inventory(log)
         choice = select_devices(options[opt.DEVICES], inventory, environ, source=options.source(opt.DEVICES))
         choice = replace(choice, notes=(*choice.notes, *check_device_order(inventory, environ)))
@@ -80,11 +81,13 @@ class FlodlDevices:
         if self._numbers is None:
             cpu_option = "a list of numbers"
             return select_devices(None, inventory, self._environ, source="local_devices", cpu_option=cpu_option)
+
         # select_by_index() would turn a GPU that is lost or missing into a CPU-only rank.
         gpus = [number for number in self._numbers if number < len(inventory.gpus) + len(inventory.lost)]
         if inventory.lost and gpus:
             # This raises TemporaryError if the loss affects one of them.
             select_devices(",".join(map(str, gpus)), inventory, {}, source="local_devices")
+
         if missing := self._detected - {gpu.index for gpu in inventory.gpus}:
             reason = "; ".join(inventory.notes) or "the GPU tools do not list it"
             error = ToolError if inventory.has_tool_error else TemporaryError
