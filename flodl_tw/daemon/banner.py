@@ -65,12 +65,14 @@ class StartupBanner(Service):
         if label := self._choose_join_label():
             print_to_stderr("hosts need no token" if source is None else f"hosts need the token in {source}")
             print_to_stderr(f"{label}: {self._format_join_commands()[0]}")
+
         if self._settings.run.rounds.resume_secs:
             print_to_stderr(STORE_WARNING)
         if not self._is_resuming:
             self._print_start_conditions()
         for line in self._describe_operation():
             print_to_stderr(line)
+
         print_to_stderr(f"logging to {log_destination}")
         if pidfile is not None:
             print_to_stderr(f"stop with: kill $(cat {format_path(shlex.quote(pidfile))})")
@@ -79,6 +81,7 @@ class StartupBanner(Service):
         super().startService()
         for warning in self._settings.warnings:
             _log.warn("{warning}", warning=warning)
+
         address = sockets.format_binding(self._bound)
         capacity = self._server.capacity.max_connections
         _log.info("listening on {where}; file limit allows {capacity} hosts", where=address, capacity=capacity)
@@ -88,6 +91,7 @@ class StartupBanner(Service):
                 "--open-admission: anyone who can reach {where} can join or disrupt the run; use a trusted network",
                 where=address,
             )
+
         if self._is_resuming:
             _log.info("{line}", line=self._describe_resumption())
         if label := self._choose_join_label():
@@ -151,6 +155,7 @@ class StartupBanner(Service):
         is_proxied = self._settings.is_proxy(address.text)
         endpoint = PROXY_ENDPOINT if is_proxied else format_endpoint(address.text, port)
         required = self._find_requirements()
+
         if address.loopback and not self._settings.loopback_needs_token and not is_proxied:
             command = format_command(action, endpoint)
         elif required.token_file or address.loopback:
