@@ -130,11 +130,13 @@ class PredecessorClient:
                 # The predecessor exited or dropped the request.
                 pass
         self.sock.setblocking(False)
+
         if not reply and not self.is_alive():
             raise _PredecessorExitedError
         if not reply.startswith(YES):
             problem = f"the running controller cannot release its port: {reply.decode() or 'no reply'}"
             raise SettingError("--drain", "", problem, "try again later, or stop it with SIGTERM first")
+
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
         return reply.removeprefix(YES).decode(), descriptors
@@ -178,6 +180,7 @@ class RankRouter:
             return False
         if current_round is not None and any(member.offer.address == peeker.peer for member in current_round.members):
             return False
+
         if not self._waiting:
             if not self._predecessor.is_alive():
                 return False
@@ -261,12 +264,14 @@ class Handover(Service):
                 self._socket.bind(path)
         except OSError as error:
             raise self._refuse_start(unwritable_error("--state-dir", self._directory, error)) from None
+
         if self._predecessor is not None:
             try:
                 self._predecessor.claim()
             except SettingError as error:
                 (self._directory / self._name).unlink(missing_ok=True)
                 raise self._refuse_start(error) from None
+
         # This process holds the directory lock, so any existing socket is stale.
         self._rename(ACTIVE_SOCKET)
         super().startService()
@@ -304,11 +309,14 @@ class Handover(Service):
         if refusal is not None:
             _send_reply(sock, refusal.encode())
             return
+
         reply = YES + self._server.controller.run.run_id.encode()
         if request == COPY:
-            copies = get_lock(self._directory), self._server.listener() if self._name == ACTIVE_SOCKET else None
-            _send_reply(sock, reply, *(fd for fd in copies if fd is not None))
+            lock = get_lock(self._directory)
+            listener = self._server.listener() if self._name == ACTIVE_SOCKET else None
+            _send_reply(sock, reply, *(fd for fd in (lock, listener) if fd is not None))
             return
+
         # Rename first, because the successor takes the name as soon as it gets the reply.
         try:
             self._rename(DRAINING_SOCKET)
