@@ -82,43 +82,46 @@ def build_services(settings: ControllerSettings, log: LogOutput | None, token_fi
     # Only twistd and twist give the plugin a log. Otherwise, an application such as a .tac file owns the process.
     if log is not None:
         skip_log_context()
-    for number in (signal.SIGUSR1, signal.SIGUSR2):
-        if signal.getsignal(number) is signal.SIG_DFL:
-            # These signals are meant for ranks, but schedulers send them to every process in a job.
-            signal.signal(number, lambda number, frame: None)
-    path = settings.port_file
-    if path is not None:
-        check_writable("--port-file", path)
+    _ignore_rank_signals()
+
+    port_file = settings.port_file
+    if port_file is not None:
+        check_writable("--port-file", port_file)
     sockets.raise_descriptor_limit()
     predecessor = _find_predecessor(settings)
     if predecessor is not None:
-        settings = replace(settings, drained_run=predecessor.run_id)
-    if predecessor is not None and predecessor.listener is not None:
-        bound = predecessor.listener
-        settings = replace(settings, warnings=(*settings.warnings, *_check_interface(settings, bound)))
-    else:
-        bound = sockets.get_inherited_socket(settings.limits) or sockets.listen(
-            settings.interface, settings.port, settings.limits, BIND_SECS if settings.run.rounds.resume_secs else 0
-        )
+        settings = _apply_predecessor(settings, predecessor)
+    bound = _acquire_socket(settings, predecessor)
+
     notifier = SystemdNotifier(os.environ)
     configured_token = settings.token
     settings = _load_state(settings, bound)
     if settings.token is not None and configured_token is None:
         token_file = str(settings.token_source), load_file_token
+
     server = ControllerServer(reactor, settings, bound, token_file=token_file, predecessor=predecessor)
     on_hangup(lambda: _reload(server, log))
     IReactorCore(reactor).callWhenRunning(install_pid1_handlers)
+
     services = MultiService()
     if settings.drain:
         _create_handover(server, settings, predecessor).setServiceParent(services)
-    for part in (StartupBanner(settings, bound, server, token_file), server):
-        part.setServiceParent(services)
+    StartupBanner(settings, bound, server, token_file).setServiceParent(services)
+    server.setServiceParent(services)
+
     server.when_listening().addCallback(lambda _: notifier.notify_ready(IReactorTime(reactor)))
-    if path is not None:
-        server.when_listening().addCallback(lambda _: _write_port(path, server.port))
+    if port_file is not None:
+        server.when_listening().addCallback(lambda _: _write_port(port_file, server.port))
     if settings.after_run is AfterRun.EXIT:
         server.when_over().addCallback(_stop_with_status, server)
     return services
+
+
+def _ignore_rank_signals() -> None:
+    for number in (signal.SIGUSR1, signal.SIGUSR2):
+        if signal.getsignal(number) is signal.SIG_DFL:
+            # These signals are meant for ranks, but schedulers send them to every process in a job.
+            signal.signal(number, lambda number, frame: None)
 
 
 def _find_predecessor(settings: ControllerSettings) -> PredecessorClient | None:
@@ -129,12 +132,30 @@ def _find_predecessor(settings: ControllerSettings) -> PredecessorClient | None:
     return find_predecessor(state_dir_path(settings.state_dir or default_state_dir(os.environ), settings.port))
 
 
+def _apply_predecessor(settings: ControllerSettings, predecessor: PredecessorClient) -> ControllerSettings:
+    """Return ``settings`` with the predecessor's run, and a warning if its socket overrides ``--interface``."""
+    settings = replace(settings, drained_run=predecessor.run_id)
+    if predecessor.listener is None:
+        return settings
+    return replace(settings, warnings=(*settings.warnings, *_check_interface(settings, predecessor.listener)))
+
+
 def _check_interface(settings: ControllerSettings, inherited: socket.socket) -> tuple[str, ...]:
     if sockets.is_bound_to(inherited, settings.interface):
         return ()
     problem = f"--drain reuses the existing socket, which listens on {sockets.format_binding(inherited)}"
     hint = "to change the interface, stop the old controller before starting the new one"
     return (f"--interface {settings.interface or '(all)'}: {problem}; {hint}",)
+
+
+def _acquire_socket(settings: ControllerSettings, predecessor: PredecessorClient | None) -> socket.socket:
+    """Return the listening socket: the predecessor's, an inherited one, or a new one."""
+    if predecessor is not None and predecessor.listener is not None:
+        return predecessor.listener
+    if inherited := sockets.get_inherited_socket(settings.limits):
+        return inherited
+    bind_secs = BIND_SECS if settings.run.rounds.resume_secs else 0
+    return sockets.listen(settings.interface, settings.port, settings.limits, bind_secs)
 
 
 def _create_handover(
@@ -170,14 +191,14 @@ def _reload(server: ControllerServer, log: LogOutput | None) -> None:
 
 def _load_state(settings: ControllerSettings, bound: socket.socket) -> ControllerSettings:
     """Return ``settings`` with the state directory's token and history path filled in, if they are needed."""
-    can_resume = bool(settings.run.rounds.resume_secs)
-    is_private = sockets.is_bound_to_loopback(bound) and not (settings.loopback_needs_token or can_resume)
-    needs_token = not (settings.token or settings.open_admission or is_private)
+    needs_token = _needs_stored_token(settings, bound)
     explicit_dir = settings.state_dir or service_state_dir(os.environ)
     # An ephemeral port, and therefore the directory name, differs on every start.
     keeps_runs = explicit_dir is not None and settings.port != 0
-    if not (needs_token or keeps_runs or settings.drain):
+    has_other_state = keeps_runs or settings.drain
+    if not (needs_token or has_other_state):
         return settings
+
     warnings = list(settings.warnings)
     port = bound.getsockname()[1]
     base = explicit_dir or default_state_dir(os.environ)
@@ -188,7 +209,8 @@ def _load_state(settings: ControllerSettings, bound: socket.socket) -> Controlle
         # The predecessor has already passed the lock.
         directory = state_dir_path(base, port)
     else:
-        directory = lock_state_dir(base, port, warnings.append, only_for_token=not (keeps_runs or settings.drain))
+        directory = lock_state_dir(base, port, warnings.append, only_for_token=not has_other_state)
+
     settings = replace(settings, said_hellos=directory / "hellos")
     if keeps_runs:
         settings = replace(settings, history=create_runs_dir(directory), state_dir=base)
@@ -196,6 +218,13 @@ def _load_state(settings: ControllerSettings, bound: socket.socket) -> Controlle
         token, path = load_state_token(directory, port)
         settings = replace(settings, token=token, token_source=str(path))
     return replace(settings, warnings=tuple(warnings))
+
+
+def _needs_stored_token(settings: ControllerSettings, bound: socket.socket) -> bool:
+    """Return whether admission needs a token, and the user has given none."""
+    can_resume = bool(settings.run.rounds.resume_secs)
+    is_private = sockets.is_bound_to_loopback(bound) and not (settings.loopback_needs_token or can_resume)
+    return not (settings.token or settings.open_admission or is_private)
 
 
 def _stop_with_status(result: RunEnd, server: ControllerServer) -> None:
