@@ -101,11 +101,8 @@ class Options(usage.Options):
         except SettingError as error:
             raise refuse_start(error) from None
         except usage.UsageError as error:
-            unknown = re.findall(r"option (\S+) not recognized", str(error))
-            hint = suggest_option(unknown, CONTROLLER) or "--help lists the options"
-            if unknown and unknown[0] in TWISTD_FLAGS:
-                hint = f"it is an option of twistd, and goes before the plugin's name, as in {Options.command}"
-            raise refuse_start(f"{error}; {hint}") from None
+            raise refuse_start(f"{error}; {_suggest_fix(error)}") from None
+
         if self.parent is not None:
             open_standard_descriptors()
             if os.getpid() == 1:
@@ -124,6 +121,13 @@ class Options(usage.Options):
         if is_twistd(runner):
             return TwistdLog(runner, json=reader[LOG_FORMAT])
         return TwistLog(runner, json=reader.get(LOG_FORMAT, None))
+
+
+def _suggest_fix(error: usage.UsageError) -> str:
+    unknown = re.findall(r"option (\S+) not recognized", str(error))
+    if unknown and unknown[0] in TWISTD_FLAGS:
+        return f"it is an option of twistd, and goes before the plugin's name, as in {Options.command}"
+    return suggest_option(unknown, CONTROLLER) or "--help lists the options"
 
 
 def _add_repeated_option(option: AnyOption) -> None:
@@ -150,10 +154,12 @@ def makeService(options: Options) -> MultiService:
             environ.pop(environment_name(TOKEN_FILE.name), None)
         settings = ControllerSettings.from_options(values, environ, variables=True)
         settings = replace(settings, warnings=(*describe_unknown_variables(environ), *settings.warnings))
+
         # Keep the token out of child processes.
         erase_secret_variable(TOKEN_VARIABLE)
         if options.parent is not None and is_twistd(options.parent):
             check_twistd_options(options.parent, settings)
+
         token_file = _find_token_file(OptionReader(values, environ, scoped=SCOPED), settings)
         services = build_services(settings, options.log, token_file)
         _open_twistd_log(options, services.getServiceNamed(StartupBanner.name))
