@@ -74,6 +74,14 @@ def _close_stale_forwards(channel: ForwardFactory, event: Event) -> None:
         channel.abort_all()
 
 
+def _choose_token(settings: ControllerSettings) -> bytes | None:
+    if settings.token:
+        return settings.token
+    if settings.one_user or settings.loopback_needs_token:
+        return secrets.token_bytes(SALT_BYTES)
+    return None
+
+
 def _create_tls_acceptor(clock: IReactorTime, settings: ServerTls, disk: FileIoExecutor) -> TlsAcceptor:
     # Imported lazily because OpenSSL is slow to load.
     from flodl_tw.mux.tls import TlsAcceptor
@@ -126,73 +134,34 @@ class ControllerServer(MultiService):
         super().__init__()
         self._reactor = reactor
         self._settings = settings
-        needs_token = settings.one_user or settings.loopback_needs_token
-        token = settings.token or (secrets.token_bytes(SALT_BYTES) if needs_token else None)
+        token = _choose_token(settings)
         rearm = settings.after_run is AfterRun.REARM
         self.controller = Controller(reactor, settings.run, token=token, rearm=rearm, hooks=hooks)
-        journal = self.controller.journal
-        log = settings.event_log
         self.disk = create_io_executor(reactor)
         self._preload_timer: PendingCall | None = None
+
         tls = None if settings.tls is None else _create_tls_acceptor(reactor, settings.tls, self.disk)
         can_resume = bool(settings.run.rounds.resume_secs)
         self._failover = _create_failover(self.controller, settings, run_store) if can_resume else None
         self._token = None if token_file is None else TokenWatcher(reactor, self.controller, *token_file, self.disk)
-        is_draining = predecessor.is_alive if predecessor else lambda: True
-        self.event_log = None if log is None else EventLog(log, journal, self.disk)
-        self.past_runs: RunArchive | None = None
-        if settings.history is not None:
-            self.past_runs = RunArchive(
-                self.controller,
-                settings.history,
-                settings.drained_run,
-                self.disk,
-                is_draining,
-                is_job=settings.job is not None,
-            )
+        log_path = settings.event_log
+        self.event_log = None if log_path is None else EventLog(log_path, self.controller.journal, self.disk)
+        self.past_runs = self._create_archive(predecessor)
+
         self.capacity = Capacity.from_descriptor_limit(reactor, sockets.get_descriptor_limit())
         self._forwarded: list[ForwardFactory] = []
         self._replay_cache = HelloReplayCache(settings.said_hellos, self.disk)
-        self.front = MuxFactory(
-            reactor,
-            settings.limits,
-            self._build_routes,
-            max_pending=settings.max_pending,
-            max_pending_per_host=settings.max_pending_per_host,
-            capacity=self.capacity,
-            one_user=settings.one_user,
-            has_owner=settings.job is not None,
-            private_only=settings.private_only,
-            proxies=settings.proxies,
-            tls=tls,
-            tls_required=settings.tls is not None and settings.tls.required,
-            divert=predecessor.rank_router(IReactorFDSet(reactor), self.controller) if predecessor else None,
-        )
+        self.front = self._create_mux(tls, predecessor)
+
         self._files = MultiService()
         self._files.setServiceParent(self)
-        # Services stop in reverse order: the I/O thread finishes its writes before the files close.
-        # The archive queues its last writes before that, so that a hung disk cannot block the exit.
-        watcher = tls.watcher if tls else None
-        for service in (
-            self.event_log,
-            self._replay_cache,
-            self.disk,
-            self.past_runs,
-            self._token,
-            self._failover,
-            watcher,
-        ):
-            if service is not None:
-                service.setServiceParent(self._files)
-        if settings.said_hellos is not None and get_lock(directory := settings.said_hellos.parent) is not None:
-            from flodl_tw.storage.state_watcher import StateDirWatcher
+        self._add_file_services(tls)
 
-            has_history = settings.history is not None
-            StateDirWatcher(reactor, self.disk, directory, has_history=has_history).setServiceParent(self._files)
         self._listener = Listener(reactor, listen, self.front, self._wait_for_forwards)
         self._listener.setServiceParent(self)
         if tls is not None:
             self.front.at_close(tls.close)
+
         if settings.run.coordinator is not None:
             # Imported here because process supervision slows the start of a controller that does not need it.
             from flodl_tw.coordinator.service import CoordinatorService
@@ -201,6 +170,7 @@ class ControllerServer(MultiService):
                 cast("IReactor", reactor), settings.run.coordinator, self.controller, self._forwarded
             )
             coordinator.setServiceParent(self)
+
         self._address: IAddress | None = None
         self._bound: OneShot[IAddress] = OneShot()
         self.replaced = False
@@ -287,11 +257,43 @@ class ControllerServer(MultiService):
         Service.stopService(self)
         return Deferred.fromCoroutine(self._stop())
 
+    # Construction
+
+    def _create_archive(self, predecessor: Predecessor | None) -> RunArchive | None:
+        settings = self._settings
+        if settings.history is None:
+            return None
+        is_draining = predecessor.is_alive if predecessor else lambda: True
+        is_job = settings.job is not None
+        return RunArchive(
+            self.controller, settings.history, settings.drained_run, self.disk, is_draining, is_job=is_job
+        )
+
+    def _create_mux(self, tls: TlsAcceptor | None, predecessor: Predecessor | None) -> MuxFactory:
+        settings = self._settings
+        return MuxFactory(
+            self._reactor,
+            settings.limits,
+            self._build_routes,
+            max_pending=settings.max_pending,
+            max_pending_per_host=settings.max_pending_per_host,
+            capacity=self.capacity,
+            one_user=settings.one_user,
+            has_owner=settings.job is not None,
+            private_only=settings.private_only,
+            proxies=settings.proxies,
+            tls=tls,
+            tls_required=settings.tls is not None and settings.tls.required,
+            divert=predecessor.rank_router(IReactorFDSet(self._reactor), self.controller) if predecessor else None,
+        )
+
     def _build_routes(self, mux: MuxFactory) -> Mapping[bytes, IChannelFactory]:
         """Map the first bytes of a connection to its channel factory."""
         settings = self._settings
         controller = self.controller
-        own_names = (*settings.own_names, *([settings.advertised] if settings.advertised else ()))
+        own_names = tuple(settings.own_names)
+        if settings.advertised:
+            own_names += (settings.advertised,)
         self._status = StatusFactory(
             mux,
             controller,
@@ -302,6 +304,7 @@ class ControllerServer(MultiService):
             job=settings.job,
             own_names=own_names,
         )
+
         join_factory = JoinFactory
         if self._failover is not None:
             from flodl_tw.channels.resume import ResumeFactory
@@ -316,6 +319,7 @@ class ControllerServer(MultiService):
             routes[RENDEZVOUS_MAGIC] = RendezvousFactory(mux, controller)
         if settings.run.store is not None:
             routes[STORE_MAGIC] = StoreFactory(mux, controller)
+
         # A coordinator's port is known only once it runs.
         backends = settings.backends if settings.run.coordinator is None else dict.fromkeys(FORWARDED_CHANNELS, ())
         if not backends:
@@ -339,6 +343,33 @@ class ControllerServer(MultiService):
             self._forwarded.append(channel)
             routes[FORWARDED_CHANNELS[name]] = channel
         return routes
+
+    def _add_file_services(self, tls: TlsAcceptor | None) -> None:
+        # Services stop in reverse order: the I/O thread finishes its writes before the files close.
+        # The archive queues its last writes before that, so that a hung disk cannot block the exit.
+        watcher = tls.watcher if tls else None
+        for service in (
+            self.event_log,
+            self._replay_cache,
+            self.disk,
+            self.past_runs,
+            self._token,
+            self._failover,
+            watcher,
+        ):
+            if service is not None:
+                service.setServiceParent(self._files)
+
+        if self._settings.said_hellos is None:
+            return
+        state_dir = self._settings.said_hellos.parent
+        if get_lock(state_dir) is not None:
+            from flodl_tw.storage.state_watcher import StateDirWatcher
+
+            has_history = self._settings.history is not None
+            StateDirWatcher(self._reactor, self.disk, state_dir, has_history=has_history).setServiceParent(self._files)
+
+    # Startup and shutdown
 
     def _on_listening(self, address: IAddress) -> None:
         self._address = address
