@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -115,21 +115,14 @@ async def show_status(client: ControllerClient, write: LineWriter, *, as_json: b
 
 async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, screen: Screen | None = None) -> int:
     """Print the current run's status on every change, or redraw ``screen``. Return 0 if the run succeeds, else 1."""
-    fetch: Callable[[ControllerClient], Awaitable[StatusSnapshot]]
-    if as_json:
-        fetch = fetch_json_snapshot
-        separator = []
-    else:
-        fetch = fetch_snapshot
-        separator = [""]
-
     run = await track_current_run(client)
+    # The snapshots can miss the run's end, because the controller may exit or start its next run between two of them.
     pending_result = Deferred.fromCoroutine(run.wait_for_result())
     last: Fields | None = None
     try:
         while not pending_result.called:
             try:
-                snapshot = await fetch(client)
+                snapshot = await fetch_json_snapshot(client) if as_json else await fetch_snapshot(client)
             except UnreachableError:
                 # ``pending_result`` reports an unreachable controller.
                 pass
@@ -140,8 +133,11 @@ async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, s
 
                 if screen is not None:
                     screen.draw(snapshot.lines)
-                else:
-                    _print_if_changed(write, snapshot, last, separator)
+                elif last is None or strip_countdowns(snapshot.state) != strip_countdowns(last):
+                    if last is not None and not as_json:
+                        write("")
+                    for line in snapshot.lines:
+                        write(line)
                 last = snapshot.state
 
                 if run.phase in FINAL_PHASES:
@@ -149,6 +145,7 @@ async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, s
             await deferLater(client.clock, WATCH_SECS if screen is None else DRAW_SECS)
         result = await pending_result
     finally:
+        # Without the errback, Twisted would log the cancellation as an unhandled error.
         pending_result.addErrback(lambda _: None)
         pending_result.cancel()
 
@@ -156,20 +153,6 @@ async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, s
         for line in format_result(client.address, result):
             write(line)
     return _exit_status(result)
-
-
-def _print_if_changed(
-    write: LineWriter, snapshot: StatusSnapshot, last: Fields | None, separator: Sequence[str]
-) -> None:
-    """Print the first snapshot, and each later one whose state differs from ``last`` in more than its countdowns."""
-    if last is not None:
-        if strip_countdowns(snapshot.state) == strip_countdowns(last):
-            return
-        for line in separator:
-            write(line)
-
-    for line in snapshot.lines:
-        write(line)
 
 
 async def wait_for_end(client: ControllerClient, write: LineWriter) -> int:
@@ -289,7 +272,7 @@ async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) ->
         # The request for state.json will show whether this is a controller.
         run = Fields({"run_id": ""})
     if includes_state(run):
-        return _build_snapshot(client, run)
+        return _convert_run_to_snapshot(client, run)
 
     _, state = await fetch_state(client)
     phase = state.get_str("phase")
@@ -299,17 +282,17 @@ async def fetch_snapshot(client: ControllerClient, *, detailed: bool = False) ->
     return StatusSnapshot(run.get_str("run_id"), state, lines)
 
 
-def _build_snapshot(client: ControllerClient, run: Fields) -> StatusSnapshot:
+def _convert_run_to_snapshot(client: ControllerClient, run: Fields) -> StatusSnapshot:
     """Format a ``run.json`` that includes the data of ``state.json``."""
     state = to_state(run)
     run_id = run.get_str("run_id")
     headline, *summary = format_state(client.address, state)
 
-    failure_details: list[str] = []
+    details: list[str] = []
     if run.get_optional("failure", run.get_str) or "status" in run:
-        headline, *failure_details = format_result(client.address, run)
+        headline, *details = format_result(client.address, run)
 
-    lines = [headline, *format_steps(run), *failure_details, *summary]
+    lines = [headline, *format_steps(run), *details, *summary]
     for format_section in (format_coordinator, format_progress, format_policy, format_failover, format_refusals):
         lines += format_section(run)
     return StatusSnapshot(run_id, state, lines + _format_details(run.values) + _format_job(client))
