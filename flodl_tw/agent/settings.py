@@ -205,7 +205,7 @@ def _read_controller(options: OptionReader, file: JoinFile | None) -> tuple[str,
     return controller
 
 
-def _read_token(options: OptionReader, file: JoinFile | None, warn: Callable[[str], None]) -> bytes | None:
+def _load_first_token(options: OptionReader, file: JoinFile | None, warn: Callable[[str], None]) -> bytes | None:
     """Return the token from ``--token-file``, the environment or the ``join:`` block, in that order."""
     token, _ = load_token(options, warn)
     if token is None and file is not None:
@@ -325,14 +325,6 @@ def _read_gpu_ram_share(options: OptionReader) -> float | None:
     return share
 
 
-def _detect_gpu_view(executable: str, warn: Callable[[str], None]) -> GpuView:
-    """Return which GPUs each rank sees, judging by the contents of the executable."""
-    if not is_flodl_program(executable):
-        return GpuView.ALL
-    warn(f"{format_value(executable)} is a flodl program, so each rank sees only its own GPU")
-    return GpuView.OWN
-
-
 def read_agent_settings(
     options: OptionReader,
     program: list[str],
@@ -356,7 +348,7 @@ def read_agent_settings(
         controller=_read_controller(options, file),
         host=_read_host(options),
         program=find_program(program),
-        token=token or _read_token(options, file, warnings.append),
+        token=token or _load_first_token(options, file, warnings.append),
         read_token=None if token else _token_reader(options, file),
         libtorch=options[opt.LIBTORCH],
         nccl_version=_read_nccl_version(options) or nccl,
@@ -388,6 +380,9 @@ def read_agent_settings(
         gpu_view = GpuView.VIRTUAL
     elif flodl or file is not None:
         gpu_view = GpuView.OWN
+    elif is_flodl_program(executable):
+        gpu_view = GpuView.OWN
+        warnings.append(f"{format_value(executable)} is a flodl program, so each rank sees only its own GPU")
     else:
-        gpu_view = _detect_gpu_view(executable, warnings.append)
+        gpu_view = GpuView.ALL
     return replace(settings, is_trainer=is_trainer, preload=preload, gpu_view=gpu_view), warnings
