@@ -90,6 +90,7 @@ def read_cluster_file(path: str, start: str | None = None, *, starts_hosts: bool
     ranks = _count_ranks(cluster, list(listed.values()))
 
     options = {"port": port, **_read_window(join, None if discovery else ranks, start)}
+    # _read_window uses this very object for each count that the file omits.
     derived = frozenset(name for name, value in options.items() if value is ranks)
     if _is_tunnel_only(join, workers):
         options["interface"] = SourcedValue("127.0.0.1", str(join.location))
@@ -164,10 +165,10 @@ def _read_ssh_hosts(
         problem = "launch starts only the listed workers"
         raise join.values["discovery"].error(problem, "remove it, or use flodl-tw controller and flodl-tw join")
 
-    is_tunnel_only = join.get("tunnel_only", YamlValue.as_bool)
+    forces_tunnels = join.get("tunnel_only", YamlValue.as_bool)
     hosts = []
     for worker, name in zip(workers, roster, strict=True):
-        has_tunnel = bool(is_tunnel_only or worker.get("tunnel", YamlValue.as_bool))
+        has_tunnel = bool(forces_tunnels or worker.get("tunnel", YamlValue.as_bool))
         hosts.append(_read_ssh_host(worker, roster[name], listed[name], has_tunnel=has_tunnel))
     return tuple(hosts)
 
@@ -181,7 +182,7 @@ def _read_ssh_host(worker: Block, fields: WorkerFields, listed: ListedHost, *, h
     target = ssh.values.get("target", worker.values["host"])
     parse_target(target.as_str(), str(target.location))
 
-    # As in flodl, the file's own LD_LIBRARY_PATH takes its place.
+    # As in flodl, the file's own LD_LIBRARY_PATH replaces libtorch's directory.
     library = f"libtorch/{fields.arch}/lib" if fields.arch and "LD_LIBRARY_PATH" not in fields.environ else ""
     return SshHost(
         name=worker.values["host"].as_str(),
@@ -313,6 +314,7 @@ def _cluster_block(root: YamlValue) -> Block:
 
 
 def _read_worker(worker: Block, defaults: WorkerFields) -> WorkerFields:
+    # Refuse unknown keys, even if this command does not use ssh.
     worker.get("ssh", lambda value: value.block(KNOWN_KEYS["ssh"]))
     share = worker.get("gpu_ram_share", YamlValue.as_fraction)
     environ = {**defaults.environ, **(worker.get("env", _read_environ) or {})}
@@ -376,12 +378,12 @@ def _count_listed_ranks(cluster: Block, hosts: Sequence[ListedHost]) -> int:
     return len(ranks)
 
 
-def _count_devices(hosts: Sequence[ListedHost]) -> int | None:
-    """Return the number of listed devices, or None if a worker has ``local_devices: all``."""
+def _count_devices(hosts: Sequence[ListedHost]) -> int:
+    """Return the number of listed devices, or 0 if a worker has ``local_devices: all``."""
     count = 0
     for host in hosts:
         if host.devices is None:
-            return None
+            return 0
         count += len(host.devices)
     return count
 
@@ -401,6 +403,7 @@ def _read_window(join: Block, ranks: SourcedValue | None, start: str | None) -> 
 
     start_mode = start or join.get("start", _read_start_mode)
     if start == StartMode.MANUAL.value:
+        # Only the command line's --start overrides a target that the file itself sets.
         options.pop("target-ranks", None)
     elif ranks is not None and start_mode != StartMode.MANUAL.value:
         options.setdefault("target-ranks", ranks)
