@@ -190,13 +190,12 @@ def _reload(server: ControllerServer, log: LogOutput | None) -> None:
 
 
 def _load_state(settings: ControllerSettings, bound: socket.socket) -> ControllerSettings:
-    """Return ``settings`` with the state directory's token and history path filled in, if they are needed."""
+    """Create and lock the state directory, if it is needed. Return ``settings`` with its token and paths."""
     needs_token = _needs_stored_token(settings, bound)
     explicit_dir = settings.state_dir or service_state_dir(os.environ)
     # An ephemeral port, and therefore the directory name, differs on every start.
     keeps_runs = explicit_dir is not None and settings.port != 0
-    has_other_state = keeps_runs or settings.drain
-    if not (needs_token or has_other_state):
+    if not (needs_token or keeps_runs or settings.drain):
         return settings
 
     warnings = list(settings.warnings)
@@ -209,7 +208,7 @@ def _load_state(settings: ControllerSettings, bound: socket.socket) -> Controlle
         # The predecessor has already passed the lock.
         directory = state_dir_path(base, port)
     else:
-        directory = lock_state_dir(base, port, warnings.append, only_for_token=not has_other_state)
+        directory = lock_state_dir(base, port, warnings.append, only_for_token=not (keeps_runs or settings.drain))
 
     settings = replace(settings, said_hellos=directory / "hellos")
     if keeps_runs:
