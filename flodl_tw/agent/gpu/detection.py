@@ -256,8 +256,7 @@ class GpuProbe:
         """Return the GPUs and a note for the user, if any. Each further run of nvidia-smi replaces ``_nvidia``."""
         text = self._read_nvidia_csv(deadline)
         gpus = parse_nvidia(text)
-        if self._nvidia.has_lost_gpu and gpus:
-            self._lost = tuple(parse_lost_gpus(text)) or ("(not identified)",)
+        has_lost_gpu = self._nvidia.has_lost_gpu
 
         has_mig = any(gpu.mig_instances is not None for gpu in gpus)
         if has_mig and self._nvidia.error is None:
@@ -265,6 +264,8 @@ class GpuProbe:
 
         if self._nvidia.error is not None:
             return [], self._nvidia.error
+        if has_lost_gpu and gpus:
+            self._lost = tuple(parse_lost_gpus(text)) or ("(not identified)",)
         return gpus, _describe_unparsed_line(text)
 
     def _read_nvidia_csv(self, deadline: float) -> str:

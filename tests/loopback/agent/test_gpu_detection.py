@@ -117,6 +117,12 @@ class NvidiaSmiTests(ProbeTestCase):
         self.create_printing_tool("nvidia-smi", f"{H100_ROW}\n{lost}\n")
         self.assertEqual(self.inventory(), Inventory("NVIDIA", (H100,), (f"nvidia-smi printed {lost!r}",), lost=("1",)))
 
+    def test_lost_nvidia_gpu_is_not_in_the_amd_inventory(self) -> None:
+        self.tool("nvidia-smi", '[ "$1" = -L ] && exit 1', f"echo '{H100_ROW}, Enabled'", "exit 15")
+        self.create_printing_tool("rocm-smi", json.dumps({"card0": MI300}))
+        inventory = self.inventory()
+        self.assertEqual((inventory.vendor, inventory.lost), ("AMD", ()))
+
     def test_rows_are_used_if_another_gpu_is_lost(self) -> None:
         for name, lost in (("1: 0000:91:00.0", "1"), ("0000:91:00.0", "0000:91:00.0")):
             line = f"Unable to determine the device handle for GPU{name}: Unknown Error"
