@@ -110,13 +110,16 @@ def read_backends(options: OptionReader, rendezvous: str) -> dict[str, tuple[str
 
 def _check_backend(options: OptionReader, name: str, endpoint: str) -> None:
     """Raise SettingError unless ``endpoint`` is a Unix socket, or a TCP port other than the controller's own."""
+    # SettingError is a ValueError, so the handler below would blame the backend for these options.
+    own_names = ("localhost", options[opt.INTERFACE])
+    own_port = read_port(options)
+
     try:
         parsed = parse_backend(endpoint)
-        own_names = ("localhost", options[opt.INTERFACE])
         if isinstance(parsed, str):
             return
         host, port = parsed
-        if port != read_port(options):
+        if port != own_port:
             return
         if host in own_names or (is_address(host) and classify(host).loopback):
             raise ValueError("the controller would forward to its own port")

@@ -260,6 +260,11 @@ class OptionTests(SettingsTestCase):
                     rf"\A--{name} {text!r}: invalid backend \(.*\); use {modes}tcp:HOST:PORT or unix:PATH\Z",
                 )
 
+    def test_invalid_port_is_not_blamed_on_a_backend(self) -> None:
+        for port in ("0", "x"):
+            with self.subTest(port), self.assertRaisesRegex(SettingError, r"\A--port "):
+                self.settings("--port", port, "--data", "tcp:h:1")
+
     def test_store_limits(self) -> None:
         for arguments, store in (
             ((), StoreLimits(total_bytes=256 << 20, total_keys=1_000_000)),
