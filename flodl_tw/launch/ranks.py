@@ -179,8 +179,7 @@ def _detect_devices(
     source = options.source(opt.NPROC_PER_NODE)
     inventory = GpuProbe(options.environ).inventory(warn)
     try:
-        # Here, --devices is unset or empty. The selection refuses an empty list.
-        return select_devices(options[DEVICES], inventory, options.environ, source=source, cpu_option=_CPU_OPTION)
+        return select_devices(None, inventory, options.environ, source=source, cpu_option=_CPU_OPTION)
     except (SettingError, TemporaryError) as error:
         failure = error
         if isinstance(error, SettingError) and error.name == source:
