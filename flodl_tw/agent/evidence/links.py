@@ -42,6 +42,10 @@ class LinkBaseline:
     listening: set[str] = field(default_factory=set)
     """The interfaces on which the ranks have been seen to listen in this round."""
 
+    def find_backends(self, name: str) -> set[str]:
+        """Return the backends that are predicted to use an interface."""
+        return {backend for backend, interface in self.predicted.items() if interface == name}
+
 
 @dataclass(frozen=True, slots=True)
 class Links:
@@ -52,65 +56,97 @@ class Links:
     """The predicted interface of each backend, if it was up when the latest round began."""
 
     def read(self, job: LocalJob) -> LinkBaseline | None:
-        for name in [name for name in self._down if self._read_state(name).is_up]:
+        recovered = [name for name in self._down if self._read_state(name).is_up]
+        for name in recovered:
             del self._down[name]
+
         previous = dict(self._selected)
         self._selected.clear()
         if not job.has_peers:
             return None
+
         interfaces = list_interfaces()
         # An alias, such as eth0:1, is not a device.
         owners = {interface.address: interface.name.partition(":")[0] for interface in interfaces}
         members = {name: set(self._list_members(name)) for name in owners.values()}
         states = {name: self._read_state(name) for name in set(members).union(*members.values())}
+
         endpoints = {GLOO: predict_gloo(interfaces, job.environ), NCCL: predict_nccl(interfaces, job.environ)}
         predicted = {backend: owners.get(endpoint.address, "") for backend, endpoint in endpoints.items()}
         self._selected.update({backend: name for backend, name in predicted.items() if name and states[name].is_up})
         return LinkBaseline(states, owners, members, predicted, previous)
 
     def find_changes(self, before: LinkBaseline | None, job: LocalJob) -> Iterator[Change]:
+        """Yield the links that have been down since an earlier round, and then those that have failed in this one."""
         if before is None:
             return
+
         # Gloo and NCCL listen on the interface that they use, even if the program has chosen it.
         addresses = find_listening_addresses(job.pids) & before.owners.keys()
         before.listening.update({before.owners[address] for address in addresses} - {"lo"})
+
         failed = {name for backend, name in before.predicted.items() if job.has_failed_in(backend)}
         used = (before.listening or failed) | {before.owners.get(job.relay_address, "")}
-        possible: Collection[str]
+        possibly_used: Collection[str]
         if before.listening:
-            possible = ()
+            possibly_used = ()
+            self._deselect_unused(before.listening)
         elif failed:
             # Once the ranks have exited, any interface may have been the one on which a backend failed.
-            possible = before.members
+            possibly_used = before.members
         else:
-            possible = before.predicted.values()
-        selectors = {name: {key for key, each in before.predicted.items() if each == name} for name in before.members}
+            possibly_used = before.predicted.values()
+
+        self._record_unnoticed_faults(before, job)
+        yield from self._find_old_faults(before, job, used)
+        yield from self._find_new_faults(before, used, possibly_used)
+
+    def _deselect_unused(self, listening: Collection[str]) -> None:
+        """Forget the predictions that the ranks' listeners contradict, so that the next round does not blame them."""
         for backend, name in list(self._selected.items()):
-            if before.listening and name not in before.listening:
+            if name not in listening:
                 del self._selected[backend]
+
+    def _record_unnoticed_faults(self, before: LinkBaseline, job: LocalJob) -> None:
+        """Remember the previous round's interfaces that were down when this round began, if it needs them too."""
         for backend, name in before.previous.items():
-            cannot_connect = not before.listening and job.has_failed_in(backend) and job.has_failed_to_connect()
-            if (cannot_connect or name in before.listening) and self._has_stayed_down(name, before):
-                self._down.setdefault(name, selectors.get(name, set()))
+            if before.listening:
+                is_needed = name in before.listening
+            else:
+                is_needed = job.has_failed_in(backend) and job.has_failed_to_connect()
+            if is_needed and self._has_stayed_down(name, before):
+                self._down.setdefault(name, before.find_backends(name))
+
+    def _find_old_faults(self, before: LinkBaseline, job: LocalJob, used: Collection[str]) -> Iterator[Change]:
+        """Yield the remembered interfaces that were down when this round began, and still are."""
         for name, backends in self._down.items():
-            if self._has_stayed_down(name, before):
-                is_selected = bool(backends) and backends == selectors.get(name)
+            if not self._has_stayed_down(name, before):
+                continue
+            if before.listening:
                 is_used = name in used
-                if not is_used and not before.listening:
-                    is_used = is_selected or job.has_failed_to_connect()
-                yield Change(ChangeKind.LINK_DOWN, name, may_be_unrelated=not is_used, is_old=True)
-        for name in sorted(before.members.keys() & {*used, *possible}):
+            else:
+                is_still_selected = bool(backends) and backends == before.find_backends(name)
+                is_used = name in used or is_still_selected or job.has_failed_to_connect()
+            yield Change(ChangeKind.LINK_DOWN, name, may_be_unrelated=not is_used, is_old=True)
+
+    def _find_new_faults(
+        self, before: LinkBaseline, used: Collection[str], possibly_used: Collection[str]
+    ) -> Iterator[Change]:
+        """Yield the interfaces that have gone down or flapped in this round. Remember the used ones that are down."""
+        for name in sorted(before.members.keys() & {*used, *possibly_used}):
             if change := self._compare(name, before, may_be_unrelated=name not in used):
                 if change.kind is ChangeKind.LINK_DOWN and name in used:
-                    self._down[name] = selectors[name]
+                    self._down[name] = before.find_backends(name)
                 yield change
             else:
                 # A bond survives the loss of a member.
-                members = sorted(before.members[name])
-                yield from filter(None, (self._compare(each, before, may_be_unrelated=True) for each in members))
+                for member in sorted(before.members[name]):
+                    if member_change := self._compare(member, before, may_be_unrelated=True):
+                        yield member_change
 
     def _has_stayed_down(self, name: str, before: LinkBaseline) -> bool:
-        return not (before.states.get(name, LinkState(False, None)).is_up or self._read_state(name).is_up)
+        was_up = name in before.states and before.states[name].is_up
+        return not was_up and not self._read_state(name).is_up
 
     def _compare(self, name: str, before: LinkBaseline, *, may_be_unrelated: bool) -> Change | None:
         now = self._read_state(name)
@@ -127,5 +163,6 @@ class Links:
 
     def _list_members(self, name: str) -> Iterator[str]:
         for path in (self.directory / name).glob("lower_*"):
-            yield (member := path.name.removeprefix("lower_"))
+            member = path.name.removeprefix("lower_")
+            yield member
             yield from self._list_members(member)
