@@ -66,16 +66,34 @@ class GpuComparison:
     events: Sequence[KernelEvent]
 
     def list_changes(self) -> Iterator[Change]:
+        yield from self._list_faults()
+        yield from self._list_new_ecc_errors()
+        yield from self._list_logged_events()
+
+    def _list_faults(self) -> Iterator[Change]:
+        """Yield the faults that nvidia-smi shows now. A slowdown counts only if it is known to be new."""
         for gpu, kind in sorted(self.now.faults):
             if self.before is not None and (gpu, kind) not in self.before.faults:
                 yield from self._report(gpu, kind, 0, is_used=self._is_used(gpu))
-            elif kind is not ChangeKind.GPU_SLOWDOWN:
+            elif kind is ChangeKind.GPU_SLOWDOWN:
+                continue
+            elif self.before is None:
                 # Without a baseline, a fault is known to be new only if the GPU was checked for it before the round.
-                is_new = self.before is None and self._is_assigned(gpu) and kind is not ChangeKind.GPU_REMAP_FAILED
-                yield from self._report(gpu, kind, 0, is_used=is_new, is_old=self.before is not None)
+                was_checked = self._is_assigned(gpu) and kind is not ChangeKind.GPU_REMAP_FAILED
+                yield from self._report(gpu, kind, 0, is_used=was_checked)
+            else:
+                # The job may avoid a GPU that already had this fault when the round began.
+                yield from self._report(gpu, kind, 0, is_used=False, is_old=True)
+
+    def _list_new_ecc_errors(self) -> Iterator[Change]:
+        if self.before is None:
+            return
         for gpu, count in self.now.ecc_errors.items():
-            if self.before is not None and (added := count - self.before.ecc_errors.get(gpu, count)) > 0:
+            added = count - self.before.ecc_errors.get(gpu, count)
+            if added > 0:
                 yield from self._report(gpu, ChangeKind.GPU_ECC, added, is_used=self._is_used(gpu))
+
+    def _list_logged_events(self) -> Iterator[Change]:
         for kind, address, code, pid, age in self.events:
             gpu = self.source.find(address)
             # The log also covers the GPUs that a container or cgroup hides, and other programs on a shared GPU.
@@ -88,12 +106,21 @@ class GpuComparison:
     def _report(
         self, gpu: GpuId, kind: ChangeKind, value: int, *, is_used: bool, is_old: bool = False
     ) -> Iterator[Change]:
-        visible = self.job.gpus.visible
-        is_visible = visible is None or (_is_among(gpu, visible) if gpu.number else bool(visible))
+        """Yield the change, unless the job does not use the GPU and it is masked or another program's."""
+        may_be_visible = self._may_be_visible(gpu)
         is_foreign = False in self._list_owners(gpu) and not self._is_used(gpu)
-        if is_used or (is_visible and not is_foreign):
+        if is_used or (may_be_visible and not is_foreign):
             subject = gpu.number or gpu.address
             yield Change(kind, subject, value, may_be_unrelated=not is_used, is_old=is_old, uuid=gpu.uuid)
+
+    def _may_be_visible(self, gpu: GpuId) -> bool:
+        visible = self.job.gpus.visible
+        if visible is None:
+            return True
+        if not gpu.number:
+            # Only the GPU's address is known, so any entry of the mask may stand for it.
+            return bool(visible)
+        return _is_among(gpu, visible)
 
     def _is_assigned(self, gpu: GpuId) -> bool:
         return self.job.gpus.is_assigned and _is_among(gpu, self.job.gpus.visible or ())
@@ -118,6 +145,7 @@ class GpuComparison:
         return _is_among(gpu, [entry for index in self.job.nccl_ranks for entry in by_rank[index]])
 
     def _list_owners(self, gpu: GpuId) -> list[bool | None]:
+        """Return, for each process seen on the GPU, True if it is the job's, False if not, or None if unknown."""
         logged = [event.pid for event in self.events if event.subject == gpu.address]
         return [self.job.owns(pid) for pid in (*self.now.pids.get(gpu.uuid, ()), *logged)]
 
