@@ -40,13 +40,19 @@ class InfiniBand:
     """The ports that went down while the job used them. They are remembered across rounds, until they are up."""
 
     def read(self, job: LocalJob) -> PortBaseline | None:
-        self._down.difference_update([port for port in self._down if self._is_up(*port)])
-        if not job.has_peers or not (paths := sorted(self.directory.glob("*/ports/*"))):
+        recovered = [port for port in self._down if self._is_up(*port)]
+        self._down.difference_update(recovered)
+
+        if not job.has_peers:
+            return None
+        paths = sorted(self.directory.glob("*/ports/*"))
+        if not paths:
             return None
         environ = {**read_nccl_files(job.environ), **job.environ}
         if environ.get("NCCL_IB_DISABLE", "").strip() not in ("", "0"):
             return None
-        ports = [(path.parts[-3], path.name) for path in paths]
+
+        ports = [(path.parent.parent.name, path.name) for path in paths]
         pattern = environ.get("NCCL_IB_HCA", "").strip()
         return PortBaseline({port: self._read_state(*port) for port in ports if _is_selected(*port, pattern)})
 
@@ -57,24 +63,31 @@ class InfiniBand:
         before.last_down = down
 
     def find_changes(self, before: PortBaseline | None, job: LocalJob) -> Iterator[Change]:
+        """Yield the ports that have failed or flapped in this round, and the remembered ones that are still down."""
         if before is None:
             return
+
         has_device = any(path.startswith(VERBS_DEVICE) for path in list_open_files(job.pids))
         before.is_used |= has_device or job.has_failed_in(NCCL)
         # Collectives within the host can continue for a while without a port that the job does need.
         has_network_error = job.has_failed_to_connect()
+
         for port, old in before.states.items():
             now = self._read_state(*port)
             downs = now.count_downs(old)
-            if old.is_up and (downs or not now.is_up):
-                kind = ChangeKind.PORT_FLAPPED if now.is_up else ChangeKind.PORT_DOWN
-                is_used = before.is_used and (has_network_error or port not in before.unneeded)
-                yield Change(kind, ":".join(port), downs, may_be_unrelated=not is_used)
-                if is_used and not now.is_up:
+            name = ":".join(port)
+            is_used = before.is_used and (has_network_error or port not in before.unneeded)
+
+            if now.is_up:
+                if old.is_up and downs:
+                    yield Change(ChangeKind.PORT_FLAPPED, name, downs, may_be_unrelated=not is_used)
+            elif old.is_up:
+                yield Change(ChangeKind.PORT_DOWN, name, downs, may_be_unrelated=not is_used)
+                if is_used:
                     self._down.add(port)
-            elif port in self._down and not now.is_up:
+            elif port in self._down:
                 # NCCL skips a port that is down when it starts.
-                yield Change(ChangeKind.PORT_DOWN, ":".join(port), may_be_unrelated=True, is_old=True)
+                yield Change(ChangeKind.PORT_DOWN, name, may_be_unrelated=True, is_old=True)
 
     def _read_state(self, device: str, port: str) -> LinkState:
         downs = read_number(self.directory / device / "ports" / port / "counters/link_downed")
