@@ -24,7 +24,7 @@ XID_RECOVERY_ACTION: Final = 154
 _RECORD: Final = re.compile(r"[0-7],[0-9]+,(?P<microseconds>[0-9]{1,20}),[^;]*;(?P<text>.*)")
 """A higher priority has another facility than the kernel's, so a process has written the record."""
 _ADDRESS: Final = re.compile(r"([0-9a-f]{4,8}):([0-9a-f]{2}):([0-9a-f]{2})\b", re.IGNORECASE)
-_XID: Final = re.compile(r"NVRM: Xid \(([^)]*)\): ([0-9]{1,5})\b(?:, pid='?([0-9]{1,9}))?")
+_XID: Final = re.compile(r"NVRM: Xid \((?P<device>[^)]*)\): (?P<code>[0-9]{1,5})\b(?:, pid='?(?P<pid>[0-9]{1,9}))?")
 _ACTION: Final = re.compile(r" to 0x([0-9a-f]{1,8})\b", re.IGNORECASE)
 # These are the values of NVML's nvmlDeviceGpuRecoveryAction_t, checked against its change log for driver 615. That Xid
 # 154 uses the same numbers for 6 and 7 is inferred. Their names in the log differ between drivers.
@@ -57,22 +57,48 @@ class KernelEvent(NamedTuple):
 def find_pci_address(text: str) -> str:
     """Return the first PCI address, as ``0000:9b:00``. nvidia-smi and the kernel spell it differently."""
     found = _ADDRESS.search(text)
-    return f"{int(found[1], 16):04x}:{found[2]}:{found[3]}".lower() if found else ""
+    if found is None:
+        return ""
+    domain, bus, device = found.groups()
+    return f"{int(domain, 16):04x}:{bus}:{device}".lower()
 
 
 def parse_record(line: str) -> KernelEvent | None:
-    text = record["text"] if (record := _RECORD.match(line)) else ""
-    if (xid := _XID.match(text)) and (address := find_pci_address(xid[1])):
-        code = int(xid[2])
-        pid = int(xid[3] or 0)
-        action = _ACTION.search(text) if code == XID_RECOVERY_ACTION else None
-        if action is None or int(action[1], 16) not in _ACTIONS:
-            return KernelEvent(ChangeKind.XID, address, code, pid)
-        kind = _ACTIONS[int(action[1], 16)]
-        return KernelEvent(kind, address, 0, pid) if kind else None
-    if text.startswith("NVRM") and "fallen off the bus" in text and (address := find_pci_address(text)):
-        return KernelEvent(ChangeKind.XID, address, XID_FELL_OFF_BUS)
-    return next((KernelEvent(kind, found[1]) for kind, pattern in _OTHERS if (found := pattern.match(text))), None)
+    record = _RECORD.match(line)
+    if record is None:
+        return None
+    text = record["text"]
+
+    if text.startswith("NVRM") and (event := _parse_nvidia_message(text)):
+        return event
+    for kind, pattern in _OTHERS:
+        if found := pattern.match(text):
+            return KernelEvent(kind, found[1])
+    return None
+
+
+def _parse_nvidia_message(text: str) -> KernelEvent | None:
+    """Return the event of an Xid, or of a GPU that has fallen off the bus. Both need the GPU's address."""
+    if xid := _XID.match(text):
+        address = find_pci_address(xid["device"])
+        if address:
+            return _parse_xid(text, address, code=int(xid["code"]), pid=int(xid["pid"] or 0))
+
+    if "fallen off the bus" in text:
+        address = find_pci_address(text)
+        if address:
+            return KernelEvent(ChangeKind.XID, address, XID_FELL_OFF_BUS)
+    return None
+
+
+def _parse_xid(text: str, address: str, *, code: int, pid: int) -> KernelEvent | None:
+    """Return the Xid, unless it announces a known recovery action. Then return that action's event, if it has one."""
+    if code == XID_RECOVERY_ACTION and (found := _ACTION.search(text)):
+        action = int(found[1], 16)
+        if action in _ACTIONS:
+            kind = _ACTIONS[action]
+            return KernelEvent(kind, address, pid=pid) if kind else None
+    return KernelEvent(ChangeKind.XID, address, code, pid)
 
 
 class KernelLog:
@@ -91,7 +117,9 @@ class KernelLog:
             self._descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
             with suppress(OSError):
                 os.lseek(self._descriptor, 0, os.SEEK_END)
+
         self._read_records(self._descriptor)
+
         # Bound the memory by forgetting the events that first occurred longest ago.
         self._events = Counter(dict(list(self._events.items())[-MAX_EVENTS:]))
         self._logged_at = {event: self._logged_at[event] for event in self._events}
