@@ -12,9 +12,16 @@ from flodl_tw.agent.evidence.files import read_number, read_text
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.core.wire.host_changes import LIMIT_NOT_REACHED, PARENT_LIMIT, Change, ChangeKind
 
+
+class _CgroupFiles(NamedTuple):
+    events: str
+    peak: str
+    limit: str
+
+
 # These are the files of Linux's memory controller. Only those of cgroup v1 have been checked against a kernel.
-V1_FILES: Final = ("memory.oom_control", "memory.max_usage_in_bytes", "memory.limit_in_bytes")
-V2_FILES: Final = ("memory.events", "memory.peak", "memory.max")
+V1_FILES: Final = _CgroupFiles("memory.oom_control", "memory.max_usage_in_bytes", "memory.limit_in_bytes")
+V2_FILES: Final = _CgroupFiles("memory.events", "memory.peak", "memory.max")
 UNLIMITED: Final = 1 << 62
 """cgroup v1 shows a larger number if there is no limit."""
 
@@ -36,20 +43,12 @@ class Memory:
     root: Path = Path("/")
 
     def read(self, job: LocalJob) -> MemoryState:
-        groups, (events, peak, limit) = self._list_cgroups()
+        """Read the nearest cgroup that counts OOM kills, or else the machine's counter."""
+        groups, files = self._list_cgroups()
         for group in groups:
-            if (kills := read_number(group / events, "oom_kill ")) is not None:
-                # A scheduler may set the limit on an ancestor.
-                limits = {each: read_number(each / limit) or UNLIMITED for each in groups}
-                tightest = min(limits, key=limits.__getitem__)
-                if limits[tightest] >= UNLIMITED:
-                    return MemoryState(kills, read_number(group / peak) or 0, 0, group != groups[0])
-                hits = tuple(_count_limit_hits(each) if limits[each] < UNLIMITED else 0 for each in groups)
-                # Before Linux 5.19, cgroup v2 has no peak.
-                peak_bytes = read_number(tightest / peak) or (limits[tightest] if any(hits) else 0)
-                # The real root has no limit. A container cannot see its pod, which reaches the same limit first.
-                hits += (None,) if limits[groups[-1]] < UNLIMITED else ()
-                return MemoryState(kills, peak_bytes, limits[tightest], group != groups[0], hits, tightest != groups[0])
+            kills = read_number(group / files.events, "oom_kill ")
+            if kills is not None:
+                return _read_cgroup_state(groups, files, group, kills)
         return MemoryState(read_number(self.root / "proc/vmstat", "oom_kill "))
 
     def find_changes(self, before: MemoryState | None, job: LocalJob) -> Iterator[Change]:
@@ -61,14 +60,20 @@ class Memory:
 
     def read_capacity(self) -> int:
         """Return the machine's memory in bytes, or the tightest limit of this process's cgroups if that is lower."""
-        groups, (_, _, limit) = self._list_cgroups()
-        limits = [read_number(group / limit) or UNLIMITED for group in groups]
+        groups, files = self._list_cgroups()
+        limits = [read_number(group / files.limit) or UNLIMITED for group in groups]
         return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *limits])
 
-    def _list_cgroups(self) -> tuple[list[Path], tuple[str, str, str]]:
+    def _list_cgroups(self) -> tuple[list[Path], _CgroupFiles]:
         """Return the agent's cgroup followed by its ancestors, and the names of their files."""
-        rows = [line.split(":", 2) for line in read_text(self.root / "proc/self/cgroup").splitlines()]
-        paths = {name: row[2] for row in rows if len(row) == 3 for name in row[1].split(",")}
+        paths: dict[str, str] = {}
+        for line in read_text(self.root / "proc/self/cgroup").splitlines():
+            row = line.split(":", 2)
+            if len(row) == 3:
+                _, controllers, path = row
+                paths |= dict.fromkeys(controllers.split(","), path)
+
+        # The row of cgroup v2 names no controller.
         controller = "memory" if "memory" in paths else ""
         own = Path(paths.get(controller, "").lstrip("/"))
         groups = [self.root / "sys/fs/cgroup" / controller / path for path in (own, *own.parents)]
@@ -76,12 +81,37 @@ class Memory:
         return [group for group in groups if group.is_dir()], V1_FILES if controller else V2_FILES
 
 
+def _read_cgroup_state(groups: list[Path], files: _CgroupFiles, counting_group: Path, kills: int) -> MemoryState:
+    """Add the peak and the limits to the kills of ``counting_group``. ``groups`` go from the agent's up to the root."""
+    own = groups[0]
+    root = groups[-1]
+    is_shared = counting_group != own
+
+    # A scheduler may set the limit on an ancestor.
+    limits = {group: read_number(group / files.limit) or UNLIMITED for group in groups}
+    tightest = min(limits, key=limits.__getitem__)
+    if limits[tightest] >= UNLIMITED:
+        return MemoryState(kills, peak_bytes=read_number(counting_group / files.peak) or 0, is_shared=is_shared)
+
+    hits = [_count_limit_hits(group) if limits[group] < UNLIMITED else 0 for group in groups]
+    if limits[root] < UNLIMITED:
+        # The real root has no limit. A container cannot see its pod, which reaches the same limit first.
+        hits.append(None)
+
+    peak_bytes = read_number(tightest / files.peak)
+    if not peak_bytes:
+        # Before Linux 5.19, cgroup v2 has no peak.
+        peak_bytes = limits[tightest] if any(hits) else 0
+    return MemoryState(kills, peak_bytes, limits[tightest], is_shared, tuple(hits), is_parent_limit=tightest != own)
+
+
 def _count_limit_hits(group: Path) -> int | None:
     """Return the allocations that the limit made fail. cgroup v1 also counts those that succeeded after a reclaim."""
-    failures = [read_number(group / name) for name in ("memory.failcnt", "memory.memsw.failcnt")]
-    if failures[0] is None:
+    v1_hits = read_number(group / "memory.failcnt")
+    v1_swap_hits = read_number(group / "memory.memsw.failcnt")
+    if v1_hits is None:
         return read_number(group / "memory.events", "oom ")
-    return sum(filter(None, failures))
+    return v1_hits + (v1_swap_hits or 0)
 
 
 def _describe_limit(before: MemoryState | None, now: MemoryState) -> str:
@@ -89,7 +119,8 @@ def _describe_limit(before: MemoryState | None, now: MemoryState) -> str:
     pairs = zip(before.limit_hits if before else (), now.limit_hits, strict=False)
     reached = [level for level, (earlier, current) in enumerate(pairs) if earlier != current]
     if reached:
-        return PARENT_LIMIT if reached[0] else ""
+        is_own_limit = reached[0] == 0
+        return "" if is_own_limit else PARENT_LIMIT
     if now.limit_hits and None not in now.limit_hits:
         return LIMIT_NOT_REACHED
     return PARENT_LIMIT if now.is_parent_limit else ""
