@@ -67,23 +67,16 @@ class Disks:
     def read(self, job: LocalJob) -> list[Change]:
         """Return the file systems that are full."""
         mounts = self._list_mounts()
-        changes = []
+        # The root of a user namespace may not use the reserved blocks, unless it is mapped to the machine's root.
         is_root = os.geteuid() == 0 and read_text(self._root / "proc/self/uid_map").split()[:2] == ["0", "0"]
+
+        changes: list[Change] = []
         for path, space in self._read_spaces(mounts).items():
-            has_reserve = is_root and mounts[path].startswith(("ext", "overlay"))
+            fs_type = mounts[path]
+            has_reserve = is_root and fs_type.startswith(("ext", "overlay"))
             free_blocks = space.free_blocks if has_reserve else space.available_blocks
-            lacks_blocks = (
-                free_blocks * space.block_bytes < FULL_BYTES and space.available_blocks < FULL_SHARE * space.blocks
-            )
-            for kind, free, is_full in (
-                (ChangeKind.DISK_FULL, free_blocks, lacks_blocks),
-                (ChangeKind.INODES_FULL, space.free_inodes, space.inodes > 0 and not space.free_inodes),
-            ):
-                most = self._most_free[kind, path] = max(free, self._most_free.get((kind, path), 0))
-                # Some FUSE servers, such as ceph-fuse, never report a free inode.
-                is_unknown = kind is ChangeKind.INODES_FULL and mounts[path].startswith("fuse") and not most
-                if is_full and not is_unknown:
-                    changes.append(Change(kind, path, may_be_unrelated=most <= 2 * free))
+            changes += self._check_blocks(path, space, free_blocks)
+            changes += self._check_inodes(path, space, fs_type)
         return changes
 
     def find_changes(self, before: object, job: LocalJob) -> Iterator[Change]:
@@ -91,14 +84,41 @@ class Disks:
         changes = sorted(self.read(job), key=lambda change: (change.may_be_unrelated, len(change.subject)))
         yield from changes[:MAX_REPORTED]
 
+    def _check_blocks(self, path: str, space: Space, free_blocks: int) -> Iterator[Change]:
+        """Yield a change if the file system is full. ``free_blocks`` are those that this user may fill."""
+        most_free = self._update_most_free(ChangeKind.DISK_FULL, path, free_blocks)
+        has_few_bytes = free_blocks * space.block_bytes < FULL_BYTES
+        # The share never counts the reserve. ext4 keeps some blocks even from root, and they can exceed FULL_SHARE.
+        if has_few_bytes and space.available_blocks < FULL_SHARE * space.blocks:
+            was_always_nearly_full = most_free <= 2 * free_blocks
+            yield Change(ChangeKind.DISK_FULL, path, may_be_unrelated=was_always_nearly_full)
+
+    def _check_inodes(self, path: str, space: Space, fs_type: str) -> Iterator[Change]:
+        """Yield a change if the file system has no free inode."""
+        most_free = self._update_most_free(ChangeKind.INODES_FULL, path, space.free_inodes)
+        was_always_full = most_free == 0
+        # Some FUSE servers, such as ceph-fuse, never report a free inode.
+        if was_always_full and fs_type.startswith("fuse"):
+            return
+        if space.inodes > 0 and not space.free_inodes:
+            yield Change(ChangeKind.INODES_FULL, path, may_be_unrelated=was_always_full)
+
+    def _update_most_free(self, kind: ChangeKind, path: str, free: int) -> int:
+        """Record a reading, and return the highest one so far."""
+        self._most_free[kind, path] = max(free, self._most_free.get((kind, path), 0))
+        return self._most_free[kind, path]
+
     def _list_mounts(self) -> dict[str, str]:
         """Return the shortest mount point of each writable file system, with its type."""
         topmost = {}
         for line in read_text(self._root / "proc/self/mountinfo").split("\n"):
             if found := re.fullmatch(r"\S+ \S+ (\S+) [^ ]+ ([^ ]+) (r[ow]).*? - (\S+) [^ ]* (r[ow]).*", line):
                 device, path, mode, fs_type, device_mode = found.groups()
+                # The kernel escapes characters such as spaces in octal.
                 path = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), path)
-                topmost[path] = device, fs_type, mode == device_mode == "rw"
+                is_writable = mode == device_mode == "rw"
+                topmost[path] = device, fs_type, is_writable
+
         devices: dict[str, tuple[str, str]] = {}
         for path in sorted(topmost, key=len):
             device, fs_type, is_writable = topmost[path]
@@ -123,6 +143,7 @@ class Disks:
                 thread.start()
                 thread.join(STAGGER_SECS)
                 started.append(thread)
+
         for thread in started:
             thread.join(max(0, deadline - time.monotonic()))
         return dict(spaces)
