@@ -137,7 +137,8 @@ class Collector:
         """Note that the ranks have issued a collective in the last second."""
         current = self._round
         current.progress_count += 1
-        if not current.progress_count % PORT_CHECK_REPORTS and (baseline := current.baselines.get(INFINIBAND)):
+        is_check_due = current.progress_count % PORT_CHECK_REPORTS == 0
+        if is_check_due and (baseline := current.baselines.get(INFINIBAND)):
             self._readers[INFINIBAND].submit(partial(self._ports.find_unneeded, baseline), COLLECT_SECS)
 
     async def handle_request(self, request: Request) -> Mapping[str, object]:
@@ -155,6 +156,7 @@ class Collector:
         round_secs = max(1, math.ceil(self._reactor.seconds() - self._round.started_at))
         others = [self._compare(name, source, COLLECT_SECS) for name, source in self._sources.items()]
         found = await self._collect_gpus_and_log(COLLECT_SECS)
+
         changes = list(found.changes)
         unread = list(found.unread)
         for name, result in zip(self._sources, await gatherResults(others), strict=True):
@@ -179,8 +181,11 @@ class Collector:
         if self._round.gpu_fault is None and (job.gpus.is_assigned or list_cuda_failures(job)):
             await self._collect_gpus_and_log(secs)
         fault = self._round.gpu_fault
-        # The controller prints the fix with a fault that it has been told of.
-        return fault.partition("; ")[0] if fault and self._round.is_fault_reported else fault
+        if fault and self._round.is_fault_reported:
+            # The controller prints the fix with a fault that it has been told of.
+            problem, _, _ = fault.partition("; ")
+            return problem
+        return fault
 
     async def find_bad_gpu(self, job: LocalJob) -> str | None:
         """Describe a fault of a GPU that the ranks will see."""
@@ -209,13 +214,17 @@ class Collector:
         )
         logged = await reading
         events = [] if isinstance(logged, Exception) else logged
+
         # A rank may have reported its error in the meantime.
         job = current.describe_job()
         states = GpuStates() if isinstance(now, Exception) else now
-        states.pids = current.holders = current.holders | states.pids
+        current.holders = current.holders | states.pids
+        states.pids = current.holders
         changes = list(GpuComparison(self._gpus, job, current.baselines.get(GPUS), states, events).list_changes())
+
         used = (change for change in changes if not change.may_be_unrelated)
         current.gpu_fault = next(filter(None, map(describe_lasting_fault, used)), current.gpu_fault)
+
         if isinstance(now, TimeoutError):
             is_used = job.gpus.is_assigned or bool(list_cuda_failures(job))
             changes.append(Change(ChangeKind.GPU_QUERY_TIMEOUT, may_be_unrelated=not is_used))
