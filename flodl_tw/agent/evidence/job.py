@@ -29,8 +29,10 @@ class LocalJob:
 
     def owns(self, pid: int) -> bool | None:
         """Return whether a process belongs to a rank, or None if it has exited or is in another PID namespace."""
+        if not pid:
+            return None
         try:
-            return pid in self.pids or os.getsid(pid) in self.pids if pid else None
+            return pid in self.pids or os.getsid(pid) in self.pids
         except (OSError, OverflowError):
             return None
 
