@@ -30,10 +30,11 @@ def predict_gloo(interfaces: Sequence[Interface], environ: Mapping[str, str]) ->
         if not all(name in addresses for name in names):
             return Endpoint(setting=setting)
         return Endpoint(names[0], addresses[names[0]], setting=setting)
+
     owners = {interface.address: interface.name for interface in interfaces}
     with suppress(OSError, UnicodeError):
-        for entry in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
-            address = str(entry[4][0])
+        for *_, socket_address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
+            address = str(socket_address[0])
             if address in owners or classify(address).loopback:
                 return Endpoint(owners.get(address, "lo"), address)
     return Endpoint("lo", LOOPBACK)
@@ -44,7 +45,9 @@ def predict_nccl(interfaces: Sequence[Interface], environ: Mapping[str, str]) ->
     environ = {**read_nccl_files(environ), **environ}
     setting = environ.get(VARIABLES[NCCL], "")
     needs_ipv6 = {"AF_INET": False, "AF_INET6": True}.get(environ.get("NCCL_SOCKET_FAMILY", ""))
-    for pattern in (setting,) if setting else NCCL_PREFERENCES:
+    patterns = (setting,) if setting else NCCL_PREFERENCES
+
+    for pattern in patterns:
         # Whether NCCL skips an interface without a carrier depends on its version, so those come last.
         for name, address, _ in sorted(interfaces, key=lambda interface: not interface.is_running):
             is_ipv6 = ":" in address
