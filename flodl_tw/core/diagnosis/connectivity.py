@@ -105,38 +105,58 @@ def find_unreachable(hosts: Mapping[str, Listeners], results: Mapping[Attempt, s
         for attempt, result in results.items()
         if result in (LOCAL, TIMED_OUT, REFUSED, NO_ROUTE) and _list_backends(hosts[attempt.target], attempt.address)
     ]
+
     # If the error names only other addresses, the program has chosen its own interface.
     named = _IPV4.findall(error)
     first = next((attempt for attempt in failed if not named or attempt.address in named), None)
     if first is None:
         return None
-    source, target, address, port = first
-    listeners = hosts[target]
-    result = results[first]
+
+    others = _format_others([first.target, *(attempt.target for attempt in failed)])
+    return _explain_attempt(first, hosts[first.target], results, others)
+
+
+def _explain_attempt(attempt: Attempt, listeners: Listeners, results: Mapping[Attempt, str], others: str) -> Finding:
+    """Return the finding for a failed attempt to reach ``listeners``. ``others`` is a clause about further hosts."""
+    source, target, address, port = attempt
+    result = results[attempt]
     backends = _list_backends(listeners, address)
-    endpoint = listeners.endpoints[backends[0]]
+    backend = backends[0]
+    endpoint = listeners.endpoints[backend]
     control = listeners.endpoints.get(CONTROL)
+
     problem = f"host {source!r} cannot connect to host {target!r} at {address} on {endpoint.interface}"
-    others = _format_others([target, *(attempt.target for attempt in failed)])
     if result != LOCAL:
         problem += f" (port {port}: {result})"
         if control is not None and control.address == address:
+            # The control address is known to be routable, so there is no better interface to suggest.
             return Finding(problem + others, FIREWALL_HINT)
     elif not classify(address).loopback:
         problem += " (both hosts have that address)"
+
     hint = _suggest_interface(target, listeners, backends)
     if endpoint.setting:
-        problem += f", which {VARIABLES[backends[0]]}={endpoint.setting} selects"
-    elif backends[0] == GLOO:
+        problem += f", which {VARIABLES[backend]}={endpoint.setting} selects"
+    elif backend == GLOO:
         problem += ", which Gloo chooses by resolving the machine's name"
         hint += ", or correct that name in /etc/hosts"
     else:
         problem += ", which NCCL chooses by default"
-    hint += ", and likewise on the others" if others else ""
-    control_result = control and results.get(Attempt(source, target, control.address, control.port))
-    if control_result != CONNECTED and (control_result or result != LOCAL):
-        hint = f"{hint}; also {FIREWALL_HINT}" if result == LOCAL else f"{FIREWALL_HINT}; if it persists, {hint}"
-    return Finding(problem + others, hint)
+    if others:
+        hint += ", and likewise on the others"
+
+    control_result = None if control is None else results.get(Attempt(source, target, control.address, control.port))
+    return Finding(problem + others, _add_firewall_hint(hint, result, control_result))
+
+
+def _add_firewall_hint(interface_hint: str, result: str, control_result: str | None) -> str:
+    """Add the firewall to a hint if it may be at fault. ``control_result`` is None if that address was not tested."""
+    if control_result == CONNECTED:
+        return interface_hint
+    if result == LOCAL:
+        # The source has this address itself, so only a failure at the control address suggests a firewall.
+        return f"{interface_hint}; also {FIREWALL_HINT}" if control_result else interface_hint
+    return f"{FIREWALL_HINT}; if it persists, {interface_hint}"
 
 
 def _list_backends(listeners: Listeners, address: str) -> list[str]:

@@ -34,6 +34,12 @@ class ConnectivityTests(TestCase):
         ):
             self.assertRegex("; ".join(find(endpoints, results)[:2]), pattern)
 
+    def test_hint_covers_the_other_unreachable_hosts(self):
+        hosts = {host: Listeners(host, {GLOO: LO}) for host in "ab"}
+        finding = find_unreachable(hosts, dict.fromkeys(plan_attempts(hosts), LOCAL))
+        self.assertRegex(finding.problem, "; the test also failed for 'b'$")
+        self.assertRegex(finding.hint, "on 'a' .*, and likewise on the others$")
+
     def test_address_that_the_ranks_do_not_use_is_no_finding(self):
         self.assertIsNone(find({NCCL: DOCKER, CONTROL: ETH}, [CONNECTED, TIMED_OUT]))
         self.assertIsNone(find({GLOO: LO}, [LOCAL], "Connection refused, remote=[10.0.0.2]:4000"))
