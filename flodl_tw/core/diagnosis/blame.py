@@ -158,20 +158,27 @@ def find_reused_address(stall: StallEvidence) -> Verdict | None:
     """Find ranks that are connecting to the addresses of a destroyed or same-named group, or of a duplicate rank."""
     if stall.store is None or not stall.is_complete or stall.busy:
         return None
+
+    keys = stall.store.keys
+    if keys.has_reused_address:
+        # A second init_process_group explains the stale addresses of subgroups too.
+        constructors = GROUP_CONSTRUCTORS if keys.has_reused_subgroup_address else ("init_process_group",)
+        if _may_be_connecting(stall, constructors):
+            return explain_reused_address(keys, stall.world_size, are_all_waiting=not stall.has_finished_ranks)
+    elif keys.has_reused_subgroup_address:
+        # Gloo can connect to a member of the other group, and then waits in the group's first collective.
+        samples = stall.samples.values()
+        is_first_use = stall.is_deadlocked_on_cpu and any(1 in sample.counters.values() for sample in samples)
+        if _may_be_connecting(stall, GROUP_CONSTRUCTORS) or is_first_use:
+            return Verdict([], SAME_NAME, hint=SAME_NAME_HINT)
+    return None
+
+
+def _may_be_connecting(stall: StallEvidence, constructors: Collection[str]) -> bool:
+    """Return whether no rank has got beyond its first collective, or a rank waits in one of the ``constructors``."""
     # NCCL connects during the first collective.
     is_new = all(sum(sample.counters.values()) <= 1 for sample in stall.samples.values())
-    calls = {location.call for location in stall.locations.values()}
-    keys = stall.store.keys
-    is_subgroup_stuck = keys.has_reused_subgroup_address and (is_new or not calls.isdisjoint(GROUP_CONSTRUCTORS))
-    if keys.has_reused_address:
-        is_found = is_new or is_subgroup_stuck or "init_process_group" in calls
-        if not is_found:
-            return None
-        return explain_reused_address(keys, stall.world_size, are_all_waiting=not stall.has_finished_ranks)
-    # Gloo can connect to a member of the other group, and then waits in the group's first collective.
-    is_first_use = stall.is_deadlocked_on_cpu and any(1 in each.counters.values() for each in stall.samples.values())
-    is_found = is_subgroup_stuck or (keys.has_reused_subgroup_address and is_first_use)
-    return Verdict([], SAME_NAME, hint=SAME_NAME_HINT) if is_found else None
+    return is_new or any(location.call in constructors for location in stall.locations.values())
 
 
 def explain_reused_address(keys: KeySpace, world_size: int, *, are_all_waiting: bool) -> Verdict:
@@ -183,6 +190,7 @@ def explain_reused_address(keys: KeySpace, world_size: int, *, are_all_waiting: 
         # Some ranks may have taken no part, while the others called it twice.
         evidence = f"init_process_group was called more than once as {reused}, by several processes or by the same one"
         return Verdict([], evidence, hint=REUSE_HINT)
+
     # A completed call leaves the Gloo addresses of all ranks. NCCL stores only that of rank 0.
     missing = [rank for rank in range(world_size) if not keys.has(format_gloo_key(rank))] if are_all_waiting else []
     evidence = f"several processes have joined as {reused}"
@@ -199,14 +207,18 @@ def find_mismatched_collective(stall: StallEvidence) -> Verdict | None:
     for location in stall.locations.values():
         if location.collective_id:
             peers[location.collective_id].append(location)
+
     for group in peers.values():
         common, count = Counter(location.collective for location in group).most_common(1)[0]
         odd = sorted((location for location in group if location.collective != common), key=lambda each: each.rank)
-        if odd and 2 * count > group[0].group_size and not _may_be_healthy(odd, group):
-            evidence = f"enqueued {odd[0].collective} where its peers enqueued {common}"
-            return Verdict([location.rank for location in odd], evidence)
-        if odd:
+        if not odd:
+            continue
+
+        has_majority = 2 * count > group[0].group_size
+        if not has_majority or _may_be_healthy(odd, group):
             return Verdict([], "the ranks enqueued different collectives")
+        evidence = f"enqueued {odd[0].collective} where its peers enqueued {common}"
+        return Verdict([location.rank for location in odd], evidence)
     return None
 
 
@@ -221,11 +233,13 @@ def find_lagging(stall: StallEvidence) -> Verdict | None:
     """Find ranks that lag without waiting. A count alone is no evidence against a waiting rank."""
     # Most ranks can lag in a group that counts sends and receives, so that alone does not end the search.
     is_minority = 2 * len(stall.behind) <= len(stall.samples)
+
     # A rank whose line is unknown may be waiting for a silent one, unless that one was already ahead of it.
     totals = {rank: sum(stall.samples[rank].counters.values()) for rank in (*stall.behind, *stall.silent)}
     silent_at = min((totals[rank] for rank in stall.silent), default=inf)
     candidates = [rank for rank in stall.behind if is_minority and totals[rank] < silent_at]
-    lagging = stall.busy.intersection(stall.behind) or set(candidates) - stall.waiting
+
+    lagging = stall.busy.intersection(stall.behind) or (set(candidates) - stall.waiting)
     return _accuse(lagging, "is behind in collectives", is_certain=True)
 
 
@@ -234,25 +248,34 @@ def find_silent(stall: StallEvidence) -> Verdict | None:
 
 
 def find_busy(stall: StallEvidence) -> Verdict | None:
-    return _accuse(stall.busy if stall.is_complete else (), "is not waiting for its peers", is_certain=not stall.silent)
+    if not stall.is_complete:
+        return None
+    return _accuse(stall.busy, "is not waiting for its peers", is_certain=not stall.silent)
 
 
 def find_odd_stack(stall: StallEvidence) -> Verdict | None:
     """Find ranks that wait elsewhere than the majority, as after a skipped collective."""
+    locations = stall.locations.values()
     # The stages of a pipeline differ anyway, and a helper's collectives do not pair with those of main threads.
-    if any(
-        each.awaited or each.call in NON_COLLECTIVES or each.call == ASYNC_WAIT for each in stall.locations.values()
-    ):
+    if any(each.awaited or each.call in NON_COLLECTIVES or each.call == ASYNC_WAIT for each in locations):
         return None
     # A rank that skips a subgroup's collective joins the majority, and leaves its peers in the minority.
     if not stall.is_deadlocked_on_cpu or differ_with_subgroups(stall.samples):
         return None
-    places = {rank: (location.function, location.line, location.call) for rank, location in stall.locations.items()}
-    common, count = Counter(places.values()).most_common(1)[0]
-    others = [rank for rank, place in places.items() if place != common and 2 * count > len(places)]
-    if _may_be_healthy((stall.locations[rank] for rank in others), stall.locations.values()):
+
+    odd = _list_ranks_apart_from_majority(stall.locations)
+    if _may_be_healthy((stall.locations[rank] for rank in odd), locations):
         return None
-    return _accuse(others, "waits at a different line than the other ranks")
+    return _accuse(odd, "waits at a different line than the other ranks")
+
+
+def _list_ranks_apart_from_majority(locations: Mapping[int, RankLocation]) -> list[int]:
+    """Return the ranks that are not at the majority's line and call, or none if there is no majority."""
+    places = {rank: (location.function, location.line, location.call) for rank, location in locations.items()}
+    common, count = Counter(places.values()).most_common(1)[0]
+    if 2 * count <= len(places):
+        return []
+    return [rank for rank, place in places.items() if place != common]
 
 
 def find_different_calls(stall: StallEvidence) -> Verdict | None:
@@ -272,7 +295,9 @@ def find_last_rank(stall: StallEvidence) -> Verdict | None:
 def is_in_one_collective(stall: StallEvidence) -> bool:
     """Return whether the whole world waits in the same collective. This is no verdict, because it explains nothing."""
     locations = stall.locations.values()
-    if not 1 < len(locations) == stall.world_size or stall.busy or stall.silent or find_blocked(stall):
+    if stall.world_size <= 1 or len(locations) != stall.world_size:
+        return False
+    if stall.busy or stall.silent or find_blocked(stall):
         return False
     if any(each.handled or each.threads or each.group not in ("", ALL_RANKS) for each in locations):
         return False
@@ -318,5 +343,7 @@ def find_verdict(stall: StallEvidence) -> Verdict | None:
     """
     for rule in RULES:
         if verdict := rule.find(stall):
-            return verdict if rule.allows_majority or 2 * len(verdict.ranks) <= max(2, len(stall.samples)) else None
+            # A single suspect never counts as a majority, even if it is the only running rank.
+            max_suspects = max(1, len(stall.samples) // 2)
+            return verdict if rule.allows_majority or len(verdict.ranks) <= max_suspects else None
     return None
