@@ -39,6 +39,7 @@ MAX_NOTES: Final = 4
 MAX_LISTED_HOSTS: Final = 3
 SHARED_HINT: Final = "most hosts have this fault, so none is blamed"
 NETWORK_SOURCES: Final = (LINK, INFINIBAND)
+_FULL_DISK_KINDS: Final = (ChangeKind.DISK_FULL, ChangeKind.INODES_FULL)
 _SCRIPT_SYMPTOMS: Final = {
     Symptom.EXITED,
     Symptom.LOGGED,
@@ -162,6 +163,7 @@ class HostFault:
         elif self.uuids:
             label = "the GPU's UUID is" if len(self.uuids) == 1 else "the GPUs' UUIDs are"
             identity = f"{label} {join_truncated(self.uuids, MAX_LISTED_HOSTS)}"
+
         parts = (SHARED_HINT, _SHARED_FIXES.get(fix, fix)) if self.is_shared else (fix,)
         return "; ".join(filter(None, (*parts, identity)))
 
@@ -191,7 +193,7 @@ class HostFault:
             value=change.value,
             meaning=look_up_xid(change.value).meaning,
             processes="a process" if change.value == 1 else f"{change.value} processes",
-            memory=memory and f" ({memory})",
+            memory=f" ({memory})" if memory else "",
         )
 
 
@@ -218,16 +220,6 @@ def judge_changes(
     changes: Mapping[str, Sequence[Change]], failure: RunFailure | None, *, has_silent_host: bool = False
 ) -> list[HostFault]:
     """Return the faults, causes first. ``changes`` has each host that replied, and ``failure`` is None in a stall."""
-    reporters: defaultdict[Change, dict[str, Change]] = defaultdict(dict)
-    for host, listed in changes.items():
-        for change in dict.fromkeys(listed):
-            if _is_relevant(change, failure):
-                reporters[change][host] = change
-    full = [change for change in reporters if change.kind in (ChangeKind.DISK_FULL, ChangeKind.INODES_FULL)]
-    if not all(change.may_be_unrelated for change in full):
-        # A disk that has just filled explains the failure better than those that were full before.
-        for change in filter(lambda change: change.may_be_unrelated, full):
-            del reporters[change]
     faults = [
         HostFault(
             tuple(reports),
@@ -236,14 +228,12 @@ def judge_changes(
             uuids=tuple(each.uuid for each in reports.values() if each.uuid),
             ages=tuple(each.age_secs for each in reports.values() if each.age_secs is not None),
         )
-        for change, reports in reporters.items()
+        for change, reports in _group_relevant_reports(changes, failure).items()
     ]
-    faulty: defaultdict[str, set[str]] = defaultdict(set)
-    for fault in faults:
-        faulty[fault.verdict.source].update(fault.hosts if fault.is_cause else ())
-    # A direct cable goes down at both ends, and a switch takes all its hosts with it.
-    shared = {source for source, hosts in faulty.items() if len(hosts) > max(1, len(changes) / 2)}
+
+    shared = _find_shared_sources(faults, host_count=len(changes))
     faults = [replace(fault, is_shared=fault.is_cause and fault.verdict.source in shared) for fault in faults]
+
     severities = list(Severity)
     kinds = list(VERDICTS)
     faults.sort(
@@ -258,6 +248,25 @@ def judge_changes(
     return faults[:MAX_FAULTS]
 
 
+def _group_relevant_reports(
+    changes: Mapping[str, Sequence[Change]], failure: RunFailure | None
+) -> dict[Change, dict[str, Change]]:
+    """Return each change to show, with each host's report of it. Equal changes can differ in their UUID and age."""
+    reports: defaultdict[Change, dict[str, Change]] = defaultdict(dict)
+    for host, listed in changes.items():
+        for change in dict.fromkeys(listed):
+            if _is_relevant(change, failure):
+                reports[change][host] = change
+
+    # A disk that has just filled explains the failure better than those that were full before.
+    full = [change for change in reports if change.kind in _FULL_DISK_KINDS]
+    full_before = [change for change in full if change.may_be_unrelated]
+    if len(full_before) < len(full):
+        for change in full_before:
+            del reports[change]
+    return reports
+
+
 def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
     """Return whether to show a change. One that may be unrelated to the job needs a failure that it could explain."""
     if change.kind is ChangeKind.XID and change.value == CLEANUP:
@@ -268,16 +277,35 @@ def _is_relevant(change: Change, failure: RunFailure | None) -> bool:
     if change.kind is ChangeKind.GPU_QUERY_TIMEOUT and failure and is_script_error(failure):
         # Without persistence mode, the driver unloads when the ranks exit, and is slow to load again.
         return False
-    if not change.may_be_unrelated:
-        return True
-    if failure is None or is_script_error(failure):
+    if change.may_be_unrelated:
+        return failure is not None and _fits_failure(change, failure)
+    return True
+
+
+def _fits_failure(change: Change, failure: RunFailure) -> bool:
+    """Return whether the failure looks like an effect of a change that may be unrelated to the job."""
+    if is_script_error(failure):
         return False
     if change.is_old and _is_plain_exit(failure):
         return False
+
     source = VERDICTS[change.kind].source
     if source == DISK:
         return Symptom.WRITE_FAILED in failure.symptoms
-    return source != MEMORY or failure.exit_code in (-SIGKILL, 128 + SIGKILL) or Symptom.DEAD_WORKER in failure.symptoms
+    if source == MEMORY:
+        is_killed = failure.exit_code in (-SIGKILL, 128 + SIGKILL)
+        return is_killed or Symptom.DEAD_WORKER in failure.symptoms
+    return True
+
+
+def _find_shared_sources(faults: Sequence[HostFault], host_count: int) -> set[str]:
+    """Return the sources, such as ``LINK``, that are at fault on most of the hosts, and on more than one."""
+    faulty: defaultdict[str, set[str]] = defaultdict(set)
+    for fault in faults:
+        if fault.is_cause:
+            faulty[fault.verdict.source].update(fault.hosts)
+    # A direct cable goes down at both ends, and a switch takes all its hosts with it.
+    return {source for source, hosts in faulty.items() if len(hosts) > max(1, host_count / 2)}
 
 
 def _judge_oom_kill(change: Change) -> Verdict:
@@ -291,7 +319,9 @@ def _judge_oom_kill(change: Change) -> Verdict:
 
 
 def _judge(change: Change, failure: RunFailure | None, *, has_silent_host: bool) -> Verdict:
+    """Return the verdict for the change's kind, with the severity and hint that its circumstances call for."""
     verdict = _judge_oom_kill(change) if change.kind is ChangeKind.OOM_KILL else VERDICTS[change.kind]
+
     if change.may_be_unrelated:
         doubt = _OLD_DOUBT if change.is_old else _DOUBTS.get(verdict.source, _UNUSED_DOUBT)
         return verdict._replace(severity=Severity.NOTE, hint=doubt)
@@ -300,8 +330,9 @@ def _judge(change: Change, failure: RunFailure | None, *, has_silent_host: bool)
     if change.kind is ChangeKind.XID:
         severity = look_up_xid(change.value).severity
         return verdict._replace(severity=severity, hint=_XID_HINTS[severity])
+
     may_be_failed_write = failure is not None and (Symptom.WRITE_FAILED in failure.symptoms or is_consequence(failure))
-    if change.kind in (ChangeKind.DISK_FULL, ChangeKind.INODES_FULL) and not may_be_failed_write:
+    if change.kind in _FULL_DISK_KINDS and not may_be_failed_write:
         return verdict._replace(hint=f"if the job uses it, {verdict.hint}")
     return verdict
 
@@ -328,29 +359,35 @@ def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure
     """Make the first fault that can explain the failure its cause, and add the other faults as notes."""
     if not faults or not can_be_host_fault(failure):
         return failure
+
     for fault in faults:
         if _can_explain(fault, failure):
             return _blame(failure, fault, [other for other in faults if other is not fault])
+
     # The failure is a cause of its own, but its host may have a broken GPU too.
     needs_repair = failure.is_certain and find_broken_gpu(faults, failure.host) is not None
     if needs_repair != failure.needs_repair:
         failure = replace(failure, needs_repair=needs_repair)
+
     notes = [note for note in _list_notes(faults, failure.notes) if note not in failure.notes]
     return failure.with_notes(*notes) if notes else failure
 
 
 def _blame(failure: RunFailure, fault: HostFault, others: Sequence[HostFault]) -> RunFailure:
-    is_own = failure.host in fault.hosts and not fault.is_shared
+    """Return a failure whose cause is ``fault``, and whose effect is the given failure."""
     # A hang's hints assume that the program is at fault. The faults are notes already if the failure seemed certain.
     listed = set(_list_notes([fault, *others], failure.notes))
     notes = () if failure.kind is FailureKind.HANG else [note for note in failure.notes if note not in listed]
     effect = format_headline(replace(failure, rank=None) if failure.pause else failure)
+
+    is_own = failure.host in fault.hosts and not fault.is_shared
     if fault.is_shared:
         host = None
     elif is_own:
         host = failure.host
     else:
         host = fault.hosts[0]
+
     return replace(
         failure,
         kind=FailureKind.HOST_FAULT,
