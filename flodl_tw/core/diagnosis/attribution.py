@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from flodl_tw.core.chains import OMITTED, divide_rows, format_row
 from flodl_tw.core.diagnosis.call_paths import find_fork
@@ -55,13 +55,18 @@ def _format_peer_place(peer: RankError, error: RankError) -> str:
     """Return a peer's line, with the callees and the innermost caller that ``error`` lacks."""
     shared = {OMITTED, *map(_identify_frame, error.frames)}
     parts = [peer.line]
+
     callees = _list_own_callees(peer, error)
     # The fork and the innermost frame that differs keep their lines.
     last = max((index for index, frame in enumerate(callees) if _identify_frame(frame) not in shared), default=-1)
     rows = divide_rows(last + 1, range(1, last))
     parts += [f"{INSIDE} {format_row(callees, row)}" for row in rows]
-    parts += [f"{CALLED_FROM} {frame}" for frame in peer.path.callers if _identify_frame(frame) not in shared][:1]
-    parts += [f"while handling {handled}" for handled in peer.path.handled[-1:]]
+
+    own_callers = [frame for frame in peer.path.callers if _identify_frame(frame) not in shared]
+    if own_callers:
+        parts.append(f"{CALLED_FROM} {own_callers[0]}")
+    if peer.path.handled:
+        parts.append(f"while handling {peer.path.handled[-1]}")
     return ", ".join(parts)
 
 
@@ -75,21 +80,29 @@ def _get_signature(error: RankError) -> tuple[str, ...]:
     return error.type.rpartition(".")[2], location, *(word[0] for word in words)
 
 
+class _FailedRank(NamedTuple):
+    rank: int
+    error: RankError
+
+
 class ErrorAttribution:
     def __init__(self, members: Mapping[Member, range], errors: Mapping[int, RankError], world_size: int) -> None:
         self._members = members
         self._errors = errors
         self._world_size = world_size
+
         self._counts: Counter[tuple[str, ...]] = Counter()
         self._hosts: defaultdict[tuple[str, ...], set[str]] = defaultdict(set)
         self._first_rank_by_line: dict[str, int] = {}
-        self._first_by_frames: dict[tuple[str, ...], tuple[int, RankError]] = {}
+        self._first_by_frames: dict[tuple[str, ...], _FailedRank] = {}
 
     def add(self, host: str, rank: int, error: RankError) -> None:
+        # Keep one place more than is shown, because one of them may be that of the failure itself.
         if len(self._first_rank_by_line) <= MAX_PEER_LINES:
             self._first_rank_by_line.setdefault(error.line, rank)
         if len(self._first_by_frames) <= MAX_PEER_LINES or self._first_rank_by_line.get(error.line) == rank:
-            self._first_by_frames.setdefault(error.frames, (rank, error))
+            self._first_by_frames.setdefault(error.frames, _FailedRank(rank, error))
+
         signature = _get_signature(error)
         self._counts[signature] += 1
         self._hosts[signature].add(host)
@@ -123,24 +136,34 @@ class ErrorAttribution:
 
     def _attribute_mismatch(self, failure: RunFailure, error: RankError) -> RunFailure:
         """Blame nobody, and add the lines at which other ranks failed, one of which has the other collective."""
+        peers = self._choose_peers(error)
+        places = tuple(f"rank {peer.rank} was at {_format_peer_place(peer.error, error)}" for peer in peers)
+        at_same_line = [peer.error for peer in peers if _has_same_line(peer.error, error)]
+        own_callees = [_list_own_callees(error, other) for other in at_same_line]
+        forks = tuple(callees[0] for callees in own_callees if callees)
+
+        detail = "the ranks issued mismatched collectives"
+        failure = replace(failure, detail=detail, is_certain=False, forks=forks, peer_notes=places)
+        notes = [f"rank {failure.rank} detected the mismatch, but may not have caused it", *places]
+        return failure.with_notes(*(note for note in notes if note not in failure.notes))
+
+    def _choose_peers(self, error: RankError) -> list[_FailedRank]:
+        """Return a few ranks that failed with other frames than ``error``, those at other lines first."""
         peers = [first for frames, first in self._first_by_frames.items() if frames != error.frames]
         # Other callers of one line must not displace another line.
         at_other_lines = {rank for line, rank in self._first_rank_by_line.items() if line != error.line}
-        peers.sort(key=lambda peer: peer[0] not in at_other_lines)
-        places = [f"rank {rank} was at {_format_peer_place(peer, error)}" for rank, peer in peers[:MAX_PEER_LINES]]
-        notes = [f"rank {failure.rank} detected the mismatch, but may not have caused it", *places]
-        at_same_line = [peer for _, peer in peers[:MAX_PEER_LINES] if _has_same_line(peer, error)]
-        forks = tuple(fork for peer in at_same_line for fork in _list_own_callees(error, peer)[:1])
-        failure = replace(failure, detail="the ranks issued mismatched collectives", is_certain=False, forks=forks)
-        failure = replace(failure, peer_notes=tuple(places))
-        return failure.with_notes(*(note for note in notes if note not in failure.notes))
+        peers.sort(key=lambda peer: peer.rank not in at_other_lines)
+        return peers[:MAX_PEER_LINES]
 
     def _attribute_checkpoint(self, failure: RunFailure, error: RankError) -> RunFailure:
+        """Blame the first rank that the error names, if it names ranks of only one host and not the whole world."""
         if found := CHECKPOINT_RANKS.fullmatch(error.type):
-            first, last = int(found[1]), int(found[2] or found[1])
+            first = int(found[1])
+            last = int(found[2] or found[1])
             if failure.rank == first == last:
                 return failure
             member = self._member_by_rank.get(first)
-            if member is not None and last in self._members[member] and last - first + 1 < self._world_size:
+            is_whole_world = last - first + 1 >= self._world_size
+            if member is not None and last in self._members[member] and not is_whole_world:
                 return replace(failure, kind=FailureKind.RANK_ERROR, host=member.host, rank=first, exit_code=None)
         return replace(failure, detail="a distributed checkpoint failed", host=None, rank=None, is_certain=False)

@@ -1,11 +1,13 @@
 """Call paths add to the lines that a diagnosis shows, and displace none."""
 
 import unittest
+from dataclasses import replace
 
 from flodl_tw.core.diagnosis.attribution import ErrorAttribution, describe_error
 from flodl_tw.core.diagnosis.stderr import read_traceback_file
 from flodl_tw.core.diagnosis.traceback_text import format_user_frame
 from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.wire.rank_errors import ErrorPath
 
 TRACEBACK = """
 Traceback (most recent call last):
@@ -30,6 +32,15 @@ class PeerLineTests(unittest.TestCase):
             attribution.add("a", rank, error)
         notes = attribution.apply(describe_error("a", 0, errors[0])).notes
         self.assertRegex(notes[1], r"rank 4 was at .*dist\.barrier")
+
+    def test_peer_line_names_the_last_exception_that_it_was_handling(self):
+        error = read_error(10, 5, "dist.all_reduce(x)")
+        peer = replace(read_error(50, 9, "dist.barrier()"), path=ErrorPath(handled=("KeyError", "OSError")))
+        attribution = ErrorAttribution({}, {0: error, 1: peer}, 2)
+        attribution.add("a", 0, error)
+        attribution.add("a", 1, peer)
+        failure = attribution.apply(describe_error("a", 0, error))
+        self.assertEqual(failure.peer_notes, (f"rank 1 was at {peer.line}, while handling OSError",))
 
     def test_released_function_formats_the_innermost_frame(self):
         frames = [StackFrame("run", "stages.py", 1), StackFrame("sync", "utils.py", 2)]
