@@ -46,14 +46,22 @@ def is_stop_signal(failure: RunFailure) -> bool:
 
 
 def choose_cause(first: RunFailure, other: RunFailure) -> RunFailure:
-    """Return the likelier root cause: ``first``, unless it only reports a lost peer and ``other`` does not."""
+    """Return the likelier root cause. ``other`` can replace ``first`` only in these cases:
+
+    1. ``first`` died of a stop signal, and ``other`` is a preemption.
+    2. ``first`` only logged an exception, and ``other`` is direct evidence from a host.
+    3. ``first`` only lost a peer, and ``other`` is a host's failure of another kind.
+    """
     if precedes_exit(other):
         return first
+
     if other.kind is FailureKind.PREEMPTED and is_stop_signal(first):
         # The signal reached the rank before its agent.
         return other
+
     if is_logged(first) and not is_provisional(other) and other.host is not None:
         return other
+
     if not is_consequence(first) or is_consequence(other) or other.host is None:
         return first
     if is_logged(other) and Symptom.TIMEOUT in first.symptoms:
