@@ -30,13 +30,15 @@ def explain_broken_pipe(error: RankError, stderr: bytes, recent_bytes: int) -> R
     has_printed_eof = _PRINTED_EOF.search(stderr, len(stderr) - recent_bytes)
     if not (has_pipe_error or has_printed_eof) or Symptom.LOST_PEER in classify(error):
         return error
+
     printed = [(title, each) for title, each in list_recent_errors(stderr, recent_bytes) if _may_be_cause(each, error)]
     for title, each in printed:
         if _CHILD_HEADER.search(title):
             return error.with_remark(f"a child process raised {_format_briefly(each)}")
     if has_pipe_error and printed:
         # Nothing marks the traceback of a child that subprocess has started, so the rank may have logged this one.
-        return error.with_remark(f"just after {_format_briefly(printed[-1][1])}")
+        _title, latest = printed[-1]
+        return error.with_remark(f"just after {_format_briefly(latest)}")
     return error
 
 
