@@ -73,7 +73,9 @@ def _measure_warning(line: str, following: Sequence[str]) -> int:
         return 1 if header["no_source"] else 1 + _count_python_lines(following)
     if _NATIVE.match(line):
         return 1 if _NATIVE_END.search(line) else 1 + _count_native_lines(following)
-    return int(bool(_ONE_LINE.match(line) or _WARN_CALL.match(line)) or is_logged_warning(line))
+    if _ONE_LINE.match(line) or _WARN_CALL.match(line) or is_logged_warning(line):
+        return 1
+    return 0
 
 
 def _is_logged_error(header: re.Match[str]) -> bool:
