@@ -61,6 +61,7 @@ class PrintedException:
         while (cause := chain[-1].cause) is not None and cause.message:
             chain.append(cause)
         original = chain[-1]
+
         frames = [*self.callers, *(frame for each in chain for frame in each.frames)]
         stack = _join_stacks(chain)[::-1]
         # A handler at the top level of ``python -c`` would pass for a call of ``exec`` that ran the cause's frames.
@@ -76,8 +77,13 @@ def _join_stacks(chain: Sequence[PrintedException]) -> list[StackFrame]:
         frames = [*error.callers, *error.frames] if error.is_remote else error.frames
         # A cause's traceback starts in the function that caught it, and replaces the frames of its handler.
         catchers = [index for index, frame in enumerate(stack) if frames and _is_same_function(frame, frames[0])]
-        stack[max(catchers, default=len(stack)) :] = frames
-    # "raise error" adds a second frame for the same call.
+        start = max(catchers, default=len(stack))
+        stack[start:] = frames
+    return _omit_reraises(stack)
+
+
+def _omit_reraises(stack: Sequence[StackFrame]) -> list[StackFrame]:
+    """Return the stack without the second frame that ``raise error`` adds for the same call."""
     reraises = {
         outer for outer, inner in pairwise(stack) if outer.code.startswith("raise ") and _is_same_function(outer, inner)
     }
@@ -96,6 +102,7 @@ def _describe_handled(error: PrintedException, stack: Sequence[StackFrame]) -> t
         earlier.append(handled)
         handled = handled.cause or handled.context
     del earlier[1:-1]
+
     # Their tracebacks start where they were caught, so only the error's stack shows whether this is ``python -c``.
     is_string_program = any(frame.file == STRING_FILE for frame in omit_infrastructure(stack))
     texts = []
@@ -107,17 +114,16 @@ def _describe_handled(error: PrintedException, stack: Sequence[StackFrame]) -> t
 
 
 def parse_frames(lines: Sequence[str]) -> list[StackFrame]:
-    # If the source is unavailable, the next line is the exception or another frame.
-    return [
-        StackFrame(
-            found.groupdict().get("name", "<module>"),
-            found["file"],
-            int(found["number"]),
-            code.strip() if code.startswith(_CODE_INDENT) else "",
-        )
-        for line, code in zip(lines, [*lines[1:], ""], strict=False)
-        if (found := _FRAME.fullmatch(line) or _SYNTAX_FRAME.fullmatch(line))
-    ]
+    frames = []
+    for line, next_line in pairwise([*lines, ""]):
+        found = _FRAME.fullmatch(line) or _SYNTAX_FRAME.fullmatch(line)
+        if found is None:
+            continue
+        function = found.groupdict().get("name", "<module>")
+        # If the source is unavailable, the next line is the exception or another frame.
+        code = next_line.strip() if next_line.startswith(_CODE_INDENT) else ""
+        frames.append(StackFrame(function, found["file"], int(found["number"]), code))
+    return frames
 
 
 def add_missing_headers(lines: Sequence[str]) -> list[str]:
@@ -153,7 +159,8 @@ def parse_traceback(lines: Sequence[str], *, has_other_output: bool) -> PrintedE
     """Return the last exception in ``lines``, none of which may be blank."""
     headers = find_headers(lines)
     last: PrintedException | None = None
-    for (start, header), end in zip(headers.items(), [*headers, len(lines)][1:], strict=True):
+    for start, end in pairwise([*headers, len(lines)]):
+        header = headers[start]
         previous = last
         last = _parse_block(lines[start + 1 : end], has_other_output)
         if last is None:
@@ -161,19 +168,25 @@ def parse_traceback(lines: Sequence[str], *, has_other_output: bool) -> PrintedE
         if header["rank"]:
             last.message = str(last)  # This includes the original type.
             last.type = CHECKPOINT_ERROR
-        if previous is None:
-            continue
-        link = lines[start - 1]
-        if header["worker"] or header["rank"]:
-            last.callers = previous.callers or previous.frames
-            last.is_remote = True
-        elif link.startswith(_CAUSE) or (link.startswith(_CONTEXT) and _is_raised_by_handler(last, previous)):
-            last.cause = previous
-            last.callers = previous.callers
-        elif link.startswith(_CONTEXT):
-            last.context = previous
-            last.callers = previous.callers
+        if previous is not None:
+            _link_exceptions(last, previous, header, separator=lines[start - 1])
     return last
+
+
+def _link_exceptions(
+    error: PrintedException, previous: PrintedException, header: re.Match[str], separator: str
+) -> None:
+    """Record how ``error`` relates to the exception printed before it. ``separator`` is the line above its header."""
+    if header["worker"] or header["rank"]:
+        # torch quotes the traceback of a worker or another rank in the message of the exception that re-raises it.
+        error.callers = previous.callers or previous.frames
+        error.is_remote = True
+    elif separator.startswith((_CAUSE, _CONTEXT)):
+        error.callers = previous.callers
+        if separator.startswith(_CAUSE) or _is_raised_by_handler(error, previous):
+            error.cause = previous
+        else:
+            error.context = previous
 
 
 def list_tracebacks(lines: Sequence[str]) -> list[tuple[str, PrintedException]]:
@@ -190,14 +203,19 @@ def list_tracebacks(lines: Sequence[str]) -> list[tuple[str, PrintedException]]:
 
 def _is_raised_by_handler(error: PrintedException, handled: PrintedException) -> bool:
     """Return whether an ``except`` block wrapped an exception without using ``from``."""
-    pairs = zip(error.frames[-1:], handled.frames, strict=False)
-    return any(raiser.code.startswith("raise ") and raiser.function == catcher.function for raiser, catcher in pairs)
+    if not error.frames or not handled.frames:
+        return False
+    raiser = error.frames[-1]
+    catcher = handled.frames[0]
+    return raiser.code.startswith("raise ") and raiser.function == catcher.function
 
 
 def _parse_block(lines: Sequence[str], has_other_output: bool) -> PrintedException | None:
+    """Parse the lines under a header: the indented frames, the exception, and the rest of its message."""
     index = next((index for index, line in enumerate(lines) if not line.startswith(" ")), None)
     if index is None or (found := EXCEPTION.fullmatch(lines[index])) is None:
         return None
+
     message = [found["message"] or ""]
     for line in lines[index + 1 :]:
         if line.startswith((_CAUSE, _CONTEXT, '"""', *BOILERPLATE)):

@@ -41,6 +41,10 @@ class ChainTests(TestCase):
             ):
                 self.assertEqual(error.text, f"{expected}, at b.py:1 in f: go()")
 
+    def test_exception_without_frames_is_not_taken_for_a_cause(self):
+        text = stack("OSError: full") + CONTEXT + stack("E: x", "a.py", code="raise E")
+        self.assertEqual(parse_stderr_tail(text.encode()).message, "x (while handling OSError: full)")
+
     def test_file_names_the_ranks_of_a_checkpoint(self):
         self.assertEqual(read_traceback_file(f"1 2\n{CHECKPOINT}".encode()).type, "CheckpointException on ranks 1-2")
 
