@@ -7,6 +7,9 @@ stdout is not searched.
 
 A quoted warning displaces a log at the level INFO, even if that was the reason. The ranks' errors are compared without
 it.
+
+The tests are in ``tests/unit/core/diagnosis/test_traceback_text.py``, ``test_last_words.py`` and
+``test_warning_text.py``.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import re
 from collections.abc import Container
 from dataclasses import replace
 from itertools import dropwhile
-from typing import Final
+from typing import Final, NamedTuple
 
 from flodl_tw.core.diagnosis.rich_text import convert_tracebacks
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
@@ -71,6 +74,15 @@ _LINE_PREFIX = re.compile(r"^(\[rank[0-9]+\]: ?)?( +\| | +\+-[-+ 0-9]*$)?")
 _PANIC = re.compile(r"^thread .{0,200} panicked at (?P<location>.*):\n(?P<message>.*)", re.MULTILINE)
 
 
+class _LastOutput(NamedTuple):
+    """What a program wrote at the end of its stderr."""
+
+    message: str | None
+    """The last message, as the module's docstring defines it."""
+    warning: str | None
+    """The recent warning of one of the program's loggers, if no other message follows it."""
+
+
 def _create_error(kind: str, message: str, location: Location = NO_LOCATION, *remarks: str) -> RankError:
     line = sanitize_field("line", location.line)
     return RankError(sanitize_field("type", kind), add_remarks(message, *remarks), line, location.path)
@@ -108,6 +120,7 @@ def read_error_file(data: bytes) -> RankError | None:
         content = decode_object(data.decode("utf-8", "replace"), "it").get("message")
     except ShapeError:
         return None
+
     stack = ""
     if isinstance(content, dict):
         extra = content.get("extraInfo")
@@ -115,9 +128,12 @@ def read_error_file(data: bytes) -> RankError | None:
         content = content.get("message")
     if not isinstance(content, str):
         return None
+
     lines = _split_lines(stack) if isinstance(stack, str) else []
-    if len(find_headers(lines)) > 1 and (raised := parse_traceback(lines, has_other_output=False)):
+    is_chain = len(find_headers(lines)) > 1
+    if is_chain and (raised := parse_traceback(lines, has_other_output=False)):
         return _summarize(raised)
+
     match = EXCEPTION.fullmatch(content.strip())
     if match:
         kind = match["type"]
@@ -147,13 +163,13 @@ def explain_aborted_communicator(error: RankError, stderr: bytes) -> RankError:
 
 def explain_crashed_subprocess(error: RankError, stderr: bytes) -> RankError:
     """If the exception only says that a subprocess failed, return the crash that faulthandler printed in it."""
-    faults = list(_FAULT.finditer(stderr.decode("utf-8", "replace")))
-    if not faults or Symptom.SUBPROCESS not in classify(error):
+    fault = _find_last_fault(stderr.decode("utf-8", "replace"))
+    if fault is None or Symptom.SUBPROCESS not in classify(error):
         return error
-    location = _locate_fault(faults[-1])
+    location = _locate_fault(fault)
     if not location.line:
         location = Location(error.line, error.path)
-    return _create_error(error.type, f"a subprocess crashed: {faults[-1][1]}", location)
+    return _create_error(error.type, f"a subprocess crashed: {fault[1]}", location)
 
 
 def list_recent_errors(stderr: bytes, recent_bytes: int) -> list[tuple[str, RankError]]:
@@ -164,12 +180,20 @@ def list_recent_errors(stderr: bytes, recent_bytes: int) -> list[tuple[str, Rank
 
 def locate_last_fault(stderr: bytes) -> Location:
     """Return the location of the last crash that faulthandler printed, if any."""
-    faults = list(_FAULT.finditer(stderr.decode("utf-8", "replace")))
-    return _locate_fault(faults[-1]) if faults else NO_LOCATION
+    fault = _find_last_fault(stderr.decode("utf-8", "replace"))
+    return _locate_fault(fault) if fault else NO_LOCATION
 
 
 def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False, recent_bytes: int = 0) -> RankError | None:
-    """Return the last exception, native error or Rust panic from stderr, falling back to the last message.
+    """Return the error that stderr shows, which is the first of these that applies:
+
+    1. An error of torch's C++ code, unless the last exception follows it or quotes it.
+    2. An exception that is known to be uncaught.
+    3. A crash other than an abort.
+    4. An exception that the program may have survived.
+    5. A Rust panic.
+    6. An error of a command-line parser that other output follows.
+    7. The last warning or message.
 
     ``has_crashed`` means that the process died of a signal for which faulthandler prints a stack. The last
     ``recent_bytes`` were written just before the process chose to exit, so a warning among them may be its reason.
@@ -177,46 +201,73 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False, recent_bytes:
     if len(stderr) == TAIL_BYTES:
         stderr = trim_cut_line(stderr)
     text = strip_escapes(stderr.decode("utf-8", "replace"))
-    crash = None
-    location = NO_LOCATION
-    if has_crashed and (faults := list(_FAULT.finditer(text))):
-        text = text[: faults[-1].start()]
-        location = _locate_fault(faults[-1])
-        # The reason for an abort precedes the stacks.
-        crash = None if faults[-1][1] == "Aborted" else _create_error(CRASH, faults[-1][1], location)
+    fault = _find_last_fault(text) if has_crashed else None
+    crash_location = NO_LOCATION
+    if fault:
+        text = text[: fault.start()]
+        crash_location = _locate_fault(fault)
     lines = add_missing_headers(convert_tracebacks(_split_lines(text)))
     raised = parse_traceback(lines, has_other_output=True)
-    native = _find_native_error(lines[max(find_headers(lines), default=0) :])
+
+    last_header = max(find_headers(lines), default=0)
+    native = _find_native_error(lines[last_header:])
     if native is not None and (raised is None or native.message not in raised.message):
-        return _create_error(native.type, native.message, location)
+        return _create_error(native.type, native.message, crash_location)
+
     # Only an uncaught exception has torch's prefix.
-    if crash is not None and (raised is None or "]: Traceback" not in text):
-        return crash
-    later = lines if raised is None else _skip_traceback(lines)
-    last = _find_last_message(later)
-    warning = _find_last_warning(later, stderr, recent_bytes)
-    if raised is not None:
-        # The program may have survived this exception, and then exited with a message. Logs start with a bracket.
-        has_later_message = last and not last.startswith("[") and last.strip() not in str(raised)
-        is_uncaught = "]: Traceback" in text
-        is_final = is_uncaught or not has_later_message
-        if is_final and not is_uncaught and location.line and _has_later_warning(lines):
-            return _create_error(NO_EXCEPTION, "none", location)
-        if warning and not is_uncaught:
-            remarks = [] if is_final else [f"followed by: {last}"]
-            return _summarize(raised, *remarks, f"followed by a warning: {warning}")
-        if is_final or not location.line:
-            return _summarize(raised, "" if is_final else f"followed by: {last}")
+    if raised is not None and "]: Traceback" in text:
+        return _summarize(raised)
+
+    # The reason for an abort precedes the stacks.
+    if fault and fault[1] != "Aborted":
+        return _create_error(CRASH, fault[1], crash_location)
+
+    recent = _list_recent_lines(stderr, recent_bytes)
+    last = _find_last_output(lines if raised is None else _skip_traceback(lines), recent)
+    if raised is not None and (error := _explain_possibly_survived(raised, lines, last, crash_location)):
+        return error
+
+    # Rust prints a note or a backtrace after the message.
     if panic := _PANIC.search(text):
-        # Rust prints a note or a backtrace after the message.
         return _create_error("panic", panic["message"], Location(panic["location"]))
+
+    if not has_crashed and (error := _find_buried_command_error(lines, last.message)):
+        return error
+
+    return _quote_last_output(last, recent, crash_location)
+
+
+def _explain_possibly_survived(
+    raised: PrintedException, lines: list[str], last: _LastOutput, crash_location: Location
+) -> RankError | None:
+    """Weigh an exception against the output that follows it. Return None if that output explains an abort."""
+    # The program may have survived this exception, and then exited with a message. Logs start with a bracket.
+    has_later_message = last.message and not last.message.startswith("[") and last.message.strip() not in str(raised)
+
+    # An exception that the program survived is not the reason for an abort.
+    if crash_location.line:
+        if has_later_message and not last.warning:
+            return None
+        if not has_later_message and _has_later_warning(lines):
+            return _create_error(NO_EXCEPTION, "none", crash_location)
+
+    remarks = []
+    if has_later_message:
+        remarks.append(f"followed by: {last.message}")
+    if last.warning:
+        remarks.append(f"followed by a warning: {last.warning}")
+    return _summarize(raised, *remarks)
+
+
+def _find_buried_command_error(lines: list[str], last_message: str | None) -> RankError | None:
+    """Return a command-line parser's error near the end of the lines, unless it is itself the last message."""
     trailing = omit_warnings(lines)[-_MAX_TRAILING_LINES:]
-    usage = next(filter(None, map(_COMMAND_ERROR.match, reversed(trailing))), None)
-    if usage and usage.string != last and not has_crashed:
-        return _create_error("error", usage[1]).with_remark(f"followed by: {last}")
-    if warning:
-        return _quote_warning(warning, last, _list_recent_lines(stderr, recent_bytes), location)
-    return _create_error(NO_EXCEPTION, last or "none", location) if last or location.line else None
+    for line in reversed(trailing):
+        if found := _COMMAND_ERROR.match(line):
+            if line == last_message:
+                return None
+            return _create_error("error", found[1]).with_remark(f"followed by: {last_message}")
+    return None
 
 
 def _list_recent_lines(stderr: bytes, recent_bytes: int) -> list[str]:
@@ -228,11 +279,23 @@ def _list_recent_lines(stderr: bytes, recent_bytes: int) -> list[str]:
     return _split_lines(strip_escapes(stderr[start:].decode("utf-8", "replace")))
 
 
-def _find_last_warning(lines: list[str], stderr: bytes, recent_bytes: int) -> str | None:
-    """Return the recent warning of one of the program's loggers, if no other message follows it."""
-    recent = set(map(_strip_progress_bar, _list_recent_lines(stderr, recent_bytes)))
-    last = _find_last_message(lines, recent)
-    return last if last and is_logged_warning(last) and not _EXIT_NOISE.match(last) else None
+def _find_last_output(lines: list[str], recent: list[str]) -> _LastOutput:
+    """Return the last message, and the warning among the ``recent`` lines that ends the output."""
+    message = _find_last_message(lines)
+    final_line = _find_last_message(lines, set(map(_strip_progress_bar, recent)))
+    is_own_warning = final_line and is_logged_warning(final_line) and not _EXIT_NOISE.match(final_line)
+    return _LastOutput(message, final_line if is_own_warning else None)
+
+
+def _quote_last_output(last: _LastOutput, recent: list[str], location: Location) -> RankError | None:
+    """Return the error of a program without an exception, or None if it left neither output nor a location."""
+    if last.warning:
+        return _quote_warning(last.warning, last.message, recent, location)
+    if last.message:
+        return _create_error(NO_EXCEPTION, last.message, location)
+    if location.line:
+        return _create_error(NO_EXCEPTION, "none", location)
+    return None
 
 
 def _quote_warning(warning: str, message: str | None, recent: list[str], location: Location) -> RankError:
@@ -247,7 +310,8 @@ def _quote_warning(warning: str, message: str | None, recent: list[str], locatio
 
 def _skip_traceback(lines: list[str]) -> list[str]:
     """Return the lines from the last exception's type on, so that no frame passes for a message."""
-    return list(dropwhile(lambda line: line.startswith(" "), lines[max(find_headers(lines)) + 1 :]))
+    last_header = max(find_headers(lines))
+    return list(dropwhile(lambda line: line.startswith(" "), lines[last_header + 1 :]))
 
 
 def _has_later_warning(lines: list[str]) -> bool:
@@ -258,8 +322,12 @@ def _has_later_warning(lines: list[str]) -> bool:
 
 def _find_last_message(lines: list[str], recent: Container[str] = ()) -> str | None:
     """Return the last line that ``omit_warnings`` keeps, without progress bars. Prefer one that is not a tracker's."""
-    messages = omit_warnings(list(filter(None, map(_strip_progress_bar, lines))), recent)[::-1]
-    return next((line for line in messages if not _EXIT_NOISE.match(line)), messages[0] if messages else None)
+    without_bars = [text for text in map(_strip_progress_bar, lines) if text]
+    messages = omit_warnings(without_bars, recent)
+    for message in reversed(messages):
+        if not _EXIT_NOISE.match(message):
+            return message
+    return messages[-1] if messages else None
 
 
 def _strip_progress_bar(line: str) -> str:
@@ -268,10 +336,17 @@ def _strip_progress_bar(line: str) -> str:
     return line if bar is None else line[bar.start() :].partition("]")[2].strip()
 
 
+def _find_last_fault(text: str) -> re.Match[str] | None:
+    """Return faulthandler's last announcement of a crash. Group 1 names the signal, as in "Segmentation fault"."""
+    faults = list(_FAULT.finditer(text))
+    return faults[-1] if faults else None
+
+
 def _locate_fault(fault: re.Match[str]) -> Location:
     """Return the line of the thread that crashed or, if it runs only native code, of the main thread."""
     stacks = [(kind, parse_frames(text.splitlines())) for kind, text in _FAULT_STACK.findall(fault.string, fault.end())]
     frames = next((frames for kind, frames in stacks if kind != "Thread"), [])
     if not frames and 0 < len(stacks) < MAX_THREADS:
-        frames = stacks[-1][1]
+        # faulthandler prints the main thread last, and omits it if there are too many.
+        _, frames = stacks[-1]
     return locate(frames)

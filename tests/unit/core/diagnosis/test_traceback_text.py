@@ -72,3 +72,11 @@ class StderrTests(TestCase):
         ):
             text = f"{before}Fatal Python error: {fault}\n\n{frames}\nExtension modules: torch._C\n"
             self.assertEqual(parse_stderr_tail(text.encode(), has_crashed=True).text, expected)
+
+    def test_abort_without_a_message(self):
+        abort = 'Fatal Python error: Aborted\n\nStack (most recent call first):\n  File "c.py", line 2 in f\n'
+        for before, expected in (
+            ("", "message on stderr: none, at c.py:2 in f"),
+            (ROOT, "OSError: full, at b.py:1 in f: go()"),
+        ):
+            self.assertEqual(parse_stderr_tail(f"{before}{abort}".encode(), has_crashed=True).text, expected)
