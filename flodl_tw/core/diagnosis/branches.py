@@ -50,12 +50,14 @@ def add_branches(
     divisions = _divide(places[:MAX_LISTED_PLACES], contexts, suspect)
     # The last part of a place can have many paths. That of its last rank is the most common one.
     paths = [contexts[ranks[-1]].path for parts in divisions for ranks in parts]
+
     result = list(places)
     for index, parts in enumerate(divisions):
         branches = []
         for ranks in parts:
             distinct = list(dict.fromkeys(contexts[rank] for rank in ranks))
-            details = _list_details(distinct, places[index], paths, MAX_LINES // len(paths) - 1)
+            max_lines = MAX_LINES // len(paths) - 1  # One line names the ranks and their place.
+            details = _list_details(distinct, places[index], paths, max_lines)
             branches.append(PlaceBranch(name_ranks(sorted(ranks)), len(ranks), details))
         if any(branch.details for branch in branches):
             result[index] = replace(places[index], branches=tuple(branches))
@@ -67,6 +69,8 @@ def _divide(places: Sequence[RankPlace], contexts: Contexts, suspect: int | None
     divisions = [_split(place.ranks, contexts, suspect, uses_groups=True) for place in places]
     if sum(map(len, divisions)) > MAX_BRANCHES:
         divisions = [_split(place.ranks, contexts, suspect, uses_groups=False) for place in places]
+
+    # Each place has at least one part. The earlier places get the spare ones.
     spare = MAX_BRANCHES - len(places)
     for parts in divisions:
         kept = min(spare, len(parts) - 1)
@@ -88,26 +92,42 @@ def _list_details(
     contexts: Sequence[RankContext], place: RankPlace, paths: Sequence[CallPath], max_lines: int
 ) -> tuple[PlaceDetail, ...]:
     """Return the lines under the ranks that have these contexts."""
-    first = contexts[0]
+    facts = _list_facts(contexts)
+    frames = _list_frames(contexts, place, paths, max_lines - len(facts))
+    return (*frames, *facts)[:max_lines]
+
+
+def _list_facts(contexts: Sequence[RankContext]) -> list[PlaceDetail]:
+    """Return the lines about the exceptions that the ranks are handling, and about their process groups."""
     facts = []
     exceptions = list(dict.fromkeys(context.handled for context in contexts if context.handled))
     if exceptions:
         label = "while handling" if all(context.handled for context in contexts) else "some handling"
         facts.append(PlaceDetail(label, join_truncated(exceptions, MAX_LISTED_EXCEPTIONS, "; ")))
+
     groups = list(dict.fromkeys(context.group for context in contexts))
     if all(groups):
         label = "in the group of" if len(groups) == 1 else "in the groups of"
         facts.append(PlaceDetail(label, join_truncated(groups, MAX_LISTED_GROUPS, "; ")))
+    return facts
+
+
+def _list_frames(
+    contexts: Sequence[RankContext], place: RankPlace, paths: Sequence[CallPath], spare_lines: int
+) -> list[PlaceDetail]:
+    """Return the frames of the ranks' path, or a summary of several paths. One line is always allowed."""
+    first = contexts[0]
     distinct = {context.path for context in contexts}
     if len(distinct) == 1:
-        max_frames = min(MAX_SHOWN_FRAMES, max(1, max_lines - len(facts)))
-        frames = describe_path(
+        max_frames = min(MAX_SHOWN_FRAMES, max(1, spare_lines))
+        return describe_path(
             first.path, place.frame, paths, max_frames, is_collective=first.is_collective, is_waiting=place.is_waiting
         )
-    else:
-        count = len(distinct - {()})
-        frames = [PlaceDetail("on", f"{count} different paths")] if count > 1 else []
-        has_same_end = len({path[-1:] for path in distinct}) == 1
-        if has_same_end and not place.is_waiting and len(frames) + len(facts) < max_lines:
-            frames += describe_path(first.path, place.frame, (), 1)
-    return (*frames, *facts)[:max_lines]
+
+    known = distinct - {()}
+    frames = [PlaceDetail("on", f"{len(known)} different paths")] if len(known) > 1 else []
+    # Ranks that took different paths can still be stuck on the same line of a library.
+    has_same_end = len({path[-1:] for path in distinct}) == 1
+    if has_same_end and not place.is_waiting and len(frames) < spare_lines:
+        frames += describe_path(first.path, place.frame, others=(), max_frames=1)
+    return frames
