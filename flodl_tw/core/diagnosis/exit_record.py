@@ -10,7 +10,7 @@ from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr import read_traceback_file
 from flodl_tw.core.wire.rank_errors import HANDLED, RankError, remove_remarks, sanitize_field
 
-_HEADER: Final = re.compile(rb"([0-9]{1,9}) ([0-9]{1,3})(?=\n)")
+_HEADER: Final = re.compile(rb"(?P<pid>[0-9]{1,9}) (?P<code>[0-9]{1,3})(?=\n)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,18 +40,27 @@ class ExitRecord:
 
     def explain(self, printed: RankError | None, code: int) -> RankError | None:
         """Return the rank's error, given its exit code and what its stderr shows."""
-        has_traceback = printed is not None and bool(printed.line) and Symptom.NO_EXCEPTION not in classify(printed)
         error = self.error
+        if error is None:
+            return self._explain_bare_exit(printed)
+
         # A subprocess's own traceback says more than its exit status.
-        if has_traceback and (error is None or Symptom.SUBPROCESS in classify(error)):
+        if _has_traceback(printed) and Symptom.SUBPROCESS in classify(error):
             return printed
-        if error is not None:
-            words = "" if printed is None or self.message else _find_last_words(printed)
+
+        if printed is not None and not self.message:
+            words = _find_last_words(printed)
             if words and error.message not in words:
                 # The exception may be a harmless one, and the program's last words the real reason.
                 error = error.with_remark(f"followed by: {words}")
-            is_implied = code == 1 or self.handled is None
-            return error if is_implied else replace(error, type=sanitize_field("type", HANDLED + error.type))
+
+        # Python would have exited with 1 anyway. Any other code is the program's own choice.
+        if self.handled is not None and code != 1:
+            return replace(error, type=sanitize_field("type", HANDLED + error.type))
+        return error
+
+    def _explain_bare_exit(self, printed: RankError | None) -> RankError | None:
+        """Return the error of a rank that exited without a message, and was not handling an exception."""
         if " in <module>" in self.call.line and not re.search(r"exit\([0-9]+\)", self.call.line):
             # A line such as sys.exit(main()) explains nothing.
             return printed
@@ -60,6 +69,10 @@ class ExitRecord:
         if Symptom.NO_EXCEPTION in classify(printed):
             return replace(printed, line=self.call.line, path=self.call.path)
         return printed
+
+
+def _has_traceback(printed: RankError | None) -> bool:
+    return printed is not None and bool(printed.line) and Symptom.NO_EXCEPTION not in classify(printed)
 
 
 def _find_last_words(printed: RankError) -> str:
@@ -80,4 +93,6 @@ def read_exit_file(data: bytes) -> ExitRecord | None:
         return None
     stack, _, handled = data[header.end() :].partition(b"\0")
     call = read_traceback_file(stack)
-    return None if call is None else ExitRecord(int(header[1]), int(header[2]), call, read_traceback_file(handled))
+    if call is None:
+        return None
+    return ExitRecord(int(header["pid"]), int(header["code"]), call, read_traceback_file(handled))
