@@ -76,7 +76,8 @@ def format_revision(number: int, failure: RunFailure, shown: RunFailure) -> list
 def format_restart(ranks: int | None, used: int, limit: int | None) -> str:
     """Announce a restart after a failure. ``ranks`` is None if the next world's size is unknown."""
     subject = "" if ranks is None else f" {format_count(ranks, 'rank')}"
-    return f"restarting{subject} (restart {used}{'' if limit is None else f' of {limit}'})"
+    of_limit = "" if limit is None else f" of {limit}"
+    return f"restarting{subject} (restart {used}{of_limit})"
 
 
 def _format_full_headline(failure: RunFailure) -> str:
@@ -99,7 +100,10 @@ def _group_lines(lines: Iterable[str]) -> list[tuple[str, ...]]:
 
 
 def _attach(headline: str, details: Sequence[str]) -> list[str]:
-    return [f"{headline}:" if details and ": " not in headline else headline, *(f"  {line}" for line in details)]
+    """Indent the details under the headline, which introduces them with a colon unless it already has one."""
+    if details and ": " not in headline:
+        headline += ":"
+    return [headline, *(f"  {line}" for line in details)]
 
 
 def _format_rank(failure: RunFailure) -> str:
@@ -113,6 +117,7 @@ def _format_exit(failure: RunFailure) -> str:
         return "raised an exception"
     if code < 0:
         return f"was killed by {format_signal(-code)}"
+
     has_raised = error is not None and error.line and error.type != "SystemExit"
     is_exception = has_raised and not failure.symptoms & {Symptom.NO_EXCEPTION, Symptom.CRASH}
     return f"raised an exception (exit code {code})" if is_exception else f"exited with code {code}"
@@ -131,20 +136,31 @@ def _format_pause(failure: RunFailure, verb: str) -> str:
 def _list_details(failure: RunFailure, *, is_brief: bool = False) -> Iterator[str]:
     if failure.effect:
         yield failure.effect
-    if failure.pause is not None and failure.pause.evidence and not (is_brief or failure.is_outage):
-        yield ("" if failure.rank is None else f"rank {failure.rank} ") + failure.pause.evidence
+
+    evidence = "" if failure.pause is None else failure.pause.evidence
+    # An outage's evidence is already in the headline.
+    if evidence and not is_brief and not failure.is_outage:
+        yield evidence if failure.rank is None else f"rank {failure.rank} {evidence}"
+
     yield from _format_places(failure.locations, is_brief=is_brief)
+    yield from _list_error_lines(failure, is_brief=is_brief)
+
+    if not is_brief:
+        yield from failure.collective_advice
+        yield from (note for note in failure.notes if note not in failure.history)
+
+
+def _list_error_lines(failure: RunFailure, *, is_brief: bool) -> Iterator[str]:
+    """Yield the line at which the rank failed, the calls around it, and its message."""
     raised = failure.raised
     if raised is not None and raised.line:
         if not is_brief:
             raised = _merge_handled(raised)
         yield f"rank {failure.rank} was at {raised.line}" if _involves_peers(failure) else raised.line
         yield from _format_path(raised.path, failure.forks, is_brief=is_brief)
+
     if message := _format_message(failure, raised):
         yield abbreviate(message, MAX_BRIEF_CHARS) if is_brief else message
-    if not is_brief:
-        yield from failure.collective_advice
-        yield from (note for note in failure.notes if note not in failure.history)
 
 
 def _format_message(failure: RunFailure, raised: RankError | None) -> str | None:
@@ -161,11 +177,13 @@ def _merge_handled(error: RankError) -> RankError:
     """Move the place of the newest handled exception into the message, if that already mentions the exception."""
     if not error.path.handled:
         return error
-    newest = error.path.handled[0]
+
+    newest = error.path.handled[0]  # Such as "KeyError from data.py:7".
     kind = newest.partition(" ")[0]
     mention = re.search(rf"\(while handling (\S+\.)?{re.escape(kind)}(?=[:)])", error.message)
     if mention is None:
         return error
+
     message = error.message[: mention.end()] + newest.removeprefix(kind) + error.message[mention.end() :]
     return replace(error, message=message, path=replace(error.path, handled=error.path.handled[1:]))
 
