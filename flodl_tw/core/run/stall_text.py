@@ -15,7 +15,7 @@ from flodl_tw.core.formatting import format_count, format_duration, format_ranks
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run.events import HangTimeoutInactive
 from flodl_tw.core.wire.extensions import RankLocation
-from flodl_tw.core.wire.progress import NO_SIGNAL, WAITING
+from flodl_tw.core.wire.progress import NO_SIGNAL, WAITING, RankSample
 from flodl_tw.core.wire.stacks import ALL_RANKS, MAX_LISTED_THREADS
 
 MAX_PLACES: Final = 32
@@ -31,23 +31,10 @@ def group_places(
     samples: Samples, locations: Mapping[int, RankLocation], suspect: int | None, members: Mapping[Member, range] = {}
 ) -> tuple[RankPlace, ...]:
     """Group the ranks by source line: the suspect's group first, then from smallest to largest."""
-    groups = defaultdict[RankPlace, list[int]](list)
-    has_different_calls = len({location.call for location in locations.values() if location.call}) > 1
-    for rank, sample in sorted(samples.items()) if locations else ():
-        found = locations.get(rank)
-        remarks = [f"with {found.awaited}"] if found and found.awaited else []
-        if sample.silent_secs >= MIN_SILENT_SECS:
-            remarks.append("unresponsive")
-        elif found and found.collective:
-            remarks.append(f"with an unfinished {found.collective}")
-        elif sample.probe == WAITING:
-            remarks.append("possibly waiting for the GPU")
-        elif found and has_different_calls and _has_indirect_call(found):
-            remarks.append(f"in {found.call}")
-        frame = str(found.frame) if found else ""
-        is_waiting = found is not None and found.is_waiting
-        groups[RankPlace((), frame, is_waiting, ", ".join(remarks))].append(rank)
-    ordered = sorted(groups.items(), key=lambda group: (suspect not in group[1], len(group[1])))
+    groups = _group_ranks(samples, locations)
+    ordered = sorted(groups, key=lambda place: (suspect not in groups[place], len(groups[place])))
+
+    # Hosts are named only if they tell ranks apart: not in a job of one host, and not for all ranks together.
     hosts = {rank: member.host for member, ranks in members.items() for rank in ranks} if len(members) > 1 else {}
 
     def name_hosts(ranks: Sequence[int]) -> str:
@@ -56,8 +43,44 @@ def group_places(
     def name_ranks(ranks: Sequence[int]) -> str:
         return RankPlace(tuple(ranks), "", hosts=name_hosts(ranks)).subject
 
-    places = [replace(place, ranks=tuple(ranks), hosts=name_hosts(ranks)) for place, ranks in ordered[:MAX_PLACES]]
+    places = []
+    for place in ordered[:MAX_PLACES]:
+        ranks = groups[place]
+        places.append(replace(place, ranks=tuple(ranks), hosts=name_hosts(ranks)))
     return add_branches(places, _find_contexts(samples, locations), suspect, name_ranks)
+
+
+def _group_ranks(samples: Samples, locations: Mapping[int, RankLocation]) -> dict[RankPlace, list[int]]:
+    """Return the ranks at each place. The places themselves have no ranks or hosts yet."""
+    if not locations:
+        return {}
+
+    has_different_calls = len({location.call for location in locations.values() if location.call}) > 1
+    groups = defaultdict[RankPlace, list[int]](list)
+    for rank, sample in sorted(samples.items()):
+        location = locations.get(rank)
+        frame = str(location.frame) if location else ""
+        is_waiting = location is not None and location.is_waiting
+        remark = _format_remark(sample, location, has_different_calls=has_different_calls)
+        groups[RankPlace((), frame, is_waiting, remark)].append(rank)
+    return groups
+
+
+def _format_remark(sample: RankSample, location: RankLocation | None, *, has_different_calls: bool) -> str:
+    """Return the worker or thread that a rank waits for, and the first condition that applies to it."""
+    remarks = []
+    if location and location.awaited:
+        remarks.append(f"with {location.awaited}")
+
+    if sample.silent_secs >= MIN_SILENT_SECS:
+        remarks.append("unresponsive")
+    elif location and location.collective:
+        remarks.append(f"with an unfinished {location.collective}")
+    elif sample.probe == WAITING:
+        remarks.append("possibly waiting for the GPU")
+    elif location and has_different_calls and _has_indirect_call(location):
+        remarks.append(f"in {location.call}")
+    return ", ".join(remarks)
 
 
 def _has_indirect_call(location: RankLocation) -> bool:
@@ -66,6 +89,7 @@ def _has_indirect_call(location: RankLocation) -> bool:
 
 
 def _find_contexts(samples: Samples, locations: Mapping[int, RankLocation]) -> dict[int, RankContext]:
+    # A host sends each path only with the first of its ranks on that path.
     paths = {location.path_id: location.path for location in locations.values() if location.path}
     has_subgroup = any(location.group not in ("", ALL_RANKS) for location in locations.values())
     contexts = dict.fromkeys(samples, RankContext())
