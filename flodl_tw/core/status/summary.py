@@ -26,31 +26,60 @@ def format_summary(
     ``command`` shows the job's report. ``interruption`` replaces the report's reason for an interrupted job.
     """
     failure = state.failure if report.result == FAILED else None
-    if failure is not None and failure.kind is FailureKind.STOPPED and not report.rounds:
+    if not _needs_summary(report, state, failure):
         return []
+
+    lines = _format_headline(report, command)
+    lines += warnings
+    earlier = _select_earlier_rounds(report, state)
+    lines += _list_earlier_rounds(earlier[-MAX_EARLIER_ROUNDS:], failure)
+
+    if failure is not None:
+        if _is_stop(failure):
+            lines += _list_last_stall(report, earlier)
+        lines += format_cause(failure)
+    elif report.result == INTERRUPTED:
+        lines += _list_last_stall(report, earlier)
+        lines += _explain_interruption(report, state, interruption)
+    return lines
+
+
+def _needs_summary(report: Report, state: RunState, failure: RunFailure | None) -> bool:
+    if failure is not None:
+        was_stopped_before_start = failure.kind is FailureKind.STOPPED and not report.rounds
+        return not was_stopped_before_start
+
     # Without a summary, the notice of a stall could be the last line, as if the job had died in it.
     was_disturbed = bool(state.ended_rounds) or state.has_stalled
-    if failure is None and report.result != INTERRUPTED and not was_disturbed:
-        return []
-    lines = [f"job {format_result(report)}"]
-    if command:
-        headline = f"{lines[0]}. Details: {command}"
-        lines = [headline] if len(headline) <= MAX_HEADLINE_CHARS else [*lines, f"  Details: {command}"]
-    lines += warnings
+    return report.result == INTERRUPTED or was_disturbed
+
+
+def _format_headline(report: Report, command: str) -> list[str]:
+    """Return the job's result and the command that shows its report, on one line if they fit."""
+    result = f"job {format_result(report)}"
+    if not command:
+        return [result]
+    headline = f"{result}. Details: {command}"
+    return [headline] if len(headline) <= MAX_HEADLINE_CHARS else [result, f"  Details: {command}"]
+
+
+def _select_earlier_rounds(report: Report, state: RunState) -> list[RoundResult]:
+    """Return the rounds that ended in a restart, except one that the job's interruption ended."""
+    if report.result != INTERRUPTED:
+        return list(state.ended_rounds)
+
     # If a restart is left, the signal ends the round as a departure of whichever host reports it first.
-    interrupted = {entry.round for entry in report.rounds if entry.result == report.result == INTERRUPTED}
-    earlier = [ended for ended in state.ended_rounds if ended.round not in interrupted]
-    lines += _list_earlier_rounds(earlier[-MAX_EARLIER_ROUNDS:], failure)
-    if report.result == INTERRUPTED or (failure is not None and _is_stop(failure)):
-        lines += _list_last_stall(report, earlier)
-    if failure is not None:
-        lines += format_cause(failure)
-    elif report.result == INTERRUPTED and not interruption and state.failure and state.failure.is_from_window:
+    interrupted = {entry.round for entry in report.rounds if entry.result == INTERRUPTED}
+    return [ended for ended in state.ended_rounds if ended.round not in interrupted]
+
+
+def _explain_interruption(report: Report, state: RunState, interruption: str) -> list[str]:
+    if interruption:
+        return [interruption]
+    if state.failure and state.failure.is_from_window:
         # The last round's cause says which host received the signal. The job then waited for a replacement.
-        lines += format_cause(state.failure)
-    elif report.result == INTERRUPTED:
-        lines.append(interruption or str(report.reason))
-    return lines
+        return format_cause(state.failure)
+    return [str(report.reason)]
 
 
 def _is_stop(failure: RunFailure) -> bool:

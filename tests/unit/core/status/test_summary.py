@@ -108,6 +108,10 @@ class SummaryTests(TestCase):
         self.assertNotIn("no progress", summarize("failed", CRASH, rounds=rounds))
         self.assertNotIn("no progress", summarize("interrupted", None, HANG, rounds=rounds))
 
+    def test_interruption_replaces_the_reason_of_the_report(self):
+        report = Report(result="interrupted", reason="received SIGINT")
+        self.assertEqual(format_summary(report, RunState(b""), interruption="Ctrl-C")[1:], ["Ctrl-C"])
+
     def test_round_that_the_signal_ended_shows_its_stall_and_blames_no_host(self):
         departure = RunFailure(FailureKind.PREEMPTED, "its agent received SIGTERM", "b")
         rounds = [RoundReport(0, 0, result="failed"), RoundReport(1, 0, result="interrupted", stall="no progress")]
