@@ -44,18 +44,20 @@ def get_run_status(run: RunView, *, is_stalled: bool) -> str:
     phase = str(run["phase"])
     activity = run["report"]["activity"]
     progress = run.get("progress")
+
     if is_interrupted(run):
         return "interrupted"
     if is_stalled:
         return "stalled"
-    if activity == "restarting" and phase != "training":
-        return "restarting"
-    if phase != "training" or not (progress and progress["supported"]):
-        return phase
+    if phase != "training":
+        return "restarting" if activity == "restarting" else phase
+
+    if not (progress and progress["supported"]):
+        return "training"
     if activity in ("starting", "restarting"):
         return "starting"
     # pause_secs would miss a suspended job, whose clock stops.
-    return "paused" if progress["monitored"] and activity != "progressing" else phase
+    return "paused" if progress["monitored"] and activity != "progressing" else "training"
 
 
 def get_display_status(run: RunView, status: str) -> str:
@@ -98,13 +100,12 @@ def find_own_failures(run: RunView, member: MemberView) -> list[ExitView]:
 
 def list_host_statuses(run: DiagnosedRunView) -> Iterator[str]:
     """Yield each member's status. ``run`` must include its own status and diagnostics."""
-    stall = (run["progress"] or {}).get("stall") or {}
-    troubled = [host for item in run["troubles"] if not item["harmless"] for host in item["who"]]
-    awaited = {*stall.get("suspects", ()), *troubled}
+    suspects = _find_stall_suspects(run)
     away = (run["failover"] or {}).get("away", ())
     quarantined = {entry["host"] for entry in run["quarantine"]}
     has_failed = run["report"]["result"] == "failed" and not is_aborted(run)
     is_asked_to_stop = is_stopping(run) and not has_failed
+
     for member in run["members"]:
         if member["state"] == "spare" and member["host"] in quarantined:
             yield "quarantined"
@@ -116,8 +117,19 @@ def list_host_statuses(run: DiagnosedRunView) -> Iterator[str]:
             yield member["state"]
         elif member["host"] in away:
             yield "away"
+        elif member["host"] in suspects:
+            yield "suspected"
         else:
-            yield "suspected" if member["host"] in awaited and run["status"] == "stalled" else run["status"]
+            yield run["status"]
+
+
+def _find_stall_suspects(run: DiagnosedRunView) -> set[str]:
+    """Return the hosts that a stalled run may be waiting for: the stall's suspects, and any with a harmful problem."""
+    if run["status"] != "stalled":
+        return set()
+    stall = (run["progress"] or {}).get("stall") or {}
+    troubled = [host for item in run["troubles"] if not item["harmless"] for host in item["who"]]
+    return {*stall.get("suspects", ()), *troubled}
 
 
 def _get_status_after_failure(run: RunView, member: MemberView) -> str:
