@@ -53,57 +53,69 @@ def explain_wait(
     settings: WindowSettings, now: WindowStatus, obstacles: Obstacles, *, is_idle: bool = False, is_job: bool = False
 ) -> WaitReason:
     """Explain the wait. With ``is_idle``, the timeouts will start again when a host joins."""
-    parts = []
-    if obstacles.fence_secs:
-        status = f"the ranks on {_format_hosts(obstacles.fenced)} may still be running"
-        reason = WaitReason(f"{status}; the next world waits up to ", obstacles.fence_secs, " s")
-    elif obstacles.stopping:
-        reason = WaitReason(f"waiting for {_format_hosts(obstacles.stopping)} to stop the previous round's ranks")
-    elif obstacles.checking:
-        reason = WaitReason(f"waiting for {_format_hosts(obstacles.checking)} to pass the health check")
-    elif obstacles.hold_secs:
-        reason = WaitReason("waiting ", obstacles.hold_secs, " s before the next round")
-    elif obstacles.interrupted and now.joined_ranks < settings.min_rank_start:
-        status = f"Ctrl-C stopped {_format_hosts(obstacles.interrupted)}"
-        hint = "run the command there again, or end the job with flodl-tw abort"
-        reason = WaitReason(f"{status}: {hint}; ", countdown(settings.cap_secs, now.elapsed) or 0, " s left")
-    elif now.joined_ranks < min(settings.min_rank_start, obstacles.joined_ranks):
-        status = (
-            f"with {format_count(obstacles.joined_ranks, 'rank')}, no world can reach the quorum "
-            f"and satisfy --rank-multiple {obstacles.rank_multiple}"
-        )
-        reason = WaitReason(f"{status}: add more hosts, ", countdown(settings.cap_secs, now.elapsed) or 0, " s left")
-    elif now.joined_ranks < settings.min_rank_start:
-        reason = _describe_missing_quorum(settings, now, is_idle=is_idle, is_job=is_job)
-        has_refusals = obstacles.refused or obstacles.auth_failures
-        if now.joined_ranks and obstacles.idle_mins and not has_refusals:
-            parts.append(f"no host was refused, and none has joined for {obstacles.idle_mins} min")
-    else:
-        reason = _describe_quorum(settings, now)
-    parts += [f"{_format_hosts(hosts)} refused: {code}" for code, hosts in obstacles.refused.items()]
-    if obstacles.auth_failures:
-        counts = ", ".join(
-            f"{format_count(count, 'connection')} had {problem}" for problem, count in obstacles.auth_failures.items()
-        )
-        parts.append(f"{counts}: check --token-file on the missing hosts")
-    return reason._replace(after="; ".join((reason.after, *parts)))
+    reason = _describe_barrier(obstacles)
+    if reason is None:
+        if now.joined_ranks < settings.min_rank_start:
+            reason = _describe_missing_quorum(settings, now, obstacles, is_idle=is_idle, is_job=is_job)
+        else:
+            reason = _describe_quorum(settings, now)
+
+    return reason._replace(after="; ".join((reason.after, *_list_refusals(obstacles))))
 
 
 def explain_holds(holds: Collection[Hold]) -> str | None:
     """Return what the assignments of a formed world are waiting for, if anything."""
-    return "waiting for " + " and ".join(hold.value for hold in Hold if hold in holds) if holds else None
+    if not holds:
+        return None
+    return "waiting for " + " and ".join(hold.value for hold in Hold if hold in holds)
 
 
-def _describe_missing_quorum(settings: WindowSettings, now: WindowStatus, *, is_idle: bool, is_job: bool) -> WaitReason:
+def _describe_barrier(obstacles: Obstacles) -> WaitReason | None:
+    """Return what delays the next world however many ranks have joined, if anything."""
+    if obstacles.fence_secs:
+        status = f"the ranks on {_format_hosts(obstacles.fenced)} may still be running"
+        return WaitReason(f"{status}; the next world waits up to ", obstacles.fence_secs, " s")
+    if obstacles.stopping:
+        return WaitReason(f"waiting for {_format_hosts(obstacles.stopping)} to stop the previous round's ranks")
+    if obstacles.checking:
+        return WaitReason(f"waiting for {_format_hosts(obstacles.checking)} to pass the health check")
+    if obstacles.hold_secs:
+        return WaitReason("waiting ", obstacles.hold_secs, " s before the next round")
+    return None
+
+
+def _describe_missing_quorum(
+    settings: WindowSettings, now: WindowStatus, obstacles: Obstacles, *, is_idle: bool, is_job: bool
+) -> WaitReason:
+    """Say why ranks are missing: Ctrl-C stopped them, --rank-multiple leaves them out, or none or too few joined."""
     left = countdown(settings.cap_secs, now.elapsed) or 0
     quorum = settings.min_rank_start
+
+    if obstacles.interrupted:
+        status = f"Ctrl-C stopped {_format_hosts(obstacles.interrupted)}"
+        hint = "run the command there again, or end the job with flodl-tw abort"
+        return WaitReason(f"{status}: {hint}; ", left, " s left")
+
+    has_unusable_ranks = now.joined_ranks < obstacles.joined_ranks
+    if has_unusable_ranks:
+        status = (
+            f"with {format_count(obstacles.joined_ranks, 'rank')}, no world can reach the quorum "
+            f"and satisfy --rank-multiple {obstacles.rank_multiple}"
+        )
+        return WaitReason(f"{status}: add more hosts, ", left, " s left")
+
     if not now.joined_ranks:
         status = f"no host has joined, and the quorum is {format_count(quorum, 'rank')}"
         if not is_job:
             status += ": run flodl-tw join on each host"
         return WaitReason(status) if is_idle else WaitReason(f"{status}, ", left, " s left")
+
     missing = format_count(quorum - now.joined_ranks, "rank")
-    return WaitReason(f"{missing} short of quorum {quorum}: add more hosts, ", left, " s left")
+    after = " s left"
+    has_refusals = obstacles.refused or obstacles.auth_failures
+    if obstacles.idle_mins and not has_refusals:
+        after += f"; no host was refused, and none has joined for {obstacles.idle_mins} min"
+    return WaitReason(f"{missing} short of quorum {quorum}: add more hosts, ", left, after)
 
 
 def _describe_quorum(settings: WindowSettings, now: WindowStatus) -> WaitReason:
@@ -113,20 +125,31 @@ def _describe_quorum(settings: WindowSettings, now: WindowStatus) -> WaitReason:
     if mode is StartMode.MANUAL:
         left = countdown(settings.cap_secs, now.elapsed) or 0
         return WaitReason(f"{met}: start the run (flodl-tw start), ", left, " s left")
-    conditions = [" s"]
+
+    left = countdown(settings.window_secs, now.elapsed) or 0
+    after = " s"
     if target is not None and target > now.joined_ranks:
-        conditions.append(f"or with {format_count(target - now.joined_ranks, 'more rank')}")
+        after += f", or with {format_count(target - now.joined_ranks, 'more rank')}"
     if mode is StartMode.HYBRID:
-        conditions.append("or when you start it (flodl-tw start)")
-    return WaitReason(
-        f"{met}: the world forms in ", countdown(settings.window_secs, now.elapsed) or 0, ", ".join(conditions)
-    )
+        after += ", or when you start it (flodl-tw start)"
+    return WaitReason(f"{met}: the world forms in ", left, after)
+
+
+def _list_refusals(obstacles: Obstacles) -> list[str]:
+    """Return a phrase for each refusal code, and one for all connections that failed to authenticate."""
+    phrases = [f"{_format_hosts(hosts)} refused: {code}" for code, hosts in obstacles.refused.items()]
+    if obstacles.auth_failures:
+        counts = ", ".join(
+            f"{format_count(count, 'connection')} had {problem}" for problem, count in obstacles.auth_failures.items()
+        )
+        phrases.append(f"{counts}: check --token-file on the missing hosts")
+    return phrases
 
 
 def _format_hosts(names: Sequence[str]) -> str:
     """Format as ``host 'a'``, ``hosts 'a' and 'b'`` or ``hosts 'a', 'b', 'c', 'd' and 9 more``."""
     if len(names) == 1:
         return f"host {names[0]}"
-    last = names[-1] if len(names) <= MAX_LISTED_HOSTS else f"{len(names) - MAX_LISTED_HOSTS} more"
-    listed = names[:-1] if len(names) <= MAX_LISTED_HOSTS else names[:MAX_LISTED_HOSTS]
-    return f"hosts {', '.join(listed)} and {last}"
+    if len(names) <= MAX_LISTED_HOSTS:
+        return f"hosts {', '.join(names[:-1])} and {names[-1]}"
+    return f"hosts {', '.join(names[:MAX_LISTED_HOSTS])} and {len(names) - MAX_LISTED_HOSTS} more"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import unittest
 
 from flodl_tw.core.membership.window_policy import StartMode, WindowSettings, WindowStatus
-from flodl_tw.core.status.wait_reason import Obstacles, WaitReason, explain_wait
+from flodl_tw.core.run.round import Hold
+from flodl_tw.core.status.wait_reason import Obstacles, WaitReason, explain_holds, explain_wait
 
 AUTO = WindowSettings(min_rank_start=4)
 MANUAL = WindowSettings(min_rank_start=4, start_mode=StartMode.MANUAL)
@@ -57,6 +58,10 @@ class WaitReasonTests(unittest.TestCase):
         _, few, many = explain(Obstacles(refused=refused)).after.split("; ")
         self.assertRegex(few, "a, b and c .*nccl-mismatch")
         self.assertRegex(many, "0, 1, 2, 3 and 5 more .*no-devices")
+
+    def test_holds_are_listed_in_a_fixed_order(self) -> None:
+        self.assertIsNone(explain_holds(()))
+        self.assertRegex(explain_holds([Hold.RECORD, Hold.COORDINATOR]), "coordinator .* and the run record")
 
     def test_authentication_failures_are_counted(self) -> None:
         reason = explain(Obstacles(auth_failures={"no token": 6, "a wrong token": 1}))
