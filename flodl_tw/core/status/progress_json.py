@@ -21,18 +21,17 @@ MAX_LISTED_RANKS: Final = 512
 def progress_view(run: Run) -> dict[str, object] | None:
     if run.round is None or run.hangs is None:
         return None
+
     progress = run.round.progress
     straggler = run.hangs.straggler
     stall = run.hangs.current_stall if progress.monitored_ranks or run.hangs.is_exit_blocked else None
-    suspects = [found.rank for found in (stall, straggler) if found is not None and found.rank is not None]
-    rows = list(islice(_list_ranks(progress, suspects), MAX_LISTED_RANKS))
-    # False sorts first, so the suspects lead.
-    rows.sort(key=lambda row: row[0] not in suspects)
+    rows = _ranks_view(progress, stall, straggler)
     share = progress.progressing_secs / max(1, progress.elapsed_secs)
+
     return {
         "supported": any(Feature.PROGRESS in member.offer.options.features for member in run.round.members),
         "monitored": progress.monitored_ranks > 0,
-        "finished": bool(rows) and all(row["finished"] for _, row in rows),
+        "finished": bool(rows) and all(row["finished"] for row in rows),
         "monitored_ranks": progress.monitored_ranks,
         "hang_timeout_secs": run.settings.hangs.timeout_secs,
         "pause_secs": round(progress.pause_secs),
@@ -40,33 +39,49 @@ def progress_view(run: Run) -> dict[str, object] | None:
         "progressing_share": round(share, 3) if progress.series else None,
         "series": list(progress.series),
         "stall": stall and _stall_view(stall, run.hangs.describe_stall(), run.round.faults),
-        "straggler": straggler
-        and {**straggler.as_json(), "text": straggler.text, "lines": [_describe_straggler(straggler)]},
-        "ranks": [{"rank": rank, **row} for rank, row in rows],
+        "straggler": straggler and _straggler_view(straggler),
+        "ranks": rows,
         "ranks_omitted": progress.world_size - len(rows),
     }
 
 
 def _stall_view(stall: ProgressStalled, failure: RunFailure | None, faults: Sequence[HostFault]) -> dict[str, object]:
     causes = [fault for fault in faults if fault.is_cause]
-    hosts = [host for fault in causes if not fault.is_shared for host in fault.hosts] if causes else [stall.host]
-    suspects = list(dict.fromkeys(filter(None, hosts)))
+    if causes:
+        hosts: list[str | None] = [host for fault in causes if not fault.is_shared for host in fault.hosts]
+    else:
+        hosts = [stall.host]
+    suspects = list(dict.fromkeys(host for host in hosts if host))
     return {**stall.as_json(), "text": stall.text, "lines": list_stall_lines(failure, faults), "suspects": suspects}
 
 
-def _describe_straggler(found: StragglerFound) -> str:
-    return f"rank {found.rank} on {found.host} is a straggler: its peers wait {found.share:.0%} of the time"
+def _straggler_view(found: StragglerFound) -> dict[str, object]:
+    line = f"rank {found.rank} on {found.host} is a straggler: its peers wait {found.share:.0%} of the time"
+    return {**found.as_json(), "text": found.text, "lines": [line]}
 
 
-def _list_ranks(progress: WorldProgress, suspects: list[int]) -> Iterator[tuple[int, dict[str, object]]]:
-    """Yield each rank and its status row, starting with the progress reports that include a rank in ``suspects``."""
+def _ranks_view(
+    progress: WorldProgress, stall: ProgressStalled | None, straggler: StragglerFound | None
+) -> list[dict[str, object]]:
+    """Return up to ``MAX_LISTED_RANKS`` rows, starting with the stall's suspect and the straggler."""
+    suspects = [found.rank for found in (stall, straggler) if found is not None and found.rank is not None]
+    rows = islice(_list_ranks(progress, suspects), MAX_LISTED_RANKS)
+    # False sorts first, so the suspects lead.
+    return sorted(rows, key=lambda row: row["rank"] not in suspects)
+
+
+def _list_ranks(progress: WorldProgress, suspects: list[int]) -> Iterator[dict[str, object]]:
+    """Yield each rank's status row, starting with the progress reports that include a rank in ``suspects``."""
+    # A report's key is its first rank, so these are all the keys under which a suspect can be.
     preferred = {rank - offset for rank in suspects for offset in range(RANKS_PER_REPORT)}
     with_suspects = sorted(progress.reports.keys() & preferred)
     others = sorted(progress.reports.keys() - preferred)
+
     for first in with_suspects + others:
         member, _, report = progress.reports[first]
         for rank, sample in enumerate(report.unpack(), first):
-            row = {
+            yield {
+                "rank": rank,
                 "host": member.host,
                 "pid": sample.pid,
                 "state": sample.state,
@@ -76,4 +91,3 @@ def _list_ranks(progress: WorldProgress, suspects: list[int]) -> Iterator[tuple[
                 "cpu_percent": sample.cpu_percent,
                 "rss_bytes": sample.rss_bytes,
             }
-            yield rank, row
