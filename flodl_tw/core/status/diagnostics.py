@@ -64,14 +64,20 @@ class Diagnostic:
 
 
 def summarize_diagnostics(run: RunView) -> dict[str, object]:
+    """Return the run's status, headline and diagnostics.
+
+    The headline is the first of these that exists: why the run ends or waits, its worst problem, or what it is doing.
+    """
     diagnostics = list(islice(find_diagnostics(run), MAX_DIAGNOSTICS))
     secs = stalled_secs(run)
     status = get_run_status(run, is_stalled=secs is not None)
+
     lines = _explain_end_or_wait(run, status)
     if not lines and (worst := _find_obstacle(run)):
         diagnostics = [replace(item, is_headline=item == worst) for item in diagnostics]
         lines = [_format_problem(worst), *worst.details]
     headline, *details = lines or [_describe_activity(run, status, diagnostics)]
+
     return {
         "status": status,
         "display_status": get_display_status(run, status),
@@ -89,14 +95,18 @@ def stalled_secs(run: RunView) -> int | None:
     """
     if stall := _get_finding(run, "stall"):
         return int(stall["secs"])
-    size = run["store"]["world_size"] if run["store"] and run["phase"] == "training" else 0
-    return max((item["seconds"] for item in _long_waits(run) if 2 * item["clients"] >= size > 0), default=None)
+
+    world_size = run["store"]["world_size"] if run["store"] and run["phase"] == "training" else 0
+    if world_size <= 0:
+        return None
+    return max((wait["seconds"] for wait in _long_waits(run) if 2 * wait["clients"] >= world_size), default=None)
 
 
 def _explain_end_or_wait(run: RunView, status: str) -> Sequence[str]:
     stop = cast("StopView", run["report"].get("stop"))  # It is read only if the job is stopping.
     grace = f"its ranks were given {stop['grace']:g} s to exit" if is_stopping(run) else ""
     pending = [f"the job is stopping; {grace}"] if grace else []
+
     if status == "interrupted":
         return ["a signal, such as Ctrl-C, stopped the job", *pending]
     if run["failure_cause"]:
@@ -137,20 +147,26 @@ def _describe_activity(run: RunView, status: str, diagnostics: Sequence[Diagnost
         return PHASE_DESCRIPTIONS[run["phase"]]
     if _is_continuing(run):
         return "the run continues without the ranks that failed or were lost"
+    if status == "starting":
+        return _describe_startup(run)
     return _describe_training(run, status, has_diagnostics=bool(diagnostics))
+
+
+def _describe_startup(run: RunView) -> str:
+    rounds = run["report"]["rounds"]
+    steps = rounds[-1]["steps"] if rounds else None
+    if steps and steps["step"] > steps["first_step"]:
+        return "the program reports steps, but no collective has been seen yet"
+    return "no training step yet; the ranks may be importing, connecting or compiling"
 
 
 def _describe_training(run: RunView, status: str, *, has_diagnostics: bool) -> str:
     progress = run.get("progress")
-    if status == "starting":
-        steps = [entry["steps"] for entry in run["report"]["rounds"][-1:]]
-        if any(each and each["step"] > each["first_step"] for each in steps):
-            return "the program reports steps, but no collective has been seen yet"
-        return "no training step yet; the ranks may be importing, connecting or compiling"
     if not (progress and progress["monitored"]):
         if progress and progress["finished"]:
             return "the ranks have closed their process groups; waiting for them to exit"
         return f"{PHASE_DESCRIPTIONS['training']}; progress is not monitored"
+
     if status == "paused":
         return "the ranks have issued no collective recently, but no stall is reported"
     if run["round"]:
@@ -184,22 +200,33 @@ def _create_diagnostic(hosts: Sequence[str], problem: str, hint: str) -> Diagnos
 
 
 def _check_failed_ranks(run: RunView) -> Iterator[Diagnostic]:
+    """Report each group of hosts that failed alike. The headline already describes the exit that is the run's cause."""
     cause = run["failure_cause"] or {}
-    groups: dict[tuple[int, str], dict[str, ExitView]] = {}
-    for member in run["members"]:
-        if failed := find_own_failures(run, member):
-            shown = next((item for item in failed if _is_cause(item, cause)), failed[0])
-            groups.setdefault((shown["code"], mask_numbers(shown["text"])), {})[member["host"]] = shown
-    for exits in groups.values():
+    for exits in _group_failed_exits(run, cause):
         first = next(iter(exits.values()))
         problem = f"a rank {'was' if first['code'] < 0 else 'exited with'} {first['text']}"
         diagnostic = _create_diagnostic(list(exits), problem, "check its agent's output")
+
         if not any(_is_cause(item, cause) for item in exits.values()):
             yield diagnostic
         elif len(exits) == 1:
             yield replace(diagnostic, is_headline=True)
         else:
             yield replace(diagnostic, what=f"a rank on each host failed as rank {cause['rank']} did")
+
+
+def _group_failed_exits(run: RunView, cause: CauseView) -> list[dict[str, ExitView]]:
+    """Group the hosts whose ranks failed with the same code and, apart from numbers, the same text.
+
+    A group maps each host to one exit: the run's cause if it is on that host, or else the first that failed.
+    """
+    groups: dict[tuple[int, str], dict[str, ExitView]] = {}
+    for member in run["members"]:
+        if failed := find_own_failures(run, member):
+            shown = next((item for item in failed if _is_cause(item, cause)), failed[0])
+            key = shown["code"], mask_numbers(shown["text"])
+            groups.setdefault(key, {})[member["host"]] = shown
+    return list(groups.values())
 
 
 def _is_cause(rank_exit: ExitView, cause: CauseView) -> bool:
@@ -209,14 +236,17 @@ def _is_cause(rank_exit: ExitView, cause: CauseView) -> bool:
 
 
 def _check_lost_hosts(run: RunView) -> Iterator[Diagnostic]:
-    hosts: dict[str, list[MemberView]] = {}
+    lost_by_link: dict[str, list[MemberView]] = {}
     for member in run["members"]:
         if member["state"] == "lost" and not is_interrupted(run):
-            hosts.setdefault(member["link"], []).append(member)
-    for link, members in hosts.items():
+            lost_by_link.setdefault(member["link"], []).append(member)
+
+    for link, members in lost_by_link.items():
         ranks = format_ranks(sorted(rank for member in members for rank in member["ranks"]))
-        silent = "check the machine and its network"
-        hint = silent if link == "silent" else "check whether its agent was stopped or the machine rebooted"
+        if link == "silent":
+            hint = "check the machine and its network"
+        else:
+            hint = "check whether its agent was stopped or the machine rebooted"
         yield _create_diagnostic(
             [member["host"] for member in members], f"lost with {ranks} ({describe_link_close(link)})", hint
         )
@@ -233,10 +263,12 @@ def _get_finding(run: RunView, key: Literal["stall", "straggler"]) -> StallView 
 def _check_progress(run: RunView) -> Iterator[Diagnostic]:
     if stall := _get_finding(run, "stall"):
         progress = cast("ProgressView", run["progress"])  # It contains the stall.
-        hint = "" if progress["hang_timeout_secs"] else "; --hang-timeout ends hangs automatically"
         problem, *details = stall["lines"]
-        hint = f"unless this pause is expected, inspect it with the All stacks button{hint}"
+        hint = "unless this pause is expected, inspect it with the All stacks button"
+        if not progress["hang_timeout_secs"]:
+            hint += "; --hang-timeout ends hangs automatically"
         yield Diagnostic((), problem, hint, details=details)
+
     if straggler := _get_finding(run, "straggler"):
         yield Diagnostic((), straggler["lines"][0], "check that rank's GPU, data loading and CPU load")
 
@@ -259,30 +291,37 @@ def _check_failover(run: RunView) -> Iterator[Diagnostic]:
 
 
 def _check_silent_hosts(run: RunView) -> Iterator[Diagnostic]:
+    """Report the silent hosts, except those that ``_check_failover`` reports as disconnected."""
     away = set((run.get("failover") or {}).get("away", ()))
     silent = [host for host in run.get("silent_hosts", ()) if host not in away]
     spares = {item["host"] for item in run.get("waiting", ())}
+    silent_in_world = [host for host in silent if host not in spares]
+    silent_spares = [host for host in silent if host in spares]
+
     hint = "check the machine and its network"
-    if hosts := [host for host in silent if host not in spares]:
-        yield _create_diagnostic(hosts, "not responding", hint)
-    if hosts := [host for host in silent if host in spares]:
-        yield replace(_create_diagnostic(hosts, "not responding, but not part of the world", hint), harmless=True)
+    if silent_in_world:
+        yield _create_diagnostic(silent_in_world, "not responding", hint)
+    if silent_spares:
+        diagnostic = _create_diagnostic(silent_spares, "not responding, but not part of the world", hint)
+        yield replace(diagnostic, harmless=True)
 
 
 def _check_final_failure(run: RunView) -> Iterator[Diagnostic]:
     if run["phase"] != "failed" or run["next_run"]:
         return
+
     if run["job_id"]:
         hint = f"see what happened with flodl-tw report --job {run['job_id']}"
         yield Diagnostic(
             (), "the job has ended and will not restart", hint, harmless=is_interrupted(run) or is_aborted(run)
         )
         return
+
     hint = (
         "restart the controller and its agents; flodl-tw controller --after-run rearm and join --persist automate this"
     )
-    died = any(member["state"] in ("failed", "lost") for member in run["members"])
-    if died and run["on_loss"] == "abort" and not (run["restarts"] or run["restarts_left"]):
+    has_losses = any(member["state"] in ("failed", "lost") for member in run["members"])
+    if has_losses and run["on_loss"] == "abort" and not (run["restarts"] or run["restarts_left"]):
         hint += "; with --max-restarts, flodl-tw agents recover from such failures"
     yield Diagnostic((), "the run has ended and will not restart", hint, harmless=is_aborted(run))
 
@@ -308,14 +347,16 @@ def _needs_hosts(run: RunView) -> bool:
 
 def _check_refusals(run: RunView) -> Iterator[Diagnostic]:
     """Report by code the hosts that are kept out. Once the world has formed, this is harmless and omits members."""
+    # The keys must match a refusal's host, which is sanitized like this and has no quotes.
     joined_at = {quote_name(member["host"])[1:-1]: member["joined_at_secs"] for member in run["members"]}
     needs_hosts = _needs_hosts(run)
-    hosts: dict[str, list[RefusalView]] = {}
+    refused_by_code: dict[str, list[RefusalView]] = {}
     for item in run["refusals"]:
         since = joined_at.get(item["host"])
         if is_refusal_current(item["code"], item["at_secs"], since) and (needs_hosts or since is None):
-            hosts.setdefault(item["code"], []).append(item)
-    for code, refused in hosts.items():
+            refused_by_code.setdefault(item["code"], []).append(item)
+
+    for code, refused in refused_by_code.items():
         problem = f"refused ({code}): {refused[0]['problem']}"
         diagnostic = _create_diagnostic([item["host"] for item in refused], problem, _format_hint(run, refused))
         yield replace(diagnostic, harmless=not needs_hosts)
@@ -327,16 +368,15 @@ def _format_hint(run: RunView, refused: Sequence[RefusalView]) -> str:
     constraint = CONSTRAINTS_BY_CODE.get(first["code"])
     if constraint is None:
         return str(first["hint"])
+
     hint = constraint.hint.format(
         host=first["host"] if len(refused) == 1 else "each of them", expected=first["expected"]
     )
     expectation = next(item for item in run["facts"] if item["fact"] == constraint.name)
-    if (
-        not expectation["set_by_host"]
-        or expectation["expected"] != first["expected"]
-        or expectation["stated"] > len(refused)
-    ):
+    was_set_by_member = expectation["set_by_host"] and expectation["expected"] == first["expected"]
+    if not was_set_by_member or expectation["stated"] > len(refused):
         return hint
+
     # The members are not a majority, so they may be the misconfigured ones.
     if expectation["stated"] == 1:
         return hint + format_setter_hint(cast("str", expectation["set_by"]))
@@ -362,13 +402,18 @@ def _check_store_usage(run: RunView) -> Iterator[Diagnostic]:
     store: Document = run["store"] or {}
     for unit, extra in (("keys", "queue_items"), ("bytes", "held_bytes")):
         limit = store.get(f"max_{unit}")
-        if limit and (used := store[unit] + store[extra]) > WARNING_SHARE * limit:
+        if not limit:
+            continue
+        used = store[unit] + store[extra]
+        if used > WARNING_SHARE * limit:
             problem = f"the store is nearly full, with {used} of {limit} {unit}"
             yield Diagnostic((), problem, f"delete unused keys or raise --store-max-{unit} where the controller runs")
 
 
 def _long_waits(run: RunView) -> list[WaitView]:
-    return [item for item in (run["store"] or {"waiting": ()})["waiting"] if item["seconds"] >= LONG_WAIT_SECS]
+    if not run["store"]:
+        return []
+    return [wait for wait in run["store"]["waiting"] if wait["seconds"] >= LONG_WAIT_SECS]
 
 
 def _describe_kill_effect(run: RunView) -> str:
@@ -386,6 +431,7 @@ def _describe_wait(run: RunView, wait: WaitView) -> Diagnostic:
     if late is None:
         problem = f"{waits} in the store for {wait['key']}, {wait['seconds']} s so far"
         return Diagnostic((), problem, "a rank is lagging: compare the ranks' output")
+
     hosts = tuple(member["host"] for member in run["members"] if late.group is None and late.rank in member["ranks"])
     problem = f"{waits} for {late.text}, {wait['seconds']} s so far"
     hint = f"check {late.text}: it has not reached init_process_group or the pending collective"
@@ -414,13 +460,14 @@ def _check_early_exits(run: RunView) -> Iterator[Diagnostic]:
     """Report ranks that exited with 0 while others train, which is normal near the end of a run."""
     if run["phase"] == "failed" or not any(member["state"] == "training" for member in run["members"]):
         return
-    hosts = {
-        member["host"]: [item["rank"] for item in member["exits"] if not item["code"]] for member in run["members"]
-    }
-    exited = {host: ranks for host, ranks in hosts.items() if ranks}
+
+    exited: dict[str, list[int]] = {}
+    for member in run["members"]:
+        if ranks := [item["rank"] for item in member["exits"] if not item["code"]]:
+            exited[member["host"]] = ranks
+
     if exited:
-        ranks = format_ranks(sorted(rank for ranks in exited.values() for rank in ranks))
+        all_ranks = sorted(chain.from_iterable(exited.values()))
+        problem = f"{format_ranks(all_ranks)} exited while others are still training"
         hint = "if the other ranks are not about to finish, check why these exited"
-        yield replace(
-            _create_diagnostic(list(exited), f"{ranks} exited while others are still training", hint), harmless=True
-        )
+        yield replace(_create_diagnostic(list(exited), problem, hint), harmless=True)

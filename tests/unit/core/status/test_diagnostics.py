@@ -55,6 +55,13 @@ def rows(**run: Any) -> list[tuple[str, str, str]]:
     return [(", ".join(each["who"]), each["what"], each["todo"]) for each in summarize(**run)["troubles"]]
 
 
+class StallHintTests(unittest.TestCase):
+    def test_hang_timeout_is_suggested_only_if_it_is_unset(self) -> None:
+        for secs, is_suggested in ((None, True), (600, False)):
+            [(_, _, hint)] = rows(progress={"stall": {"secs": 60, "lines": ["no progress"]}, "hang_timeout_secs": secs})
+            self.assertEqual("--hang-timeout" in hint, is_suggested)
+
+
 class HeadlineTests(unittest.TestCase):
     def test_headline_shows_the_most_severe_problem(self) -> None:
         lost = [host("a", state="lost", link="silent")]
