@@ -71,7 +71,7 @@ class StackGroups:
                 "hosts": sorted(group.hosts, key=group.hosts.__getitem__),
                 "suspected": self.suspect in group.ranks,
                 "source": group.stack and group.stack.source,
-                "frames": [frame.to_json() for frame in (group.stack.frames if group.stack else ())],
+                "frames": [frame.to_json() for frame in group.stack.frames] if group.stack else [],
                 "handled": group.handled,
                 "error": group.error,
             }
