@@ -76,7 +76,9 @@ class StateJson:
     def body(self) -> bytes:
         head = state_head(self._run.window, self._run.phase, is_open=self._run.is_open)
         members = self._members.text()
-        if self._cache_key[0] != head or self._cache_key[1] is not members:
+        cached_head, cached_members = self._cache_key
+        if cached_head != head or cached_members is not members:
             self._cache_key = (head, members)
+            # The members go before the head's closing brace.
             self._body = f'{head[:-1]},"members":{members}}}'.encode()
         return self._body
