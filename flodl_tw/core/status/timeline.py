@@ -29,6 +29,11 @@ class Segment(NamedTuple):
     end: float
 
 
+class _Point(NamedTuple):
+    at: float
+    ranks: int
+
+
 class Timeline:
     """Contiguous segments of activity, and samples of the phase and rank count, in seconds since the run started."""
 
@@ -37,7 +42,7 @@ class Timeline:
         self.segments = list(segments)
         self.totals = {kind: totals.get(kind, 0.0) for kind in ACTIVITIES}
         self._entered: deque[tuple[Phase, float]] = deque([(Phase.WAITING, 0.0)], maxlen=MAX_PHASES)
-        self._points: list[tuple[float, int]] = [(0.0, 0)]
+        self._points = [_Point(0.0, 0)]
         self._min_interval = 0.0
         """Minimum seconds between points. The newest point is always kept."""
 
@@ -60,27 +65,30 @@ class Timeline:
             segments[:2] = [Segment(MIXED, 0.0, segments[1].end)]
 
     def record(self, now: float, phase: Phase, ranks: int) -> None:
-        if phase is not self._entered[-1][0]:
+        last_phase, _ = self._entered[-1]
+        if phase is not last_phase:
             self._entered.append((phase, now - self.started_at))
-        if ranks != self._points[-1][1]:
-            self._add((now - self.started_at, ranks))
+        if ranks != self._points[-1].ranks:
+            self._add(_Point(now - self.started_at, ranks))
 
-    def _add(self, point: tuple[float, int]) -> None:
+    def _add(self, point: _Point) -> None:
         points = self._points
-        if len(points) > 1 and points[-1][0] - points[-2][0] <= self._min_interval:
+        if len(points) > 1 and points[-1].at - points[-2].at <= self._min_interval:
             # The last point was kept only because it was the newest.
             points.pop()
         points.append(point)
+
         if len(points) == MAX_POINTS:
             # At this interval only about half of the points fit, so adding them again cannot refill the list.
-            self._min_interval = 2 * point[0] / MAX_POINTS
+            self._min_interval = 2 * point.at / MAX_POINTS
             self._points = []
             for sample in points:
                 self._add(sample)
 
     def phases(self, now: float) -> list[dict[str, object]]:
         """Return the phases in order, with their durations."""
-        ends = [*[at for _, at in self._entered][1:], now - self.started_at]
+        starts = [at for _, at in self._entered]
+        ends = [*starts[1:], now - self.started_at]
         spans = zip(self._entered, ends, strict=True)
         return [{"phase": phase.value, "secs": round(end - at, 3)} for (phase, at), end in spans]
 
