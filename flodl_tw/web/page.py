@@ -6,7 +6,7 @@ The HTML is built from escaped strings: a template engine blocks the reactor for
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from html import escape
 from importlib.resources import files
 from pathlib import PurePath
@@ -62,9 +62,9 @@ HEAD: Final = (
 
 def _tag(name: str, text: str, attributes: str = "") -> str:
     text = make_printable(text)
-    return (
-        f"<{name}{attributes}>{escape(text if len(text) <= MAX_TEXT_CHARS else text[:MAX_TEXT_CHARS] + '…')}</{name}>"
-    )
+    if len(text) > MAX_TEXT_CHARS:
+        text = text[:MAX_TEXT_CHARS] + "…"
+    return f"<{name}{attributes}>{escape(text)}</{name}>"
 
 
 def _table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -97,17 +97,31 @@ def _diagnostics(run: Mapping[str, Any]) -> str:
 def _stats(run: Mapping[str, Any]) -> str:
     if run["display_status"] == "stopping":
         return ""
+
     window = run["window"]
-    stats = [(pluralize(noun, run[f"joined_{noun}s"]), run[f"joined_{noun}s"]) for noun in ("rank", "host")]
-    stats.append(("quorum", window["quorum"]))
+    stats = [
+        (pluralize("rank", run["joined_ranks"]), run["joined_ranks"]),
+        (pluralize("host", run["joined_hosts"]), run["joined_hosts"]),
+        ("quorum", window["quorum"]),
+    ]
     if window["target"] is not None:
         stats.append(("target", window["target"]))
-    if window["open"] and not window["idle"]:
-        left = None if window["target"] == window["quorum"] else window["window_secs_left"]
-        if window["start"] != "manual":
-            stats.append(("window closes in", format_duration(left)) if left else ("window closes", "with a quorum"))
-        stats.append(("until the maximum join timeout", format_duration(window["cap_secs_left"] or 0)))
+    stats += _list_countdowns(window)
     return "".join(f"<div>{_tag('dt', name)}{_tag('dd', str(value))}</div>" for name, value in stats)
+
+
+def _list_countdowns(window: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the label and value of each of the join window's deadlines."""
+    if not window["open"] or window["idle"]:
+        return
+
+    if window["start"] != "manual":
+        # The world forms as soon as it has the target, so a target that equals the quorum leaves nothing to wait for.
+        if window["target"] == window["quorum"] or not window["window_secs_left"]:
+            yield "window closes", "with a quorum"
+        else:
+            yield "window closes in", format_duration(window["window_secs_left"])
+    yield "until the maximum join timeout", format_duration(window["cap_secs_left"] or 0)
 
 
 def _steps(run: Mapping[str, Any]) -> str:
@@ -122,7 +136,9 @@ def _steps(run: Mapping[str, Any]) -> str:
 
 def _hosts(run: Mapping[str, Any]) -> str:
     members = run["members"]
-    more = run["more_members"]
+    if not members:
+        return ""
+
     rows = (
         (
             item["host"],
@@ -136,10 +152,8 @@ def _hosts(run: Mapping[str, Any]) -> str:
         )
         for item in members[:MAX_HOST_ROWS]
     )
-    if not members:
-        return ""
-    more += max(0, len(members) - MAX_HOST_ROWS)
     table = _table(("Host", "State", "Connection", "Ranks", "Address", "GPUs", "libtorch", "Exits"), rows)
+    more = run["more_members"] + max(0, len(members) - MAX_HOST_ROWS)
     return table + (_tag("p", f"And {format_count(more, 'more host')}: see state.json.") if more else "")
 
 
@@ -154,8 +168,10 @@ def _exits(member: Mapping[str, Any]) -> str:
 def _store(run: Mapping[str, Any]) -> str:
     store = run["store"]
     failover = run.get("failover")
+    # Resumable rounds do not use this store, so it would show that no rank has connected.
     if store is None or (failover and failover["resumable"]):
         return ""
+
     lines = [
         f"{format_fraction(store['workers'], store['world_size'], 'rank')} connected, "
         f"{format_count(store['keys'], 'key')}"
@@ -195,10 +211,12 @@ def _header(run: Mapping[str, Any]) -> str:
     headline = _tag("p", run["headline"], ' id="headline"')
     headline += f'<div id="details">{"".join(_tag("div", line) for line in run["details"])}</div>'
     headline += _tag("p", "".join(item["todo"] for item in run["troubles"] if item["is_headline"]), ' id="hint"')
+
     status = run["display_status"]
     phase = _tag("h1", RESULT_NAMES.get(status, status).capitalize())
     label = f"job {run['job_id']}" if run["job_id"] else f"run {run['run_id']}"
     name = _tag("span", " · ".join(filter(None, (run["report"]["script"], label))), ' id="run"')
+
     return (
         f'<header><p id="bar">{name} <span id="live" role="status">'
         f'</span></p><div id="summary" class="{status}">'
@@ -218,7 +236,8 @@ class Dashboard:
     def body(self, endpoint: str, required: HostRequirements = _NO_REQUIREMENTS) -> bytes:
         """Return the HTML. ``endpoint`` and ``required`` determine the join command."""
         document = self._run_json.body()
-        if self._cache_key[0] is not document or self._cache_key[1:] != (endpoint, required):
+        cached_document, cached_endpoint, cached_required = self._cache_key
+        if cached_document is not document or (cached_endpoint, cached_required) != (endpoint, required):
             self._cache_key = document, endpoint, required
             run = json.loads(document)
             run["display_status"] = name_run_status(Fields(run))
@@ -227,10 +246,12 @@ class Dashboard:
 
 
 def _render_page(run: Mapping[str, Any], endpoint: str, required: HostRequirements) -> str:
+    """Render the whole page. Only the scripts fill the sections whose body is ``""`` here."""
     status = run["display_status"]
     wide = _section("troubles", "Needs attention", _diagnostics(run))
     wide += _section("steps", "Steps", _steps(run))
     wide += _section("phases", "Timeline by round", "") + _section("rounds", "Earlier rounds and spares", _rounds(run))
+
     left = (
         _section("hosts", "Hosts", _hosts(run))
         + _section("ranks", "Ranks", "")
@@ -246,6 +267,7 @@ def _render_page(run: Mapping[str, Any], endpoint: str, required: HostRequiremen
         + _folded_section("store", "Store", _store(run))
         + _folded_section("connections", "Connections", _connections(run))
     )
+
     return (
         f"{HEAD}<title>{RESULT_NAMES.get(status, status)} · flodl</title></head>"
         f'<body data-status="{status}" data-result-names="{escape(json.dumps(RESULT_NAMES))}" '
