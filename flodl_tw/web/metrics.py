@@ -68,6 +68,7 @@ class Metrics:
         if self._second != second:
             self._second = second
             self._bodies.clear()
+
         content_type = PLAIN_CONTENT_TYPE
         if b"application/openmetrics-text" in (accept or b""):
             content_type = openmetrics.CONTENT_TYPE_LATEST
@@ -97,6 +98,7 @@ class ControllerCollector(Collector):
         if run.store is not None:
             yield from _collect_store(run.store)
         yield from self._collect_connections()
+        yield from self._collect_forwards()
         yield _round_trips(run)
         yield from self._collect_process()
 
@@ -104,16 +106,19 @@ class ControllerCollector(Collector):
         """Yield counters derived from the controller's events, so that they agree with the log."""
         counts = self._controller.event_counts
         events = counts.count_by_name()
+
         yield _counter("admissions", "Hosts admitted, counted once across restarts.", events[HostJoined.NAME])
         text = "Hosts refused, by refusal code. A host that keeps retrying counts once per minute."
         yield _counters(
             "refusals", text, "code", counts.count_by_label(HostRefused, (code.value for code in RefusalCode))
         )
+
         yield _counter("hosts_lost", "Host failures, whether or not the run restarted.", events[HostLost.NAME])
         text = "Faults that hosts reported after a stall or failure. Each kind counts once per host and round."
         yield _counters("host_faults", text, "kind", {source: counts.host_faults[source] for source in SOURCES})
         text = "Rank exits: with status 0, another status, or a signal. The dashboard shows the errors."
         yield _counters("rank_exits", text, "how", counts.count_by_label(RankExitReported, EXIT_LABELS))
+
         text = "Rounds that ended in a restart. A failure that ends the run counts only in hosts_lost or rank_exits."
         yield _counters(
             "rounds_ended", text, "cause", counts.count_by_label(RoundOver, (cause.value for cause in RestartCause))
@@ -132,6 +137,8 @@ class ControllerCollector(Collector):
         yield _counters("dropped_connections", "Dropped connections; the log has their addresses.", "reason", dropped)
         remaining = None if mux.tls is None else mux.tls.identity.seconds_until_expiry()
         yield _gauge("certificate_remaining_seconds", "Time until the --tls-cert certificate expires.", remaining)
+
+    def _collect_forwards(self) -> Iterator[Metric]:
         forwarded = CounterMetricFamily(
             "flodl_forwarded_bytes", "Bytes forwarded to and from backends.", labels=("channel", "way")
         )
@@ -141,7 +148,8 @@ class ControllerCollector(Collector):
         unreachable = GaugeMetricFamily(
             "flodl_unreachable_backends", "Backends whose last connection attempt failed.", labels=("channel",)
         )
-        for route in mux.routes.values():
+
+        for route in self._mux.routes.values():
             if isinstance(route, ForwardFactory):
                 unreachable.add_metric((route.name,), len(route.backends.unreachable()))
                 forwarded.add_metric((route.name, "to-backend"), route.bytes_up)
@@ -167,6 +175,7 @@ class ControllerCollector(Collector):
 
 def _collect_run(run: Run) -> Iterator[Metric]:
     yield _gauges("phase", "1 for the current phase.", "phase", {phase.value: phase is run.phase for phase in Phase})
+
     hosts = Counter[str]()
     ranks = Counter[str]()
     for member, _ in run.ledger.roster():
@@ -177,6 +186,7 @@ def _collect_run(run: Run) -> Iterator[Metric]:
     yield _gauges(
         "ranks", "Ranks, by the state of their host.", "state", {state: ranks[state] for state in HOST_STATES}
     )
+
     yield _gauge(
         "quarantined_hosts", "Hosts kept out of training; flodl-tw status lists them.", len(run.window.quarantine)
     )
@@ -202,14 +212,20 @@ def _collect_window(run: Run) -> Iterator[Metric]:
 
 
 def _collect_progress(run: Run) -> Iterator[Metric]:
-    is_monitored = run.phase is Phase.TRAINING and run.round is not None and run.round.progress.monitored_ranks
-    progress, hangs = (run.round.progress, run.hangs) if run.round and is_monitored else (None, None)
+    progress = None
+    hangs = None
+    if run.phase is Phase.TRAINING and run.round is not None and run.round.progress.monitored_ranks:
+        progress = run.round.progress
+        hangs = run.hangs
+
     yield _gauge("progress_monitored_ranks", "Ranks that report progress.", progress.monitored_ranks if progress else 0)
     text = "Time since any rank issued a collective; absent if progress is not monitored."
     yield _gauge("progress_pause_seconds", text, progress.pause_secs if progress else None)
     text = "Longest pause in this round after startup. Set --hang-timeout well above it."
     yield _gauge("progress_longest_pause_seconds", text, progress.longest_pause_secs if progress else None)
-    stall, straggler = (hangs.stall, hangs.straggler) if hangs else (None, None)
+
+    stall = hangs.stall if hangs else None
+    straggler = hangs.straggler if hangs else None
     yield _gauge("progress_stalled", "1 while a stall is reported, else 0.", stall is not None)
     yield _gauge("progress_suspect_rank", "The rank suspected of stalling training.", stall.rank if stall else None)
     yield _gauge(
