@@ -174,6 +174,15 @@ class RoundTests(InMemoryTestCase):
         self.assertEqual(report.segments, [("starting", 0, 1), ("unknown", 1, 30), ("stalled", 30, 100)])
         self.assertEqual((report.reason, report.hosts), ("second", ("a",)))
 
+    def test_revised_cause_gives_a_running_run_no_reason(self):
+        builder = ReportBuilder(0)
+        apply(builder, 1, "world-forms", round=0, ranks=1, hosts=1)
+        apply(builder, 2, "round-over", cause="loss", why="first")
+        apply(builder, 3, "cause-revised", reason="second")
+        (entry,) = builder.report.rounds
+        self.assertEqual((entry.result, entry.cause), ("failed", "second"))
+        self.assertIsNone(builder.report.reason)
+
     def test_forwarded_signal_is_named_once_the_ranks_have_exited(self):
         cluster = Cluster()
         builder, clock = cluster.harness.controller.reporter, cluster.harness.clock
