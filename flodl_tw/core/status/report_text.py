@@ -103,19 +103,36 @@ def format_round(report: Report, entry: RoundReport) -> str:
     return f"{title} at {_format_time(report.began_at + entry.end)}, after {format_secs(entry.end - entry.start)}"
 
 
-def list_causes(entry: RoundReport) -> Iterator[tuple[str, ...]]:
-    """Yield the lines of the round's last stall, unless its cause describes that already, and of the cause."""
-    if entry.stall and entry.kind not in (FailureKind.HANG.value, FailureKind.HOST_FAULT.value):
-        yield tuple(line for line in entry.stall_lines if line not in entry.cause_lines) or (entry.stall,)
-    if entry.cause:
-        yield *(entry.cause_lines or (entry.cause,)), *entry.late_faults
+def _list_stop_problems(entry: RoundReport) -> Iterator[str]:
     for failure in entry.stop_failures:
-        ranks = format_group(failure)
-        yield (describe_stop_failure(ranks, failure.error, is_shared=not failure.ranks),)
-    if entry.killed and entry.stop_failures:
-        yield (describe_peer_kill(entry.killed.grace),)
-    elif killed := entry.killed:
-        yield (describe_kill(format_group(killed), killed.grace, has_shell=killed.has_shell),)
+        yield describe_stop_failure(format_group(failure), failure.error, is_shared=not failure.ranks)
+
+    killed = entry.killed
+    if killed and entry.stop_failures:
+        yield describe_peer_kill(killed.grace)
+    elif killed:
+        yield describe_kill(format_group(killed), killed.grace, has_shell=killed.has_shell)
+
+
+def list_causes(entry: RoundReport) -> Iterator[tuple[str, ...]]:
+    """Yield a headline and its details for each of the following that the round has.
+
+    1. Its last stall, unless its cause describes that already.
+    2. Its cause.
+    3. The ranks that died or were killed while they were stopping.
+    4. If it failed, the sources of faults that hosts could not read.
+    """
+    if entry.stall and entry.kind not in (FailureKind.HANG.value, FailureKind.HOST_FAULT.value):
+        stall_lines = tuple(line for line in entry.stall_lines if line not in entry.cause_lines)
+        yield stall_lines or (entry.stall,)
+
+    if entry.cause:
+        cause_lines = entry.cause_lines or (entry.cause,)
+        yield *cause_lines, *entry.late_faults
+
+    for problem in _list_stop_problems(entry):
+        yield (problem,)
+
     if entry.result == FAILED and entry.unread_sources:
         sources = (f"{name} ({format_count(count, 'host')})" for name, count in entry.unread_sources.items())
         yield (f"not readable: {', '.join(sources)}",)
@@ -128,6 +145,7 @@ def format_report(report: Report) -> list[str]:
         *list_step_properties(report),
     )
     lines = [format_headline(report), *(f"  {label:<9}{text}" for label, text in rows if text)]
+
     for entry in report.rounds:
         lines += ["", format_round(report, entry)]
         if steps := format_round_steps(entry):
