@@ -46,7 +46,10 @@ def list_runs(directory: Path) -> dict[Path, float]:
 
 
 def read_report(run: Path, warn: Callable[[str], None]) -> Report:
-    """Return the stored report, or else what the run's events show. Raise OSError or ValueError on failure."""
+    """Return the stored report, or else what the run's events show. Raise OSError or ValueError on failure.
+
+    If a stored report has no result, it takes the one in the events, or else the one that its writer's state implies.
+    """
     path = run.with_suffix(SUFFIX)
     try:
         stored = read_saved(run)
@@ -56,25 +59,35 @@ def read_report(run: Path, warn: Callable[[str], None]) -> Report:
         if not isinstance(error, FileNotFoundError):
             warn(f"{path} is unusable ({error}); showing only what the run's events contain")
         report = _replay_events(run.with_suffix(".jsonl"), warn)
-        result = UNKNOWN
         reason = "no result is recorded: the run is still active, or its controller was killed"
-    else:
-        if report.stop is not None and report.is_stopping and result == CUT_OFF:
-            report.stop = replace(report.stop, state=CUT_OFF)
-        if report.result == RUNNING and result != RUNNING:
-            # A full disk may have had room for the last event, but not for a new report.
-            replayed = _replay_if_ended(run.with_suffix(".jsonl"), warn)
-            if replayed is not None and replayed.result != RUNNING:
-                result = replayed.result
-                reason = replayed.reason
-                report.is_aborted = replayed.is_aborted
+        _set_missing_results(report, UNKNOWN, reason)
+        return report
+
+    if report.stop is not None and report.is_stopping and result == CUT_OFF:
+        report.stop = replace(report.stop, state=CUT_OFF)
+
+    if report.result == RUNNING and result != RUNNING:
+        # A full disk may have had room for the last event, but not for a new report.
+        replayed = _replay_if_ended(run.with_suffix(".jsonl"), warn)
+        if replayed is not None and replayed.result != RUNNING:
+            result = replayed.result
+            reason = replayed.reason
+            report.is_aborted = replayed.is_aborted
+
+    _set_missing_results(report, result, reason)
+    return report
+
+
+def _set_missing_results(report: Report, result: str, reason: str | None) -> None:
+    """Give a result to the run and to each round that has recorded none."""
     if report.result == RUNNING:
         report.result = result
         report.reason = reason
+
     for entry in report.rounds:
         if entry.result == RUNNING:
-            entry.result = result if entry is report.rounds[-1] and result in (RUNNING, CUT_OFF) else UNKNOWN
-    return report
+            shares_result = entry is report.rounds[-1] and result in (RUNNING, CUT_OFF)
+            entry.result = result if shares_result else UNKNOWN
 
 
 def _find_history(directory: JobDirectory, job: JobRecord) -> Path:
@@ -142,10 +155,12 @@ def _replay_events(path: Path, warn: Callable[[str], None]) -> Report:
             builder.apply(event, now)
         except ValueError:
             damaged += 1
+
     if builder is None or not builder.report.run_id:
         raise ValueError(f"{path.name} contains no events")
     if damaged:
         warn(f"{path}: skipped {format_count(damaged, 'damaged line')}; the report may be incomplete")
+
     for entry in builder.report.rounds:
         is_aborted = builder.report.is_aborted and entry.cause == builder.report.reason
         entry.kind = FailureKind.ABORTED.value if is_aborted else infer_kind(entry.cause)
