@@ -155,10 +155,12 @@ class RunArchive(Service):
             with suppress(OSError, ValueError, KeyError, TypeError):
                 summary = json.loads(path.read_text())
                 found.append({**summary, "run_id": path.stem, "began_at": float(summary["began_at"])})
+
         known = {summary["run_id"] for summary in found}
         for path in self._directory.glob("*.jsonl"):
             if path.stem not in known:
                 found += _recover_summary(path)
+
         for summary in sorted(found, key=lambda run: run["began_at"]):
             self._runs[summary["run_id"]] = summary
             if summary.get("phase") is None and summary["run_id"] not in (self._drained, self._controller.run.run_id):
@@ -177,25 +179,27 @@ class RunArchive(Service):
         summary = self._runs.get(event.run_id)
         if summary is None:
             return
+
         if type(payload) is HostJoined:
             self._write(event.run_id, map(format_event_line, events), max_bytes=MAX_EVENT_BYTES)
             return
+
         self._write(event.run_id, map(_format_line, events), max_bytes=_size_limit(payload))
         self._reports.record(payload)
         if isinstance(payload, RoundOver | CauseRevised):
             self._record_restart(event, payload.round)
+        self._update_summary(summary, event)
+
+    def _update_summary(self, summary: Summary, event: Event) -> None:
+        """Apply an event to its run's summary, and save that unless the event does not concern it."""
+        payload = event.payload
         match payload:
             case WorldForming():
                 self._record_world(event, payload, summary)
             case RoundOver() if summary["rounds"]:
                 summary["rounds"][-1]["why"] = payload.why
             case RunEnded() if self._is_job or payload.lost or payload.phase == Phase.DONE.value:
-                summary.update(phase=payload.phase, failure=payload.why, ended_at=round(event.at, 3))
-                if payload.is_aborted:
-                    summary["is_aborted"] = True
-                report = self._controller.reporter.report
-                if report.result == INTERRUPTED:
-                    summary["interruption"] = report.reason
+                self._record_result(event, payload, summary)
             case RunEnded():
                 # Empty join windows would evict real runs from the history.
                 self._delete_run(event.run_id)
@@ -211,6 +215,7 @@ class RunArchive(Service):
         self._save(summary)
 
     def _add_run(self, event: Event) -> None:
+        """Start a summary, and delete the oldest runs so that ``MAX_RUNS`` remain with the new one."""
         self._written = 0
         # Never evict the predecessor's run, which may still be active.
         old = [run_id for run_id in self._runs if run_id != self._drained]
@@ -231,6 +236,14 @@ class RunArchive(Service):
         assert run.round is not None
         line = format_membership_line(event, run.round.world, constraints_view(run.ledger))
         self._write(event.run_id, [line], max_bytes=MAX_WORLD_BYTES)
+
+    def _record_result(self, event: Event, payload: RunEnded, summary: Summary) -> None:
+        summary.update(phase=payload.phase, failure=payload.why, ended_at=round(event.at, 3))
+        if payload.is_aborted:
+            summary["is_aborted"] = True
+        report = self._controller.reporter.report
+        if report.result == INTERRUPTED:
+            summary["interruption"] = report.reason
 
     def _record_restart(self, event: Event, number: int) -> None:
         rounds = self._controller.run.state.ended_rounds
