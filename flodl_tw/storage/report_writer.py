@@ -54,15 +54,20 @@ def _add_output(entry: RoundReport, rank: int, host: str, tail: OutputTail, erro
     lines = format_lines(data, f"[{host}:r{rank}] ")
     entry.output_rank = rank
     entry.output = _shorten(lines[-MAX_OUTPUT_LINES:])
-    if entry.rank != rank or error is None:
-        return
+    if entry.rank == rank and error is not None:
+        _add_traceback(entry, lines, error)
+
+
+def _add_traceback(entry: RoundReport, lines: list[str], error: RankError) -> None:
+    """Take the round's stack from the last traceback of ``error`` in the output of the rank to blame."""
     lines = [re.sub(r"^\[rank[0-9]+\]: ", "", line) for line in lines]
     for index in reversed(find_headers(lines)):
         frames = parse_frames(lines[index:])
         lines = lines[:index]
         # The rank may have printed other tracebacks, and survived them.
         if any(f"{frame.file}:{frame.line} in " in error.line for frame in frames):
-            entry.stack_rank = rank
+            entry.stack_rank = entry.rank
+            # limit_frames expects the innermost call first, but tracebacks and reports have it last.
             entry.stack = _shorten(limit_frames(frames[::-1])[::-1])
             return
 
@@ -112,11 +117,13 @@ class ReportWriter:
             # The previous run's hosts uploaded their output after it ended.
             self.stop()
             self._builder = self._controller.reporter
+
         if not self._loop.running and self._is_wanted and self._builder.report.result == RUNNING:
             self._loop.start(SAVE_SECS, now=False)
             self._save_change()
         elif type(payload) in _SAVED_EVENTS:
             self._save_change()
+
         rounds = self._builder.report.rounds
         if type(payload) is events.ProgressStalled:
             Deferred.fromCoroutine(self._fetch_stacks(rounds[-1], payload.rank))
@@ -163,8 +170,10 @@ class ReportWriter:
 
     async def _fetch_stacks(self, entry: RoundReport, suspect: int | None) -> None:
         entry.stack_rank = suspect or 0
-        stall = self._stall = entry, StackGroups(suspect)
-        await request_stacks(self._controller, stall[1])
+        groups = StackGroups(suspect)
+        stall = entry, groups
+        self._stall = stall
+        await request_stacks(self._controller, groups)
         if self._stall is stall:
             self._save_change()
             self._stall = None
@@ -174,11 +183,13 @@ class ReportWriter:
         output = self._controller.output.latest
         if run.round is None or run.state.has_ended or output is None:
             return
+
         entry = self._builder.report.rounds[-1]
         rank = entry.stack_rank or 0
         member = run.round.progress.find_member(rank)
         output.fetched = {kept: tail for kept, tail in output.fetched.items() if kept in (0, rank)}
         tail = output.fetched.setdefault(rank, OutputTail())
+
         start, known = tail.read(0)
         with suppress(*REPLY_ERRORS):
             # An agent extends an unfinished line, instead of storing it again, only for a reader that rereads it.
@@ -193,12 +204,17 @@ class ReportWriter:
 
     def _collect_uploads(self) -> None:
         report = self._builder.report
-        entries = {entry.round: entry for entry in report.rounds}
         output = self._controller.output.latest
-        if output and output.run_id == report.run_id and (entry := entries.get(output.number)):
-            rank = entry.shown_rank
-            if rank in output.tails and (member := output.find_member(rank)):
-                _add_output(entry, rank, member.host, output.tails[rank], self._builder.errors.get(entry.round))
+        if not output or output.run_id != report.run_id:
+            return
+        entries = {entry.round: entry for entry in report.rounds}
+        entry = entries.get(output.number)
+        if entry is None:
+            return
+
+        rank = entry.shown_rank
+        if rank in output.tails and (member := output.find_member(rank)):
+            _add_output(entry, rank, member.host, output.tails[rank], self._builder.errors.get(entry.round))
 
     def _save_change(self) -> None:
         """Save the whole report, and save more often for a while."""
@@ -212,14 +228,17 @@ class ReportWriter:
         self._collect_uploads()
         if self._stall is not None:
             _add_stacks(*self._stall)
+
         self._saved_at = self._controller.clock.seconds()
         saved = self._saved
         report = self._builder.build(self._saved_at)
         current = {**report.as_json(), "writer": describe_writer(self._controller.journal.wall_clock())}
         run = self._directory / report.run_id
+
         text = json.dumps(current)
+        update = None if saved is None else json.dumps(build_update(saved, current))
         # Earlier releases read only the whole report, so prefer it unless it is much larger.
-        if saved is not None and 2 * len(update := json.dumps(build_update(saved, current))) < len(text):
+        if update is not None and 2 * len(update) < len(text):
             self._submit(run.with_suffix(UPDATE_SUFFIX), update)
         else:
             self._saved = current
@@ -240,10 +259,13 @@ class ReportWriter:
         # Only the newest version waits for a slow disk.
         is_queued = self._unsaved.pop(path, None) is not None
         self._unsaved[path] = text + "\n"
-        self._disk.submit(path, lambda: self._write(path), None if is_queued else lambda done: None)
+        # A full queue keeps only jobs with a callback, and one job per path is enough.
+        callback = None if is_queued else lambda done: None
+        self._disk.submit(path, lambda: self._write(path), callback)
 
     def _write(self, path: Path) -> None:
         try:
+            # An earlier job may have written the newest version already.
             with suppress(KeyError):
                 write_atomically(path, self._unsaved.pop(path), 0o600)
                 if path.suffix == SUFFIX:
