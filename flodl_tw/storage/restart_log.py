@@ -44,20 +44,27 @@ def write_restart(path: Path, entry: Mapping[str, object]) -> None:
         size = file.tell()
         file.seek(max(0, size - 2 * MAX_LINE_BYTES))
         lines = file.read().splitlines(keepends=True)
+
         if lines and lines[-1].endswith(b"}"):
+            # The last entry lacks only its newline.
             size += file.write(b"\n")
             lines[-1] += b"\n"
         elif lines and not lines[-1].endswith(b"\n"):
             # A full disk left a partial line, at which a JSON parser would stop.
             size -= len(lines.pop())
+
+        # There may be no last line, or a damaged one.
         with suppress(LookupError, ValueError):
             last = decode_object(lines[-1], "the line")
             if last["round"] == entry["round"]:
                 entry = {**entry, "time": last["time"]}
                 size -= len(lines[-1])
+
         if size < file.tell():
             file.truncate(size)
         size += file.write(json.dumps(entry, separators=(",", ":")).encode() + b"\n")
+
     if size > MAX_RESTART_BYTES:
         newer_half = read_text(path)[-MAX_RESTART_BYTES // 2 :]
-        write_atomically(path, newer_half.partition("\n")[2], 0o600)
+        _, _, whole_lines = newer_half.partition("\n")
+        write_atomically(path, whole_lines, 0o600)
