@@ -204,9 +204,12 @@ class JobDirectory:
         for job_id in self._list_ids():
             # Another launcher may be pruning too.
             with suppress(OSError):
-                (ended if self.has_ended(job_id) else others).append(((self.path / job_id).stat().st_mtime, job_id))
+                jobs = ended if self.has_ended(job_id) else others
+                jobs.append(((self.path / job_id).stat().st_mtime, job_id))
+
         for _, job_id in sorted(ended, reverse=True)[MAX_ENDED_JOBS - 1 :]:
             self.remove(job_id)
+
         excess = max(0, len(others) + 1 - MAX_OPEN_JOBS)
         for job_id in islice(self._find_dead_jobs(sorted(others)), excess):
             self.remove(job_id)
