@@ -30,6 +30,7 @@ def identify_machine() -> str | None:
 def read_start_ticks(pid: int) -> int | None:
     """Return a live process's start time, which distinguishes it from a later one with its PID."""
     with suppress(OSError, IndexError):
+        # The fields after the command name begin with the state (3 in proc(5)), so starttime (22) has index 19.
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         return None if fields[0] == b"Z" else int(fields[19])
     return None
@@ -53,6 +54,7 @@ def _has_rebooted(writer: Fields) -> bool:
     current = identify_machine()
     if not isinstance(machine, str) or current is None or writer.get_str("hostname") != socket.gethostname():
         return False
+
     has_new_boot_id = machine.partition(" ")[0] != current.partition(" ")[0]
     try:
         booted_at = time.time() - time.clock_gettime(CLOCK_BOOTTIME)
@@ -68,11 +70,13 @@ def check_writer(writer: Fields) -> tuple[str, str | None]:
     last = f"last recorded {format_duration(age)} ago on {writer.get_str('hostname')}"
     if _has_rebooted(writer):
         return CUT_OFF, f"its machine has rebooted; {last}"
+
     machine = writer.values.get("machine")
     ticks = writer.values.get("start_ticks")
     if machine is None or ticks is None or machine != identify_machine():
         guess = "is probably still running" if age < STALE_SECS else "probably ended without a result"
         return UNKNOWN, f"{last}, so it {guess}; its process cannot be checked from here"
+
     if read_start_ticks(writer.get_int("pid")) == ticks:
         return RUNNING, last
     return CUT_OFF, f"the job ended without a result: it was killed, or could not write one; {last}"
