@@ -55,11 +55,13 @@ class Announcer:
         self._clock = clock
         self._run = run
         self._build_report = build_report
+
         self._shown: RunFailure | None = None
         """The latest round's stall or cause, as the hosts have printed it."""
         self._has_new_stall = False
         self._has_pending_advice = False
         self._has_departure = False
+
         self._told: set[Member] = set()
         """The hosts that know of the current wait, or have the final summary."""
         self._witnesses: set[Member] | None = None
@@ -71,6 +73,7 @@ class Announcer:
         self._told_of_fence: set[Member] | None = None
         """The hosts that know why the next world is delayed. None unless it is."""
         self._greeted_count = 0
+
         self._summary: Notice | None = None
         self._report_command = ""
         """The command that ``_summary`` names. A short job may be recorded only after it has ended."""
@@ -132,9 +135,11 @@ class Announcer:
         if run.links.added_count == self._greeted_count:
             return
         self._greeted_count = run.links.added_count
+
         if self._summary is not None:
             self._send_once(self._summary)
             return
+
         if self._told_of_fence is not None and (delay := run.outages.describe_fence()):
             self._tell_of_fence(delay, self._told_of_fence)
         for host, entry in run.window.quarantine.items():
@@ -144,8 +149,8 @@ class Announcer:
     def observe(self) -> None:
         """Act on the run's state after an evaluation."""
         run = self._run
-        has_new_stall, self._has_new_stall = self._has_new_stall, False
-        hangs = run.hangs if has_new_stall else None
+        hangs = run.hangs if self._has_new_stall else None
+        self._has_new_stall = False
         # A stall that is already a hang is announced when it ends the round.
         if hangs and hangs.stall and not hangs.is_hang_declared:
             stall = hangs.describe_stall()
@@ -153,6 +158,7 @@ class Announcer:
             self._shown = stall.without_collective_advice()
             self._has_pending_advice = bool(stall.collective_advice)
             self._announce(STALL, failure_text.format_stall(self._shown), "warn")
+
         if self._has_pending_advice:
             self._announce_advice()
         if self._witnesses is not None and not any(member in run.links for member in self._witnesses):
@@ -190,13 +196,17 @@ class Announcer:
         self._timer = None
         if self.interruption:
             return
+
         window = self._run.window
         nodes = window.torchrun.nodes
-        secs = window.countdowns()[1]
-        missing = 0 if nodes is None else nodes.min_nodes - len(self._run.links)
-        if nodes is None or missing <= 0 or secs is None:
+        _, secs_left = window.countdowns()
+        if nodes is None or secs_left is None:
             return
-        limit = f"{round(secs / 60)} min" if secs >= 120 else format_duration(secs)
+        missing = nodes.min_nodes - len(self._run.links)
+        if missing <= 0:
+            return
+
+        limit = f"{round(secs_left / 60)} min" if secs_left >= 120 else format_duration(secs_left)
         notice = Notice(WAITING, (f"waiting for {format_fraction(missing, nodes.min_nodes, 'node')} (up to {limit})",))
         if not self._told:
             self.on_notice(notice)
@@ -236,6 +246,7 @@ class Announcer:
                 lines = [f"more than {MAX_NAMED_HOSTS} hosts are not responding; check the network"]
             else:
                 return
+
         notice = Notice(SILENCE, sanitize_lines(lines), event.level.value)
         self.on_notice(notice)
         # Unacknowledged data would restart TCP's timeout, and so delay the detection of a dead host.
@@ -266,6 +277,7 @@ class Announcer:
             event = f"round {ended.round} ended" if ended.cause is RestartCause.OPERATOR else "restarting"
             self._announce(ROUND_END, [f"{event}: {ended.reason}"], "info")
             return
+
         lines = failure_text.format_update(ended.reason, self._shown)
         self._shown = ended.reason
         is_intact = all(member in run.links and member not in run.window.departing for member in round_.members)
@@ -298,10 +310,12 @@ class Announcer:
         if round_ is None or failure is None or failure.kind is FailureKind.STOPPED:
             self.finish()
             return
+
         if self._build_report().result == FAILED:
             # The ranks may take their whole grace period to stop.
             line = f"stopping the job: {failure_text.format_headline(failure)}"
             self._announce(ROUND_END, [line], "error", is_unplanned=self._is_unplanned(failure))
+
         self._send(run.links, self._create_summary(DRAFT))
         self._cancel_timer()
         self._witnesses = {member for member in round_.members if round_.has_assigned(member)}
