@@ -113,36 +113,57 @@ async def show_status(client: ControllerClient, write: LineWriter, *, as_json: b
     return OK
 
 
+class _ChangePrinter:
+    """Prints the first snapshot, and each later one whose state has changed in more than its countdowns."""
+
+    def __init__(self, write: LineWriter, *, as_json: bool) -> None:
+        self._write = write
+        self._as_json = as_json
+        self._last: Fields | None = None
+
+    def show(self, snapshot: StatusSnapshot) -> None:
+        previous = self._last
+        self._last = snapshot.state
+        if previous is not None:
+            if strip_countdowns(snapshot.state) == strip_countdowns(previous):
+                return
+            if not self._as_json:
+                self._write("")
+
+        for line in snapshot.lines:
+            self._write(line)
+
+
 async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, screen: Screen | None = None) -> int:
     """Print the current run's status on every change, or redraw ``screen``. Return 0 if the run succeeds, else 1."""
+    printer = _ChangePrinter(write, as_json=as_json)
+    poll_secs = WATCH_SECS if screen is None else DRAW_SECS
+
     run = await track_current_run(client)
     # The snapshots can miss the run's end, because the controller may exit or start its next run between two of them.
     pending_result = Deferred.fromCoroutine(run.wait_for_result())
-    last: Fields | None = None
     try:
         while not pending_result.called:
             try:
                 snapshot = await fetch_json_snapshot(client) if as_json else await fetch_snapshot(client)
             except UnreachableError:
                 # ``pending_result`` reports an unreachable controller.
-                pass
+                await deferLater(client.clock, poll_secs)
+                continue
+
+            if snapshot.run_id != run.run_id:
+                break
+            run.phase = snapshot.state.get_str("phase")
+
+            if screen is None:
+                printer.show(snapshot)
             else:
-                if snapshot.run_id != run.run_id:
-                    break
-                run.phase = snapshot.state.get_str("phase")
+                screen.draw(snapshot.lines)
 
-                if screen is not None:
-                    screen.draw(snapshot.lines)
-                elif last is None or strip_countdowns(snapshot.state) != strip_countdowns(last):
-                    if last is not None and not as_json:
-                        write("")
-                    for line in snapshot.lines:
-                        write(line)
-                last = snapshot.state
+            if run.phase in FINAL_PHASES:
+                return _exit_status(snapshot.state)
+            await deferLater(client.clock, poll_secs)
 
-                if run.phase in FINAL_PHASES:
-                    return _exit_status(snapshot.state)
-            await deferLater(client.clock, WATCH_SECS if screen is None else DRAW_SECS)
         result = await pending_result
     finally:
         # Without the errback, Twisted would log the cancellation as an unhandled error.
