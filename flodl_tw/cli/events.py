@@ -70,6 +70,32 @@ def _as_text(name: str, data: str) -> str:
     return StyledLine(f"{when} {text}", LEVEL_COLORS.get(event.get_str("level")))
 
 
+class _EventPrinter:
+    """Prints a stream's events across reconnections. ``history_end`` is the number of the last past event."""
+
+    def __init__(self, write: LineWriter, show: Callable[[str, str], str], *, history_end: int, follow: bool) -> None:
+        self.reader = EventReader(max(0, history_end + HISTORY_MARGIN - MAX_RECENT_EVENTS))
+        self.final_phase: object = None
+        """The result of the latest run, or None if it has not ended."""
+        self._write = write
+        self._show = show
+        self._history_end = history_end
+        self._follow = follow
+
+    @property
+    def wants_more(self) -> bool:
+        return self._follow or self.reader.seq < self._history_end
+
+    def feed(self, data: bytes) -> bool:
+        """Print the events that ``data`` completes, and return whether to keep reading."""
+        for name, event in self.reader.feed(data):
+            self._write(self._show(name, event))
+            if name in (WindowOpened.NAME, RunEnded.NAME):
+                # A new run's window has no phase, so it clears the result of the previous run.
+                self.final_phase = decode_object(event.encode(), "an event").get("phase")
+        return self.wants_more
+
+
 async def show_events(
     client: ControllerClient, write: LineWriter, *, show: Callable[[str, str], str], follow: bool
 ) -> int:
@@ -78,30 +104,16 @@ async def show_events(
     if "seq" not in run:
         raise RequestError(f"{client.address} has no event stream: it is an older controller or flodl's launcher")
 
-    history_end = run.get_int("seq")
-    reader = EventReader(max(0, history_end + HISTORY_MARGIN - MAX_RECENT_EVENTS))
-    final_phase: object = None
-
-    def wants_more() -> bool:
-        return follow or reader.seq < history_end
-
-    def on_data(data: bytes) -> bool:
-        nonlocal final_phase
-        for name, event in reader.feed(data):
-            write(show(name, event))
-            if name in (WindowOpened.NAME, RunEnded.NAME):
-                # A new run's window has no phase, so it clears the result of the previous run.
-                final_phase = decode_object(event.encode(), "an event").get("phase")
-        return wants_more()
-
+    printer = _EventPrinter(write, show, history_end=run.get_int("seq"), follow=follow)
     contact_at = client.clock.seconds()
-    while wants_more():
+    while printer.wants_more:
         try:
-            await client.stream(f"/events?since={reader.seq}", on_data)
+            await client.stream(f"/events?since={printer.reader.seq}", printer.feed)
             contact_at = client.clock.seconds()
         except UnreachableError as error:
-            if final_phase is not None:
-                return OK if final_phase == "done" else REFUSED
+            # A controller that exits after its run ends the stream in this way.
+            if printer.final_phase is not None:
+                return OK if printer.final_phase == "done" else REFUSED
 
             retry_secs = max(get_resume_secs(run), get_outage_secs(run) if error.can_be_outage else 0)
             if not follow or client.clock.seconds() >= contact_at + retry_secs:
