@@ -10,7 +10,7 @@ in any group. Nor does it apply while a rank waits in a send, a receive or ``new
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import inf
@@ -166,11 +166,17 @@ def find_reused_address(stall: StallEvidence) -> Verdict | None:
         if _may_be_connecting(stall, constructors):
             return explain_reused_address(keys, stall.world_size, are_all_waiting=not stall.has_finished_ranks)
     elif keys.has_reused_subgroup_address:
-        # Gloo can connect to a member of the other group, and then waits in the group's first collective.
-        samples = stall.samples.values()
-        is_first_use = stall.is_deadlocked_on_cpu and any(1 in sample.counters.values() for sample in samples)
-        if _may_be_connecting(stall, GROUP_CONSTRUCTORS) or is_first_use:
-            return Verdict([], SAME_NAME, hint=SAME_NAME_HINT)
+        return _find_same_named_groups(stall)
+    return None
+
+
+def _find_same_named_groups(stall: StallEvidence) -> Verdict | None:
+    """Return a verdict if the ranks may be stuck on an address that two subgroups have stored under one name."""
+    # Gloo can connect to a member of the other group, and then waits in the group's first collective.
+    samples = stall.samples.values()
+    is_first_use = stall.is_deadlocked_on_cpu and any(1 in sample.counters.values() for sample in samples)
+    if _may_be_connecting(stall, GROUP_CONSTRUCTORS) or is_first_use:
+        return Verdict([], SAME_NAME, hint=SAME_NAME_HINT)
     return None
 
 
@@ -209,17 +215,23 @@ def find_mismatched_collective(stall: StallEvidence) -> Verdict | None:
             peers[location.collective_id].append(location)
 
     for group in peers.values():
-        common, count = Counter(location.collective for location in group).most_common(1)[0]
-        odd = sorted((location for location in group if location.collective != common), key=lambda each: each.rank)
-        if not odd:
-            continue
-
-        has_majority = 2 * count > group[0].group_size
-        if not has_majority or _may_be_healthy(odd, group):
-            return Verdict([], "the ranks enqueued different collectives")
-        evidence = f"enqueued {odd[0].collective} where its peers enqueued {common}"
-        return Verdict([location.rank for location in odd], evidence)
+        if verdict := _compare_collectives(group):
+            return verdict
     return None
+
+
+def _compare_collectives(group: Sequence[RankLocation]) -> Verdict | None:
+    """Return a verdict if ranks with the same collective ID enqueued different operations."""
+    common, count = Counter(location.collective for location in group).most_common(1)[0]
+    odd = sorted((location for location in group if location.collective != common), key=lambda each: each.rank)
+    if not odd:
+        return None
+
+    has_majority = 2 * count > group[0].group_size
+    if not has_majority or _may_be_healthy(odd, group):
+        return Verdict([], "the ranks enqueued different collectives")
+    evidence = f"enqueued {odd[0].collective} where its peers enqueued {common}"
+    return Verdict([location.rank for location in odd], evidence)
 
 
 def find_exiting(stall: StallEvidence) -> Verdict | None:
@@ -294,14 +306,10 @@ def find_last_rank(stall: StallEvidence) -> Verdict | None:
 
 def is_in_one_collective(stall: StallEvidence) -> bool:
     """Return whether the whole world waits in the same collective. This is no verdict, because it explains nothing."""
-    locations = stall.locations.values()
-    if stall.world_size <= 1 or len(locations) != stall.world_size:
-        return False
-    if stall.busy or stall.silent or find_blocked(stall):
-        return False
-    if any(each.handled or each.threads or each.group not in ("", ALL_RANKS) for each in locations):
+    if not _is_whole_world_waiting(stall):
         return False
 
+    locations = stall.locations.values()
     # A rank can enqueue further NCCL collectives, and wait at any line.
     if any(each.collective_id for each in locations):
         return len({(each.collective_id, each.collective) for each in locations}) == 1
@@ -309,6 +317,16 @@ def is_in_one_collective(stall: StallEvidence) -> bool:
     calls = {each.call for each in locations}
     counters = {frozenset(sample.counters.items()) for sample in stall.samples.values()}
     return stall.is_deadlocked_on_cpu and len(calls) == len(counters) == 1 and calls.isdisjoint(OTHER_WAITS)
+
+
+def _is_whole_world_waiting(stall: StallEvidence) -> bool:
+    """Return whether every rank is located and waits, with no exception, thread or subgroup that could explain it."""
+    locations = stall.locations.values()
+    if stall.world_size <= 1 or len(locations) != stall.world_size:
+        return False
+    if stall.busy or stall.silent or find_blocked(stall):
+        return False
+    return not any(each.handled or each.threads or each.group not in ("", ALL_RANKS) for each in locations)
 
 
 class Rule(NamedTuple):
