@@ -363,7 +363,11 @@ def apply_faults(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure
     for fault in faults:
         if _can_explain(fault, failure):
             return _blame(failure, fault, [other for other in faults if other is not fault])
+    return _add_notes(failure, faults)
 
+
+def _add_notes(failure: RunFailure, faults: Sequence[HostFault]) -> RunFailure:
+    """Add faults that do not explain the failure as its notes."""
     # The failure is a cause of its own, but its host may have a broken GPU too.
     needs_repair = failure.is_certain and find_broken_gpu(faults, failure.host) is not None
     if needs_repair != failure.needs_repair:
