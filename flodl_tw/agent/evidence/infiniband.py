@@ -73,21 +73,25 @@ class InfiniBand:
         has_network_error = job.has_failed_to_connect()
 
         for port, old in before.states.items():
-            now = self._read_state(*port)
-            downs = now.count_downs(old)
-            name = ":".join(port)
             is_used = before.is_used and (has_network_error or port not in before.unneeded)
+            yield from self._compare(port, old, is_used=is_used)
 
-            if now.is_up:
-                if old.is_up and downs:
-                    yield Change(ChangeKind.PORT_FLAPPED, name, downs, may_be_unrelated=not is_used)
-            elif old.is_up:
-                yield Change(ChangeKind.PORT_DOWN, name, downs, may_be_unrelated=not is_used)
-                if is_used:
-                    self._down.add(port)
-            elif port in self._down:
-                # NCCL skips a port that is down when it starts.
-                yield Change(ChangeKind.PORT_DOWN, name, may_be_unrelated=True, is_old=True)
+    def _compare(self, port: tuple[str, str], old: LinkState, *, is_used: bool) -> Iterator[Change]:
+        """Yield the port's change, if any. Remember a used port that has gone down."""
+        now = self._read_state(*port)
+        downs = now.count_downs(old)
+        name = ":".join(port)
+
+        if now.is_up:
+            if old.is_up and downs:
+                yield Change(ChangeKind.PORT_FLAPPED, name, downs, may_be_unrelated=not is_used)
+        elif old.is_up:
+            yield Change(ChangeKind.PORT_DOWN, name, downs, may_be_unrelated=not is_used)
+            if is_used:
+                self._down.add(port)
+        elif port in self._down:
+            # NCCL skips a port that is down when it starts.
+            yield Change(ChangeKind.PORT_DOWN, name, may_be_unrelated=True, is_old=True)
 
     def _read_state(self, device: str, port: str) -> LinkState:
         downs = read_number(self.directory / device / "ports" / port / "counters/link_downed")
