@@ -56,10 +56,8 @@ class Links:
     """The predicted interface of each backend, if it was up when the latest round began."""
 
     def read(self, job: LocalJob) -> LinkBaseline | None:
-        recovered = [name for name in self._down if self._read_state(name).is_up]
-        for name in recovered:
-            del self._down[name]
-
+        """Begin a round, and return the state of its links. A job on a single host has none."""
+        self._forget_recovered()
         previous = dict(self._selected)
         self._selected.clear()
         if not job.has_peers:
@@ -100,6 +98,11 @@ class Links:
         self._record_unnoticed_faults(before, job)
         yield from self._find_old_faults(before, job, used)
         yield from self._find_new_faults(before, used, possibly_used)
+
+    def _forget_recovered(self) -> None:
+        recovered = [name for name in self._down if self._read_state(name).is_up]
+        for name in recovered:
+            del self._down[name]
 
     def _deselect_unused(self, listening: Collection[str]) -> None:
         """Forget the predictions that the ranks' listeners contradict, so that the next round does not blame them."""
