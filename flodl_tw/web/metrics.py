@@ -17,6 +17,7 @@ from twisted.internet.task import LoopingCall
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.close_reasons import DropReason, ForwardCloseReason
 from flodl_tw.core.diagnosis.host_faults import SOURCES
+from flodl_tw.core.diagnosis.progress import WorldProgress
 from flodl_tw.core.membership.window_policy import Phase
 from flodl_tw.core.run.events import (
     HostJoined,
@@ -26,6 +27,7 @@ from flodl_tw.core.run.events import (
     RoundOver,
     RunEnded,
 )
+from flodl_tw.core.run.hangs import HangDetector
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.state import RestartCause
 from flodl_tw.core.status.event_counts import EXIT_LABELS, RUN_RESULT_LABELS
@@ -218,12 +220,19 @@ def _collect_progress(run: Run) -> Iterator[Metric]:
         progress = run.round.progress
         hangs = run.hangs
 
+    yield from _collect_pauses(progress)
+    yield from _collect_suspects(hangs)
+
+
+def _collect_pauses(progress: WorldProgress | None) -> Iterator[Metric]:
     yield _gauge("progress_monitored_ranks", "Ranks that report progress.", progress.monitored_ranks if progress else 0)
     text = "Time since any rank issued a collective; absent if progress is not monitored."
     yield _gauge("progress_pause_seconds", text, progress.pause_secs if progress else None)
     text = "Longest pause in this round after startup. Set --hang-timeout well above it."
     yield _gauge("progress_longest_pause_seconds", text, progress.longest_pause_secs if progress else None)
 
+
+def _collect_suspects(hangs: HangDetector | None) -> Iterator[Metric]:
     stall = hangs.stall if hangs else None
     straggler = hangs.straggler if hangs else None
     yield _gauge("progress_stalled", "1 while a stall is reported, else 0.", stall is not None)
