@@ -224,7 +224,8 @@ def judge_changes(
         HostFault(
             tuple(reports),
             change,
-            _judge(change, failure, has_silent_host=has_silent_host),
+            # The hint may call the fault old only if every host does.
+            _judge(min(reports.values(), key=lambda each: each.is_old), failure, has_silent_host=has_silent_host),
             uuids=tuple(each.uuid for each in reports.values() if each.uuid),
             ages=tuple(each.age_secs for each in reports.values() if each.age_secs is not None),
         )

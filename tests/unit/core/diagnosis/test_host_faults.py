@@ -228,6 +228,13 @@ class NoteTests(SynchronousTestCase):
         for failure in (crash(CUDA), crash(None, code=-6)):
             self.assertIn("older than the round", diagnose(failure, a=[old]).notes[0])
 
+    def test_fault_is_called_old_only_if_it_is_old_on_every_host(self):
+        new = unrelated(RESET)
+        old = replace(new, is_old=True)
+        for first, second, is_called_old in ((old, new, False), (new, old, False), (old, old, True)):
+            [note] = diagnose(crash(CUDA), a=[first], b=[second]).notes
+            self.assertEqual("older than the round" in note, is_called_old, note)
+
     def test_disk_that_has_just_filled_hides_those_that_were_full(self):
         failure = crash(RankError("OSError", "No space left on device", "train.py:3 in save"))
         [note] = diagnose(failure, a=[unrelated(replace(FULL, subject="/old")), FULL]).notes
