@@ -85,7 +85,7 @@ class Disks:
         yield from changes[:MAX_REPORTED]
 
     def _check_blocks(self, path: str, space: Space, free_blocks: int) -> Iterator[Change]:
-        """Yield a change if the file system is full. ``free_blocks`` are those that this user may fill."""
+        """Record the ``free_blocks``, which this user may fill, and yield a change if the file system is full."""
         most_free = self._update_most_free(ChangeKind.DISK_FULL, path, free_blocks)
         has_few_bytes = free_blocks * space.block_bytes < FULL_BYTES
         # The share never counts the reserve. ext4 keeps some blocks even from root, and they can exceed FULL_SHARE.
@@ -94,7 +94,7 @@ class Disks:
             yield Change(ChangeKind.DISK_FULL, path, may_be_unrelated=was_always_nearly_full)
 
     def _check_inodes(self, path: str, space: Space, fs_type: str) -> Iterator[Change]:
-        """Yield a change if the file system has no free inode."""
+        """Record the free inodes, and yield a change if there is none."""
         most_free = self._update_most_free(ChangeKind.INODES_FULL, path, space.free_inodes)
         was_always_full = most_free == 0
         # Some FUSE servers, such as ceph-fuse, never report a free inode.

@@ -60,7 +60,10 @@ class ExitRecord:
         return error
 
     def _explain_bare_exit(self, printed: RankError | None) -> RankError | None:
-        """Return the error of a rank that exited without a message, and was not handling an exception."""
+        """Return the error of a rank that exited without a message, and was not handling an exception.
+
+        A printed traceback is returned unchanged.
+        """
         if " in <module>" in self.call.line and not re.search(r"exit\([0-9]+\)", self.call.line):
             # A line such as sys.exit(main()) explains nothing.
             return printed
