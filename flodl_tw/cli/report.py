@@ -92,7 +92,7 @@ class _History:
     jobs: list[JobRecord]
     """The jobs with the requested name, newest first."""
     joined: JobRecord | None
-    """The endpoint that the latest launcher was told to join, whatever its job's name."""
+    """The endpoint that the latest launcher was told to join, even if that job does not have the requested name."""
     attempt: Report | None
     """The latest command's own report, if it has the requested name and none of the above began later."""
 

@@ -146,7 +146,7 @@ def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows
 
 
 def _count_ranks(options: OptionReader, nproc: str) -> int:
-    """Return the number of ranks that ``nproc`` asks for. For ``gpu`` and ``auto``, return the fallback to CPUs."""
+    """Return the number of ranks that ``nproc`` asks for. For ``gpu`` and ``auto``, return the number of CPUs."""
     cpus = min(len(get_usable_cpus()), MAX_DEVICES)
     if nproc in ("cpu", *ANY_TYPE):
         return cpus

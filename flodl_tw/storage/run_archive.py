@@ -191,7 +191,7 @@ class RunArchive(Service):
         self._update_summary(summary, event)
 
     def _update_summary(self, summary: Summary, event: Event) -> None:
-        """Apply an event to its run's summary, and save that unless the event does not concern it."""
+        """Apply an event to its run's summary, and save any change. Delete a run whose join window stayed empty."""
         payload = event.payload
         match payload:
             case WorldForming():
@@ -215,7 +215,7 @@ class RunArchive(Service):
         self._save(summary)
 
     def _add_run(self, event: Event) -> None:
-        """Start a summary, and delete the oldest runs so that ``MAX_RUNS`` remain with the new one."""
+        """Start a summary, and delete the oldest runs so that ``MAX_RUNS`` remain besides the predecessor's."""
         self._written = 0
         # Never evict the predecessor's run, which may still be active.
         old = [run_id for run_id in self._runs if run_id != self._drained]

@@ -320,7 +320,7 @@ def is_in_one_collective(stall: StallEvidence) -> bool:
 
 
 def _is_whole_world_waiting(stall: StallEvidence) -> bool:
-    """Return whether every rank is located and waits, with no exception, thread or subgroup that could explain it."""
+    """Return whether the world has several ranks, and each waits with no exception, thread or subgroup involved."""
     locations = stall.locations.values()
     if stall.world_size <= 1 or len(locations) != stall.world_size:
         return False

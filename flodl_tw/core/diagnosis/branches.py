@@ -115,7 +115,7 @@ def _list_facts(contexts: Sequence[RankContext]) -> list[PlaceDetail]:
 def _list_frames(
     contexts: Sequence[RankContext], place: RankPlace, paths: Sequence[CallPath], spare_lines: int
 ) -> list[PlaceDetail]:
-    """Return the frames of the ranks' path, or a summary of several paths. One line is always allowed."""
+    """Return the frames of the ranks' path, or a summary of several. Allow one line even without ``spare_lines``."""
     first = contexts[0]
     distinct = {context.path for context in contexts}
     if len(distinct) == 1:

@@ -92,7 +92,7 @@ class GroupCounters:
             if not is_candidate:
                 continue
 
-            # A rank that is ahead in any uneven group may be waiting there, so it must be last in all of them.
+            # A rank that is ahead in one of these groups may be waiting there, so it must be last in all of them.
             at_lowest = {count == lows[group] for group, count in sample.counters.items() if group in lows}
             if at_lowest == {True}:
                 behind.append(rank)

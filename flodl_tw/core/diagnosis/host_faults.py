@@ -252,7 +252,7 @@ def judge_changes(
 def _group_relevant_reports(
     changes: Mapping[str, Sequence[Change]], failure: RunFailure | None
 ) -> dict[Change, dict[str, Change]]:
-    """Return each change to show, with each host's report of it. Equal changes can differ in their UUID and age."""
+    """Return each change to show, with each host's report. Equal changes can differ in UUID, age and ``is_old``."""
     reports: defaultdict[Change, dict[str, Change]] = defaultdict(dict)
     for host, listed in changes.items():
         for change in dict.fromkeys(listed):

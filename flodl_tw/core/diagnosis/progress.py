@@ -103,7 +103,7 @@ class WorldProgress:
             self._highest_tick = max(self._highest_tick, report.tick)
         self.reports[self._members[member][report.first]] = member, self.elapsed_secs, report
 
-        # Other work does not end a pause, but it can extend the hang timeout.
+        # Only a collective ends a pause. Batches and other work can extend the hang timeout.
         if report.has_yielded:
             self.yielded_at = self.elapsed_secs
         if report.has_written:

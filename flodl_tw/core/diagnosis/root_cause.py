@@ -50,7 +50,7 @@ def choose_cause(first: RunFailure, other: RunFailure) -> RunFailure:
 
     1. ``first`` died of a stop signal, and ``other`` is a preemption.
     2. ``first`` only logged an exception, and ``other`` is direct evidence from a host.
-    3. ``first`` only lost a peer, and ``other`` is a host's failure of another kind.
+    3. ``first`` only lost a peer, and ``other`` names a host and is not itself the loss of a peer.
     """
     if precedes_exit(other):
         return first

@@ -190,7 +190,7 @@ def parse_stderr_tail(stderr: bytes, *, has_crashed: bool = False, recent_bytes:
     1. An error of torch's C++ code, unless the last exception follows it or quotes it.
     2. An exception that is known to be uncaught.
     3. A crash other than an abort.
-    4. An exception that the program may have survived.
+    4. An exception that the program may have survived, unless later output explains an abort.
     5. A Rust panic.
     6. An error of a command-line parser that other output follows.
     7. The last warning or message.

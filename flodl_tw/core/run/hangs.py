@@ -445,7 +445,7 @@ class HangDetector:
         world_size = progress.world_size
         verdict = find_verdict(StallEvidence(samples, behind, located, store, has_finished_ranks, world_size))
 
-        # An outage takes precedence, because it makes healthy ranks look stuck.
+        # An outage that explains the stall takes precedence, because it makes healthy ranks look stuck.
         if cut_off := self._find_cut_off_hosts(verdict):
             evidence = describe_unreachable(cut_off, is_current=bool(self._round.outages.list_current()))
             verdict = Verdict([], evidence)
