@@ -179,7 +179,8 @@ def _detect_devices(
     source = options.source(opt.NPROC_PER_NODE)
     inventory = GpuProbe(options.environ).inventory(warn)
     try:
-        return select_devices(None, inventory, options.environ, source=source, cpu_option=_CPU_OPTION)
+        # --devices is normally unset here, which selects all GPUs. An empty value selects none, and raises.
+        return select_devices(options[DEVICES], inventory, options.environ, source=source, cpu_option=_CPU_OPTION)
     except (SettingError, TemporaryError) as error:
         failure = error
         if isinstance(error, SettingError) and error.name == source:

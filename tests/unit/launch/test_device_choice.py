@@ -63,12 +63,6 @@ class DeviceChoiceTests(unittest.TestCase):
         with self.assertRaisesRegex(SettingError, "^--nproc-per-node 'gpu': no GPU is available"):
             self.choose("--nproc-per-node gpu", {})
 
-    def test_empty_device_list_does_not_prevent_detection(self):
-        self.inventory.return_value = Inventory("NVIDIA", (Gpu(3, "GPU-a", "H100", "sm90"),))
-        for keyword in ("auto", "gpu"):
-            self.assertEqual(self.choose(f"--devices= --nproc-per-node {keyword}", {}), ["3"])
-            self.assertEqual(self.warnings, [])
-
     def test_nvidia_host_ignores_rocr_mask(self):
         self.is_nvidia.return_value = True
         self.assertEqual(self.choose("--virtual-local-rank", {ROCR: "1,2,3", CUDA: "2"}), ["2"])
