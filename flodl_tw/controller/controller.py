@@ -254,6 +254,8 @@ class Controller:
             self.run.fail(RunFailure(FailureKind.STOPPED, reason))
         # Send any Abort that became due in this reactor iteration.
         self._evaluate()
+        # The run may have failed only now, which begins a stop. Left unfinished, that would imply a killed launcher.
+        self.reporter.finish_stop(self.clock.seconds())
         self.announcer.stop()
         self._notify(self.run, self._formed, self._ended)
 

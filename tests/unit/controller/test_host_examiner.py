@@ -131,6 +131,14 @@ class FailureTests(ExaminerTestCase):
             self.assertRegex(self.job.state.failure.headline, "^host 'a' is unhealthy: scratch is not mounted$")
             self.assertRegex("\n".join(self.job.state.failure.notes), f"(?m)^cannot restart{note}")
 
+    def test_stop_is_finished_if_the_job_fails_only_when_its_controller_stops(self):
+        self.form(rounds(1, quorum=1), "a")
+        controller = self.harness.controller
+        controller.record_job("job", (), None)
+        self.leave("a", CUDA, (RESET,))
+        controller.stop()
+        self.assertEqual(controller.reporter.report.stop.state, "stopped")
+
     def test_host_with_a_proven_fault_trains_again_only_once_it_is_repaired(self):
         self.form(rounds(2, quorum=2), "ab")
         self.leave("b", CUDA, (RESET,))
