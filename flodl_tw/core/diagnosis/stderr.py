@@ -75,7 +75,7 @@ _PANIC = re.compile(r"^thread .{0,200} panicked at (?P<location>.*):\n(?P<messag
 
 
 class _LastOutput(NamedTuple):
-    """What a program wrote at the end of its stderr."""
+    """The last message and warning in a program's stderr."""
 
     message: str | None
     """The last message, as the module's docstring defines it."""
