@@ -26,7 +26,7 @@ from flodl_tw.agent.evidence.kernel_log import KernelLog
 from flodl_tw.agent.evidence.links import Links
 from flodl_tw.agent.evidence.memory import Memory, count_kills
 from flodl_tw.agent.gpu.status import RECOVERY_TIMEOUT_SECS
-from flodl_tw.core.diagnosis.signatures import Symptom, classify
+from flodl_tw.core.diagnosis.signatures import classify
 from flodl_tw.core.wire.host_changes import COLLECT_SECS, COUNTED, Change, ChangeKind, HostChanges
 from flodl_tw.core.wire.requests import Request
 from flodl_tw.util.one_shot import OneShot
@@ -171,8 +171,8 @@ class Collector:
         """Return whether a GPU fault may have ended the last round, so that a slow driver is worth waiting for."""
         job = self._round.describe_job()
         raised = [error for error in job.errors.values() if error.line]
-        # An error without symptoms is the script's own. A torn checkpoint does not suggest a GPU fault either.
-        has_script_error = any(classify(error) <= {Symptom.TORN_CHECKPOINT} for error in raised)
+        # An error without symptoms is the script's own.
+        has_script_error = any(not classify(error) for error in raised)
         return bool(list_cuda_failures(job)) or (self._round.are_gpus_suspect and not has_script_error)
 
     async def find_gpu_fault(self, secs: float = RECOVERY_TIMEOUT_SECS) -> str | None:

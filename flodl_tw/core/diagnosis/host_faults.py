@@ -46,7 +46,6 @@ _SCRIPT_SYMPTOMS: Final = {
     Symptom.OUT_OF_MEMORY,
     Symptom.MISMATCH,
     Symptom.STORAGE_FAILED,
-    Symptom.TORN_CHECKPOINT,
 }
 
 

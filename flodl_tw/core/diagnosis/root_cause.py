@@ -77,8 +77,5 @@ def find_culprit(failure: RunFailure) -> str | None:
     # torchrun requests a restart on healthy hosts too.
     if failure.kind in (FailureKind.TORCHRUN, FailureKind.PREEMPTED, FailureKind.LEASE_EXPIRED):
         return None
-    # The failure of an earlier round tore the checkpoint, so this one counts only if the host also has a broken GPU.
-    if Symptom.TORN_CHECKPOINT in failure.symptoms and not failure.needs_repair:
-        return None
     is_unclear = is_consequence(failure) or is_unexplained_abort(failure) or Symptom.NETWORK in failure.symptoms
     return None if is_unclear or not failure.is_certain else failure.host

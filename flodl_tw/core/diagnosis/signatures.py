@@ -55,8 +55,6 @@ class Symptom(Enum):
     """The error does not imply an exit code. It is reported just before the rank's exit, which is the failure."""
     CRASH = auto()
     NO_EXCEPTION = auto()
-    TORN_CHECKPOINT = auto()
-    """``--auto-resume`` has ended the round because an earlier one left a half-written checkpoint."""
 
 
 CONNECT_SYMPTOMS: Final = frozenset((Symptom.GLOO_CONNECT, Symptom.NCCL_CONNECT))
@@ -116,8 +114,6 @@ SIGNATURES: Final = (
     Signature(Symptom.CHECKPOINT, rf"^{CHECKPOINT_ERROR}"),
     Signature(Symptom.CANNOT_RESUME, r"^flodl_resume\.record\.PermanentCannotResumeError: "),
     Signature(Symptom.CANNOT_RESUME, r"^flodl_resume\.choice\.FinishedError: "),
-    Signature(Symptom.TORN_CHECKPOINT, r"^flodl_resume\.torn\.TornCheckpointError: "),
-    Signature(Symptom.TORN_CHECKPOINT, r"^flodl_resume\.deletion\.DeletionRefusedError: "),
     Signature(Symptom.LOGGED, rf"^{LOGGED}"),
     Signature(Symptom.EXITED, rf"^{HANDLED}|^(SystemExit|{NO_EXCEPTION}): "),
     Signature(Symptom.EXITED, r"^(C\+\+ exception|NCCL watchdog|CUDA error|HIP error): "),

@@ -3,13 +3,10 @@
 from dataclasses import replace
 
 from flodl_tw.agent.rank_site.flodl_resume.choice import FinishedError
-from flodl_tw.agent.rank_site.flodl_resume.deletion import DeletionRefusedError
 from flodl_tw.agent.rank_site.flodl_resume.record import CannotResumeError, PermanentCannotResumeError
-from flodl_tw.agent.rank_site.flodl_resume.torn import TornCheckpointError
 from flodl_tw.core.wire.assignment import parse_assignment
 from flodl_tw.core.wire.rank_errors import HANDLED, LOGGED
 from flodl_tw.testing import ClockedController, make_hello
-from tests.support.examiner import DOWN, RESET, ExaminerTestCase
 from tests.support.in_memory import InMemoryTestCase
 from tests.support.restarts import BUG, Cluster, rounds
 from tests.unit.controller.agent_cluster import AgentCluster
@@ -49,12 +46,6 @@ class RefusalTests(InMemoryTestCase):
     def test_rank_that_survived_its_refusal_and_failed_later_restarts(self):
         self.assertFalse(self.is_final(Cluster(), describe(PermanentCannotResumeError, HANDLED), 3))
 
-    def test_torn_checkpoint_is_not_the_second_failure_of_a_host(self):
-        for error in (describe(TornCheckpointError), describe(DeletionRefusedError), BUG):
-            cluster = Cluster("abs").play("crash:a")
-            self.assertFalse(self.is_final(cluster, error))
-            self.assertEqual("a" in cluster.run.window.quarantine, error is BUG, error)
-
     def test_later_round_restarts(self):
         self.assertFalse(self.is_final(Cluster().play("crash:b")))
 
@@ -79,21 +70,3 @@ class UniqueIdTests(InMemoryTestCase):
         harness.turn()
         group = parse_assignment(peer.messages()[-1], devices=1, controller_address=("head", 1)).group
         self.assertEqual((group.run_id, group.unique_id), ("none", harness.controller.run.run_id))
-
-
-class TornCheckpointTests(ExaminerTestCase):
-    def list_quarantined(self, host, change):
-        """End a round with a torn checkpoint on host a, while ``host`` reports a fault."""
-        self.form(rounds(2, spare_ranks=1))
-        self.changes[host] = (change,)
-        self.crash(describe(TornCheckpointError))
-        return list(self.job.window.quarantine)
-
-    def test_link_of_another_host_is_not_blamed(self):
-        self.assertEqual(self.list_quarantined("b", DOWN), [])
-
-    def test_gpu_of_another_host_is_not_blamed(self):
-        self.assertEqual(self.list_quarantined("b", RESET), [])
-
-    def test_host_whose_own_gpu_is_broken_is_still_replaced(self):
-        self.assertEqual(self.list_quarantined("a", RESET), ["a"])

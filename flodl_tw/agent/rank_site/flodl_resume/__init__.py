@@ -7,8 +7,6 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     surveying     gathers what all ranks see, as the inputs of the choice
     choice        decides which checkpoint to load, or refuses
     named         decides the same for a program that names a checkpoint
-    torn          sets aside a half-written checkpoint that the program has chosen
-    deletion      keeps the program from then deleting a complete one in its place
     start         the five ways in which a training begins, and their messages
     sharding      recognizes the kinds of sharding whose optimizer Trainer does not restore
     optimizers    handles the other optimizers that Trainer does not load correctly

@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import Any
 
 from .checkpoints import list_steps
-from .deletion import DeletionGuard
 from .record import RECORD_NAME, Record, Save, write_record
 from .releases import PROTOCOL
 
@@ -28,7 +27,6 @@ class Directory:
         """Whether any rank runs 0.9.0."""
         self.protocol = PROTOCOL
         """The ranks' lowest protocol version. It is kept because a second training here takes no survey."""
-        self.deletion_guard = DeletionGuard()
         self._rank = args.process_index
         self._ranks = args.world_size
         self._writer_pid = os.getpid() if args.should_save else None
@@ -69,12 +67,6 @@ def get_directory(args: Any) -> Directory:
     if path not in _directories:
         _directories[path] = Directory(path, args)
     return _directories[path]
-
-
-def stop_deletion_guards() -> None:
-    """Stop the guards of all directories, because the program may train again in another one."""
-    for directory in _directories.values():
-        directory.deletion_guard.stop()
 
 
 def get_round() -> tuple[str, int]:

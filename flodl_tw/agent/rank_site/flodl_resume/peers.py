@@ -10,8 +10,6 @@ these, in this order:
     Caller                       Since   Value                          Condition
     take_survey                  0.9.0   Survey, checkpoints, version   always
     take_survey                  0.10.0  origins, batch size, rows      always
-    set_aside_if_torn            0.11.0  the rank's Vote, as a tuple    the highest checkpoint may be torn
-    set_aside_if_torn            0.11.0  the error of the rename        it is torn, and chosen; all ranks then raise
     Restorer.restore             0.10.0  the error of the load          after a load without DeepSpeed or FSDP
     sharding.check_after_load    0.10.0  whether any state was loaded   after a load of FSDP1's SHARDED_STATE_DICT
     SaveRecorder.begin_training  0.9.0   whether the weights are wrong  once, before the first step

@@ -113,11 +113,6 @@ class GpuTests(CollectorTestCase):
         self.successResultOf(self.collector.handle_request(None))
         self.assertTrue(self.collector.suspects_gpus())
 
-    def test_gpus_are_not_suspect_after_a_torn_checkpoint(self):
-        self.start(ASSIGNED)
-        self.fail_rank(0, RankError("flodl_resume.torn.TornCheckpointError", "checkpoint-4", "train.py:5"))
-        self.assertFalse(self.collector.suspects_gpus())
-
     def test_host_without_an_error_suspects_gpus_unless_they_answered_well_or_nobody_waited(self):
         self.start(ASSIGNED)
         self.successResultOf(self.collector.handle_request(None))
