@@ -26,7 +26,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: controller
-          image: flodl-tw:0.10.0
+          image: flodl-tw:0.11.0
           args:
             - --after-run=rearm
             - --port=29500
