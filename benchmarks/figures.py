@@ -73,11 +73,11 @@ def format_table(rows: Sequence[Row]) -> str:
     return format_markdown(list(columns), [list(cells) for cells in zip(*columns.values(), strict=True)])
 
 
-def format_comparisons(rows: Sequence[Row]) -> str:
+def format_comparisons(rows: Sequence[Row], omitted_baseline: str | None = None) -> str:
     """Return a table with one line per measurement and baseline, for rows that have different baselines."""
     lines = []
     for row in rows:
-        baselines = [name for name in row.samples if name != OURS]
+        baselines = [name for name in row.samples if name not in (OURS, omitted_baseline)]
         for baseline in baselines or [""]:
             comparison = [baseline, format_value(row, baseline), format_ratio(row, baseline)]
             lines.append([capitalize(row.name), format_value(row, OURS), *comparison])

@@ -2,7 +2,7 @@
 
 Each section is saved to docs/performance.json when it finishes. A section that fails keeps its earlier results,
 and the others still run. Use an idle machine. The "diagnosis" and "machines" sections are copied there from
-`make diagnosis`.
+`make diagnosis`. "public_reports" is the score of one trial of a release, which no command repeats.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,8 @@ USUAL_MACHINE = "2 cores of Intel Xeon, Python 3.11.7"
 """Each page names this machine once. Only the tables from another machine name theirs."""
 FAULTS = {"crash": "Crash", "hang": "Hang", "preemption": "Preemption", "lost node": "Power failure"}
 """The rows of the section "goodput" that go to docs/performance.md, with their labels there."""
+SENTENCES = ("cost", "public_reports")
+"""The blocks that are part of a list or a paragraph, which a blank line would end."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +83,10 @@ SECTIONS = {
     "polling": create_scale_section(1536, "killed+nccl+store"),
     "largest": create_scale_section(12500, "killed"),
     "agents": Section(
-        "agent --agents 16 --peers 4", "no agent", "…|at hello|memory|8 ranks|4 agents", format_comparisons
+        "agent --agents 16 --peers 4",
+        "no agent",
+        "…|at hello|memory|8 ranks|4 agents",
+        partial(format_comparisons, omitted_baseline="bare Twisted"),
     ),
     "flodl": Section("flodl", "flodl's launcher"),
     "forwarding": Section("forward", omit="^(one download|eight uploads|64 KiB|join)|clients: CPU"),
@@ -152,10 +158,10 @@ def load_results() -> dict[str, Any]:
 
 def save_section(name: str, result: dict[str, Any]) -> None:
     text = json.dumps(load_results() | {name: result}, ensure_ascii=False, indent=1)
-    partial = ROOT / f"{RESULTS}.part"
+    temporary = ROOT / f"{RESULTS}.part"
     # Keep each row on one line.
-    partial.write_text(re.sub(r"\n {4,}|\n {3}(?=\])", "", text) + "\n")
-    partial.replace(ROOT / RESULTS)
+    temporary.write_text(re.sub(r"\n {4,}|\n {3}(?=\])", "", text) + "\n")
+    temporary.replace(ROOT / RESULTS)
 
 
 def format_section(result: dict[str, Any], table: str) -> str:
@@ -176,12 +182,24 @@ def format_recovery(rows: Sequence[Row]) -> str:
     return format_markdown(["Fault", f"{OURS}, warm", f"{OURS}, cold", "torchrun"], lines)
 
 
+def format_public_score(release: str, rows: Sequence[Row]) -> str:
+    counts = {row.name: row.samples[OURS][0] for row in rows}
+    return (
+        f"At the first try, flodl-tw {release} was right for {counts['right']} of {sum(counts.values())} blindly "
+        f"chosen public bug reports, partly right for {counts['partly right']} and wrong for {counts['wrong']} "
+        "(model-labelled)."
+    )
+
+
 def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     """Return the chart, and the pages with their ``<!-- NAME -->`` blocks filled from the results."""
     rows = {name: [Row(*row) for row in result["rows"]] for name, result in results.items()}
     blocks = {"machine": f"Unless a table names another machine, it was measured on {USUAL_MACHINE}.\n"}
     pages = {}
     for name, result in results.items():
+        if name == "public_reports":
+            blocks[name] = format_public_score(result["release"], rows[name])
+            continue
         section = SECTIONS.get(name, Section(name))
         shown = [row for row in rows[name] if not (section.omit and re.search(section.omit, row.name))]
         blocks[name] = format_section(result, section.format_rows(shown))
@@ -201,8 +219,7 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     def fill(match: re.Match[str]) -> str:
         if match[1] not in blocks:
             return match[0]
-        # This block is a sentence in a list, which a blank line would end.
-        text = blocks[match[1]].strip() if match[1] == "cost" else f"\n\n{blocks[match[1]]}\n"
+        text = blocks[match[1]].strip() if match[1] in SENTENCES else f"\n\n{blocks[match[1]]}\n"
         return f"<!-- {match[1]} -->{text}<!-- end -->"
 
     for page in (ROOT / name for name in PAGES):
