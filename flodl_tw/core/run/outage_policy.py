@@ -13,23 +13,8 @@ A stop that both sides know of takes a shorter path. ``StopAgreement`` tells the
 ends, and exempts them from the pause. ``KnownStops`` records that time, and the next world waits for it. A host that
 has announced its departure is given up on early, but one that stays for the next round is still worth waiting for.
 
-Without failover, the wait for a host that does not respond depends on what its ranks were doing:
-
-- If the host had confirmed that they were stopping, the next world waits until 5 s after their grace period. That also
-  holds after a reset.
-- If they may not have paused, it waits until their agent has given up too. That takes about two more minutes and the
-  grace period. It happens after ``restart`` or ``exclude`` in a job without restarts, and if the controller reached no
-  host at all. In that last case, a host whose peers had all confirmed a stop adds only 30 s and its grace period to
-  their wait.
-- If they may have issued a collective in the last 25 s, it waits for 30 s and their grace period.
-- Otherwise, if contact was lost just as the round ended, it waits for the grace period and 10 s from the last contact.
-
-These waits can outlast the join timeout. Once the controller has given up on a host, its return does not end them.
-
-A ``--hostfile`` job that needs all its hosts waits for the host itself, unless that host had confirmed a stop. The
-host's new agent stops the earlier ranks, and the next world forms once they are gone, even after the join timeout.
-Sometimes the new agent cannot confirm that they are gone: the earlier agent is frozen or has just been killed, a login
-drops, or either machine has a new address. The world then waits up to about two more minutes and the grace period.
+Without failover, ``fence``, ``fence_stop`` and ``host_joined`` decide how long the next world waits for a lost host's
+ranks. ``docs/reference/guarantees.md`` lists those waits, under "Waiting for a host that does not respond".
 """
 
 from __future__ import annotations
