@@ -26,11 +26,11 @@ def shorten_lines(data: bytes) -> bytes:
     return b"\n".join(map(shorten_line, data.split(b"\n")))
 
 
-def estimate_shortened_size(data: bytes) -> int:
-    """Return the approximate length of ``shorten_lines(data)``, without redacting anything."""
+def count_examined_bytes(data: bytes) -> int:
+    """Return how many bytes ``shorten_lines(data)`` would keep or redact, without doing either."""
     if len(data) <= MAX_LINE_BYTES:
         return len(data)
-    return sum(len(line) + 1 if len(line) <= MAX_LINE_BYTES else 2 * KEPT_CHARS for line in data.split(b"\n"))
+    return sum(len(line) + 1 if len(line) <= MAX_LINE_BYTES else 2 * EXAMINED_BYTES for line in data.split(b"\n"))
 
 
 def trim_cut_line(data: bytes) -> bytes:

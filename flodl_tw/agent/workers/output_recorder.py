@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 
 from flodl_tw.core.line_assembler import LineAssembler
-from flodl_tw.core.long_lines import estimate_shortened_size, shorten_line, shorten_lines
+from flodl_tw.core.long_lines import count_examined_bytes, shorten_line, shorten_lines
 from flodl_tw.core.output_tail import ERASE_LINE, MAX_TAIL_BYTES, OutputTail, format_lines
 from flodl_tw.util.output_writer import STDERR, STDOUT
 
@@ -51,9 +51,10 @@ class OutputRecorder(OutputTail):
         if not lines:
             return
         self._unread.append(lines)
-        self._unread_size += estimate_shortened_size(lines)
+        self._unread_size += count_examined_bytes(lines)
 
-        while self._unread_size - (size := estimate_shortened_size(self._unread[0])) >= MAX_TAIL_BYTES:
+        # Counting the margins of long lines bounds the time for which the next read blocks the reactor.
+        while self._unread_size - (size := count_examined_bytes(self._unread[0])) >= MAX_TAIL_BYTES:
             self._unread_size -= size
             self.write_at(self.end + len(self._unread.popleft()), b"")
             self._preview = b""

@@ -118,8 +118,9 @@ class OutputRecorderTests(unittest.TestCase):
         with mock.patch("flodl_tw.core.long_lines.redact_parts", side_effect=list) as redact:
             recorder = feed(*((1, b"%d" % number + b"x" * MAX_LINE_BYTES + b"\n") for number in range(200)))
             redact.assert_not_called()
-            self.assertEqual([int(line[:3]) for line in show(recorder)], list(range(169, 200)))
-        self.assertLess(redact.call_count, 100)
+            self.assertEqual([int(line[:3]) for line in show(recorder)], list(range(197, 200)))
+        # When a round ends, the agent reads every rank at once, while the controller waits.
+        self.assertLessEqual(redact.call_count, 10)
 
     def test_unread_lines_keep_their_offsets(self):
         lines = [b"step %d\n" % step for step in range(10_000)]
