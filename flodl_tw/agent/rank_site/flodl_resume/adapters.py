@@ -38,14 +38,15 @@ def _load_checkpoint(trainer: Any, keeps_dtype: bool, load: Callable[..., Any], 
 
     # An adapter that the load creates has no dtype to keep.
     kept = set(model.peft_config) if keeps_dtype else set()
-    with wrap_method(model, "load_adapter", partial(_load_adapter, kept)):
+    with wrap_method(model, "load_adapter", partial(_load_adapter, model, kept)):
         return load(*args, **kwargs)
 
 
-def _load_adapter(kept: set[str], load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _load_adapter(model: Any, kept: set[str], load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     name = args[1] if len(args) > 1 else kwargs.get("adapter_name")
     defaults: dict[str, Any] = {"torch_device": "cpu"}
-    if name in kept:
+    # A subclass of Trainer may have deleted the adapter, so that this call creates it again.
+    if name in kept and name in model.peft_config:
         defaults["autocast_adapter_dtype"] = False
 
     accepted = {key: value for key, value in defaults.items() if _may_accept(load, key)}

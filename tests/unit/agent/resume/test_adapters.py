@@ -33,9 +33,13 @@ class WrappedModel(PeftModel):
 
 
 class AdapterTests(ChoiceTestCase):
-    def load(self, model, *args, keeps_dtype=True, **kwargs):
+    def load(self, model, *args, keeps_dtype=True, prepare=lambda: None, **kwargs):
+        def load_from_checkpoint(path):
+            prepare()
+            return model.load_adapter(path, *args, **kwargs)
+
         trainer = SimpleNamespace(model=model, is_deepspeed_enabled=False, is_fsdp_enabled=False)
-        trainer._load_from_checkpoint = lambda path: model.load_adapter(path, *args, **kwargs)
+        trainer._load_from_checkpoint = load_from_checkpoint
         peft = SimpleNamespace(PeftModel=PeftModel)
         with patch.dict(sys.modules, peft=peft), correct_load(trainer, keeps_dtype=keeps_dtype):
             result = trainer._load_from_checkpoint("checkpoint-5")
@@ -46,6 +50,10 @@ class AdapterTests(ChoiceTestCase):
         self.assertEqual(self.load(PeftModel(), "default"), ("cpu", False))
         self.assertEqual(self.load(PeftModel(), "new"), ("cpu", True))
         self.assertEqual(self.load(PeftModel(), "default", keeps_dtype=False), ("cpu", True))
+
+    def test_adapter_that_the_program_has_deleted_is_left_to_peft(self):
+        with patch.dict(PeftModel.peft_config):
+            self.assertEqual(self.load(PeftModel(), "default", prepare=PeftModel.peft_config.clear), ("cpu", True))
 
     def test_arguments_of_the_program_take_precedence(self):
         self.assertEqual(self.load(PeftModel(), "default", "cuda:1", autocast_adapter_dtype=True), ("cuda:1", True))
