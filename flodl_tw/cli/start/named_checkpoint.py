@@ -5,6 +5,7 @@ A rank cannot give this warning, because it cannot tell such a path from one tha
 
 from __future__ import annotations
 
+import glob
 import os
 from collections.abc import Sequence
 from typing import Final
@@ -26,6 +27,10 @@ def check_named_checkpoint(options: OptionReader, script: Sequence[str]) -> list
     path = _find_value(script)
     is_keyword = os.path.basename(os.path.normpath(path)).lower() in KEYWORDS
     if is_keyword or not os.path.exists(path):
+        return []
+
+    # Given a directory of checkpoints, a program searches it in each round.
+    if glob.glob("checkpoint-*", root_dir=path):
         return []
     return [
         f"every restart or requeue rewinds to {make_printable(path)}, because {FLAGS[0]} names it. "

@@ -30,6 +30,10 @@ class NamedCheckpointTests(TestCase):
         self.assertEqual(self.check(FLAG), [])
         self.assertEqual(self.check("-c", f"python train.py {FLAG} $(ls -d {self.path}/*)"), [])
 
+    def test_directory_in_which_the_program_searches(self):
+        Path(self.path, "run[1]", "checkpoint-2").mkdir(parents=True)
+        self.assertEqual(self.check(FLAG, f"{self.path}/run[1]"), [])
+
     def test_only_the_first_task_with_the_option_warns(self):
         self.assertEqual(self.check(FLAG, self.path, FLODL_TW_AUTO_RESUME="0"), [])
         self.assertEqual(self.check(FLAG, self.path, SLURM_PROCID="1"), [])
