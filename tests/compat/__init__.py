@@ -25,6 +25,7 @@ RELEASES = {
     "5c874a19": "0.7.0",
     "f5a1d1ba": "0.8.0",
     "0be2cb7c": "0.9.0",
+    "a385c20b": "0.10.0",
 }
 """The version of each released commit, oldest first."""
 

@@ -6,6 +6,7 @@ only if the release has something new. Then run these commands from the reposito
 python -m tools.framework_env
 git archive --prefix=release/ RELEASE flodl_tw twisted | tar -x -C DIRECTORY
 PYTHONPATH=DIRECTORY/release:. python -P -m tests.compat.record RELEASE
+make docs
 
 The release sees an invented host name and boot ID. It uses a fixed port and directory, so run one recorder at a time,
 preferably in new network, PID and UTS namespaces. Set the host name there to ``old-host``, because Trainer reads the
@@ -41,6 +42,7 @@ from tests.support.repository import ROOT
 from tools import framework_env
 
 # Names by module. A star selects every public name that the module defines.
+# docs/reference/python.md lists those of the latest release as supported, and all others as deprecated.
 COMMON = {"core.wire": "*", "core.messages": "*", "tap": "makeService"}
 NAMES = {
     "19d3281": {**COMMON, "testing": "*", "core.window": "verdict"},
@@ -83,6 +85,7 @@ NAMES["39431cf"] = NAMES["f0aff18"] | {
 NAMES["c26de51e"] = NAMES["39431cf"] | {
     "core.wire.extensions": NAMES["39431cf"]["core.wire.extensions"] + " GpuWarning CheckHost Checked"
 }
+NAMES["a385c20b"] = NAMES["c26de51e"] | {"core.errors": "WireError"}
 COMMANDS = {
     "19d3281": "join run status start abort rehearse token",
     "b9d6d33": "join run status events runs wait start abort restart rehearse replay token tunnel",
@@ -155,9 +158,30 @@ if os.environ["RANK"] != "0":
 while not os.path.exists("fail"): time.sleep(0.1)
 raise RuntimeError("CUDA error: unspecified launch failure")
 """
+# Saves step 10, fails at step 13, and so repeats three steps. The agent reads the file once per second.
+STEP_SCRIPT = """\
+import json, os, pathlib, time
+def report(start, step, saved):
+    values = {"start_step": start, "step": step, "saved_step": saved, "total_steps": 20}
+    pathlib.Path(os.environ["FLODL_TW_STEP_FILE"]).write_text(json.dumps(values))
+    time.sleep(2)
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    report(0, 1, None)
+    report(0, 13, 10)
+    raise ValueError("bad batch")
+report(10, 11, 10)
+report(10, 20, 20)
+"""
+WAITING_SCRIPT = """\
+import pathlib, time
+pathlib.Path("started").touch()
+time.sleep(60)
+"""
 TRAINER_PROGRAM = ROOT / "tests/real/resume/programs/unaware.py"
 TRAINER_CASE = {"features": ["reads-model"], "faults": [["optimizer.pt", 15, 0, "kill-late"]]}
 """Completes checkpoints 5 and 10, and tears checkpoint 15. It overwrites none, so the record has no file times."""
+NAMING_CASE = {"checkpoint": "out/checkpoint-10", "faults": [["step", 13, 0, "SIGKILL"]]}
+"""Continues that training from a checkpoint that the program names, and ends before the next save."""
 TRAINER_ARGUMENTS = "--dataset tiny --job_id 1"
 
 
@@ -279,6 +303,17 @@ def record_updated_job(target: Path) -> None:
         copy_jobs(directory, target)
 
 
+def record_interrupted_job(target: Path) -> None:
+    """Record a job whose launcher receives SIGTERM."""
+    with create_work_dir() as directory:
+        (directory / "train.py").write_text(WAITING_SCRIPT)
+        with start_command(directory, f"{LAUNCH} train.py") as process:
+            wait_until((directory / "started").exists)
+            process.terminate()
+            process.wait(60)
+        copy_jobs(directory, target)
+
+
 @contextmanager
 def start_controller(script: str, options: str) -> Iterator[Path]:
     """Start a controller for two ranks in the work directory, and yield the path of its run record."""
@@ -342,21 +377,35 @@ def check_anonymous(directory: Path) -> None:
                 sys.exit(f"{path} contains {identifier!r}; keep that value out of the recording")
 
 
-def record_training(target: Path) -> None:
-    """Copy the ``output_dir`` of a Trainer that is killed during a save, and the digest of its last saved weights."""
+def train_until_fault(directory: Path, case: dict[str, Any], **variables: str) -> None:
+    """Run a Trainer with ``--auto-resume`` until the fault in ``case`` kills it."""
     python = framework_env.DIRECTORY / "bin" / "python"
     command = f"{LAUNCH} --nproc-per-node 2 --auto-resume train.py {TRAINER_ARGUMENTS}"
-    variables = {"CASE": json.dumps(TRAINER_CASE), "PYTHON_EXEC": str(python), "HF_HUB_OFFLINE": "1"}
+    variables |= {"CASE": json.dumps(case), "PYTHON_EXEC": str(python), "HF_HUB_OFFLINE": "1"}
+    shutil.copyfile(TRAINER_PROGRAM, directory / "train.py")
+    with start_command(directory, command, GLOO_SOCKET_IFNAME="lo", **variables) as process:
+        process.wait(300)
+    if not any(directory.glob("fault-*")):
+        sys.exit("the training ended before its planned fault; see its output above")
+    check_anonymous(directory / "out")
+
+
+def record_training(target: Path) -> None:
+    """Copy the ``output_dir`` of a Trainer that is killed during a save, and the digest of its last saved weights."""
     with create_work_dir() as directory:
-        shutil.copyfile(TRAINER_PROGRAM, directory / "train.py")
-        with start_command(directory, command, GLOO_SOCKET_IFNAME="lo", **variables) as process:
-            process.wait(300)
-        if not any(directory.glob("fault-*")):
-            sys.exit("the training ended before the save that it should tear; see its output above")
-        check_anonymous(directory / "out")
+        train_until_fault(directory, TRAINER_CASE)
         shutil.copytree(directory / "out", target / "out")
         digest = (directory / "saved-10-0").read_text()
         write_entries(target / "training.json", {"arguments": TRAINER_ARGUMENTS, "digest": digest})
+
+
+def record_named_checkpoint(output_dir: Path, target: Path) -> None:
+    """Copy the resume record of a requeued Slurm job whose program names a checkpoint of ``output_dir``."""
+    with create_work_dir() as directory:
+        shutil.copytree(output_dir, directory / "out")
+        train_until_fault(directory, NAMING_CASE, SLURM_JOB_ID="7", SLURM_RESTART_COUNT="1")
+        target.mkdir()
+        shutil.copy(directory / "out" / "_flodl_tw_resume.json", target)
 
 
 def write_entries(path: Path, entries: dict[str, Any]) -> None:
@@ -403,6 +452,14 @@ def main(release: str) -> None:
         write_entries(target / "codes.json", codes)
     if release in list_releases_since("0.9.0") and not (target / "auto-resume").exists():
         record_training(target / "auto-resume")
+    if release in list_releases_since("0.10.0"):
+        if not (target / "job-with-steps").exists():
+            record_job(target / "job-with-steps", script=STEP_SCRIPT)
+        if not (target / "interrupted-job").exists():
+            record_interrupted_job(target / "interrupted-job")
+        if not (target / "named-checkpoint").exists():
+            record_named_checkpoint(target / "auto-resume" / "out", target / "named-checkpoint")
+    check_anonymous(target)
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from prometheus_client.parser import text_string_to_metric_families
 from twisted.internet.testing import MemoryReactorClock
@@ -25,6 +26,7 @@ CODE_KEYS = {
     *("on_loss", "vendor", "fact", "round", "restarts", "restarts_left", "rank", "ranks", "quorum", "target"),
     *("display_status", "early_exit_ranks"),
 }
+RANDOM_KEYS = re.compile("salt|run_id|unique_id|receipt")
 GET_PATHS = ("/state.json", "/run.json", "/store.json", "/healthz", "/readyz", "/runs")
 POST_PATHS = ("/start", "/abort", "/restart", "/check")
 PAIR = {"min-rank-start": 2, "target-ranks": 2}
@@ -41,7 +43,7 @@ def flatten(value: Any, path: str = "", *, exact: bool = False) -> Iterator[str]
         yield f"{path}: list"
         for item in value:
             yield from flatten(item, f"{path}[]", exact=exact)
-    elif isinstance(value, bool | None) or key in CODE_KEYS or (exact and not re.search("salt|run_id|receipt", key)):
+    elif isinstance(value, bool | None) or key in CODE_KEYS or (exact and not RANDOM_KEYS.search(key)):
         yield f"{path} = {json.dumps(value).removesuffix('.0')}"
     else:
         yield f"{path}: {'string' if isinstance(value, str) else 'number'}"
@@ -557,6 +559,67 @@ def known_stop_frames_and_event(observer: Observer) -> None:
     observer.add("event fields", dict.fromkeys(field.name for field in fields(event)), event.NAME)
 
 
+def step_frames_and_file(observer: Observer) -> None:
+    client = load("testing:SimulatedClient")(4, TOKEN)
+    for name, values in {"minimal": (1, 2, 3), "full": (1, 2, 13, 2, 20, 10, 1.5, 0.5, True, True)}.items():
+        frame = load("core.wire.steps:StepReport")(*values)
+        observer.add("frames", client.encode_extension(frame).hex(), f"{name} StepReport", exact=True)
+    contents = b'{"step": 13, "start_step": 2, "total_steps": 20, "saved_step": 10, "loss": NaN}'
+    observer.add("step file", load("core.status.step_file:parse_step_file")(contents)._asdict(), exact=True)
+
+
+def steps_across_a_restart(observer: Observer) -> None:
+    observer.start({"target-ranks": 1, "max-restarts": 1})
+    negotiation = load("core.wire.negotiation:")
+    options = negotiation.JoinOptions(frozenset({negotiation.Feature("steps")}))
+    client = observer.controller.dial()
+    # If the hosts choose the run ID, the envelope also has a unique_id.
+    client.send(client.talk.hello(load("testing:make_hello")("a", run_id="job"), options))
+    observer.advance()
+
+    def report(number: int, start: int, step: int, saved: int, *, is_final: bool) -> None:
+        observer.send([client], "CanRestart")
+        frame = load("core.wire.steps:StepReport")(number, start, step, start, 20, saved, 0.0, 0.5, is_final=is_final)
+        client.send(client.talk.encode_extension(frame))
+        observer.advance(1)
+        run = json.loads(observer.request("GET", "/run.json")[2])
+        steps = {"steps": run["steps"], "report": {"repeated_steps": run["report"]["repeated_steps"]}}
+        observer.add("/run.json", steps, f"at step {step} ", exact=True)
+        samples = re.findall(r"^(flodl_\w*step\w*) (.*)", observer.request("GET", "/metrics")[2], re.MULTILINE)
+        observer.add("metrics", {name: float(value) for name, value in samples}, f"at step {step} ", exact=True)
+
+    report(0, start=0, step=13, saved=10, is_final=True)
+    observer.request("POST", "/restart")
+    observer.send([client], "Ready", 0)
+    report(1, start=10, step=16, saved=15, is_final=False)
+    observer.finish([client])
+    observer.stop()
+
+
+def refusals_to_resume(observer: Observer) -> None:
+    """Fail a rank with each refusal of ``--auto-resume``. The exception's name decides whether the job restarts."""
+    for name in ("record.CannotResumeError", "record.PermanentCannotResumeError", "choice.FinishedError"):
+        observer.start({"target-ranks": 1, "max-restarts": 1})
+        client = observer.join("a")
+        observer.send([client], "CanRestart")
+        report = json.dumps({"rank": 0, "type": f"flodl_resume.{name}", "message": "refused", "line": "train.py:1"})
+        kind = load("core.wire:FrameKind")(64)
+        client.send(load("core.wire:encode_frame")(client.talk.salt, 4, kind, report.encode()))
+        client.send(client.talk.exited(0, 1))
+        observer.advance(10)
+        observer.add("parsed text", {"phase": observer.controller.state()["phase"]}, f"after {name} ")
+        # observer.stop() would also pin the wording of the round's cause.
+        observer.controller.server.stopService()
+        observer.advance(5)
+
+
+def earlier_launch_socket(observer: Observer) -> None:
+    """Record the name under which a repeated ``--hostfile`` command finds the agents of an earlier one."""
+    with mock.patch("os.geteuid", return_value=1000):
+        prefix = load("ssh.earlier_launch:format_prefix")("/job", ["train.py", "--epochs=3"])
+    observer.add("parsed text", prefix, "socket of an earlier launch", exact=True)
+
+
 def restart_logs(observer: Observer) -> None:
     """Read the restart logs that the earlier scenarios have written."""
     for path in observer.directory.glob("*/*.restarts"):
@@ -577,6 +640,10 @@ ADDED_SCENARIOS["db8d1c3c"] = (*ADDED_SCENARIOS["ee51c976"], kill_and_call_path_
 ADDED_SCENARIOS["5c874a19"] = (*ADDED_SCENARIOS["db8d1c3c"], stop_failure_and_batch_frames)
 ADDED_SCENARIOS["f5a1d1ba"] = (*ADDED_SCENARIOS["5c874a19"], outage_options_and_events, thread_and_warning_frames)
 ADDED_SCENARIOS["0be2cb7c"] = (*ADDED_SCENARIOS["f5a1d1ba"], known_stop_frames_and_event)
+ADDED_SCENARIOS["a385c20b"] = (
+    *ADDED_SCENARIOS["0be2cb7c"],
+    *(step_frames_and_file, steps_across_a_restart, refusals_to_resume, earlier_launch_socket),
+)
 
 
 def observe(release: str) -> tuple[dict[str, set[str]], str]:

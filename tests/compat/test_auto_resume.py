@@ -52,6 +52,17 @@ class OutputDirTests(unittest.TestCase):
             records.write_record(str(directory / "new"), record, 0)
             self.assertEqual(read_values(directory) - read_values(directory / "new"), set(), version)
 
+    def test_record_of_a_named_checkpoint_keeps_every_value(self) -> None:
+        records = load(f"{PACKAGE}.record:")
+        for release in list_releases_since("0.10.0"):
+            source = DATA / release / "named-checkpoint"
+            record = records.read_record(str(source))
+            self.assertEqual((record.origin.slurm_job, record.origin.requeues), ("7", 1), release)
+            self.assertTrue(record.saves[10].precedes_origin, release)
+            target = Path(self.enterContext(tempfile.TemporaryDirectory()))
+            records.write_record(str(target), record, 0)
+            self.assertEqual(read_values(source) - read_values(target), set(), release)
+
     def test_last_complete_checkpoint_is_chosen_whatever_the_file_times(self) -> None:
         """Neither git nor a user's copy keeps modification times."""
         for version, directory in self.copy_directories():

@@ -153,12 +153,13 @@ class Version040Tests(Version030Tests):
 class Version050Tests(Version040Tests):
     release = DATA / "ee51c976"
     run_records = (*Version040Tests.run_records, "quarantine")
+    job_lists: tuple[str, ...] = (".", "failed-command", "failed-job", "updated-job")
 
     def test_released_report_of_an_early_exit_opens_whole(self) -> None:
         self.check_report(self.release / "failed-job")
 
     def test_job_list_keeps_every_value(self) -> None:
-        for name in (".", "failed-command", "failed-job", "updated-job"):
+        for name in self.job_lists:
             source = self.release / name
             machine = Machine.from_writer(read_last_writer(source / "jobs"))
             status, output = run_with_jobs(source / "jobs", machine, "jobs", "--json")
@@ -196,6 +197,21 @@ class Version080Tests(Version070Tests):
 
 class Version090Tests(Version080Tests):
     release = DATA / "0be2cb7c"
+
+
+class Version0100Tests(Version090Tests):
+    release = DATA / "a385c20b"
+    job_lists = (*Version090Tests.job_lists, "interrupted-job", "job-with-steps")
+
+    def test_released_report_of_an_interrupted_job_opens_whole(self) -> None:
+        self.check_report(self.release / "interrupted-job")
+
+    def test_released_report_with_steps_opens_whole(self) -> None:
+        source = self.release / "job-with-steps"
+        self.check_report(source)
+        first, second = self.read_report(source, OTHER_MACHINE)["rounds"]
+        self.assertEqual((first["steps"]["step"], first["steps"]["saved_step"]), (13, 10))
+        self.assertEqual((second["steps"]["start_step"], second["repeated_steps"]["count"]), (10, 3))
 
 
 class ReleaseTableTests(SynchronousTestCase):

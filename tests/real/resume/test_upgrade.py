@@ -1,6 +1,6 @@
-"""The ranks and the records of 0.9.0 work together with the current ones."""
+"""The ranks and the records of 0.9.0 and 0.10.0 work together with the current ones."""
 
-from tests.real.resume.cases import RELEASE_0_9, ResumeTestCase, list_steps, select_release
+from tests.real.resume.cases import RELEASE_0_9, RELEASE_0_10, ResumeTestCase, list_steps, select_release
 
 
 def select_older(*ranks):
@@ -14,10 +14,16 @@ class UpgradeTests(ResumeTestCase):
         self.assertEqual(result.steps, list_steps(11, 22), result.console)
         self.assert_undisturbed(result, model="experts")
 
-    def test_world_with_both_versions(self):
+    def test_world_with_a_rank_of_0_9_0(self):
+        self.check_mixed_world(RELEASE_0_9)
+
+    def test_world_with_a_rank_of_0_10_0(self):
+        self.check_mixed_world(RELEASE_0_10)
+
+    def check_mixed_world(self, release):
         for rank in (0, 1):
             self.directory = self.create_temp_dir()
-            sites = select_older(rank)
+            sites = select_release(release, rank)
             self.crash(sites=sites)
             case = {"checkpoint": "out/checkpoint-10", "faults": [["step", step, 0, "SIGKILL"] for step in (16, 17)]}
             named = self.launch("--max-restarts 1", sites=sites, **case)
