@@ -6,8 +6,6 @@ import errno
 import threading
 import time
 from collections.abc import Callable
-from functools import partial
-from queue import SimpleQueue
 from typing import TypeVar
 
 from twisted.internet.defer import Deferred, fail
@@ -22,50 +20,18 @@ Result = TypeVar("Result")
 def defer_to_daemon_thread(reactor: IReactorFromThreads, name: str, work: Callable[[], Result]) -> Deferred[Result]:
     """Call ``work`` in a thread that, unlike Twisted's pool, cannot delay exit. Fail with OSError if none starts."""
     result: Deferred[Result] = Deferred()
+
+    def run() -> None:
+        try:
+            reactor.callFromThread(result.callback, work())
+        except Exception:
+            reactor.callFromThread(result.errback, Failure())
+
     try:
-        threading.Thread(target=partial(_deliver, reactor, work, result), name=name, daemon=True).start()
+        threading.Thread(target=run, name=name, daemon=True).start()
     except RuntimeError:
         return fail(OSError(describe_process_limit()))
     return result
-
-
-def _deliver(reactor: IReactorFromThreads, work: Callable[[], Result], result: Deferred[Result]) -> None:
-    """Call ``work`` in this thread, and fire ``result`` in the reactor's."""
-    try:
-        reactor.callFromThread(result.callback, work())
-    except Exception:
-        reactor.callFromThread(result.errback, Failure())
-
-
-class DaemonWorker:
-    """Makes calls in order in one daemon thread, because starting a thread costs more than a frequent, short call."""
-
-    def __init__(self, reactor: IReactorFromThreads, name: str) -> None:
-        self._reactor = reactor
-        self._name = name
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._has_thread = False
-
-    def defer(self, work: Callable[[], Result]) -> Deferred[Result]:
-        """Call ``work`` in the thread. Fail with OSError if the thread cannot start; the next call tries again."""
-        if not self._has_thread:
-            try:
-                threading.Thread(target=self._run, name=self._name, daemon=True).start()
-            except RuntimeError:
-                return fail(OSError(describe_process_limit()))
-            self._has_thread = True
-
-        result: Deferred[Result] = Deferred()
-        self._calls.put(partial(_deliver, self._reactor, work, result))
-        return result
-
-    def close(self) -> None:
-        """Let the thread end after its pending calls, without waiting for them. Do not call ``defer`` afterward."""
-        self._calls.put(None)
-
-    def _run(self) -> None:
-        while call := self._calls.get():
-            call()
 
 
 class BoundedCaller:

@@ -16,7 +16,7 @@ from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.core.json_fields import ShapeError
 from flodl_tw.core.status.step_file import MAX_FILE_BYTES, STEP_FILE_VARIABLE, StepTracker, StepValues, parse_step_file
 from flodl_tw.core.wire.features import Feature
-from flodl_tw.util.threads import BoundedCaller, DaemonWorker
+from flodl_tw.util.threads import BoundedCaller, defer_to_daemon_thread
 from flodl_tw.util.timers import create_loop
 
 POLL_SECS: Final = 1.0
@@ -72,7 +72,6 @@ class StepReporter:
     def __post_init__(self) -> None:
         self._path = ""
         self._loop = create_loop(self.clock, self._poll)
-        self._worker = DaemonWorker(cast(IReactorFromThreads, self.clock), "steps")
         self._caller = BoundedCaller("steps", LAST_READ_SECS)
         self._tracker: StepTracker | None = None
         self._is_reading = False
@@ -91,7 +90,6 @@ class StepReporter:
         self._is_read_outdated = True
         if self._loop.running:
             self._loop.stop()
-            self._worker.close()
 
     def flush(self, *, has_exited: bool) -> None:
         """Read and report at once, because the file or the connection is about to go away."""
@@ -117,7 +115,8 @@ class StepReporter:
             return
         self._is_reading = True
         self._is_read_outdated = False
-        self._worker.defer(partial(read_step_file, self._path)).addBoth(self._handle_read)
+        reactor = cast(IReactorFromThreads, self.clock)
+        defer_to_daemon_thread(reactor, "steps", partial(read_step_file, self._path)).addBoth(self._handle_read)
 
     def _handle_read(self, result: object) -> None:
         self._is_reading = False

@@ -24,8 +24,7 @@ class StepReporterTests(unittest.TestCase):
         self.warnings = []
         self.clock = Clock()
         self.link = Mock(send_extension=self.sent.append, contact=Mock(is_cut_off=False))
-        self.worker = Mock(defer=self.begin_read)
-        patcher = patch.multiple(step_reporter, DaemonWorker=Mock(return_value=self.worker), LAST_READ_SECS=60)
+        patcher = patch.multiple(step_reporter, defer_to_daemon_thread=self.begin_read, LAST_READ_SECS=60)
         patcher.start()
         self.addCleanup(patcher.stop)
         self.start()
@@ -34,7 +33,7 @@ class StepReporterTests(unittest.TestCase):
         self.reporter = StepReporter(self.clock, self.link, Mock(), 0, self.warnings.append)
         self.reporter.start(str(self.path))
 
-    def begin_read(self, work):
+    def begin_read(self, reactor, name, work):
         done = Deferred()
         result = work()
         self.reads.append(lambda: done.callback(result))
@@ -106,11 +105,6 @@ class StepReporterTests(unittest.TestCase):
         (finish,) = self.reads
         finish()
         self.assertEqual((self.sent, self.clock.getDelayedCalls()), ([], []))
-
-    def test_thread_ends_with_the_round(self):
-        self.poll(1)
-        self.reporter.stop()
-        self.worker.close.assert_called_once_with()
 
     def test_stuck_last_read_is_abandoned(self):
         released = threading.Event()
