@@ -1,10 +1,14 @@
 """PEFT's adapters resume exactly, or get a warning or a remedy. A stand-in tells PEFT that it has GPUs."""
 
+import re
 import shutil
+import subprocess
+import textwrap
 
 from tests.real.frameworks.cases import PRELOADED
 from tests.real.resume.cases import RELEASE_0_10, ResumeTestCase, list_steps, select_release
 from tests.support.full import full_only
+from tests.support.repository import ROOT
 from tools.tuning_env import LLAMA_FACTORY, TRL
 
 TWO_KILLS = [["step", 7, 0, "SIGKILL"], ["step", 13, 0, "SIGKILL"]]
@@ -48,11 +52,21 @@ class AdapterTests(AdapterTestCase):
             models += result.models
         self.assertEqual(len(set(models)), 1)
 
+    def test_float32_checkpoint_continues_as_it_does_without_the_option(self):
+        self.crash(model="lora", has_option=False)
+        copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
+        case = {"model": "bfloat16-lora", "features": ["searches"]}
+        result = self.launch(**case)
+        self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
+        self.assertEqual(result.models, self.launch(directory=copy, has_option=False, **case).models)
+
     def test_upgrade_step_for_an_adapter_that_was_widened(self):
         sites = select_release(RELEASE_0_10, 0, 1)
         self.launch("--max-restarts 1", model="bfloat16-lora", faults=TWO_KILLS, sites=sites)
         self.assert_refused("did not restore the weights", model="bfloat16-lora")
 
+        script = re.search(r"python -c '([^']*adapter_model[^']*)'", (ROOT / "CHANGELOG.md").read_text())[1]
+        subprocess.run([self.python, "-c", textwrap.dedent(script)], cwd=self.directory / "out", check=True)
         (self.directory / "out/_flodl_tw_resume.json").unlink()
         copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
         result = self.launch(directory=copy, model="bfloat16-lora", features=["searches"])

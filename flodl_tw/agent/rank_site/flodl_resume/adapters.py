@@ -2,6 +2,7 @@
 
 Trainer leaves the device and the dtype to PEFT. Every rank then reads the file onto GPU 0, and widens a bfloat16
 adapter to float32. The next resume rounds those wider weights, so they no longer match their checksum.
+An adapter that was saved in float32 is left to PEFT, because the program may rely on that widening.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from .wrapping import wrap_method
 
 LOAD_METHOD = "_load_from_checkpoint"
 CONFIG_NAME = "adapter_config.json"
+WEIGHTS_NAME = "adapter_model.safetensors"
 LOADS_ALL_ADAPTERS_SINCE = (5, 27)
 """The earliest version of transformers that is known to do so. 5.19 does not."""
 
@@ -43,10 +45,14 @@ def _load_checkpoint(trainer: Any, keeps_dtype: bool, load: Callable[..., Any], 
 
 
 def _load_adapter(model: Any, kept: set[str], load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    path = args[0] if args else kwargs.get("model_id", "")
+    directory = os.path.join(path, kwargs.get("subfolder") or "")
     name = args[1] if len(args) > 1 else kwargs.get("adapter_name")
+
     defaults: dict[str, Any] = {"torch_device": "cpu"}
     # A subclass of Trainer may have deleted the adapter, so that this call creates it again.
-    if name in kept and name in model.peft_config:
+    has_adapter = name in kept and name in model.peft_config
+    if has_adapter and _is_saved_in_half_precision(directory):
         defaults["autocast_adapter_dtype"] = False
 
     accepted = {key: value for key, value in defaults.items() if _may_accept(load, key)}
@@ -59,6 +65,19 @@ def _load_adapter(model: Any, kept: set[str], load: Callable[..., Any], /, *args
             if conflict is None:
                 raise
             del accepted[conflict]
+
+
+def _is_saved_in_half_precision(directory: str) -> bool:
+    path = os.path.join(directory, WEIGHTS_NAME)
+    if not os.path.exists(path):
+        return False
+    from safetensors import safe_open
+
+    with safe_open(path, "pt") as tensors:
+        names = tensors.keys()
+        # The file can also hold whole layers, such as a classifier, whose dtype PEFT does not change.
+        lora_names = [name for name in names if "lora_" in name]
+        return all(tensors.get_slice(name).get_dtype() in ("BF16", "F16") for name in lora_names or names)
 
 
 def _may_accept(function: Callable[..., Any], name: str) -> bool:
