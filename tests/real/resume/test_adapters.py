@@ -1,14 +1,10 @@
 """PEFT's adapters resume exactly, or get a warning or a remedy. A stand-in tells PEFT that it has GPUs."""
 
-import re
 import shutil
-import subprocess
-import textwrap
 
 from tests.real.frameworks.cases import PRELOADED
 from tests.real.resume.cases import RELEASE_0_10, ResumeTestCase, list_steps, select_release
 from tests.support.full import full_only
-from tests.support.repository import ROOT
 from tools.tuning_env import LLAMA_FACTORY, TRL
 
 TWO_KILLS = [["step", 7, 0, "SIGKILL"], ["step", 13, 0, "SIGKILL"]]
@@ -18,8 +14,8 @@ class AdapterTestCase(ResumeTestCase):
     environment = TRL.directory
     preloaded = (*PRELOADED, "peft")
 
-    def assert_resumes_twice(self, *features):
-        case = {"model": "bfloat16-lora", "features": ["adapter-devices", *features]}
+    def assert_resumes_twice(self, *features, model="lora"):
+        case = {"model": model, "features": ["adapter-devices", *features]}
         result = self.launch("--max-restarts 2", faults=TWO_KILLS, **case)
         self.assertEqual(result.steps, list_steps(1, 7) + list_steps(6, 13) + list_steps(11, 22), result.console)
         self.assertEqual(result.warnings, [])
@@ -34,17 +30,20 @@ class AdapterTestCase(ResumeTestCase):
 
 
 class AdapterTests(AdapterTestCase):
-    def test_bfloat16_adapter_resumes_twice_through_host_memory(self):
+    def test_adapter_resumes_twice_through_host_memory(self):
         self.assert_resumes_twice()
+
+    def test_bfloat16_adapter_resumes_twice_if_the_program_keeps_its_dtype(self):
+        self.assert_resumes_twice("keeps-dtype", model="bfloat16-lora")
 
     @full_only
     def test_two_adapters_from_model_init_in_a_program_that_searches(self):
         self.assert_resumes_twice("model-init", "second-adapter", "searches")
 
-    def test_world_with_an_older_rank_leaves_the_dtype_to_peft(self):
+    def test_bfloat16_adapter_trains_alike_with_and_without_older_ranks(self):
         self.crash(model="bfloat16-lora")
         models = []
-        for ranks in ((0,), (1,), (0, 1)):
+        for ranks in ((), (0,), (1,), (0, 1)):
             copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
             sites = select_release(RELEASE_0_10, *ranks)
             result = self.launch("--hang-timeout 30", directory=copy, model="bfloat16-lora", sites=sites)
@@ -52,28 +51,18 @@ class AdapterTests(AdapterTestCase):
             models += result.models
         self.assertEqual(len(set(models)), 1)
 
-    def test_float32_checkpoint_continues_as_it_does_without_the_option(self):
-        self.crash(model="lora", has_option=False)
-        copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
-        case = {"model": "bfloat16-lora", "features": ["searches"]}
-        result = self.launch(**case)
-        self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
-        self.assertEqual(result.models, self.launch(directory=copy, has_option=False, **case).models)
-
-    def test_upgrade_step_for_an_adapter_that_was_widened(self):
-        sites = select_release(RELEASE_0_10, 0, 1)
-        self.launch("--max-restarts 1", model="bfloat16-lora", faults=TWO_KILLS, sites=sites)
+    def test_remedy_for_an_adapter_that_was_widened(self):
+        self.launch("--max-restarts 1", model="bfloat16-lora", faults=TWO_KILLS)
         self.assert_refused("did not restore the weights", model="bfloat16-lora")
 
-        script = re.search(r"python -c '([^']*adapter_model[^']*)'", (ROOT / "CHANGELOG.md").read_text())[1]
-        subprocess.run([self.python, "-c", textwrap.dedent(script)], cwd=self.directory / "out", check=True)
         (self.directory / "out/_flodl_tw_resume.json").unlink()
         copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
         result = self.launch(directory=copy, model="bfloat16-lora", features=["searches"])
         self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
 
         (self.directory / "out/_flodl_tw_resume_anyway").touch()
-        result = self.launch("--max-restarts 1", model="bfloat16-lora", faults=[["step", 17, 0, "SIGKILL"]])
+        case = {"model": "bfloat16-lora", "features": ["keeps-dtype"]}
+        result = self.launch("--max-restarts 1", faults=[["step", 17, 0, "SIGKILL"]], **case)
         self.assertEqual((result.status, result.steps), (0, list_steps(11, 17) + list_steps(16, 22)), result.console)
 
     def test_adapter_of_transformers_gets_a_warning(self):
@@ -91,8 +80,11 @@ class AdapterTests(AdapterTestCase):
 class OlderAdapterTests(AdapterTestCase):
     environment = LLAMA_FACTORY.directory
 
-    def test_bfloat16_adapter_resumes_twice_through_host_memory(self):
+    def test_adapter_resumes_twice_through_host_memory(self):
         self.assert_resumes_twice()
+
+    def test_bfloat16_adapter_resumes_twice_if_the_program_keeps_its_dtype(self):
+        self.assert_resumes_twice("keeps-dtype", model="bfloat16-lora")
 
     def test_second_adapter_needs_an_upgrade(self):
         case = {"model": "lora", "features": ["second-adapter"]}

@@ -1,8 +1,9 @@
 """Corrects Trainer's load of a PEFT adapter, and recognizes the adapters that it does not load.
 
-Trainer leaves the device and the dtype to PEFT. Every rank then reads the file onto GPU 0, and widens a bfloat16
-adapter to float32. The next resume rounds those wider weights, so they no longer match their checksum.
-An adapter that was saved in float32 is left to PEFT, because the program may rely on that widening.
+Trainer leaves the device to PEFT, so every rank would read the file onto GPU 0.
+
+PEFT also widens a bfloat16 adapter to float32. That is not corrected, because a program may rely on it, and neither the
+model nor the file shows in which dtype the adapter was trained.
 """
 
 from __future__ import annotations
@@ -20,64 +21,36 @@ from .wrapping import wrap_method
 
 LOAD_METHOD = "_load_from_checkpoint"
 CONFIG_NAME = "adapter_config.json"
-WEIGHTS_NAME = "adapter_model.safetensors"
 LOADS_ALL_ADAPTERS_SINCE = (5, 27)
 """The earliest version of transformers that is known to do so. 5.19 does not."""
 
 
-def correct_load(trainer: Any, *, keeps_dtype: bool) -> AbstractContextManager[None]:
+def correct_load(trainer: Any) -> AbstractContextManager[None]:
     """Return a context in which Trainer loads a checkpoint's adapters through host memory."""
     if _is_sharded(trainer) or not hasattr(trainer, LOAD_METHOD):
         return nullcontext()
     # With model_init, the model does not exist until this method is called.
-    return wrap_method(trainer, LOAD_METHOD, partial(_load_checkpoint, trainer, keeps_dtype))
+    return wrap_method(trainer, LOAD_METHOD, partial(_load_checkpoint, trainer))
 
 
-def _load_checkpoint(trainer: Any, keeps_dtype: bool, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _load_checkpoint(trainer: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     model = trainer.model
     if not _is_peft_model(model):
         return load(*args, **kwargs)
 
-    # An adapter that the load creates has no dtype to keep.
-    kept = set(model.peft_config) if keeps_dtype else set()
-    with wrap_method(model, "load_adapter", partial(_load_adapter, model, kept)):
+    with wrap_method(model, "load_adapter", _load_adapter):
         return load(*args, **kwargs)
 
 
-def _load_adapter(model: Any, kept: set[str], load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    path = args[0] if args else kwargs.get("model_id", "")
-    directory = os.path.join(path, kwargs.get("subfolder") or "")
-    name = args[1] if len(args) > 1 else kwargs.get("adapter_name")
-
-    defaults: dict[str, Any] = {"torch_device": "cpu"}
-    # A subclass of Trainer may have deleted the adapter, so that this call creates it again.
-    has_adapter = name in kept and name in model.peft_config
-    if has_adapter and _is_saved_in_half_precision(directory):
-        defaults["autocast_adapter_dtype"] = False
-
-    accepted = {key: value for key, value in defaults.items() if _may_accept(load, key)}
-    while True:
+def _load_adapter(load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if _may_accept(load, "torch_device"):
         try:
-            return load(*args, **{**accepted, **kwargs})
+            return load(*args, **{"torch_device": "cpu", **kwargs})
         except TypeError as error:
-            # A wrapper of this method may pass one of these arguments too. Python's message then names it.
-            conflict = next((key for key in accepted if repr(key) in str(error)), None)
-            if conflict is None:
+            # A wrapper of this method may pass that argument too. Python's message then names it.
+            if "'torch_device'" not in str(error):
                 raise
-            del accepted[conflict]
-
-
-def _is_saved_in_half_precision(directory: str) -> bool:
-    path = os.path.join(directory, WEIGHTS_NAME)
-    if not os.path.exists(path):
-        return False
-    from safetensors import safe_open
-
-    with safe_open(path, "pt") as tensors:
-        names = tensors.keys()
-        # The file can also hold whole layers, such as a classifier, whose dtype PEFT does not change.
-        lora_names = [name for name in names if "lora_" in name]
-        return all(tensors.get_slice(name).get_dtype() in ("BF16", "F16") for name in lora_names or names)
+    return load(*args, **kwargs)
 
 
 def _may_accept(function: Callable[..., Any], name: str) -> bool:

@@ -11,7 +11,6 @@ from typing import Any
 
 from .checkpoints import list_steps
 from .record import RECORD_NAME, Record, Save, write_record
-from .releases import PROTOCOL
 
 
 class Directory:
@@ -25,8 +24,6 @@ class Directory:
         self.has_finished = False
         self.has_older_ranks = False
         """Whether any rank runs 0.9.0."""
-        self.protocol = PROTOCOL
-        """The ranks' lowest protocol version. It is kept because a second training here takes no survey."""
         self._rank = args.process_index
         self._ranks = args.world_size
         self._writer_pid = os.getpid() if args.should_save else None

@@ -2,17 +2,14 @@
 
 import functools
 import sys
-from contextlib import nullcontext
 from types import SimpleNamespace
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 from flodl_tw.agent.rank_site.flodl_resume.adapters import correct_load, describe_skipped_adapter
 from tests.unit.agent.resume.cases import ChoiceTestCase
 
 
 class PeftModel:
-    peft_config = {"default": None}
-
     def load_adapter(self, path, adapter_name, torch_device=None, autocast_adapter_dtype=True):
         return torch_device, autocast_adapter_dtype
 
@@ -34,54 +31,24 @@ class WrappedModel(PeftModel):
 
 
 class AdapterTests(ChoiceTestCase):
-    def setUp(self):
-        super().setUp()
-        self.weights = self.directory / "adapter_model.safetensors"
-        self.weights.touch()
-        self.dtypes = {"q.lora_A.weight": "BF16", "classifier.weight": "F32"}
-        self.enterContext(patch.dict(sys.modules, safetensors=SimpleNamespace(safe_open=self.open_weights)))
-
-    def open_weights(self, path, framework):
-        slices = {name: Mock(get_dtype=Mock(return_value=dtype)) for name, dtype in self.dtypes.items()}
-        return nullcontext(SimpleNamespace(keys=slices.keys, get_slice=slices.get))
-
-    def load(self, model, *args, keeps_dtype=True, prepare=lambda: None, **kwargs):
-        def load_from_checkpoint(path):
-            prepare()
-            return model.load_adapter(path, *args, **kwargs)
-
+    def load(self, model, *args, **kwargs):
         trainer = SimpleNamespace(model=model, is_deepspeed_enabled=False, is_fsdp_enabled=False)
-        trainer._load_from_checkpoint = load_from_checkpoint
+        trainer._load_from_checkpoint = lambda path: model.load_adapter(path, *args, **kwargs)
         peft = SimpleNamespace(PeftModel=PeftModel)
-        with patch.dict(sys.modules, peft=peft), correct_load(trainer, keeps_dtype=keeps_dtype):
-            result = trainer._load_from_checkpoint(str(self.directory))
+        with patch.dict(sys.modules, peft=peft), correct_load(trainer):
+            result = trainer._load_from_checkpoint("checkpoint-5")
         self.assertEqual(vars(model), {})
         return result
 
-    def test_only_an_existing_adapter_keeps_its_dtype(self):
-        self.assertEqual(self.load(PeftModel(), "default"), ("cpu", False))
-        self.assertEqual(self.load(PeftModel(), "new"), ("cpu", True))
-        self.assertEqual(self.load(PeftModel(), "default", keeps_dtype=False), ("cpu", True))
-
-    def test_adapter_that_the_program_has_deleted_is_left_to_peft(self):
-        with patch.dict(PeftModel.peft_config):
-            self.assertEqual(self.load(PeftModel(), "default", prepare=PeftModel.peft_config.clear), ("cpu", True))
-
-    def test_adapter_that_was_saved_in_float32_is_left_to_peft(self):
-        for name in ("q.lora_A.weight", "q.ia3_l"):
-            self.dtypes = {name: "F32", "classifier.weight": "BF16"}
-            self.assertEqual(self.load(PeftModel(), "default"), ("cpu", True), name)
-
-    def test_adapter_in_another_format_is_left_to_peft(self):
-        self.weights.unlink()
+    def test_only_the_device_is_changed(self):
         self.assertEqual(self.load(PeftModel(), "default"), ("cpu", True))
 
     def test_arguments_of_the_program_take_precedence(self):
-        self.assertEqual(self.load(PeftModel(), "default", "cuda:1", autocast_adapter_dtype=True), ("cuda:1", True))
-        self.assertEqual(self.load(PatchedModel(), "default"), ("cuda:1", False))
+        self.assertEqual(self.load(PeftModel(), "default", "cuda:1", autocast_adapter_dtype=False), ("cuda:1", False))
+        self.assertEqual(self.load(PatchedModel(), "default"), ("cuda:1", True))
 
     def test_wrapper_passes_the_arguments_on(self):
-        self.assertEqual(self.load(WrappedModel(), adapter_name="default"), ("cpu", False))
+        self.assertEqual(self.load(WrappedModel(), adapter_name="default"), ("cpu", True))
 
     def test_old_peft_gets_no_new_argument(self):
         self.assertEqual(self.load(OldModel(), "default"), {})
