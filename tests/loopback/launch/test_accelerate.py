@@ -7,6 +7,7 @@ import sys
 
 from tests.loopback.agents import TOKEN, AgentTestCase
 from tests.loopback.process import LOOPBACK, alive, until
+from tests.support.machine import hide_gpus
 from tests.support.ports import free_port
 
 SECRET = "only-for-the-ranks"
@@ -142,7 +143,7 @@ class AccelerateTests(AgentTestCase):
     def test_command_lines_that_ran_before_keep_their_meaning(self):
         directory = self.directory / "accelerate"
         self.write_program("accelerate/accelerate", 'echo "$@"')
-        node = self.launch(PET_NO_PYTHON="1", PATH=str(directory))
+        node = self.launch(PET_NO_PYTHON="1", PATH=hide_gpus(str(directory)))
         self.assertEqual((node.wait(), node.out), (0, b"launch train.py\n"), node.err)
 
         (directory / "__main__.py").write_text("import sys; print(*sys.argv[1:])")
