@@ -13,6 +13,7 @@ from .settings import ARGUMENT_PREFIX, PER_JOB, describe_command
 PROTOCOL_0_9 = 1
 PROTOCOL_0_10 = 2
 PROTOCOL_0_11 = 3
+"""The first version that ranks send explicitly. It has the same collectives as 0.10.0."""
 PROTOCOL = PROTOCOL_0_11
 """This release's version of the protocol. A world uses the lowest version among its ranks."""
 
