@@ -53,7 +53,7 @@ class AdapterTests(AdapterTestCase):
 
     def test_remedy_for_an_adapter_that_was_widened(self):
         self.launch("--max-restarts 1", model="bfloat16-lora", faults=TWO_KILLS)
-        self.assert_refused("did not restore the weights", model="bfloat16-lora")
+        self.assertIn("bfloat16 adapters", self.assert_refused("did not restore the weights", model="bfloat16-lora"))
 
         (self.directory / "out/_flodl_tw_resume.json").unlink()
         copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
