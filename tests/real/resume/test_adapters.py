@@ -22,6 +22,23 @@ class AdapterTestCase(ResumeTestCase):
         self.assertEqual(set((self.directory / "devices").read_text().split()), {"cpu"})
         self.assert_undisturbed(result, **case)
 
+    def read_digest(self, event, step, rank=0):
+        return (self.directory / f"{event}-{step}-{rank}").read_text()
+
+    def assert_loaded_exactly(self, step):
+        for rank in range(2):
+            self.assertEqual(self.read_digest("loaded", step, rank), self.read_digest("saved", step))
+
+    def assert_widened_adapter_keeps_training(self, feature):
+        features = ["reads-model", "adapter-devices", feature]
+        result = self.launch("--max-restarts 2", model="bfloat16-lora", features=features, faults=TWO_KILLS)
+        self.assertEqual(result.status, 0, result.console)
+        self.assertEqual(set((self.directory / "devices").read_text().split()), {"cpu"})
+        self.assert_loaded_exactly(5)
+        self.assert_loaded_exactly(10)
+        self.assertEqual(len({self.read_digest("saved", step) for step in (5, 10, 15, 20)}), 4)
+        return result
+
     def assert_warns_and_fails_to_resume(self, feature, remedy):
         case = {"model": "lora", "features": [feature], "arguments": {"remove_unused_columns": False}}
         self.assertIn(remedy, *self.crash(**case).warnings)
@@ -51,19 +68,47 @@ class AdapterTests(AdapterTestCase):
             models += result.models
         self.assertEqual(len(set(models)), 1)
 
-    def test_remedy_for_an_adapter_that_was_widened(self):
-        self.launch("--max-restarts 1", model="bfloat16-lora", faults=TWO_KILLS)
-        self.assertIn("bfloat16 adapters", self.assert_refused("did not restore the weights", model="bfloat16-lora"))
+    def test_job_that_an_earlier_release_refused_continues(self):
+        case = {"model": "bfloat16-lora", "features": ["reads-model"]}
+        refused = self.launch("--max-restarts 2", faults=TWO_KILLS, sites=select_release(RELEASE_0_10, 0, 1), **case)
+        self.assertIn("did not restore the weights", refused.cause)
+
+        result = self.launch(**case)
+        self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
+        self.assert_loaded_exactly(10)
+
+    def test_lora_plus_keeps_training(self):
+        self.assert_widened_adapter_keeps_training("lora-plus")
+
+    def test_own_adagrad_trains_like_that_of_trainer(self):
+        own = self.assert_widened_adapter_keeps_training("own-adagrad")
+        case = {"model": "bfloat16-lora", "arguments": {"optim": "adagrad"}, "faults": TWO_KILLS}
+        self.assertEqual(own.models, self.launch("--max-restarts 2", directory=self.create_temp_dir(), **case).models)
+
+    def test_own_optimizer_keeps_training_after_a_failed_load(self):
+        features = ["lora-plus", "reads-model", "searches", "discards-torn"]
+        faults = [["optimizer.pt", 10, 0, "SIGKILL"]]
+        result = self.launch("--max-restarts 1", model="bfloat16-lora", features=features, faults=faults)
+        self.assertEqual(result.status, 0, result.console)
+        self.assertNotEqual(self.read_digest("saved", 15), self.read_digest("saved", 20))
+
+    def test_program_that_relies_on_the_widening_trains_in_float32(self):
+        self.assert_resumes_twice("bfloat16-base", "narrowing")
+
+    def test_recreated_adapter_trains_in_float32(self):
+        self.assert_resumes_twice("bfloat16-base", "recreating")
+
+    def test_rounded_checkpoint_is_refused_unless_it_has_no_checksum(self):
+        case = {"model": "lora", "features": ["bfloat16-base", "rounding", "searches"]}
+        self.crash(**case)
+        case["model"] = "bfloat16-lora"
+        self.assert_refused("did not restore the weights", **case)
 
         (self.directory / "out/_flodl_tw_resume.json").unlink()
         copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
-        result = self.launch(directory=copy, model="bfloat16-lora", features=["searches"])
+        result = self.launch(**case)
         self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
-
-        (self.directory / "out/_flodl_tw_resume_anyway").touch()
-        case = {"model": "bfloat16-lora", "features": ["keeps-dtype"]}
-        result = self.launch("--max-restarts 1", faults=[["step", 17, 0, "SIGKILL"]], **case)
-        self.assertEqual((result.status, result.steps), (0, list_steps(11, 17) + list_steps(16, 22)), result.console)
+        self.assertEqual(result.models, self.launch(directory=copy, has_option=False, **case).models)
 
     def test_adapter_of_transformers_gets_a_warning(self):
         self.assert_warns_and_fails_to_resume("add-adapter", "get_peft_model")
@@ -85,6 +130,17 @@ class OlderAdapterTests(AdapterTestCase):
 
     def test_bfloat16_adapter_resumes_twice_if_the_program_keeps_its_dtype(self):
         self.assert_resumes_twice("keeps-dtype", model="bfloat16-lora")
+
+    def test_own_adagrad_keeps_training(self):
+        self.assert_widened_adapter_keeps_training("own-adagrad")
+
+    def test_program_that_relies_on_the_widening_trains_in_float32(self):
+        self.assert_resumes_twice("bfloat16-base", "narrowing")
+
+    def test_recreated_adapter_is_refused(self):
+        case = {"model": "lora", "features": ["bfloat16-base", "recreating"]}
+        self.crash(**case)
+        self.assert_refused("did not restore the weights", **case)
 
     def test_second_adapter_needs_an_upgrade(self):
         case = {"model": "lora", "features": ["second-adapter"]}

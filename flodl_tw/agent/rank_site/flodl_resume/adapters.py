@@ -2,8 +2,9 @@
 
 Trainer leaves the device to PEFT, so every rank would read the file onto GPU 0.
 
-PEFT also widens a bfloat16 adapter to float32. That is not corrected, because a program may rely on it, and neither the
-model nor the file shows in which dtype the adapter was trained.
+PEFT also widens a bfloat16 adapter to float32. The dtype is left to PEFT, because a program may rely on it, and neither
+the model nor the file shows in which dtype the adapter was trained. Only the two side effects are corrected: PEFT
+rounds the saved values before it widens them, and version 0.22 replaces the parameters that an optimizer may hold.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
+from .optimizers import follow_parameters
 from .versions import is_trainer_before
 from .wrapping import wrap_method
 
@@ -26,7 +28,7 @@ LOADS_ALL_ADAPTERS_SINCE = (5, 27)
 
 
 def correct_load(trainer: Any) -> AbstractContextManager[None]:
-    """Return a context in which Trainer loads a checkpoint's adapters through host memory."""
+    """Return a context in which Trainer loads a checkpoint's adapters exactly, and through host memory."""
     if _is_sharded(trainer) or not hasattr(trainer, LOAD_METHOD):
         return nullcontext()
     # With model_init, the model does not exist until this method is called.
@@ -38,8 +40,24 @@ def _load_checkpoint(trainer: Any, load: Callable[..., Any], /, *args: Any, **kw
     if not _is_peft_model(model):
         return load(*args, **kwargs)
 
-    with wrap_method(model, "load_adapter", _load_adapter):
+    load_exactly = partial(_load_exactly, model)
+    with follow_parameters(trainer.optimizer, model), wrap_method(model, "load_adapter", load_exactly):
         return load(*args, **kwargs)
+
+
+def _load_exactly(model: Any, load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    before = _read_dtypes(model)
+    result = _load_adapter(load, *args, **kwargs)
+    after = _read_dtypes(model)
+
+    if any(before[name] != after[name] for name in before.keys() & after.keys()):
+        # The first call has rounded the saved values to the old dtype.
+        return _load_adapter(load, *args, **kwargs)
+    return result
+
+
+def _read_dtypes(model: Any) -> dict[str, Any]:
+    return {name: parameter.dtype for name, parameter in model.named_parameters()}
 
 
 def _load_adapter(load: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

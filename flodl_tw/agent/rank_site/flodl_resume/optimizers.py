@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 
@@ -40,6 +42,39 @@ def describe_missing_deepspeed(trainer: Any, path: str) -> str | None:
         "DeepSpeed wrote this checkpoint, but is now off, so Trainer cannot restore the optimizer. "
         "Turn DeepSpeed on again, with accelerate's configuration file or Trainer's deepspeed setting"
     )
+
+
+@contextmanager
+def follow_parameters(optimizer: Any, model: Any) -> Iterator[None]:
+    """Point an optimizer at the parameters that replace the model's own in this context.
+
+    ``optimizer`` is None unless the program has created it, because Trainer creates its own after the load.
+    """
+    if optimizer is None:
+        yield
+        return
+
+    before = dict(model.named_parameters())
+    try:
+        yield
+    finally:
+        # A program may catch an error, and then load another checkpoint.
+        after = dict(model.named_parameters())
+        replacements = {old: after[name] for name, old in before.items() if after.get(name, old) is not old}
+        if replacements:
+            _replace_parameters(optimizer, replacements)
+
+
+def _replace_parameters(optimizer: Any, replacements: dict[Any, Any]) -> None:
+    for group in getattr(optimizer, "param_groups", ()):
+        # The optimizer may have another reference to this list, as LBFGS does.
+        group["params"][:] = [replacements.get(each, each) for each in group["params"]]
+
+    # Some optimizers, such as Adagrad, have a state before their first step.
+    state = getattr(optimizer, "state", {})
+    for old, new in replacements.items():
+        if old in state:
+            state[new] = state.pop(old)
 
 
 def unmark_paged_state(optimizer: Any) -> None:

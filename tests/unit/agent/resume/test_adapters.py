@@ -1,15 +1,19 @@
-"""The arguments that PEFT's load gets, and the advice about a second adapter."""
+"""The arguments and the side effects of PEFT's load, and the advice about a second adapter."""
 
 import functools
 import sys
+from contextlib import suppress
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import MagicMock, Mock, patch
 
 from flodl_tw.agent.rank_site.flodl_resume.adapters import correct_load, describe_skipped_adapter
 from tests.unit.agent.resume.cases import ChoiceTestCase
 
 
 class PeftModel:
+    def named_parameters(self):
+        return []
+
     def load_adapter(self, path, adapter_name, torch_device=None, autocast_adapter_dtype=True):
         return torch_device, autocast_adapter_dtype
 
@@ -30,14 +34,33 @@ class WrappedModel(PeftModel):
         return super().load_adapter(path, *args, **kwargs)
 
 
+class WideningModel(PeftModel):
+    """Copies the saved value, and then replaces a narrow parameter, as PEFT 0.22 does."""
+
+    def __init__(self, dtype):
+        self.weight = Mock(dtype=dtype)
+        self.loads = 0
+
+    def named_parameters(self):
+        return [("weight", self.weight)]
+
+    def load_adapter(self, path, error=None):
+        self.loads += 1
+        self.weight.value = self.weight.dtype(1.5)
+        if self.weight.dtype is int:
+            self.weight = Mock(dtype=float, value=self.weight.value)
+        if error:
+            raise error
+
+
 class AdapterTests(ChoiceTestCase):
-    def load(self, model, *args, **kwargs):
-        trainer = SimpleNamespace(model=model, is_deepspeed_enabled=False, is_fsdp_enabled=False)
+    def load(self, model, *args, optimizer=None, **kwargs):
+        trainer = SimpleNamespace(model=model, optimizer=optimizer, is_deepspeed_enabled=False, is_fsdp_enabled=False)
         trainer._load_from_checkpoint = lambda path: model.load_adapter(path, *args, **kwargs)
         peft = SimpleNamespace(PeftModel=PeftModel)
         with patch.dict(sys.modules, peft=peft), correct_load(trainer):
             result = trainer._load_from_checkpoint("checkpoint-5")
-        self.assertEqual(vars(model), {})
+        self.assertNotIn("load_adapter", vars(model))
         return result
 
     def test_only_the_device_is_changed(self):
@@ -52,6 +75,28 @@ class AdapterTests(ChoiceTestCase):
 
     def test_old_peft_gets_no_new_argument(self):
         self.assertEqual(self.load(OldModel(), "default"), {})
+
+    def test_load_is_repeated_only_after_a_change_of_dtype(self):
+        for dtype, loads in ((int, 2), (float, 1)):
+            model = WideningModel(dtype)
+            self.load(model)
+            self.assertEqual((model.weight.value, model.loads), (1.5, loads))
+
+    def test_optimizer_follows_a_replaced_parameter_even_if_the_load_fails(self):
+        for error in (None, OSError()):
+            model = WideningModel(int)
+            other = Mock()
+            parameters = [model.weight, other]
+            optimizer = SimpleNamespace(param_groups=[{"params": parameters}], state={model.weight: 1, other: 2})
+            with suppress(OSError):
+                self.load(model, error, optimizer=optimizer)
+            self.assertEqual(parameters, [model.weight, other])
+            self.assertEqual(optimizer.state, {model.weight: 1, other: 2})
+
+    def test_optimizer_is_untouched_if_no_parameter_was_replaced(self):
+        optimizer = MagicMock()
+        self.load(WideningModel(float), optimizer=optimizer)
+        self.assertEqual(optimizer.mock_calls, [])
 
     def test_upgrade_is_advised_only_for_two_adapters_and_an_old_trainer(self):
         def advise(version):
