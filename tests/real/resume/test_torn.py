@@ -1,5 +1,8 @@
 """A program that chooses its own checkpoint gets it, even if a kill has left it half written."""
 
+import json
+import subprocess
+
 from tests.real.resume.cases import RELEASE_0_9, RELEASE_0_10, ResumeTestCase, list_steps, select_release
 from tests.support.full import full_only
 from tools.tuning_env import LLAMA_FACTORY
@@ -10,12 +13,27 @@ def tear(step):
 
 
 class TornCheckpointTests(ResumeTestCase):
-    def test_job_resumes_once_the_user_has_moved_the_checkpoint_away(self):
+    def read_remedy(self):
+        """Return the command that ``logs`` shows after the job has ended."""
+        logs = self.command("logs", "--job", self.read_job_id(), environ={"HOME": str(self.directory)})
+        logs.wait()
+        (line,) = (line for line in logs.out.decode().splitlines() if "half written" in line)
+        return line.partition(" run: ")[2]
+
+    def read_job_id(self):
+        report = self.command("report", "--json", environ={"HOME": str(self.directory)})
+        report.wait()
+        return json.loads(report.out)["job_id"]
+
+    def test_job_resumes_after_the_printed_command(self):
+        self.directory /= "the user's $files"
+        self.directory.mkdir()
         self.launch(faults=tear(10))
         for feature in ("searches", "passes-true"):
             self.assert_refused("checkpoint-10/trainer_state.json", features=[feature])
+            command = self.read_remedy()
 
-        (self.directory / "out/checkpoint-10").rename(self.directory / "discarded")
+        subprocess.run(["sh", "-c", command], check=True)
         result = self.launch(features=["searches"])
         self.assertEqual((result.steps, result.warnings), (list_steps(6, 22), []), result.console)
         self.assert_undisturbed(result)

@@ -8,6 +8,7 @@ call of ``Trainer.train``, so that a program without it notices nothing. They mu
     choice        decides which checkpoint to load, or refuses
     named         decides the same for a program that names a checkpoint
     start         the five ways in which a training begins, and their messages
+    torn          the remedy if the program has chosen a half-written checkpoint
     sharding      recognizes the kinds of sharding whose optimizer Trainer does not restore
     optimizers    handles the other optimizers that Trainer does not load correctly
     adapters      does the same for PEFT's adapters

@@ -27,7 +27,7 @@ class Case(Enum):
     NAMED_BUT_DELETED = auto()
     """A later checkpoint of this job replaces the one that the program names."""
     MISTYPED = auto()
-    """The named checkpoint does not exist. Trainer raises an error, which the program may catch."""
+    """The named checkpoint does not exist, or lacks its state. Trainer raises an error, which the program may catch."""
 
 
 class Start(NamedTuple):

@@ -1,0 +1,56 @@
+"""The remedy for a program that has chosen a half-written checkpoint.
+
+Only the user may apply it. The program may read files of its own from that directory, or handle Trainer's error by
+deleting its newest checkpoint, so renaming or hiding the directory could lose a complete save.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import zipfile
+
+from .checkpoints import RNG_PREFIX, get_path, read_state, read_state_time
+from .choice import Survey
+
+
+def describe_torn(survey: Survey, chosen: str) -> str | None:
+    """Return a warning that ends with a command, if the program's choice is a torn checkpoint in ``output_dir``."""
+    chosen = os.path.realpath(chosen)
+    for step in survey.views[0]:
+        path = get_path(survey.directory, step)
+        if os.path.realpath(path) == chosen and _is_torn(survey, step):
+            command = shlex.join(["mv", path, _find_free_path(survey.directory, step)])
+            return (
+                f"the program chose checkpoint-{step}, which is half written. "
+                f"If the job fails, start it again after you run: {command}"
+            )
+    return None
+
+
+def _is_torn(survey: Survey, step: int) -> bool:
+    """Return whether a save was cut short. A checkpoint may lack its optimizer or RNG states on purpose."""
+    path = get_path(survey.directory, step)
+    if not read_state(path):
+        return True
+
+    # The state may be left from an earlier checkpoint that the save was overwriting.
+    save = None if survey.record is None else survey.record.saves.get(step)
+    if save is not None and save.replaces == read_state_time(survey.directory, step):
+        return True
+
+    # Rank 0 writes the state without waiting for the other ranks' files.
+    unfinished = (rank for rank, view in enumerate(survey.views) if step in view and not view[step].has_own_part)
+    files = (os.path.join(path, f"{RNG_PREFIX}_{rank}.pth") for rank in unfinished)
+    return any(os.path.exists(file) and not zipfile.is_zipfile(file) for file in files)
+
+
+def _find_free_path(directory: str, step: int) -> str:
+    # Scripts search for the word "checkpoint". Trainer does not upload a name that starts with an underscore.
+    first = os.path.join(directory, f"_incomplete-{step}")
+    path = first
+    count = 1
+    while os.path.lexists(path):
+        count += 1
+        path = f"{first}-{count}"
+    return path
