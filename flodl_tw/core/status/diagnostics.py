@@ -157,6 +157,12 @@ def _describe_startup(run: RunView) -> str:
     steps = rounds[-1]["steps"] if rounds else None
     if steps and steps["step"] > steps["first_step"]:
         return "the program reports steps, but no collective has been seen yet"
+
+    progress = run.get("progress")
+    has_group = progress and progress["monitored"]
+    has_steps = any(each["steps"] for each in rounds)
+    if not (has_group or has_steps):
+        return "progress is not visible until the program creates a process group or reports its steps"
     return "no training step yet; the ranks may be importing, connecting or compiling"
 
 

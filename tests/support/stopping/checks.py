@@ -52,7 +52,7 @@ def describe_status(job: Job) -> str:
     text = status.out.decode()
     state = find(r"\A.* at \S+ (?:is |was |has )?(\w+)", text)
     # Shell scripts take no training steps, so the word for a running round depends on timing.
-    if state == "training" or "no training step yet" in text:
+    if state == "training" or "progress is not visible" in text:
         state = "running"
     restarts = find(r"(\d+) restarts? after a failure", text)
     return state if restarts == NOTHING else f"{state} +{restarts}"

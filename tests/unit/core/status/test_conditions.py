@@ -8,7 +8,7 @@ from flodl_tw.cli.status_text import format_result, format_round_history
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.wire.extensions import Ready
-from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL
+from flodl_tw.core.wire.progress import FINISHED, IDLE, NO_SIGNAL, STARTING
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 from flodl_tw.web.actions import abort_run
@@ -41,6 +41,11 @@ class StatusTests(InMemoryTestCase):
         self.assert_status(world.train(), "training")
         self.assert_status(world.report(4, 3, 4, secs=15), "paused")
         self.assert_status(world.report(4, 3, 4, secs=50), "stalled", ["stalled", "suspected", "stalled"])
+
+    def test_headline_denies_a_step_only_if_one_would_be_visible(self):
+        for probe, text in ((IDLE, "progress is not visible"), (STARTING, "no training step yet")):
+            world = ReportingWorld().report(*[sample(0, probe=probe)] * 3, secs=20)
+            self.assertIn(text, self.assert_status(world, "starting")["headline"])
 
     def test_refused_duplicate_does_not_make_a_member_suspect(self):
         world = ReportingWorld()
