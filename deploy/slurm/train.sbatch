@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Run `sbatch train.sbatch python train.py` from a directory shared by all nodes.
 # `sbatch train.sbatch accelerate launch ...` works too, if its num_machines equals the number of nodes.
-# flodl-tw refuses that command with one plain process or on CPUs; use `python train.py` instead.
+# For one GPU, also pass sbatch `--nodes=1 --gpus-per-node=1`.
 # On SIGTERM, ranks should save a checkpoint and exit. The requeued job resumes from it.
 # If the program uses Hugging Face's Trainer, `FLODL_TW_AUTO_RESUME=1 sbatch ...` makes it do both.
 #SBATCH --nodes=4

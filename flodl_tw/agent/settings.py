@@ -105,6 +105,8 @@ class AgentSettings:
     """Whether the ranks of this host's earlier agents are known to be gone, so that the next world need not wait."""
     has_auto_resume: bool = False
     """Whether Python ranks make transformers' Trainer resume, and save at a stop."""
+    is_plain: bool = False
+    """Whether the only rank is accelerate's plain process, to which the job must not look distributed."""
 
     @property
     def is_launched(self) -> bool:

@@ -27,6 +27,7 @@ from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.launch.accelerate.command import Expansion, describe_job, expand_accelerate, is_accelerate_launch
+from flodl_tw.launch.accelerate.options import refuse_several_ranks
 from flodl_tw.launch.agent_settings import (
     allow_reordering,
     configure_ranks,
@@ -120,6 +121,8 @@ def _launch_node(args: Mapping[str, object], words: list[str], environ: Mapping[
         return _run_node(console, options, job, settings, DeviceSelection((), "cpu"))
 
     settings, choice = _plan_node(console, options, job, settings)
+    if expansion.is_plain:
+        refuse_several_ranks(options, len(choice.devices))
     if uses_accelerate:
         console.show(describe_job(job.nnodes, len(choice.devices), script[0]))
     resume_warnings = (*check_parent_shell(options), *check_named_checkpoint(options, script))
@@ -127,7 +130,7 @@ def _launch_node(args: Mapping[str, object], words: list[str], environ: Mapping[
         warn(line)
 
     settings = configure_ranks(options, settings, choice, environ, warn)
-    settings = replace(settings, terminal=can_share_terminal(options))
+    settings = replace(settings, terminal=can_share_terminal(options), is_plain=expansion.is_plain)
     return _run_node(console, options, job, allow_reordering(options, settings), choice)
 
 

@@ -23,7 +23,7 @@ GPU_MASK_VARIABLES = ("ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL")
 _RESERVED = frozenset({"FLODL_JOIN_TOKEN", *GPU_MASK_VARIABLES, *SYSTEMD_VARIABLES})
 _RESERVED_PREFIXES = ("FLODL_INTERNAL_", "FLODL_TW_")
 # torchrun's variables come from torch.distributed.elastic, checked against torch 2.16.
-_TORCHRUN = frozenset(
+_WORLD = frozenset(
     {
         "RANK",
         "LOCAL_RANK",
@@ -34,6 +34,11 @@ _TORCHRUN = frozenset(
         "ROLE_NAME",
         "ROLE_RANK",
         "ROLE_WORLD_SIZE",
+    }
+)
+_TORCHRUN = frozenset(
+    {
+        *_WORLD,
         "TORCHELASTIC_RUN_ID",
         "TORCHELASTIC_ERROR_FILE",
         "TORCHELASTIC_RESTART_COUNT",
@@ -81,6 +86,8 @@ _IDENTITY_PREFIXES = ("OMPI_MCA_ess_", "OMPI_MCA_orte_ess_")  # How Open MPI's m
 _SET_BY_AGENT = frozenset({"FLODL_HOST_NAME", "CUDA_DEVICE_ORDER", "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"})
 _STORE = frozenset({"MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE"})
 """These locate torch's store. The operator may set them unless the controller serves the store."""
+DISTRIBUTED_VARIABLES: Final = _WORLD | _STORE
+"""Scripts take these to mean distributed training. With LOCAL_RANK, for example, accelerate wraps the model in DDP."""
 
 
 def is_per_rank(name: str) -> bool:

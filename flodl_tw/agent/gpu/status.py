@@ -62,14 +62,14 @@ class GpuUsage:
         """Return a hint, if any, for a rank that ran out of memory or chose an invalid device."""
         visible = _find_visible(self.gpus, environ)
         if Symptom.OUT_OF_MEMORY not in classify(error):
-            return _explain_invalid_device(int(environ["LOCAL_WORLD_SIZE"]), len(visible))
+            return _explain_invalid_device(_read_number(environ, "LOCAL_WORLD_SIZE"), len(visible))
 
         if len(visible) == 1:
             ordinal = 0
         elif named := re.search(r"\bGPU ([0-9]{1,3})\b", error.message):
             ordinal = int(named[1])
         else:
-            ordinal = int(environ["LOCAL_RANK"])
+            ordinal = _read_number(environ, "LOCAL_RANK") or 0
         if ordinal >= len(visible):
             return ""
 
@@ -88,9 +88,17 @@ class GpuUsage:
         return [f"PID {pid} ({os.path.basename(program)[:20]}, {mib} MiB)" for pid, _, mib, program in others]
 
 
-def _explain_invalid_device(rank_count: int, gpu_count: int) -> str:
+def _read_number(environ: Mapping[str, str], name: str) -> int | None:
+    """Return one of torchrun's variables. Accelerate's plain process lacks it, or may have inherited any text."""
+    text = environ.get(name, "")
+    return int(text) if text.isdecimal() else None
+
+
+def _explain_invalid_device(rank_count: int | None, gpu_count: int) -> str:
     if gpu_count == 0:
         return ""
+    if rank_count is None:
+        return f"this rank sees {format_count(gpu_count, 'GPU')}; select a device index below {gpu_count}"
     counts = f"the host runs {format_count(rank_count, 'rank')} and this one sees {format_count(gpu_count, 'GPU')}"
     fix = "lower --nproc-per-node (or --nproc)" if rank_count > gpu_count else "select the GPU by LOCAL_RANK"
     return f"{counts}; {fix}"

@@ -154,7 +154,7 @@ def _find_failed_ranks(error: BaseException) -> "list[int]":
         else:
             continue
         if is_local:
-            return [int(os.environ["RANK"])]
-        if group is None or group.size() == int(os.environ["WORLD_SIZE"]):
+            return [int(os.environ.get("RANK", "0"))]
+        if group is None or group.size() == int(os.environ.get("WORLD_SIZE", "1")):
             return sorted(getattr(error, "failures", ()))
     return []

@@ -49,7 +49,7 @@ def _describe_position(stack: "Stack") -> "list[str]":
 
 
 class Probe:
-    def __init__(self, address: str, rank: str, *, is_worker: bool = False) -> None:
+    def __init__(self, address: str, rank: str, world_size: str = "", *, is_worker: bool = False) -> None:
         import _signal  # type: ignore[import-not-found]
         import _socket
         import _thread
@@ -79,7 +79,8 @@ class Probe:
         self._address = address
         self._rank = rank
         self._is_worker = is_worker
-        self._activity = flodl_threads.ActivityMeter(self._main_thread) if os.environ.get("WORLD_SIZE") == "1" else None
+        is_only_rank = (world_size or os.environ.get("WORLD_SIZE")) == "1"
+        self._activity = flodl_threads.ActivityMeter(self._main_thread) if is_only_rank else None
         self._batches = flodl_threads.BatchMeter()
         self._running = _thread.allocate_lock()
         self._running.acquire()

@@ -7,7 +7,7 @@ from flodl_tw.agent.gpu.devices import Device
 from flodl_tw.agent.gpu.visibility import GpuView, rank_view
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.environment import rank_environ
-from flodl_tw.core.environ import select_outer_variables
+from flodl_tw.core.environ import DISTRIBUTED_VARIABLES, select_outer_variables
 from flodl_tw.core.wire.assignment import Assignment
 
 ORDER_VARIABLE: Final = "CUDA_DEVICE_ORDER"
@@ -35,5 +35,18 @@ def build_rank_command(
         # No tool detected this GPU, so its index is the caller's, and counts in the caller's order.
         del environ[ORDER_VARIABLE]
         environ |= {ORDER_VARIABLE: base[ORDER_VARIABLE]} if ORDER_VARIABLE in base else {}
+    environ |= select_outer_variables(base)
+
+    if settings.is_plain:
+        # Unlike torchrun, accelerate leaves $$ and ${local_rank} in the arguments.
+        return settings.program, _build_plain_environ(environ, base)
+
     setup = settings.rank_setups[index]
-    return setup.expand(settings.program), environ | select_outer_variables(base) | {"ROLE_NAME": setup.role}
+    return setup.expand(settings.program), environ | {"ROLE_NAME": setup.role}
+
+
+def _build_plain_environ(environ: Mapping[str, str], base: Mapping[str, str]) -> dict[str, str]:
+    """Return ``environ`` with only those variables of distributed training that the user has set in ``base``."""
+    others = {name: text for name, text in environ.items() if name not in DISTRIBUTED_VARIABLES}
+    inherited = {name: text for name, text in base.items() if name in DISTRIBUTED_VARIABLES}
+    return others | inherited

@@ -66,7 +66,9 @@ class RankStarter:
         rank = assignment.ranks[index]
         error_file = self.reporter.files.path(rank)
         argv, environ = build_rank_command(settings, self.devices, assignment, base, index, error_file)
-        probe_variables = self.monitor.get_variables(rank, environ)
+        # A plain process has no WORLD_SIZE, or an inherited one that does not describe this job.
+        world_size = assignment.world_size if settings.is_plain else None
+        probe_variables = self.monitor.get_variables(rank, environ, world_size)
         environ |= probe_variables
         if rank == 0 and (step_file := self.reporter.files.get_step_path()):
             environ[STEP_FILE_VARIABLE] = step_file

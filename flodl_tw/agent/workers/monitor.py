@@ -211,11 +211,16 @@ class RankMonitor:
         factory: QuietFactory[Any] = QuietFactory(lambda: ProbeLink(self._register))
         self._port = cast(IReactorUNIX, self._clock).listenUNIX("\0" + self._address, factory, 256, 0o600, False)
 
-    def get_variables(self, rank: int, environ: Mapping[str, str]) -> dict[str, str]:
-        """Return the environment variables that make a rank's Python start a thread that reports its progress."""
+    def get_variables(self, rank: int, environ: Mapping[str, str], world_size: int | None = None) -> dict[str, str]:
+        """Return the environment variables that make a rank's Python start a thread that reports its progress.
+
+        Without ``world_size``, that thread reads WORLD_SIZE.
+        """
         if self._port is None:
             return {}
-        return {"PYTHONPATH": add_to_path(environ.get("PYTHONPATH", "")), SOCKET_VARIABLE: f"{self._address} {rank}"}
+
+        arguments = f"{self._address} {rank}" if world_size is None else f"{self._address} {rank} {world_size}"
+        return {"PYTHONPATH": add_to_path(environ.get("PYTHONPATH", "")), SOCKET_VARIABLE: arguments}
 
     def add(self, rank: int, child: Child) -> None:
         self._ranks[rank] = _Rank(child, self._clock.seconds())

@@ -3,6 +3,9 @@
 That command turns its options and its configuration file into environment variables and torchrun's options. A child
 process lets it do so, once on each host, and an ordinary launch follows. flodl-tw thus needs no copy of its rules.
 
+For one GPU or the CPU, accelerate runs the script as a *plain process*, without torchrun. That becomes a world of one
+rank, which lacks the variables of distributed training.
+
     command   recognizes the command, and replaces it with the script
     options   decides which of accelerate's values apply
     query     runs the child, and reads its answer

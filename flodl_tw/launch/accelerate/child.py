@@ -1,4 +1,4 @@
-"""Runs ``accelerate launch`` until it would call torchrun, and reports what it would start.
+"""Runs ``accelerate launch`` until it would start torchrun or the script, and reports what it would start.
 
 usage: child.py {check-port,ignore-port} ARGUMENT...
 
@@ -14,7 +14,7 @@ import os
 import signal
 import sys
 from argparse import Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import copy
 from functools import partial
@@ -55,7 +55,7 @@ class Interceptor:
 
     def _call_launcher(self, name: str, launcher: Callable[[Namespace], None], args: Namespace, *rest: object) -> None:
         if name == "simple_launcher":
-            self.answer(refusal="mpirun" if getattr(args, "mpirun_hostfile", None) else "plain")
+            self._report_plain_process(args)
         if name not in ("multi_gpu_launcher", "deepspeed_launcher"):
             self.answer(refusal="unknown", detail=name)
 
@@ -73,17 +73,38 @@ class Interceptor:
             args.machine_rank = 0
         launcher(args)
 
+    def _report_plain_process(self, args: Namespace) -> NoReturn:
+        if getattr(args, "mpirun_hostfile", None):
+            self.answer(refusal="mpirun")
+        if args.num_machines > 1:
+            self.answer(refusal="machines", detail=str(args.num_machines))
+        # Without a file or a GPU, some versions of accelerate count 0 processes.
+        if (args.num_processes or 0) > 1:
+            self.answer(refusal="processes", detail=str(args.num_processes))
+
+        _, environ = import_module("accelerate.utils").prepare_simple_launcher_cmd_env(args)
+        self.answer(
+            script=[args.training_script, *args.training_script_args],
+            options={"nproc-per-node": "1", "module": str(bool(args.module)), "no-python": str(bool(args.no_python))},
+            variables=self._select_changed(environ),
+            machines=1,
+            address="",
+            is_plain=True,
+        )
+
     def _report_job(self, torchrun_args: Namespace) -> NoReturn:
         machines = int(self._args.num_machines)
         address = self._args.main_process_ip if machines > 1 else None
-        variables = {name: text for name, text in os.environ.items() if self._original_environ.get(name) != text}
         self.answer(
             script=[torchrun_args.training_script, *torchrun_args.training_script_args],
             options=_select_options(torchrun_args, self._args),
-            variables=variables,
+            variables=self._select_changed(os.environ),
             machines=machines,
             address=str(address or ""),
         )
+
+    def _select_changed(self, environ: Mapping[str, str]) -> dict[str, str]:
+        return {name: text for name, text in environ.items() if self._original_environ.get(name) != text}
 
 
 def _select_options(torchrun_args: Namespace, args: Namespace) -> dict[str, str]:

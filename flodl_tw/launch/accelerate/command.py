@@ -30,6 +30,8 @@ class Expansion:
     """Why this host cannot start, which the other hosts should learn."""
     port: Reservation | None = None
     """The reservation of accelerate's port. It ends when this object is freed, so keep that until the job ends."""
+    is_plain: bool = False
+    """Whether accelerate would run the script as one plain process, without torchrun."""
 
 
 def is_accelerate_launch(options: OptionReader, words: Sequence[str]) -> bool:
@@ -63,7 +65,7 @@ def expand_accelerate(own: OptionReader, words: list[str]) -> Expansion:
 
     defaults = select_defaults(own, answer, step)
     port = _reserve_port(defaults) if checks_port and answer.machines == 1 else None
-    return Expansion(answer.script, answer.variables, defaults, port=port)
+    return Expansion(answer.script, answer.variables, defaults, port=port, is_plain=answer.is_plain)
 
 
 def _reserve_port(defaults: dict[str, SourcedValue]) -> Reservation | None:

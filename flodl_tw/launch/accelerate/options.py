@@ -34,6 +34,8 @@ def names_endpoint(own: OptionReader) -> bool:
 
 def select_defaults(own: OptionReader, answer: Answer, step: Step | None) -> dict[str, SourcedValue]:
     """Return accelerate's values as defaults for the options. Raise SettingError if the two describe different jobs."""
+    if answer.is_plain:
+        _refuse_several_hosts(own, step)
     _check_machines(own, answer, step)
     _check_address(own, answer, step)
 
@@ -58,6 +60,30 @@ def select_defaults(own: OptionReader, answer: Answer, step: Step | None) -> dic
 def _name_source(name: str) -> str:
     setting = _SETTINGS.get(name, name.replace("-", "_"))
     return f"accelerate's {setting}"
+
+
+def refuse_several_ranks(options: OptionReader, ranks: int) -> None:
+    """Raise SettingError if a host would run several copies of accelerate's plain process."""
+    if ranks > 1:
+        problem = f"it asks for {ranks} ranks, but accelerate would run one plain process"
+        hint = f"remove it, or pass accelerate --multi_gpu --num_processes {ranks}"
+        raise options.error(opt.NPROC_PER_NODE, problem, hint)
+
+
+def _refuse_several_hosts(own: OptionReader, step: Step | None) -> None:
+    """Refuse to run accelerate's plain process more than once. Each would train alone, and write the same files."""
+    _, hosts = read_nnodes(own, 1)
+    if step is not None and step.tasks > 1:
+        hosts = step.tasks
+        origin = f"srun started {hosts} tasks"
+    elif hosts > 1:
+        origin = f"{own.source(opt.NNODES)} asks for {hosts} hosts"
+    else:
+        return
+
+    flags = f"--multi_gpu --num_machines {hosts} and --num_processes with the total number of ranks"
+    hint = f"request only one, or pass accelerate {flags}"
+    raise SettingError(COMMAND, "", f"it would run one plain process, but {origin}", hint)
 
 
 def _check_machines(own: OptionReader, answer: Answer, step: Step | None) -> None:

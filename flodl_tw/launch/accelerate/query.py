@@ -24,10 +24,15 @@ CHILD: Final = Path(__file__).with_name("child.py")
 MAX_DETAIL_CHARS: Final = 600
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _DIRECT_HINT: Final = "flodl-tw launch SCRIPT runs the script as a distributed job, without accelerate's file"
+_CPU_HINT: Final = f"On CPUs, ACCELERATE_USE_CPU=1 {_DIRECT_HINT}"
 _REFUSALS: Final = {
-    "plain": (
-        "with one process or on CPUs, it would not call torchrun",
-        f"{_DIRECT_HINT}. On CPUs, also set ACCELERATE_USE_CPU=1",
+    "processes": (
+        "it would start only one of its {} processes",
+        f"pass accelerate --num_processes 1, or --multi_gpu for several GPUs. {_CPU_HINT}",
+    ),
+    "machines": (
+        "it would start a plain process instead of torchrun on each of its {} machines",
+        f"pass accelerate --num_machines 1, or --multi_gpu for several GPUs. {_CPU_HINT}",
     ),
     "mpirun": ("it would call mpirun instead of torchrun", f"on every host, {_DIRECT_HINT}"),
     "deepspeed": (
@@ -61,10 +66,12 @@ class Answer:
     machines: int
     address: str
     """The address at which several machines meet, or an empty string."""
+    is_plain: bool = False
+    """Whether accelerate would run the script as one plain process, without torchrun."""
 
 
 def query_accelerate(python: str, arguments: Sequence[str], environ: Mapping[str, str], *, checks_port: bool) -> Answer:
-    """Return the job that these arguments of the command describe. Raise SettingError unless it uses torchrun."""
+    """Return the job that these arguments of the command describe. Raise SettingError if launch cannot run it."""
     argv = [python, str(CHILD), "check-port" if checks_port else "ignore-port", *arguments]
     inherited = {name: text for name, text in environ.items() if name not in (TOKEN_VARIABLE, BOOTSTRAP_VARIABLE)}
     try:

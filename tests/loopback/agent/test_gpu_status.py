@@ -32,6 +32,12 @@ class GpuStatusTests(TestCase):
             environ = {"CUDA_VISIBLE_DEVICES": mask, "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "2"}
             self.assertEqual(USAGE.explain(RankError("RuntimeError", error, ""), environ, 7), hint)
 
+    def test_hints_for_a_plain_process(self):
+        for inherited in ({}, {"LOCAL_RANK": "-1", "LOCAL_WORLD_SIZE": ""}):
+            environ = {"CUDA_VISIBLE_DEVICES": "1,0", **inherited}
+            self.assertEqual(USAGE.explain(RankError("RuntimeError", "CUDA out of memory.", ""), environ, 7), OTHERS)
+            self.assertIn("index below 2", USAGE.explain(RankError("RuntimeError", "invalid device", ""), environ, 7))
+
     def test_hint_omits_the_ranks_session_and_processes_of_another_namespace(self):
         # No PID reaches 2**22.
         processes = f"echo {os.getpid()}, GPU-a, 9, python; echo {2**22}, GPU-a, 500, python"

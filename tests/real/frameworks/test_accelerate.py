@@ -20,8 +20,15 @@ ZERO = {
     "distributed_type": "DEEPSPEED",
     "deepspeed_config": {"zero_stage": 3, "gradient_accumulation_steps": 4, "deepspeed_multinode_launcher": "standard"},
 }
+PLAIN = {"distributed_type": "NO", "num_processes": 1}
 OWN_VARIABLES = re.compile(r"FLODL_.*|PYTHONUNBUFFERED|LOGLEVEL|TORCHELASTIC_(ERROR_FILE|SIGNALS_TO_HANDLE)")
 """These differ between torchrun and ``launch`` in every job."""
+ADDED_TO_PLAIN = (
+    "TORCHELASTIC_RUN_ID",
+    "TORCHELASTIC_RESTART_COUNT",
+    "TORCHELASTIC_MAX_RESTARTS",
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING",
+)
 
 
 class AccelerateTests(FrameworkTestCase):
@@ -68,6 +75,29 @@ class AccelerateTests(FrameworkTestCase):
         expected = self.take_ranks([self.start_original(*line) for line in lines])
         self.assertEqual([rank["CUDA_VISIBLE_DEVICES"] for rank in expected], ["2,3"] * ranks)
         self.assertEqual(self.take_ranks([self.start_launch(*line) for line in lines]), expected)
+
+    def assert_same_plain_process(self, *arguments):
+        (expected,) = self.take_ranks([self.start_original(*arguments)])
+        (actual,) = self.take_ranks([self.start_launch(*arguments)])
+        for name in ADDED_TO_PLAIN:
+            del actual[name]
+        if "--no_python" not in arguments:
+            actual["argv"].remove("-u")
+        self.assertEqual(actual, expected)
+        return actual
+
+    def test_plain_process(self):
+        self.configure(PLAIN)
+        seen = self.assert_same_plain_process("--num_cpu_threads_per_process=3")
+        names = ("CUDA_VISIBLE_DEVICES", "ACCELERATE_MIXED_PRECISION", "OMP_NUM_THREADS")
+        self.assertEqual([seen[name] for name in names], ["2,3", "bf16", "3"])
+
+    @full_only
+    def test_plain_process_without_a_file(self):
+        self.assert_same_plain_process()
+        self.assert_same_plain_process("--cpu")
+        self.environ |= {"CUDA_VISIBLE_DEVICES": "1,0", "OMP_NUM_THREADS": "5", "MASTER_PORT": "7", "RANK": "0"}
+        self.assert_same_plain_process("--no_python", self.python)
 
     def test_zero_on_one_host(self):
         self.assert_same(ZERO, hosts=1, ranks=2)
@@ -117,9 +147,9 @@ class AccelerateTests(FrameworkTestCase):
 
     @full_only
     def test_other_refusals(self):
-        self.assert_refused("flodl-tw launch SCRIPT", {"distributed_type": "NO", "num_processes": 1})
+        self.assert_refused("each of its 2 machines", PLAIN, "--num_machines=2")
         self.assert_refused("flodl-tw launch SCRIPT", {"distributed_type": "MULTI_CPU"})
-        self.assert_refused("flodl-tw launch SCRIPT", DDP, "--cpu")
+        self.assert_refused("flodl-tw launch SCRIPT", DDP, "--cpu", "--num_processes=2")
         self.assert_refused("mpirun", {"distributed_type": "MULTI_CPU"}, "--mpirun_hostfile=hosts")
         self.assert_refused("tpu_launcher", {"distributed_type": "XLA"})
         self.assert_refused("misspelled", DDP | {"misspelled": 1})

@@ -1,4 +1,4 @@
-"""``accelerate launch`` on two nodes that share one file, which says ``machine_rank: 0``."""
+"""``accelerate launch`` on one node, and on two that share one file, which says ``machine_rank: 0``."""
 
 import json
 
@@ -8,6 +8,12 @@ from tools import framework_env
 
 COMMAND = "accelerate launch --config_file config.yaml rank.py"
 CONFIG = {"distributed_type": "MULTI_GPU", "machine_rank": 0, "num_machines": 2, "num_processes": 2}
+PLAIN_SCRIPT = """
+import json, os, sys
+with open("seen", "a") as file:
+    print(json.dumps(dict(os.environ)), file=file)
+sys.exit(os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0")
+"""
 
 
 class AccelerateTests(SlurmTestCase):
@@ -24,6 +30,15 @@ class AccelerateTests(SlurmTestCase):
         self.assertEqual([event["environ"]["ACCELERATE_MIXED_PRECISION"] for event in events], ["bf16"] * 2)
         self.assertIn("accelerate launch: 2 hosts, 1 rank per host, running rank.py", self.read("out"))
         self.assert_completes(2)
+
+    def test_template_restarts_a_plain_process_that_sees_every_gpu(self):
+        self.configure(distributed_type="NO", num_machines=1, num_processes=1)
+        (self.home / "plain.py").write_text(PLAIN_SCRIPT)
+        self.submit_template("-N1 --gpus-per-node=2", "accelerate launch --config_file config.yaml plain.py")
+        self.assert_ends("COMPLETED", 0)
+        names = ("ACCELERATE_MIXED_PRECISION", "CUDA_VISIBLE_DEVICES", "LOCAL_RANK")
+        rounds = map(json.loads, self.read("seen").splitlines())
+        self.assertEqual([list(map(seen.get, names)) for seen in rounds], [["bf16", "0,1", None]] * 2)
 
     @full_only
     def test_srun_with_and_without_an_address(self):

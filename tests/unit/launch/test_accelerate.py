@@ -13,6 +13,7 @@ from flodl_tw.launch.rendezvous import read_rendezvous
 from flodl_tw.launch.slurm import read_step
 
 ONE_HOST = Answer(["train.py"], {"nproc-per-node": "1", "master-port": "1", "standalone": "True"}, {}, 1, "")
+PLAIN = Answer(["train.py"], {"nproc-per-node": "1"}, {}, 1, "", is_plain=True)
 
 
 def describe_two_hosts(address):
@@ -78,3 +79,11 @@ class PrecedenceTests(TestCase):
     def test_tasks_may_run_separate_jobs_on_request(self):
         for args in ({"nnodes": "1"}, {"standalone": True}):
             self.assertEqual(self.read(ONE_HOST, args, **describe_step(2)), (None, (1, 1), None, "1"))
+
+    def test_plain_process_is_alone_on_a_node_with_several_gpus(self):
+        self.assertEqual(self.read(PLAIN, **describe_step(1)), (None, (1, 1), None, "1"))
+
+    def test_plain_process_is_refused_in_several_tasks(self):
+        for args in ({}, {"nnodes": "1:1"}, {"nnodes": "2:2"}):
+            with self.assertRaisesRegex(SettingError, "srun started 2 tasks; .*--multi_gpu --num_machines 2"):
+                self.read(PLAIN, args, **describe_step(2))

@@ -5,4 +5,4 @@ import os
 import sys
 from pathlib import Path
 
-Path(f"rank-{os.environ['RANK']}.json").write_text(json.dumps({"argv": sys.orig_argv, **os.environ}))
+Path(f"rank-{os.environ.get('RANK', '0')}.json").write_text(json.dumps({"argv": sys.orig_argv, **os.environ}))

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-RANK = os.environ.get("RANK")
+RANK = os.environ.get("RANK", "0")
 
 
 def observe(optimizer, args, kwargs):
