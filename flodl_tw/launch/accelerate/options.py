@@ -81,8 +81,10 @@ def _refuse_several_hosts(own: OptionReader, step: Step | None) -> None:
     else:
         return
 
-    flags = f"--multi_gpu --num_machines {hosts} and --num_processes with the total number of ranks"
-    hint = f"request only one, or pass accelerate {flags}"
+    hint = (
+        f"request only one, or pass accelerate --multi_gpu --num_machines {hosts} "
+        "and --num_processes with the total number of ranks"
+    )
     raise SettingError(COMMAND, "", f"it would run one plain process, but {origin}", hint)
 
 

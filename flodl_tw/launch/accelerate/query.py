@@ -28,11 +28,11 @@ _CPU_HINT: Final = f"On CPUs, ACCELERATE_USE_CPU=1 {_DIRECT_HINT}"
 _REFUSALS: Final = {
     "processes": (
         "it would start only one of its {} processes",
-        f"pass accelerate --num_processes 1, or --multi_gpu for several GPUs. {_CPU_HINT}",
+        f"pass accelerate --multi_gpu for several GPUs or --num_processes 1 for one. {_CPU_HINT}",
     ),
     "machines": (
         "it would start a plain process instead of torchrun on each of its {} machines",
-        f"pass accelerate --num_machines 1, or --multi_gpu for several GPUs. {_CPU_HINT}",
+        f"pass accelerate --multi_gpu for several machines or --num_machines 1 for one. {_CPU_HINT}",
     ),
     "mpirun": ("it would call mpirun instead of torchrun", f"on every host, {_DIRECT_HINT}"),
     "deepspeed": (
