@@ -14,7 +14,10 @@ from flodl_tw.agent.round.local_rank import LocalRank
 from flodl_tw.agent.workers.exit_watcher import is_in_session
 from flodl_tw.agent.workers.log_files import ErrorFiles
 
-NO_TRAINER: Final = "the round failed before any rank called transformers' Trainer.train, where --auto-resume begins"
+NO_TRAINER: Final = (
+    "a program without transformers' Trainer starts over unless it resumes by itself; "
+    "no rank has called Trainer.train, where --auto-resume begins"
+)
 
 
 @dataclass(eq=False)
@@ -34,10 +37,10 @@ class TrainerWatcher:
                 with suppress(OSError):
                     os.kill(pid, SIGKILL)
 
-    def end_round(self, files: ErrorFiles, ranks: Sequence[int], *, has_failed: bool) -> None:
+    def end_round(self, files: ErrorFiles, ranks: Sequence[int], *, has_failed: bool, is_stopped: bool = False) -> None:
         """Explain once if the option cannot have helped. Rank 0's host speaks for the job."""
         if not files.lacks_trainer(ranks):
             self._needs_notice = False
-        elif has_failed and self._needs_notice and 0 in ranks:
+        elif (has_failed or is_stopped) and self._needs_notice and 0 in ranks:
             self._needs_notice = False
             self.log(NO_TRAINER, "warn")

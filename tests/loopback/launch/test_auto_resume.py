@@ -45,7 +45,7 @@ def block():
     # Like a collective of NCCL, this native call never lets a Python handler run.
     hashlib.pbkdf2_hmac("sha256", b"", b"", 2**31 - 1)
 """
-NOTICE = "where --auto-resume begins"
+NOTICE = "starts over unless it resumes by itself"
 
 
 class AutoResumeTests(AgentTestCase):
@@ -91,6 +91,7 @@ print("published")
         node.send_signal(signal.SIGTERM)
         self.assertNotEqual(node.wait(), 0)
         self.assertEqual(node.out, b"ready\nfinished the step\n", node.err)
+        self.assertEqual(node.lines(NOTICE), [])
 
     def test_signals_are_unchanged_in_children_and_after_training(self):
         code = """
@@ -111,6 +112,14 @@ check()
     def test_program_without_trainer_is_mentioned_once_if_it_fails(self):
         node = self.launch("--max-restarts 2", "raise SystemExit(3)")
         self.assertEqual((node.wait(), len(node.lines(NOTICE))), (3, 1), node.err)
+
+    def test_program_without_trainer_is_mentioned_once_at_a_stop(self):
+        for handler in ("signal.SIG_DFL", "lambda *_: sys.exit(0)"):
+            node = self.launch("", START + f"signal.signal(signal.SIGTERM, {handler}); print('ready'); time.sleep(600)")
+            node.wait_for_output(b"ready")
+            node.send_signal(signal.SIGTERM)
+            node.wait()
+            self.assertEqual(len(node.lines(NOTICE)), 1, node.err)
 
     def test_program_without_trainer_notices_nothing(self):
         code = "import os, sys; print([name for name in (*os.environ, *sys.modules) if 'TRAINER' in name.upper()])"
