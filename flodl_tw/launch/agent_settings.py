@@ -49,6 +49,18 @@ def _read_torchrun_defaults(args: Mapping[str, object], environ: Mapping[str, st
     return {name: value for name, value in defaults.items() if not is_placeholder(name, value.text)}
 
 
+def _merge_defaults(
+    accelerate: Mapping[str, SourcedValue], torchrun: Mapping[str, SourcedValue]
+) -> dict[str, SourcedValue]:
+    defaults = {**accelerate, **torchrun}
+
+    # Kubeflow sets PET_NPROC_PER_NODE=auto in every pod, so that value is not the user's choice.
+    name = opt.NPROC_PER_NODE.name
+    if name in accelerate and defaults[name].text.strip() == "auto":
+        defaults[name] = accelerate[name]
+    return defaults
+
+
 def read_options(
     args: Mapping[str, object],
     environ: Mapping[str, str],
@@ -60,7 +72,7 @@ def read_options(
     For the launcher, ``--master-addr`` is torchrun's address. For the agent, it selects which store the ranks use.
     """
     accepted = _select_variables(environ)
-    defaults = dict(accelerate_defaults or {}) | _read_torchrun_defaults(args, accepted)
+    defaults = _merge_defaults(accelerate_defaults or {}, _read_torchrun_defaults(args, accepted))
     defaults = read_slurm_defaults(OptionReader(args, accepted, defaults)) | defaults
     accepted |= divide_gpus(OptionReader(args, accepted, defaults))
     options = OptionReader(args, accepted, defaults)

@@ -49,6 +49,16 @@ class PrecedenceTests(TestCase):
             environ = {prefix + name.upper().replace("-", "_"): text for name, text in args.items()}
             self.assertEqual(self.read(answer, **environ), expected)
 
+    def test_accelerate_comes_before_only_the_auto_that_kubeflow_sets(self):
+        for args, environ, ranks in (
+            ({}, {"PET_NPROC_PER_NODE": "auto"}, "1"),
+            ({}, {"PET_NPROC_PER_NODE": "gpu"}, "gpu"),
+            ({}, {"FLODL_TW_NPROC_PER_NODE": "auto"}, "auto"),
+            ({"nproc-per-node": "auto"}, {}, "auto"),
+            ({"nproc-per-node": "4"}, {"PET_NPROC_PER_NODE": "auto"}, "4"),
+        ):
+            self.assertEqual(self.read(describe_two_hosts("head"), args, **environ)[-1], ranks)
+
     def test_our_endpoint_replaces_the_whole_rendezvous(self):
         for args in ({"rdzv-endpoint": "ours:29500"}, {"master-addr": "ours"}):
             self.assertEqual(self.read(describe_two_hosts("head"), args), (("ours", 29500), (2, 2), None, "1"))
