@@ -39,6 +39,7 @@ from flodl_tw.launch.arguments import describe_unused
 from flodl_tw.launch.hangup import TerminalJob
 from flodl_tw.launch.job import build_launch_settings
 from flodl_tw.launch.node import Node, find_controller_flags
+from flodl_tw.launch.other_launchers import check_nested_launcher
 from flodl_tw.launch.ranks import TorchrunDevices, build_program
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
 from flodl_tw.launch.reporting import JobReporter
@@ -126,7 +127,7 @@ def _launch_node(args: Mapping[str, object], words: list[str], environ: Mapping[
     if uses_accelerate:
         console.show(describe_job(job.nnodes, len(choice.devices), script[0]))
     resume_warnings = (*check_parent_shell(options), *check_named_checkpoint(options, script))
-    for line in (*describe_unused(options), *resume_warnings, *warnings, *choice.notes):
+    for line in (*describe_unused(options), *check_nested_launcher(script), *resume_warnings, *warnings, *choice.notes):
         warn(line)
 
     settings = configure_ranks(options, settings, choice, environ, warn)

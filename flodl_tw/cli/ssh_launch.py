@@ -25,6 +25,7 @@ from flodl_tw.launch.accelerate.command import refuse_hostfile
 from flodl_tw.launch.arguments import describe_unused, read_variables
 from flodl_tw.launch.job import Job
 from flodl_tw.launch.node import LocalController
+from flodl_tw.launch.other_launchers import check_nested_launcher
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.launch.slurm import read_step
 from flodl_tw.net.sockets import raise_descriptor_limit
@@ -55,7 +56,8 @@ def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mappin
     program = [str(args["script"]), *program]
     refuse_hostfile(options, program)
     plan = read_ssh_configs(read_plan(options, program, warn), options)
-    for line in (*describe_unused(options), *check_parent_shell(options), *check_named_checkpoint(options, program)):
+    resume_warnings = (*check_parent_shell(options), *check_named_checkpoint(options, program))
+    for line in (*describe_unused(options), *check_nested_launcher(program), *resume_warnings):
         warn(line)
     fleet_settings = build_fleet_settings(plan, options)
     log_dir = _prepare_log_dir(options)

@@ -1,16 +1,17 @@
-"""Advice for a command in place of a script.
+"""Advice for a command in place of a script, and a warning if the ranks would run another launcher.
 
-It must never lead to a launcher inside a rank. Such a job trains, but nothing watches its real ranks, and a failure is
-blamed on the wrong one.
+The advice must never lead to a launcher inside a rank. Such a job trains, but nothing watches its real ranks, and a
+failure is blamed on the wrong one.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from itertools import dropwhile
 from typing import Final
 
-from flodl_tw.core.python_command import PythonCommand
+from flodl_tw.core.python_command import PythonCommand, is_python
 
 SHELL_ADVICE: Final = "if it calls a launcher such as torchrun, use flodl-tw launch on that line instead"
 _SHELLS: Final = ("sh", "bash", "dash", "zsh")
@@ -47,8 +48,33 @@ def advise_on_command(name: str) -> str:
 
 def advise_on_interpreter(arguments: Sequence[str]) -> str:
     """Return what to run instead of Python with these arguments."""
-    command = PythonCommand.parse(arguments)
-    name = command.module or os.path.basename(command.script or "")
+    name = _name_python_program(arguments)
     if name in _LAUNCHERS:
         return f"remove it. {name} is a launcher too: {_LAUNCHERS[name]}"
     return "remove it, and keep the rest of the command; to choose the interpreter, set PYTHON_EXEC"
+
+
+def check_nested_launcher(script: Sequence[str]) -> list[str]:
+    """Return a warning if the ranks' script, module or command is a launcher. Such a job may work, so it still runs."""
+    name = _name_program(script)
+    if name not in _LAUNCHERS or (name == "accelerate" and "launch" not in script):
+        return []
+
+    problem = f"{name} is a launcher too, so its ranks are not monitored, and a failure may be blamed on the wrong rank"
+    return [f"{problem}; {_LAUNCHERS[name]}"]
+
+
+def _name_program(words: Sequence[str]) -> str:
+    """Return the name of the command, script or module that these words run, even through env or Python."""
+    name = os.path.basename(words[0]) if words else ""
+    if name == "env":
+        command = dropwhile(lambda word: "=" in word, words[1:])
+        return _name_program(list(command))
+    if is_python(name):
+        return _name_python_program(words[1:])
+    return name
+
+
+def _name_python_program(arguments: Sequence[str]) -> str:
+    command = PythonCommand.parse(arguments)
+    return command.module or os.path.basename(command.script or "")

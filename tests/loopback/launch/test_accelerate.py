@@ -35,6 +35,10 @@ class AccelerateTests(AccelerateTestCase):
         self.assertEqual(jobs.wait(), 0)
         self.assertIn(b" train.py --lr 1", jobs.out)
 
+    def test_nested_torchrun_runs_with_a_warning(self):
+        node = self.command("launch", "--nproc-per-node=2", "-m", "torch.distributed.run", environ=self.environ)
+        self.assertEqual((node.wait(), len(node.lines("is a launcher too"))), (0, 1), node.err)
+
     def test_module_with_our_number_of_ranks(self):
         node = self.launch("--log-format json", "--module=True train", PET_NPROC_PER_NODE="1")
         self.assertEqual((node.wait(), node.out.count(b"[]")), (0, 1), node.err)
@@ -93,6 +97,7 @@ class AccelerateTests(AccelerateTestCase):
         self.write_program("accelerate/accelerate", 'echo "$@"')
         node = self.launch(PET_NO_PYTHON="1", PATH=hide_gpus(str(directory)))
         self.assertEqual((node.wait(), node.out), (0, b"launch train.py\n"), node.err)
+        self.assertEqual(len(node.lines("accelerate is a launcher too")), 1)
 
         (directory / "__main__.py").write_text("import sys; print(*sys.argv[1:])")
         node = self.launch()
