@@ -80,6 +80,9 @@ class AdapterTests(AdapterTestCase):
     def test_lora_plus_keeps_training(self):
         self.assert_widened_adapter_keeps_training("lora-plus")
 
+    def test_parameters_for_an_optimizer_class_keep_training(self):
+        self.assert_widened_adapter_keeps_training("optimizer-class")
+
     def test_own_adagrad_trains_like_that_of_trainer(self):
         own = self.assert_widened_adapter_keeps_training("own-adagrad")
         case = {"model": "bfloat16-lora", "arguments": {"optim": "adagrad"}, "faults": TWO_KILLS}

@@ -41,7 +41,7 @@ def _load_checkpoint(trainer: Any, load: Callable[..., Any], /, *args: Any, **kw
         return load(*args, **kwargs)
 
     load_exactly = partial(_load_exactly, model)
-    with follow_parameters(trainer.optimizer, model), wrap_method(model, "load_adapter", load_exactly):
+    with follow_parameters(trainer, model), wrap_method(model, "load_adapter", load_exactly):
         return load(*args, **kwargs)
 
 

@@ -45,12 +45,13 @@ def describe_missing_deepspeed(trainer: Any, path: str) -> str | None:
 
 
 @contextmanager
-def follow_parameters(optimizer: Any, model: Any) -> Iterator[None]:
-    """Point an optimizer at the parameters that replace the model's own in this context.
-
-    ``optimizer`` is None unless the program has created it, because Trainer creates its own after the load.
-    """
-    if optimizer is None:
+def follow_parameters(trainer: Any, model: Any) -> Iterator[None]:
+    """Point the program's optimizer at the parameters that replace the model's own in this context."""
+    optimizer = trainer.optimizer
+    _, arguments = getattr(trainer, "optimizer_cls_and_kwargs", None) or (None, None)
+    listed = arguments.get("params") if arguments else None
+    if optimizer is None and listed is None:
+        # Trainer collects the parameters itself, after the load.
         yield
         return
 
@@ -62,14 +63,24 @@ def follow_parameters(optimizer: Any, model: Any) -> Iterator[None]:
         after = dict(model.named_parameters())
         replacements = {old: after[name] for name, old in before.items() if after.get(name, old) is not old}
         if replacements:
-            _replace_parameters(optimizer, replacements)
+            _replace_parameters(listed, replacements)
+            _replace_parameters(getattr(optimizer, "param_groups", None), replacements)
+            _move_state(optimizer, replacements)
 
 
-def _replace_parameters(optimizer: Any, replacements: dict[Any, Any]) -> None:
-    for group in getattr(optimizer, "param_groups", ()):
-        # The optimizer may have another reference to this list, as LBFGS does.
-        group["params"][:] = [replacements.get(each, each) for each in group["params"]]
+def _replace_parameters(items: Any, replacements: dict[Any, Any]) -> None:
+    """Update a list of parameters or of their groups in place, because an optimizer such as LBFGS keeps that list."""
+    if not isinstance(items, list):
+        return
 
+    for index, item in enumerate(items):
+        if isinstance(item, dict):
+            _replace_parameters(item.get("params"), replacements)
+        else:
+            items[index] = replacements.get(item, item)
+
+
+def _move_state(optimizer: Any, replacements: dict[Any, Any]) -> None:
     # Some optimizers, such as Adagrad, have a state before their first step.
     state = getattr(optimizer, "state", {})
     for old, new in replacements.items():
