@@ -38,6 +38,21 @@ class TornCheckpointTests(ResumeTestCase):
         self.assertEqual((result.steps, result.warnings), (list_steps(6, 22), []), result.console)
         self.assert_undisturbed(result)
 
+    def test_remedy_is_printed_even_if_another_rank_fails_first(self):
+        self.launch(faults=tear(10))
+        self.assertIn("half written", *self.launch(features=["passes-true", "slow-disk"]).warnings)
+
+    def test_only_checkpoint_resumes_without_a_torn_rng_state(self):
+        case = {"features": ["searches"], "arguments": {"save_total_limit": 1}}
+        self.crash(**case)
+        torn = self.directory / "out/checkpoint-10/rng_state_1.pth"
+        torn.write_bytes(torn.read_bytes()[:100])
+        self.assertIn("no other is left", *self.launch(**case).warnings)
+
+        torn.unlink()
+        result = self.launch(**case)
+        self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
+
     def test_program_that_catches_the_error_resumes_from_the_complete_checkpoint(self):
         result = self.launch("--max-restarts 1", features=["tries-to-resume"], faults=tear(10))
         self.assertEqual(result.steps, list_steps(1, 10) + list_steps(6, 22), result.console)

@@ -20,12 +20,21 @@ def describe_torn(survey: Survey, chosen: str) -> str | None:
     for step in survey.views[0]:
         path = get_path(survey.directory, step)
         if os.path.realpath(path) == chosen and _is_torn(survey, step):
-            command = shlex.join(["mv", path, _find_free_path(survey.directory, step)])
-            return (
-                f"the program chose checkpoint-{step}, which is half written. "
-                f"If the job fails, start it again after you run: {command}"
-            )
+            return _describe_remedy(survey, step)
     return None
+
+
+def _describe_remedy(survey: Survey, step: int) -> str:
+    problem = f"the program chose checkpoint-{step}, which is half written"
+    command = shlex.join(["mv", get_path(survey.directory, step), _find_free_path(survey.directory, step)])
+
+    others = survey.views[0].keys() - {step}
+    if any(read_state_time(survey.directory, each) is not None for each in others):
+        return f"{problem}. If the job fails, start it again after you run: {command}"
+    return (
+        f'{problem}, and no other is left. If the job fails, see "A half-written checkpoint" in the manual. '
+        f"To start over at step 0, run: {command}"
+    )
 
 
 def _is_torn(survey: Survey, step: int) -> bool:

@@ -1,6 +1,7 @@
 """The remedy for a half-written checkpoint that the program has chosen."""
 
 import shlex
+import shutil
 
 from flodl_tw.agent.rank_site.flodl_resume.checkpoints import read_state_time
 from flodl_tw.agent.rank_site.flodl_resume.record import Save
@@ -33,6 +34,13 @@ class RemedyTests(ChoiceTestCase):
 
     def test_truncated_file_of_another_rank(self):
         (self.path / "rng_state_1.pth").write_text("PK")
+        self.assert_remedy(self.path)
+
+    def test_remedy_says_if_the_job_would_start_over(self):
+        (self.path / "rng_state_1.pth").write_text("PK")
+        self.assertNotIn("start over", self.describe(self.path))
+        shutil.rmtree(self.earlier)
+        self.assertIn("start over", self.describe(self.path))
         self.assert_remedy(self.path)
 
     def test_interrupted_overwrite(self):
