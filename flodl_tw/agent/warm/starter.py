@@ -138,7 +138,7 @@ class WarmStarter:
         if self._warm_since is not None:
             self._abandoned_rounds = self._abandoned_rounds + 1 if abandoned else 0
             if not has_progress and self.reactor.seconds() < self._warm_since + PROGRESS_SECS:
-                self._cold_reason = "the last warm round showed no progress"
+                self._cold_reason = "the last warm round showed no progress in a process group"
         # A rank that re-executed itself has already reported its new variables.
         self._cold_reason = next((each.abandon_reason for each in abandoned if not each.changes), self._cold_reason)
         if reloads_code:
