@@ -39,16 +39,19 @@ def _describe_remedy(survey: Survey, step: int) -> str:
 
 def _is_torn(survey: Survey, step: int) -> bool:
     """Return whether a save was cut short. A checkpoint may lack its optimizer or RNG states on purpose."""
-    path = get_path(survey.directory, step)
-    if not read_state(path):
-        return True
+    lacks_state = not read_state(get_path(survey.directory, step))
+    return lacks_state or _has_stale_state(survey, step) or _has_truncated_rng_state(survey, step)
 
-    # The state may be left from an earlier checkpoint that the save was overwriting.
+
+def _has_stale_state(survey: Survey, step: int) -> bool:
+    """Return whether Trainer's state is left from an earlier checkpoint that the save was overwriting."""
     save = None if survey.record is None else survey.record.saves.get(step)
-    if save is not None and save.replaces == read_state_time(survey.directory, step):
-        return True
+    return save is not None and save.replaces == read_state_time(survey.directory, step)
 
-    # Rank 0 writes the state without waiting for the other ranks' files.
+
+def _has_truncated_rng_state(survey: Survey, step: int) -> bool:
+    """Return whether a rank died while it wrote its file. Rank 0 finishes the checkpoint without waiting for those."""
+    path = get_path(survey.directory, step)
     unfinished = (rank for rank, view in enumerate(survey.views) if step in view and not view[step].has_own_part)
     files = (os.path.join(path, f"{RNG_PREFIX}_{rank}.pth") for rank in unfinished)
     return any(os.path.exists(file) and not zipfile.is_zipfile(file) for file in files)
