@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator, ValuesView
 from contextlib import contextmanager
 from typing import Any
+
+PARAMETER_KEYS = ("params", "optimizer_dict")
+"""The keys that hold parameters, in a group or in Trainer's arguments for an optimizer class."""
 
 
 def describe_risk() -> str | None:
@@ -49,8 +52,7 @@ def follow_parameters(trainer: Any, model: Any) -> Iterator[None]:
     """Point the program's optimizer at the parameters that replace the model's own in this context."""
     optimizer = trainer.optimizer
     _, arguments = getattr(trainer, "optimizer_cls_and_kwargs", None) or (None, None)
-    listed = arguments.get("params") if arguments else None
-    if optimizer is None and listed is None:
+    if optimizer is None and not arguments:
         # Trainer collects the parameters itself, after the load.
         yield
         return
@@ -63,21 +65,30 @@ def follow_parameters(trainer: Any, model: Any) -> Iterator[None]:
         after = dict(model.named_parameters())
         replacements = {old: after[name] for name, old in before.items() if after.get(name, old) is not old}
         if replacements:
-            _replace_parameters(listed, replacements)
+            _replace_parameters(arguments, replacements)
             _replace_parameters(getattr(optimizer, "param_groups", None), replacements)
             _move_state(optimizer, replacements)
 
 
-def _replace_parameters(items: Any, replacements: dict[Any, Any]) -> None:
-    """Update a list of parameters or of their groups in place, because an optimizer such as LBFGS keeps that list."""
-    if not isinstance(items, list):
-        return
+def _replace_parameters(value: Any, replacements: dict[Any, Any]) -> Any:
+    """Return ``value`` with the new parameters. It may be a parameter, a group, or a collection of those.
 
-    for index, item in enumerate(items):
-        if isinstance(item, dict):
-            _replace_parameters(item.get("params"), replacements)
-        else:
-            items[index] = replacements.get(item, item)
+    Lists and dictionaries are updated in place, because an optimizer such as LBFGS keeps a reference to them.
+    """
+    if isinstance(value, dict):
+        for key in value.keys() & PARAMETER_KEYS:
+            value[key] = _replace_parameters(value[key], replacements)
+        return value
+
+    if isinstance(value, list):
+        value[:] = [_replace_parameters(item, replacements) for item in value]
+        return value
+
+    if isinstance(value, (tuple, ValuesView)):
+        return tuple(_replace_parameters(item, replacements) for item in value)
+    if isinstance(value, Iterator):
+        return (_replace_parameters(item, replacements) for item in value)
+    return replacements.get(value, value) if isinstance(value, Hashable) else value
 
 
 def _move_state(optimizer: Any, replacements: dict[Any, Any]) -> None:

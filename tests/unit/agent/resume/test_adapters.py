@@ -54,8 +54,9 @@ class WideningModel(PeftModel):
 
 
 class AdapterTests(ChoiceTestCase):
-    def load(self, model, *args, optimizer=None, **kwargs):
+    def load(self, model, *args, optimizer=None, optimizer_arguments=None, **kwargs):
         trainer = SimpleNamespace(model=model, optimizer=optimizer, is_deepspeed_enabled=False, is_fsdp_enabled=False)
+        trainer.optimizer_cls_and_kwargs = optimizer_arguments and (object, optimizer_arguments)
         trainer._load_from_checkpoint = lambda path: model.load_adapter(path, *args, **kwargs)
         peft = SimpleNamespace(PeftModel=PeftModel)
         with patch.dict(sys.modules, peft=peft), correct_load(trainer):
@@ -92,6 +93,21 @@ class AdapterTests(ChoiceTestCase):
                 self.load(model, error, optimizer=optimizer)
             self.assertEqual(parameters, [model.weight, other])
             self.assertEqual(optimizer.state, {model.weight: 1, other: 2})
+
+    def test_arguments_of_an_optimizer_class_follow_in_every_form(self):
+        for arrange in (
+            lambda weight: [{"params": weight, "lr": 0.1}],
+            lambda weight: [("name", weight)],
+            lambda weight: ({"params": (weight,)},),
+            lambda weight: [[weight], set()],
+            lambda weight: {"name": weight}.values(),
+            lambda weight: iter([weight]),
+        ):
+            for key in ("params", "optimizer_dict"):
+                model = WideningModel(int)
+                arguments = {key: arrange(model.weight)}
+                self.load(model, optimizer_arguments=arguments)
+                self.assertEqual(list(arguments[key]), list(arrange(model.weight)))
 
     def test_optimizer_is_untouched_if_no_parameter_was_replaced(self):
         optimizer = MagicMock()
