@@ -29,7 +29,7 @@ def _describe_remedy(survey: Survey, step: int) -> str:
     command = shlex.join(["mv", get_path(survey.directory, step), _find_free_path(survey.directory, step)])
 
     others = survey.views[0].keys() - {step}
-    if any(read_state_time(survey.directory, each) is not None for each in others):
+    if any(not _is_torn(survey, each) for each in others):
         return f"{problem}. If the job fails, start it again after you run: {command}"
     return (
         f'{problem}, and no other is left. If the job fails, see "A half-written checkpoint" in the manual. '

@@ -39,6 +39,8 @@ class RemedyTests(ChoiceTestCase):
     def test_remedy_says_if_the_job_would_start_over(self):
         (self.path / "rng_state_1.pth").write_text("PK")
         self.assertNotIn("start over", self.describe(self.path))
+        (self.earlier / "trainer_state.json").write_text("")
+        self.assertIn("start over", self.describe(self.path))
         shutil.rmtree(self.earlier)
         self.assertIn("start over", self.describe(self.path))
         self.assert_remedy(self.path)
