@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final
 
+MAX_LISTED_PIDS: Final = 16
 MAX_LISTED_RANGES: Final = 8
 MAX_LISTED_ROUNDS: Final = 8
 _NUMBER: Final = re.compile("[1-9][0-9]*")
@@ -48,6 +49,10 @@ def join_truncated(items: Sequence[str], max_items: int, separator: str = ", ") 
     """Join the first ``max_items`` items and count the rest, as in ``a, b and 3 more``."""
     more = len(items) - max_items
     return separator.join(items[:max_items]) + (f" and {more} more" if more > 0 else "")
+
+
+def format_pids(pids: Sequence[int]) -> str:
+    return f"{pluralize('PID', len(pids))} {join_truncated(list(map(str, sorted(pids))), MAX_LISTED_PIDS)}"
 
 
 def format_signal(number: int) -> str:

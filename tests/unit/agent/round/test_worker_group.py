@@ -176,6 +176,14 @@ class TestOverdueRanks(HostTestCase):
         self.host.progress.max_grace = 5
         self.link.deliver(RoundEnded(3, "a hang", 1))
         self.assertEqual(self.expire_grace(), "")
+        self.children.on_abandoned([7, 8])
+        self.assertEqual(self.lines, ["abandoning processes that survived SIGKILL: PIDs 7, 8 (ranks 0-1)"])
+
+    def test_rank_that_survives_sigkill_is_named_with_the_option(self):
+        self.link.deliver(RoundEnded(3, "a crash", 1))
+        self.children.end(0, 1)
+        self.children.on_abandoned([7])
+        self.assertRegex(self.lines[-1], r"PID 7 \(rank 1\); .* raise --stop-grace$")
 
 
 class TestErrorsDuringRestart(HostTestCase):

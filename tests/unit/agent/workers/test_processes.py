@@ -93,6 +93,14 @@ class StopTests(InMemoryTestCase):
         self.clock.pump([1] * 5)
         self.children.on_overdue.assert_called_once_with([child])
 
+    def test_child_whose_last_thread_outlasts_the_limit_is_listed(self):
+        self.children.start("", ("true",), {}, {})
+        self.children.on_abandoned = Mock()
+        self.guardian.remaining = {}
+        self.children.stop()
+        self.clock.pump([1] * 60)
+        self.children.on_abandoned.assert_called_once_with([UNUSED_PID])
+
     def test_children_that_the_user_kills_are_not_overdue(self):
         self.children.start("", ("true",), {}, {})
         self.children.on_overdue = Mock()
