@@ -51,7 +51,7 @@ def start(args: Mapping[str, object], program: list[str], environ: Mapping[str, 
 
 def abort(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
-    return _change_run(options, partial(send_abort, reason=options[opt.REASON]))
+    return _change_run(options, partial(send_abort, reason=options[opt.REASON]), refuses_to_guess=terminal.is_typed())
 
 
 def exclude(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
@@ -65,11 +65,12 @@ def include(args: Mapping[str, object], program: list[str], environ: Mapping[str
 
 def restart(args: Mapping[str, object], program: list[str], environ: Mapping[str, str]) -> int:
     options = OptionReader(args, environ)
-    return _change_run(options, partial(send_restart, reason=options[opt.REASON]))
+    return _change_run(options, partial(send_restart, reason=options[opt.REASON]), refuses_to_guess=terminal.is_typed())
 
 
-def _change_run(options: OptionReader, send: ClientOperation) -> int:
-    return run_operation(options, send, load_token(options, terminal.log)[0], changes_run=True)
+def _change_run(options: OptionReader, send: ClientOperation, *, refuses_to_guess: bool = False) -> int:
+    token, _ = load_token(options, terminal.log)
+    return run_operation(options, send, token, changes_run=True, refuses_to_guess=refuses_to_guess)
 
 
 def run_with_token(
@@ -100,6 +101,7 @@ def run_operation(
     paint: Callable[[str], str] = str,
     *,
     changes_run: bool = False,
+    refuses_to_guess: bool = False,
     print_ended: ReportPrinter = _print_last_round,
 ) -> int:
     """Run ``operation`` on the controller that ``options`` select, and return its exit status.
@@ -107,7 +109,7 @@ def run_operation(
     If the job has ended, pass its report to ``print_ended`` instead.
     """
     reactor = terminal.prepare_reactor()
-    finder = ControllerFinder(reactor, options, token, changes_run=changes_run)
+    finder = ControllerFinder(reactor, options, token, changes_run=changes_run, refuses_to_guess=refuses_to_guess)
     return _run(reactor, finder.find, operation, paint, print_ended)
 
 

@@ -69,6 +69,14 @@ class Printer:
             self.failed = True
 
 
+def is_typed() -> bool:
+    """Return whether this process leads its terminal's foreground group. In a script, the shell leads it."""
+    try:
+        return os.tcgetpgrp(0) == os.getpid()
+    except OSError:
+        return False
+
+
 def read_controller_address(options: OptionReader) -> tuple[str, int]:
     """Return the controller's host and port, which default to the local controller."""
     return options.get_endpoint("address") or ("127.0.0.1", DEFAULT_PORT)

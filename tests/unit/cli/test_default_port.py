@@ -8,6 +8,7 @@ from twisted.internet.defer import fail, succeed
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
+from flodl_tw.cli import discovery
 from flodl_tw.cli.client import ControllerClient, RequestError
 from flodl_tw.cli.discovery import ControllerFinder
 from flodl_tw.config.reader import OptionReader
@@ -23,6 +24,8 @@ class DefaultPortTests(SynchronousTestCase):
         self.addCleanup(temp_dir.cleanup)
         self.environ = {"XDG_STATE_HOME": temp_dir.name}
         self.responses = {}
+        self.notes = []
+        self.patch(discovery, "log", self.notes.append)
 
         def request(client, method, path, secs):
             response = self.responses.get((client.address, path))
@@ -36,9 +39,11 @@ class DefaultPortTests(SynchronousTestCase):
         for name in (host, "127.0.0.1") if host == "near" else (host,):
             self.responses[f"{name}:{port}", "/healthz"] = 200, json.dumps({"job_id": job_id}).encode()
 
-    def find(self, token=None, changes_run=True, **args):
+    def find(self, token=None, changes_run=True, is_typed=False, **args):
         options = OptionReader(args, self.environ)
-        return ControllerFinder(MemoryReactorClock(), options, token, changes_run=changes_run).find()
+        return ControllerFinder(
+            MemoryReactorClock(), options, token, changes_run=changes_run, refuses_to_guess=is_typed
+        ).find()
 
     def assert_finds(self, expected, **args):
         self.assertEqual(self.successResultOf(self.find(**args)).address, expected)
@@ -81,3 +86,41 @@ class DefaultPortTests(SynchronousTestCase):
             self.assert_finds("127.0.0.1:4000", changes_run=False)
             self.assert_finds(DEFAULT, address="127.0.0.1")
             self.assert_finds(DEFAULT, token=bytes(16))
+
+    def start_controller(self):
+        self.responses[DEFAULT, "/healthz"] = 200, b'{"alive": true}'
+        self.responses[DEFAULT, "/state.json"] = 200, b'{"phase": "waiting"}'
+
+    def test_hidden_job_is_named_once_and_the_target_stays(self):
+        self.start_job(A, 4000)
+        self.start_controller()
+        for changes_run in (True, False):
+            self.notes.clear()
+            self.assert_finds(DEFAULT, changes_run=changes_run)
+            self.assertEqual(self.notes, [f"using the controller at {DEFAULT}; for your running job, pass --job {A}"])
+
+    def test_typed_command_refuses_even_if_the_controller_is_slow_or_another_users(self):
+        self.start_job(A, 4000)
+        self.start_job(B, 4001)
+        for health in ((200, b'{"alive": true}'), (200, b'{"job_id": "cccccccccccc"}'), None):
+            self.responses[DEFAULT, "/healthz"] = health
+            error = self.failureResultOf(self.find(is_typed=True), RequestError).value
+            self.assertRegex(str(error), f"{DEFAULT}.* --job {B} or --job {A}$")
+            self.assertEqual((error.status, self.notes), (2, []))
+
+    def test_address_token_or_job_is_no_guess(self):
+        self.start_job(A, 4000)
+        self.start_controller()
+        for changes_run in (True, False):
+            for args in ({"address": "127.0.0.1"}, {"address": DEFAULT}, {"token": bytes(16)}):
+                self.assert_finds(DEFAULT, is_typed=True, changes_run=changes_run, **args)
+        self.assert_finds("127.0.0.1:4000", is_typed=True, job=A)
+        self.assertEqual(self.notes, [])
+
+    def test_killed_or_remote_job_is_not_hidden(self):
+        self.start_job(A, 4000)
+        self.responses.clear()
+        self.start_job(B, 4001, "far")
+        self.start_controller()
+        self.assert_finds(DEFAULT, is_typed=True)
+        self.assertEqual(self.notes, [])
