@@ -2,6 +2,7 @@
 # Run `sbatch train.sbatch python train.py` from a directory shared by all nodes.
 # `sbatch train.sbatch accelerate launch ...` works too, if its num_machines equals the number of nodes.
 # For one GPU, also pass sbatch `--nodes=1 --gpus-per-node=1`.
+# On several nodes, this needs Slurm 22.05 or later, in which `srun --overlap` shares GPUs.
 # On SIGTERM, ranks should save a checkpoint and exit. The requeued job resumes from it.
 # If the program uses Hugging Face's Trainer, `FLODL_TW_AUTO_RESUME=1 sbatch ...` makes it do both.
 #SBATCH --nodes=4
@@ -29,9 +30,11 @@ flodl-tw token "$token" >/dev/null
 # This script dies with the first node, and under --no-kill Slurm would keep the job running without it. So the nodes
 # take turns, one every 20 s, to check that the job still has that node.
 watch_first_node() {
-    local job=$1 first=$2 found
+    local job=$1 first=$2 count found
     sleep $((20 * SLURM_PROCID))
-    until found=$(squeue --noheader --jobs="$job" --nodelist="$first") && [[ -z $found ]] &&
+    # --nodelist fetches all the cluster's nodes, so use it only once the job has lost one.
+    until count=$(squeue --noheader --jobs="$job" --format=%D) && [[ $count != "$SLURM_NNODES" ]] &&
+        found=$(squeue --noheader --jobs="$job" --nodelist="$first") && [[ -z $found ]] &&
         [[ $(squeue --noheader --jobs="$job" --states=running) ]] && scontrol requeue "$job"; do
         sleep $((20 * SLURM_NTASKS))
     done

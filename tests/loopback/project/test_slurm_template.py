@@ -1,6 +1,7 @@
 """``train.sbatch`` with stand-ins for a Slurm whose commands sometimes fail."""
 
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -41,6 +42,17 @@ trap() { builtin trap "$@"; if [[ $2 == USR1 ]]; then touch trapped; fi; }
 sleep() { (($1 < 20)) && if [[ $CANCELS ]]; then touch cancelled; fi; }
 source "$0"
 """
+# Each of the watchdog's sleeps leads to the next line of its input: the job's nodes, or "busy" if squeue fails.
+WATCHDOG = """
+sleep() { read -ra nodes || exit 0; }
+squeue() {
+    [[ $* == *--nodelist* ]] && echo listed >&2
+    [[ $nodes == busy ]] && return 1
+    [[ $* == *--nodelist* && $nodes != node1 ]] || echo ${#nodes[@]}
+}
+scontrol() { echo "$1" >&2; }
+watch_first_node 7 node1
+"""
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURMD_NODENAME": "node1", "SLURM_CPUS_PER_TASK": "1"}
 
 
@@ -75,3 +87,18 @@ class TemplateTests(unittest.TestCase):
         ):
             self.count_requeues("crash", program=program)
             self.assertRegex((self.directory / "arguments").read_text(), pattern)
+
+    def run_watchdog(self, *states):
+        function = re.search(r"(?ms)^watch_first_node\(\).*?^}", (DEPLOY / "slurm/train.sbatch").read_text())[0]
+        argv = ["bash", "--norc", "-c", function + WATCHDOG]
+        environ = {"SLURM_NNODES": "3", "PATH": os.environ["PATH"]}
+        lines = "".join(f"{state}\n" for state in states)
+        return subprocess.run(
+            argv, input=lines, env=environ, capture_output=True, text=True, timeout=120
+        ).stderr.split()
+
+    def test_watchdog_lists_the_nodes_only_once_the_job_has_lost_one(self):
+        intact = "node1 node2 node3"
+        self.assertEqual(self.run_watchdog(intact, "busy", intact), [])
+        self.assertEqual(self.run_watchdog(intact, "node1 node3"), ["listed"])
+        self.assertEqual(self.run_watchdog(intact, "busy", "node2 node3"), ["listed", "requeue"])
