@@ -86,7 +86,8 @@ class Lab:
     @contextmanager
     def disconnect(self, node):
         """Drop all of a node's traffic at the switch."""
-        self.run("ip", "link", "set", node, "nomaster")
+        # A detached port would otherwise answer ARP for the bridge's address, and then accept the node's packets.
+        self.run("ip", "link", "set", node, "arp", "off", "nomaster")
         try:
             yield
         finally:

@@ -20,6 +20,12 @@ class RequeueTestCase(SlurmTestCase):
         self.cluster.crash(node)
         self.cluster.mark_down(node)
 
+    def disconnect(self, node, secs):
+        # A detached port would otherwise answer ARP for the bridge's address, and then accept the node's packets.
+        self.shell(f"ip link set {node} arp off nomaster")
+        time.sleep(secs)
+        self.shell(f"ip link set {node} master br0")
+
     def assert_not_requeued(self):
         self.wait_until(lambda: self.query_job()["JobState"] in ("PENDING", "FAILED", "COMPLETED"))
         self.assertEqual(self.query_job()["Restarts"], "0")
@@ -57,9 +63,7 @@ class AutoResumeTests(RequeueTestCase):
     def test_job_survives_an_outage_of_60_s(self):
         self.submit_template("-N2")
         self.wait_for_events(2, "start")
-        self.shell("ip link set node2 nomaster")
-        time.sleep(60)
-        self.shell("ip link set node2 master br0")
+        self.disconnect("node2", 60)
         self.wait_until(lambda: "node2 is responding again" in self.read("out"))
         self.assert_completes(2)
         self.assertEqual(len(self.find_events("start")), 2)
@@ -79,9 +83,7 @@ class AutoResumeTests(RequeueTestCase):
         self.cluster.environ["FLODL_TW_OUTAGE_TIMEOUT"] = "25"
         self.submit_template("-N2")
         self.wait_for_events(2, "start")
-        self.shell("ip link set node2 nomaster")
-        time.sleep(200)
-        self.shell("ip link set node2 master br0")
+        self.disconnect("node2", 200)
         self.wait_until(lambda: "for Slurm to remove" in self.read("out"))
         self.lose("node2")
         self.resume_after_requeue()

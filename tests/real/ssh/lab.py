@@ -118,7 +118,8 @@ class Lab(Network):
 
     def begin_outage(self, name):
         """Drop a host's traffic at the switch. Unlike after ``pull_cable``, the host gets no local errors."""
-        self.run("ip", "link", "set", f"to-{name}", "nomaster")
+        # A detached port would otherwise answer ARP for the bridge's address, and then accept the host's packets.
+        self.run("ip", "link", "set", f"to-{name}", "arp", "off", "nomaster")
 
     def end_outage(self, name):
         self.run("ip", "link", "set", f"to-{name}", "master", "br0")

@@ -31,6 +31,13 @@ class OutageTests(SshTestCase):
         self.assertEqual((self.list_hosts("start"), self.lab.format_logs().count("Accepted publickey")), (BOTH, 2))
         self.assertEqual(len(re.findall("respond(ed|ing)|reachable (for|again)", launcher.stderr)), 2)
 
+    def test_outage_outlasts_the_hosts_arp_entry(self):
+        self.boot("birch")
+        self.lab.begin_outage("birch")
+        self.run_command("ip", "neighbour", "flush", "dev", "eth0", host="birch")
+        self.run_command("curl", "--max-time", "1", "head:9000", host="birch")
+        self.assertRegex(self.run_command("ip", "-4", "neighbour", host="birch")[1], "INCOMPLETE|FAILED")
+
     def test_job_survives_an_outage_of_45_s(self):
         self.assert_survives_outage(self.start_training("--max-restarts=1"))
 

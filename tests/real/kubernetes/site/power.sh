@@ -14,7 +14,7 @@ if [[ $1 == on ]]; then
     echo $! >"$node.pid"
 else
     # The link goes first, so that the dying processes cannot close their connections.
-    ip link set "$node" nomaster
+    ip link set "$node" arp off nomaster
     ip link delete "$node"
     kill -KILL "$(<"$node.pid")"
     is_off() { ! grep -qr --include=cgroup.procs . "$(head -n 1 cgroups)/$node"; }
