@@ -59,6 +59,8 @@ class Announcer:
         self._shown: RunFailure | None = None
         """The latest round's stall or cause, as the hosts have printed it."""
         self._has_new_stall = False
+        self._busy_headline = ""
+        """The console's headline for the latest stall, if its ranks were seen working."""
         self._has_pending_advice = False
         self._has_departure = False
 
@@ -149,6 +151,7 @@ class Announcer:
     def observe(self) -> None:
         """Act on the run's state after an evaluation."""
         run = self._run
+        self._update_busy_headline()
         hangs = run.hangs if self._has_new_stall else None
         self._has_new_stall = False
         # A stall that is already a hang is announced when it ends the round.
@@ -157,12 +160,23 @@ class Announcer:
             assert stall is not None
             self._shown = stall.without_collective_advice()
             self._has_pending_advice = bool(stall.collective_advice)
-            self._announce(STALL, failure_text.format_stall(self._shown), "warn")
+            self._announce(STALL, failure_text.format_stall(self._shown, self._busy_headline), "warn")
 
         if self._has_pending_advice:
             self._announce_advice()
         if self._witnesses is not None and not any(member in run.links for member in self._witnesses):
             self.finish()
+
+    def _update_busy_headline(self) -> None:
+        round_ = self._run.round
+        hangs = self._run.hangs
+        # The summary of a stopped job needs the headline from before its ranks exited.
+        if round_ is None or hangs is None or round_.first_failure is not None:
+            return
+        self._busy_headline = ""
+        if hangs.is_busy_pause:
+            secs = round(round_.progress.pause_secs)
+            self._busy_headline = f"no collective has been issued for {format_duration(secs)}"
 
     def finish(self) -> Notice:
         """Return the summary of the run, which must have ended. The first call fixes it and sends it to the hosts."""
@@ -328,7 +342,9 @@ class Announcer:
 
     def _create_summary(self, topic: str) -> Notice:
         report = self._build_report()
-        lines = format_summary(report, self._run.state, self.get_report_command(), self.interruption, self._warnings)
+        lines = format_summary(
+            report, self._run.state, self.get_report_command(), self.interruption, self._warnings, self._busy_headline
+        )
         return Notice(topic, sanitize_lines(lines), "error" if report.result == FAILED else "info")
 
     def _announce(self, topic: str, lines: Iterable[str], level: str, *, is_unplanned: bool = False) -> None:

@@ -47,9 +47,9 @@ def format_error(failure: RunFailure) -> str | None:
     return _format_message(failure, failure.raised)
 
 
-def format_stall(stall: RunFailure) -> list[str]:
-    """Describe a stall that may yet end by itself."""
-    return _attach(_format_pause(stall, "has stalled"), list(_list_details(stall)))
+def format_stall(stall: RunFailure, headline: str = "") -> list[str]:
+    """Describe a stall that may yet end by itself. ``headline`` replaces the one that names the suspect."""
+    return _attach(headline or _format_pause(stall, "has stalled"), list(_list_details(stall)))
 
 
 def format_update(failure: RunFailure, shown: RunFailure | None) -> list[str]:

@@ -72,6 +72,11 @@ class _Diagnosis(NamedTuple):
     is_in_one_collective: bool = False
 
 
+def _is_outage(stall: ProgressStalled) -> bool:
+    # Only an outage names a host without one of its ranks.
+    return stall.host is not None and stall.rank is None
+
+
 class HangDetector:
     """Detects stalls and hangs in one round.
 
@@ -117,6 +122,14 @@ class HangDetector:
             return None
         secs = max(found.stall.secs, round(self._progress.pause_secs))
         return replace(found.stall, secs=secs, locations=format_places(self._create_failure(found).locations) or None)
+
+    @property
+    def is_busy_pause(self) -> bool:
+        """Whether a rank is working during the stall, and that is no hang, outage or blocked exit."""
+        stall = self.stall
+        if stall is None or self.is_hang_declared or self.is_exit_blocked:
+            return False
+        return self._has_worked_lately and not _is_outage(stall)
 
     def describe_stall(self) -> RunFailure | None:
         """Return the current stall, if any, as the failure that it would become."""
@@ -509,8 +522,7 @@ class HangDetector:
         pause = replace(pause, has_advice=bool(advice), is_in_one_collective=self._needs_collective_advice(found))
         notes = tuple(filter(None, (*found.threads, verdict.hint, advice)))
 
-        # Only an outage names a host without one of its ranks.
-        failure = replace(failure, is_outage=stall.host is not None and stall.rank is None)
+        failure = replace(failure, is_outage=_is_outage(stall))
         return replace(failure, notes=notes, is_certain=verdict.is_certain, locations=places, pause=pause)
 
     def _report_straggler(self) -> None:

@@ -19,11 +19,17 @@ MAX_HEADLINE_CHARS: Final = 89
 
 
 def format_summary(
-    report: Report, state: RunState, command: str = "", interruption: str = "", warnings: Iterable[str] = ()
+    report: Report,
+    state: RunState,
+    command: str = "",
+    interruption: str = "",
+    warnings: Iterable[str] = (),
+    stall_headline: str = "",
 ) -> list[str]:
     """Summarize an ended job, with the cause last. Return no lines if it was healthy or stopped before it began.
 
-    ``command`` shows the job's report. ``interruption`` replaces the report's reason for an interrupted job.
+    ``command`` shows the job's report. ``interruption`` replaces the report's reason for an interrupted job, and
+    ``stall_headline`` the headline of its last stall.
     """
     failure = state.failure if report.result == FAILED else None
     if not _needs_summary(report, state, failure):
@@ -36,10 +42,10 @@ def format_summary(
 
     if failure is not None:
         if _is_stop(failure):
-            lines += _list_last_stall(report, earlier)
+            lines += _list_last_stall(report, earlier, stall_headline)
         lines += format_cause(failure)
     elif report.result == INTERRUPTED:
-        lines += _list_last_stall(report, earlier)
+        lines += _list_last_stall(report, earlier, stall_headline)
         lines += _explain_interruption(report, state, interruption)
     return lines
 
@@ -88,12 +94,12 @@ def _is_stop(failure: RunFailure) -> bool:
     return is_killed or failure.kind in (FailureKind.STOPPED, FailureKind.ABORTED, FailureKind.PREEMPTED)
 
 
-def _list_last_stall(report: Report, earlier: list[RoundResult]) -> Iterator[str]:
+def _list_last_stall(report: Report, earlier: list[RoundResult], stall_headline: str) -> Iterator[str]:
     """Yield the stall during which the job ended, if any."""
     for entry in report.rounds[-1:]:
         if entry.stall and all(ended.round != entry.round for ended in earlier):
             headline, *details = entry.stall_lines or (entry.stall,)
-            yield from (headline, *(f"  {line}" for line in details))
+            yield from (stall_headline or headline, *(f"  {line}" for line in details))
 
 
 def _list_earlier_rounds(rounds: list[RoundResult], final: RunFailure | None) -> Iterator[str]:
