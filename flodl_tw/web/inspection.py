@@ -80,7 +80,7 @@ async def _read_round(
         "run_id": output.run_id,
         "round": output.number,
         "host": member.host,
-        "failed": output is controller.output.failed,
+        "failed": output.has_failed,
         "skipped_bytes": start - offset,
         "lines": format_lines(data, f"[{member.host}:r{rank}] "),
         "offset": start + len(data),

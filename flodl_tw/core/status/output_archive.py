@@ -9,6 +9,7 @@ from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.output_tail import OutputTail, archived_bytes_per_rank
 from flodl_tw.core.run.round import Round
 from flodl_tw.core.run.run import Run
+from flodl_tw.core.status.report import Report
 from flodl_tw.core.wire.requests import OutputChunk, decode_base64
 
 
@@ -18,6 +19,9 @@ class RoundOutput:
         self.number = round_.world.round
         self.world_size = round_.world.world_size
         self.members = round_.members
+        self.is_cut_short = False
+        """Whether a failure, a preemption or the job's stop has ended the round."""
+        self.has_failed = False
         self.tails = defaultdict[int, OutputTail](partial(OutputTail, archived_bytes_per_rank(self.world_size)))
         self.fetched: dict[int, OutputTail] = {}
         """The output that was fetched for the report while the round ran. Hosts upload theirs only when it ends."""
@@ -39,23 +43,32 @@ class RoundOutput:
 class OutputArchive:
     def __init__(self) -> None:
         self.latest: RoundOutput | None = None
-        self.failed: RoundOutput | None = None
+        self._earlier: RoundOutput | None = None
+        """The last failed round before the latest one, or else the last that was cut short."""
         self._round: Round | None = None
 
     @property
     def rounds(self) -> list[RoundOutput]:
         """The kept rounds, oldest first."""
-        return [output for output in dict.fromkeys((self.failed, self.latest)) if output is not None]
+        return [output for output in (self._earlier, self.latest) if output is not None]
 
     def observe(self, run: Run) -> None:
         """Track the run's rounds. Call after each evaluation."""
         has_failed_with_run = run.state.failure and run.round is self._round
-        if self._round is not None and (self._round.first_failure or has_failed_with_run):
-            self.failed = self.latest
+        if self.latest and self._round and (self._round.first_failure or has_failed_with_run):
+            self.latest.is_cut_short = True
         if run.round is not self._round:
             self._round = run.round
             if run.round is not None:
+                candidates = [output for output in reversed(self.rounds) if output.is_cut_short]
+                self._earlier = max(candidates, key=lambda output: output.has_failed, default=None)
                 self.latest = RoundOutput(run.run_id, run.round)
+
+    def mark_failure(self, report: Report) -> None:
+        """Record whether the latest round has failed. Only the report can tell a failure from the effect of a stop."""
+        latest = self.latest
+        if latest and report.rounds and (report.run_id, report.restarts) == (latest.run_id, latest.number):
+            latest.has_failed = report.rounds[-1].has_failure
 
     def record(self, member: Member, chunk: OutputChunk) -> None:
         """Store an upload. Ignore it unless its round is kept and its rank belongs to the host."""

@@ -9,7 +9,7 @@ from flodl_tw.core.status.output_archive import OutputArchive, RoundOutput
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.stored_output import StoredTail
 
-_index_lines = lru_cache(maxsize=4)(index_lines)
+_index_lines = lru_cache(maxsize=6)(index_lines)
 """Every save of the report selects the tails again, but they rarely change."""
 
 
@@ -22,7 +22,7 @@ def select_tails(archive: OutputArchive, report: Report) -> tuple[StoredTail, ..
     tails = []
     for output in rounds:
         for rank in sorted(ranks):
-            if tail := _build_tail(output, rank, has_failed=output is archive.failed):
+            if tail := _build_tail(output, rank, has_failed=ended[output.number].has_failure):
                 tails.append(tail)
     return tuple(tails)
 

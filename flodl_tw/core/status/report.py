@@ -133,6 +133,12 @@ class RoundReport:
         return ABORTED if self.result == FAILED and self.kind == FailureKind.ABORTED.value else self.result
 
     @property
+    def has_failure(self) -> bool:
+        """Whether the round has a cause other than a requested stop. It need not have ended."""
+        stops = (FailureKind.ABORTED.value, FailureKind.PREEMPTED.value, FailureKind.STOPPED.value)
+        return self.kind not in (None, *stops) and self.result != INTERRUPTED
+
+    @property
     def shown_rank(self) -> int:
         """The rank whose output the report shows: the one to blame, or else the suspect of a stall, or else rank 0."""
         return (self.stack_rank or 0) if self.rank is None else self.rank

@@ -39,4 +39,4 @@ class InspectionTests(AgentTestCase):
         self.assertEqual((agent.wait(), follower.wait()), (1, 0))
         self.assertRegex(follower.err, r"rank 1 on a, round 0:\n.*rank 1 on a, (failed )?round 1:\n")
         self.assertEqual(follower.out, b"rank 1 round 0 \\x1b[2J\nfailure 0\nrank 1 round 1 \\x1b[2J\nfailure 1\n")
-        self.assertEqual(run("logs", "--rank=0"), "rank 0 round 1 \\x1b[2J\n")
+        self.assertEqual(run("logs", "--rank=0"), "rank 0 round 0 \\x1b[2J\nrank 0 round 1 \\x1b[2J\n")
