@@ -11,7 +11,7 @@ from flodl_tw.cli.client import REFUSED, ControllerClient
 from flodl_tw.cli.operator import OK, LineWriter, post, run_with_token
 from flodl_tw.config import command_options as opt
 from flodl_tw.config.reader import OptionReader
-from flodl_tw.core.formatting import format_count, format_ranks
+from flodl_tw.core.formatting import format_count, format_ranks, omit_importlib
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable
 from flodl_tw.core.wire.stacks import read_frame
@@ -40,7 +40,8 @@ def _format_group(group: Fields) -> str:
     suspicion = " (suspected)" if group.get_bool("suspected") else ""
 
     lines = [f"{ranks} on {names}{suspicion}:"]
-    lines += [f"  {read_frame(frame)}" for frame in reversed(group.get_objects("frames"))]
+    frames = [str(read_frame(frame)) for frame in reversed(group.get_objects("frames"))]
+    lines += [f"  {frame}" for frame in omit_importlib(frames)]
     if handled := group.get_optional("handled", group.get_str):
         lines.append(f"  while handling {handled}")
     if error := group.get_optional("error", group.get_str):

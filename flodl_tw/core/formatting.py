@@ -19,11 +19,13 @@ PHASE_DESCRIPTIONS: Final = {
     "staging": "quorum is met, and the operator can start the run",
     "forming": "membership is final, and assignments are being sent",
     "training": "every host has received its assignment",
-    "done": "all ranks exited with status 0",
+    "done": "all ranks exited with code 0",
     "failed": "the run was aborted, quorum was not met, or a rank failed",
 }
 ACTIVITY_NAMES: Final = {"progressing": "training"}
 """The words for the timeline's activities, where they differ from the JSON values."""
+HOST_STATE_NAMES: Final = {"in": "joined", "getting-ready": "preparing"}
+"""The same for a host's states. ``web/static/hosts.js`` has these words too."""
 
 
 def pluralize(noun: str, count: int) -> str:
@@ -49,6 +51,12 @@ def join_truncated(items: Sequence[str], max_items: int, separator: str = ", ") 
     """Join the first ``max_items`` items and count the rest, as in ``a, b and 3 more``."""
     more = len(items) - max_items
     return separator.join(items[:max_items]) + (f" and {more} more" if more > 0 else "")
+
+
+def omit_importlib(frames: Sequence[str]) -> tuple[str, ...]:
+    """Omit importlib's frames, as tracebacks do. The last one stays, because it may be reading a hung file system."""
+    callers = (frame for frame in frames[:-1] if not frame.startswith("<frozen importlib."))
+    return *callers, *frames[-1:]
 
 
 def format_pids(pids: Sequence[int]) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from flodl_tw.core.diagnosis.failure import MAX_CURRENT_SECS
-from flodl_tw.core.formatting import MAX_LISTED_RANGES, format_count, format_duration, format_ranks
+from flodl_tw.core.formatting import MAX_LISTED_RANGES, format_count, format_duration, format_ranks, omit_importlib
 from flodl_tw.core.status.report import (
     CUT_OFF,
     DONE,
@@ -71,10 +71,11 @@ def _format_age(entry: RoundReport) -> str:
 
 def list_evidence(entry: RoundReport) -> Iterator[tuple[str, tuple[str, ...]]]:
     if entry.stack and all(entry.stack != group.frames for group in entry.stacks):
-        yield f"stack of rank {entry.stack_rank}, innermost call last", entry.stack
+        yield f"stack of rank {entry.stack_rank}, innermost call last", omit_importlib(entry.stack)
     for group in entry.stacks:
         handled = (f"while handling {group.handled}",) if group.handled else ()
-        yield f"stack of {format_group(group)}{_format_age(entry)}, innermost call last", group.frames + handled
+        title = f"stack of {format_group(group)}{_format_age(entry)}, innermost call last"
+        yield title, omit_importlib(group.frames) + handled
     if entry.omitted_stacks:
         yield "not kept", (format_count(entry.omitted_stacks, "other stack"),)
     if entry.output:

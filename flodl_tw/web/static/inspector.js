@@ -59,7 +59,8 @@ function formatFrame({ file, line, function: name, code, is_changed: isChanged }
 function renderGroup({ ranks, hosts, suspected, frames, handled, error }) {
   const names = hosts.length > 4 ? counted(hosts.length, "host") : hosts.join(", ");
   const heading = `${ranks.length > 1 ? "Ranks" : "Rank"} ${formatRanges(ranks)} on ${names}${suspected ? " (suspected)" : ""}`;
-  const lines = frames.map(formatFrame).reverse();
+  const shown = frames.filter(({ file }, depth) => depth === 0 || !file.startsWith("<frozen importlib."));
+  const lines = shown.map(formatFrame).reverse();
   if (handled) lines.push(`while handling ${handled}`);
   return block(heading, suspected, error ? [`No stack: ${error}`] : lines);
 }

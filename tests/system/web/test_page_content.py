@@ -153,6 +153,17 @@ class ContentTests(PageTestCase):
         self.show_in_memory(harness)
         self.assertEqual(describe(), expected)
 
+    def test_stack_omits_the_frames_of_importlib(self):
+        port, directory = free_port(), self.create_temp_dir()
+        (directory / "train.py").write_text("import slow")
+        (directory / "slow.py").write_text("import time; print('up'); time.sleep(600)")
+        self.command("launch", f"--master-port={port}", str(directory / "train.py")).wait_for_output(b"up")
+        self.show(f"{LOOPBACK}:{port}")
+        self.wait_for_text("Stack", "#ranks")
+        self.click("#stacks-0")
+        self.wait_for_text("slow.py", "#inspector")
+        self.assertNotIn("frozen importlib", self.text("#inspector"))
+
     def test_long_host_name_clips_no_button(self) -> None:
         port = free_port()
         argv = (f"--master-port={port}", f"--host={'W' * 200}", "--no-python", "sh", "-c", "echo up; exec sleep 600")
