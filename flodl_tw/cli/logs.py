@@ -104,7 +104,10 @@ def _print_ended_job(directory: JobDirectory, rank: int, report: Report, write: 
     """Print the rank's stored lines through ``write``, and the report on stderr."""
     view = _RankView(rank, LogPrinter(write, time.monotonic, can_redraw=False), terminal.log)
     output = read_job_output(directory, report.job_id, view.note) if report.job_id else StoredOutput()
-    view.print_stored(report.run_id, output)
+    if 0 < report.world_size <= rank and all(tail.rank != rank for tail in output.tails):
+        view.note(f"rank {rank} does not exist in the last round: use a rank from 0 to {report.world_size - 1}")
+    else:
+        view.print_stored(report.run_id, output)
 
     # If the launcher was killed, only the report has lines of the last round.
     if report.rounds and any(tail.round == report.rounds[-1].round for tail in output.tails):

@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Final, NoReturn
 
 from flodl_tw import __version__
-from flodl_tw.agent.console import Console
+from flodl_tw.agent.console import Console, print_to_stderr
 from flodl_tw.cli.terminal import Printer, install_pid1_handlers, log, without_openssl_or_gc
 from flodl_tw.config.command_options import COMMANDS
 from flodl_tw.config.option import Command
@@ -148,6 +148,9 @@ def _dispatch(argv: list[str], environ: Mapping[str, str], console: Console | No
         own_args = normalize_flags(own_args, COMMANDS[own_args[0]].options)
 
     parser = build_parser(own_args[0] if own_args else None)
+    if not argv:
+        print_to_stderr(parser.format_help().rstrip())
+        raise UsageError("a command is required")
     parsed, unknown = _parse_known_arguments(parser, own_args)
     if unknown:
         _reject_unknown_arguments(parser, parsed.command, unknown, argv)

@@ -154,14 +154,16 @@ STATUS = Group("Output")
 WATCH = STATUS.add("watch", Flag(), False, "Print the status again whenever it changes.")
 
 EVENTS = Group("Output")
-FOLLOW = EVENTS.add("follow", Flag(), False, "Keep printing new events as they occur.")
+FOLLOW = EVENTS.add("follow", Flag(), False, "Keep printing new events as they occur.", short="f")
 
 STACKS = Group("Output")
 STACK_RANK = STACKS.add("rank", Integer(0), None, "Show only this global rank.")
 
 LOGS = Group("Output")
 LOG_RANK = LOGS.add("rank", Integer(0), 0, "The global rank to show.")
-FOLLOW_LOGS = LOGS.add("follow", Flag(), False, "Keep printing new output, across restarts, until the run ends.")
+FOLLOW_LOGS = LOGS.add(
+    "follow", Flag(), False, "Keep printing new output, across restarts, until the run ends.", short="f"
+)
 
 INTERRUPTION = Group("Options")
 REASON = INTERRUPTION.add("reason", Text("TEXT"), None, "Explanation to log and send to every host.")

@@ -129,10 +129,11 @@ def _parse_line(words: list[str], location: str) -> SshHost:
         return SshHost(parse_target(first, location), first, _parse_slots(rest, location))
 
     target = (found["user"] or "") + (found["ipv6"] or found["name"])
-    slots = parse_value(Integer(1), f"{location} slots", found["slots"])
+    number = parse_value(Integer(0), f"{location} slots", found["slots"])
     hint = "write a number of ranks as HOST slots=N, and set a port in ~/.ssh/config"
-    if slots == _SSH_PORT or slots > MAX_DEVICES:
-        raise SettingError(location, format_value(first), f"{slots} looks like a port, not a number of ranks", hint)
+    if number == _SSH_PORT or number > MAX_DEVICES:
+        raise SettingError(location, format_value(first), f"{number} looks like a port, not a number of ranks", hint)
+    slots = parse_value(Integer(1, MAX_DEVICES), f"{location} slots", found["slots"])
     if rest:
         raise SettingError(location, format_value(" ".join(words)), "expected nothing after HOST:N", hint)
     return SshHost(parse_target(target, location), target, slots)
@@ -147,7 +148,8 @@ def _parse_slots(words: list[str], location: str) -> int | None:
         if name not in _KEYS or name in values:
             hint = "write one host per line, such as node-a slots=8"
             raise SettingError(location, format_value(word), "expected a single slots=N after the host", hint)
-        values[name] = parse_value(Integer(1), f"{location} {key}", text)
+        kind = Integer(1, MAX_DEVICES) if name == "slots" else Integer(1)
+        values[name] = parse_value(kind, f"{location} {key}", text)
 
     slots = values.get("slots", values.get("max_slots"))
     limit = min(values.get("max_slots", MAX_DEVICES), MAX_DEVICES)

@@ -14,6 +14,7 @@ _SYNONYMS: Final = {
 _OPTION_SYNONYMS: Final = {
     **dict.fromkeys(("host", "bind", "listen", "address"), "interface"),
     **dict.fromkeys(("quorum", "min-ranks"), "min-rank-start"),
+    **dict.fromkeys(("retries", "max-retries"), "max-restarts"),
     "world-size": "target-ranks",
 }
 

@@ -124,3 +124,13 @@ class DefaultPortTests(SynchronousTestCase):
         self.start_controller()
         self.assert_finds(DEFAULT, is_typed=True)
         self.assertEqual(self.notes, [])
+
+    def test_port_number_is_not_contacted_as_a_host(self):
+        self.patch(ControllerClient, "request", self.fail)
+        for number in ("1", "29400", "65535"):
+            error = self.failureResultOf(self.find(address=number), RequestError).value
+            self.assertIn(f"localhost:{number}", str(error))
+            self.assertEqual(error.status, 1)
+        # These numbers are addresses of this machine.
+        for number in ("0", "2130706433"):
+            self.assert_finds(f"{number}:29500", address=f"{number}:29500", changes_run=False)

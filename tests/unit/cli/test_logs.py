@@ -50,6 +50,14 @@ class EndedJobTests(StoredJobTestCase):
         self.assertEqual(out, "")
         self.assertRegex(err, "kept the last output of ranks 0, ?5, not of rank 1")
 
+    def test_rank_that_did_not_exist_is_not_said_to_be_unkept(self):
+        store(self.add(A, "done", rounds=[RoundReport(0, 0)], world_size=2), TAIL, TAIL | {"rank": 5})
+        _, err = self.logs(rank=2)
+        self.assertRegex(err, "rank 2 does not exist.* 0 to 1")
+        self.assertNotIn("kept", err)
+        # An earlier, larger world had this rank.
+        self.assertIn("loss", self.logs(rank=5)[0])
+
     def test_report_keeps_the_lines_of_a_round_that_was_not_stored(self):
         store(self.add_job(last_round=1), TAIL)
         self.assertIn("from the report", self.logs()[1])

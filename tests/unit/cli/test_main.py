@@ -16,12 +16,13 @@ from unittest import mock
 
 from flodl_tw.cli import join, operator, rehearse, run, status
 from flodl_tw.cli import main as cli
+from flodl_tw.cli.main import build_parser
 from flodl_tw.core.errors import TemporaryError
 
 TOKEN = "00112233445566778899aabbccddeeff"
 USAGE_ERRORS = (
     # A command line, and a pattern for its error.
-    ("", "COMMAND.*flodl-tw --help"),
+    ("launch --max-retries 3 train.py", "did you mean --max-restarts"),
     ("join -- true", r"HOST\[:PORT\].*missing"),
     ("join --fdl-yml", "--fdl-yml.*flodl-tw join --help"),
     ("join --fdl-yml /nonexistent/fdl.yml -- true", "--fdl-yml /nonexistent/fdl.yml.*No such file"),
@@ -151,6 +152,15 @@ class TestUsageErrors(CommandTestCase):
         for line, pattern in USAGE_ERRORS:
             with self.subTest(line):
                 self.assert_usage_error(self.run_main(*line.split()), pattern)
+
+    def test_bare_command_lists_the_commands(self):
+        status, err = self.run_main()
+        self.assertEqual(status, 2)
+        self.assertRegex(err, r"(?s)\n +launch .*\n +status ")
+
+    def test_follow_has_a_short_flag(self):
+        for command in ("logs", "events"):
+            self.assertTrue(build_parser().parse_args([command, "-f"]).follow)
 
     def test_unknown_command(self) -> None:
         status, err = self.run_main("jion", "gpu-a")

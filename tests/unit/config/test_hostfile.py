@@ -57,15 +57,15 @@ class HostfileTests(unittest.TestCase):
     def test_error_names_the_line(self):
         for line, problem in (
             ("b slots=two", "slots 'two'"),
-            ("b slots=0", "slots '0'"),
-            ("b slots=257", "maximum of 256"),
+            ("b slots=0", "slots '0'.* 1 to 256"),
+            ("b slots=257", "1 to 256"),
             ("b slots=9 max_slots=8", "maximum of 8"),
             ("b slots=1 slots=2", "single slots=N"),
             ("b 8", "single slots=N"),
             ("b c", "one host per line"),
             ("b:22", "looks like a port.*HOST slots=N"),
             ("b:2222", "looks like a port"),
-            ("b:0", "slots '0'"),
+            ("b:0", "slots '0'.* 1 to 256"),
             ("b:two", "HOST slots=N"),
             ("b:2 slots=2", "nothing after HOST:N"),
             ("-V:2", "expected HOST or USER@HOST"),
