@@ -288,7 +288,7 @@ class Agent:
 
     def _log_outcome(self, outcome: Outcome) -> None:
         """End an attempt's output with the job's summary, or else with this host's own result."""
-        line = f"{outcome.text} (status {outcome.status})"
+        line = f"{outcome.text} (status {outcome.status})" if outcome.status else outcome.text
         is_local = self.hooks.has_local_controller
         is_signalled = outcome in (stopped(SIGINT), stopped(SIGTERM))
         # The command that has the controller prints the summary itself, once the other hosts have left.

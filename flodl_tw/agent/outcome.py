@@ -55,7 +55,7 @@ def rejected(reason: str) -> Outcome:
 
 
 def aborted(reason: str) -> Outcome:
-    return Outcome(TRANSIENT, f"the run was aborted: {truncate(reason, MAX_REASON_CHARS)}", is_abort=True)
+    return Outcome(TRANSIENT, f"leaving the run: {truncate(reason, MAX_REASON_CHARS)}", is_abort=True)
 
 
 def rank_failed(rank: int, code: int) -> Outcome:

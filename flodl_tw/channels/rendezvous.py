@@ -65,7 +65,7 @@ class RendezvousSession:
                     self.run.rendezvous_failed(self.round, reason, can_restart=can_restart)
                 case Complete():
                     self._stop_timer()
-                    _log.info("rendezvous complete: every rank has the communicator ID")
+                    _log.info("rendezvous complete: every rank has the NCCL unique ID")
 
     def add_peer(self, peer: RendezvousProtocol) -> None:
         self._peers.add(peer)

@@ -104,7 +104,7 @@ def _format_steps(report: Report) -> Iterator[str]:
         label = describe_save(steps, has_ended=report.result != RUNNING)
         yield f'<span class="{"saved" if total else ""}">{label}</span>'
     if repeated := describe_repeated(report.repeated_steps):
-        yield f"<span>the job repeated {repeated}</span>"
+        yield f"<span>restarts undid {repeated}</span>"
     yield "</p>"
 
 

@@ -15,6 +15,8 @@ from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.formatting import format_duration
 from flodl_tw.core.json_fields import Fields, decode_object
 from flodl_tw.core.sanitize import make_printable
+from flodl_tw.core.status.report import DONE
+from flodl_tw.core.status.report_text import RESULT_NAMES
 
 HEADER = ("STARTED", "DURATION", "RUN", "ROUNDS", "HOSTS", "RANKS", "DIGEST", "RESULT")
 """Hosts, ranks and the membership digest describe the last round."""
@@ -79,6 +81,6 @@ def _describe_result(run: Fields) -> str:
     if interruption := run.get_optional("interruption", run.get_str):
         return f"interrupted: {interruption}"
     if reason is None:
-        return phase
+        return RESULT_NAMES[DONE] if phase == DONE else phase
     # The reason for an abort starts with its result.
     return reason if run.get_optional("is_aborted", run.get_bool) else f"{phase}: {reason}"

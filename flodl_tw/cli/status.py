@@ -316,11 +316,7 @@ def _convert_run_to_snapshot(client: ControllerClient, run: Fields) -> StatusSna
     lines = [headline, *format_steps(run), *details, *summary]
     for format_section in (format_coordinator, format_progress, format_policy, format_failover, format_refusals):
         lines += format_section(run)
-    return StatusSnapshot(run_id, state, lines + _format_details(run.values) + _format_job(client))
-
-
-def _format_job(client: ControllerClient) -> list[str]:
-    return [f"job ID: {client.job_id}"] if client.job_id else []
+    return StatusSnapshot(run_id, state, lines + _format_details(run.values))
 
 
 def _format_details(run: Mapping[str, object]) -> list[str]:

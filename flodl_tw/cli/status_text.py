@@ -10,7 +10,9 @@ from typing import Final, TextIO
 
 from flodl_tw.cli.screen import BOLD, DIM, PHASE_COLORS, RED, YELLOW, StyledLine, count_columns
 from flodl_tw.core.commands import format_command
+from flodl_tw.core.diagnosis.failure import NO_REASON
 from flodl_tw.core.formatting import (
+    HOST_STATE_NAMES,
     PHASE_DESCRIPTIONS,
     collapse_repeats,
     describe_hard_cap,
@@ -26,6 +28,7 @@ from flodl_tw.core.formatting import (
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.sanitize import make_printable, truncate
 from flodl_tw.core.status.conditions import name_run_status
+from flodl_tw.core.status.report_text import RESULT_NAMES
 from flodl_tw.core.store.keyspace import WARNING_SHARE
 
 MAX_HOSTS: Final = 64
@@ -45,7 +48,7 @@ MAX_READ_ERRORS: Final = 64
 
 _SAME_AS_CAUSE: Final = ""
 """The key of the rank errors that are empty or repeat the error of the run's cause."""
-_VERBS: Final = {"failed": "has", "interrupted": "was", "aborted": "was"}
+_VERBS: Final = {"done": "has", "failed": "has", "interrupted": "was", "aborted": "was"}
 _SPECIAL = re.compile(r"[^ -~\t\n]")
 
 
@@ -64,7 +67,7 @@ def _format_row(member: Fields) -> tuple[str, ...]:
         make_printable(member.get_str("libtorch")) or "-",
     )
     cells = (truncate(text, max_chars) for text, max_chars in zip(values, CELL_CHARS.values(), strict=True))
-    return (*cells, format_duration(member.get_int("joined_at_secs")), state)
+    return (*cells, format_duration(member.get_int("joined_at_secs")), HOST_STATE_NAMES.get(state, state))
 
 
 def _is_column_needed(column: Sequence[str]) -> bool:
@@ -145,11 +148,12 @@ def format_headline(address: str, phase: str, failure: str | None = None, name: 
     """Return the headline: the phase, followed by the failure or else a description of the phase."""
     meaning = make_printable(failure, 1000) if failure else PHASE_DESCRIPTIONS.get(phase)
     subject = f"{name} at {address} {_VERBS.get(phase, 'is')} "
-    text = subject + make_printable(phase, 40)
+    text = subject + make_printable(RESULT_NAMES.get(phase, phase), 40)
     span = slice(len(subject), len(text))
 
     if phase == "aborted":
         text += " by the operator"
+        meaning = None if meaning == NO_REASON else meaning
     if phase == "stalled" and meaning:
         meaning = meaning.removeprefix("the job has stalled: ").replace(" has stalled: ", " is the suspect; ", 1)
     return StyledLine(f"{text}: {meaning}." if meaning else f"{text}.", PHASE_COLORS.get(phase, YELLOW), span)

@@ -134,7 +134,9 @@ def choose_devices(options: OptionReader, warn: Callable[[str], None], *, allows
 
     if listed:
         choice = _select_listed(options, listed, warn)
-        return choice if nproc in ANY_TYPE else replace(choice, devices=distribute_devices(choice.devices, count))
+        if nproc in ANY_TYPE:
+            return choice
+        return replace(choice, devices=distribute_devices(choice.devices, count, options.source(opt.NPROC_PER_NODE)))
 
     if nproc in ANY_TYPE:
         detected = _detect_devices(options, nproc, warn, allows_cpu=allows_cpu)

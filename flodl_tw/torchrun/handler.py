@@ -70,7 +70,7 @@ def _get_libtorch_variant() -> str:
 def to_rendezvous_error(end: SessionEnd) -> RendezvousError:
     match end.cause:
         case SessionEndCause.ABORTED:
-            return RendezvousClosedError(f"the run was aborted: {end.text}")
+            return RendezvousClosedError(f"leaving the run: {end.text}")
         case SessionEndCause.REFUSED:
             return RendezvousClosedError(f"the controller refused this host: {end.text}")
         case SessionEndCause.LOST:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
+from flodl_tw.core.diagnosis.failure import NO_REASON
 from flodl_tw.core.formatting import format_fraction
 from flodl_tw.core.json_fields import Fields, decode_object
 from flodl_tw.core.membership.constraints import Offer
@@ -13,7 +14,7 @@ from flodl_tw.core.membership.quarantine import MAX_QUARANTINED
 from flodl_tw.core.membership.window_policy import Phase, StartMode
 from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.run.advice import advise_operator_start
-from flodl_tw.core.run.run import NO_REASON, Run
+from flodl_tw.core.run.run import Run
 from flodl_tw.core.sanitize import MAX_TEXT_BYTES, format_value, is_too_long
 from flodl_tw.limits import MAX_REASON_BYTES
 from flodl_tw.web.auth import HttpError

@@ -15,6 +15,7 @@ from typing import Any, Final
 from flodl_tw.core.commands import HostRequirements, format_join_commands
 from flodl_tw.core.formatting import (
     ACTIVITY_NAMES,
+    HOST_STATE_NAMES,
     collapse_repeats,
     describe_foreign_protocols,
     describe_rounds,
@@ -142,7 +143,7 @@ def _hosts(run: Mapping[str, Any]) -> str:
     rows = (
         (
             item["host"],
-            name_host_status(item["status"], run["display_status"]),
+            HOST_STATE_NAMES.get(item["status"]) or name_host_status(item["status"], run["display_status"]),
             item["link"],
             "" if item["state"] == "spare" else format_ranks(item["ranks"]),
             item["address"],

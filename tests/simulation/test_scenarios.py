@@ -153,7 +153,7 @@ class Scenarios:
         faults.signal_agent(self, a)
         self.work_left = 3
         self.run_for(150)
-        self.assertEqual(stuck.outcome.text, "the run was aborted: this host did not finish its checks in time")
+        self.assertEqual(stuck.outcome.text, "leaving the run: this host did not finish its checks in time")
         self.assertEqual((self.ending.failure, self.current.rounds.number), (None, 1))
 
     def test_spare_without_checks_starts_at_once(self):

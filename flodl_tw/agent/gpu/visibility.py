@@ -121,11 +121,11 @@ def split(devices: Sequence[Device], parts: int) -> list[tuple[Device, ...]]:
     return [tuple(devices[first:end]) for first, end in pairwise(ends)]
 
 
-def distribute_devices(devices: Sequence[Device], nproc: int) -> tuple[Device, ...]:
+def distribute_devices(devices: Sequence[Device], nproc: int, source: str = "--nproc") -> tuple[Device, ...]:
     """Distribute the GPUs among ``nproc`` ranks. Raise SettingError if there are too few."""
     if nproc > len(devices):
         problem = f"each rank needs a GPU, but this host has {format_count(len(devices), 'GPU')}"
-        raise SettingError("--nproc", nproc, problem, "use fewer ranks or more GPUs")
+        raise SettingError(source, nproc, problem, "use fewer ranks or more GPUs")
     return tuple(_merge(part) for part in split(devices, nproc))
 
 

@@ -42,6 +42,7 @@ _TEMPLATES: Final = {
 }
 
 
+NO_REASON: Final = "no reason given"
 MAX_LISTED_PLACES: Final = 5
 MAX_CURRENT_SECS: Final = 15
 """A place that was read longer ago is shown with its age."""
@@ -215,6 +216,8 @@ class RunFailure:
     def _format_cause(self) -> str:
         if self.is_from_rank and self.detail:
             return self.detail
+        if self.kind is FailureKind.ABORTED and self.detail == NO_REASON:
+            return "aborted by the operator"
         template = _TEMPLATES.get(self.kind, "{detail}")
         status = format_exit_code(self.exit_code or 0)
         return template.format(host=self.host, rank=self.rank, detail=self.detail, status=status)

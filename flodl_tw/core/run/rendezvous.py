@@ -20,7 +20,7 @@ Peer = Hashable
 
 
 class Timer(Enum):
-    """A rendezvous timeout: for the next rank to connect, or for the communicator ID. One runs at a time."""
+    """A rendezvous timeout: for the next rank to connect, or for the NCCL unique ID. One runs at a time."""
 
     QUIET = "quiet"
     UID = "uid"
@@ -131,7 +131,7 @@ class Rendezvous:
             return []
         del self._peers[rank]
         if self.state is RendezvousState.GENERATING:
-            return self._fail(f"{self._describe(rank)} left before receiving the communicator ID", can_restart=True)
+            return self._fail(f"{self._describe(rank)} left before receiving the NCCL unique ID", can_restart=True)
         return []
 
     def close(self) -> None:
@@ -141,7 +141,7 @@ class Rendezvous:
     def timed_out(self) -> list[Effect]:
         if self.state is RendezvousState.GENERATING:
             return self._fail(
-                f"{self._describe(self._generator)} timed out generating the communicator ID", can_restart=True
+                f"{self._describe(self._generator)} timed out generating the NCCL unique ID", can_restart=True
             )
         missing = join_truncated([f"{rank} of {self._owner[rank]!r}" for rank in self.missing], max_items=8)
         progress = f"{len(self._peers)} of {len(self._owner)} ranks"

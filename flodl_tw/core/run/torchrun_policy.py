@@ -23,6 +23,10 @@ GRACE_SECS: Final = 1.0
 MAX_LISTED: Final = 4
 
 
+def _format_nnodes(min_nodes: int, max_nodes: int) -> str:
+    return str(min_nodes) if min_nodes == max_nodes else f"{min_nodes}:{max_nodes}"
+
+
 class ExpectedHosts:
     """A fixed set of hosts that are never replaced, such as a Slurm step's tasks. A ``count`` of 0 is an open set."""
 
@@ -123,7 +127,9 @@ class TorchrunPolicy:
         expected = f"{self.nodes.min_nodes}:{self.nodes.max_nodes}"
         if value == expected:
             return None
-        problem = f"it has --nnodes={value}, but this run uses {expected}"
+        own = _format_nnodes(min_nodes, max_nodes)
+        used = _format_nnodes(self.nodes.min_nodes, self.nodes.max_nodes)
+        problem = f"it has --nnodes {own}, but this run uses {used}"
         return Refusal(RefusalCode.NNODES_MISMATCH, problem, "match it on every host", value=value, expected=expected)
 
     def update_restart_owner(self, world: Collection[Member]) -> None:

@@ -163,7 +163,8 @@ def _describe_startup(run: RunView) -> str:
     has_steps = any(each["steps"] for each in rounds)
     if not (has_group or has_steps):
         return "progress is not visible until the program creates a process group or reports its steps"
-    return "no training step yet; the ranks may be importing, connecting or compiling"
+    scope = " in this round" if has_steps else ""
+    return f"no training step{scope} yet; the ranks may be importing, connecting or compiling"
 
 
 def _describe_training(run: RunView, status: str, *, has_diagnostics: bool) -> str:
@@ -171,6 +172,8 @@ def _describe_training(run: RunView, status: str, *, has_diagnostics: bool) -> s
     if not (progress and progress["monitored"]):
         if progress and progress["finished"]:
             return "the ranks have closed their process groups; waiting for them to exit"
+        if any(each["steps"] for each in run["report"]["rounds"][-1:]):
+            return "the program reports steps, but is not monitored for hangs"
         return f"{PHASE_DESCRIPTIONS['training']}; progress is not monitored"
 
     if status == "paused":

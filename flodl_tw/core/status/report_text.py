@@ -87,7 +87,7 @@ def list_step_properties(report: Report) -> Iterator[tuple[str, str]]:
     if report.steps is not None:
         yield "reached", describe_position(report.steps, has_ended=report.result != RUNNING)
     if repeated := describe_repeated(report.repeated_steps):
-        yield "repeated", repeated
+        yield "undone", repeated
 
 
 def format_round_steps(entry: RoundReport) -> str | None:

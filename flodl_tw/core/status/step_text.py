@@ -48,5 +48,5 @@ def describe_round_steps(steps: Steps, repeated: RepeatedSteps | None, *, has_en
     if steps.is_later_training:
         text += " in its latest training"
     if phrase := describe_repeated(repeated):
-        text += f"; repeated {phrase}"
+        text += f"; the restart undid {phrase}"
     return text

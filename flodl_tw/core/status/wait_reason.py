@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from flodl_tw.core.formatting import format_count, format_duration
+from flodl_tw.core.formatting import format_count, format_duration, format_fraction
 from flodl_tw.core.membership.window_policy import StartMode, WindowSettings, WindowStatus, countdown
 from flodl_tw.core.run.round import Hold
 
@@ -31,6 +31,11 @@ class Obstacles:
     fence_secs: int = 0
     interrupted: Sequence[str] = ()
     """The hosts that left the last round after Ctrl-C, and have not returned."""
+    preparing: Sequence[str] = ()
+    """The hosts that stay for the next round, and are not ready yet. Their old ranks may have exited."""
+    joined_hosts: int = 0
+    min_nodes: int = 0
+    """The minimum of ``--nnodes``, if that sets the quorum."""
 
 
 class WaitReason(NamedTuple):
@@ -77,6 +82,9 @@ def _describe_barrier(obstacles: Obstacles) -> WaitReason | None:
         return WaitReason(f"{status}; the next world waits up to ", obstacles.fence_secs, " s")
     if obstacles.stopping:
         return WaitReason(f"waiting for {_format_hosts(obstacles.stopping)} to stop the previous round's ranks")
+    if obstacles.preparing:
+        hosts = _format_hosts(obstacles.preparing)
+        return WaitReason(f"waiting for {hosts} to finish the previous round and prepare for the next")
     if obstacles.checking:
         return WaitReason(f"waiting for {_format_hosts(obstacles.checking)} to pass the health check")
     if obstacles.hold_secs:
@@ -110,11 +118,15 @@ def _describe_missing_quorum(
             status += ": run flodl-tw join on each host"
         return WaitReason(status) if is_idle else WaitReason(f"{status}, ", left, " s left")
 
-    missing = format_count(quorum - now.joined_ranks, "rank")
     after = " s left"
     has_refusals = obstacles.refused or obstacles.auth_failures
     if obstacles.idle_mins and not has_refusals:
         after += f"; no host was refused, and none has joined for {obstacles.idle_mins} min"
+
+    if obstacles.joined_hosts < obstacles.min_nodes:
+        missing = format_fraction(obstacles.min_nodes - obstacles.joined_hosts, obstacles.min_nodes, "node")
+        return WaitReason(f"waiting for {missing}, ", left, after)
+    missing = format_count(quorum - now.joined_ranks, "rank")
     return WaitReason(f"{missing} short of quorum {quorum}: add more hosts, ", left, after)
 
 

@@ -10,7 +10,7 @@ ADDRESS_PREFIX: Final = b"/default_pg/0//"
 _GROUP: Final = r"/default_pg/0//(?:(?P<group>[^/]+)//)?"
 _GLOO: Final = re.compile(_GROUP + r"cpu//[0-9]+/(?P<rank>[0-9]{1,9})")
 _NCCL: Final = re.compile(_GROUP + r"cuda//(?:(?P<rank>[0-9]{1,9}):)?[0-9]+")
-"""A communicator ID, set by the group's rank 0 or by the lower rank of a point-to-point pair."""
+"""An NCCL unique ID, set by the group's rank 0 or by the lower rank of a point-to-point pair."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,7 +80,7 @@ function paint({ host, state, ranks }, index) {
   cell.className = state;
   cell.ariaSelected = host === selected;
   cell.title = cell.ariaLabel = sanitize([host, label, STATES[state] ?? state].filter(Boolean).join(", "));
-  cell.replaceChildren(...(grid.className ? [create("b", {}, host), create("small", {}, label || state)] : []));
+  cell.replaceChildren(...(grid.className ? [create("b", {}, host), create("small", {}, label || (STATES[state] ?? state))] : []));
 }
 
 export function selectHost(host, focus = true) {

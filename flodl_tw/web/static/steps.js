@@ -17,7 +17,7 @@ export function describeRoundSteps({ steps, repeated_steps: repeated, end }) {
   const bound = end !== null && !steps.is_final ? "at least " : "";
   let text = `from step ${formatNumber(steps.first_step)} to ${bound}${formatNumber(steps.step)}`;
   if (steps.is_later_training) text += " in its latest training";
-  if (repeated?.count) text += `; repeated ${describeRepeated(repeated)}`;
+  if (repeated?.count) text += `; the restart undid ${describeRepeated(repeated)}`;
   return text;
 }
 
@@ -48,7 +48,7 @@ export function showSteps(run, age, isConnected) {
     notes.push([steps.total_steps ? "saved" : "", `saved at step ${formatNumber(steps.saved_step)}${bound}${ago}`]);
   }
   if (steps.round > 0 && steps.round === run.round) notes.push(["", `round ${steps.round} began at step ${formatNumber(steps.first_step)}`]);
-  if (report.repeated_steps?.count) notes.push(["", `the job repeated ${describeRepeated(report.repeated_steps)}`]);
+  if (report.repeated_steps?.count) notes.push(["", `restarts undid ${describeRepeated(report.repeated_steps)}`]);
   const position = describePosition(steps, isConnected);
   updateSection("steps", [position, notes], () => [
     create("p", { className: "position" }, position),

@@ -42,7 +42,8 @@ export function showTimeline(run, age) {
 function describeRound(run, ended) {
   const { round, start, end, result, cause } = ended;
   const [headline, ...details] = run.rounds.find((entry) => entry.round === round)?.lines ?? [cause];
-  const title = [create("b", {}, `Round ${round}`), ` ${nameResult(result)} after ${formatSecs(end - start)}${headline ? `: ${headline}` : ""}`];
+  const verb = result === "restarted" ? "ended" : nameResult(result);
+  const title = [create("b", {}, `Round ${round}`), ` ${verb} after ${formatSecs(end - start)}${headline ? `: ${headline}` : ""}`];
   if (ended.steps) title.push(" ", create("small", {}, describeRoundSteps(ended)));
   if (!details.length) return create("li", {}, ...title);
   const open = round === run.round - 1 && !details.some((line) => run.details.includes(line));

@@ -445,8 +445,8 @@ class ExitStatusTests(AgentTestCase):
         links["link"].close()
         self.assertEqual(links["abort"].read_remaining(), [])
         for name, text in (
-            ("abort", "aborted: enough"),
-            ("early-abort", "aborted: not today"),
+            ("abort", "leaving the run: enough"),
+            ("early-abort", "leaving the run: not today"),
             ("link", "control connection ended ("),
             ("early-link", "before the world formed"),
             ("foreign", "invalid reply"),

@@ -68,7 +68,7 @@ class OwnerTests(JobTestCase):
                 self.assertEqual(post(job.port, "abort", header), 403)
             self.assertIn("started", self.cli("logs --rank 0 --job 77"))
             self.assertIn("quarantined 'gpu7'", self.cli("exclude --job 77 gpu7"))
-            self.assertIn(f"job ID: {job.job_id}", self.cli("status --job 77"))
+            self.assertEqual(self.cli("status --job 77").count(job.job_id), 1)
             self.assertRegex(self.cli("runs --job 77"), f"JOB .*\n.* {job.job_id} ")
             self.assertRegex(self.cli("jobs"), f"CAUSE\n{job.job_id} .* running ")
             self.cli(f"abort --job {job.job_id}")

@@ -40,7 +40,7 @@ class OperatorTests(ProcessTestCase):
         self.assertRegex(controller.log, "abort from 127.0.0.1 .*wrong data set.*2 ranks .*quorum 9")
 
     def test_wait_and_watch_report_the_result_when_the_controller_exits(self) -> None:
-        for code, status, expected in ((0, 0, "is done"), (3, 1, "code 3")):
+        for code, status, expected in ((0, 0, "has succeeded"), (3, 1, "code 3")):
             controller = self.start("--target-ranks", "1")
             address = f"http://127.0.0.1:{controller.port}/"
             wait = self.command("wait", address)

@@ -32,7 +32,7 @@ class WorkflowTests(AgentTestCase):
         self.invoke("restart", address, token)
         self.assertEqual(agent.wait(), 0, agent.err)
         self.assertIn(b"round 1", agent.out)
-        until(lambda: self.invoke("runs", address).endswith(" done\n"), "the result in the history")
+        until(lambda: self.invoke("runs", address).endswith(" succeeded\n"), "the result in the history")
 
     def test_run_jobs_and_report(self):
         output = self.invoke("run", "-n", "2", "--", *SH, "echo rank $RANK of $WORLD_SIZE")

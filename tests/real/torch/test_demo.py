@@ -27,7 +27,7 @@ class DemoTests(Newest):
             "learned weights 2.00, -3.00 and bias 1.00",
             "succeeded after .* and 2 restarts",
             "reached +step 100 of 100",
-            r"repeated .*[0-9]+ steps",
+            r"undone .*[0-9]+ steps",
         )
         self.assertRegex(output, r"[\s\S]*".join(story))
         for fact in (f"train.py:{crash} ", f"train.py:{hang} ", "learned weights", "step 25: loss"):

@@ -41,7 +41,7 @@ class PausedReaderTests(AgentTestCase):
         jobs[3000] = self.start_job('$PY -c "$PRINT" 3000', "--hang-timeout", "3")
         stopped, _ = self.start_job('$PY -c "$PRINT" 200')
         for job in (stopped, jobs[200][0]):
-            job.wait_for_log("(status 0)")
+            job.wait_for_log("all ranks on this host exited with code 0")
         time.sleep(2 * FLUSH_SECS + DRAIN_SECS)
         self.assertIsNone(stopped.process.poll())
         stopped.send_signal(signal.SIGTERM)

@@ -139,7 +139,9 @@ class BrowserTests(PageTestCase):
         self.wait_for_text("50/100", "#output")
         self.assertEqual(self.text("#output pre").splitlines(), ["loss", "50/100"])
         self.wait_for_text("Step 50 of 100 (50%)", "#steps")
-        self.assertRegex(self.text("#steps"), r"(?s)saved at step 40, .* ago.*began at step 20.*repeated 13 steps")
+        self.assertRegex(
+            self.text("#steps"), r"(?s)saved at step 40, .* ago.*began at step 20.*restarts undid 13 steps"
+        )
         self.assertIn("from step 0 to 33", self.text("#rounds"))
         self.assertEqual(self.text("h1"), "Training")
         styles = self.browser.run("return [...document.querySelector('.meter').children].map(e => e.style.cssText)")

@@ -124,7 +124,7 @@ class InMemoryAgentTestCase(AgentTestCase):
         self.assertEqual(outcome.status, status)
         for part in parts:
             self.assertIn(part, outcome.text)
-        self.assertEqual(self.sink.output[-1], f"{outcome.text} (status {status})")
+        self.assertEqual(self.sink.output[-1], f"{outcome.text} (status {status})" if status else outcome.text)
 
 
 class TestLastLineAfterStall(InMemoryAgentTestCase):
@@ -143,7 +143,7 @@ class TestLastLineAfterStall(InMemoryAgentTestCase):
         return self.sink.output
 
     def test_host_that_leaves_before_the_result_says_that_its_ranks_finished(self) -> None:
-        self.assertEqual(self.finish(has_stalled=True), [f"{ALL_CLEAN.text} (status 0)"])
+        self.assertEqual(self.finish(has_stalled=True), [ALL_CLEAN.text])
 
     def test_summary_replaces_that_line(self) -> None:
         (line,) = self.finish(has_stalled=True, summary=Notice(SUMMARY, ("job succeeded",)))
@@ -435,7 +435,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
         ]
         self.assertEqual(self.sink.output[1:], [overwrite_line(line) for line in lines])
         self.send(transport, Abort("x"))
-        self.assert_outcome(1, "aborted: x")
+        self.assert_outcome(1, "leaving the run: x")
         self.assertEqual(self.sink.output[3:-1], [overwrite_line("")])
 
     def test_progress_line_shows_no_fraction_above_the_target(self) -> None:
@@ -447,7 +447,7 @@ class TestJoinReplies(InMemoryAgentTestCase):
             self.respond(STATE.replace(b'"joined_ranks":6', b'"joined_ranks":9'))
         self.assertIn("world: 9 ranks joined", self.sink.output[-1])
         self.send(transport, Abort("x"))
-        self.assert_outcome(1, "aborted: x")
+        self.assert_outcome(1, "leaving the run: x")
 
     def test_wait_without_a_limit_logs_no_deadline(self) -> None:
         self.send(self.accept_hello(), Accept((4, 5), None, SPARE_WAIT_SECS - 1))
@@ -489,7 +489,7 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
         self.outlast_window(STATE.replace(b"waiting", b"training"))
         self.assertIn("waiting until needed", self.sink.output[-1])
         self.send(self.transport, Abort("x"))
-        self.assert_outcome(1, "aborted: x")
+        self.assert_outcome(1, "leaving the run: x")
 
     def test_unresponsive_controller_ends_the_wait(self) -> None:
         self.outlast_window(b"")
@@ -527,16 +527,16 @@ class TestWaitingForWorld(InMemoryAgentTestCase):
         request = self.reactor.take()
         self.send(self.transport, Abort("x"))
         self.assertTrue(request.aborted)
-        self.assert_outcome(1, "aborted: x")
+        self.assert_outcome(1, "leaving the run: x")
 
     def test_an_abort_is_transient(self) -> None:
         self.send(self.transport, Abort("quorum not met"))
-        self.assert_outcome(1, "aborted: quorum not met")
+        self.assert_outcome(1, "leaving the run: quorum not met")
 
     def test_abort_takes_precedence_over_close(self) -> None:
         self.send(self.transport, Abort("quorum not met"))
         self.transport.lose(ConnectionDone())
-        self.assert_outcome(1, "aborted: quorum not met")
+        self.assert_outcome(1, "leaving the run: quorum not met")
 
     def test_disconnect_is_transient(self) -> None:
         self.transport.lose(ConnectionDone())

@@ -204,7 +204,7 @@ class TestFailure(RehearsalTestCase):
     def test_abort_while_waiting_prints_reason(self) -> None:
         self.start_and_pump(ClockedController(window(min_rank_start=9)))
         self.wait(600)
-        self.assert_failed("aborted.*4 of 9 ranks")
+        self.assert_failed("leaving the run: .*4 of 9 ranks")
 
     def test_abort_while_training_prints_reason(self) -> None:
         self.start_and_pump(create_controller())
@@ -255,7 +255,7 @@ class TestFailure(RehearsalTestCase):
         accept = Accept((0, 1), None, 600)
         no_world = WorldFormed("7b7d", None)
         table: tuple[tuple[tuple[JoinMessage, ...], str], ...] = (
-            ((Abort("no"),), "aborted: no"),
+            ((Abort("no"),), "leaving the run: no"),
             ((accept, no_world), "invalid assignment"),
             ((accept, accept), "rehearsal-01.*not a controller"),
             ((accept, make_hello()), "rehearsal-01.*Hello"),

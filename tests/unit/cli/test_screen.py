@@ -49,10 +49,15 @@ class ColorTests(unittest.TestCase):
                 paint = choose_colorizer(Terminal(terminal=terminal), OptionReader(options, environ))
                 self.assertEqual(paint is colorize, has_color)
 
+    def test_headline_omits_the_missing_reason_of_an_abort(self):
+        self.assertEqual(
+            format_headline("a:1", "aborted", "no reason given"), "The run at a:1 was aborted by the operator."
+        )
+
     def test_headline_colors_the_phase(self) -> None:
-        for phase, color in (("done", GREEN), ("failed", RED)):
+        for phase, word, color in (("done", "succeeded", GREEN), ("failed", "failed", RED)):
             line = format_headline("ctl:29500", phase, "reason")
-            self.assertEqual(colorize(line), line.replace(phase, f"\x1b[{color}m{phase}\x1b[0m"))
+            self.assertEqual(colorize(line), line.replace(word, f"\x1b[{color}m{word}\x1b[0m"))
 
     def test_row_color_depends_on_state_not_text(self) -> None:
         lines = format_table([("a", "b"), ("c", "lost"), ("d", "in")], ["in", "lost"])

@@ -27,7 +27,7 @@ from tests.support.in_memory import join_hosts, window
 from tests.support.operator_commands import LOOPBACK, NOT_A_CONTROLLER, REFUSED, FailingAgent, OperatorTestCase, Pages
 from tests.unit.core.store.queries import HELLO, many
 
-DONE = r"127.0.0.1:29500 \w+ done"
+DONE = r"127.0.0.1:29500 has succeeded"
 FAILED = r"127.0.0.1:29500 \w+ failed.*rank 0 on gpu-a .*code 3"
 
 
@@ -49,8 +49,8 @@ class StatusTests(OperatorTestCase):
             "start.*manual.*flodl-tw start",
             "^$",
             "^HOST.*STATE$",
-            "^h0 +0-3 +0-3 +4 x NVIDIA H100.*cu128 +8 s +in$",
-            "^h1 +4-7 +0-3 +4 x NVIDIA H100.*cu128 +8 s +in$",
+            "^h0 +0-3 +0-3 +4 x NVIDIA H100.*cu128 +8 s +joined$",
+            "^h1 +4-7 +0-3 +4 x NVIDIA H100.*cu128 +8 s +joined$",
         )
 
     def test_refused_hosts_are_listed(self) -> None:

@@ -561,7 +561,7 @@ class TorchrunTests(RoundsTestCase):
         self.joined(harness, 0)
         other = self.joined(harness, 1, (1, 2))
         (abort,) = other.messages()
-        self.assertTrue(abort.reason.startswith("nnodes-mismatch: it has --nnodes=1:2"), abort)
+        self.assertTrue(abort.reason.startswith("nnodes-mismatch: it has --nnodes 1:2, but this run uses 2:"), abort)
         self.assertEqual(harness.state()["joined_hosts"], 1)
 
     def test_torchrun_frames_may_follow_both_hellos(self) -> None:

@@ -314,6 +314,13 @@ class OptionTests(unittest.TestCase):
                 )
                 self.assertEqual(len(choose_devices(self.options, self.warnings.append).devices), expected)
 
+    def test_too_few_gpus_are_reported_under_the_option_of_launch(self):
+        self.read("--nproc-per-node 2 --devices 0")
+        with patch("flodl_tw.launch.ranks.GpuProbe") as probe:
+            probe().inventory.return_value = Inventory("NVIDIA", (Gpu(0, "", "H100", ""),))
+            with self.assertRaisesRegex(SettingError, "^--nproc-per-node 2: each rank needs a GPU"):
+                choose_devices(self.options, self.warnings.append)
+
     def test_numa_cpus_are_limited_to_the_usable_ones(self) -> None:
         with tempfile.TemporaryDirectory() as root, patch("flodl_tw.agent.gpu.numa.Tool") as tool:
             tool().read_output.return_value = "0, GPU-a, 00000000:3B:00.0\n1, GPU-b, [N/A]"

@@ -169,7 +169,7 @@ class FailureTests(HostTestCase):
         host = self.connect(ClockedController(window(min_rank_start=9)))
         self.pump()
         self.pump(600)
-        self.assertRegex(str(self.ended(host)), "aborted.*quorum")
+        self.assertRegex(str(self.ended(host)), "leaving the run: quorum")
         self.failureResultOf(host.when_formed(), HostEndedError)
         self.successResultOf(host.when_accepted())
 
@@ -193,7 +193,7 @@ class FailureTests(HostTestCase):
             ((world, accept), "unexpected WorldFormed.*accepted"),
             ((accept, HELLO), "unexpected Hello.*formed"),
             ((accept, world), "world_size is missing"),
-            ((accept, abort, world), "aborted: over"),
+            ((accept, abort, world), "leaving the run: over"),
             ((accept, accept), "not a controller.*Accept"),
         )
         for messages, text in table:

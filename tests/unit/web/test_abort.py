@@ -219,7 +219,7 @@ class BodyTests(AbortTestCase):
         for request in (post(b""), b"POST /abort HTTP/1.1\r\nHost: localhost\r\n\r\n"):
             harness = self.create_harness()
             self.assertEqual(self.send(harness, request)[0], 200)
-            self.assertEqual(self.hosts[0].messages(), [Abort("aborted by the operator: no reason given")])
+            self.assertEqual(self.hosts[0].messages(), [Abort("aborted by the operator")])
 
     def test_invalid_body_is_400_and_does_not_abort(self) -> None:
         table: tuple[tuple[bytes, str], ...] = (

@@ -31,7 +31,7 @@ def summarize(**run: Any) -> dict[str, Any]:
         "window": {"open": run.get("phase") == "waiting", "blocking_on": run.pop("blocking_on", None)},
         "members": [],
         "job_id": None,
-        "report": {"result": "running", "activity": "unknown"},
+        "report": {"result": "running", "activity": "unknown", "rounds": []},
         "refusals": [],
         "facts": [],
         "previous": [],

@@ -6,9 +6,11 @@ from dataclasses import replace
 
 from flodl_tw.core.run.settings import OnLoss, RoundSettings
 from flodl_tw.core.wire.extensions import CanRestart, Ready
+from flodl_tw.core.wire.negotiation import JoinOptions
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.run_json import RunJson
 from tests.support.in_memory import TOKEN, join_hosts, window
+from tests.support.restarts import Cluster
 from tests.support.web_views import RunJsonTestCase
 
 
@@ -47,6 +49,17 @@ class HostTests(RunJsonTestCase):
             harness.turn()
         self.assertEqual(self.state_of(harness, "late1"), ("spare", "open"))
 
+    def test_departing_host_is_not_said_to_prepare(self):
+        harness = Cluster("ab").play("depart:a").harness
+        self.assertIn("host 'a' to stop", self.fetch(harness)["window"]["blocking_on"])
+
+    def test_wait_counts_nodes_as_the_console_does(self):
+        harness = ClockedController(window())
+        peer = harness.dial()
+        peer.send(peer.talk.hello(make_hello("a", 4), JoinOptions(nnodes=(3, 3))))
+        harness.turn()
+        self.assertIn("waiting for 2 of 3 nodes, ", self.fetch(harness)["window"]["blocking_on"])
+
     def test_stopping_hosts_block_the_next_round(self) -> None:
         settings = replace(window(target_ranks=2), rounds=RoundSettings(max_restarts=1))
         harness = ClockedController(settings)
@@ -58,7 +71,7 @@ class HostTests(RunJsonTestCase):
         peers[0].reset()
         harness.turn()
         self.assertEqual(self.state_of(harness, "h1"), ("getting-ready", "open"))
-        self.assertRegex(self.fetch(harness)["window"]["blocking_on"], "'h1'.*stop")
+        self.assertRegex(self.fetch(harness)["window"]["blocking_on"], "'h1' to finish the previous round and prepare")
         peers[1].send(peers[1].talk.encode_extension(Ready(0)))
         self.assertEqual(self.state_of(harness, "h1"), ("in", "open"))
 

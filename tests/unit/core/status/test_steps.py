@@ -49,14 +49,14 @@ class RepeatedStepTests(StepTestCase):
         self.assertEqual(self.resume({}, {}), RepeatedSteps(13, 26))
         for text in (self.format_report(), format_html(self.read_report())):
             self.assertIn("from step 0 to 33", text)
-            self.assertIn("from step 20 to 50; repeated 13 steps (about 26 s)", text)
+            self.assertIn("from step 20 to 50; the restart undid 13 steps (about 26 s)", text)
 
     def test_short_round_takes_the_next_rounds_speed(self):
         self.assertEqual(self.resume({"secs_per_step": None}, {}), RepeatedSteps(13, 39))
 
     def test_lost_host_gives_a_lower_bound(self):
         self.resume({"is_final": False}, {})
-        self.assertRegex(self.format_report(), "(?s)repeated at least 13 steps.*to at least 33")
+        self.assertRegex(self.format_report(), "(?s)undone +at least 13 steps.*to at least 33")
 
     def test_checkpoint_after_the_last_report_repeats_nothing(self):
         self.assertEqual(self.resume({}, {"start_step": 40}).count, 0)
@@ -161,9 +161,20 @@ class ViewTests(StepTestCase):
 
     def test_headline_does_not_deny_a_reported_step(self):
         self.world.harness.clock.advance(1)
-        for step, text in ((20, "no training step yet"), (21, "reports steps")):
+        for step, text in ((20, "no training step in this round yet"), (21, "reports steps")):
             self.world.send(step, start_step=20)
             self.assertIn(text, self.world.fetch()["headline"])
+
+    def test_headline_during_a_restart_does_not_deny_the_last_rounds_step(self):
+        self.world.send(33)
+        self.world.restart()
+        self.world.harness.clock.advance(1)
+        self.assertIn("no training step in this round yet", self.world.fetch()["headline"])
+
+    def test_program_with_steps_but_no_process_group_lacks_only_hang_detection(self):
+        self.world.send(33)
+        self.world.harness.clock.advance(200)
+        self.assertEqual(self.world.fetch()["headline"], "the program reports steps, but is not monitored for hangs")
 
     def test_unusable_total_gives_no_estimate(self):
         for total, suffix in ((None, ""), (0, ""), (4, " of 4 (125%)"), (2**53, f" of {2**53:,} (0%)")):
