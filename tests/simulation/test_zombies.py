@@ -87,6 +87,29 @@ class ZombieTests(ScenarioTestCase):
         faults.crash_rank(self, self.node)
         self.assert_gives_up_in_time()
 
+    def test_smaller_timeout_scale_of_the_controller_shortens_the_wait(self):
+        self.start_with_zombie()
+        talk = self.node.agent.workers.link.talk
+        talk.controller_options = replace(talk.controller_options, heartbeat_secs=15)
+        self.current.barrier._ready_secs = Limits.at(0.4).ready
+        faults.crash_rank(self, self.node)
+        self.assert_gives_up_in_time()
+
+    def delay_end_of_round(self, condition):
+        self.start_with_zombie(**{"resume-timeout": 120 if self.lease_secs else 0})
+        self.run_for(6)
+        setattr(self.node, condition, True)
+        self.later(19, setattr, self.node, condition, False)
+        faults.crash_rank(self, self.hosts[1])
+
+    def test_agent_that_was_frozen_when_the_round_ended(self):
+        self.delay_end_of_round("is_frozen")
+        self.assert_gives_up_in_time()
+
+    def test_host_that_was_cut_off_when_the_round_ended(self):
+        self.delay_end_of_round("is_partitioned")
+        self.assert_gives_up_in_time()
+
     def test_slowest_check_of_the_gpus_still_fits(self):
         self.start_with_zombie()
         self.patch(

@@ -2,6 +2,8 @@
 
 Each acknowledged heartbeat renews a host's lease, the time for which its ranks may run without the controller.
 A disconnected member is "away". A host that left the run but may still have ranks is "fenced": the next world waits.
+
+The tests are in ``tests/unit/controller/failover``.
 """
 
 from __future__ import annotations
@@ -157,6 +159,7 @@ class HostSession:
             self._owner.publish(self.run.run_id, events.HostResumed(self.state.host, away_secs))
             if self._saved_round_ended is not None:
                 connection.send_extension(self._saved_round_ended)
+                self.postpone_ready_deadline()
             elif round_ is not None and round_.has_assigned(self.member):
                 self.send_world(round_.world, self.member, round_.members[self.member])
                 round_.roll_call.repeat(self.member, self)

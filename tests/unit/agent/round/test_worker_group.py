@@ -179,6 +179,14 @@ class TestOverdueRanks(HostTestCase):
         self.children.on_abandoned([7, 8])
         self.assertEqual(self.lines, ["abandoning processes that survived SIGKILL: PIDs 7, 8 (ranks 0-1)"])
 
+    def test_rank_that_exits_slowly_is_named_once(self):
+        self.children.started[1].session = 8
+        self.link.deliver(RoundEnded(3, "a crash", 1))
+        self.lines.clear()
+        with mock.patch("flodl_tw.agent.round.worker_group.find_zombies", side_effect=[[], [8], [8]]):
+            self.reactor.pump([1] * 20)
+        self.assertEqual(self.lines, ["waiting for rank 1 to finish exiting and release any GPUs"])
+
     def test_rank_that_survives_sigkill_is_named_with_the_option(self):
         self.link.deliver(RoundEnded(3, "a crash", 1))
         self.children.end(0, 1)
