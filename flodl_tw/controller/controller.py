@@ -301,7 +301,7 @@ class Controller:
         if self.run.rounds.number != number:
             self._formed = OneShot()
         self.journal.flush()
-        self.output.mark_failure(self.reporter.report)
+        self.output.update_result(self.reporter.report)
         self.announcer.observe()
 
     def _run_scheduled_evaluation(self) -> None:

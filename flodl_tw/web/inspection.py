@@ -35,7 +35,7 @@ async def collect_stacks(controller: Controller, query: Fields) -> dict[str, obj
 
 
 async def read_logs(controller: Controller, query: Fields) -> dict[str, object]:
-    """Return a rank's output from the latest round and from the last round that failed.
+    """Return a rank's output from each round that the controller has kept.
 
     The query's ``offsets`` maps ``RUN_ID/ROUND`` to the byte offset at which to start reading (default 0).
     """

@@ -1,4 +1,4 @@
-"""The output that hosts uploaded for the latest round and the last failed one. It outlives hosts and runs."""
+"""The output that hosts uploaded for the latest round and up to two earlier ones. It outlives hosts and runs."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ class RoundOutput:
 class OutputArchive:
     def __init__(self) -> None:
         self.latest: RoundOutput | None = None
-        self._earlier: RoundOutput | None = None
-        """The last failed round before the latest one, or else the last that was cut short."""
+        self._earlier: list[RoundOutput] = []
+        """The last earlier round that was cut short, preceded by the last failed one of its run if it was stopped."""
         self._round: Round | None = None
 
     @property
     def rounds(self) -> list[RoundOutput]:
         """The kept rounds, oldest first."""
-        return [output for output in (self._earlier, self.latest) if output is not None]
+        return [output for output in (*self._earlier, self.latest) if output is not None]
 
     def observe(self, run: Run) -> None:
         """Track the run's rounds. Call after each evaluation."""
@@ -60,15 +60,19 @@ class OutputArchive:
         if run.round is not self._round:
             self._round = run.round
             if run.round is not None:
-                candidates = [output for output in reversed(self.rounds) if output.is_cut_short]
-                self._earlier = max(candidates, key=lambda output: output.has_failed, default=None)
+                if self.latest and self.latest.is_cut_short:
+                    self._keep(self.latest)
                 self.latest = RoundOutput(run.run_id, run.round)
 
-    def mark_failure(self, report: Report) -> None:
+    def _keep(self, ended: RoundOutput) -> None:
+        failed = [output for output in self._earlier if output.has_failed and output.run_id == ended.run_id]
+        self._earlier = [ended] if ended.has_failed else [*failed, ended]
+
+    def update_result(self, report: Report) -> None:
         """Record whether the latest round has failed. Only the report can tell a failure from the effect of a stop."""
         latest = self.latest
         if latest and report.rounds and (report.run_id, report.restarts) == (latest.run_id, latest.number):
-            latest.has_failed = report.rounds[-1].has_failure
+            latest.has_failed = report.rounds[-1].has_failed
 
     def record(self, member: Member, chunk: OutputChunk) -> None:
         """Store an upload. Ignore it unless its round is kept and its rank belongs to the host."""

@@ -9,12 +9,12 @@ from flodl_tw.core.status.output_archive import OutputArchive, RoundOutput
 from flodl_tw.core.status.report import Report
 from flodl_tw.core.status.stored_output import StoredTail
 
-_index_lines = lru_cache(maxsize=6)(index_lines)
+_index_lines = lru_cache(maxsize=12)(index_lines)
 """Every save of the report selects the tails again, but they rarely change."""
 
 
 def select_tails(archive: OutputArchive, report: Report) -> tuple[StoredTail, ...]:
-    """Return the tails of rank 0 and the blamed rank, for the last failed round and the latest one, once ended."""
+    """Return the tails of rank 0 and the blamed rank, for each kept round that has ended."""
     ended = {entry.round: entry for entry in report.rounds if entry.end is not None}
     rounds = [output for output in archive.rounds if output.run_id == report.run_id and output.number in ended]
     ranks = {0, *(ended[output.number].shown_rank for output in rounds)}
@@ -22,7 +22,7 @@ def select_tails(archive: OutputArchive, report: Report) -> tuple[StoredTail, ..
     tails = []
     for output in rounds:
         for rank in sorted(ranks):
-            if tail := _build_tail(output, rank, has_failed=ended[output.number].has_failure):
+            if tail := _build_tail(output, rank, has_failed=ended[output.number].has_failed):
                 tails.append(tail)
     return tuple(tails)
 

@@ -133,7 +133,7 @@ class RoundReport:
         return ABORTED if self.result == FAILED and self.kind == FailureKind.ABORTED.value else self.result
 
     @property
-    def has_failure(self) -> bool:
+    def has_failed(self) -> bool:
         """Whether the round has a cause other than a requested stop. It need not have ended."""
         stops = (FailureKind.ABORTED.value, FailureKind.PREEMPTED.value, FailureKind.STOPPED.value)
         return self.kind not in (None, *stops) and self.result != INTERRUPTED

@@ -32,11 +32,18 @@ class KeptRoundTests(InMemoryTestCase):
         self.cluster.run.abort("enough", "here")
         self.assert_kept((0, True), (1, False))
 
-    def test_preempted_round_is_kept_unless_it_would_displace_a_crash(self):
+    def test_preempted_round_is_kept_beside_the_last_crash(self):
         self.play(f"{PREEMPTION} {PREEMPTION}")
         self.assert_kept((1, False), (2, False))
-        self.play(f"crash:a {PREEMPTION}")
-        self.assert_kept((0, True), (2, False))
+        self.play(f"crash:a {PREEMPTION} {PREEMPTION}")
+        self.assert_kept((0, True), (2, False), (3, False))
+
+    def test_aborted_run_displaces_the_crash_of_an_earlier_run(self):
+        self.play("crash:a")
+        for expected in (((0, True), (1, False)), ((0, False),)):
+            self.controller.run.abort("enough", "here")
+            self.cluster.play("drop:a+drop:b wait:10 wait:10 join:a join:b")
+            self.assert_kept(*expected, (0, False))
 
     def test_later_failure_displaces_an_earlier_one(self):
         self.play("crash:a drop:b join:b")
