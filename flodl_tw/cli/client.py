@@ -86,6 +86,8 @@ class ControllerClient:
         """The ID of the user's ``launch`` or ``run`` job, if that is what the client is bound to."""
         self.may_be_job = False
         """Whether the user may mean a ``launch`` or ``run`` job, whose controller exits when it ends."""
+        self.note = ""
+        """The line, if any, that was printed about the choice of this controller."""
 
     def bind_to_job(self, job_id: str, token: bytes) -> None:
         """Use a job's operator token, and send each POST only if that job still has the port."""

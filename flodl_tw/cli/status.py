@@ -158,7 +158,8 @@ async def watch(client: ControllerClient, write: LineWriter, *, as_json: bool, s
             if screen is None:
                 printer.show(snapshot)
             else:
-                screen.draw(snapshot.lines)
+                # The first frame scrolls the printed note out of view.
+                screen.draw([client.note, *snapshot.lines] if client.note else snapshot.lines)
 
             if run.phase in FINAL_PHASES:
                 return _exit_status(snapshot.state)

@@ -29,6 +29,8 @@ class DefaultPortTests(SynchronousTestCase):
 
         def request(client, method, path, secs):
             response = self.responses.get((client.address, path))
+            if isinstance(response, Exception):
+                return fail(client._translate_error(response))
             return succeed(response) if response else fail(RequestError("timed out"))
 
         self.patch(ControllerClient, "request", request)
@@ -117,9 +119,15 @@ class DefaultPortTests(SynchronousTestCase):
         self.assert_finds("127.0.0.1:4000", is_typed=True, job=A)
         self.assertEqual(self.notes, [])
 
-    def test_killed_or_remote_job_is_not_hidden(self):
+    def test_suspended_job_is_hidden_too(self):
         self.start_job(A, 4000)
         self.responses.clear()
+        self.start_controller()
+        self.assertIn(A, str(self.failureResultOf(self.find(is_typed=True), RequestError).value))
+
+    def test_killed_or_remote_job_is_not_hidden(self):
+        self.start_job(A, 4000)
+        self.responses["127.0.0.1:4000", "/healthz"] = ConnectionRefusedError()
         self.start_job(B, 4001, "far")
         self.start_controller()
         self.assert_finds(DEFAULT, is_typed=True)

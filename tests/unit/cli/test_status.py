@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 from treq.client import HTTPClient
 from treq.testing import StubTreq
@@ -237,6 +238,14 @@ class WatchTests(FollowTestCase):
         self.assertEqual((printed[0], printed[-1].split()[0]), ("", "gpu-a"))
         self.assertEqual(self.advance(server.clock, 2), [])
         self.assertNoResult(watching)
+        watching.cancel()
+        self.failureResultOf(watching, CancelledError)
+
+    def test_screen_keeps_the_note_about_a_hidden_job_in_view(self):
+        client, screen = self.client(self.http(self.create_server())), Mock()
+        client.note = "pass --job abc"
+        watching = Deferred.fromCoroutine(watch(client, self.fail, as_json=False, screen=screen))
+        self.assertEqual(screen.draw.call_args.args[0][0], client.note)
         watching.cancel()
         self.failureResultOf(watching, CancelledError)
 
