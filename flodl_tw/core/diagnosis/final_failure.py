@@ -62,7 +62,6 @@ def add_restart_history(
         failure = failure.with_notes("this rank only lost a peer, and no other rank reported a cause")
     if not restarts:
         return failure
-    used = (
-        f"{format_count(restarts, 'restart')} used" if has_restarts_left else f"restart limit reached ({restarts} used)"
-    )
+    is_at_limit = not has_restarts_left and failure.kind not in (FailureKind.ABORTED, FailureKind.STOPPED)
+    used = f"restart limit reached ({restarts} used)" if is_at_limit else f"{format_count(restarts, 'restart')} used"
     return failure.with_history(f"{used}; first failure: {format_earlier_cause(first_cause, failure)}")

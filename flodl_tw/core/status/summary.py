@@ -43,7 +43,7 @@ def format_summary(
     if failure is not None:
         if _is_stop(failure):
             lines += _list_last_stall(report, earlier, stall_headline)
-        lines += format_cause(failure)
+        lines += _explain_failure(report, failure)
     elif report.result == INTERRUPTED:
         lines += _list_last_stall(report, earlier, stall_headline)
         lines += _explain_interruption(report, state, interruption)
@@ -77,6 +77,13 @@ def _select_earlier_rounds(report: Report, state: RunState) -> list[RoundResult]
     # If a restart is left, the signal ends the round as a departure of whichever host reports it first.
     interrupted = {entry.round for entry in report.rounds if entry.result == INTERRUPTED}
     return [ended for ended in state.ended_rounds if ended.round not in interrupted]
+
+
+def _explain_failure(report: Report, failure: RunFailure) -> list[str]:
+    # A launcher that gives up stops its controller, and replaces the report's reason with its own.
+    if failure.kind is FailureKind.STOPPED and not report.reason_lines:
+        return [f"the launcher with the controller gave up: {report.reason}"]
+    return format_cause(failure)
 
 
 def _explain_interruption(report: Report, state: RunState, interruption: str) -> list[str]:

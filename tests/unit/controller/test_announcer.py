@@ -58,6 +58,17 @@ class AnnouncerTests(InMemoryTestCase):
             self.assertRegex(cause, r"^no replacement for host 'b' came in time \(quorum not met")
             self.assertRegex(reporter.report.reason, "no replacement.* came in time")
 
+    def test_summary_says_why_the_launcher_gave_up(self):
+        controller = CurrentCluster("ab").harness.controller
+        controller.record_launcher_failure("processes survived SIGKILL")
+        controller.stop()
+        self.assertRegex(controller.announcer.finish().lines[-1], "gave up: processes survived SIGKILL$")
+
+    def test_stop_is_not_attributed_to_the_restart_limit(self):
+        cluster = Cluster("ab", restarts=1).play("crash:a")
+        cluster.harness.controller.stop()
+        self.assertIn("stopped; 1 restart used", cluster.run.failure)
+
     def test_hosts_learn_whether_a_failure_ends_the_round(self):
         for restarts in (0, 3):
             for ending in ("crash", "abort", "departure"):
