@@ -3,6 +3,7 @@
 import math
 from dataclasses import replace
 
+from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from flodl_tw.agent.checks.health import HealthChecker
@@ -109,6 +110,17 @@ class ZombieTests(ScenarioTestCase):
     def test_host_that_was_cut_off_when_the_round_ended(self):
         self.delay_end_of_round("is_partitioned")
         self.assert_gives_up_in_time()
+
+    def test_host_that_is_often_silent_and_never_ready_is_evicted(self):
+        self.start_with_zombie(**{"resume-timeout": 120 if self.lease_secs else 0})
+        self.patch(self.node.agent._health, "check_between_rounds", lambda offered: Deferred())
+        faults.crash_rank(self, self.node)
+        for _ in range(3):
+            self.node.is_frozen = True
+            self.run_for(15)
+            self.node.is_frozen = False
+            self.run_for(25)
+        self.assertEqual(self.node.status, 1)
 
     def test_slowest_check_of_the_gpus_still_fits(self):
         self.start_with_zombie()

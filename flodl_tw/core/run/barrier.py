@@ -24,6 +24,7 @@ class Barrier:
         self._seconds = seconds
         self._ready_secs = ready_secs
         self._stopping: dict[Member, float] = {}
+        self._renewed: set[Member] = set()
         self._checking: dict[Member, float] = {}
         self._holds: dict[str | None, float] = {}
 
@@ -69,6 +70,12 @@ class Barrier:
         """Wait until the member, which needs up to ``secs`` from now, has stopped its ranks."""
         self._stopping[member] = self._seconds() + secs + self._ready_secs
 
+    def renew(self, member: Member, secs: float) -> None:
+        """Start a stopping member's timer again, but only once, so that it cannot delay the next world forever."""
+        if member not in self._renewed:
+            self._renewed.add(member)
+            self.expect_ready(member, secs)
+
     def fence(self, member: Member, secs: float) -> None:
         """Wait ``secs`` for a disconnected member's ranks to stop, or until it is released. Replace its deadline."""
         self._stopping[member] = self.fences[member] = self._seconds() + secs
@@ -76,6 +83,7 @@ class Barrier:
     def release(self, member: Member) -> bool:
         """Stop waiting for the member. Return whether it was stopping its ranks."""
         self.fences.pop(member, None)
+        self._renewed.discard(member)
         return self._stopping.pop(member, None) is not None
 
     def expect_check(self, member: Member, secs: float) -> None:
