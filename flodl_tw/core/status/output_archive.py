@@ -44,7 +44,7 @@ class OutputArchive:
     def __init__(self) -> None:
         self.latest: RoundOutput | None = None
         self._earlier: list[RoundOutput] = []
-        """The last earlier round that was cut short, preceded by the last failed one of its run if it was stopped."""
+        """The last earlier round that was cut short. If it did not fail, its run's last failed round precedes it."""
         self._round: Round | None = None
 
     @property

@@ -82,7 +82,7 @@ def _select_earlier_rounds(report: Report, state: RunState) -> list[RoundResult]
 def _explain_failure(report: Report, failure: RunFailure) -> list[str]:
     # A launcher that gives up stops its controller, and replaces the report's reason with its own.
     if failure.kind is FailureKind.STOPPED and not report.reason_lines:
-        return [f"the launcher with the controller gave up: {report.reason}"]
+        return [f"the controller's launcher gave up: {report.reason}"]
     return format_cause(failure)
 
 
