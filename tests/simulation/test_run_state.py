@@ -75,7 +75,8 @@ TRANSIENT = {
     SpareChecks: {"_ledger _barrier _links": WIRING, "_unchecked _request": "the spares are checked again"},
     Barrier: {
         "_seconds _ready_secs": WIRING,
-        "awaited _stopping _renewed": "restored from the sessions",
+        "awaited _stopping": "restored from the sessions",
+        "_renewed": "the next controller may restart each timer once more",
         "fences": "a session has its own fence",
         "_checking": "the spares are checked again",
         "_holds": "delays on this controller's clock",

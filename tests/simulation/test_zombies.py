@@ -107,6 +107,17 @@ class ZombieTests(ScenarioTestCase):
         self.delay_end_of_round("is_frozen")
         self.assert_gives_up_in_time()
 
+    def test_timer_can_start_again_in_a_later_round(self):
+        self.delay_end_of_round("is_frozen")
+        self.run_for(75)
+        self.node.children.sessions = {70}
+        self.node.is_frozen = True
+        self.later(19, setattr, self.node, "is_frozen", False)
+        faults.crash_rank(self, self.hosts[1])
+        self.run_for(75)
+        self.assertEqual(self.count("world-forms"), 3)
+        self.assert_statuses(0, 0)
+
     def test_host_that_was_cut_off_when_the_round_ended(self):
         self.delay_end_of_round("is_partitioned")
         self.assert_gives_up_in_time()

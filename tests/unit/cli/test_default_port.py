@@ -139,6 +139,7 @@ class DefaultPortTests(SynchronousTestCase):
             error = self.failureResultOf(self.find(address=number), RequestError).value
             self.assertIn(f"localhost:{number}", str(error))
             self.assertEqual(error.status, 1)
-        # These numbers are addresses of this machine.
+
+    def test_other_numbers_remain_addresses(self):
         for number in ("0", "2130706433"):
-            self.assert_finds(f"{number}:29500", address=f"{number}:29500", changes_run=False)
+            self.assert_finds(f"{number}:29500", address=number, changes_run=False)
