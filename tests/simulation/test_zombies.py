@@ -113,9 +113,24 @@ class ZombieTests(ScenarioTestCase):
         self.node.children.sessions = {70}
         self.node.is_frozen = True
         self.later(19, setattr, self.node, "is_frozen", False)
-        faults.crash_rank(self, self.hosts[1])
+        self.current.restart("new code", "here")
         self.run_for(75)
         self.assertEqual(self.count("world-forms"), 3)
+        self.assert_statuses(0, 0)
+
+    def delay_ready(self, condition):
+        self.start_with_zombie(**{"resume-timeout": 120 if self.lease_secs else 0})
+        faults.crash_rank(self, self.node)
+        self.later(43, setattr, self.node, condition, True)
+        self.later(63, setattr, self.node, condition, False)
+        self.run_for(70)
+
+    def test_agent_that_is_frozen_at_the_deadline(self):
+        self.delay_ready("is_frozen")
+        self.assert_statuses(0, 0)
+
+    def test_host_that_is_cut_off_at_the_deadline(self):
+        self.delay_ready("is_partitioned")
         self.assert_statuses(0, 0)
 
     def test_host_that_was_cut_off_when_the_round_ended(self):

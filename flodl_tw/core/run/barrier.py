@@ -11,6 +11,8 @@ from flodl_tw.core.membership.ledger import Member
 
 FENCE_MARGIN_SECS: Final = 5
 """Allowance for clock drift and for SIGKILL to take effect."""
+SILENT_RECHECK_SECS: Final = 5
+"""The delay before an overdue host that is silent is checked again. A new silence takes longer than this to show."""
 
 
 class Barrier:
