@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from twisted.python import log
+
 from flodl_tw.cli import join, operator, rehearse, run, status
 from flodl_tw.cli import main as cli
 from flodl_tw.cli.main import build_parser
@@ -148,6 +150,8 @@ class TestSecrets(CommandTestCase):
 
 
 class TestUsageErrors(CommandTestCase):
+    # Some commands replace this function for the whole process before they find the error.
+    @mock.patch.object(log, "callWithLogger", log.callWithLogger)
     def test_usage_error_is_one_line_with_status_2(self) -> None:
         for line, pattern in USAGE_ERRORS:
             with self.subTest(line):
