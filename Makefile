@@ -282,6 +282,6 @@ help:
 			print "Common targets:"; \
 			count = split(common, names, " "); \
 			for (i = 1; i <= count; i++) show(names[i]); \
-			print "\nOther targets (CONTRIBUTING.md says what they need):"; \
+			print "\nOther targets (their comments in the Makefile say what they need):"; \
 			for (i = 1; i <= total; i++) show(targets[i]) \
 		}' Makefile
