@@ -41,7 +41,7 @@ torchvision.transforms.CenterCrop(2)(torch.ones(3, 4, 4))
 """Also writes the bytecode of the modules that jobs import, which are a small part of those installed."""
 EXTENDED_DIRECTORY = torch_env.CACHE / f"frameworks-extended-{NEWEST}"
 EXTENDED_REQUIREMENTS = """
-deepspeed==0.20.3 hydra-core==1.3.8 jsonargparse==4.55.0
+deepspeed==0.20.4 hydra-core==1.3.8 jsonargparse==4.55.0
 
 antlr4-python3-runtime==4.9.3 docstring-parser==0.18.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 ninja==1.13.2
 omegaconf==2.3.1 py-cpuinfo==9.0.0 setuptools==84.2.1 typeshed-client==2.15.0

@@ -47,7 +47,7 @@ class Environment:
 TRL = Environment(
     "trl",
     """
-trl==1.20.0 datasets==5.2.0 peft==0.22.0
+trl==1.21.0 datasets==5.2.0 peft==0.22.0
 
 dill==0.4.1 multiprocess==0.70.19 pandas==3.1.2 pyarrow==27.0.0 python-dateutil==4.0.0 tzdata==2026.6 xxhash==4.1.0
 """,
