@@ -100,6 +100,7 @@ BARS = (
     # Label, section, row. Every row uses the mode in the title, including the rows in which that mode costs more.
     ("Time lost to one fault of each kind", "goodput", "total, warm"),
     ("Of that, time lost to the power failure", "goodput", "lost node, warm"),
+    ("Restart after an exception", "restarts", "Trainer: exception to first step, warm"),
     ("Restart after a rank is killed", "restarts", "Trainer: SIGKILL to first step, warm"),
     ("Startup of a plain DDP script", "startup", "command to first step, warm"),
     ("Memory before the first restart", "restarts", "Trainer: memory in the first round, warm"),
@@ -184,10 +185,13 @@ def format_recovery(rows: Sequence[Row]) -> str:
 
 def format_public_score(release: str, rows: Sequence[Row]) -> str:
     counts = {row.name: row.samples[OURS][0] for row in rows}
+    failed = counts["right"] + counts["partly right"] + counts["wrong"]
+    healthy = counts["finished"] + counts["restarted"]
     return (
-        f"At the first try, flodl-tw {release} was right for {counts['right']} of {sum(counts.values())} blindly "
-        f"chosen public bug reports, partly right for {counts['partly right']} and wrong for {counts['wrong']} "
-        "(model-labelled)."
+        f"flodl-tw {release} was scored at the first try on blindly chosen public reports (model-labelled). "
+        f"Of {failed} failed jobs, its diagnosis was right for {counts['right']} and partly right for "
+        f"{counts['partly right']}. Of {healthy} healthy jobs that had looked stuck, {counts['finished']} finished "
+        f"and {counts['restarted']} were restarted as hung."
     )
 
 
