@@ -1,8 +1,8 @@
 """Compatibility with the commits in ``RELEASES``.
 
 The files in ``data/RELEASE`` were written by that release (see ``record.py``). If a test here fails, fix the package,
-not the data. Additions pass, and prose is pinned only if a released program parses it. A test of stored data sets up
-the machine that reads it with ``machine.py``.
+not the data. Additions pass, and prose is pinned only if a released program parses it or a release has stored it. A
+test of stored data sets up the machine that reads it with ``machine.py``.
 
 These modules never import ``flodl_tw`` with an import statement. They name released paths as strings, so that a
 refactoring tool cannot update them.
@@ -26,6 +26,7 @@ RELEASES = {
     "f5a1d1ba": "0.8.0",
     "0be2cb7c": "0.9.0",
     "a385c20b": "0.10.0",
+    "004116e3": "0.11.0",
 }
 """The version of each released commit, oldest first."""
 
