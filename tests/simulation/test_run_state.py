@@ -76,7 +76,6 @@ TRANSIENT = {
     Barrier: {
         "_seconds _ready_secs": WIRING,
         "awaited _stopping": "restored from the sessions",
-        "_renewed": "the next controller may restart each timer once more",
         "fences": "a session has its own fence",
         "_checking": "the spares are checked again",
         "_holds": "delays on this controller's clock",

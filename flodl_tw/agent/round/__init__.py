@@ -35,9 +35,8 @@ AWAITING_DECISION or AWAITING_RESULT to DONE
 Any other state to DONE
     The last process has exited, and the group has nothing to wait for.
 
-In DONE, ``WorkerGroup.done`` fires. If its result is RoundEnded, the agent waits for dying processes (``zombies``),
-checks the host, sends Ready, and waits for the next world. Despite its name, ``Abort(UNNEEDED)`` means success once all
-local ranks have exited with 0.
+In DONE, ``WorkerGroup.done`` fires. If its result is RoundEnded, the agent checks the host, sends Ready, and waits for
+the next world. Despite its name, ``Abort(UNNEEDED)`` means success once all local ranks have exited with 0.
 
 The order of reports
     The controller takes Present, the reply to its roll call, to mean that the host has reported every exit so far. The

@@ -159,7 +159,6 @@ class HostSession:
             self._owner.publish(self.run.run_id, events.HostResumed(self.state.host, away_secs))
             if self._saved_round_ended is not None:
                 connection.send_extension(self._saved_round_ended)
-                self.run.end_silence(self.member)
             elif round_ is not None and round_.has_assigned(self.member):
                 self.send_world(round_.world, self.member, round_.members[self.member])
                 round_.roll_call.repeat(self.member, self)

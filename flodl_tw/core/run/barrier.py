@@ -11,8 +11,6 @@ from flodl_tw.core.membership.ledger import Member
 
 FENCE_MARGIN_SECS: Final = 5
 """Allowance for clock drift and for SIGKILL to take effect."""
-SILENT_RECHECK_SECS: Final = 5
-"""The delay before an overdue host that is silent is checked again. A new silence takes longer than this to show."""
 
 
 class Barrier:
@@ -26,7 +24,6 @@ class Barrier:
         self._seconds = seconds
         self._ready_secs = ready_secs
         self._stopping: dict[Member, float] = {}
-        self._renewed: set[Member] = set()
         self._checking: dict[Member, float] = {}
         self._holds: dict[str | None, float] = {}
 
@@ -72,12 +69,6 @@ class Barrier:
         """Wait until the member, which needs up to ``secs`` from now, has stopped its ranks."""
         self._stopping[member] = self._seconds() + secs + self._ready_secs
 
-    def renew(self, member: Member, secs: float) -> None:
-        """Start a stopping member's timer again, but only once, so that it cannot delay the next world forever."""
-        if member not in self._renewed:
-            self._renewed.add(member)
-            self.expect_ready(member, secs)
-
     def fence(self, member: Member, secs: float) -> None:
         """Wait ``secs`` for a disconnected member's ranks to stop, or until it is released. Replace its deadline."""
         self._stopping[member] = self.fences[member] = self._seconds() + secs
@@ -85,7 +76,6 @@ class Barrier:
     def release(self, member: Member) -> bool:
         """Stop waiting for the member. Return whether it was stopping its ranks."""
         self.fences.pop(member, None)
-        self._renewed.discard(member)
         return self._stopping.pop(member, None) is not None
 
     def expect_check(self, member: Member, secs: float) -> None:

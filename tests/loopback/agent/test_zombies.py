@@ -1,5 +1,6 @@
 """A real zombie whose second thread still holds a descriptor. A file lock stands for the GPU's memory."""
 
+import os
 import sys
 
 from flodl_tw.agent.round.zombies import find_zombies
@@ -16,7 +17,9 @@ def hold():
     os._exit(0)
 
 os.chdir(sys.argv[1])
-fcntl.flock(os.open("gpu", os.O_CREAT | os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB)
+if os.path.exists("gpu"):
+    print("restarted", flush=True)
+fcntl.flock(os.open("gpu", os.O_CREAT | os.O_RDWR), fcntl.LOCK_EX)
 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     worker = os.fork()
     if not worker:
@@ -26,7 +29,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         ctypes.CDLL(None).pthread_exit(None)
     while ") Z " not in pathlib.Path(f"/proc/{worker}/stat").read_text():
         time.sleep(0.02)
-    print(os.getsid(0), worker, "ready", flush=True)
+    print(worker, "ready", flush=True)
     sys.exit(int(sys.argv[2]))
 """
 
@@ -37,18 +40,18 @@ class ZombieTests(AgentTestCase):
         options = ("--max-restarts=1", "--stop-grace=600", "--no-python")
         job = self.command("launch", *options, sys.executable, "-c", PROGRAM, str(self.directory), str(code))
         job.wait_for_output(b"ready")
-        self.session, self.worker = map(int, job.out.split()[:2])
+        self.worker = int(job.out.split()[0])
         return job
 
-    def test_restart_waits_for_the_last_thread(self):
+    def test_restart_leaves_the_wait_to_the_program(self):
         job = self.start_job(3)
-        job.wait_for_log(f"PID {self.worker} of the last round")
-        self.assertEqual(find_zombies({self.session + 1}, [self.worker]), [])
+        job.wait_for_output(b"restarted")
+        self.assertEqual(find_zombies([os.getpid(), self.worker]), [self.worker])
         (self.directory / "release").touch()
         self.assertEqual(job.wait(), 0, job.err)
-        self.assertNotRegex(job.err, "kill|gave up")
+        self.assertNotIn("kill", job.err)
 
     def test_job_that_has_succeeded_does_not_wait(self):
         job = self.start_job(0)
         self.assertEqual(job.wait(), 0, job.err)
-        self.assertEqual(find_zombies({self.session}), [self.worker])
+        self.assertEqual(find_zombies([self.worker]), [self.worker])
