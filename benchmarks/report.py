@@ -188,7 +188,7 @@ def format_public_score(release: str, rows: Sequence[Row]) -> str:
     failed = counts["right"] + counts["partly right"] + counts["wrong"]
     healthy = counts["finished"] + counts["restarted"]
     return (
-        f"flodl-tw {release} was scored at the first try on blindly chosen public reports (model-labelled). "
+        f"flodl-tw {release} was scored at the first try on blindly chosen public bug reports (model-labelled). "
         f"Of {failed} failed jobs, its diagnosis was right for {counts['right']} and partly right for "
         f"{counts['partly right']}. Of {healthy} healthy jobs that had looked stuck, {counts['finished']} finished "
         f"and {counts['restarted']} were restarted as hung."
