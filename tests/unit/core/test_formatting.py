@@ -28,6 +28,11 @@ class ListTests(unittest.TestCase):
         for ranks, text in (([3], "rank 3"), (range(3, 7), "ranks 3-6"), ([1, 5], "ranks 1, 5")):
             self.assertEqual(formatting.format_ranks(ranks), text)
 
+    def test_pids_are_sorted_and_limited(self) -> None:
+        self.assertEqual(formatting.format_pids([7]), "PID 7")
+        self.assertEqual(formatting.format_pids([10, 9]), "PIDs 9, 10")
+        self.assertRegex(formatting.format_pids(range(formatting.MAX_LISTED_PIDS + 2)), " and 2 more$")
+
     def test_counts(self) -> None:
         self.assertEqual(
             [formatting.format_count(count, "host") for count in (0, 1, 2)], ["0 hosts", "1 host", "2 hosts"]
