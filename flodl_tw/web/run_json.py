@@ -82,7 +82,7 @@ class RunJson:
         parts = (run.run_id, seq, links, reported, rejected, unreachable, wait_steps, idle, progress, activity)
         stop = "-stopping" if self._controller.reporter.report.is_stopping else ""
         steps = self._controller.reporter.report.steps
-        step = "" if steps is None else f"-{hash(steps):x}"
+        step = "" if steps is None else f"-{hash(steps):x}-{self._measure_step_pause() // WAIT_STEP_SECS}"
         return "-".join(map(str, parts)) + failover + stop + step
 
     def body(self) -> bytes:
@@ -128,7 +128,7 @@ class RunJson:
                 for member, _ in roster
             ]
         }
-        head |= summarize_diagnostics(cast("RunView", head | hosts))
+        head |= summarize_diagnostics(cast("RunView", head | hosts), self._measure_step_pause())
         is_stalled = head["stalled_secs"] is not None
         head["steps"] = run_json.steps_view(self._controller.reporter.report, is_stalled=is_stalled)
         statuses = list_host_statuses(cast("DiagnosedRunView", head | hosts))
@@ -137,6 +137,9 @@ class RunJson:
         parts = zip(self._hosts.values(), views.values(), strict=True)
         members = (f"{static[:-1]},{encode_json(view)[1:]}" for static, view in parts)
         return f'{encode_json(head)[:-1]},"members":[{",".join(members)}]}}'
+
+    def _measure_step_pause(self) -> int:
+        return self._controller.reporter.measure_step_pause(self._controller.clock.seconds())
 
     def _get_exits(self, member: Member) -> list[dict[str, object]]:
         run = self._controller.run

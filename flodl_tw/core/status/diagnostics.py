@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Final, Literal, cast, overload
 
 from flodl_tw.core.close_reasons import describe_link_close
 from flodl_tw.core.diagnosis.failure import FailureKind
-from flodl_tw.core.formatting import PHASE_DESCRIPTIONS, describe_quarantine, format_count, format_ranks, mask_numbers
+from flodl_tw.core.formatting import (
+    PHASE_DESCRIPTIONS,
+    describe_quarantine,
+    format_count,
+    format_duration,
+    format_ranks,
+    mask_numbers,
+)
 from flodl_tw.core.membership.constraints import CONSTRAINTS_BY_CODE, format_setter_hint
 from flodl_tw.core.sanitize import quote_name
 from flodl_tw.core.status.conditions import (
@@ -63,10 +70,11 @@ class Diagnostic:
     """Whether the run's headline states this problem, so that a display need not repeat it."""
 
 
-def summarize_diagnostics(run: RunView) -> dict[str, object]:
+def summarize_diagnostics(run: RunView, step_pause_secs: int = 0) -> dict[str, object]:
     """Return the run's status, headline and diagnostics.
 
     The headline is the first of these that exists: why the run ends or waits, its worst problem, or what it is doing.
+    ``step_pause_secs`` is the time since the program's last step, if that is unusually long.
     """
     diagnostics = list(islice(find_diagnostics(run), MAX_DIAGNOSTICS))
     secs = stalled_secs(run)
@@ -76,7 +84,7 @@ def summarize_diagnostics(run: RunView) -> dict[str, object]:
     if not lines and (worst := _find_obstacle(run)):
         diagnostics = [replace(item, is_headline=item == worst) for item in diagnostics]
         lines = [_format_problem(worst), *worst.details]
-    headline, *details = lines or [_describe_activity(run, status, diagnostics)]
+    headline, *details = lines or [_describe_activity(run, status, diagnostics, step_pause_secs)]
 
     return {
         "status": status,
@@ -137,7 +145,7 @@ def _format_problem(item: Diagnostic) -> str:
     return f"{noun} {hosts}: {item.what}" if item.who else item.what
 
 
-def _describe_activity(run: RunView, status: str, diagnostics: Sequence[Diagnostic]) -> str:
+def _describe_activity(run: RunView, status: str, diagnostics: Sequence[Diagnostic], step_pause_secs: int) -> str:
     state = (run.get("coordinator") or {}).get("state")
     if state == "finishing":
         return "all ranks have exited; waiting for the coordinator to exit"
@@ -147,9 +155,18 @@ def _describe_activity(run: RunView, status: str, diagnostics: Sequence[Diagnost
         return PHASE_DESCRIPTIONS[run["phase"]]
     if _is_continuing(run):
         return "the run continues without the ranks that failed or were lost"
+    if step_pause_secs and not _has_visible_group(run):
+        pause = format_duration(step_pause_secs)
+        return f"the program has reported no new step for {pause}, and is not monitored for hangs"
     if status == "starting":
         return _describe_startup(run)
     return _describe_training(run, status, has_diagnostics=bool(diagnostics))
+
+
+def _has_visible_group(run: RunView) -> bool:
+    """Return whether the ranks' process groups are monitored, or were until the ranks closed them."""
+    progress = run.get("progress")
+    return bool(progress and (progress["monitored"] or progress["finished"]))
 
 
 def _describe_startup(run: RunView) -> str:

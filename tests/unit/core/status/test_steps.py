@@ -13,9 +13,11 @@ from flodl_tw.core.status.report_text import format_report
 from flodl_tw.core.status.steps import MAX_SAVES, RepeatedSteps
 from flodl_tw.core.wire.departure import encode_departure
 from flodl_tw.core.wire.extensions import Departing, Ready
+from flodl_tw.core.wire.progress import FINISHED, IDLE
 from tests.support.displays import DisplayTestCase
 from tests.support.http_messages import build_request
 from tests.support.in_memory import InMemoryTestCase
+from tests.unit.core.run.reporting import sample
 from tests.unit.core.status.stepping import SteppingWorld
 
 PAGE = build_request("GET", "/", "Accept: text/html")
@@ -172,8 +174,8 @@ class ViewTests(StepTestCase):
         self.assertIn("no training step in this round yet", self.world.fetch()["headline"])
 
     def test_program_with_steps_but_no_process_group_lacks_only_hang_detection(self):
-        self.world.send(33)
         self.world.harness.clock.advance(200)
+        self.world.send(33)
         self.assertEqual(self.world.fetch()["headline"], "the program reports steps, but is not monitored for hangs")
 
     def test_unusable_total_gives_no_estimate(self):
@@ -204,6 +206,67 @@ class ViewTests(StepTestCase):
             states.append(strip_countdowns(to_state(Fields(self.world.fetch()))))
         self.assertNotEqual(*tags)
         self.assertEqual(*states)
+
+
+class StepPauseTests(StepTestCase):
+    def read_pause(self, after):
+        self.world.report(*[sample(0, probe=IDLE)] * 3, secs=after)
+        found = re.search("no new step for (.*),", self.world.fetch()["headline"])
+        return found and found[1]
+
+    def test_pause_needs_a_minute_and_ten_average_steps(self):
+        for average, secs, text in ((2.0, 60, "1 min 0 s"), (None, 60, "1 min 0 s"), (20.0, 200, "3 min 20 s")):
+            self.world = SteppingWorld()
+            self.world.send(33, secs_per_step=average)
+            self.assertIsNone(self.read_pause(after=secs - 1))
+            self.assertEqual(self.read_pause(after=1), text)
+
+    def test_only_the_headline_changes(self):
+        self.read_pause(after=130)
+        self.world.send(33)
+        before = self.world.fetch()
+        self.read_pause(after=70)
+        after = self.world.fetch()
+        for key in ("status", "display_status", "steps", "stalled_secs", "troubles"):
+            self.assertEqual(after[key], before[key])
+        self.assertIn(b"no new step for 1 min 10 s", self.world.harness.http(PAGE))
+
+    def test_step_ends_the_pause_but_a_save_does_not(self):
+        self.world.send(33)
+        self.read_pause(after=70)
+        self.world.send(33, saved_step=33)
+        self.assertEqual(self.read_pause(after=1), "1 min 11 s")
+        self.world.send(34)
+        self.assertIsNone(self.read_pause(after=1))
+
+    def test_next_round_counts_from_its_own_first_report(self):
+        self.world.send(33)
+        self.world.restart()
+        self.assertIsNone(self.read_pause(after=70))
+        self.world.send(33, start_step=33)
+        self.assertEqual(self.read_pause(after=61), "1 min 1 s")
+
+    def test_pause_counts_again_after_a_failover(self):
+        self.world.send(33)
+        self.world.harness.controller.resume_report(self.read_report())
+        self.world.send(33)
+        self.assertEqual(self.read_pause(after=61), "1 min 1 s")
+
+    def test_job_with_a_process_group_keeps_its_headline(self):
+        self.world.send(33)
+        for count in range(1, 70):
+            self.world.report(count, count, count)
+        self.assertIn("making progress", self.world.fetch()["headline"])
+        self.world.report(*[sample(70, probe=FINISHED)] * 3, secs=3)
+        self.assertIn("closed their process groups", self.world.fetch()["headline"])
+
+    def test_etag_follows_the_pause_while_the_ranks_are_stopped(self):
+        self.world.send(33)
+        tags = []
+        for _ in range(2):
+            self.world.harness.clock.advance(200)
+            tags += re.findall(rb"(?i)etag: (.*)", self.world.harness.http(build_request("GET", "/run.json")))
+        self.assertNotEqual(*tags)
 
 
 class WordingTests(DisplayTestCase):
