@@ -27,7 +27,7 @@ from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError, TemporaryError
 from flodl_tw.launch.accelerate.command import Expansion, describe_job, expand_accelerate, is_accelerate_launch
-from flodl_tw.launch.accelerate.options import refuse_several_ranks
+from flodl_tw.launch.accelerate.options import check_hang_timeout, refuse_several_ranks
 from flodl_tw.launch.agent_settings import (
     allow_reordering,
     configure_ranks,
@@ -126,6 +126,8 @@ def _launch_node(args: Mapping[str, object], words: list[str], environ: Mapping[
         refuse_several_ranks(options, len(choice.devices))
     if uses_accelerate:
         console.show(describe_job(job.nnodes, len(choice.devices), script[0]))
+    if expansion.is_plain:
+        warnings = [*warnings, *check_hang_timeout(options)]
     resume_warnings = (*check_parent_shell(options), *check_named_checkpoint(options, script))
     for line in (*describe_unused(options), *check_nested_launcher(script), *resume_warnings, *warnings, *choice.notes):
         warn(line)

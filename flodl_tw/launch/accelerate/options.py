@@ -5,11 +5,13 @@ In each function, ``own`` has only the options of ``launch`` and their variables
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 from flodl_tw.config import launch_options as opt
 from flodl_tw.config.command_options import NODE_RANK
 from flodl_tw.config.reader import OptionReader, SourcedValue
+from flodl_tw.config.shared_options import HANG_TIMEOUT
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.accelerate.query import COMMAND, Answer
 from flodl_tw.launch.agent_settings import is_placeholder
@@ -68,6 +70,16 @@ def refuse_several_ranks(options: OptionReader, ranks: int) -> None:
         problem = f"it asks for {ranks} ranks, but accelerate would run one plain process"
         hint = f"remove it, or pass accelerate --multi_gpu --num_processes {ranks}"
         raise options.error(opt.NPROC_PER_NODE, problem, hint)
+
+
+def check_hang_timeout(options: OptionReader) -> Iterator[str]:
+    """Yield a warning if accelerate's plain process has a hang timeout."""
+    if options[HANG_TIMEOUT]:
+        yield (
+            "--hang-timeout needs a process group, and accelerate creates none for one process. "
+            "Hangs are not detected unless the script creates its own; "
+            'see "Accelerate with one process" in the manual (docs/frameworks.md)'
+        )
 
 
 def _refuse_several_hosts(own: OptionReader, step: Step | None) -> None:

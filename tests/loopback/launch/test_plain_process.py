@@ -66,6 +66,16 @@ class PlainProcessTests(AccelerateTestCase):
     def test_silent_script_without_a_group_outlives_both_hang_timeouts(self):
         node = self.start("import time; time.sleep(10)", TIMEOUTS)
         self.assertEqual((node.wait(), node.lines("stalled")), (0, []), node.err)
+        self.assertEqual(len(node.lines("--hang-timeout does not apply")), 1, node.err)
+
+    def test_only_a_plain_process_with_a_hang_timeout_is_warned_at_the_start(self):
+        for node, count in (
+            (self.start("", "--hang-timeout 10m"), 1),
+            (self.start("", FLODL_TW_HANG_TIMEOUT="10m"), 1),
+            (self.start("", "--hang-timeout 0"), 0),
+            (self.launch("--hang-timeout 10m"), 0),
+        ):
+            self.assertEqual((node.wait(), len(node.lines("Accelerate with one process"))), (0, count), node.err)
 
     def test_script_with_a_group_is_ended_only_once_it_stands_still(self):
         for environ in ({}, {"WORLD_SIZE": "8"}):
