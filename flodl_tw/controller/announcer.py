@@ -61,6 +61,8 @@ class Announcer:
         self._has_new_stall = False
         self._busy_headline = ""
         """The console's headline for the latest stall, if its ranks were seen working."""
+        self._has_shown_busy_headline = False
+        """Whether the last stall that the hosts printed had that headline."""
         self._has_pending_advice = False
         self._has_departure = False
 
@@ -152,12 +154,10 @@ class Announcer:
         """Act on the run's state after an evaluation."""
         run = self._run
         self._update_busy_headline()
-        hangs = run.hangs if self._has_new_stall else None
+        stall = self._find_unannounced_stall()
         self._has_new_stall = False
-        # A stall that is already a hang is announced when it ends the round.
-        if hangs and hangs.stall and not hangs.is_hang_declared:
-            stall = hangs.describe_stall()
-            assert stall is not None
+        if stall is not None:
+            self._has_shown_busy_headline = bool(self._busy_headline)
             self._shown = stall.without_collective_advice()
             self._has_pending_advice = bool(stall.collective_advice)
             self._announce(STALL, failure_text.format_stall(self._shown, self._busy_headline), "warn")
@@ -166,6 +166,18 @@ class Announcer:
             self._announce_advice()
         if self._witnesses is not None and not any(member in run.links for member in self._witnesses):
             self.finish()
+
+    def _find_unannounced_stall(self) -> RunFailure | None:
+        """Return a new stall, or one that was announced as possibly healthy and whose work has since ceased."""
+        hangs = self._run.hangs
+        # A stall that is already a hang is announced when it ends the round.
+        if hangs is None or hangs.is_hang_declared:
+            return None
+        if self._has_new_stall:
+            return hangs.describe_stall()
+        if self._has_shown_busy_headline and not self._busy_headline:
+            return hangs.describe_standstill()
+        return None
 
     def _update_busy_headline(self) -> None:
         round_ = self._run.round

@@ -70,6 +70,8 @@ class _Diagnosis(NamedTuple):
     threads: tuple[str, ...] = ()
     """Notes about the ranks' other threads that are in a collective."""
     is_in_one_collective: bool = False
+    is_standstill: bool = False
+    """Whether every rank had long stopped working when the places were last refreshed."""
 
 
 def _is_outage(stall: ProgressStalled) -> bool:
@@ -139,6 +141,13 @@ class HangDetector:
         # A rank that fails writes its traceback, which is no sign of health.
         is_live = not self.is_hang_declared and self._round.first_failure is None
         return stall.with_notes(STILL_WORKING) if is_live and self._has_worked_lately else stall
+
+    def describe_standstill(self) -> RunFailure | None:
+        """Diagnose the stall again if every rank has long stopped working. Its recorded suspect does not change."""
+        if self._found is None or not self._found.is_standstill:
+            return None
+        # The rank that was working when the stall was reported need not be the one that is stuck now.
+        return self._create_failure(self._diagnose(self._found.shown))
 
     def record(self, member: Member, message: ProgressReport | RankLocation, now: float) -> bool:
         """Apply a host's message, and return whether ``evaluate`` or ``deadlines`` must be called."""
@@ -249,7 +258,16 @@ class HangDetector:
     def _refresh(self, snapshot: RankSnapshot) -> None:
         if self._can_refresh:
             assert self._found is not None
-            self._found = self._add_locations(self._found, self._found.shown.merge(snapshot))
+            found = self._add_locations(self._found, self._found.shown.merge(snapshot))
+            self._found = found._replace(is_standstill=self._is_standing_still())
+
+    def _is_standing_still(self) -> bool:
+        """Return whether the ranks have stopped working for as long as a stall takes, and that is not yet a hang."""
+        stall_secs = self._settings.stall_secs
+        if self._has_worked_lately or self._secs_since_work < stall_secs:
+            return False
+        # A reported stall outlives its pause if the ranks finish compiling, close their groups or enter a debugger.
+        return self._has_stalled(stall_secs) and not self._has_timed_out()
 
     def _check_stall(self, snapshot: RankSnapshot, now: float) -> None:
         is_new = self._found is None
