@@ -18,7 +18,7 @@ from flodl_tw.agent.workers.probe_link import ProbeLink
 from flodl_tw.agent.workers.processes import KILL_WAIT_SECS, Child, Children
 from flodl_tw.core.diagnosis.counters import MIN_SILENT_SECS
 from flodl_tw.core.formatting import format_duration
-from flodl_tw.core.wire.progress import ACTIVE, UNKNOWN, RankSample
+from flodl_tw.core.wire.progress import ACTIVE, UNKNOWN, WAITING, RankSample
 
 _SUSPENDING_SIGNALS: Final = (SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU)
 _TRACED_OR_DUMPING: Final = re.compile(rb"^(?:TracerPid|CoreDumping):\s*[1-9]", re.MULTILINE)
@@ -54,6 +54,7 @@ class _Interpreter:
     failed_at: float | None = None
     failed_secs: int = 0
     has_warned: bool = False
+    has_lost_peer: bool = False
 
 
 class FailedExitWatcher:
@@ -62,10 +63,12 @@ class FailedExitWatcher:
     A rank is *stuck* only if that is its own process. A wrapper script decides for itself whether the rank has failed.
     """
 
-    def __init__(self, children: Children, world_size: int | None, warn: Callable[[str], None]) -> None:
+    def __init__(self, children: Children, world_size: int) -> None:
+        self.warn: Callable[[str], None] = lambda line: None
+        self.has_lost_peer: Callable[[Child], bool] = lambda child: False
+        """Returns whether a rank failed only because a peer disconnected or a collective timed out."""
         self._children = children
         self._world_size = world_size
-        self._warn = warn
         self._interpreters: dict[int, _Interpreter] = {}
         """The interpreters that may still exist, by PID."""
         self._stuck: dict[int, _Interpreter] = {}
@@ -86,16 +89,28 @@ class FailedExitWatcher:
                 interpreter.failed_at = None
 
     def revise(self, rank: int, sample: RankSample) -> RankSample:
-        """Return the sample, or that of an unresponsive rank if it is stuck. It would otherwise count as finished."""
+        """Return the sample to report. A stuck rank must not count as finished, which turns the timeouts off."""
         interpreter = self._stuck.get(rank)
-        if interpreter is None:
+        # The timeouts already apply to a rank that died while it waited for its GPU, and it must not become a suspect.
+        if interpreter is None or sample.probe == WAITING:
             return sample
 
-        # One active rank makes the controller expect a process group in every other, and blame any that has none.
-        probe = interpreter.probe
-        is_world_stuck = len(self._stuck) == self._world_size
-        stage = ACTIVE if probe.counters or is_world_stuck else UNKNOWN
-        return sample._replace(probe=stage, counters=probe.counters, silent_secs=interpreter.failed_secs)
+        counters = interpreter.probe.counters
+        other_ranks = self._world_size - len(self._stuck)
+        # One monitored rank makes the controller expect a process group in every other, and blame any that has none.
+        can_be_monitored = bool(counters) or not other_ranks
+
+        if interpreter.has_lost_peer:
+            # The cause is elsewhere. Its counts show which peer lags, and its time in the kernel is no evidence.
+            return sample._replace(probe=WAITING if can_be_monitored else UNKNOWN, counters=counters, state_secs=0)
+
+        stage = ACTIVE if can_be_monitored else UNKNOWN
+        sample = sample._replace(probe=stage, counters=counters, silent_secs=interpreter.failed_secs)
+        if other_ranks > 1:
+            # A healthy peer can lag behind another, as when it waits for this rank's file. That is stronger evidence
+            # than silence, but weaker than being blocked in the kernel, which /proc shows only for the main thread.
+            return sample._replace(state="D", state_secs=interpreter.failed_secs)
+        return sample
 
     def _check_failure(self, interpreter: _Interpreter) -> bool:
         """Return whether the interpreter is in a failed exit. Forget it if it has gone, as its PID can be reused."""
@@ -128,6 +143,7 @@ class FailedExitWatcher:
 
         if not interpreter.has_warned:
             interpreter.has_warned = True
+            interpreter.has_lost_peer = is_own_process and self.has_lost_peer(interpreter.child)
             subject = f"rank {rank} (PID {pid})" if is_own_process else f"process {pid} of rank {rank}"
             problem = f"{subject} failed {format_duration(interpreter.failed_secs)} ago, but is still exiting"
-            self._warn(f"{problem}; check this host's GPUs and mounts")
+            self.warn(f"{problem}; check this host's GPUs and mounts")

@@ -6,7 +6,7 @@ import math
 import os
 import random
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from signal import SIGKILL
 from typing import Any, Final, cast
@@ -152,18 +152,13 @@ class RankMonitor:
     """Monitors this host's ranks for one round, and accepts connections from their progress probes."""
 
     def __init__(
-        self,
-        clock: IReactorTime,
-        children: Children,
-        environ: Mapping[str, str],
-        world_size: int | None = None,
-        warn: Callable[[str], None] = lambda line: None,
+        self, clock: IReactorTime, children: Children, environ: Mapping[str, str], world_size: int = 0
     ) -> None:
         self._clock = clock
         self._children = children
         self._environ = environ
         self._ranks: dict[int, _Rank] = {}
-        self._failed_exits = FailedExitWatcher(children, world_size, warn)
+        self.failed_exits = FailedExitWatcher(children, world_size)
         self._address = f"flodl-tw-{os.urandom(8).hex()}"
         self._port: IListeningPort | None = None
         self._written_bytes: dict[int, int | None] = {}
@@ -246,11 +241,11 @@ class RankMonitor:
     def sample(self) -> list[tuple[int, RankSample]]:
         """Return each rank's number of collectives since the last call, and its process state and resource use."""
         now = self._clock.seconds()
-        self._failed_exits.update(now)
+        self.failed_exits.update(now)
         samples = []
         for number, rank in self._ranks.items():
             collectives, sample = rank.sample(now)
-            samples.append((collectives, self._failed_exits.revise(number, sample)))
+            samples.append((collectives, self.failed_exits.revise(number, sample)))
 
         if any(collectives for collectives, _ in samples):
             self.progressed_at = now
@@ -271,7 +266,7 @@ class RankMonitor:
         Only a pause is examined, from its second call on. A step's last output therefore does not delay a timeout.
         """
         # A rank that is stuck in its exit can look as if it were waiting for storage.
-        examined = [number for number in self.ranks if not self._failed_exits.is_stuck(number)] if is_paused else []
+        examined = [number for number in self.ranks if not self.failed_exits.is_stuck(number)] if is_paused else []
         has_written = self._take_writes(examined)
         results = [rank.take_work(is_paused=number in examined) for number, rank in self._ranks.items()]
         if is_paused and not self._is_paused:
@@ -338,7 +333,7 @@ class RankMonitor:
     def _register(self, number: int, probe: ProbeLink) -> None:
         rank = self._ranks[number]
         if not probe.is_worker:
-            self._failed_exits.add(number, rank.child, probe)
+            self.failed_exits.add(number, rank.child, probe)
         links = rank.workers if probe.is_worker else rank.probes
         links[:] = [*(other for other in links if other.is_open), probe]
         if len(rank.workers) > MAX_WORKER_PROBES:

@@ -5,12 +5,14 @@ from unittest.mock import Mock
 
 from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
-from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.workers import failed_exits, monitor
 from flodl_tw.agent.workers.probe_link import ProbeLink
 from flodl_tw.agent.workers.process_usage import Usage
 from flodl_tw.core.wire.progress import ACTIVE, FINISHED, UNKNOWN, WAITING
+from flodl_tw.core.wire.rank_errors import RankError
+from tests.support.in_memory import InMemoryTestCase
+from tests.unit.core.run.reporting import ReportingWorld
 
 OWN_PID = 7
 HELPER_PID = 8
@@ -19,8 +21,9 @@ LIMIT_SECS = 75
 COUNTERS = b"counters\t\t0/0\t1"
 
 
-class FailedExitTests(SynchronousTestCase):
+class FailedExitTestCase(InMemoryTestCase):
     def setUp(self):
+        super().setUp()
         self.stats = {}
         self.patch(failed_exits, "read_proc_stat", self.read_stat)
         self.patch(failed_exits, "read_proc_status", lambda pid: self.status)
@@ -32,7 +35,8 @@ class FailedExitTests(SynchronousTestCase):
         self.lines = []
         self.replies = {}
         self.child = Mock(session=OWN_PID)
-        self.monitor = monitor.RankMonitor(self.clock, Mock(grace=GRACE_SECS), {}, world_size, self.lines.append)
+        self.monitor = monitor.RankMonitor(self.clock, Mock(grace=GRACE_SECS), {}, world_size)
+        self.monitor.failed_exits.warn = self.lines.append
         self.monitor.add(0, self.child)
 
     def read_stat(self, pid):
@@ -66,6 +70,8 @@ class FailedExitTests(SynchronousTestCase):
             ((_, sample),) = self.monitor.sample()
         return sample.probe, sample.silent_secs > 1
 
+
+class FailedExitTests(FailedExitTestCase):
     def assert_is_ignored(self, secs=2 * LIMIT_SECS):
         self.assertEqual((self.wait(secs), self.lines), ((FINISHED, False), []))
 
@@ -80,11 +86,16 @@ class FailedExitTests(SynchronousTestCase):
         self.child.running = False
         self.assertEqual(self.wait(1), (FINISHED, False))
 
-    def test_killed_rank_with_a_silent_probe_no_longer_waits_for_its_gpu(self):
-        self.connect(reply=b"counters\tdevice\t0/0\t1")
+    def test_killed_rank_with_a_silent_probe_is_no_longer_finished(self):
+        self.connect().lineReceived(b"idle")
         self.show(state=b"D", threads=1, status=SIGKILL)
-        self.assertEqual(self.wait(LIMIT_SECS), (WAITING, True))
+        self.assertEqual(self.wait(LIMIT_SECS), (FINISHED, True))
         self.assertEqual(self.wait(2), (ACTIVE, True))
+
+    def test_rank_that_was_aborted_while_it_waited_for_its_gpu_still_counts_as_waiting(self):
+        self.connect(reply=b"counters\tdevice\t0/0\t1")
+        self.show(status=SIGABRT)
+        self.assertEqual((self.wait(), len(self.lines)), ((WAITING, True), 1))
 
     def test_stuck_rank_is_not_working(self):
         self.patch(monitor, "defer_to_daemon_thread", lambda *_: succeed({OWN_PID: Usage(is_waiting_for_storage=True)}))
@@ -154,3 +165,33 @@ class FailedExitTests(SynchronousTestCase):
             self.start_round(world_size)
             self.crash(reply=b"idle")
             self.assertEqual(self.wait(), (stage, True))
+
+
+class BlameTests(FailedExitTestCase):
+    """The controller's cause, given the agent's sample of rank 0."""
+
+    def find_cause(self, counts, waiting, error=None):
+        self.crash()
+        self.wait()
+        ((_, stuck),) = self.monitor.sample()
+
+        world = ReportingWorld(10).train()
+        world.details = {0: {"function": ""}, waiting: {"is_waiting": True}}
+        if error:
+            world.hosts[0].send(world.hosts[0].talk.encode_error_report(0, error))
+        world.report(stuck._replace(counters={0: counts[0]}), *counts[1:], secs=15)
+        return world.run.state.failure
+
+    def test_peer_that_lags_because_it_waits_for_the_ranks_file_is_not_blamed(self):
+        for error in (None, RankError("RuntimeError", "the device has failed", "a.py:3 in step")):
+            self.start_round(world_size=3)
+            cause = self.find_cause((3, 3, 4), waiting=2, error=error)
+            self.assertEqual((cause.host, cause.raised), ("h0", error))
+
+    def test_rank_that_timed_out_is_not_blamed_for_its_hung_peer(self):
+        for state in "ZD":
+            self.patch(monitor, "read_process", lambda pid, state=state: (state, 0, 0))
+            self.start_round(world_size=3)
+            self.monitor.failed_exits.has_lost_peer = lambda child: True
+            cause = self.find_cause((4, 3, 3), waiting=2)
+            self.assertEqual((cause.host, cause.is_certain), ("h1", True))
