@@ -54,6 +54,10 @@ def to_state(run: Fields) -> Fields:
         **{key: run.values.get(key) for key in ("round", "quarantine", "silent_hosts")},
         "troubles": {(item.get_strs("who"), _identify_problem(item.get_str("what"))) for item in troubles},
     }
+    progress = run.get_optional("progress", run.get_object)
+    if run.values.get("steps") and progress is not None and not progress.get_bool("monitored"):
+        # Only the headline shows that the steps of such a program have stopped.
+        state["headline"] = _identify_problem(run.get_str("headline"))
     if state["idle"]:
         # This countdown starts again with the first host, so its expiry is no change.
         state["window_remaining_secs"] = None

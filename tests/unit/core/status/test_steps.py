@@ -260,13 +260,25 @@ class StepPauseTests(StepTestCase):
         self.world.report(*[sample(70, probe=FINISHED)] * 3, secs=3)
         self.assertIn("closed their process groups", self.world.fetch()["headline"])
 
-    def test_etag_follows_the_pause_while_the_ranks_are_stopped(self):
+    def test_watch_prints_the_pause_once(self):
+        self.read_pause(after=130)
         self.world.send(33)
-        tags = []
-        for _ in range(2):
-            self.world.harness.clock.advance(200)
-            tags += re.findall(rb"(?i)etag: (.*)", self.world.harness.http(build_request("GET", "/run.json")))
-        self.assertNotEqual(*tags)
+        states = []
+        for secs in (1, 60, 70):
+            self.read_pause(after=secs)
+            states.append(strip_countdowns(to_state(Fields(self.world.fetch()))))
+        self.assertNotEqual(states[0], states[1])
+        self.assertEqual(states[1], states[2])
+
+    def read_etag(self, after):
+        self.world.harness.clock.advance(after)
+        return re.search(rb"(?i)etag: (.*)", self.world.harness.http(build_request("GET", "/run.json")))[1]
+
+    def test_etag_follows_the_pause_without_progress_reports_until_the_round_ends(self):
+        self.world.send(33)
+        self.assertNotEqual(self.read_etag(after=200), self.read_etag(after=6))
+        self.world.end_round()
+        self.assertEqual(self.read_etag(after=6), self.read_etag(after=6))
 
 
 class WordingTests(DisplayTestCase):
