@@ -175,7 +175,7 @@ class Announcer:
             return None
         if self._has_new_stall:
             return hangs.describe_stall()
-        if self._has_shown_busy_headline and not self._busy_headline:
+        if self._has_shown_busy_headline:
             return hangs.describe_standstill()
         return None
 

@@ -117,6 +117,12 @@ class CeasedWorkTests(BusyPauseTestCase):
         self.world.report(4, starting, 4, secs=63, writing=[1]).report(4, starting, 4, secs=50)
         self.assertEqual((self.count("may be healthy"), self.count()), (1, 0))
 
+    def test_longer_work_allows_a_longer_gap(self):
+        self.pause(200)
+        for secs, count in ((190, 0), (20, 1)):
+            self.pause(secs, writing=())
+            self.assertEqual(self.count(), count)
+
     def test_ranks_that_close_their_groups_before_the_next_poll_have_not_stalled(self):
         self.pause(150)
         self.world.report(*[sample(count, probe=FINISHED) for count in (4, 3, 4)], secs=200)
@@ -126,5 +132,7 @@ class CeasedWorkTests(BusyPauseTestCase):
         for work_secs in range(70, 80):
             self.start(60, 3600)
             self.pause(work_secs)
-            self.pause(63, writing=())
+            # Without replies, a query for the ranks' lines can still be open when the timeout expires.
+            self.world.function = None
+            self.pause(70, writing=())
             self.assertEqual((self.count(), self.count("hung")), (0, 1))
