@@ -121,7 +121,7 @@ class CeasedWorkTests(BusyPauseTestCase):
         self.pause(200)
         for secs, count in ((190, 0), (20, 1)):
             self.pause(secs, writing=())
-            self.assertEqual(self.count(), count)
+            self.assertEqual((self.count("no collective has been issued"), self.count()), (1, count))
 
     def test_ranks_that_close_their_groups_before_the_next_poll_have_not_stalled(self):
         self.pause(150)
