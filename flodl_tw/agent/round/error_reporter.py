@@ -22,7 +22,6 @@ from flodl_tw.agent.workers.processes import Child
 from flodl_tw.agent.workers.tracebacks import RECENT_SECS, TracebackWatcher
 from flodl_tw.core.diagnosis.child_errors import explain_broken_pipe
 from flodl_tw.core.diagnosis.recent_output import RecentOutput
-from flodl_tw.core.diagnosis.root_cause import has_lost_peer
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr import (
     explain_aborted_communicator,
@@ -94,13 +93,6 @@ class ErrorReporter:
         """Return the ranks that have shown no error."""
         ranks = self._ranks.values()
         return [rank.number for rank in ranks if not (rank.is_reported or rank.watcher.has_new_traceback)]
-
-    def has_lost_peer(self, child: Child) -> bool:
-        """Return whether a rank that is still exiting failed only because of a peer, as in a collective's timeout."""
-        rank = self._ranks[child]
-        uncaught = self.files.read_traceback(rank.number)
-        error = self._find_handled(child, rank) if uncaught is None else uncaught.error
-        return has_lost_peer(error or parse_stderr_tail(child.stderr_tail))
 
     def stop(self) -> None:
         """Stop watching, because the signal that stops the ranks can itself cause exceptions."""

@@ -151,14 +151,11 @@ class _Rank:
 class RankMonitor:
     """Monitors this host's ranks for one round, and accepts connections from their progress probes."""
 
-    def __init__(
-        self, clock: IReactorTime, children: Children, environ: Mapping[str, str], world_size: int = 0
-    ) -> None:
+    def __init__(self, clock: IReactorTime, children: Children, environ: Mapping[str, str]) -> None:
         self._clock = clock
         self._children = children
         self._environ = environ
         self._ranks: dict[int, _Rank] = {}
-        self.failed_exits = FailedExitWatcher(children, world_size)
         self._address = f"flodl-tw-{os.urandom(8).hex()}"
         self._port: IListeningPort | None = None
         self._written_bytes: dict[int, int | None] = {}
@@ -166,6 +163,7 @@ class RankMonitor:
         self._usage_reader = UsageReader()
         self._is_reading_usage = False
         self._is_paused = False
+        self.failed_exits = FailedExitWatcher(children)
         self.progressed_at = -math.inf
         """The time of the latest sample in which a rank had issued a collective."""
 
@@ -242,11 +240,7 @@ class RankMonitor:
         """Return each rank's number of collectives since the last call, and its process state and resource use."""
         now = self._clock.seconds()
         self.failed_exits.update(now)
-        samples = []
-        for number, rank in self._ranks.items():
-            collectives, sample = rank.sample(now)
-            samples.append((collectives, self.failed_exits.revise(number, sample)))
-
+        samples = [rank.sample(now) for rank in self._ranks.values()]
         if any(collectives for collectives, _ in samples):
             self.progressed_at = now
             self._is_paused = False
@@ -265,10 +259,8 @@ class RankMonitor:
 
         Only a pause is examined, from its second call on. A step's last output therefore does not delay a timeout.
         """
-        # A rank that is stuck in its exit can look as if it were waiting for storage.
-        examined = [number for number in self.ranks if not self.failed_exits.is_stuck(number)] if is_paused else []
-        has_written = self._take_writes(examined)
-        results = [rank.take_work(is_paused=number in examined) for number, rank in self._ranks.items()]
+        has_written = self._take_writes(self.ranks if is_paused else [])
+        results = [rank.take_work(is_paused=is_paused) for rank in self._ranks.values()]
         if is_paused and not self._is_paused:
             self._read_usage()
         self._is_paused = is_paused

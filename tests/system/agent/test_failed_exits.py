@@ -1,9 +1,10 @@
 """Jobs with a real process that has failed, but cannot exit. Each waits out the agent's limit of over 30 s."""
 
+import os
 import signal
 import sys
 
-from tests.loopback.agents import AgentTestCase
+from tests.loopback.agents import TOKEN, AgentTestCase
 from tests.loopback.process import LOOPBACK
 from tests.support.failed_exits import STICK_AT_EXIT, needs_stuck_exit
 from tests.support.fake_packages import PACKAGES
@@ -11,19 +12,17 @@ from tests.support.releases import CURRENT, extract
 from tests.support.warm_restarts import WarmTestCase
 
 RELEASE_0_12 = "cb8a4ecb"
+CREDENTIALS = {"FLODL_JOIN_TOKEN": TOKEN}
 WARNING = "but is still exiting"
-ERROR = "the device has failed"
-# The tests take a traceback on stderr for an internal error.
-HIDE_TRACEBACK = "sys.stderr = sys.stdout\n"
-# The argument says how the program ends. Only the first round's exit sticks.
+# The argument says how the program ends. Later rounds succeed.
 PROGRAM = f"""
 import os, sys, time
-{HIDE_TRACEBACK}
+sys.stderr = sys.stdout  # The tests take a traceback on stderr for an internal error.
 {STICK_AT_EXIT}
 {PACKAGES["torch/distributed/distributed_c10d.py"]}
 if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
     print("restarted")
-    sys.exit(sys.argv[1] == "raise")
+    sys.exit()
 
 sys.modules["torch.distributed.distributed_c10d"] = sys.modules[__name__]
 init_process_group()
@@ -36,7 +35,7 @@ if sys.argv[1] == "wait":
     time.sleep(300)
 stick_at_exit()
 if sys.argv[1] == "raise":
-    raise RuntimeError("{ERROR}")
+    raise RuntimeError("the device has failed")
 sys.exit(int(sys.argv[1]))
 """
 PYTHON = (sys.executable, "-c", PROGRAM)
@@ -44,73 +43,65 @@ PYTHON = (sys.executable, "-c", PROGRAM)
 
 @needs_stuck_exit
 class OneRankTests(AgentTestCase):
-    def launch(self, *program, timeout=3):
-        return self.command("launch", "--stop-grace=1", f"--hang-timeout={timeout}", "--no-python", *program)
+    def launch(self, *program):
+        job = self.command("launch", "--stop-grace=1", "--no-python", *program)
+        job.wait_for_output(b"training")
+        return job
 
-    def test_only_a_ranks_own_failure_ends_a_job_and_only_with_a_timeout(self):
-        # The jobs run together, and those that must end have the longer timeout.
-        unlimited = self.launch(*PYTHON, "raise", timeout=0)
+    def test_failed_process_is_named_and_its_job_keeps_running(self):
+        # This job starts first, so its limit has passed when the others print their warnings.
         successful = self.launch(*PYTHON, "0")
         wrapper = self.launch("sh", "-c", '"$@" & sleep 300', "sh", *PYTHON, "1")
-        for job in (unlimited, successful, wrapper):
-            job.wait_for_output(b"training")
-        raising = self.launch(*PYTHON, "raise", timeout=6)
-        exiting = self.launch(*PYTHON, "1", timeout=6)
+        raising = self.launch(*PYTHON, "raise")
+        self.assertRegex(wrapper.wait_for_log(WARNING), r"process \d+ of rank 0 failed")
+        self.assertRegex(raising.wait_for_log(WARNING), r"rank 0 \(PID \d+\) failed")
 
-        self.assertEqual((raising.wait(), exiting.wait()), (1, 1))
-        self.assertIn(ERROR, raising.cause)
-        self.assertIn("rank 0 is unresponsive", exiting.cause)
-        for job in (unlimited, raising, exiting, wrapper):
-            self.assertEqual(len(job.lines(WARNING)), 1, job.err)
-        self.assertEqual(successful.lines(WARNING), [])
-
-        for job in (unlimited, successful, wrapper):
+        for job, count in ((successful, 0), (wrapper, 1), (raising, 1)):
             self.assertIsNone(job.process.poll(), job.err)
             job.send_signal(signal.SIGTERM)
             job.wait()
+            self.assertEqual(len(job.lines(WARNING)), count, job.err)
 
 
 @needs_stuck_exit
 class SpareTests(AgentTestCase):
     def start_controller(self, release):
         options = (
-            f"--interface {LOOPBACK} --port 0 --port-file port --open-admission --min-rank-start 2 --target-ranks 2 "
-            "--spare-ranks 1 --max-restarts 2 --restart-backoff 0 --hang-timeout 10"
+            f"--interface {LOOPBACK} --port 0 --port-file port --min-rank-start 2 --target-ranks 2 "
+            "--spare-ranks 1 --max-restarts 1"
         )
-        environ = {"PYTHONPATH": str(extract(release))}
+        environ = {"PYTHONPATH": str(extract(release)), **CREDENTIALS}
         controller = self.command("controller", *options.split(), environ=environ, fresh=True)
         return int(self.wait_for_file(controller.directory / "port"))
 
     def check_spare_takes_over(self, release):
         port = self.start_controller(release)
-        peer = self.join(port, "alder", program=(*PYTHON, "wait"))
-        stuck = self.join(port, "birch", "--stop-grace=1", program=(*PYTHON, "raise"))
+        peer = self.join(port, "alder", program=(*PYTHON, "wait"), environ=CREDENTIALS)
+        stuck = self.join(port, "birch", "--stop-grace=1", program=(*PYTHON, "raise"), environ=CREDENTIALS)
         stuck.wait_for_output(b"training")
-        spare = self.join(port, "cedar", program=(*PYTHON, "wait"))
+        spare = self.join(port, "cedar", program=(*PYTHON, "wait"), environ=CREDENTIALS)
+        stuck.wait_for_log(WARNING)
 
-        # SIGKILL ends this process, so its host is replaced only when it fails for the second time in a row.
+        exclusion = self.command("exclude", f"{LOOPBACK}:{port}", "birch", environ=CREDENTIALS)
+        self.assertEqual(exclusion.wait(), 0, exclusion.err)
         self.assertEqual((peer.wait(), spare.wait()), (0, 0), peer.err)
         self.assertIn(b"restarted", spare.out)
-        self.assertRegex(peer.err, f"(?s)on birch raised an exception.*{ERROR}")
-        self.assertEqual(len(stuck.lines(WARNING)), 1, stuck.err)
 
-    def test_spare_takes_over(self):
+    def test_spare_takes_over_once_the_named_host_is_excluded(self):
         self.check_spare_takes_over(CURRENT)
 
-    def test_spare_takes_over_under_a_controller_of_0_12_0(self):
+    def test_spare_also_takes_over_under_a_controller_of_0_12_0(self):
         self.check_spare_takes_over(RELEASE_0_12)
 
 
 @needs_stuck_exit
 class WarmRankTests(WarmTestCase):
-    def test_forked_rank_is_restarted(self):
-        handler = f"def fail(*_):\n    stick_at_exit()\n    raise RuntimeError({ERROR!r})\n"
-        self.write_script(
-            before_dynamo=f"{HIDE_TRACEBACK}{STICK_AT_EXIT}{handler}signal.signal(signal.SIGALRM, fail)",
-            awaits_probe=True,
-        )
-        self.start_run("--stop-grace=1", "--hang-timeout=5")
-        self.restart_until_warm()
-        self.restart(signal.SIGALRM)
-        self.assertEqual(len(self.agent.lines(WARNING)), 1, self.agent.err)
-        self.assertRegex(self.agent.err, f"(?s){WARNING}.*raised an exception.*{ERROR}")
+    def test_forked_rank_is_named(self):
+        handler = "signal.signal(signal.SIGALRM, lambda *_: stick_at_exit() or sys.exit(1))"
+        self.write_script(before_dynamo=STICK_AT_EXIT + handler)
+        self.start_run("--stop-grace=1")
+        pid = self.restart_until_warm()[0]["pid"]
+        self.kill_on_cleanup(pid)
+        os.kill(pid, signal.SIGALRM)
+        self.assertIn(f"rank 0 (PID {pid}) failed", self.agent.wait_for_log(WARNING))
+        self.restart()

@@ -572,33 +572,6 @@ class ErrorTestCase(HostTestCase):
             self.reactor.advance(1)
 
 
-class FailedExitTests(ErrorTestCase):
-    TIMEOUT = "Timed out waiting 20000ms for recv operation to complete"
-
-    def has_lost_peer(self):
-        return self.host.monitor.failed_exits.has_lost_peer(self.child)
-
-    def test_timeout_counts_whether_or_not_it_was_caught(self):
-        self.assertFalse(self.has_lost_peer())
-        for is_fatal in (False, True):
-            self.print_error(self.TIMEOUT, is_fatal=is_fatal)
-            self.wait(20)
-            self.assertTrue(self.has_lost_peer())
-
-    def test_abort_by_nccls_watchdog_counts(self):
-        self.child.stderr_tail = (
-            b"terminate called after throwing an instance of 'c10::DistBackendError'\n"
-            b"  what():  Watchdog caught collective operation timeout: WorkNCCL(SeqNum=7)\n"
-            b'Fatal Python error: Aborted\n\nThread 0x01 (most recent call first):\n  File "a.py", line 7 in step\n'
-        )
-        self.assertTrue(self.has_lost_peer())
-
-    def test_uncaught_exception_takes_precedence_over_later_output(self):
-        self.print_error("bad", is_fatal=True)
-        self.print_error(self.TIMEOUT)
-        self.assertFalse(self.has_lost_peer())
-
-
 class StuckRankTests(ErrorTestCase):
     def setUp(self):
         super().setUp()

@@ -3,16 +3,12 @@
 from signal import SIGABRT, SIGKILL, SIGSTOP, SIGTRAP
 from unittest.mock import Mock
 
-from twisted.internet.defer import succeed
 from twisted.internet.task import Clock
+from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.workers import failed_exits, monitor
 from flodl_tw.agent.workers.probe_link import ProbeLink
-from flodl_tw.agent.workers.process_usage import Usage
-from flodl_tw.core.wire.progress import ACTIVE, FINISHED, UNKNOWN, WAITING
-from flodl_tw.core.wire.rank_errors import RankError
-from tests.support.in_memory import InMemoryTestCase
-from tests.unit.core.run.reporting import ReportingWorld
+from flodl_tw.core.wire.progress import ACTIVE, FINISHED
 
 OWN_PID = 7
 HELPER_PID = 8
@@ -21,21 +17,18 @@ LIMIT_SECS = 75
 COUNTERS = b"counters\t\t0/0\t1"
 
 
-class FailedExitTestCase(InMemoryTestCase):
+class FailedExitTests(SynchronousTestCase):
     def setUp(self):
-        super().setUp()
         self.stats = {}
         self.patch(failed_exits, "read_proc_stat", self.read_stat)
         self.patch(failed_exits, "read_proc_status", lambda pid: self.status)
         self.patch(monitor, "read_process", lambda pid: ("S", 0, 0))
-        self.start_round()
 
-    def start_round(self, world_size=2):
         self.clock = Clock()
         self.lines = []
         self.replies = {}
         self.child = Mock(session=OWN_PID)
-        self.monitor = monitor.RankMonitor(self.clock, Mock(grace=GRACE_SECS), {}, world_size)
+        self.monitor = monitor.RankMonitor(self.clock, Mock(grace=GRACE_SECS), {})
         self.monitor.failed_exits.warn = self.lines.append
         self.monitor.add(0, self.child)
 
@@ -56,8 +49,8 @@ class FailedExitTestCase(InMemoryTestCase):
         probe.lineReceived(reply)
         return probe
 
-    def crash(self, pid=OWN_PID, reply=COUNTERS, **shown):
-        self.connect(pid, reply).connectionLost()
+    def crash(self, pid=OWN_PID, **shown):
+        self.connect(pid).connectionLost()
         self.show(pid, **shown)
 
     def wait(self, secs=2 * LIMIT_SECS):
@@ -70,43 +63,28 @@ class FailedExitTestCase(InMemoryTestCase):
             ((_, sample),) = self.monitor.sample()
         return sample.probe, sample.silent_secs > 1
 
-
-class FailedExitTests(FailedExitTestCase):
     def assert_is_ignored(self, secs=2 * LIMIT_SECS):
         self.assertEqual((self.wait(secs), self.lines), ((FINISHED, False), []))
 
-    def test_rank_is_unresponsive_from_the_limit_until_it_has_exited(self):
-        self.crash()
-        self.assert_is_ignored(LIMIT_SECS)
-        self.assertEqual(self.wait(1), (ACTIVE, True))
-        self.assertEqual(self.wait(), (ACTIVE, True))
+    def assert_is_named(self, secs=2 * LIMIT_SECS):
+        self.wait(secs)
         self.assertEqual(len(self.lines), 1)
         self.assertIn("rank 0 (PID 7) failed 1 min 15 s ago", self.lines[0])
 
-        self.child.running = False
-        self.assertEqual(self.wait(1), (FINISHED, False))
+    def test_rank_is_named_once_at_the_limit(self):
+        self.crash()
+        self.assert_is_ignored(LIMIT_SECS)
+        self.assert_is_named(1)
+        self.assert_is_named()
 
-    def test_killed_rank_with_a_silent_probe_is_no_longer_finished(self):
-        self.connect().lineReceived(b"idle")
-        self.show(state=b"D", threads=1, status=SIGKILL)
-        self.assertEqual(self.wait(LIMIT_SECS), (FINISHED, True))
-        self.assertEqual(self.wait(2), (ACTIVE, True))
+    def test_rank_still_counts_as_finished_so_that_no_peer_is_blamed_for_a_hang(self):
+        self.crash()
+        self.assertEqual(self.wait(), (FINISHED, False))
 
-    def test_rank_that_was_aborted_while_it_waited_for_its_gpu_still_counts_as_waiting(self):
-        self.connect(reply=b"counters\tdevice\t0/0\t1")
-        self.show(status=SIGABRT)
-        self.assertEqual((self.wait(), len(self.lines)), ((WAITING, True), 1))
-
-    def test_stuck_rank_is_not_working(self):
-        self.patch(monitor, "defer_to_daemon_thread", lambda *_: succeed({OWN_PID: Usage(is_waiting_for_storage=True)}))
-        self.patch(monitor, "read_written_bytes", lambda pid: None)
+    def test_killed_rank_with_a_silent_probe_is_named(self):
         self.connect()
-        self.show(state=b"D", status=SIGKILL)
-        self.wait(1)
-        self.monitor.take_work(is_paused=True)
-        for secs, is_working in ((10, True), (LIMIT_SECS, False)):
-            self.wait(secs)
-            self.assertEqual(self.monitor.take_work(is_paused=True), is_working)
+        self.show(state=b"D", threads=1, status=SIGKILL)
+        self.assert_is_named()
 
     def test_rank_whose_probe_replies_has_not_failed(self):
         self.replies[self.connect()] = COUNTERS
@@ -132,7 +110,7 @@ class FailedExitTests(FailedExitTestCase):
         self.assert_is_ignored()
         self.show(status=SIGABRT)
         self.assert_is_ignored(LIMIT_SECS)
-        self.assertEqual(self.wait(1), (ACTIVE, True))
+        self.assert_is_named(1)
 
     def test_missing_or_unreadable_status_is_ignored(self):
         self.crash()
@@ -141,11 +119,12 @@ class FailedExitTests(FailedExitTestCase):
         self.patch(failed_exits, "read_proc_stat", Mock(side_effect=PermissionError))
         self.assert_is_ignored()
 
-    def test_wrappers_process_is_only_named(self):
+    def test_wrappers_process_is_named_without_advice_to_end_the_job(self):
         self.crash(HELPER_PID)
         self.assertEqual(self.wait(), (FINISHED, False))
         self.assertEqual(len(self.lines), 1)
         self.assertIn("process 8 of rank 0 failed", self.lines[0])
+        self.assertNotIn("abort", self.lines[0])
 
     def test_reused_pid_and_loader_worker_are_ignored(self):
         self.connect(HELPER_PID).connectionLost()
@@ -158,40 +137,4 @@ class FailedExitTests(FailedExitTestCase):
     def test_helper_in_the_background_does_not_hide_the_ranks_failure(self):
         self.crash()
         self.replies[self.connect(HELPER_PID, b"idle")] = b"idle"
-        self.assertEqual(self.wait(), (ACTIVE, True))
-
-    def test_rank_without_a_group_does_not_put_healthy_peers_under_the_timeout(self):
-        for world_size, stage in ((2, UNKNOWN), (1, ACTIVE)):
-            self.start_round(world_size)
-            self.crash(reply=b"idle")
-            self.assertEqual(self.wait(), (stage, True))
-
-
-class BlameTests(FailedExitTestCase):
-    """The controller's cause, given the agent's sample of rank 0."""
-
-    def find_cause(self, counts, waiting, error=None):
-        self.crash()
-        self.wait()
-        ((_, stuck),) = self.monitor.sample()
-
-        world = ReportingWorld(10).train()
-        world.details = {0: {"function": ""}, waiting: {"is_waiting": True}}
-        if error:
-            world.hosts[0].send(world.hosts[0].talk.encode_error_report(0, error))
-        world.report(stuck._replace(counters={0: counts[0]}), *counts[1:], secs=15)
-        return world.run.state.failure
-
-    def test_peer_that_lags_because_it_waits_for_the_ranks_file_is_not_blamed(self):
-        for error in (None, RankError("RuntimeError", "the device has failed", "a.py:3 in step")):
-            self.start_round(world_size=3)
-            cause = self.find_cause((3, 3, 4), waiting=2, error=error)
-            self.assertEqual((cause.host, cause.raised), ("h0", error))
-
-    def test_rank_that_timed_out_is_not_blamed_for_its_hung_peer(self):
-        for state in "ZD":
-            self.patch(monitor, "read_process", lambda pid, state=state: (state, 0, 0))
-            self.start_round(world_size=3)
-            self.monitor.failed_exits.has_lost_peer = lambda child: True
-            cause = self.find_cause((4, 3, 3), waiting=2)
-            self.assertEqual((cause.host, cause.is_certain), ("h1", True))
+        self.assert_is_named()
