@@ -100,4 +100,7 @@ def _describe_exit(interpreter: _Interpreter, secs: int) -> str:
     if pid != interpreter.child.session:
         # A wrapper script may not need this process.
         return f"process {pid} of rank {rank} {problem}"
-    return f"rank {rank} (PID {pid}) {problem}. The job may wait until you run flodl-tw restart or flodl-tw abort"
+    return (
+        f"rank {rank} (PID {pid}) {problem}. The job may wait for it. To end the job, run flodl-tw abort. "
+        "Running flodl-tw restart removes this host if the process cannot be killed, which can fail the job"
+    )

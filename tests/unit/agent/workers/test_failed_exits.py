@@ -77,6 +77,11 @@ class FailedExitTests(SynchronousTestCase):
         self.assert_is_named(1)
         self.assert_is_named()
 
+    def test_advice_says_that_a_restart_can_fail_the_job(self):
+        self.crash()
+        self.wait()
+        self.assertRegex(self.lines[0], "flodl-tw restart removes this host .* can fail the job")
+
     def test_rank_still_counts_as_finished_so_that_no_peer_is_blamed_for_a_hang(self):
         self.crash()
         self.assertEqual(self.wait(), (FINISHED, False))
