@@ -12,7 +12,7 @@ from twisted.internet.testing import MemoryReactorClock
 from flodl_tw.cli.client import ControllerClient, RequestError
 from flodl_tw.cli.discovery import ControllerFinder, JobEndedError, find_stored_result
 from flodl_tw.config.reader import OptionReader
-from flodl_tw.core.status.report import KilledRanks, RoundReport, Stop
+from flodl_tw.core.status.report import KilledRanks, RoundReport, SharedStack, Stop
 from flodl_tw.storage.job_dir import JobRecord
 from tests.compat import DATA
 from tests.compat.machine import OTHER_MACHINE, Machine, copy_fixture, imitate
@@ -164,6 +164,14 @@ class EndedJobTests(StoredJobTestCase):
         self.assertIn("only on loopback", str(self.failureResultOf(self.find(job="7"), RequestError).value))
         self.successResultOf(self.find(address="node-a"))
 
+    def test_live_launcher_is_called_silent_without_the_default_port(self):
+        self.add(A, "running")
+        error = self.failureResultOf(self.find(), RequestError).value
+        self.assertRegex(str(error), "still starting or does not respond.*Ctrl-Z.*fg or bg")
+        self.assertNotIn("29500", str(error))
+        self.assertEqual(error.status, 1)
+        self.successResultOf(self.find(address="node-a"))
+
     def test_second_host_names_the_controller(self):
         self.add(A, "done")
         joined = JobRecord(B, ("8",), time.time(), "node-b", 29400, "node-a", ())
@@ -176,15 +184,25 @@ class EndedJobTests(StoredJobTestCase):
         self.directory.write_joined(replace(joined, started_at=0))
         self.failureResultOf(self.find(), JobEndedError)
 
-    def test_logs_shows_no_other_rank(self):
-        self.add(A, "done", rounds=[RoundReport(0, 0, output_rank=0, output=("loss 0.5",))])
+    def read_logs(self, rank):
+        """Return the stderr of ``logs`` for job A."""
         with patch.multiple(
             "flodl_tw.cli.terminal",
             prepare_reactor=MemoryReactorClock,
             run_reactor=lambda reactor, main: self.successResultOf(main()),
         ):
-            self.assertIn("loss 0.5", self.cli(f"logs --job {A} --rank 0")[2])
-            text = self.cli(f"logs --job {A} --rank 1")[2]
+            return self.cli(f"logs --job {A} --rank {rank}")[2]
+
+    def test_logs_ends_with_the_cause_and_the_report_keeps_the_stacks(self):
+        stacks = {"stack": ("a.py:1",), "stacks": [SharedStack((1,), 1, ("b.py:2",))], "omitted_stacks": 3}
+        self.add(A, "failed", rounds=[RoundReport(0, 0, cause="bad batch", stack_rank=0, output_rank=0, **stacks)])
+        self.assertEqual(self.read_logs(0).splitlines()[-1], "  bad batch")
+        self.assertRegex(self.cli("report")[1], "(?s)a.py:1.*b.py:2.*3 other stacks")
+
+    def test_logs_shows_no_other_rank(self):
+        self.add(A, "done", rounds=[RoundReport(0, 0, output_rank=0, output=("loss 0.5",))])
+        self.assertIn("loss 0.5", self.read_logs(0))
+        text = self.read_logs(1)
         self.assertNotIn("loss 0.5", text)
         self.assertIn("the output of rank 1 is not in the report", text)
 
