@@ -2,7 +2,7 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from flodl_tw.cli.job_labels import label_commands
+from flodl_tw.cli.job_labels import label_commands, label_differences
 
 LONG = "--model meta-llama/Llama-3.1-70B --data /datasets/fineweb/sample --batch-size 32"
 
@@ -21,6 +21,13 @@ class LabelTests(SynchronousTestCase):
         self.assertEqual(
             label(f"t.py {LONG} --seed 10", f"t.py {LONG} --seed 11", "t.py --help"),
             [f"{head} --seed 10", f"{head} --seed 11", "t.py --help"],
+        )
+
+    def test_short_label_has_the_launchers_options_in_parentheses(self):
+        lines = ("--nnodes 2 --no-probe t.py --lr 1 --fast", "t.py --nnodes 2 --fast")
+        self.assertEqual(
+            label_differences([("t.py", ["flodl-tw", "launch", *line.split()]) for line in lines]),
+            ["t.py --lr 1 (--nnodes 2 --no-probe) …", "t.py --nnodes 2 …"],
         )
 
     def test_options_are_shown_if_nothing_else_differs(self):
