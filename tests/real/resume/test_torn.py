@@ -42,6 +42,13 @@ class TornCheckpointTests(ResumeTestCase):
         self.launch(faults=tear(10))
         self.assertIn("half written", *self.launch(features=["passes-true", "slow-disk"]).warnings)
 
+    def test_summary_and_report_point_to_the_manual_after_a_restart(self):
+        result = self.launch("--max-restarts 1", features=["searches"], faults=tear(10))
+        report = self.command("report", environ={"HOME": str(self.directory)})
+        report.wait()
+        for text in (result.console.partition("job failed after")[2], report.out.decode()):
+            self.assertIn('may be half written; see "A half-written checkpoint"', text)
+
     def test_only_checkpoint_resumes_without_a_torn_rng_state(self):
         case = {"features": ["searches"], "arguments": {"save_total_limit": 1}}
         self.crash(**case)

@@ -1,10 +1,13 @@
 """Notes on the failure that ends a run."""
 
+import re
 from unittest import TestCase
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.final_failure import add_restart_history
+from flodl_tw.core.diagnosis.signatures import classify
 from flodl_tw.core.wire.rank_errors import RankError
+from tests.support.repository import ROOT
 
 
 def describe(message: str, error_type: str = "torch.distributed.DistNetworkError") -> str:
@@ -25,3 +28,26 @@ class StoreTlsTests(TestCase):
     def test_other_tls_errors_get_no_remedy(self):
         self.assertIn("only lost a peer", describe("TLS connection closed by peer"))
         self.assertEqual(describe("TLS handshake timed out", "ssl.SSLError"), "")
+
+
+class HalfWrittenCheckpointTests(TestCase):
+    errors = (
+        ("FileNotFoundError", "[Errno 2] No such file or directory: 'my out/checkpoint-10/trainer_state.json'"),
+        ("ValueError", "Can't find a valid checkpoint at /data/out/checkpoint-10"),
+    )
+
+    def test_note_names_a_section_of_the_manual(self):
+        for error_type, message in self.errors:
+            note = describe(message, error_type)
+            self.assertIn("may be half written", note)
+            title, page = re.search(r'"(.*)" in the manual \((.*)\)', note).groups()
+            self.assertIn(f"# {title}\n", (ROOT / page).read_text(encoding="utf-8"))
+
+    def test_errors_have_no_symptom_that_could_change_the_blame(self):
+        for error_type, message in self.errors:
+            self.assertFalse(classify(RankError(error_type, message, "")))
+
+    def test_other_missing_files_get_no_note(self):
+        for path in ("out/trainer_state.json", "out/checkpoint-10/mine.json"):
+            self.assertEqual(describe(f"[Errno 2] No such file or directory: '{path}'", "FileNotFoundError"), "")
+        self.assertEqual(describe("Can't find a valid checkpoint at out", "ValueError"), "")
