@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest import TestCase
+from unittest import TestCase, mock
 
 from flodl_tw.agent.gpu.status import GpuUsage, query_usage
 from flodl_tw.core.wire.rank_errors import RankError
@@ -38,14 +38,23 @@ class GpuStatusTests(TestCase):
             self.assertEqual(USAGE.explain(RankError("RuntimeError", "CUDA out of memory.", ""), environ, 7), OTHERS)
             self.assertIn("index below 2", USAGE.explain(RankError("RuntimeError", "invalid device", ""), environ, 7))
 
-    def test_hint_omits_the_ranks_session_and_processes_of_another_namespace(self):
+    def query(self, *, is_gvisor):
         # No PID reaches 2**22.
         processes = f"echo {os.getpid()}, GPU-a, 9, python; echo {2**22}, GPU-a, 500, python"
         with TemporaryDirectory() as directory:
             tool = Path(directory, "nvidia-smi")
             tool.write_text(f'#!/bin/sh\ncase "$*" in *compute-apps*) {processes};; *) echo 0, GPU-a;; esac\n')
             tool.chmod(0o755)
-            usage = query_usage({"PATH": directory})
+            with mock.patch("flodl_tw.agent.gpu.status.is_gvisor", return_value=is_gvisor):
+                return query_usage({"PATH": directory})
+
+    def test_hint_under_gvisor_names_no_process_but_counts_the_gpus(self):
+        usage = self.query(is_gvisor=True)
+        self.assertEqual(usage.explain(RankError("RuntimeError", "CUDA out of memory.", ""), {}, -1), "")
+        self.assertIn("sees 1 GPU", usage.explain(RankError("RuntimeError", "invalid device", ""), {}, -1))
+
+    def test_hint_omits_the_ranks_session_and_processes_of_another_namespace(self):
+        usage = self.query(is_gvisor=False)
         error = RankError("RuntimeError", "CUDA out of memory.", "")
         self.assertEqual(usage.explain(error, {}, os.getsid(0)), "")
         self.assertEqual(usage.explain(error, {}, -1), f"GPU 0 is in use by PID {os.getpid()} (python, 9 MiB)")
