@@ -1,4 +1,4 @@
-"""What ``make`` and ``pytest`` do for someone who has read nothing."""
+"""What ``make``, ``pytest`` and ``trial`` do for someone who has read nothing."""
 
 import shutil
 import subprocess
@@ -77,6 +77,16 @@ class MakeTests(CheckoutTestCase):
         installed.touch()
         self.assertIn("3.10 -m pytest", self.run_command("make", "test", "PYTHON=python3.10").stdout)
         self.assertTrue(installed.exists())
+
+
+class TrialTests(CheckoutTestCase):
+    def test_missing_dependency_names_the_command_that_installs_it(self):
+        (self.directory / "tests").mkdir()
+        shutil.copyfile(ROOT / "tests/__init__.py", self.directory / "tests/__init__.py")
+        program = "import sys; sys.modules['hypothesis'] = None; from twisted.scripts.trial import run; run()"
+        result = self.run_command(sys.executable, "-c", program, "tests")
+        self.assertEqual(result.returncode, 1)
+        self.assertIn("pip install -e '.[test]'", result.stdout + result.stderr)
 
 
 class PytestTests(CheckoutTestCase):

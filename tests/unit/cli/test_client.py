@@ -180,6 +180,12 @@ class TimeoutTests(ClientTestCase):
         pending.reactor.advance(10)
         self.assertIn("10 s", self.get_unreachable_error(pending))
 
+    def test_timeout_suggests_fg_only_on_this_machine(self) -> None:
+        for host, is_local in (("127.0.0.1", True), ("localhost", True), ("node-b", False)):
+            pending = PendingRequest(host, 29500)
+            pending.reactor.advance(10)
+            self.assertEqual("run fg" in self.get_unreachable_error(pending), is_local, host)
+
     def test_response_timeout_includes_connect_time(self) -> None:
         for before in (b"", OK, OK + b"Content-Length: 100\r\n\r\n"):
             pending = PendingRequest(*self.address)
