@@ -27,6 +27,7 @@ RELEASES = {
     "0be2cb7c": "0.9.0",
     "a385c20b": "0.10.0",
     "004116e3": "0.11.0",
+    "cb8a4ecb": "0.12.0",
 }
 """The version of each released commit, oldest first."""
 
