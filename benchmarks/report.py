@@ -2,7 +2,7 @@
 
 Each section is saved to docs/performance.json when it finishes. A section that fails keeps its earlier results,
 and the others still run. Use an idle machine. The "diagnosis" and "machines" sections are copied there from
-`make diagnosis`. "public_reports" is the score of one trial of a release, which no command repeats.
+`make diagnosis`. "public_reports" is the sum of the scores of blind trials, which no command repeats.
 """
 
 from __future__ import annotations
@@ -183,14 +183,15 @@ def format_recovery(rows: Sequence[Row]) -> str:
     return format_markdown(["Fault", f"{OURS}, warm", f"{OURS}, cold", "torchrun"], lines)
 
 
-def format_public_score(release: str, rows: Sequence[Row]) -> str:
+def format_public_score(rows: Sequence[Row]) -> str:
     counts = {row.name: row.samples[OURS][0] for row in rows}
     failed = counts["right"] + counts["partly right"] + counts["wrong"]
     healthy = counts["finished"] + counts["restarted"]
     return (
-        f"flodl-tw {release} was scored at the first try on blindly chosen public bug reports (model-labelled). "
-        f"Of {failed} failed jobs, its diagnosis was right for {counts['right']} and partly right for "
-        f"{counts['partly right']}. Of {healthy} healthy jobs that had looked stuck, {counts['finished']} finished "
+        "flodl-tw was scored at the first try on blindly chosen public bug reports (model-labelled). "
+        f"Of {failed} failed jobs, the diagnosis was right for {counts['right']}, partly right for "
+        f"{counts['partly right']} and wrong for {counts['wrong']}. "
+        f"Of {healthy} healthy jobs that had looked stuck, {counts['finished']} finished "
         f"and {counts['restarted']} were restarted as hung."
     )
 
@@ -202,7 +203,7 @@ def format_pages(results: dict[str, Any]) -> dict[Path, str]:
     pages = {}
     for name, result in results.items():
         if name == "public_reports":
-            blocks[name] = format_public_score(result["release"], rows[name])
+            blocks[name] = format_public_score(rows[name])
             continue
         section = SECTIONS.get(name, Section(name))
         shown = [row for row in rows[name] if not (section.omit and re.search(section.omit, row.name))]
