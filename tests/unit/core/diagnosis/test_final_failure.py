@@ -6,12 +6,14 @@ from unittest import TestCase
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.final_failure import add_restart_history
 from flodl_tw.core.diagnosis.signatures import classify
+from flodl_tw.core.error_path import ErrorPath
 from flodl_tw.core.wire.rank_errors import RankError
 from tests.support.repository import ROOT
 
 
-def describe(message: str, error_type: str = "torch.distributed.DistNetworkError") -> str:
-    failure = RunFailure(FailureKind.RANK_EXIT, host="a", rank=0, raised=RankError(error_type, message, ""))
+def describe(message: str, error_type: str = "torch.distributed.DistNetworkError", frame: str = "") -> str:
+    error = RankError(error_type, message, "", ErrorPath((frame,)))
+    failure = RunFailure(FailureKind.RANK_EXIT, host="a", rank=0, raised=error)
     return "\n".join(add_restart_history(failure, None, restarts=0, has_restarts_left=False).notes)
 
 
@@ -51,3 +53,12 @@ class HalfWrittenCheckpointTests(TestCase):
         for path in ("out/trainer_state.json", "out/checkpoint-10/mine.json"):
             self.assertEqual(describe(f"[Errno 2] No such file or directory: '{path}'", "FileNotFoundError"), "")
         self.assertEqual(describe("Can't find a valid checkpoint at out", "ValueError"), "")
+
+    def test_truncated_file_gets_the_note_only_while_trainer_loads_a_checkpoint(self):
+        for error_type, frame in (
+            ("safetensors._safetensors_rust.SafetensorError", "transformers/trainer.py:9 in _load_from_checkpoint"),
+            ("json.decoder.JSONDecodeError", "transformers/trainer_callback.py:154 in load_from_json: return cls()"),
+        ):
+            self.assertIn("may be half written", describe("incomplete", error_type, frame))
+            self.assertEqual(describe("incomplete", error_type, "data.py:3 in load_from_json"), "")
+            self.assertEqual(describe("size mismatch", "RuntimeError", frame), "")
