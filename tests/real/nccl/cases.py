@@ -8,12 +8,12 @@ from pathlib import Path
 
 from tests.loopback.agents import Command
 from tests.real.nccl import library
-from tests.real.torch.cases import ENVIRON, TorchTestCase
-from tools.torch_env import NEWEST, python_with
+from tests.real.torch.cases import DEFAULT_VERSION, ENVIRON, TorchTestCase
+from tools.torch_env import python_with
 
 
 class NcclTestCase(TorchTestCase):
-    version = NEWEST
+    version = DEFAULT_VERSION
 
     def setUp(self) -> None:
         if os.environ.get("NCCL_TESTS") != "1":

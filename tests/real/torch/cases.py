@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,9 @@ from tests.loopback.forking import ALWAYS_FRESH, start_server
 from tests.support import fork_server
 from tools.torch_env import NEWEST, OLDEST, python_with
 
+VERSION_VARIABLE = "TORCH_UNDER_TEST"
+"""``make torch-versions`` sets this to run tests with another release in place of the newest."""
+DEFAULT_VERSION = os.environ.get(VERSION_VARIABLE, NEWEST)
 PROGRAMS = Path(__file__).parent / "programs"
 LONG = 600.0
 """Timeout in seconds, long enough for several imports of torch on a slow machine."""
@@ -75,7 +79,7 @@ class TorchTestCase(AgentTestCase):
 
 
 class Newest(TorchTestCase):
-    version = NEWEST
+    version = DEFAULT_VERSION
 
 
 class Oldest(TorchTestCase):

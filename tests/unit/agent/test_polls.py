@@ -129,6 +129,30 @@ class PollTests(TestCase):
         self.poll()
         self.assertEqual(recorder.call_count, 2)
 
+    def read_flags(self, enqueued, *, is_unfinished=False):
+        self.operations.return_value = enqueued, is_unfinished
+        return set(self.probe._read_counters()[1].split()) & {"recorded", "waiting", "working"}
+
+    def test_rank_may_be_waiting_if_any_group_has_blocking_waits(self):
+        self.probe._activity = None
+        for enqueued in (["-1"], ["1", "-1"]):
+            self.read_flags(enqueued)
+            self.assertEqual(self.read_flags(enqueued), {"waiting"})
+            self.assertEqual(self.read_flags(enqueued, is_unfinished=True), {"waiting"})
+        self.probe._guard.can_read = lambda: False
+        self.assertEqual(self.read_flags([]), {"waiting"})
+
+    def test_transfers_are_progress_beside_a_group_with_blocking_waits(self):
+        self.probe._activity = None
+        self.read_flags(["1", "-1"])
+        self.assertEqual(self.read_flags(["2", "-1"]), {"waiting", "working"})
+
+    def test_recorder_is_trusted_once_a_groups_first_operation_is_enqueued(self):
+        self.probe._activity = None
+        self.read_flags(["1", "-1"])
+        self.read_flags(["1", "1"])
+        self.assertEqual(self.read_flags(["1", "1"]), {"recorded"})
+
     def test_only_consecutive_polls_without_the_recorder_count_as_progress(self):
         def read_flags(can_read):
             self.probe._guard.can_read = lambda: can_read

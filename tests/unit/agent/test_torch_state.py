@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from flodl_tw.agent.rank_site.flodl_torch_state import (
     RecorderGuard,
+    dump_recorder,
     read_groups,
     read_oldest_collective,
     read_operations,
@@ -16,6 +17,7 @@ from flodl_tw.agent.rank_site.flodl_torch_state import (
 
 SETTLED = SimpleNamespace(can_read=lambda: True)
 CHANGING = SimpleNamespace(can_read=lambda: False)
+BLOCKING_STATUS = {"last_enqueued_collective": "-1", "last_completed_collective": "-1"}
 
 
 def make_entry(name, sizes=(2, 4), *, is_p2p=False):
@@ -32,6 +34,7 @@ def make_entry(name, sizes=(2, 4), *, is_p2p=False):
 class RecorderTests(TestCase):
     def setUp(self):
         self.entries, self.entry_reads = [], 0
+        self.status = {"0": {"last_enqueued_collective": "8", "last_completed_collective": "6"}}
         world = SimpleNamespace(pg_names={"all": "0", "pair": "1"}, pg_group_ranks={"pair": {2: 0, 3: 1}})
         bindings = SimpleNamespace(_dump_nccl_trace_json=self.dump)
         modules = {
@@ -44,8 +47,7 @@ class RecorderTests(TestCase):
 
     def dump(self, includes_entries, only_active):
         self.entry_reads += includes_entries
-        status = {"0": {"last_enqueued_collective": "8", "last_completed_collective": "6"}}
-        return json.dumps({"pg_status": status, "entries": self.entries if includes_entries else []})
+        return json.dumps({"pg_status": self.status, "entries": self.entries if includes_entries else []})
 
     def test_oldest_collective_is_described_by_what_must_match(self):
         for entry, text in (
@@ -60,6 +62,11 @@ class RecorderTests(TestCase):
         for entry in (make_entry("send 0->1", is_p2p=True), make_entry("coalesced")):
             self.entries = [entry, make_entry("all_reduce")]
             self.assertEqual(read_oldest_collective(), [])
+
+    def test_entries_are_never_read_if_a_group_has_blocking_waits(self):
+        self.status["1"] = BLOCKING_STATUS
+        self.entries = [make_entry("all_reduce")]
+        self.assertEqual((read_oldest_collective(), dump_recorder("0"), self.entry_reads), ([], "", 0))
 
     def test_polling_never_reads_the_entries(self):
         self.assertEqual((read_operations(), self.entry_reads), ((["8"], True), 0))
@@ -120,6 +127,12 @@ class GroupTests(TestCase):
         with patch("flodl_tw.agent.rank_site.flodl_torch_state._read_backends", return_value=backends):
             self.assertFalse(read_groups(SETTLED)[1])
             self.assertTrue(read_groups(CHANGING)[1])
+
+    def test_mixed_group_that_only_sends_with_blocking_waits_uses_its_gpu(self):
+        self.dump["pg_status"]["4"] = BLOCKING_STATUS
+        backends = [("ProcessGroupGloo", 1), ("ProcessGroupNCCL", 0)]
+        with patch("flodl_tw.agent.rank_site.flodl_torch_state._read_backends", return_value=backends):
+            self.assertTrue(read_groups(SETTLED)[1])
 
     def test_lazy_group_without_a_hook_is_unreadable(self):
         self.world.pg_flight_recorder_hooks.clear()

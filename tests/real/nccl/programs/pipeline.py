@@ -1,4 +1,7 @@
-"""Only send and receive in an nccl-lazy group for 8 s. With ``hang``, rank 1 then stops sending."""
+"""Only send and receive for 8 s, in a group with the backend in ``sys.argv[1]``.
+
+With ``hang``, rank 1 then stops sending. With ``blocking``, another group has blocking waits.
+"""
 
 import os
 import sys
@@ -15,9 +18,12 @@ def wait_for_data():
 rank = int(os.environ["RANK"])
 torch.cuda.set_device(rank)
 dist.init_process_group("nccl")
-stages = dist.new_group(backend="nccl-lazy")
+stages = dist.new_group(backend=sys.argv[1])
 value = torch.empty(1, device="cuda")
 dist.all_reduce(value)
+if "blocking" in sys.argv:
+    os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"
+    dist.all_reduce(value, group=dist.new_group())
 for _ in range(32):
     (dist.recv if rank else dist.send)(value, 1 - rank, group=stages)
     value.item()
