@@ -34,7 +34,7 @@ SMOKE_BENCHMARKS := $(filter-out $(if $(filter 1,$(FULL)),,$(SLOW_BENCHMARKS)),$
 # `make help` lists these first.
 COMMON := demo unit check test test-portable test-full docs clean
 
-.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm kubernetes ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm kubernetes ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch torch-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 ## Run the tests that need no processes or sockets (the default).
 unit: $(VENV)/ready
@@ -172,6 +172,11 @@ framework-env: $(VENV)/ready
 ## Test a current and an old PyTorch without the fork server.
 torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/real/torch
+
+## Run a few tests on each supported minor version of PyTorch. VERSIONS="2.8.0 2.9.1" and SUITE=nccl select some.
+# Needs gcc, and Python 3.11 to 3.13, for which every release has a wheel. It takes about an hour on two cores.
+torch-versions: $(VENV)/ready
+	$(BIN)/python -m tests.real.versions $(if $(SUITE),--suite $(SUITE)) $(VERSIONS)
 
 ## Test the wheel on conda-forge's Python. FULL=1 adds the slow tests.
 # Needs micromamba. TESTS replaces pytest's arguments: TESTS="tests -n 2" is the whole suite.
