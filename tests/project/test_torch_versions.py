@@ -67,6 +67,13 @@ class ExtraEnvironmentTests(unittest.TestCase):
         self.use("2.9.1", "2.10.0", "2.11.0")
         self.assertEqual(self.list_environments(), {"2.9.1", "2.11.0"})
 
+    def test_failed_build_does_not_claim_its_release(self):
+        with mock.patch.object(torch_env, "build", side_effect=torch_env.BuildError):
+            self.assertRaises(torch_env.BuildError, self.use, "2.9.1")
+        torch_env.ensure_environment("2.9.1")
+        self.use("2.10.0")
+        self.assertEqual(self.list_environments(), {"2.9.1", "2.10.0"})
+
     def test_extra_that_has_become_the_newest_stays(self):
         self.use("2.17.0")
         with mock.patch.object(torch_env, "VERSIONS", (STANDARD, "2.17.0")):
@@ -74,8 +81,8 @@ class ExtraEnvironmentTests(unittest.TestCase):
         self.assertEqual(self.list_environments(), {"2.9.1", "2.17.0"})
 
     def test_remains_of_a_killed_build_are_removed(self):
-        torch_env.replace_extra("2.7.1")
-        torch_env.get_build_directory("2.7.1").mkdir()
+        self.use("2.7.1")
+        torch_env.get_directory("2.7.1").rename(torch_env.get_build_directory("2.7.1"))
         self.use("2.8.0")
         self.assertEqual(self.list_environments(), {"2.8.0"})
 

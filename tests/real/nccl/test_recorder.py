@@ -25,7 +25,8 @@ class BlockingWaitTests(cases.NcclTestCase):
     def assert_hang_has_no_suspect(self, program):
         command = self.run_world(*OPTIONS, program=program)
         self.assertEqual(command.wait(LONG), 1, command.err)
-        self.assertRegex(command.cause, "^the job hung")
+        self.assertIn(b"the GPU hangs", command.out, command.err)
+        self.assertRegex(command.cause, r"^the job hung: .*\(--hang-timeout\)")
 
     def test_rank_is_not_blamed_for_its_peers_gpu(self):
         self.assert_hang_has_no_suspect(("env", "TORCH_NCCL_BLOCKING_WAIT=1", *self.program("hung_gpu.py")))

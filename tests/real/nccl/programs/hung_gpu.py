@@ -23,7 +23,10 @@ if "subgroup" in sys.argv:
     group = dist.new_group()
 
 for step in range(HUNG_STEP + 5):
-    simulated_device.enqueue_kernel(600 if (rank, step) == (1, HUNG_STEP) else 0.1)
+    simulated_device.enqueue_kernel(0.1)
+    if (rank, step) == (1, HUNG_STEP):
+        print("the GPU hangs", flush=True)
+        simulated_device.enqueue_kernel(600)
     # DDP waits for its gradients like this, which does not block even with blocking waits.
     dist.all_reduce(loss, group=group, async_op=True).get_future().wait()
     if rank == 0 or step < HUNG_STEP:
