@@ -174,7 +174,7 @@ torch: torch-env
 	FRESH_PROCESSES=1 ALL_TORCHRUN_LINES=1 $(PYTEST) -n 2 -rs tests/real/torch
 
 ## Run a few tests on each supported minor version of PyTorch. VERSIONS="2.8.0 2.9.1" and SUITE=nccl select some.
-# Needs gcc, and Python 3.11 to 3.13, for which every release has a wheel. It takes about an hour on two cores.
+# Needs gcc, and Python 3.11 to 3.13, for which every release has a wheel. It takes up to an hour on two cores.
 torch-versions: $(VENV)/ready
 	$(BIN)/python -m tests.real.versions $(if $(SUITE),--suite $(SUITE)) $(VERSIONS)
 
