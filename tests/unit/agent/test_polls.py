@@ -149,10 +149,11 @@ class PollTests(TestCase):
         self.read_flags(["1", "-1"])
         self.assertEqual(self.read_flags(["2", "-1"]), {"waiting", "working"})
 
-    def test_transfer_with_blocking_waits_ends_startup(self):
+    def test_transfer_with_blocking_waits_ends_startup_only_where_it_did_in_0_12_1(self):
         self.groups.return_value = ["0/0", "0"], True
         link = ProbeLink(Mock())
-        for enqueued, state in (([], STARTING), (["-1"], ACTIVE)):
+        for enqueued, can_end, state in (([], True, STARTING), (["-1"], True, ACTIVE), (["-1"], False, STARTING)):
+            self.probe._can_blocking_transfer_end_startup = can_end
             self.operations.return_value = enqueued, False
             for can_read in (True, False):
                 self.probe._guard = Mock(can_read=Mock(return_value=can_read))
