@@ -108,7 +108,7 @@ def prepare_reactor() -> IReactor:
         from twisted.internet import reactor
 
         from flodl_tw.net.resolver import use_thread_resolver
-        from flodl_tw.util.process import skip_log_context
+        from flodl_tw.util.process import drop_stale_events, skip_log_context
         from flodl_tw.util.timers import use_monotonic_clock
 
         # Modules live until the exit, so no collection needs to visit them.
@@ -116,6 +116,7 @@ def prepare_reactor() -> IReactor:
     use_monotonic_clock(reactor)
     use_thread_resolver(reactor)
     skip_log_context()
+    drop_stale_events(reactor)
     return cast("IReactor", reactor)
 
 

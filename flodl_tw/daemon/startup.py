@@ -34,7 +34,14 @@ from flodl_tw.storage.state_dir import (
     state_dir_path,
 )
 from flodl_tw.util.files import check_writable, write_atomically
-from flodl_tw.util.process import exit_with, install_pid1_handlers, on_hangup, skip_log_context, tune_gc
+from flodl_tw.util.process import (
+    drop_stale_events,
+    exit_with,
+    install_pid1_handlers,
+    on_hangup,
+    skip_log_context,
+    tune_gc,
+)
 from flodl_tw.util.systemd import SystemdNotifier
 from flodl_tw.util.timers import use_monotonic_clock
 
@@ -82,6 +89,7 @@ def build_services(settings: ControllerSettings, log: LogOutput | None, token_fi
     # Only twistd and twist give the plugin a log. Otherwise, an application such as a .tac file owns the process.
     if log is not None:
         skip_log_context()
+        drop_stale_events(reactor)
     _ignore_rank_signals()
 
     port_file = settings.port_file

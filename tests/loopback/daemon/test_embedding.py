@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tempfile
 import unittest
+from pathlib import Path
 
 from tests.loopback.process import WAIT, environment
 from tests.support.repository import ROOT
@@ -14,12 +15,13 @@ EXAMPLE = ROOT / "examples" / "embedded.py"
 
 START_PLUGIN = """
 import sys
+from twisted.internet import reactor
 from twisted.python import log
 from twisted.scripts import twistd
 from flodl_tw import tap
 from flodl_tw.testing import ClockedController
 
-original = log.callWithLogger
+originals = log.callWithLogger, reactor._poller
 arguments = ["--interface", "127.0.0.1", "--port", "0", "--port-file", "port"]
 if sys.argv[1] == "twistd":
     runner = twistd.ServerOptions()
@@ -30,10 +32,8 @@ else:
     options = tap.Options()
     options.parseOptions(arguments)
 tap.makeService(options)
-sys.exit(10 if log.callWithLogger is original else 20)
+print(log.callWithLogger is originals[0], reactor._poller is originals[1], file=open("kept", "w"), flush=True)
 """
-UNCHANGED = 10
-REPLACED = 20
 
 
 class EmbeddingTests(unittest.TestCase):
@@ -50,14 +50,15 @@ class EmbeddingTests(unittest.TestCase):
         self.assertRegex(first, r"^controller on port [0-9]+, site on port [0-9]+$")
         self.assertEqual(rest, ["the world has formed: 4 ranks", "site: training: 4 ranks", "the run is done"])
 
-    def start_plugin(self, owner: str) -> int:
+    def start_plugin(self, owner: str) -> list[str]:
         argv = [sys.executable, "-c", START_PLUGIN, owner]
         directory = self.enterContext(tempfile.TemporaryDirectory())
         environ = environment({"PYTHONPATH": str(ROOT), "HOME": directory})
-        return subprocess.run(argv, cwd=directory, env=environ, timeout=WAIT).returncode
+        subprocess.run(argv, cwd=directory, env=environ, timeout=WAIT, check=True)
+        return Path(directory, "kept").read_text().split()
 
-    def test_application_keeps_the_context_of_the_legacy_log(self) -> None:
-        self.assertEqual(self.start_plugin("application"), UNCHANGED)
+    def test_application_keeps_its_log_context_and_its_poller(self) -> None:
+        self.assertEqual(self.start_plugin("application"), ["True", "True"])
 
-    def test_twistd_skips_the_context_of_the_legacy_log(self) -> None:
-        self.assertEqual(self.start_plugin("twistd"), REPLACED)
+    def test_twistd_replaces_the_log_context_and_the_poller(self) -> None:
+        self.assertEqual(self.start_plugin("twistd"), ["False", "False"])

@@ -33,6 +33,16 @@ del select.epoll
 from flodl_tw.cli.main import main
 sys.exit(main())
 """
+WITHOUT_EPOLL = """
+import select, sys, urllib.request  # On macOS, the last one needs a module that Linux lacks.
+sys.platform = "darwin"
+del select.epoll
+"""
+PREPARE_REACTOR = """
+from flodl_tw.cli.terminal import prepare_reactor
+reactor = prepare_reactor()
+print(type(reactor).__name__, type(getattr(reactor, "_poller", None)).__name__)
+"""
 
 
 class PlatformTests(unittest.TestCase):
@@ -42,6 +52,15 @@ class PlatformTests(unittest.TestCase):
             result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT, check=False)
             self.assertRegex(result.stderr, r"\A.*macOS: only Linux is supported.*\n\Z")
             self.assertEqual(result.returncode, 2)
+
+    def prepare_reactor(self, setup: str) -> list[str]:
+        return subprocess.check_output([sys.executable, "-c", setup + PREPARE_REACTOR], text=True, timeout=WAIT).split()
+
+    def test_commands_drop_stale_events(self) -> None:
+        self.assertEqual(self.prepare_reactor(""), ["EPollReactor", "_FilteringPoller"])
+
+    def test_commands_get_a_reactor_on_macos(self) -> None:
+        self.assertEqual(self.prepare_reactor(WITHOUT_EPOLL), ["SelectReactor", "NoneType"])
 
     def test_gvisor_does_not_splice(self) -> None:
         with mock.patch("os.uname", return_value=mock.Mock(version=GVISOR_VERSION)):

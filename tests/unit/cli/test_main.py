@@ -150,7 +150,8 @@ class TestSecrets(CommandTestCase):
 
 
 class TestUsageErrors(CommandTestCase):
-    # Some commands replace this function for the whole process before they find the error.
+    # Some commands change the whole process before they find the error.
+    @mock.patch("flodl_tw.util.process.drop_stale_events", mock.Mock())
     @mock.patch.object(log, "callWithLogger", log.callWithLogger)
     def test_usage_error_is_one_line_with_status_2(self) -> None:
         for line, pattern in USAGE_ERRORS:
