@@ -9,7 +9,7 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from flodl_tw.agent.workers.guardian import Sessions, read_proc_stat
+from flodl_tw.agent.workers.guardian import NO_FREE_DESCRIPTOR, Sessions, read_proc_stat
 from flodl_tw.agent.workers.process_usage import MAX_IO_READ_SECS
 from flodl_tw.agent.workers.processes import Child
 from flodl_tw.util.threads import BoundedCaller
@@ -32,11 +32,18 @@ def is_in_session(pid: int, session: int) -> bool:
 
 
 def count_written_bytes(pids: Iterable[int]) -> int:
-    """Return a total that grows when the processes call write() or modify a mapped file."""
+    """Return a total that grows when the processes call write() or modify a mapped file.
+
+    Raise OSError if no descriptor is free.
+    """
     total = 0
     for pid in pids:
-        with suppress(OSError), open(f"/proc/{pid}/io", "rb") as file:
-            total += sum(int(line.split()[1]) for line in file if line.startswith((b"wchar:", b"write_bytes:")))
+        try:
+            with open(f"/proc/{pid}/io", "rb") as file:
+                total += sum(int(line.split()[1]) for line in file if line.startswith((b"wchar:", b"write_bytes:")))
+        except OSError as error:
+            if error.errno in NO_FREE_DESCRIPTOR:
+                raise
     return total
 
 
@@ -99,6 +106,9 @@ class ExitWatcher:
             total = self._caller.call(lambda: count_written_bytes(pids))
         except TimeoutError:
             # One of them is waiting for storage, and the others may be saving.
+            return True
+        except OSError:
+            # Without a free descriptor, a save cannot be told from a stuck exit.
             return True
         self._written = total - self._child.bytes_received
         return before is not None and self._written > before

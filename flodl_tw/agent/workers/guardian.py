@@ -32,6 +32,7 @@ The tests are in ``tests/loopback/agent/test_guardian.py``.
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import signal
@@ -66,6 +67,7 @@ KILL_WAIT_SECS = 60.0
 """Time to wait after SIGKILL. A process that survives it is stuck in the kernel."""
 STOP_WAIT_SECS = 0.5
 """Maximum time to wait for parents to stop before their children get SIGSTOP."""
+NO_FREE_DESCRIPTOR = (errno.EMFILE, errno.ENFILE)
 
 
 def read_proc_stat(pid: int | str) -> list[bytes]:
@@ -80,6 +82,7 @@ class Sessions:
     def __init__(self) -> None:
         self._reaped: dict[int, bool] = {}
         self._unseen: dict[int, int] = {}
+        self._reserved_descriptor: int | None = None
         self.terminated: set[int] = set()
         """Sessions whose leader already has SIGTERM. A second one could interrupt its save."""
         self.paused: set[int] = set()
@@ -87,6 +90,17 @@ class Sessions:
 
     def __len__(self) -> int:
         return len(self._reaped)
+
+    def reserve_descriptor(self) -> None:
+        """Hold a descriptor for reading /proc, in case this process uses up all others."""
+        if self._reserved_descriptor is None:
+            with suppress(OSError):
+                self._reserved_descriptor = os.open(os.devnull, os.O_RDONLY)
+
+    def release_descriptor(self) -> None:
+        if self._reserved_descriptor is not None:
+            os.close(self._reserved_descriptor)
+            self._reserved_descriptor = None
 
     def known(self) -> list[tuple[int, bool]]:
         """Return ``(session ID, whether its leader was reaped)`` pairs."""
@@ -165,6 +179,20 @@ class Sessions:
 
     def _scan_proc(self) -> dict[int, dict[int, int]]:
         """Return ``{session: {pid: process group}}`` for the recorded sessions."""
+        with suppress(OSError):
+            return self._read_members()
+
+        self.release_descriptor()
+        try:
+            return self._read_members()
+        except OSError:
+            # Another thread may have taken the descriptor. The leaders' groups can still be signalled and awaited.
+            return {session: {session: session} for session in self._reaped if self._has_group(session)}
+        finally:
+            self.reserve_descriptor()
+
+    def _read_members(self) -> dict[int, dict[int, int]]:
+        """Raise OSError if no descriptor is free, because a partial result could make a session look empty."""
         found: dict[int, dict[int, int]] = {}
         reused = set()
         # Scan the newest first, because they are the most likely to exit soon.
@@ -173,7 +201,9 @@ class Sessions:
                 continue
             try:
                 state, _, group, session = read_proc_stat(name)[:4]
-            except OSError:
+            except OSError as error:
+                if error.errno in NO_FREE_DESCRIPTOR:
+                    raise
                 continue
             number = int(session)
             if number not in self._reaped:

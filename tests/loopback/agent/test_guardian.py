@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import select
 import signal
@@ -115,6 +116,19 @@ class SessionsTests(SessionTestCase):
         self.assertEqual(Sessions().processes(), {})
         Sessions().signal(signal.SIGKILL)
         self.assert_untouched(process)
+
+    def test_leaders_group_is_signalled_if_proc_cannot_be_read(self) -> None:
+        for name in ("os.listdir", "flodl_tw.agent.workers.guardian.read_proc_stat"):
+            process = self.start(*SLEEP)
+            sessions = self.record_sessions(process)
+            self.addCleanup(sessions.release_descriptor)
+            with self.subTest(name), patch(name, side_effect=OSError(errno.EMFILE, "Too many open files")):
+                # A session that seemed empty would get SIGKILL after a few polls, without its grace period.
+                self.assertEqual(sessions.poll_remaining(), {process.pid: [process.pid]})
+                sessions.signal(signal.SIGKILL)
+                self.assertEqual(process.wait(WAIT), -signal.SIGKILL)
+                sessions.mark_reaped(process.pid)
+                self.assertEqual(sessions.poll_remaining(), {})
 
     def test_zombie_is_ignored(self) -> None:
         process = self.start("true")
