@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from twisted.application.service import Service
-from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from flodl_tw.util.io_thread import FileIoExecutor
@@ -27,14 +26,21 @@ class FileWatcher(Service):
         poll: Callable[[], T],
         apply: Callable[[T], object] = lambda result: None,
     ) -> None:
-        def check() -> Deferred[None]:
-            # LoopingCall waits for the Deferred, so polls do not pile up behind a hung mount.
-            done: Deferred[T] = Deferred()
-            disk.submit(path, poll, done.callback)
-            return done.addCallback(lambda result: call_guarded(apply, result))
+        self._is_queued = False
+
+        def queue_poll() -> None:
+            # Behind a hung mount, more polls would fill the queue, which would then drop writes.
+            if not self._is_queued:
+                self._is_queued = True
+                disk.submit(path, run_poll, lambda result: call_guarded(apply, result))
+
+        def run_poll() -> T:
+            # Clear this first, so that a poll that raises is not the last.
+            self._is_queued = False
+            return poll()
 
         self._interval = interval
-        self._loop = create_loop(clock, check)
+        self._loop = create_loop(clock, queue_poll)
 
     def startService(self) -> None:
         super().startService()
