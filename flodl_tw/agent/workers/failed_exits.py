@@ -2,18 +2,23 @@
 
 A parent learns of an exit only when the last thread has gone, but /proc shows the status as soon as the exit begins.
 
-The agent only warns. If it reported such a rank as unresponsive, the hang timeouts would apply, but the stall rules
-ignore a silent rank's counts. They would blame a healthy peer that waits for its file, or clear a peer that hung first.
+While any rank is alive, the agent only warns. If it reported a stuck rank as unresponsive, the stall rules would ignore
+its counts, and blame a healthy peer that waits for its file, or clear a peer that hung first.
+
+If no rank of the world is alive, there is no peer to blame or to interrupt. After the longer hang timeout, the agent
+then reports the statuses in /proc as the ranks' exits.
 """
 
 from __future__ import annotations
 
+import math
+import os
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from signal import SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU
-from typing import Final
+from typing import Final, NamedTuple
 
 from flodl_tw.agent.workers.guardian import read_proc_stat
 from flodl_tw.agent.workers.probe_link import ProbeLink
@@ -22,15 +27,23 @@ from flodl_tw.core.diagnosis.counters import MIN_SILENT_SECS
 from flodl_tw.core.formatting import format_duration
 
 _SUSPENDING_SIGNALS: Final = (SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU)
-_TRACED_OR_DUMPING: Final = re.compile(rb"^(?:TracerPid|CoreDumping):\s*[1-9]", re.MULTILINE)
+_TRACED: Final = re.compile(rb"^TracerPid:\s*[1-9]", re.MULTILINE)
+_DUMPING: Final = re.compile(rb"^CoreDumping:\s*1", re.MULTILINE)
+
+
+class FailedExit(NamedTuple):
+    code: int
+    """The exit status, or -N for signal N."""
+    is_dumping: bool
+    """Whether the process dumps core. A dump first waits for all threads, so it never ends if one is stuck."""
 
 
 def read_proc_status(pid: int) -> bytes:
     return Path(f"/proc/{pid}/status").read_bytes()
 
 
-def is_in_failed_exit(pid: int) -> bool:
-    """Return whether a process is exiting with a failed status, and waits only for the kernel.
+def read_failed_exit(pid: int) -> FailedExit | None:
+    """Return the failed status with which a process is exiting, if it waits only for the kernel.
 
     Raise OSError if /proc cannot be read, or IndexError if it has no field for the status.
     """
@@ -43,8 +56,19 @@ def is_in_failed_exit(pid: int) -> bool:
     is_stopped = state in (b"T", b"t") or status in _SUSPENDING_SIGNALS
     awaits_parent = state == b"Z" and thread_count <= 1
     if status == 0 or is_stopped or awaits_parent:
-        return False
-    return _TRACED_OR_DUMPING.search(read_proc_status(pid)) is None
+        return None
+
+    details = read_proc_status(pid)
+    if _TRACED.search(details):
+        return None
+    code = os.WEXITSTATUS(status) if os.WIFEXITED(status) else -os.WTERMSIG(status)
+    return FailedExit(code, is_dumping=bool(_DUMPING.search(details)))
+
+
+def is_in_failed_exit(pid: int) -> bool:
+    """Like ``read_failed_exit``, but ignore a process that dumps core. Only callers written for 0.12.1 use this."""
+    failure = read_failed_exit(pid)
+    return failure is not None and not failure.is_dumping
 
 
 @dataclass(eq=False, slots=True)
@@ -52,7 +76,22 @@ class _Interpreter:
     rank: int
     child: Child
     probe: ProbeLink
-    failed_at: float | None = None
+    failure: FailedExit | None = None
+    failed_at: float = math.inf
+    changed_at: float = math.inf
+    """When ``failure`` took its current value. This follows ``failed_at`` if a core dump has ended."""
+    overdue_at: float = math.inf
+    """When that value was found to have lasted longer than a stop may."""
+    has_warned: bool = False
+
+    def record(self, failure: FailedExit | None, now: float) -> None:
+        if failure == self.failure:
+            return
+        if self.failure is None:
+            self.failed_at = now
+        self.failure = failure
+        self.changed_at = now
+        self.overdue_at = math.inf
 
 
 class FailedExitWatcher:
@@ -60,6 +99,10 @@ class FailedExitWatcher:
 
     def __init__(self, children: Children) -> None:
         self.warn: Callable[[str], None] = lambda line: None
+        self.max_wait_secs = math.inf
+        """The time from the last warning to ``on_all_stuck``. It must be infinite if other hosts have ranks."""
+        self.on_all_stuck: Callable[[dict[Child, int]], None] = lambda codes: None
+        """Receives every running rank and its exit code (-N for signal N), in the order of their failures."""
         self._children = children
         self._interpreters: dict[int, _Interpreter] = {}
 
@@ -67,30 +110,51 @@ class FailedExitWatcher:
         self._interpreters[probe.pid] = _Interpreter(rank, child, probe)
 
     def update(self, now: float) -> None:
-        for pid, interpreter in list(self._interpreters.items()):
-            if not self._check_failure(interpreter):
-                interpreter.failed_at = None
-            elif interpreter.failed_at is None:
-                interpreter.failed_at = now
-            elif (secs := round(now - interpreter.failed_at)) >= self._children.grace + KILL_WAIT_SECS:
-                del self._interpreters[pid]
-                self.warn(_describe_exit(interpreter, secs))
+        expired: dict[_Interpreter, FailedExit] = {}
+        for interpreter in list(self._interpreters.values()):
+            failure = self._read_failure(interpreter)
+            interpreter.record(failure, now)
+            if failure is None:
+                continue
 
-    def _check_failure(self, interpreter: _Interpreter) -> bool:
-        """Return whether the interpreter is in a failed exit. Forget it if it has gone, as its PID can be reused."""
+            self._check_overdue(interpreter, failure, now)
+            # A wrapper script decides for itself whether its rank has failed.
+            is_own_process = interpreter.probe.pid == interpreter.child.session
+            if is_own_process and now >= interpreter.overdue_at + self.max_wait_secs:
+                expired[interpreter] = failure
+
+        # Dumps alone may be real. Beside a stuck exit, they are usually NCCL's aborts on the same wedged driver.
+        has_stuck_exit = any(not failure.is_dumping for failure in expired.values())
+        if has_stuck_exit and len(expired) == self._children.running_count:
+            self.max_wait_secs = math.inf
+            ordered = sorted(expired, key=lambda each: (each.failed_at, each.rank))
+            self.on_all_stuck({each.child: expired[each].code for each in ordered})
+
+    def _check_overdue(self, interpreter: _Interpreter, failure: FailedExit, now: float) -> None:
+        secs = round(now - interpreter.changed_at)
+        if secs < self._children.grace + KILL_WAIT_SECS:
+            return
+
+        interpreter.overdue_at = min(interpreter.overdue_at, now)
+        if not (failure.is_dumping or interpreter.has_warned):
+            interpreter.has_warned = True
+            self.warn(_describe_exit(interpreter, secs))
+
+    def _read_failure(self, interpreter: _Interpreter) -> FailedExit | None:
+        """Return the interpreter's failed exit, if any. Forget it if it has gone, as its PID can be reused."""
         probe = interpreter.probe
         # The status can be that of the main thread alone, so a probe that replies shows that the program still runs.
         is_responsive = probe.is_open and probe.unanswered_polls < MIN_SILENT_SECS
         if is_responsive or not interpreter.child.running:
-            return False
+            return None
 
         try:
-            return is_in_failed_exit(probe.pid)
+            return read_failed_exit(probe.pid)
         except FileNotFoundError:
             del self._interpreters[probe.pid]
-            return False
+            return None
         except (OSError, IndexError):
-            return False
+            return None
 
 
 def _describe_exit(interpreter: _Interpreter, secs: int) -> str:

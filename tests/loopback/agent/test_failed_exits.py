@@ -6,7 +6,7 @@ import subprocess
 from unittest import TestCase
 
 from flodl_tw.agent.round.zombies import find_zombies
-from flodl_tw.agent.workers.failed_exits import is_in_failed_exit
+from flodl_tw.agent.workers.failed_exits import FailedExit, is_in_failed_exit, read_failed_exit
 from tests.loopback.agents import PYTHON
 from tests.loopback.process import until
 from tests.support.failed_exits import STICK_AT_EXIT, needs_stuck_exit
@@ -28,6 +28,9 @@ class FailedExitTests(TestCase):
     def test_only_a_failed_status_counts(self):
         self.assertTrue(is_in_failed_exit(self.start_stuck(3)))
         self.assertFalse(is_in_failed_exit(self.start_stuck(0)))
+
+    def test_status_is_the_exit_code(self):
+        self.assertEqual(read_failed_exit(self.start_stuck(3)), FailedExit(3, is_dumping=False))
 
     def test_stopped_process_has_not_failed(self):
         for pid in (self.start("import time; time.sleep(300)"), self.start_stuck(0)):

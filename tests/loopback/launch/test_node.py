@@ -1,5 +1,6 @@
 """When a ``launch`` node starts and stops its controller."""
 
+import math
 import socket
 import tempfile
 from dataclasses import replace
@@ -16,6 +17,7 @@ from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.run.events import HostJoined
+from flodl_tw.core.run.settings import HangSettings
 from flodl_tw.core.store.world_store import MEMBERS_ONLY
 from flodl_tw.core.wire.assignment import Assignment, Group
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY, FrameKind, encode_frame
@@ -72,6 +74,15 @@ class NodeTests(SynchronousTestCase):
         self.assertFalse(node.has_local_controller)
         self.prepare(node)
         self.assertTrue(node.has_local_controller)
+
+    def test_only_the_node_with_the_controller_knows_the_longer_of_two_hang_timeouts(self):
+        for hangs, expected in (((5, 600), 600), ((900, 600), 900), ((5, None), math.inf), ((None, 600), math.inf)):
+            self.settings = replace(self.settings, run=replace(self.settings.run, hangs=HangSettings(*hangs)))
+            self.port = free_port()
+            node = self.create_node()
+            self.assertEqual(node.max_hang_secs, math.inf)
+            self.prepare(node)
+            self.assertEqual(node.max_hang_secs, expected)
 
     def create_dashboard_node(self, **options):
         node = self.create_node(**options)

@@ -4,23 +4,26 @@ import os
 import signal
 import sys
 
-from tests.loopback.agents import TOKEN, AgentTestCase
-from tests.loopback.process import LOOPBACK
+from tests.loopback.agents import COMMAND_TIMEOUT, TOKEN, AgentTestCase
+from tests.loopback.process import LOOPBACK, alive
 from tests.support.failed_exits import STICK_AT_EXIT, needs_stuck_exit
 from tests.support.fake_packages import PACKAGES
+from tests.support.ports import free_port
 from tests.support.releases import CURRENT, extract
 from tests.support.warm_restarts import WarmTestCase
 
 RELEASE_0_12 = "cb8a4ecb"
 CREDENTIALS = {"FLODL_JOIN_TOKEN": TOKEN}
 WARNING = "but is still exiting"
-# The argument says how the program ends. Later rounds succeed.
+ENDING = "every remaining rank has failed"
+TIMEOUTS = ("--hang-timeout=3", "--hang-startup-timeout=5")
+# The argument says how the program ends. It succeeds after $FAILURES rounds, or one.
 PROGRAM = f"""
 import os, sys, time
 sys.stderr = sys.stdout  # The tests take a traceback on stderr for an internal error.
 {STICK_AT_EXIT}
 {PACKAGES["torch/distributed/distributed_c10d.py"]}
-if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
+if int(os.environ["TORCHELASTIC_RESTART_COUNT"]) >= int(os.environ.get("FAILURES", 1)):
     print("restarted")
     sys.exit()
 
@@ -64,6 +67,50 @@ class OneRankTests(AgentTestCase):
 
 
 @needs_stuck_exit
+class HangTimeoutTests(AgentTestCase):
+    def launch(self, *argv, **environ):
+        return self.command("launch", "--no-python", *argv, environ={"FLODL_TW_STOP_GRACE": "1", **environ})
+
+    def test_round_ends_only_if_no_rank_of_the_world_is_alive(self):
+        two_hosts = ("run", "--nproc=2", "--hosts=2", "--stop-grace=1", *TIMEOUTS, "--", *PYTHON, "raise")
+        waiting = [
+            self.command(*two_hosts),
+            self.launch("--hang-timeout=3", "--hang-startup-timeout=0", *PYTHON, "raise"),
+            self.launch(*TIMEOUTS, "sh", "-c", '"$@"; exit $?', "sh", *PYTHON, "raise"),
+        ]
+        # These jobs start first, so their limit has passed when the others end.
+        for job in waiting:
+            job.wait_for_output(b"RuntimeError")
+        failing = self.launch(*TIMEOUTS, "--nproc-per-node=2", *PYTHON, "raise")
+        exiting = self.launch(*TIMEOUTS, *PYTHON, "42")
+        restarting = self.launch(*TIMEOUTS, "--max-restarts=1", *PYTHON, "raise")
+
+        self.assertEqual((failing.wait(), exiting.wait(), restarting.wait()), (1, 42, 0))
+        self.assertIn("RuntimeError: the device has failed", failing.err.partition("job failed")[2])
+        self.assertIn(b"restarted", restarting.out)
+        for job in (failing, exiting, restarting):
+            self.assertEqual((len(job.lines(ENDING)), job.lines("saving")), (1, []), job.err)
+
+        for job in waiting:
+            self.assertEqual((job.process.poll(), job.lines(ENDING)), (None, []), job.err)
+            job.send_signal(signal.SIGTERM)
+            job.wait()
+
+    def test_spare_takes_over_from_a_host_that_is_quarantined(self):
+        # The second launcher finds the job full, and becomes a spare while the first restart waits for the sleep.
+        job = ("--nnodes=1", f"--rdzv-endpoint={LOOPBACK}:{free_port()}", "--max-restarts=2", "--stop-grace=8")
+        argv = (*job, *TIMEOUTS, "sh", "-c", "(trap '' TERM; sleep 300) & exec \"$@\"", "sh", *PYTHON, "raise")
+        first = self.launch(*argv, FAILURES="2", **CREDENTIALS)
+        first.wait_for_output(b"training")
+        spare = self.launch(*argv, FAILURES="2", **CREDENTIALS)
+
+        spare.wait_for_output(b"restarted", 2 * COMMAND_TIMEOUT)
+        self.assertEqual((first.wait(), spare.wait()), (0, 0), first.err)
+        self.assertEqual((len(first.lines(ENDING)), first.lines("saving")), (2, []), first.err)
+        self.assertTrue(first.lines("quarantined"), first.err)
+
+
+@needs_stuck_exit
 class SpareTests(AgentTestCase):
     def start_controller(self, release):
         options = (
@@ -96,12 +143,15 @@ class SpareTests(AgentTestCase):
 
 @needs_stuck_exit
 class WarmRankTests(WarmTestCase):
-    def test_forked_rank_is_named(self):
+    def test_forked_rank_is_named_and_its_round_ends(self):
         handler = "signal.signal(signal.SIGALRM, lambda *_: stick_at_exit() or sys.exit(1))"
         self.write_script(before_dynamo=STICK_AT_EXIT + handler)
-        self.start_run("--stop-grace=1")
+        self.start_run("--stop-grace=1", *TIMEOUTS)
         pid = self.restart_until_warm()[0]["pid"]
         self.kill_on_cleanup(pid)
         os.kill(pid, signal.SIGALRM)
         self.assertIn(f"rank 0 (PID {pid}) failed", self.agent.wait_for_log(WARNING))
-        self.restart()
+
+        self.wait_for_round(self.round + 1)
+        self.assertEqual(len(self.agent.lines(ENDING)), 1, self.agent.err)
+        self.assertFalse(alive(pid))

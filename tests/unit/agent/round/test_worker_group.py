@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import math
 import os
 import shutil
 import threading
@@ -20,6 +22,7 @@ from flodl_tw.agent.control.link import LinkEnded
 from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import select_cpu_devices
 from flodl_tw.agent.gpu.status import GpuUsage
+from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.outcome import Outcome, aborted, rank_failed, stopped
 from flodl_tw.agent.round import error_reporter
 from flodl_tw.agent.round.worker_group import WorkerGroup
@@ -115,13 +118,17 @@ class FakeLink:
 class HostTestCase(AgentTestCase):
     rounds = False
     relay_hex: str | None = None
+    host_count = 1
+    hooks = AgentHooks()
 
     def setUp(self) -> None:
         super().setUp()
         self.link: Any = FakeLink()
         self.lines: list[str] = []
         group = Group(0, 1, "id", reports=True, round=3, rounds=self.rounds)
-        assignment = Assignment("gpu-a", (0, 1), 2, 1, ("head", 1), "7b7d", group, relay_hex=self.relay_hex)
+        assignment = Assignment(
+            "gpu-a", (0, 1), 2, self.host_count, ("head", 1), "7b7d", group, relay_hex=self.relay_hex
+        )
         self.host = WorkerGroup(
             self.reactor,
             replace(AgentSettings(("head", 1), "gpu-a", ("true",)), stop_grace=30.0),
@@ -133,6 +140,7 @@ class HostTestCase(AgentTestCase):
             {},
             lambda line, level=None: self.lines.append(line),
             NoticeReceiver(self.link, self.lines.append),
+            hooks=self.hooks,
         )
         # An unfinished group still owns its error directory.
         self.addCleanup(self.host._errors.close)
@@ -147,6 +155,74 @@ class HostTestCase(AgentTestCase):
 
     def outcome(self) -> Outcome:
         return self.successResultOf(self.host.done)
+
+
+class HangTimeoutHooks(AgentHooks):
+    max_hang_secs = 600
+
+
+class TestStuckExits(HostTestCase):
+    rounds = True
+    hooks = HangTimeoutHooks()
+    ended = RoundEnded(3, "a crash", 1)
+
+    def report_stuck_exits(self):
+        """Fail rank 1 before rank 0, and return the exits that the controller receives."""
+        self.link.reports.clear()
+        first, second = self.children.started
+        self.host.monitor.failed_exits.on_all_stuck({second: 3, first: -SIGKILL})
+        return [(rank, code) for rank, code in self.link.reports if isinstance(code, int)]
+
+    def test_only_host_waits_for_the_longer_timeout(self):
+        self.assertEqual(self.host.monitor.failed_exits.max_wait_secs, 600)
+
+    def test_exits_are_reported_in_order(self):
+        self.assertEqual(self.report_stuck_exits(), [(5, 3), (4, -SIGKILL)])
+
+    def test_restart_waits_for_the_real_exits_and_does_not_report_them(self):
+        self.report_stuck_exits()
+        self.link.reports.clear()
+        self.children.end(0, -SIGKILL)
+        self.link.deliver(self.ended)
+        self.assertNoResult(self.host.done)
+        self.children.end(1, 3)
+        self.assertEqual((self.outcome(), self.link.reports), (self.ended, []))
+
+    def test_host_leaves_if_a_rank_survives(self):
+        self.report_stuck_exits()
+        self.link.deliver(self.ended)
+        self.children.has_survivors = True
+        self.children.all_gone()
+        self.assertIn("cannot restart", self.outcome().text)
+
+    def test_kill_is_not_reported_as_an_unfinished_save(self):
+        self.report_stuck_exits()
+        self.link.deliver(self.ended)
+        self.lines.clear()
+        self.link.reports.clear()
+        self.children.on_overdue(self.children.started)
+        self.assertEqual((self.lines, self.link.reports), ([], []))
+
+    def test_no_error_follows_the_exit(self):
+        self.report_stuck_exits()
+        self.link.reports.clear()
+        child = self.children.started[1]
+        Path(child.environ["TORCHELASTIC_ERROR_FILE"] + ".traceback").write_text(f"7\n\n{STACK}late")
+        self.link.deliver(self.ended)
+        self.assertEqual(self.link.reports, [])
+
+    def test_round_that_has_ended_is_left_alone(self):
+        self.link.deliver(RoundEnded(3, "the operator", 1))
+        self.lines.clear()
+        self.assertEqual((self.report_stuck_exits(), self.lines), ([], []))
+
+
+class TestStuckExitsOnSeveralHosts(HostTestCase):
+    host_count = 2
+    hooks = HangTimeoutHooks()
+
+    def test_there_is_no_limit(self):
+        self.assertEqual(self.host.monitor.failed_exits.max_wait_secs, math.inf)
 
 
 class TestOverdueRanks(HostTestCase):
@@ -591,6 +667,11 @@ class StuckRankTests(ErrorTestCase):
 
     def test_blocked_read_of_proc_counts_as_writing(self):
         with mock.patch.object(exit_watcher.BoundedCaller, "call", side_effect=TimeoutError):
+            self.wait(100)
+        self.assert_killed_after(30)
+
+    def test_lack_of_descriptors_counts_as_writing(self):
+        with mock.patch.object(exit_watcher, "count_written_bytes", side_effect=OSError(errno.EMFILE, "no descriptor")):
             self.wait(100)
         self.assert_killed_after(30)
 

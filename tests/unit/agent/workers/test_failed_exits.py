@@ -12,23 +12,27 @@ from flodl_tw.core.wire.progress import ACTIVE, FINISHED
 
 OWN_PID = 7
 HELPER_PID = 8
+PEER_PID = 10
 GRACE_SECS = 45
 LIMIT_SECS = 75
+HANG_SECS = 100
 COUNTERS = b"counters\t\t0/0\t1"
 
 
-class FailedExitTests(SynchronousTestCase):
+class WatcherTestCase(SynchronousTestCase):
     def setUp(self):
         self.stats = {}
+        self.statuses = {}
         self.patch(failed_exits, "read_proc_stat", self.read_stat)
-        self.patch(failed_exits, "read_proc_status", lambda pid: self.status)
+        self.patch(failed_exits, "read_proc_status", self.statuses.get)
         self.patch(monitor, "read_process", lambda pid: ("S", 0, 0))
 
         self.clock = Clock()
         self.lines = []
         self.replies = {}
         self.child = Mock(session=OWN_PID)
-        self.monitor = monitor.RankMonitor(self.clock, Mock(grace=GRACE_SECS), {})
+        self.children = Mock(grace=GRACE_SECS, running_count=1)
+        self.monitor = monitor.RankMonitor(self.clock, self.children, {})
         self.monitor.failed_exits.warn = self.lines.append
         self.monitor.add(0, self.child)
 
@@ -39,7 +43,7 @@ class FailedExitTests(SynchronousTestCase):
 
     def show(self, pid=OWN_PID, state=b"Z", threads=2, status=1 << 8, tracer=0, dumping=0):
         self.stats[pid] = [state, *[b"0"] * 16, b"%d" % threads, *[b"0"] * 31, b"%d" % status]
-        self.status = b"Name:\tpython\nTracerPid:\t%d\nCoreDumping:\t%d\n" % (tracer, dumping)
+        self.statuses[pid] = b"Name:\tpython\nTracerPid:\t%d\nCoreDumping:\t%d\n" % (tracer, dumping)
 
     def connect(self, pid=OWN_PID, reply=COUNTERS, kind=b"rank"):
         probe = ProbeLink(self.monitor._register)
@@ -63,6 +67,8 @@ class FailedExitTests(SynchronousTestCase):
             ((_, sample),) = self.monitor.sample()
         return sample.probe, sample.silent_secs > 1
 
+
+class WarningTests(WatcherTestCase):
     def assert_is_ignored(self, secs=2 * LIMIT_SECS):
         self.assertEqual((self.wait(secs), self.lines), ((FINISHED, False), []))
 
@@ -143,3 +149,98 @@ class FailedExitTests(SynchronousTestCase):
         self.crash()
         self.replies[self.connect(HELPER_PID, b"idle")] = b"idle"
         self.assert_is_named()
+
+
+class AllStuckTests(WatcherTestCase):
+    def setUp(self):
+        super().setUp()
+        self.reports = []
+        self.monitor.failed_exits.on_all_stuck = lambda codes: self.reports.append(list(codes.items()))
+        self.monitor.failed_exits.max_wait_secs = HANG_SECS
+
+    def add_peer(self):
+        peer = Mock(session=PEER_PID)
+        self.children.running_count = 2
+        self.monitor.failed_exits.add(1, peer, Mock(pid=PEER_PID, is_open=False))
+        self.show(PEER_PID, state=b"S", status=0)
+        return peer
+
+    def assert_is_reported_after(self, secs, *exits):
+        self.wait(secs)
+        self.assertEqual(self.reports, [])
+        self.wait(1)
+        self.assertEqual(self.reports, [list(exits)])
+
+    def assert_is_never_reported(self):
+        self.wait(3 * (LIMIT_SECS + HANG_SECS))
+        self.assertEqual(self.reports, [])
+
+    def test_rank_is_reported_once_when_the_timeout_has_followed_its_warning(self):
+        self.crash(status=42 << 8)
+        self.assert_is_reported_after(LIMIT_SECS + HANG_SECS, (self.child, 42))
+        self.wait(2 * HANG_SECS)
+        self.assertEqual((len(self.reports), len(self.lines)), (1, 1))
+
+    def test_timeout_counts_from_a_warning_that_a_suspension_has_delayed(self):
+        self.crash()
+        self.wait(1)
+        self.clock.advance(3600)
+        self.assert_is_reported_after(HANG_SECS, (self.child, 1))
+
+    def test_there_is_no_limit_by_default(self):
+        self.monitor.failed_exits.max_wait_secs = failed_exits.FailedExitWatcher(self.children).max_wait_secs
+        self.crash()
+        self.assert_is_never_reported()
+
+    def test_live_peer_prevents_the_report_until_it_exits(self):
+        peer = self.add_peer()
+        self.crash()
+        self.assert_is_never_reported()
+
+        peer.running = False
+        self.children.running_count = 1
+        self.wait(1)
+        self.assertEqual(self.reports, [[(self.child, 1)]])
+
+    def test_timeout_counts_from_the_last_warning_and_the_first_failure_comes_first(self):
+        peer = self.add_peer()
+        self.show(PEER_PID, status=SIGKILL)
+        self.connect().connectionLost()
+        self.show(state=b"S", status=0)
+        self.wait(500)
+        self.show()
+        self.assert_is_reported_after(LIMIT_SECS + HANG_SECS, (peer, -SIGKILL), (self.child, 1))
+
+    def test_wrappers_process_is_never_reported(self):
+        self.crash(HELPER_PID)
+        self.assert_is_never_reported()
+
+    def test_success_stop_tracer_and_lone_core_dump_are_never_reported(self):
+        for shown in ({"status": 0}, {"state": b"T", "status": SIGSTOP}, {"tracer": 90}, {"dumping": 1}):
+            self.crash(**shown)
+            self.assert_is_never_reported()
+
+    def test_debugger_restarts_the_limit(self):
+        self.crash()
+        self.wait(LIMIT_SECS + HANG_SECS)
+        self.show(tracer=90)
+        self.wait(1)
+        self.show()
+        self.assert_is_reported_after(LIMIT_SECS + HANG_SECS, (self.child, 1))
+        self.assertEqual(len(self.lines), 1)
+
+    def test_dump_beside_a_stuck_exit_gets_the_whole_limit_too(self):
+        peer = self.add_peer()
+        self.crash()
+        self.wait(500)
+        self.show(PEER_PID, state=b"D", status=SIGABRT, dumping=1)
+        self.assert_is_reported_after(LIMIT_SECS + HANG_SECS, (self.child, 1), (peer, -SIGABRT))
+
+    def test_rank_that_dumped_core_keeps_its_place_in_the_order(self):
+        peer = self.add_peer()
+        self.show(PEER_PID, state=b"D", status=SIGABRT, dumping=1)
+        self.wait(5)
+        self.crash()
+        self.wait(5)
+        self.show(PEER_PID, status=SIGABRT)
+        self.assert_is_reported_after(LIMIT_SECS + HANG_SECS, (peer, -SIGABRT), (self.child, 1))
