@@ -17,7 +17,7 @@ sys.modules["torch.distributed.distributed_c10d"] = sys.modules[__name__]
 init_process_group()
 while Group.polls < 2:
     time.sleep(0.05)
-print("PID", os.getpid(), "is training", flush=True)
+print("PID", os.getpid(), "is running", flush=True)
 Group._get_sequence_number_for_group = lambda self: Group.polls
 time.sleep(300)
 """
@@ -27,15 +27,19 @@ SAVING = """
 import os, sys, threading, time
 sys.stderr = sys.stdout  # The tests take a traceback on stderr for an internal error.
 
-def save():
-    with open("checkpoint", "wb", buffering=0) as file:
-        for _ in range(36):
+def write(secs):
+    with open("checkpoint", "ab", buffering=0) as file:
+        for _ in range(2 * secs):
             file.write(bytes(4096))
             time.sleep(0.5)
+
+def save():
+    write(3)  # The agent needs a descriptor to notice the exception.
+    print("PID", os.getpid(), "is running", flush=True)
+    write(15)
     print("saved", flush=True)
 
 threading.Thread(target=save).start()
-print("PID", os.getpid(), "is training", flush=True)
 raise RuntimeError("bad batch")
 """
 
@@ -45,7 +49,7 @@ class NoFreeDescriptorTests(AgentTestCase):
     def launch(self, option, *program):
         """Return a job that has used up its descriptors, and the PID of its interpreter."""
         job = self.command("launch", "--stop-grace=1", option, "--no-python", *program)
-        job.wait_for_output(b"is training")
+        job.wait_for_output(b"is running")
         pid = int(re.search(rb"PID (\d+)", job.out)[1])
         self.kill_on_cleanup(pid)
 
