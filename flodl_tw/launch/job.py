@@ -123,6 +123,7 @@ class Job:
 
         await controller.wait_for_result()
         failure = controller.failure
+        restart_cause = controller.restart_cause
         server = controller.server
         await controller.stop()
         await reporter.finish(server)
@@ -131,6 +132,8 @@ class Job:
         if status and controller.writes_error_file:
             if failure:
                 cause = str(failure)
+            elif outcome.status and restart_cause and not controller.stop_status:
+                cause = f"{restart_cause}; {outcome.text}"
             elif outcome.status:
                 cause = outcome.text
             else:

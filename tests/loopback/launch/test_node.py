@@ -1,6 +1,7 @@
 """When a ``launch`` node starts and stops its controller."""
 
 import math
+import signal
 import socket
 import tempfile
 from dataclasses import replace
@@ -12,7 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.console import Console
 from flodl_tw.agent.hooks import UnusableEndpointError
-from flodl_tw.agent.outcome import ALL_CLEAN
+from flodl_tw.agent.outcome import ALL_CLEAN, stopped, transient
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.errors import SettingError
@@ -250,6 +251,49 @@ class NodeTests(SynchronousTestCase):
         self.clock.pump([1] * 10)
         self.assertEqual(self.successResultOf(status), 1)
         self.assertIn("job failed", controller.server.controller.announcer.finish().lines[0])
+
+    def create_restarting_node(self):
+        """Return a node whose job waits to restart, and whose controller has yet to see its own agent leave."""
+        node = self.create_node()
+        self.prepare(node)
+        node.host = "a"
+        node.handle_accept()
+        run = Mock(is_open=True, links=[Mock(host="a")])
+        run.rounds.has_invited_hosts = False
+        run.state.failure = None
+        run.state.ended_rounds = [Mock(reason="rank 0 raised an exception")]
+        node.server = Mock(controller=Mock(run=run), when_over=Deferred)
+        node.registration = Mock()
+        node.stop = AsyncMock()
+        return node
+
+    def test_node_whose_ranks_survived_sigkill_does_not_wait_for_its_own_agent(self):
+        node = self.create_restarting_node()
+        node.handle_survivors()
+        self.successResultOf(node.wait_for_result())
+
+    def test_node_whose_ranks_survived_sigkill_keeps_the_controller_for_a_spare(self):
+        node = self.create_restarting_node()
+        node.handle_survivors()
+        node.server.controller.run.links.append(Mock(host="b"))
+        self.assertNoResult(Deferred.fromCoroutine(node.wait_for_result()))
+
+    def read_error_file_cause(self, node, outcome):
+        reporter = Mock(finish=AsyncMock(), write_error_file=AsyncMock())
+        self.successResultOf(Job(Mock(run=AsyncMock(return_value=[outcome])), node, reporter).run())
+        _, cause, _ = reporter.write_error_file.call_args.args
+        return cause
+
+    def test_error_file_of_a_failed_restart_begins_with_the_rounds_cause(self):
+        node = self.create_restarting_node()
+        node.handle_survivors()
+        cause = self.read_error_file_cause(node, transient("cannot restart"))
+        self.assertEqual(cause, "rank 0 raised an exception; cannot restart")
+
+    def test_error_file_after_a_signal_names_only_the_signal(self):
+        node = self.create_restarting_node()
+        node.handle_signal(signal.SIGTERM)
+        self.assertEqual(self.read_error_file_cause(node, stopped(signal.SIGTERM)), "stopped by SIGTERM")
 
     def start_restart_check(self):
         node = self.create_node(can_resume=True)

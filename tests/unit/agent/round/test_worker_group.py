@@ -79,6 +79,7 @@ class FakeChildren:
 class Child:
     running = True
     is_shell = False
+    is_stuck = False
     session, bytes_received, last_output_at = 7, 0, 0.0
     stderr_tail = b""
     environ: dict[str, str]
@@ -192,8 +193,11 @@ class TestStuckExits(HostTestCase):
         self.report_stuck_exits()
         self.link.deliver(self.ended)
         self.children.has_survivors = True
+        with mock.patch.object(self.hooks, "handle_survivors") as handle_survivors:
+            self.children.on_abandoned([7])
         self.children.all_gone()
         self.assertIn("cannot restart", self.outcome().text)
+        handle_survivors.assert_called_once()
 
     def test_kill_is_not_reported_as_an_unfinished_save(self):
         self.report_stuck_exits()

@@ -143,6 +143,15 @@ class StopTests(InMemoryTestCase):
         self.clock.advance(0.02)
         self.assertEqual(self.guardian.poll_count, 1)
 
+    def test_children_of_a_stuck_rank_get_sigterm(self):
+        self.guardian.signal = Mock()
+        child = self.children.start("", ("true",), {}, {})
+        child.is_stuck = True
+        self.children.stop()
+        self.clock.pump([1] * 10)
+        terminated = [each.args[1] for each in self.guardian.signal.mock_calls if each.args[0] == SIGTERM]
+        self.assertEqual(terminated, [{child.session}])
+
     def test_workers_of_a_rank_that_is_still_saving_are_not_terminated_with_a_peers_leftovers(self):
         self.guardian.signal = Mock()
         self.guardian.spawn = Mock(side_effect=[SimpleNamespace(pid=UNUSED_PID + n, pipes={}) for n in range(2)])
