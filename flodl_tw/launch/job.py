@@ -120,10 +120,10 @@ class Job:
         reporter.start(controller.server)
         outcome = combine_outcomes(await self.agents.run())
         controller.registration.record_outcome(outcome, is_interrupted=bool(controller.stop_status))
+        stuck_ranks_failure = controller.stuck_ranks_failure
 
         await controller.wait_for_result()
         failure = controller.failure
-        restart_cause = controller.restart_cause
         server = controller.server
         await controller.stop()
         await reporter.finish(server)
@@ -132,8 +132,8 @@ class Job:
         if status and controller.writes_error_file:
             if failure:
                 cause = str(failure)
-            elif outcome.status and restart_cause and not controller.stop_status:
-                cause = f"{restart_cause}; {outcome.text}"
+            elif outcome.status and stuck_ranks_failure and not controller.stop_status:
+                cause = f"{stuck_ranks_failure}; {outcome.text}"
             elif outcome.status:
                 cause = outcome.text
             else:

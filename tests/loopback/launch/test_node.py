@@ -267,31 +267,48 @@ class NodeTests(SynchronousTestCase):
         node.stop = AsyncMock()
         return node
 
-    def test_node_whose_ranks_survived_sigkill_does_not_wait_for_its_own_agent(self):
-        node = self.create_restarting_node()
-        node.handle_survivors()
-        self.successResultOf(node.wait_for_result())
+    def wait_for_result(self, node, *remaining_hosts):
+        """Let the controller read the end of the node's own link while the node waits."""
+        result = Deferred.fromCoroutine(node.wait_for_result())
+        node.server.controller.run.links[:] = [Mock(host=host) for host in remaining_hosts]
+        self.clock.advance(1)
+        return result
 
-    def test_node_whose_ranks_survived_sigkill_keeps_the_controller_for_a_spare(self):
+    def test_node_with_stuck_ranks_does_not_wait_for_its_own_agent(self):
         node = self.create_restarting_node()
-        node.handle_survivors()
-        node.server.controller.run.links.append(Mock(host="b"))
-        self.assertNoResult(Deferred.fromCoroutine(node.wait_for_result()))
+        node.handle_stuck_exits()
+        self.successResultOf(self.wait_for_result(node))
+
+    def test_node_with_stuck_ranks_keeps_the_controller_for_a_replacement_of_any_name(self):
+        node = self.create_restarting_node()
+        node.handle_stuck_exits()
+        for host in ("a", "b"):
+            self.assertNoResult(self.wait_for_result(node, host))
 
     def read_error_file_cause(self, node, outcome):
+        node.server.controller.run.links.clear()
         reporter = Mock(finish=AsyncMock(), write_error_file=AsyncMock())
-        self.successResultOf(Job(Mock(run=AsyncMock(return_value=[outcome])), node, reporter).run())
+        status = Deferred.fromCoroutine(Job(Mock(run=AsyncMock(return_value=[outcome])), node, reporter).run())
+        self.clock.advance(1)
+        self.successResultOf(status)
         _, cause, _ = reporter.write_error_file.call_args.args
         return cause
 
-    def test_error_file_of_a_failed_restart_begins_with_the_rounds_cause(self):
+    def test_error_file_begins_with_the_failure_of_stuck_ranks(self):
         node = self.create_restarting_node()
-        node.handle_survivors()
+        node.handle_stuck_exits()
         cause = self.read_error_file_cause(node, transient("cannot restart"))
         self.assertEqual(cause, "rank 0 raised an exception; cannot restart")
 
+    def test_error_file_omits_the_stuck_ranks_of_an_earlier_round(self):
+        node = self.create_restarting_node()
+        node.handle_stuck_exits()
+        node.handle_assignment(Mock(), Mock())
+        self.assertEqual(self.read_error_file_cause(node, transient("unhealthy")), "unhealthy")
+
     def test_error_file_after_a_signal_names_only_the_signal(self):
         node = self.create_restarting_node()
+        node.handle_stuck_exits()
         node.handle_signal(signal.SIGTERM)
         self.assertEqual(self.read_error_file_cause(node, stopped(signal.SIGTERM)), "stopped by SIGTERM")
 

@@ -189,15 +189,17 @@ class TestStuckExits(HostTestCase):
         self.children.end(1, 3)
         self.assertEqual((self.outcome(), self.link.reports), (self.ended, []))
 
+    def test_launcher_is_told(self):
+        with mock.patch.object(self.hooks, "handle_stuck_exits") as handle_stuck_exits:
+            self.report_stuck_exits()
+        handle_stuck_exits.assert_called_once()
+
     def test_host_leaves_if_a_rank_survives(self):
         self.report_stuck_exits()
         self.link.deliver(self.ended)
         self.children.has_survivors = True
-        with mock.patch.object(self.hooks, "handle_survivors") as handle_survivors:
-            self.children.on_abandoned([7])
         self.children.all_gone()
         self.assertIn("cannot restart", self.outcome().text)
-        handle_survivors.assert_called_once()
 
     def test_kill_is_not_reported_as_an_unfinished_save(self):
         self.report_stuck_exits()
