@@ -1,7 +1,8 @@
 """Test the built wheel on conda-forge's Python: 3.10 with the lowest dependencies, and 3.15 with the newest.
 
-Both run the end-to-end tests and the tests that need no processes. The newest also runs the process tests of the
-README's ``make test``, which installs the pinned dependencies. FULL=1 adds its unit tests, and the simulation.
+Both run the end-to-end tests, the tests of Twisted's private names, and the tests that need no processes. The newest
+also runs the process tests of the README's ``make test``, which installs the pinned dependencies. FULL=1 adds its unit
+tests, and the simulation.
 
 The environments are kept in the user's cache. The tests run outside the checkout.
 
@@ -25,6 +26,7 @@ PYTHONS = {"lowest": "3.10", "newest": "3.15"}
 NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_trial_temp*", "dist", "target")
 INTEGRATION = ("loopback", "real", "system")
 """Directories of integration tests, as in ``tests/conftest.py``."""
+TWISTED_INTERNALS = ("tests/loopback/net/test_twisted_internals.py", "tests/loopback/net/test_stale_events.py")
 EMBEDDING_GUIDE = "tests/loopback/project/test_guides.py::GuideTests::test_embedding"
 """Some of trial's ways to load a test fail only on the newest Python."""
 TIMEOUT_SECS = 3600
@@ -91,6 +93,7 @@ class Environment:
             self._run(*pytest, *arguments, **environ)
             return
         self._run(*pytest, "-rsf", "tests/real/torch/test_end_to_end.py", FRESH_PROCESSES="1", **environ)
+        self._run(*pytest, *TWISTED_INTERNALS, **environ)
         ignored = [f"--ignore=tests/{name}" for name in INTEGRATION]
         if not IS_FULL:
             ignored.append("--ignore=tests/simulation")

@@ -70,9 +70,10 @@ class CondaEnvironmentTests(unittest.TestCase):
     def test_newest_python_runs_make_test_too(self) -> None:
         with mock.patch.dict(os.environ, PYTHON="python3.12", MAKEFLAGS="PYTHON=python3.12"):
             environments.Environment("newest", self.directory).test([])
-        _, end_to_end, _, make, others = self.run_command.call_args_list
+        _, end_to_end, internals, _, make, others = self.run_command.call_args_list
         python, *arguments = end_to_end.args[0]
         self.assertIn("tests/real/torch/test_end_to_end.py", arguments)
+        self.assertIn("tests/loopback/net/test_stale_events.py", internals.args[0])
         self.assertEqual(make.args[0], ("make", "test"))
         self.assertIn("tests", others.args[0])
         self.assertNotIn("--ignore=tests/unit", others.args[0])
