@@ -136,8 +136,12 @@ def create_loop(clock: IReactorTime, body: Callable[P, object], *args: P.args, *
 
 
 def use_monotonic_clock(reactor: IReactorTime) -> None:
-    """Switch the reactor's timers to a monotonic clock, so that wall-clock steps neither stall nor fire them."""
-    reactor.seconds = time.monotonic  # type: ignore[method-assign]
+    """Switch the reactor's timers to a monotonic clock, so that wall-clock steps neither stall nor fire them.
+
+    The clock continues from its current value, because pending timers and twisted.web's access log use Unix time.
+    """
+    offset = reactor.seconds() - time.monotonic()
+    reactor.seconds = lambda: time.monotonic() + offset  # type: ignore[method-assign]
 
 
 class ConnectionCloser:

@@ -1,10 +1,12 @@
-"""DeadlineQueue, ConnectionCloser and call_guarded."""
+"""DeadlineQueue, ConnectionCloser, call_guarded and the monotonic clock."""
 
 from __future__ import annotations
 
+from unittest import mock
+
 from twisted.internet.task import Clock
 
-from flodl_tw.util.timers import CaughtErrors, ConnectionCloser, DeadlineQueue, call_guarded
+from flodl_tw.util.timers import CaughtErrors, ConnectionCloser, DeadlineQueue, call_guarded, use_monotonic_clock
 from tests.support.in_memory import InMemoryTestCase
 
 
@@ -195,3 +197,37 @@ class CloserTests(InMemoryTestCase):
         self.closer.close(Recorder(self.clock))
         self.closer.clear()
         self.assertEqual(self.clock.getDelayedCalls(), [])
+
+
+class MonotonicClockTests(InMemoryTestCase):
+    UNIX_TIME = 1_800_000_000
+
+    def setUp(self):
+        super().setUp()
+        self.monotonic = self.enterContext(mock.patch("flodl_tw.util.timers.time")).monotonic
+        self.monotonic.return_value = 500
+        # Advancing this clock steps the wall clock, and runs the timers that are due.
+        self.clock = Clock()
+        self.clock.advance(self.UNIX_TIME)
+        self.timer = self.clock.callLater(60, lambda: None)
+        use_monotonic_clock(self.clock)
+
+    def elapse(self, secs):
+        self.monotonic.return_value += secs
+        self.clock.advance(0)
+
+    def test_pending_timer_fires_on_time(self):
+        self.elapse(59)
+        self.assertTrue(self.timer.active())
+        self.elapse(1)
+        self.assertEqual((self.timer.active(), self.clock.seconds()), (False, self.UNIX_TIME + 60))
+
+    def test_step_of_the_wall_clock_fires_no_timer(self):
+        self.clock.advance(3600)
+        self.assertEqual((self.timer.active(), self.clock.seconds()), (True, self.UNIX_TIME))
+
+    def test_second_call_after_a_step_does_not_move_the_clock(self):
+        self.elapse(10)
+        self.clock.advance(3600)
+        use_monotonic_clock(self.clock)
+        self.assertEqual(self.clock.seconds(), self.UNIX_TIME + 10)
