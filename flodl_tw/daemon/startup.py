@@ -77,20 +77,25 @@ def refuse_start(line: object) -> SystemExit:
 
 
 def build_services(settings: ControllerSettings, log: LogOutput | None, token_file: TokenFile | None) -> MultiService:
-    # The imports below would otherwise trigger a full garbage collection.
-    tune_gc()
+    # Only twistd and twist give the plugin a log. Otherwise, an application such as a .tac file owns the process.
+    owns_process = log is not None
+    if owns_process:
+        # The imports below would otherwise trigger a full garbage collection.
+        tune_gc()
     # Importing the reactor installs it, so wait until twistd has handled --reactor.
     from twisted.internet import reactor
 
     from flodl_tw.server import ControllerServer
 
     use_monotonic_clock(reactor)
-    use_thread_resolver(reactor)
-    # Only twistd and twist give the plugin a log. Otherwise, an application such as a .tac file owns the process.
-    if log is not None:
+    if owns_process:
+        use_thread_resolver(reactor)
         skip_log_context()
         drop_stale_events(reactor)
-    _ignore_rank_signals()
+        _ignore_rank_signals()
+    else:
+        # twistd rotates its own log on SIGUSR1, but only if that signal has no handler when the log opens.
+        IReactorCore(reactor).callWhenRunning(_ignore_rank_signals)
 
     port_file = settings.port_file
     if port_file is not None:

@@ -18,12 +18,19 @@ from twisted.python import log
 
 
 def on_hangup(reload: Callable[[], None]) -> None:
-    """Call ``reload`` in the reactor on SIGHUP, unless the signal is ignored (nohup)."""
+    """Call ``reload`` in the reactor on SIGHUP, unless the signal is ignored (nohup). An earlier handler still runs."""
     from twisted.internet import reactor
 
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        from_signal = IReactorFromThreads(reactor).callFromThread
-        signal.signal(signal.SIGHUP, lambda number, frame: from_signal(reload))
+    previous = signal.getsignal(signal.SIGHUP)
+    from_signal = IReactorFromThreads(reactor).callFromThread
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        from_signal(reload)
+        if callable(previous):
+            previous(number, frame)
+
+    if previous is not signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, handle)
 
 
 def install_pid1_handlers() -> None:

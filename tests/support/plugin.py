@@ -19,14 +19,12 @@ AsyncTest = Callable[..., Coroutine[Any, Any, None]]
 
 CLOSE_SECS = 5
 PROCESS_SETUP = (
+    "_ignore_rank_signals",
     "install_pid1_handlers",
     "on_hangup",
-    "signal",
     "sockets.raise_descriptor_limit",
     "SystemdNotifier",
-    "tune_gc",
     "use_monotonic_clock",
-    "use_thread_resolver",
 )
 """The names through which ``daemon.startup`` changes its process and reactor, which later tests share."""
 

@@ -2,26 +2,38 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 import tempfile
+import time
 import unittest
 from pathlib import Path
 
-from tests.loopback.process import WAIT, environment
+from tests.loopback.process import TWISTD, WAIT, environment, until
 from tests.support.repository import ROOT
 
 EXAMPLE = ROOT / "examples" / "embedded.py"
 
 START_PLUGIN = """
-import sys
+import gc, sys
 from twisted.internet import reactor
 from twisted.python import log
 from twisted.scripts import twistd
 from flodl_tw import tap
 from flodl_tw.testing import ClockedController
 
-originals = log.callWithLogger, reactor._poller
+def read_setup():
+    return {
+        "log context": log.callWithLogger,
+        "poller": reactor._poller,
+        "resolver": reactor.nameResolver,
+        "threshold": gc.get_threshold(),
+        "frozen": gc.get_freeze_count() > frozen_count,
+    }
+
+frozen_count = gc.get_freeze_count()
+original = read_setup()
 arguments = ["--interface", "127.0.0.1", "--port", "0", "--port-file", "port"]
 if sys.argv[1] == "twistd":
     runner = twistd.ServerOptions()
@@ -32,7 +44,23 @@ else:
     options = tap.Options()
     options.parseOptions(arguments)
 tap.makeService(options)
-print(log.callWithLogger is originals[0], reactor._poller is originals[1], file=open("kept", "w"), flush=True)
+changed = [name for name, value in read_setup().items() if value != original[name]]
+print(*changed, sep="\\n", end="", file=open("changed", "w"), flush=True)
+"""
+APPLICATION = """
+import signal
+from pathlib import Path
+from twisted.application.service import Application
+from twisted.internet import reactor
+from flodl_tw import tap
+
+signal.signal(signal.SIGHUP, lambda number, frame: Path("reloaded").touch())
+reactor.callLater(0, lambda: Path("time").write_text(str(reactor.seconds())))
+
+application = Application("site")
+options = tap.Options()
+options.parseOptions(["--interface", "127.0.0.1", "--port", "0", "--port-file", "port", "--event-log", "events"])
+tap.makeService(options).setServiceParent(application)
 """
 
 
@@ -55,10 +83,43 @@ class EmbeddingTests(unittest.TestCase):
         directory = self.enterContext(tempfile.TemporaryDirectory())
         environ = environment({"PYTHONPATH": str(ROOT), "HOME": directory})
         subprocess.run(argv, cwd=directory, env=environ, timeout=WAIT, check=True)
-        return Path(directory, "kept").read_text().split()
+        return Path(directory, "changed").read_text().splitlines()
 
-    def test_application_keeps_its_log_context_and_its_poller(self) -> None:
-        self.assertEqual(self.start_plugin("application"), ["True", "True"])
+    def test_application_keeps_its_setup(self) -> None:
+        self.assertEqual(self.start_plugin("application"), [])
 
-    def test_twistd_replaces_the_log_context_and_the_poller(self) -> None:
-        self.assertEqual(self.start_plugin("twistd"), ["False", "False"])
+    def test_twistd_gets_the_plugins_setup(self) -> None:
+        self.assertEqual(self.start_plugin("twistd"), ["log context", "poller", "resolver", "threshold", "frozen"])
+
+
+class TacFileTests(unittest.TestCase):
+    def setUp(self):
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (self.directory / "site.tac").write_text(APPLICATION)
+        argv = [*TWISTD, "--nodaemon", "--pidfile=", "--logfile", "site.log", "--python", "site.tac"]
+        environ = environment({"PYTHONPATH": str(ROOT), "HOME": str(self.directory)})
+        self.started_at = time.time()
+        self.process = subprocess.Popen(argv, cwd=self.directory, env=environ, stdin=subprocess.DEVNULL)
+        self.addCleanup(self.process.wait)
+        self.addCleanup(self.process.kill)
+        self.wait_for("port")
+
+    def wait_for(self, name):
+        until((self.directory / name).exists, name)
+        return self.directory / name
+
+    def test_earlier_timer_fires_in_unix_time(self):
+        fired_at = float(until(self.wait_for("time").read_text, "the time"))
+        self.assertAlmostEqual(fired_at, self.started_at, delta=24 * 3600)
+
+    def test_sighup_reaches_the_application_and_the_controller(self):
+        self.wait_for("events").rename(self.directory / "events.1")
+        self.process.send_signal(signal.SIGHUP)
+        self.wait_for("reloaded")
+        self.wait_for("events")
+
+    def test_twistd_rotates_its_log_and_survives_the_signals_of_ranks(self):
+        self.process.send_signal(signal.SIGUSR2)
+        self.process.send_signal(signal.SIGUSR1)
+        self.wait_for("site.log.1")
+        self.assertIsNone(self.process.poll())
