@@ -32,9 +32,15 @@ from flodl_tw.core.tokens import (
     redact_token_like,
     reject_token_argument,
 )
-from flodl_tw.daemon.banner import StartupBanner
+from flodl_tw.daemon.banner import StartupBanner, print_to_stderr
 from flodl_tw.daemon.startup import build_services, refuse_start
-from flodl_tw.daemon.twistd_options import TWISTD_FLAGS, check_twistd_options, find_pidfile, is_twistd
+from flodl_tw.daemon.twistd_options import (
+    TWISTD_FLAGS,
+    check_twistd_options,
+    describe_unwritable_history,
+    find_pidfile,
+    is_twistd,
+)
 from flodl_tw.settings import ControllerSettings
 from flodl_tw.util.platform import require_linux
 from flodl_tw.util.stdio import open_standard_descriptors, print_and_exit
@@ -159,6 +165,7 @@ def makeService(options: Options) -> MultiService:
         erase_secret_variable(TOKEN_VARIABLE)
         if options.parent is not None and is_twistd(options.parent):
             check_twistd_options(options.parent, settings)
+            settings = _warn_of_unwritable_history(options.parent, settings)
 
         token_file = _find_token_file(OptionReader(values, environ, scoped=SCOPED), settings)
         services = build_services(settings, options.log, token_file)
@@ -166,6 +173,16 @@ def makeService(options: Options) -> MultiService:
         return services
     except SettingError as error:
         raise refuse_start(error) from None
+
+
+def _warn_of_unwritable_history(twistd: usage.Options, settings: ControllerSettings) -> ControllerSettings:
+    """Return ``settings`` with that warning for the log, if it applies. A daemon also prints it before it forks."""
+    warning = describe_unwritable_history(twistd, settings)
+    if warning is None:
+        return settings
+    if not twistd["nodaemon"]:
+        print_to_stderr(warning)
+    return replace(settings, warnings=(*settings.warnings, warning))
 
 
 def _open_twistd_log(options: Options, banner: StartupBanner) -> None:

@@ -11,11 +11,14 @@ from twisted.python.usage import Options
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.tokens import format_path
 from flodl_tw.settings import ControllerSettings
+from flodl_tw.storage.state_dir import service_state_dir
 from flodl_tw.util.files import check_writable
 
 # These come from twistd --help, checked against Twisted 26.10.
 TWISTD_FLAGS: Final = ("-n", "--nodaemon", "-l", "--logfile", "--pidfile", "--syslog", "--uid", "--gid")
 """The options of twistd that users often put after ``flodl-controller``."""
+_UID_PROBLEM: Final = "the state directory belongs to the user who starts twistd, but --uid switches to another"
+_UID_REMEDY: Final = "start twistd as the user who should run it, without --uid"
 
 
 def is_twistd(runner: Options) -> bool:
@@ -35,9 +38,20 @@ def check_twistd_options(twistd: Options, settings: ControllerSettings) -> None:
         state_flag = "--drain"
     elif settings.run.rounds.resume_secs:
         state_flag = "--resume-timeout"
-    if state_flag and twistd["uid"] not in (None, os.geteuid()):
-        problem = "the state directory belongs to the user who starts twistd, but --uid switches to another"
-        raise SettingError(state_flag, "", problem, "start twistd as that user, without --uid")
+    if state_flag and _switches_user(twistd):
+        raise SettingError(state_flag, "", _UID_PROBLEM, _UID_REMEDY)
+
+
+def describe_unwritable_history(twistd: Options, settings: ControllerSettings) -> str | None:
+    """Return a warning if ``--uid`` will keep the controller from writing its history."""
+    has_history = settings.port != 0 and bool(settings.state_dir or service_state_dir(os.environ))
+    if not (has_history and _switches_user(twistd)):
+        return None
+    return f"no run history can be written, because {_UID_PROBLEM}; {_UID_REMEDY}"
+
+
+def _switches_user(twistd: Options) -> bool:
+    return twistd["uid"] not in (None, os.geteuid())
 
 
 def find_pidfile(twistd: Options) -> str | None:

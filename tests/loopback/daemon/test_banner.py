@@ -2,13 +2,27 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import signal
 import subprocess
+import sys
 
 from tests.loopback.agents import SH, TOKEN, AgentTestCase
-from tests.loopback.process import TWISTD, WAIT, Twistd
+from tests.loopback.process import TWISTD, WAIT, Twistd, environment
 from tests.support.ports import free_port
+
+START_SERVICES = """
+from twisted.logger import formatEvent, globalLogPublisher
+from twisted.scripts import twistd
+from flodl_tw import tap
+
+runner = twistd.ServerOptions()
+runner.parseOptions()
+banner = tap.makeService(runner.subOptions).getServiceNamed("banner")
+globalLogPublisher.addObserver(lambda event: print(formatEvent(event)))
+banner.startService()
+"""
 
 
 class BannerTests(AgentTestCase):
@@ -101,6 +115,28 @@ class BannerTests(AgentTestCase):
         controller.wait_for_log("the world forms")
         controller.stop()
         self.assertEqual((controller.log.count("listening on"), controller.stderr), (1, ""))
+
+    def read_uid_warnings(self, *arguments: str, **environ: str) -> tuple[int, int]:
+        """Count the warnings about ``--uid`` on stderr and in the log. This stops before twistd needs root."""
+        directory = self.create_temp_dir()
+        argv = [sys.executable, "-c", START_SERVICES, *arguments, "--interface", "127.0.0.1", "--port-file", "port"]
+        environ = environment({"HOME": str(directory), **environ})
+        result = subprocess.run(argv, cwd=directory, env=environ, capture_output=True, text=True, timeout=WAIT)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return result.stderr.count("without --uid"), result.stdout.count("without --uid")
+
+    def test_another_uid_cannot_write_the_history(self) -> None:
+        plugin = ("--uid", str(os.geteuid() + 1), "flodl-controller", "--port", str(free_port()))
+        self.assertEqual(self.read_uid_warnings(*plugin, "--state-dir", "state"), (1, 1))
+        self.assertEqual(self.read_uid_warnings(*plugin, STATE_DIRECTORY="state"), (1, 1))
+        self.assertEqual(self.read_uid_warnings("--nodaemon", *plugin, "--state-dir", "state"), (0, 1))
+
+    def test_uid_needs_no_warning_without_a_history_or_another_user(self) -> None:
+        own, other = str(os.geteuid()), str(os.geteuid() + 1)
+        port = str(free_port())
+        for uid, *options in ((own, port, "--state-dir", "state"), (other, port), (other, "0", "--state-dir", "state")):
+            with self.subTest(uid=uid, options=options):
+                self.assertEqual(self.read_uid_warnings("--uid", uid, "flodl-controller", "--port", *options), (0, 0))
 
     def test_refused_start_prints_no_banner(self) -> None:
         for flag in ("--logfile", "--rundir", "--chroot"):
