@@ -114,8 +114,15 @@ class SimulatedHost(JoinLink):
         host = await SimulatedHost(reactor, make_hello("gpu-a", devices=8)).join(endpoint)
 
     Every rank exits with ``code`` (-N for signal N) ``train_secs`` after the world forms or, if that is None, when
-    ``finish`` is called. After a restart, the host is ready immediately and trains again. It never reconnects, and
-    leaves no timers behind. ``token`` is the 16-byte join token, if the controller requires one.
+    ``finish`` is called. If a restart comes first, the host is ready immediately and trains again. It leaves no timers
+    behind. ``token`` is the 16-byte join token, if the controller requires one.
+
+    The host disconnects once its ranks have exited, even with an error, and never reconnects. To test the restart after
+    a crash, join a new host in its place::
+
+        crashed = await SimulatedHost(reactor, make_hello("gpu-a"), code=1).join(endpoint)
+        await crashed.when_ended()
+        await SimulatedHost(reactor, make_hello("gpu-a")).join(endpoint)
 
     Each ``when_*`` call returns a new Deferred, even after the event. Use ``addTimeout`` to set a timeout.
 
