@@ -1,10 +1,13 @@
 """The plugin's service on the real reactor, where hosts, operators and ranks all use one port. Read this file first.
 
-These tests use pytest-twisted's fixtures, so trial does not collect them.
+These tests use pytest-twisted's fixtures, so trial runs them through pytest, as one test.
 """
 
 from __future__ import annotations
 
+import subprocess
+import sys
+import unittest
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -22,6 +25,7 @@ from flodl_tw import ControllerServer
 from flodl_tw.core.wire.framing import CONTROL_MAGIC, DATA_MAGIC, RENDEZVOUS_MAGIC
 from flodl_tw.testing import HostEndedError, SimulatedHost, make_hello
 from tests.support.plugin import expect_clean_reactor, make_service, time_limited
+from tests.support.repository import ROOT
 
 CHANNELS = {"rendezvous": RENDEZVOUS_MAGIC, "data": DATA_MAGIC, "control": CONTROL_MAGIC}
 
@@ -94,6 +98,14 @@ async def test_channel_is_forwarded_to_its_backend(controller: RunningController
     rank = await connectProtocol(controller.endpoint, Rank())
     rank.sendLine(message)
     assert await rank.reply == channel.encode() + b" received " + message
+
+
+class TrialTests(unittest.TestCase):
+    __test__ = False  # Only pytest reads this.
+
+    def test_this_file_passes_under_pytest(self) -> None:
+        result = subprocess.run([sys.executable, "-m", "pytest", __file__], cwd=ROOT, capture_output=True, text=True)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
 
 class RunningController:
