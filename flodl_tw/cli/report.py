@@ -103,7 +103,7 @@ def _read_history(directory: JobDirectory, name: str | None) -> _History:
     jobs = [job for job in directory.read_records(log_stored) if name in (None, job.job_id, *job.aliases)]
     joined = directory.read_joined(log_stored)
 
-    attempt = _find_attempt(directory, name)
+    attempt = find_attempt(directory, name)
     records = [*jobs, joined] if joined else jobs
     if attempt and any(record.started_at > attempt.began_at for record in records):
         attempt = None
@@ -113,7 +113,7 @@ def _read_history(directory: JobDirectory, name: str | None) -> _History:
     return _History(jobs, joined, attempt)
 
 
-def _find_attempt(directory: JobDirectory, name: str | None) -> Report | None:
+def find_attempt(directory: JobDirectory, name: str | None) -> Report | None:
     """Return the report that the latest command wrote as it started, or when it failed without a controller."""
     if not os.path.exists(directory.path):
         return None

@@ -5,7 +5,9 @@ from __future__ import annotations
 import itertools
 import os
 import random
+import socket
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
 from typing import Final, NoReturn, TypeVar, cast
 
@@ -17,7 +19,7 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from flodl_tw.core.addresses import format_endpoint, is_address
+from flodl_tw.core.addresses import classify, format_endpoint, is_address
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.tls import ClientTls
 from flodl_tw.net.resolver import ThreadResolver
@@ -28,6 +30,8 @@ PAUSE_SECS: Final = 0.5
 HEAD_START_SECS: Final = 0.3
 """Delay before the next address is tried in parallel."""
 LOOK_UP_SECS: Final = 10
+SUSPENDED_HINT: Final = "if you pressed Ctrl-Z, run fg or bg in that shell"
+_LOOPBACK_LABELS: Final = frozenset({"localhost", "localhost4", "localhost6", "ip6-localhost", "ip6-loopback"})
 
 ProtocolT = TypeVar("ProtocolT", bound=Protocol)
 EndpointWrapper = Callable[[IStreamClientEndpoint], IStreamClientEndpoint]
@@ -58,6 +62,17 @@ def create_endpoint(reactor: object, host: str, port: int, secs: float) -> IStre
     if not is_address(host):
         return HostnameEndpoint(reactor, host, port, timeout=secs)
     return (TCP6ClientEndpoint if ":" in host else TCP4ClientEndpoint)(reactor, host, port, timeout=secs)
+
+
+def is_loopback_host(host: str) -> bool:
+    """Return whether ``host`` is a name or an address that means this machine on every machine."""
+    with suppress(OSError, ValueError):
+        # Expand short forms such as 127.1.
+        host = socket.inet_ntoa(socket.inet_aton(host))
+    with suppress(ValueError):
+        address = classify(host)
+        return address.loopback or address.text in ("0.0.0.0", "::")  # noqa: S104  Linux connects these to loopback.
+    return not _LOOPBACK_LABELS.isdisjoint(host.lower().split("."))
 
 
 class ConnectFailedError(Exception):

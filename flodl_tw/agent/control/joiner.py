@@ -34,9 +34,11 @@ from flodl_tw.net import sockets
 from flodl_tw.net.connector import (
     ATTEMPTS,
     PAUSE_SECS,
+    SUSPENDED_HINT,
     ConnectFailedError,
     Connector,
     create_tls_wrapper,
+    is_loopback_host,
 )
 from flodl_tw.net.factory import QuietFactory
 from flodl_tw.net.resolver import ThreadResolver
@@ -65,8 +67,10 @@ class Admission(NamedTuple):
     accept: Accept
 
 
-def no_reply(endpoint: str) -> Outcome:
-    return transient(f"{endpoint} is connected but did not reply in time")
+def no_reply(settings: AgentSettings) -> Outcome:
+    host, _ = settings.controller
+    hint = f"; {SUSPENDED_HINT}" if is_loopback_host(host) else ""
+    return transient(f"{settings.endpoint} is connected but did not reply in time{hint}")
 
 
 def _describe_wait(code: str, secs: int) -> str:
@@ -136,7 +140,7 @@ class Joiner:
         except UnusableEndpointError as error:
             return transient(f"{self.settings.endpoint} {error}")
         except defer.TimeoutError:
-            return no_reply(self.settings.endpoint)
+            return no_reply(self.settings)
         finally:
             if link is not None:
                 await link.shut_down(is_urgent=True)

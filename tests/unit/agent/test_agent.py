@@ -15,7 +15,7 @@ from flodl_tw.agent.agent import ORPHAN_POLL_SECS, Agent
 from flodl_tw.agent.checks.health import HealthChecker
 from flodl_tw.agent.console import overwrite_line
 from flodl_tw.agent.control.join_status import FIRST_POLL_SECS, LOG_INTERVAL_SECS, REDRAW_INTERVAL_SECS
-from flodl_tw.agent.control.joiner import CONNECT_HINT, LATE_REPLY_SECS
+from flodl_tw.agent.control.joiner import CONNECT_HINT, LATE_REPLY_SECS, no_reply
 from flodl_tw.agent.control.link import HEARTBEAT_SECS
 from flodl_tw.agent.control.notices import NoticeReceiver
 from flodl_tw.agent.gpu.devices import select_cpu_devices
@@ -365,6 +365,12 @@ class TestJoinReplies(InMemoryAgentTestCase):
         self.assertEqual(max(self.timers()), REPLY_SECS - LATE_REPLY_SECS)
         self.reactor.advance(REPLY_SECS)
         self.assert_outcome(1, "did not reply in time")
+
+    def test_only_a_loopback_endpoint_may_be_a_suspended_job(self) -> None:
+        for host, has_hint in (("localhost", True), ("127.0.0.1", True), ("::1", True), ("gpu-head", False)):
+            with self.subTest(host=host):
+                outcome = no_reply(AgentSettings((host, 29500), "gpu-a", ("/bin/true",)))
+                self.assertEqual((outcome.status, "run fg or bg" in outcome.text), (1, has_hint))
 
     def test_silent_etcd_is_identified(self) -> None:
         self.accept_hello()
