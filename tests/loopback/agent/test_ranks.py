@@ -196,7 +196,8 @@ class SignalTests(RunningAgentTestCase):
         link.run()
         self.assertEqual(link.read_remaining(), [RankExited(0, 0)])
         self.assertEqual(agent.wait(), 0, agent.err)
-        self.assertEqual(len(agent.lines("terminating 1 process")), 1, agent.err)
+        (warning,) = agent.lines("terminating 1 process")
+        self.assertIn("(sleep); if one was saving", warning)
         self.assertFalse(alive(int(self.wait_for_file(directory / "left"))))
 
 

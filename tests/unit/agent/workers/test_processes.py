@@ -5,9 +5,9 @@ from __future__ import annotations
 from signal import SIGTERM, SIGUSR1
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock, call, patch
+from unittest.mock import Mock, call, mock_open, patch
 
-from twisted.internet.error import ProcessDone
+from twisted.internet.error import ProcessDone, ProcessTerminated
 from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
@@ -59,7 +59,7 @@ class StopTests(InMemoryTestCase):
             30.0,
             exited=lambda child, code: None,
             all_gone=lambda: self.finish_times.append(self.clock.seconds()),
-            log=lambda line: None,
+            log=Mock(),
         )
 
     def test_hidden_output_is_kept_for_logs_without_styling(self) -> None:
@@ -134,6 +134,41 @@ class StopTests(InMemoryTestCase):
         self.assertEqual((b"".join(console), self.guardian.signal.called), (b"first\nlast\n", False))
         self.clock.pump([LEFTOVER_SECS] * 3)
         self.guardian.signal.assert_any_call(SIGTERM, {UNUSED_PID})
+
+    def leave_processes(self, status, *names):
+        """End a rank that leaves processes with these names, of which None has just exited. Return the log call."""
+        self.guardian.remaining = {UNUSED_PID: list(range(len(names)))}
+        files = {f"/proc/{pid}/comm": name for pid, name in enumerate(names)}
+
+        def open_file(path, mode):
+            if files[path] is None:
+                raise ProcessLookupError
+            return mock_open(read_data=files[path] + b"\n")()
+
+        self.children.start("", ("true",), {}, {}).processExited(Failure(status))
+        with patch("flodl_tw.agent.workers.processes.open", open_file, create=True):
+            self.clock.pump([0, LEFTOVER_SECS, LEFTOVER_SECS])
+        self.children.log.assert_called_once()
+        return self.children.log.call_args.args
+
+    def test_leftovers_of_a_success_get_a_warning(self):
+        line, level = self.leave_processes(ProcessDone(None), b"rsync", b"python3", None, b"python3")
+        self.assertRegex(line, r"^terminating 4 processes .* \(python3, rsync\); if one was saving.* should wait")
+        self.assertEqual(level, "warn")
+
+    def test_leftovers_of_a_failure_get_no_advice(self):
+        logged = self.leave_processes(ProcessTerminated(1), b"rsync")
+        self.assertEqual(logged, ("terminating 1 process that the ranks left running (rsync)",))
+
+    def test_names_of_leftovers_are_escaped_and_limited(self):
+        names = [b"worker-%d" % number for number in range(20)]
+        line, _ = self.leave_processes(ProcessDone(None), b"\x1b[2J\n\xff", *names)
+        self.assertTrue(line.isprintable(), line)
+        self.assertIn(" and 13 more)", line)
+
+    def test_leftover_without_a_readable_name_is_counted(self):
+        line, _ = self.leave_processes(ProcessDone(None), None)
+        self.assertIn("1 process that the ranks left running; if", line)
 
     def test_first_proc_scan_is_delayed(self) -> None:
         self.children.start("", ("true",), {}, {})
