@@ -158,7 +158,7 @@ class StopTests(InMemoryTestCase):
 
     def test_leftovers_of_a_failure_get_no_advice(self):
         logged = self.leave_processes(ProcessTerminated(1), b"rsync")
-        self.assertEqual(logged, ("terminating 1 process that the ranks left running (rsync)",))
+        self.assertEqual(logged, ("terminating 1 process that the ranks left running (rsync)", "info"))
 
     def test_names_of_leftovers_are_escaped_and_limited(self):
         names = [b"worker-%d" % number for number in range(20)]
