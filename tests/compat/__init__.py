@@ -28,6 +28,7 @@ RELEASES = {
     "a385c20b": "0.10.0",
     "004116e3": "0.11.0",
     "cb8a4ecb": "0.12.0",
+    "685915c5": "0.12.1",
 }
 """The version of each released commit, oldest first."""
 
