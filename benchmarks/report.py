@@ -186,13 +186,14 @@ def format_recovery(rows: Sequence[Row]) -> str:
 def format_public_score(rows: Sequence[Row]) -> str:
     counts = {row.name: row.samples[OURS][0] for row in rows}
     failed = counts["right"] + counts["partly right"] + counts["wrong"]
-    healthy = counts["finished"] + counts["restarted"]
+    healthy = counts["finished"] + counts["restarted"] + counts["lost a save"]
     return (
-        "flodl-tw was scored at the first try on blindly chosen public bug reports (model-labelled). "
+        "flodl-tw was scored on blindly chosen public bug reports (model-labelled). "
         f"Of {failed} failed jobs, the diagnosis was right for {counts['right']}, partly right for "
         f"{counts['partly right']} and wrong for {counts['wrong']}. "
-        f"Of {healthy} healthy jobs that had looked stuck, {counts['finished']} finished "
-        f"and {counts['restarted']} were restarted as hung."
+        f"Of {healthy} healthy jobs that had looked stuck, {counts['finished']} finished, "
+        f"{counts['restarted']} were restarted as hung, "
+        f"and {counts['lost a save']} lost a save that it had left to a background process."
     )
 
 

@@ -257,8 +257,9 @@ SIGNALS = (
     ),
     Difference(
         "Background processes",
-        "Those still running after a host's last rank has exited are stopped. To keep one, such as an upload, start it "
-        "with `setsid` and redirect its output.",
+        "Those still running after a host's last rank has exited are stopped. "
+        "[Wait for a saver](../checkpoints.md#surviving-a-crash) after `destroy_process_group()`. "
+        "To keep a process that writes no checkpoint, start it with `setsid` and redirect its output.",
         "They could hold GPUs or ports.",
         Rule("signals to the child", "", "SIGTERM", where(ending="children")),
     ),
