@@ -102,7 +102,8 @@ class TacFileTests(unittest.TestCase):
         self.process = subprocess.Popen(argv, cwd=self.directory, env=environ, stdin=subprocess.DEVNULL)
         self.addCleanup(self.process.wait)
         self.addCleanup(self.process.kill)
-        self.wait_for("port")
+        # The port file appears before the reactor runs, so wait for the timer.
+        self.wait_for("time")
 
     def wait_for(self, name):
         until((self.directory / name).exists, name)
