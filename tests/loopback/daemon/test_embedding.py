@@ -54,6 +54,8 @@ from twisted.application.service import Application
 from twisted.internet import reactor
 from flodl_tw import tap
 
+signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+signal.signal(signal.SIGUSR2, signal.SIG_DFL)
 signal.signal(signal.SIGHUP, lambda number, frame: Path("reloaded").touch())
 reactor.callLater(0, lambda: Path("time").write_text(str(reactor.seconds())))
 
@@ -61,6 +63,7 @@ application = Application("site")
 options = tap.Options()
 options.parseOptions(["--interface", "127.0.0.1", "--port", "0", "--port-file", "port", "--event-log", "events"])
 tap.makeService(options).setServiceParent(application)
+signal.raise_signal(signal.SIGUSR2)
 """
 
 
@@ -93,13 +96,13 @@ class EmbeddingTests(unittest.TestCase):
 
 
 class TacFileTests(unittest.TestCase):
-    def setUp(self):
+    def start(self, log):
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (self.directory / "site.tac").write_text(APPLICATION)
-        argv = [*TWISTD, "--nodaemon", "--pidfile=", "--logfile", "site.log", "--python", "site.tac"]
+        argv = [*TWISTD, "--nodaemon", "--pidfile=", "--logfile", log, "--python", "site.tac"]
         environ = environment({"PYTHONPATH": str(ROOT), "HOME": str(self.directory)})
         self.started_at = time.time()
-        self.process = subprocess.Popen(argv, cwd=self.directory, env=environ, stdin=subprocess.DEVNULL)
+        self.process = subprocess.Popen(argv, cwd=self.directory, env=environ, stdout=subprocess.DEVNULL)
         self.addCleanup(self.process.wait)
         self.addCleanup(self.process.kill)
         # The port file appears before the reactor runs, so wait for the timer.
@@ -110,17 +113,24 @@ class TacFileTests(unittest.TestCase):
         return self.directory / name
 
     def test_earlier_timer_fires_in_unix_time(self):
+        self.start("site.log")
         fired_at = float(until(self.wait_for("time").read_text, "the time"))
         self.assertAlmostEqual(fired_at, self.started_at, delta=24 * 3600)
 
     def test_sighup_reaches_the_application_and_the_controller(self):
+        self.start("site.log")
         self.wait_for("events").rename(self.directory / "events.1")
         self.process.send_signal(signal.SIGHUP)
         self.wait_for("reloaded")
         self.wait_for("events")
 
-    def test_twistd_rotates_its_log_and_survives_the_signals_of_ranks(self):
-        self.process.send_signal(signal.SIGUSR2)
+    def test_twistd_rotates_its_log(self):
+        self.start("site.log")
         self.process.send_signal(signal.SIGUSR1)
         self.wait_for("site.log.1")
-        self.assertIsNone(self.process.poll())
+
+    def test_sigusr1_is_ignored_without_a_log_file(self):
+        self.start("-")
+        self.process.send_signal(signal.SIGUSR1)
+        self.process.terminate()
+        self.assertEqual(self.process.wait(WAIT), -signal.SIGTERM)
