@@ -17,8 +17,6 @@ from flodl_tw.util.files import check_writable
 # These come from twistd --help, checked against Twisted 26.10.
 TWISTD_FLAGS: Final = ("-n", "--nodaemon", "-l", "--logfile", "--pidfile", "--syslog", "--uid", "--gid")
 """The options of twistd that users often put after ``flodl-controller``."""
-_UID_PROBLEM: Final = "the state directory belongs to the user who starts twistd, but --uid switches to another"
-_UID_REMEDY: Final = "start twistd as the user who should run it, without --uid"
 
 
 def is_twistd(runner: Options) -> bool:
@@ -39,7 +37,8 @@ def check_twistd_options(twistd: Options, settings: ControllerSettings) -> None:
     elif settings.run.rounds.resume_secs:
         state_flag = "--resume-timeout"
     if state_flag and _switches_user(twistd):
-        raise SettingError(state_flag, "", _UID_PROBLEM, _UID_REMEDY)
+        problem = "the state directory belongs to the user who starts twistd, but --uid switches to another"
+        raise SettingError(state_flag, "", problem, "start twistd as that user, without --uid")
 
 
 def describe_unwritable_history(twistd: Options, settings: ControllerSettings) -> str | None:
@@ -47,7 +46,8 @@ def describe_unwritable_history(twistd: Options, settings: ControllerSettings) -
     has_history = settings.port != 0 and bool(settings.state_dir or service_state_dir(os.environ))
     if not (has_history and _switches_user(twistd)):
         return None
-    return f"no run history can be written, because {_UID_PROBLEM}; {_UID_REMEDY}"
+    problem = "no run history can be written, because the files in the state directory are created before --uid applies"
+    return f"{problem}; give that directory to the user with chown -R, and start twistd as that user, without --uid"
 
 
 def _switches_user(twistd: Options) -> bool:
