@@ -118,7 +118,7 @@ class SimulatedHost(JoinLink):
     behind. ``token`` is the 16-byte join token, if the controller requires one.
 
     The host disconnects once its ranks have exited, even with an error, and never reconnects. To test the restart after
-    a crash, join a new host in its place::
+    a crash, set ``max-restarts``, keep any other hosts training, and join a new host in its place::
 
         crashed = await SimulatedHost(reactor, make_hello("gpu-a"), code=1).join(endpoint)
         await crashed.when_ended()
