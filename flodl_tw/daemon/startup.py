@@ -92,11 +92,7 @@ def build_services(settings: ControllerSettings, log: LogOutput | None, token_fi
         use_thread_resolver(reactor)
         skip_log_context()
         drop_stale_events(reactor)
-        _ignore_rank_signal(signal.SIGUSR1)
-    else:
-        # twistd rotates its own log on SIGUSR1, but only if that signal has no handler when the log opens.
-        IReactorCore(reactor).callWhenRunning(_ignore_rank_signal, signal.SIGUSR1)
-    _ignore_rank_signal(signal.SIGUSR2)
+    _ignore_rank_signals()
 
     port_file = settings.port_file
     if port_file is not None:
@@ -131,10 +127,22 @@ def build_services(settings: ControllerSettings, log: LogOutput | None, token_fi
     return services
 
 
-def _ignore_rank_signal(number: signal.Signals) -> None:
-    """Survive a signal that is meant for ranks, but that schedulers send to every process in a job."""
-    if signal.getsignal(number) is signal.SIG_DFL:
-        signal.signal(number, lambda number, frame: None)
+def _ignore_rank_signals() -> None:
+    for number in (signal.SIGUSR1, signal.SIGUSR2):
+        if signal.getsignal(number) is signal.SIG_DFL:
+            # These signals are meant for ranks, but schedulers send them to every process in a job.
+            signal.signal(number, _NullHandler())
+
+
+class _NullHandler:
+    """A signal handler that does nothing, and that twistd may replace with the rotation of an application's log."""
+
+    def __call__(self, number: int, frame: object) -> None:
+        pass
+
+    def __bool__(self) -> bool:
+        # twistd installs its handler for SIGUSR1 only if the current one is false, as SIG_DFL is.
+        return False
 
 
 def _find_predecessor(settings: ControllerSettings) -> PredecessorClient | None:

@@ -19,7 +19,7 @@ AsyncTest = Callable[..., Coroutine[Any, Any, None]]
 
 CLOSE_SECS = 5
 PROCESS_SETUP = (
-    "_ignore_rank_signal",
+    "_ignore_rank_signals",
     "install_pid1_handlers",
     "on_hangup",
     "sockets.raise_descriptor_limit",

@@ -48,7 +48,7 @@ changed = [name for name, value in read_setup().items() if value != original[nam
 print(*changed, sep="\\n", end="", file=open("changed", "w"), flush=True)
 """
 APPLICATION = """
-import signal
+import faulthandler, signal
 from pathlib import Path
 from twisted.application.service import Application
 from twisted.internet import reactor
@@ -63,7 +63,9 @@ application = Application("site")
 options = tap.Options()
 options.parseOptions(["--interface", "127.0.0.1", "--port", "0", "--port-file", "port", "--event-log", "events"])
 tap.makeService(options).setServiceParent(application)
+signal.raise_signal(signal.SIGUSR1)
 signal.raise_signal(signal.SIGUSR2)
+faulthandler.register(signal.SIGUSR1, open("stacks", "w"))
 """
 
 
@@ -129,8 +131,7 @@ class TacFileTests(unittest.TestCase):
         self.process.send_signal(signal.SIGUSR1)
         self.wait_for("site.log.1")
 
-    def test_sigusr1_is_ignored_without_a_log_file(self):
+    def test_later_handler_from_c_is_kept_without_a_log_file(self):
         self.start("-")
         self.process.send_signal(signal.SIGUSR1)
-        self.process.terminate()
-        self.assertEqual(self.process.wait(WAIT), -signal.SIGTERM)
+        until(self.wait_for("stacks").read_text, "the stacks")
