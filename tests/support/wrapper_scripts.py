@@ -54,6 +54,13 @@ THEN = "\necho finished"
 """A last command, without which a shell may replace itself with the program."""
 TEE = "exec > >(tee job.log) 2>&1\n"
 IDLE_TRAP = "trap 'echo stopping' TERM INT\n"
+FORWARDING_SHELL = (
+    "sh",
+    "-c",
+    """trap 'sleep 0.3; kill $!; : >forwarded; wait $!' TERM; "$@" & wait $!; exit 143""",
+    "sh",
+)
+"""A wrapper around the launcher that forwards SIGTERM late, and then creates the file ``forwarded``."""
 
 
 def forward(start: str, action: str = "kill -TERM $pid", wait: str = "wait $pid") -> str:

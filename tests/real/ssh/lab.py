@@ -148,7 +148,7 @@ class Lab(Network):
         lines = (self._proc / str(pid) / "status").read_text().splitlines()
         return next(line.split()[1] for line in lines if line.startswith(f"{field}:"))
 
-    def launch(self, *args, stdout=None, environ=None):
+    def launch(self, *args, stdout=None, environ=None, wrapper=()):
         """Run ``flodl-tw launch`` on ``head``, as a foreground job of a new terminal."""
         prefix = self.directory / f"launcher-{len(self.processes)}"
         keyboard, terminal = os.openpty()
@@ -156,7 +156,7 @@ class Lab(Network):
         self._cleanup.callback(os.close, terminal)
         stdout, pid_file = stdout or prefix.with_suffix(".out"), prefix.with_suffix(".pid")
         shell = (sys.executable, "-IS", "shell.py", os.ttyname(terminal), stdout, pid_file)
-        process = self.spawn(*self.on("head"), *shell, "flodl-tw", "launch", *args, environ=environ)
+        process = self.spawn(*self.on("head"), *shell, *wrapper, "flodl-tw", "launch", *args, environ=environ)
         pid = wait_until(lambda: pid_file.exists() and pid_file.read_text(), "the launcher's PID")
         return Launcher(self, process, int(pid), keyboard, stdout)
 

@@ -3,9 +3,11 @@
 import signal
 import time
 
+from flodl_tw.cli.terminal import REPEAT_SECS
 from tests.real.ssh.cases import SshTestCase
 from tests.support.full import full_only
 from tests.support.network import wait_until
+from tests.support.wrapper_scripts import FORWARDING_SHELL
 
 BOTH = ["alder", "birch"]
 
@@ -45,8 +47,6 @@ class SignalTests(SshTestCase):
         for count in (2, 4):
             launcher.press_ctrl("C")
             self.wait_for_events(count, "signal")
-            # The launcher treats signals that arrive together as one.
-            time.sleep(1)
         launcher.press_ctrl("C")
         self.assert_ends(launcher, 130)
         self.assertEqual([self.list_signals(host) for host in BOTH], [["SIGINT", "SIGTERM"]] * 2)
@@ -58,6 +58,27 @@ class SignalTests(SshTestCase):
         launcher.wait()
         self.assert_saved_after("SIGTERM")
         self.assert_ends(launcher, 143)
+
+    def assert_stop_counts_once(self, *wrapper):
+        launcher = self.start_training("--stop-grace=60", environ={"SAVE_SECS": "3"}, wrapper=wrapper)
+        self.lab.kill(-launcher.pid, signal.SIGTERM)
+        self.assert_ends(launcher, 143)
+        self.assert_saved_after("SIGTERM")
+
+    def test_sigterm_counts_once_under_timeout(self):
+        self.assert_stop_counts_once("timeout", "600")
+
+    def test_sigterm_counts_once_under_a_shell_that_forwards_it_late(self):
+        self.assert_stop_counts_once(*FORWARDING_SHELL)
+
+    def test_later_sigterm_kills(self):
+        launcher = self.start_training("--stop-grace=600", environ={"SAVE_SECS": "600"})
+        launcher.send_signal(signal.SIGTERM)
+        self.wait_for_events(2, "signal")
+        time.sleep(REPEAT_SECS)
+        launcher.send_signal(signal.SIGTERM)
+        self.assert_ends(launcher, 143)
+        self.assertEqual(self.list_hosts("saved"), [])
 
     def test_sigkill_lets_the_ranks_save(self):
         launcher = self.start_training(environ={"SAVE_SECS": "2"})
