@@ -267,6 +267,21 @@ class HangTests(InMemoryTestCase):
             self.assert_hang(world, 1)
             self.assertEqual(find_culprit(world.run.state.failure), culprit)
 
+    def test_rank_that_polls_while_a_subgroups_gpu_hangs_does_not_count_toward_quarantine(self):
+        world = ReportingWorld(5).train()
+        trainer = sample(3, probe=WAITING, counters={0: 3, 1: 46})
+        self.assert_hang(world.report(trainer, trainer, 3, secs=8), 2)
+        self.assertIsNone(find_culprit(world.run.state.failure))
+
+    def test_rank_that_hangs_while_its_peers_wait_for_their_gpus_counts_toward_quarantine(self):
+        for steps in (0, 3):
+            world = ReportingWorld(5, 5)
+            for count in range(steps + 1):
+                world.report(count, count, count)
+            peer = sample(steps + 1, probe=WAITING)
+            self.assert_hang(world.report(peer, peer, steps, secs=8), 2)
+            self.assertEqual(find_culprit(world.run.state.failure), "h2", steps)
+
     def test_hung_gpu_names_no_rank(self):
         for silent_secs in (0, 5):
             lagging, ahead = sample(4, probe=WAITING, silent_secs=silent_secs), sample(9, probe=WAITING)
