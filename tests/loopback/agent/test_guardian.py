@@ -35,6 +35,22 @@ WITH_CHILD = ("sh", "-c", "sleep 60 & echo $!; wait")
 """Prints its child's PID and waits."""
 ORPHAN = ("sh", "-c", "sleep 60 >/dev/null & echo $!")
 """Prints its child's PID and exits."""
+SCAN_WITHOUT_DESCRIPTORS = """
+import contextlib, os, resource, sys
+from unittest.mock import Mock
+from flodl_tw.agent.workers.spawn import Guardian
+
+session = int(sys.argv[1])
+guardian = Guardian(Mock(), 30, {})
+guardian.start()
+guardian.sessions.record(session)
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+with contextlib.suppress(OSError):
+    while True:
+        os.open(os.devnull, os.O_RDONLY)
+print(*guardian.sessions.processes()[session])
+"""
 FORK_LOOP = """
 import os, signal, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -129,6 +145,12 @@ class SessionsTests(SessionTestCase):
                 self.assertEqual(process.wait(WAIT), -signal.SIGKILL)
                 sessions.mark_reaped(process.pid)
                 self.assertEqual(sessions.poll_remaining(), {})
+
+    def test_agent_without_a_free_descriptor_finds_a_whole_session_in_its_first_scan(self):
+        process, child = self.start_with_child(WITH_CHILD)
+        argv = [sys.executable, "-c", SCAN_WITHOUT_DESCRIPTORS, str(process.pid)]
+        output = subprocess.check_output(argv, timeout=COMMAND_TIMEOUT)
+        self.assertEqual(set(map(int, output.split())), {process.pid, child})
 
     def test_zombie_is_ignored(self) -> None:
         process = self.start("true")
