@@ -13,6 +13,7 @@ MAX_LISTED_PIDS: Final = 16
 MAX_LISTED_RANGES: Final = 8
 MAX_LISTED_ROUNDS: Final = 8
 _NUMBER: Final = re.compile("[1-9][0-9]*")
+_RANGE: Final = re.compile("([0-9]+)(?:-([0-9]+))?")
 MAX_LISTED_SPARES: Final = 8
 PHASE_DESCRIPTIONS: Final = {
     "waiting": "the join window is open",
@@ -121,6 +122,12 @@ def format_ranges(numbers: Sequence[int]) -> str:
 def format_ranks(ranks: Sequence[int]) -> str:
     """Return ``rank 3`` or ``ranks 0-7, 12``."""
     return f"{'rank' if len(ranks) == 1 else 'ranks'} {format_ranges(ranks)}"
+
+
+def is_listed(rank: int, ranks: str) -> bool:
+    """Return whether a result of ``format_ranks`` includes ``rank``. It does not if the list was cut before it."""
+    listed = ranks.partition(" and ")[0]
+    return any(int(first) <= rank <= int(last or first) for first, last in _RANGE.findall(listed))
 
 
 def mask_numbers(text: str) -> str:

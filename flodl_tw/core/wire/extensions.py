@@ -280,7 +280,10 @@ class RankLocation(ExtensionFrame):
     handled: Annotated[_SourceLine, Feature.CALL_PATHS] = ""
     """The type and origin of the exception that the rank is handling, without its message."""
     group: Annotated[_Name, Feature.CALL_PATHS] = ""
-    """The members of the process group in which the rank waits, such as ``ranks 1-2`` or ``all ranks``."""
+    """The members of the process group in which the rank waits, such as ``ranks 1-2`` or ``all ranks``.
+
+    The controller reads the ranks in it, so keep this form.
+    """
     is_changed: Annotated[bool, Fields.get_bool, Feature.CALL_PATHS] = False
     """Whether ``file`` was modified after the rank started."""
     threads: Annotated[tuple[str, ...], _read_path, Feature.THREADS] = ()
