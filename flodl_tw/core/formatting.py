@@ -12,9 +12,9 @@ from typing import Final
 MAX_LISTED_PIDS: Final = 16
 MAX_LISTED_RANGES: Final = 8
 MAX_LISTED_ROUNDS: Final = 8
+MAX_LISTED_SPARES: Final = 8
 _NUMBER: Final = re.compile("[1-9][0-9]*")
 _RANGE: Final = re.compile("([0-9]+)(?:-([0-9]+))?")
-MAX_LISTED_SPARES: Final = 8
 PHASE_DESCRIPTIONS: Final = {
     "waiting": "the join window is open",
     "staging": "quorum is met, and the operator can start the run",
@@ -125,7 +125,7 @@ def format_ranks(ranks: Sequence[int]) -> str:
 
 
 def is_listed(rank: int, ranks: str) -> bool:
-    """Return whether a result of ``format_ranks`` includes ``rank``. It does not if the list was cut before it."""
+    """Return whether a result of ``format_ranks`` names ``rank``. A long list omits its last ranks."""
     listed = ranks.partition(" and ")[0]
     return any(int(first) <= rank <= int(last or first) for first, last in _RANGE.findall(listed))
 
