@@ -198,10 +198,12 @@ flodl-build: $(VENV)/ready
 flodl: flodl-build
 	FLODL_TESTS=1 $(PYTEST) -n 2 tests/real/flodl
 
-## Run jobs on a real Slurm in namespaces. FULL=1 adds the slow cases.
-# Needs root and tests/real/slurm/install.sh. Each test has its own cluster and mostly waits.
+## Run jobs on a real Slurm in namespaces. FULL=1 adds the slow cases. SLURM=24.11 uses that release, with cgroups.
+# Needs root. The machine's own Slurm comes from tests/real/slurm/install.sh; SLURM=24.11 instead needs Debian and cgroup v1.
+# Each test has its own cluster and mostly waits.
 slurm: torch-env framework-env
-	SLURM_TESTS=1 $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
+	$(if $(SLURM),$(BIN)/python -m tests.real.slurm.releases $(SLURM))
+	SLURM_TESTS=$(or $(SLURM),1) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
 
 ## Apply the manifests to a real Kubernetes in namespaces. FULL=1 adds the slow cases.
 # Needs Debian, root, micromamba and nftables. Without cgroup v1, it skips and says so.

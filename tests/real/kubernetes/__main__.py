@@ -16,23 +16,14 @@ import shutil
 import subprocess
 import sys
 
-from tests.real.kubernetes.lab import CONTROLLERS, ENVIRON, HERE, find_own_cgroups, run_lab
+from tests.real.kubernetes.lab import CONTROLLERS, ENVIRON, HERE, run_lab
+from tests.support.cgroups import find_cgroup_problem
 from tests.support.full import IS_FULL
 from tools.torch_env import NEWEST, python_with
 
 TOOLS = ("ip", "nft", "nsenter", "openssl", "unshare")
 NODE_TESTS = HERE / "test_nodes.py"
 CLEANUP_TESTS = HERE / "test_cleanup.py"
-
-
-def find_kernel_problem():
-    cgroups = find_own_cgroups()
-    for name in CONTROLLERS:
-        if name not in cgroups:
-            return f"it needs cgroup v1 with a hierarchy for each controller, and {name} has none of its own"
-        if not cgroups[name].is_dir() or os.statvfs(cgroups[name]).f_flag & os.ST_RDONLY:
-            return f"it needs to create cgroups, and {cgroups[name]} is missing or read-only"
-    return None
 
 
 def check_machine():
@@ -50,7 +41,7 @@ def run_pytest(*arguments, **variables):
 
 
 def main():
-    if problem := find_kernel_problem():
+    if problem := find_cgroup_problem(CONTROLLERS):
         print(f"SKIPPED: this kernel cannot host the Kubernetes lab: {problem}")
         return 0
     check_machine()

@@ -25,12 +25,6 @@ ENVIRON = {
 }
 
 
-def find_own_cgroups():
-    """Return this process's cgroup for each cgroup v1 hierarchy, by the names of its controllers."""
-    rows = [line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines()]
-    return {names: Path(f"/sys/fs/cgroup/{names}{path}") for _, names, path in rows}
-
-
 @contextmanager
 def run_lab(torch_python):
     """Yield a new lab. It ends when its stdin closes, so it cannot outlive this process."""

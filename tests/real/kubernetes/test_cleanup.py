@@ -9,7 +9,8 @@ import unittest
 from contextlib import suppress
 from pathlib import Path
 
-from tests.real.kubernetes.lab import CONTROLLERS, TIMEOUT, find_own_cgroups
+from tests.real.kubernetes.lab import CONTROLLERS, TIMEOUT
+from tests.support.cgroups import find_own_cgroups
 from tests.support.repository import ROOT
 
 SETTINGS = (

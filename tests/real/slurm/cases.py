@@ -1,4 +1,8 @@
-"""The base class of tests on a real Slurm. They run only with SLURM_TESTS=1; FULL=1 adds the slow ones."""
+"""The base class of tests on a real Slurm.
+
+They run only if SLURM_TESTS is 1, for the machine's Slurm, or names a release in ``releases.py``. FULL=1 adds the slow
+ones.
+"""
 
 import json
 import os
@@ -9,7 +13,7 @@ import time
 import unittest
 from pathlib import Path
 
-from tests.real.slurm.cluster import TIMEOUT, TOOLS, Cluster
+from tests.real.slurm.cluster import SELECTION, TIMEOUT, Cluster
 from tests.support.repository import ROOT
 from tools.torch_env import NEWEST, python_with
 
@@ -18,7 +22,7 @@ FINAL_STATES = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL", "PRE
 """A running job also passes through brief states, such as SIGNALING and RESIZING."""
 
 
-@unittest.skipUnless(os.environ.get("SLURM_TESTS") == "1", "run `make slurm` to test on a real Slurm")
+@unittest.skipUnless(SELECTION, "run `make slurm` to test on a real Slurm")
 class SlurmTestCase(unittest.TestCase):
     """Each test has its own cluster. ``TIMEOUT`` is below the join timeout, so a job that waits for that fails."""
 
@@ -27,14 +31,18 @@ class SlurmTestCase(unittest.TestCase):
 
     def setUp(self):
         self.assertEqual(os.geteuid(), 0, "the Slurm tests need root")
-        self.assertEqual([tool for tool in TOOLS if not shutil.which(tool)], [], "run tests/real/slurm/install.sh")
         directory = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="slurm-", dir="/tmp")))
         self.cluster = Cluster(directory, self.subnet, self.slurmd_timeout)
+        self.assertEqual(self.cluster.find_missing_tools(), [], "see the comment on `slurm` in the Makefile")
         self.home, self.shell = self.cluster.home, self.cluster.run
         self.addCleanup(self.cluster.stop)
         self.addCleanup(self._print_logs)
+        self.configure_site()
         self.cluster.start()
         self.wait_until(lambda: self.shell("sinfo --noheader --format=%t", check=False) == "idle")
+
+    def configure_site(self):
+        """Change the cluster's settings before it starts."""
 
     def _print_logs(self):
         print(*self.read("../login.log").splitlines()[-30:], self.read("out"), sep="\n")

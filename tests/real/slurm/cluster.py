@@ -5,12 +5,21 @@ is no outside route. Run Slurm's commands only through ``Cluster.run``: without 
 """
 
 import os
+import re
 import shutil
 import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
 
+from tests.real.slurm import releases
+from tests.support.cgroups import find_own_cgroups
+
+# One variable both enables the tests and names their release, so that they cannot silently run on another.
+SELECTION = os.environ.get("SLURM_TESTS")
+RELEASE = None if SELECTION == "1" else SELECTION
+"""The release that runs with cgroups, or None for the machine's own Slurm, which runs without."""
+PROGRAMS = [str(releases.get_directory(RELEASE) / "bin")] if RELEASE else []
 TOOLS = ("slurmctld", "slurmd", "sbatch", "munged", "unshare", "nsenter", "ip")
 NODES = ("node1", "node2", "node3", "node4")
 NAMESPACES = ("--net", "--uts", "--mount", "--pid", "--ipc")
@@ -24,7 +33,7 @@ class Cluster:
         self.directory = directory
         self.home = directory / "home"
         self.environ = {
-            "PATH": os.pathsep.join((str(directory), os.path.dirname(sys.executable), os.environ["PATH"])),
+            "PATH": os.pathsep.join((str(directory), *PROGRAMS, os.path.dirname(sys.executable), os.environ["PATH"])),
             "HOME": str(self.home),
             "TMPDIR": "/run/tmp",
             "SLURM_CONF": str(directory / "slurm.conf"),
@@ -33,6 +42,8 @@ class Cluster:
         self._addresses = {name: f"{subnet}.{number}" for number, name in enumerate((*NODES, "login"), 1)}
         self._processes = {}
         self._init_pids = {}
+        self._cgroup_keeper = None
+        self.cgroups = {}
         self._write_files(slurmd_timeout)
 
     def _write_files(self, slurmd_timeout):
@@ -40,16 +51,33 @@ class Cluster:
         shutil.copytree(Path(__file__).parent / "programs", self.home)
         hosts = {"localhost": "127.0.0.1", **self._addresses}
         (self.directory / "hosts").write_text("".join(f"{address} {name}\n" for name, address in hosts.items()))
-        with (self.directory / "slurm.conf").open("a") as file:
-            file.write(f"AuthInfo=socket={self.directory}/munge.socket\nSlurmdTimeout={slurmd_timeout}\n")
-            file.write(f"MailProg={self.directory}/mail\n")
+        self.configure(f"AuthInfo=socket={self.directory}/munge.socket", f"MailProg={self.directory}/mail")
+        self.configure(f"SlurmdTimeout={slurmd_timeout}")
+        if RELEASE:
+            self.configure(f"PluginDir={releases.get_directory(RELEASE)}/plugins")
+            self.configure("ProctrackType=proctrack/cgroup", "TaskPlugin=task/cgroup")
+
+    def configure(self, *settings):
+        """Add lines to slurm.conf, or replace those with the same key or partition. Call this before ``start``."""
+        path = self.directory / "slurm.conf"
+        lines = path.read_text().splitlines()
+        for setting in settings:
+            key = re.match(r"PartitionName=\w+ |\w+=", setting)[0]
+            lines = [line for line in lines if not line.startswith(key)]
+            lines.append(setting)
+        path.write_text("".join(f"{line}\n" for line in lines))
+
+    def find_missing_tools(self):
+        return [tool for tool in TOOLS if not shutil.which(tool, path=self.environ["PATH"])]
+
+    def read_version(self):
+        """Return the version of the ``slurmd`` on the cluster's PATH, such as ``22.05.8``."""
+        return subprocess.check_output(["unshare", "--net", "slurmd", "-V"], env=self.environ, text=True).split()[1]
 
     def start(self):
-        # The v2 plugin needs systemd. Older releases cannot disable cgroups, but their v1 plugin stays idle.
-        version = subprocess.check_output(["unshare", "--net", "slurmd", "-V"], env=self.environ, text=True).split()[1]
-        release = tuple(map(int, version.split(".")[:2]))
-        plugin = "disabled" if release >= (24, 11) else "cgroup/v1"
-        (self.directory / "cgroup.conf").write_text(f"CgroupPlugin={plugin}\n")
+        if RELEASE:
+            self._create_cgroups()
+        (self.directory / "cgroup.conf").write_text(self._choose_cgroup_settings())
         self._boot("login")
         for name in NODES:
             self._boot(name)
@@ -59,11 +87,32 @@ class Cluster:
             subprocess.run(f"{ip} {link}".split(), check=True, timeout=TIMEOUT)
             print(file=self._processes[name].stdin, flush=True)
 
+    def _choose_cgroup_settings(self):
+        # The v2 plugin needs systemd.
+        if RELEASE:
+            return "CgroupPlugin=cgroup/v1\nConstrainRAMSpace=yes\n"
+        # Older releases cannot disable cgroups, but their v1 plugin stays idle.
+        return "CgroupPlugin=disabled\n" if self.read_version() >= "24.11" else "CgroupPlugin=cgroup/v1\n"
+
+    def _create_cgroups(self):
+        parents = find_own_cgroups()
+        self.cgroups = {name: parents[name] / self.directory.name for name in releases.CONTROLLERS}
+        # In a session of its own, Ctrl-C cannot interrupt its cleanup.
+        self._cgroup_keeper = subprocess.Popen(
+            ["bash", self.directory / "cgroups.sh", *self.cgroups.values()],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        )
+        assert self._cgroup_keeper.stdout.readline(), "the cgroups were not created"
+
     def _boot(self, name):
         log_path = self.directory / f"{name}.log"
+        cgroups = [f"{controller}={path}" for controller, path in self.cgroups.items()]
+        init = ["bash", "init.sh", name, self._addresses[name], *PROGRAMS, *cgroups]
         with log_path.open("a") as log:
             process = self._processes[name] = subprocess.Popen(
-                ["unshare", *NAMESPACES, "--kill-child", "bash", "init.sh", name, self._addresses[name]],
+                ["unshare", *NAMESPACES, "--kill-child", *init],
                 cwd=self.directory,
                 env=self.environ,
                 stdin=subprocess.PIPE,
@@ -103,5 +152,11 @@ class Cluster:
         self.run(f"scontrol update nodename={name} state=down reason=crashed")
 
     def stop(self):
-        while self._processes:
-            self._processes.popitem()[1].communicate(timeout=TIMEOUT)
+        # The keeper waits for the hosts' processes, and a host with frozen processes waits for the keeper.
+        processes = list(filter(None, (*self._processes.values(), self._cgroup_keeper)))
+        for process in processes:
+            process.stdin.close()
+        for process in processes:
+            process.wait(TIMEOUT)
+            process.stdout.close()
+        assert not any(map(Path.exists, self.cgroups.values())), "the cgroups were not removed"

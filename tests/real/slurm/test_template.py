@@ -1,7 +1,6 @@
 """``deploy/slurm/train.sbatch``: when it requeues the job, and when it must not."""
 
 import re
-import shutil
 
 from tests.real.slurm.cases import SlurmTestCase
 from tests.support.full import full_only
@@ -36,9 +35,10 @@ class TemplateTests(SlurmTestCase):
         self.assert_completes(3)
 
     def test_each_task_of_an_array_asks_only_for_its_own_steps(self):
+        scontrol = self.shell("command -v scontrol")
         # The cluster's directory is first on PATH.
         recorder = self.cluster.directory / "scontrol"
-        recorder.write_text(f'#!/bin/sh\n{shutil.which("scontrol")} "$@" | tee -a "$HOME/$2.$SLURM_ARRAY_TASK_ID"\n')
+        recorder.write_text(f'#!/bin/sh\n{scontrol} "$@" | tee -a "$HOME/$2.$SLURM_ARRAY_TASK_ID"\n')
         recorder.chmod(0o755)
         self.submit_template("-N1 --array 0-1")
         self.wait_until(lambda: all("Name=flodl-tw" in self.read(f"step.{task}") for task in (0, 1)))

@@ -1,23 +1,38 @@
 #!/usr/bin/env bash
 # PID 1 of one host. cluster.py runs it in new namespaces, in the cluster's directory.
 #
-# usage: init.sh NAME ADDRESS
+# usage: init.sh NAME ADDRESS [PROGRAMS [CONTROLLER=CGROUP ...]]
+#
+# PROGRAMS is a directory with another release of Slurm. The host gets a new child of each CGROUP, and sees no other.
 #
 # It prints its PID, and on a node waits for a line on stdin while eth0 is created. At EOF on stdin, it exits and the
 # kernel kills the host's processes, so a cluster cannot outlive its test.
 set -euo pipefail
-name=$1 address=$2
+name=$1 address=$2 programs=${3:-} cgroups=("${@:4}")
 [[ $$ == 1 ]] || { echo "$0 must run in a new PID namespace" >&2; exit 2; }
 
 # Until /proc is mounted again, it shows the PID in the parent namespace.
 read -r pid _ </proc/self/stat
 mount -t proc proc /proc
 # Hide the machine's cgroups, service sockets and name servers.
-mount -t sysfs -o ro sysfs /sys
 mount -t tmpfs tmpfs /run
+mkdir /run/cgroup
+mount -t tmpfs tmpfs /run/cgroup
+for entry in "${cgroups[@]}"; do
+    cgroup=${entry#*=}/$name view=/run/cgroup/${entry%%=*}
+    mkdir "$cgroup" "$view"
+    echo $$ >"$cgroup/cgroup.procs"
+    mount --bind "$cgroup" "$view"
+done
+mount -t sysfs -o ro sysfs /sys
+mount --move /run/cgroup /sys/fs/cgroup
 mount -t tmpfs tmpfs /dev/shm
 mount --bind hosts /etc/hosts
 mount --bind nsswitch.conf /etc/nsswitch.conf
+if [[ $programs ]]; then
+    # slurmd always runs /usr/sbin/slurmstepd, which the machine may not have.
+    mount -t overlay -o "lowerdir=$programs:/usr/sbin" overlay /usr/sbin
+fi
 mkdir /run/slurm /run/tmp
 hostname "$name"
 ip link set lo up
@@ -37,7 +52,8 @@ else
     ip address add "$address/24" dev eth0
     ip link set eth0 up
     for index in {0..7}; do mknod "/run/gpu$index" c 1 3; done
-    slurmd -D >&2 &
+    # The paths in /proc/PID/cgroup must match the mounts above.
+    unshare --cgroup slurmd -D >&2 &
 fi
 # The shell reaps orphans while it waits for cat.
 cat
