@@ -35,6 +35,8 @@ class InheritanceTests(SlurmTestCase):
         self.assertEqual(dict(worlds), {name: [(n, size) for n in range(size)] for name, size in sizes.items()})
 
     def test_commands_in_an_interactive_shell(self):
+        # On Slurm 24.11, this job's srun inherits the shell's request for GPUs, and fails if the job has none.
+        sbatch = "sbatch -N2 --gpus-per-node 1 --output out --open-mode append"
         cases = {
             "typed": (LAUNCH, 1),
             "nohup": (f"nohup {LAUNCH} </dev/null >>out 2>&1 & wait", 1),
@@ -42,7 +44,7 @@ class InheritanceTests(SlurmTestCase):
             "step": (f"srun --overlap {LAUNCH}", 4),
             "step-wrapper": ("srun --overlap bash wrapper.sh", 4),
             "step-container": (f"srun --overlap {CONTAINER} {LAUNCH}", 4),
-            "batch-step": (f"sbatch -N2 --output out --open-mode append --wrap 'srun {LAUNCH}'", 2),
+            "batch-step": (f"{sbatch} --wrap 'srun {LAUNCH}'", 2),
         }
         self.write_cases(cases)
         self.run_in_terminal("srun -N2 --gpus-per-node 2 --pty bash --norc", ". ./cases.sh; exit")

@@ -74,7 +74,10 @@ class NodeTests(SlurmTestCase):
         self.cluster.crash("node2")
         self.wait_for_events(2, "start", round=1)
         self.cluster.mark_down("node2")
-        self.assert_completes(2)
+        self.touch("finish")
+        # From 23.02 on, srun fails if it has lost a node.
+        self.assert_ends("FAILED" if self.cluster.read_version() >= "23.02" else "COMPLETED")
+        self.assertEqual({event["host"] for event in self.find_events("done", world_size=2)}, {"node1", "node3"})
 
     @full_only
     def test_dead_node_without_a_spare_ends_the_job(self):

@@ -32,7 +32,7 @@ APT::Sandbox::User "root";
 END
 apt-get -qq --config-file apt/apt.conf update --error-on=any
 apt-get -qq --config-file apt/apt.conf install --download-only --no-install-recommends \
-    slurmctld slurmd slurm-client patchelf
+    slurmctld slurmd slurm-client munge patchelf
 for package in apt/archives/*.deb; do
     dpkg-deb --extract "$package" root
 done
