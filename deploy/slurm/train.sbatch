@@ -22,10 +22,21 @@ set -euo pipefail
 # In a job array, a plain job ID can refer to every task.
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
 port=$((20000 + SLURM_JOB_ID % 10000))
-token=$PWD/.token.$SLURM_JOB_ID
+token=$(mktemp -u "$PWD/.token.$SLURM_JOB_ID.XXXXXXXX")
 trap 'rm -f "$token"' EXIT
-rm -f "$token"
+rm -f "${token%.*}".*
 flodl-tw token "$token" >/dev/null
+
+# After a preemption with GraceTime, Slurm 24.05 to 25.11 starts the job once more when it ends. This file tells that
+# run its number and the job's exit status. Slurm reuses job IDs, so the file's name also depends on the command.
+marker=$PWD/.preempted.$SLURM_JOB_ID.$(cksum <<<"$*" | tr -d ' ')
+skip_extra_run() {
+    [[ -s $marker ]] && read -r run status <"$marker" && rm "$marker" || return 0
+    [[ $run == "${SLURM_RESTART_COUNT:-0}" ]] || return 0
+    echo "job $job has already ended with status $status, so this run does nothing; to train, requeue it again" >&2
+    exit "$status"
+}
+skip_extra_run
 
 # This script dies with the first node, and under --no-kill Slurm would keep the job running without it. So the nodes
 # take turns, one every 20 s, to check that the job still has that node.
@@ -60,8 +71,8 @@ if [[ ${1:-} == accelerate && ${2:-} == launch ]]; then
     min_nodes=$SLURM_NNODES
 fi
 
-# Some Slurm releases do not pass --cpus-per-task on to srun.
-srun --overlap --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+# Some Slurm releases do not pass --cpus-per-task on to srun. With --overlap, this step could get only some of the GPUs.
+srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
     flodl-tw launch --nnodes "$min_nodes:$SLURM_NNODES" --token-file "$token" \
     --rdzv-endpoint "$SLURMD_NODENAME:$port" --rdzv-id "$SLURM_JOB_ID" --rdzv-conf last_call_timeout=60 \
     --max-restarts 3 --stop-grace 120 "${program[@]}" &
@@ -97,12 +108,6 @@ stop_training() {
     done
 }
 trap stop_training USR1
-# A trapped signal interrupts wait while srun is still running.
-while kill -0 "$step" 2>/dev/null; do
-    wait "$step" || true
-done
-wait "$step" && exit
-status=$?
 
 # slurmctld may be too busy to answer.
 retry() {
@@ -147,15 +152,56 @@ has_failed_and_lost_node() {
     return 1
 }
 
-is_preempted() {
-    [[ $(retry squeue --noheader --jobs="$job" --states=running,signaling --Format=PreemptTime) == *[0-9]* ]]
+# Succeed if the job is being preempted. On the releases that need the marker, also create it, empty.
+record_preemption() {
+    [[ $(retry squeue --noheader --jobs="$job" --states=all --Format=PreemptTime) == *[0-9]* ]] || return 1
+    [[ $(scontrol show config) =~ SLURM_VERSION\ *=\ 2[0-36-9] ]] || touch "$marker" || true
 }
 
-# Slurm does not requeue a preempted job that exits within its GraceTime.
-if [[ $is_out_of_time ]] || is_preempted; then
+# In any other job, a program that exits with 0 may only have saved, or may have requeued the job itself.
+is_undisturbed() {
+    [[ ! $is_out_of_time && $(retry squeue -h -j "$job" --states=running,signaling,resizing -O PreemptTime) == N/A* ]]
+}
+
+# Earlier runs and other launches have this job ID too, but only this training has this token file.
+read_result() {
+    flodl-tw jobs --json | python3 -I -c 'import json, sys; jobs = json.load(sys.stdin)["jobs"]
+print(*(job["display_result"] for job in jobs if sys.argv[1] in " ".join(job["command"])))' "${token##*/}"
+}
+
+# Prepare for the extra run. Cancelling an aborted job avoids that run, and its wait in the queue.
+end_job() {
+    if [[ -e $marker ]] && is_undisturbed; then
+        echo "$((${SLURM_RESTART_COUNT:-0} + 1)) $1" >"$marker" || true
+        [[ $1 != 0 && $(read_result) == aborted ]] && rm "$marker" && retry scancel "$job" || true
+    fi
+    exit "$1"
+}
+
+# Under cgroups, Slurm kills srun once this script has exited, which would cut off the output of the save.
+wait_for_save() {
+    rm -f "$token"
+    record_preemption || true
+    [[ $(count_nodes) ]] || wait "$step" || true
+    trap - TERM && kill $$
+}
+trap wait_for_save TERM
+# A trapped signal interrupts wait while srun is still running.
+while kill -0 "$step" 2>/dev/null; do
+    wait "$step" || true
+done
+trap - TERM
+wait "$step" && end_job 0
+status=$?
+
+# Before 24.05, Slurm does not requeue a preempted job that exits within its GraceTime.
+if record_preemption || [[ $is_out_of_time ]]; then
     retry requeue_if_running || true
+elif [[ $(read_result) == "done" ]] && is_undisturbed; then
+    # srun also fails if the training has survived a node's death or an OOM kill.
+    status=0
 elif has_failed_and_lost_node; then
     echo "requeueing job $job, because it has lost a node" >&2
     retry requeue_if_running || true
 fi
-exit "$status"
+end_job "$status"

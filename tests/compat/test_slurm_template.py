@@ -2,6 +2,8 @@
 
 They do not parse the JSON, so its spaces and the order of its keys matter. The patterns are those of 0.10.0, whose
 template was the first to read the report. Users keep their copies, so add new patterns, but never change these.
+
+Templates after 0.12.2 also parse ``jobs --json``, and find their training by the token file in its ``command``.
 """
 
 from __future__ import annotations
@@ -50,6 +52,15 @@ class LauncherReportTests(unittest.TestCase):
 
     def test_unfinished_job_is_not_stopped(self) -> None:
         self.assertNotIn(STOPPED, self.read_report("updated-job"))
+
+    def test_command_keeps_the_name_of_the_token_file(self) -> None:
+        token = "/work/.token.7.k3XbQ9zL"
+        self.assertIn(token, load("launch.attempt:format_command")(["launch", "--token-file", token]))
+
+    def test_results_that_the_template_reads_from_the_list_of_jobs(self) -> None:
+        report = load("core.status.report:Report")
+        self.assertEqual(report(result="done").display_result, "done")
+        self.assertEqual(report(result="failed", is_aborted=True).display_result, "aborted")
 
     def test_current_launcher_uses_the_same_values(self) -> None:
         report = load("core.status.report:")

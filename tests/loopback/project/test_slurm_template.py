@@ -1,9 +1,12 @@
 """``train.sbatch`` with stand-ins for a Slurm whose commands sometimes fail."""
 
+import json
 import os
 import re
 import shutil
+import signal
 import subprocess
+import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -20,15 +23,21 @@ srun() {
     [[ $* == *watchdog* ]] && return
     echo "$*" >arguments
     if [[ $EVENT == time-limit ]]; then
-        until [[ -e trapped ]]; do command sleep 0.01; done
+        until [[ -e trapped.USR1 ]]; do command sleep 0.01; done
         kill -USR1 $$
         until [[ -e aborted ]]; do command sleep 0.01; done
     fi
-    return 42
+    if [[ $EVENT == *sigterm ]]; then
+        until [[ -e trapped.TERM ]]; do command sleep 0.01; done
+        touch cancelled
+        kill -TERM $$
+        until grep -q %D calls; do command sleep 0.01; done
+    fi
+    return "$STATUS"
 }
 squeue() {
     answer squeue "$@" || return 1
-    [[ -e cancelled ]] && return
+    [[ -e cancelled && $* != *--states=all* ]] && return
     case "$EVENT $*" in
         preemption*PreemptTime) echo 2027-01-01T00:00:00 ;;
         *PreemptTime) echo N/A ;;
@@ -36,9 +45,21 @@ squeue() {
         *) echo 4 ;;
     esac
 }
-scontrol() { answer scontrol "$@" && echo requeued >>calls; }
-flodl-tw() { if [[ $1 == abort ]]; then touch aborted; fi; }
-trap() { builtin trap "$@"; if [[ $2 == USR1 ]]; then touch trapped; fi; }
+scontrol() {
+    case $1 in
+        show) echo "SLURM_VERSION           = $RELEASE" ;;
+        requeue) answer scontrol "$@" && echo requeued >>calls ;;
+    esac
+}
+scancel() { answer scancel "$@"; }
+flodl-tw() {
+    case $1 in
+        abort) touch aborted ;;
+        jobs) echo "${JOBS//ARGUMENTS/$(cat arguments)}" ;;
+    esac
+}
+python3() { "$PYTHON" "$@"; }
+trap() { builtin trap "$@"; touch "trapped.$2"; }
 sleep() { (($1 < 20)) && if [[ $CANCELS ]]; then touch cancelled; fi; }
 source "$0"
 """
@@ -56,16 +77,42 @@ watch_first_node 7 node1
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURMD_NODENAME": "node1", "SLURM_CPUS_PER_TASK": "1"}
 
 
+def list_jobs(own=None, *others):
+    """Return the output of ``jobs --json``, given the result of this run's training and the commands that succeeded."""
+    jobs = [{"command": [command], "display_result": "done"} for command in others]
+    if own:
+        jobs.append({"command": ["ARGUMENTS"], "display_result": own})
+    return json.dumps({"jobs": jobs})
+
+
 @unittest.skipUnless(shutil.which("bash"), "bash is not installed")
-class TemplateTests(unittest.TestCase):
-    def count_requeues(self, event, failing="nothing", failures=2, program="true", cancels=""):
+class TemplateTestCase(unittest.TestCase):
+    def setUp(self):
         self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        environ = {"EVENT": event, "FAILING": failing, "FAILURES": str(failures), "CANCELS": cancels}
-        environ |= SLURM | {"PATH": os.environ["PATH"]}
+
+    def run_template(self, event="none", *, status=42, requeues=0, program="true", **variables):
+        """Run the template, with an ``srun`` that returns ``status``. Of earlier runs, only hidden files remain."""
+        for path in self.directory.glob("[!.]*"):
+            path.unlink()
+        (self.directory / "calls").touch()
+
+        environ = SLURM | {"PATH": os.environ["PATH"], "PYTHON": sys.executable, "EVENT": event, "STATUS": str(status)}
+        environ |= {"FAILING": "nothing", "FAILURES": "100", "CANCELS": "", "RELEASE": "24.11.5", "JOBS": list_jobs()}
+        if requeues:
+            environ["SLURM_RESTART_COUNT"] = str(requeues)
         argv = ["bash", "--norc", "-c", STAND_INS, DEPLOY / "slurm/train.sbatch", *program.split()]
-        done = subprocess.run(argv, cwd=self.directory, env=environ, capture_output=True, timeout=120)
+        options = {"capture_output": True, "text": True, "timeout": 120}
+        return subprocess.run(argv, cwd=self.directory, env=environ | variables, **options)
+
+    def count_calls(self, name):
+        return (self.directory / "calls").read_text().count(name)
+
+
+class RequeueTests(TemplateTestCase):
+    def count_requeues(self, event, failing="nothing", failures=2, program="true", cancels=""):
+        done = self.run_template(event, program=program, FAILING=failing, FAILURES=str(failures), CANCELS=cancels)
         self.assertEqual(done.returncode, 42, done.stderr)
-        return (self.directory / "calls").read_text().count("requeued")
+        return self.count_calls("requeued")
 
     def test_failed_calls_are_repeated(self):
         for failing in ("PreemptTime", "%D", "scontrol"):
@@ -88,6 +135,115 @@ class TemplateTests(unittest.TestCase):
             self.count_requeues("crash", program=program)
             self.assertRegex((self.directory / "arguments").read_text(), pattern)
 
+
+class ResultTests(TemplateTestCase):
+    """In these tests, ``srun`` fails."""
+
+    def test_finished_training_is_a_success(self):
+        for event in ("lost-node", "none"):
+            self.assertEqual(self.run_template(event, JOBS=list_jobs("done", "evaluate.py")).returncode, 0)
+            self.assertEqual(self.count_calls("scontrol requeue"), 0)
+
+    def test_success_of_another_launch_or_an_earlier_run_is_not_the_trainings(self):
+        self.run_template()
+        earlier = (self.directory / "arguments").read_text()
+        for own in ("failed", "aborted", "interrupted", "cut-off", "unknown", None):
+            self.assertEqual(self.run_template(JOBS=list_jobs(own, "evaluate.py", earlier)).returncode, 42, own)
+
+    def test_launch_with_the_same_token_file_does_not_hide_a_failure(self):
+        self.assertEqual(self.run_template(JOBS=list_jobs("failed", "ARGUMENTS")).returncode, 42)
+
+    def test_unreadable_result_is_a_failure(self):
+        for variables in ({"JOBS": ""}, {"JOBS": list_jobs("done"), "PYTHON": "false"}):
+            self.assertEqual(self.run_template(**variables).returncode, 42, variables)
+
+    def test_job_that_was_told_to_stop_is_requeued_whatever_its_result(self):
+        for event in ("preemption", "time-limit"):
+            self.assertEqual(self.run_template(event, JOBS=list_jobs("done")).returncode, 42)
+            self.assertEqual(self.count_calls("requeued"), 1)
+
+    def test_job_that_may_have_been_told_to_stop_is_a_failure(self):
+        self.assertEqual(self.run_template(JOBS=list_jobs("done"), FAILING="squeue").returncode, 42)
+
+
+class ExtraRunTests(TemplateTestCase):
+    def has_trained(self):
+        return (self.directory / "arguments").exists()
+
+    def list_files(self):
+        return list(self.directory.glob(".*"))
+
+    def test_extra_run_repeats_the_status_and_the_next_run_trains(self):
+        for status, own, expected in ((0, "done", 0), (1, "done", 0), (42, "failed", 42)):
+            self.run_template("preemption")
+            self.run_template("time-limit", requeues=1)
+            self.run_template(requeues=2, status=status, JOBS=list_jobs(own))
+
+            extra = self.run_template(requeues=3, status=7)
+            self.assertEqual((extra.returncode, self.has_trained()), (expected, False))
+            self.assertIn(f"job 7 has already ended with status {expected}", extra.stderr)
+            self.assertEqual(self.list_files(), [])
+            self.assertEqual(self.run_template(requeues=4, status=7).returncode, 7)
+
+    def test_job_that_was_never_preempted_leaves_no_file(self):
+        self.run_template("time-limit")
+        self.run_template(requeues=1, status=0)
+        self.assertEqual(self.list_files(), [])
+        self.assertEqual(self.count_calls("squeue"), 0)
+
+    def test_only_the_releases_with_an_extra_run_leave_a_file(self):
+        for release, count in (
+            ("22.05.8", 0),
+            ("23.11.10", 0),
+            ("26.05.5", 0),
+            ("24.05.0", 1),
+            ("25.11.2", 1),
+            ("", 1),
+        ):
+            self.setUp()
+            self.run_template("preemption", RELEASE=release)
+            self.assertEqual(len(self.list_files()), count, release)
+
+    def test_next_run_trains_unless_the_job_is_known_to_be_undisturbed(self):
+        for event, variables in (
+            ("preemption", {}),
+            ("time-limit", {}),
+            ("none", {"FAILING": "squeue"}),
+            ("none", {"FAILING": "squeue", "FAILURES": "1", "CANCELS": "yes"}),
+        ):
+            self.run_template("preemption")
+            self.run_template(event, requeues=1, status=0, **variables)
+            self.run_template(requeues=2)
+            self.assertTrue(self.has_trained(), (event, variables))
+
+    def test_later_job_with_the_same_id_trains(self):
+        for requeues, program in ((0, "true"), (1, "true"), (3, "true"), (2, "other")):
+            self.setUp()
+            self.run_template("preemption")
+            self.run_template(requeues=1, status=0)
+            self.run_template(requeues=requeues, program=program)
+            self.assertTrue(self.has_trained(), (requeues, program))
+
+    def test_aborted_job_is_cancelled_only_after_a_preemption_and_in_time(self):
+        self.run_template(requeues=1, JOBS=list_jobs("aborted"))
+        self.assertEqual(self.count_calls("scancel"), 0)
+
+        self.run_template("preemption")
+        self.run_template("time-limit", requeues=1, JOBS=list_jobs("aborted"))
+        self.assertEqual(self.count_calls("scancel"), 0)
+
+        self.run_template(requeues=2, JOBS=list_jobs("aborted"))
+        self.assertEqual(self.count_calls("scancel"), 1)
+        self.assertEqual(self.list_files(), [])
+
+    def test_sigterm_leaves_a_file_only_during_a_preemption(self):
+        for event, count in (("sigterm", 0), ("preemption-and-sigterm", 1)):
+            self.assertEqual(self.run_template(event).returncode, -signal.SIGTERM)
+            self.assertEqual((len(self.list_files()), self.count_calls("requeued")), (count, 0), event)
+
+
+@unittest.skipUnless(shutil.which("bash"), "bash is not installed")
+class WatchdogTests(unittest.TestCase):
     def run_watchdog(self, *states):
         function = re.search(r"(?ms)^watch_first_node\(\).*?^}", (DEPLOY / "slurm/train.sbatch").read_text())[0]
         argv = ["bash", "--norc", "-c", function + WATCHDOG]

@@ -90,8 +90,11 @@ class SlurmTestCase(unittest.TestCase):
     def query_job(self):
         return dict(re.findall(r"(\w+)=(\S*)", self.shell(f"scontrol show job {self.job}")))
 
+    def has_ended(self):
+        return self.query_job()["JobState"] in FINAL_STATES
+
     def assert_ends(self, state, status=None):
-        self.wait_until(lambda: self.query_job()["JobState"] in FINAL_STATES)
+        self.wait_until(self.has_ended)
         job = self.query_job()
         self.assertEqual(job["JobState"], state)
         if status is not None:
@@ -103,6 +106,10 @@ class SlurmTestCase(unittest.TestCase):
         self.assert_ends("COMPLETED", 0)
         finished = sorted((event["rank"], event["world_size"]) for event in self.find_events("done"))
         self.assertEqual(finished, [(rank, world_size) for rank in range(world_size)])
+
+    def lose(self, node):
+        self.cluster.crash(node)
+        self.cluster.mark_down(node)
 
     def preempt(self):
         """Submit a short job of higher priority that needs the first node."""
@@ -116,3 +123,13 @@ class SlurmTestCase(unittest.TestCase):
         # A node rejects a credential from the same second in which it revoked the previous one.
         time.sleep(2)
         self.shell(f"scontrol update job {self.job} starttime=now timelimit=60")
+
+    def has_extra_run(self):
+        """Return whether this Slurm starts a job once more at its end, if it was ever preempted with GraceTime."""
+        return "24.05" <= self.cluster.read_version() < "26"
+
+    def skip_delay_of_extra_run(self, requeues):
+        """Let that extra run start at once. ``requeues`` is the job's count in its last real run."""
+        if self.has_extra_run():
+            self.wait_until(lambda: int(self.query_job()["Restarts"]) > requeues)
+            self.resume_after_requeue()

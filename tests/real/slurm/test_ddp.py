@@ -30,9 +30,11 @@ class DdpTests(SlurmTestCase):
         self.wait_for_events(4, "step", requeues=1)
         self.shell(f"scontrol update job {self.job} timelimit=3")
         self.resume_after_requeue()
+        self.touch("finish")
+        self.skip_delay_of_extra_run(2)
         self.assert_completes(2)
         self.assertEqual(self.find_steps(), list(range(1, 16 * 32 + 1)))
-        self.assertEqual(self.query_job()["Restarts"], "2")
+        self.assertEqual(self.query_job()["Restarts"], "3" if self.has_extra_run() else "2")
         self.assert_right_weights(0)
 
     def test_survivors_resume_after_a_node_dies(self):

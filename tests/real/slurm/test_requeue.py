@@ -16,10 +16,6 @@ WARNING = "may not save"
 
 
 class RequeueTestCase(SlurmTestCase):
-    def lose(self, node):
-        self.cluster.crash(node)
-        self.cluster.mark_down(node)
-
     def disconnect(self, node, secs):
         # A detached port would otherwise answer ARP for the bridge's address, and then accept the node's packets.
         self.shell(f"ip link set {node} arp off nomaster")
@@ -119,8 +115,10 @@ class ElasticTests(RequeueTestCase):
     def test_signal_after_a_lost_node_is_not_requeued(self):
         self.shrink()
         (event,) = self.find_events("start", round=1)
-        self.shell(f"scancel --signal=TERM {self.job}.{event['environ']['SLURM_STEP_ID']}")
+        # On Slurm 24.11, scancel fails because it cannot reach the dead node, but it signals the other.
+        self.shell(f"scancel --signal=TERM {self.job}.{event['environ']['SLURM_STEP_ID']}", check=False)
         self.assert_not_requeued()
+        self.assertIn("job interrupted", self.read("out"))
 
     @full_only
     def test_job_that_finishes_without_an_unhealthy_node_is_not_requeued(self):

@@ -57,7 +57,17 @@ class TemplateTests(SlurmTestCase):
         self.shell(f"scancel {self.job}")
         self.assert_ends("CANCELLED")
         self.assertEqual(len(self.find_events("saved")), 2)
+        self.assertEqual(self.read("out").count("has saved"), 2)
+        self.assertIn("job interrupted", self.read("out"))
         self.assertEqual(list(self.home.glob(".token*")), [])
+
+    @full_only
+    def test_sigterm_to_the_script_alone_saves_and_ends_the_job(self):
+        self.start(1)
+        self.shell(f"scancel --batch --signal=TERM {self.job}")
+        self.assert_ends("FAILED")
+        self.assertEqual(self.query_job()["ExitCode"], "0:15")
+        self.assertEqual(len(self.find_events("saved")), 1)
 
     @full_only
     def test_job_is_requeued_if_the_first_node_dies_after_another(self):
@@ -92,6 +102,7 @@ class TemplateTests(SlurmTestCase):
         self.preempt()
         (self.home / "rank.py").write_text("raise SystemExit(42)")
         self.resume_after_requeue()
+        self.skip_delay_of_extra_run(1)
         self.assert_ends("FAILED", 42)
 
     @full_only

@@ -29,6 +29,7 @@ while not Path("finish").exists():
     if signal.SIGTERM in received:
         time.sleep(float(sys.argv[1]) if sys.argv[1:] else 0)
         record("saved")
+        print(f"rank {os.environ['RANK']} has saved", flush=True)
         sys.exit(0)
     if crash.exists():
         crash.unlink()
