@@ -7,6 +7,14 @@ from tests.real.slurm.cases import SlurmTestCase
 from tests.support.full import full_only
 from tests.support.repository import ROOT
 
+# The last node joins only after srun has seen the unhealthy one exit, so the job cannot finish before that.
+HEALTH_CHECK = """#!/bin/sh
+case $(hostname) in
+    node2) exit 1 ;;
+    node3) until grep -q "task 1: Exited" out; do sleep 1; done ;;
+esac
+"""
+
 
 class TwoSocketTests(SlurmTestCase):
     """Each socket has four of a node's GPUs, and another job holds the second socket's cores."""
@@ -55,11 +63,9 @@ class KillOnBadExitTests(SlurmTestCase):
 
     def test_spare_replaces_an_unhealthy_node(self):
         shutil.copy(self.home / "rank.py", self.home / "train.py")
-        (self.home / "check.sh").write_text("#!/bin/sh\n[ $(hostname) != node2 ]\n")
+        (self.home / "check.sh").write_text(HEALTH_CHECK)
         (self.home / "check.sh").chmod(0o755)
         self.submit("-N3", self.read_command_for_spares())
-        self.wait_until(lambda: "task 1: Exited" in self.read("out"))
-        self.wait_until(lambda: len(self.find_events("start")) == 2 or self.has_ended())
         self.touch("finish")
         # srun reports the highest exit status, which is the unhealthy node's.
         self.assert_ends("FAILED")
