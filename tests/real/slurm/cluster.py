@@ -20,7 +20,8 @@ SELECTION = os.environ.get("SLURM_TESTS")
 RELEASE = None if SELECTION == "1" else SELECTION
 """The release that runs with cgroups, or None for the machine's own Slurm, which runs without."""
 PROGRAMS = [str(releases.get_directory(RELEASE) / "bin")] if RELEASE else []
-TOOLS = ("slurmctld", "slurmd", "sbatch", "munged", "unshare", "nsenter", "ip")
+SLURM_TOOLS = ("slurmctld", "slurmd", "sbatch", "munged")
+TOOLS = ("unshare", "nsenter", "ip")
 NODES = ("node1", "node2", "node3", "node4")
 NAMESPACES = ("--net", "--uts", "--mount", "--pid", "--ipc")
 TIMEOUT = 180
@@ -68,7 +69,9 @@ class Cluster:
         path.write_text("".join(f"{line}\n" for line in lines))
 
     def find_missing_tools(self):
-        return [tool for tool in TOOLS if not shutil.which(tool, path=self.environ["PATH"])]
+        slurm_path = os.pathsep.join(PROGRAMS) or None
+        missing = [tool for tool in SLURM_TOOLS if not shutil.which(tool, path=slurm_path)]
+        return missing + [tool for tool in TOOLS if not shutil.which(tool)]
 
     def read_version(self):
         """Return the version of the ``slurmd`` on the cluster's PATH, such as ``22.05.8``."""

@@ -19,7 +19,7 @@ CONTROLLERS = ("freezer", "memory")
 
 
 def get_directory(release):
-    return CACHE / f"slurm-{release}"
+    return CACHE.absolute() / f"slurm-{release}"
 
 
 def find_problem(release):
@@ -40,4 +40,6 @@ def main(release):
 
 
 if __name__ == "__main__":
+    if len(sys.argv) != 2 or sys.argv[1].startswith("-"):
+        sys.exit(__doc__)
     main(sys.argv[1])

@@ -3,7 +3,8 @@
 #
 # usage: unpack.sh SUITE DIRECTORY
 #
-# Afterward, DIRECTORY/bin has the programs, and DIRECTORY/plugins is Slurm's PluginDir.
+# DIRECTORY is an absolute path, and is replaced. Afterward, DIRECTORY/bin has the programs, and DIRECTORY/plugins is
+# Slurm's PluginDir.
 set -euo pipefail
 suite=$1 target=$2
 [[ $(cat "$target/complete" 2>/dev/null) != "$suite" ]] || exit 0
