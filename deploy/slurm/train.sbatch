@@ -11,7 +11,7 @@
 #SBATCH --cpus-per-task=32
 #SBATCH --mem-per-gpu=32G
 #SBATCH --time=24:00:00
-# Signal this script three minutes before the time limit. This must exceed --stop-grace.
+# Signal this script three minutes before the time limit. This must exceed --stop-grace, and be well below --time.
 #SBATCH --signal=B:USR1@180
 #SBATCH --requeue
 # If a node fails, keep the job. The ranks restart on the remaining nodes, or else this script requeues it.
@@ -27,8 +27,8 @@ trap 'rm -f "$token"' EXIT
 rm -f "${token%.*}".*
 flodl-tw token "$token" >/dev/null
 
-# After a preemption with GraceTime, Slurm 24.05 to 25.11 starts the job once more when it ends. This file tells that
-# run its number and the job's exit status. Slurm reuses job IDs, so the file's name also depends on the command.
+# From Slurm 24.05 and before 26.05.5, a job that was preempted with GraceTime starts once more when it ends. This file
+# tells that run its number and the job's exit status. Slurm reuses job IDs, so its name also depends on the command.
 marker=$PWD/.preempted.$SLURM_JOB_ID.$(cksum <<<"$*" | tr -d ' ')
 skip_extra_run() {
     [[ -s $marker ]] && read -r run status <"$marker" && rm "$marker" || return 0
@@ -155,7 +155,7 @@ has_failed_and_lost_node() {
 # Succeed if the job is being preempted. On the releases that need the marker, also create it, empty.
 record_preemption() {
     [[ $(retry squeue --noheader --jobs="$job" --states=all --Format=PreemptTime) == *[0-9]* ]] || return 1
-    [[ $(scontrol show config) =~ SLURM_VERSION\ *=\ 2[0-36-9] ]] || touch "$marker" || true
+    [[ $(scontrol show config) =~ SLURM_VERSION\ *=\ (2[0-37-9]|26.11|26.05.([5-9]|1[0-9])) ]] || touch "$marker" || true
 }
 
 # In any other job, a program that exits with 0 may only have saved, or may have requeued the job itself.
@@ -163,25 +163,32 @@ is_undisturbed() {
     [[ ! $is_out_of_time && $(retry squeue -h -j "$job" --states=running,signaling,resizing -O PreemptTime) == N/A* ]]
 }
 
-# Earlier runs and other launches have this job ID too, but only this training has this token file.
+# Print the training's result and restarts. Earlier runs and other launches have its job ID too, but not its token file.
 read_result() {
-    flodl-tw jobs --json | python3 -I -c 'import json, sys; jobs = json.load(sys.stdin)["jobs"]
-print(*(job["display_result"] for job in jobs if sys.argv[1] in " ".join(job["command"])))' "${token##*/}"
+    flodl-tw jobs --json | python3 -I -c 'import json, sys
+for job in json.load(sys.stdin)["jobs"]:
+    if sys.argv[1] in str(job["command"]): print(job["display_result"], job["restarts"])' "${token##*/}"
+}
+
+# srun fails after a node's death or an OOM kill. If no restart followed that kill, the program may have overlooked it.
+has_survived() {
+    [[ $(read_result) =~ ^done\ ([0-9]+)$ ]] && is_undisturbed && ((BASH_REMATCH[1] || $(count_nodes) < SLURM_NNODES))
 }
 
 # Prepare for the extra run. Cancelling an aborted job avoids that run, and its wait in the queue.
 end_job() {
     if [[ -e $marker ]] && is_undisturbed; then
         echo "$((${SLURM_RESTART_COUNT:-0} + 1)) $1" >"$marker" || true
-        [[ $1 != 0 && $(read_result) == aborted ]] && rm "$marker" && retry scancel "$job" || true
+        [[ $1 != 0 && $(read_result) == aborted* ]] && rm "$marker" && retry scancel "$job" || true
     fi
     exit "$1"
 }
 
-# Under cgroups, Slurm kills srun once this script has exited, which would cut off the output of the save.
+# Under cgroups, Slurm kills srun once this script has exited, which would cut off the output of the save. If the
+# job is still running, the ranks get their signal only after that exit. A save can also outlast a preemption's GraceTime.
 wait_for_save() {
     rm -f "$token"
-    record_preemption || true
+    [[ $(scontrol show partition "${SLURM_JOB_PARTITION:-}") == *GraceTime=0* ]] || record_preemption || true
     [[ $(count_nodes) ]] || wait "$step" || true
     trap - TERM && kill $$
 }
@@ -197,8 +204,7 @@ status=$?
 # Before 24.05, Slurm does not requeue a preempted job that exits within its GraceTime.
 if record_preemption || [[ $is_out_of_time ]]; then
     retry requeue_if_running || true
-elif [[ $(read_result) == "done" ]] && is_undisturbed; then
-    # srun also fails if the training has survived a node's death or an OOM kill.
+elif has_survived; then
     status=0
 elif has_failed_and_lost_node; then
     echo "requeueing job $job, because it has lost a node" >&2

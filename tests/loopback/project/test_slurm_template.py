@@ -47,7 +47,7 @@ squeue() {
 }
 scontrol() {
     case $1 in
-        show) echo "SLURM_VERSION           = $RELEASE" ;;
+        show) echo "SLURM_VERSION           = $RELEASE GraceTime=$GRACE_TIME" ;;
         requeue) answer scontrol "$@" && echo requeued >>calls ;;
     esac
 }
@@ -77,11 +77,11 @@ watch_first_node 7 node1
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURMD_NODENAME": "node1", "SLURM_CPUS_PER_TASK": "1"}
 
 
-def list_jobs(own=None, *others):
+def list_jobs(own=None, *others, restarts=1):
     """Return the output of ``jobs --json``, given the result of this run's training and the commands that succeeded."""
-    jobs = [{"command": [command], "display_result": "done"} for command in others]
+    jobs = [{"command": [command], "display_result": "done", "restarts": 1} for command in others]
     if own:
-        jobs.append({"command": ["ARGUMENTS"], "display_result": own})
+        jobs.append({"command": ["ARGUMENTS"], "display_result": own, "restarts": restarts})
     return json.dumps({"jobs": jobs})
 
 
@@ -97,7 +97,8 @@ class TemplateTestCase(unittest.TestCase):
         (self.directory / "calls").touch()
 
         environ = SLURM | {"PATH": os.environ["PATH"], "PYTHON": sys.executable, "EVENT": event, "STATUS": str(status)}
-        environ |= {"FAILING": "nothing", "FAILURES": "100", "CANCELS": "", "RELEASE": "24.11.5", "JOBS": list_jobs()}
+        environ |= {"FAILING": "nothing", "FAILURES": "100", "CANCELS": ""}
+        environ |= {"RELEASE": "24.11.5", "GRACE_TIME": "120", "JOBS": list_jobs()}
         if requeues:
             environ["SLURM_RESTART_COUNT"] = str(requeues)
         argv = ["bash", "--norc", "-c", STAND_INS, DEPLOY / "slurm/train.sbatch", *program.split()]
@@ -143,6 +144,10 @@ class ResultTests(TemplateTestCase):
         for event in ("lost-node", "none"):
             self.assertEqual(self.run_template(event, JOBS=list_jobs("done", "evaluate.py")).returncode, 0)
             self.assertEqual(self.count_calls("scontrol requeue"), 0)
+
+    def test_training_without_a_restart_is_a_success_only_after_a_lost_node(self):
+        for event, status in (("lost-node", 0), ("none", 42)):
+            self.assertEqual(self.run_template(event, JOBS=list_jobs("done", restarts=0)).returncode, status, event)
 
     def test_success_of_another_launch_or_an_earlier_run_is_not_the_trainings(self):
         self.run_template()
@@ -192,17 +197,11 @@ class ExtraRunTests(TemplateTestCase):
         self.assertEqual(self.count_calls("squeue"), 0)
 
     def test_only_the_releases_with_an_extra_run_leave_a_file(self):
-        for release, count in (
-            ("22.05.8", 0),
-            ("23.11.10", 0),
-            ("26.05.5", 0),
-            ("24.05.0", 1),
-            ("25.11.2", 1),
-            ("", 1),
-        ):
+        with_extra_run = ("24.05.0", "25.11.2", "26.05.1", "unknown")
+        for release in ("22.05.8", "23.11.10", "26.05.5", "26.05.10", "26.11.0", "27.05.0", *with_extra_run):
             self.setUp()
             self.run_template("preemption", RELEASE=release)
-            self.assertEqual(len(self.list_files()), count, release)
+            self.assertEqual(bool(self.list_files()), release in with_extra_run, release)
 
     def test_next_run_trains_unless_the_job_is_known_to_be_undisturbed(self):
         for event, variables in (
@@ -236,9 +235,13 @@ class ExtraRunTests(TemplateTestCase):
         self.assertEqual(self.count_calls("scancel"), 1)
         self.assertEqual(self.list_files(), [])
 
-    def test_sigterm_leaves_a_file_only_during_a_preemption(self):
-        for event, count in (("sigterm", 0), ("preemption-and-sigterm", 1)):
-            self.assertEqual(self.run_template(event).returncode, -signal.SIGTERM)
+    def test_sigterm_leaves_a_file_only_during_a_preemption_with_grace_time(self):
+        for event, grace, count in (
+            ("sigterm", "9", 0),
+            ("preemption-sigterm", "0", 0),
+            ("preemption-sigterm", "9", 1),
+        ):
+            self.assertEqual(self.run_template(event, GRACE_TIME=grace).returncode, -signal.SIGTERM)
             self.assertEqual((len(self.list_files()), self.count_calls("requeued")), (count, 0), event)
 
 

@@ -126,7 +126,8 @@ class SlurmTestCase(unittest.TestCase):
 
     def has_extra_run(self):
         """Return whether this Slurm starts a job once more at its end, if it was ever preempted with GraceTime."""
-        return "24.05" <= self.cluster.read_version() < "26"
+        version = tuple(map(int, self.cluster.read_version().split(".")))
+        return (24, 5) <= version < (26, 5, 5)
 
     def skip_delay_of_extra_run(self, requeues):
         """Let that extra run start at once. ``requeues`` is the job's count in its last real run."""

@@ -143,6 +143,14 @@ class GuideTests(RequeueTestCase):
         self.assertRegex(self.read("mailbox"), "Failed.* you@example.org")
         self.assertNotIn(WARNING, self.read("out"))
 
+    @full_only
+    def test_own_script_with_exec_srun_keeps_the_output_of_the_save(self):
+        self.submit("-N2", "exec srun flodl-tw launch rank.py 3")
+        self.wait_for_events(2, "start")
+        self.shell(f"scancel {self.job}")
+        self.assert_ends("CANCELLED")
+        self.assertEqual(self.read("out").count("has saved"), 2)
+
     def test_own_script_is_warned_unless_it_has_exec_or_srun(self):
         (self.home / ".venv").symlink_to(Path(sys.prefix))
         shutil.copy(self.home / "rank.py", self.home / "train.py")

@@ -8,6 +8,7 @@ from tests.real.slurm.cluster import RELEASE
 from tests.support.full import full_only
 
 EVALUATION = "flodl-tw launch --standalone --no-python true"
+GREEDY = "python -c 'bytes([1]) * (1 << 30)'"
 SKIPPED = "has already ended with status"
 
 
@@ -25,6 +26,15 @@ class FailedStepTests(SlurmTestCase):
         self.shell(f"sbatch --dependency=afterok:{self.job} --output=/dev/null --wrap='touch evaluated'")
         self.assert_completes(1)
         self.wait_until((self.home / "evaluated").exists)
+
+    @full_only
+    def test_job_completes_after_a_node_dies_before_it_has_joined(self):
+        self.cluster.environ["FLODL_TW_HEALTH_CHECK"] = "[ $(hostname) != node2 ] || { touch checking; sleep 600; }"
+        self.submit_template("-N2")
+        self.wait_until((self.home / "checking").exists)
+        self.lose("node2")
+        self.assert_completes(1)
+        self.assertEqual(self.find_events("done")[0]["round"], 0)
 
     @full_only
     def test_later_launch_does_not_hide_a_finished_training(self):
@@ -77,10 +87,16 @@ class MemoryLimitTests(SlurmTestCase):
 
     def test_job_completes_after_an_oom_kill(self):
         (self.home / "greedy.sh").write_text(
-            "[ $TORCHELASTIC_RESTART_COUNT != 0 ] || exec python -c 'b\"x\" * (1 << 30)'\nexec python rank.py\n"
+            f"[ $TORCHELASTIC_RESTART_COUNT != 0 ] || exec {GREEDY}\nexec python rank.py\n"
         )
         self.submit_template("-N1 --mem-per-gpu=500M", "sh greedy.sh")
         self.assert_completes(1)
+        self.assertIn("oom_kill event", self.read("out"))
+
+    def test_job_fails_if_its_program_overlooks_an_oom_kill(self):
+        (self.home / "greedy.sh").write_text(f"{GREEDY} | cat\n")
+        self.submit_template("-N1 --mem-per-gpu=500M", "sh greedy.sh")
+        self.assert_ends("FAILED")
         self.assertIn("oom_kill event", self.read("out"))
 
 
@@ -168,6 +184,18 @@ class ShortGraceTimeTests(PreemptionTestCase):
         self.resume_after_preemption(program="python rank.py 45")
         self.assertEqual(len(self.find_events("saved")), 1)
         self.assert_completes_after(1)
+
+
+@full_only
+class NoGraceTimeTests(PreemptionTestCase):
+    def configure_site(self):
+        self.cluster.configure("PartitionName=main Nodes=ALL Default=YES PriorityTier=1")
+
+    def test_finished_job_has_no_extra_run_and_leaves_no_file(self):
+        self.resume_after_preemption()
+        self.assert_completes(1)
+        self.assertEqual(self.query_job()["Restarts"], "1")
+        self.assert_no_files_left()
 
 
 @full_only
