@@ -128,6 +128,7 @@ class ElasticTests(RequeueTestCase):
         self.lose("node2")
         self.touch("finish")
         self.assert_not_requeued()
+        self.assert_completes(1)
 
 
 class GuideTests(RequeueTestCase):

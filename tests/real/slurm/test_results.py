@@ -28,15 +28,6 @@ class FailedStepTests(SlurmTestCase):
         self.wait_until((self.home / "evaluated").exists)
 
     @full_only
-    def test_job_completes_after_a_node_dies_before_it_has_joined(self):
-        self.cluster.environ["FLODL_TW_HEALTH_CHECK"] = "[ $(hostname) != node2 ] || { touch checking; sleep 600; }"
-        self.submit_template("-N2")
-        self.wait_until((self.home / "checking").exists)
-        self.lose("node2")
-        self.assert_completes(1)
-        self.assertEqual(self.find_events("done")[0]["round"], 0)
-
-    @full_only
     def test_later_launch_does_not_hide_a_finished_training(self):
         self.survive_a_dead_node(f"sh -c 'python rank.py && ! {EVALUATION.replace('true', 'false')}'")
         self.assert_completes(1)
