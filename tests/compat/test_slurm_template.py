@@ -54,7 +54,7 @@ class LauncherReportTests(unittest.TestCase):
         self.assertNotIn(STOPPED, self.read_report("updated-job"))
 
     def test_command_keeps_the_name_of_the_token_file(self) -> None:
-        token = "/work/.token.7.k3XbQ9zL"
+        token = "/shared/project/.token.7.k3XbQ9zL"
         self.assertIn(token, load("launch.attempt:format_command")(["launch", "--token-file", token]))
 
     def test_results_that_the_template_reads_from_the_list_of_jobs(self) -> None:

@@ -35,17 +35,17 @@ apt-get -qq --config-file apt/apt.conf update --error-on=any
 apt-get -qq --config-file apt/apt.conf install --download-only --no-install-recommends \
     slurmctld slurmd slurm-client munge patchelf
 for package in apt/archives/*.deb; do
-    dpkg-deb --extract "$package" root
+    dpkg-deb --extract "$package" files
 done
 
 # These programs need a newer C library than the machine may have, and so its loader too.
-libraries=$(echo "$target"/root/usr/lib/*-linux-gnu)
+libraries=$(echo "$target"/files/usr/lib/*-linux-gnu)
 loader=$(echo "$libraries"/ld-linux-*.so.?)
 for package in apt/archives/{slurmctld,slurmd,slurm-client,munge}_*.deb; do
     for path in $(dpkg-deb --fsys-tarfile "$package" | tar --list | grep -E '^\./usr/s?bin/.'); do
-        program=$target/root/$path
+        program=$target/files/$path
         [[ ! -L $program && $(head -c 4 "$program") == $'\x7fELF' ]] || continue
-        "$loader" --library-path "$libraries" root/usr/bin/patchelf --set-interpreter "$loader" \
+        "$loader" --library-path "$libraries" files/usr/bin/patchelf --set-interpreter "$loader" \
             --force-rpath --set-rpath "$libraries:$libraries/slurm-wlm" "$program"
         # Debian adds a suffix to the daemons' names.
         ln "$program" "bin/$(basename "$program" -wlm)"
