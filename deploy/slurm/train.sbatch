@@ -152,13 +152,13 @@ has_failed_and_lost_node() {
     return 1
 }
 
-# Succeed if the job is being preempted. On the releases that need the marker, also create it, empty.
+# Succeed if the job is being preempted. Also create an empty marker, unless this release of Slurm has no extra run.
 record_preemption() {
     [[ $(retry squeue --noheader --jobs="$job" --states=all --Format=PreemptTime) == *[0-9]* ]] || return 1
     [[ $(scontrol show config) =~ SLURM_VERSION\ *=\ (2[0-37-9]|26.11|26.05.([5-9]|1[0-9])) ]] || touch "$marker" || true
 }
 
-# In any other job, a program that exits with 0 may only have saved, or may have requeued the job itself.
+# Succeed if the job is running and was not told to stop. Otherwise, a program that exits with 0 may only have saved.
 is_undisturbed() {
     [[ ! $is_out_of_time && $(retry squeue -h -j "$job" --states=running,signaling,resizing -O PreemptTime) == N/A* ]]
 }
@@ -170,12 +170,13 @@ for job in json.load(sys.stdin)["jobs"]:
     if sys.argv[1] in str(job["command"]): print(job["display_result"], job["restarts"])' "${token##*/}"
 }
 
-# srun fails after a node's death or an OOM kill. If no restart followed that kill, the program may have overlooked it.
+# srun fails after a node's death or an OOM kill. Require a restart or a lost node, because a program can miss that kill.
 has_survived() {
-    [[ $(read_result) =~ ^done\ ([0-9]+)$ ]] && is_undisturbed && ((BASH_REMATCH[1] || $(count_nodes) < SLURM_NNODES))
+    [[ $(read_result) =~ ^done\ ([0-9]+)$ ]] && is_undisturbed || return 1
+    ((BASH_REMATCH[1] > 0)) || { count=$(retry count_nodes) && [[ $count ]] && ((count < SLURM_NNODES)); }
 }
 
-# Prepare for the extra run. Cancelling an aborted job avoids that run, and its wait in the queue.
+# Exit with the given status, and tell the extra run not to train. Cancel an aborted job, so that it has no such run.
 end_job() {
     if [[ -e $marker ]] && is_undisturbed; then
         echo "$((${SLURM_RESTART_COUNT:-0} + 1)) $1" >"$marker" || true
@@ -184,8 +185,8 @@ end_job() {
     exit "$1"
 }
 
-# Under cgroups, Slurm kills srun once this script has exited, which would cut off the output of the save. If the
-# job is still running, the ranks get their signal only after that exit. A save can also outlast a preemption's GraceTime.
+# Under cgroups, Slurm kills srun once this script has exited, which would cut off the output of the save.
+# So wait for srun, unless only this script got SIGTERM. Slurm also sends it when a preemption's GraceTime expires.
 wait_for_save() {
     rm -f "$token"
     [[ $(scontrol show partition "${SLURM_JOB_PARTITION:-}") == *GraceTime=0* ]] || record_preemption || true

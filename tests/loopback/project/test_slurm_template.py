@@ -22,7 +22,7 @@ answer() {
 srun() {
     [[ $* == *watchdog* ]] && return
     echo "$*" >arguments
-    if [[ $EVENT == time-limit ]]; then
+    if [[ $EVENT == *time-limit ]]; then
         until [[ -e trapped.USR1 ]]; do command sleep 0.01; done
         kill -USR1 $$
         until [[ -e aborted ]]; do command sleep 0.01; done
@@ -149,6 +149,12 @@ class ResultTests(TemplateTestCase):
         for event, status in (("lost-node", 0), ("none", 42)):
             self.assertEqual(self.run_template(event, JOBS=list_jobs("done", restarts=0)).returncode, status, event)
 
+    def test_busy_controller_does_not_fail_a_finished_training(self):
+        for restarts, failures, status in ((1, "100", 0), (0, "2", 0), (0, "100", 42)):
+            jobs = list_jobs("done", restarts=restarts)
+            done = self.run_template("lost-node", JOBS=jobs, FAILING="%D", FAILURES=failures)
+            self.assertEqual(done.returncode, status, (restarts, failures))
+
     def test_success_of_another_launch_or_an_earlier_run_is_not_the_trainings(self):
         self.run_template()
         earlier = (self.directory / "arguments").read_text()
@@ -189,6 +195,10 @@ class ExtraRunTests(TemplateTestCase):
             self.assertIn(f"job 7 has already ended with status {expected}", extra.stderr)
             self.assertEqual(self.list_files(), [])
             self.assertEqual(self.run_template(requeues=4, status=7).returncode, 7)
+
+    def test_preemption_that_sends_the_signal_of_the_time_limit_leaves_a_file(self):
+        self.run_template("preemption-time-limit")
+        self.assertEqual((len(self.list_files()), self.count_calls("requeued")), (1, 1))
 
     def test_job_that_was_never_preempted_leaves_no_file(self):
         self.run_template("time-limit")
