@@ -18,9 +18,10 @@ Starting
 
 Stopping
     The rank is signaled first. Its descendants get SIGTERM only after it exits, because it may need them to save a
-    checkpoint; ``shells.py`` makes an exception for wrapper scripts. After the grace period, the whole session gets
-    SIGKILL. A second SIGTERM could interrupt the save, so the agent tells the guardian which ranks it has signaled, and
-    the guardian tells the agent about signals that a scheduler has sent to the whole job.
+    checkpoint; ``shells.py`` makes an exception for wrapper scripts. The servers of a container's image come last.
+    After the grace period, the whole session gets SIGKILL. A second SIGTERM could interrupt the save, so the agent
+    tells the guardian which ranks it has signaled, and the guardian tells the agent about signals that a scheduler has
+    sent to the whole job.
 
 Exiting
     ``Child`` reads the rest of stderr before it reports an exit, because that text may be the only explanation. If the

@@ -15,7 +15,7 @@ import time
 import unittest
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import call, patch
 
 from flodl_tw.agent.workers import guardian
 from flodl_tw.agent.workers.guardian import (
@@ -240,6 +240,51 @@ class SessionsTests(SessionTestCase):
         self.assertEqual((len(sessions), sessions.processes()), (0, {}))
 
 
+class ImageServerTests(SessionTestCase):
+    def start_container(self, name):
+        """Return the sessions, a program that ignores SIGTERM, and a child of that name in its own process group."""
+        process, child = self.start_with_child((*PYTHON, CONTAINER, name))
+        return self.record_sessions(process), process, child
+
+    def test_server_gets_sigterm_only_after_the_other_processes_have_exited(self):
+        for name in ("squashfuse_ll", "squashfuse", "fuse-overlayfs", "fuse2fs", "gocryptfs"):
+            sessions, process, server = self.start_container(name)
+            with self.subTest(name), patch.object(os, "killpg", wraps=os.killpg) as killpg:
+                sessions.signal(signal.SIGTERM)
+                sessions.poll_remaining()
+                self.assertEqual([group for (group, number), _ in killpg.call_args_list if number], [process.pid])
+
+                # Until it is reaped, the program's process group still exists.
+                process.kill()
+                until(lambda: not sessions.poll_remaining().get(process.pid), "the server to exit")  # noqa: B023
+                self.assertEqual(killpg.call_args_list.count(call(server, signal.SIGTERM)), 1)
+
+    def test_server_is_not_terminated_before_a_stop(self):
+        sessions, process, server = self.start_container("squashfuse_ll")
+        self.remove(process)
+        sessions.mark_reaped(process.pid)
+        with patch.object(os, "killpg") as killpg:
+            self.assertEqual(sessions.poll_remaining(), {process.pid: [server]})
+        killpg.assert_not_called()
+
+    def test_other_process_groups_and_other_signals_are_not_delayed(self):
+        for name, number in (("timeout", signal.SIGTERM), ("squashfuse_ll", signal.SIGKILL)):
+            sessions, _, child = self.start_container(name)
+            sessions.signal(number)
+            until(lambda: not alive(child), f"{name} to exit")  # noqa: B023
+
+
+CONTAINER = """
+import os, signal, sys, time
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+if not os.fork():
+    os.setpgid(0, 0)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    with open("/proc/self/comm", "w") as name:
+        name.write(sys.argv[1])
+    print(os.getpid(), flush=True)
+time.sleep(600)
+"""
 JOB_CONTROL = """
 import os, subprocess
 child = subprocess.Popen(["sleep", "60"], preexec_fn=os.setpgrp)
