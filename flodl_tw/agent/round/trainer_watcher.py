@@ -10,14 +10,23 @@ from signal import SIGKILL
 from typing import Final
 
 from flodl_tw.agent.console import Log
+from flodl_tw.agent.rank_site.sitecustomize import DIRECTORY
 from flodl_tw.agent.round.local_rank import LocalRank
 from flodl_tw.agent.workers.exit_watcher import is_in_session
 from flodl_tw.agent.workers.log_files import ErrorFiles
+from flodl_tw.agent.workers.monitor import RankMonitor
 
 NO_TRAINER: Final = (
     "a program without transformers' Trainer starts over unless it resumes by itself; "
     "no rank has called Trainer.train, where --auto-resume begins"
 )
+NOT_LOADED: Final = (
+    "rank 0 has not loaded --auto-resume. Unless its Python had yet to start, it does not save at a stop, and it "
+    "starts over in each run. A wrapper or container must keep the environment, including PYTHONPATH, and must see "
+    f"{DIRECTORY}. Bind that directory, or run flodl-tw inside the container."
+)
+LOAD_SECS: Final = 60
+"""Time for a wrapper script or a container to start the rank's Python."""
 
 
 @dataclass(eq=False)
@@ -29,6 +38,12 @@ class TrainerWatcher:
     def __post_init__(self) -> None:
         self._needs_notice = True
 
+    def check_loaded(self, files: ErrorFiles, monitor: RankMonitor) -> None:
+        """Warn once if rank 0 lacks our code. Its probe shows that, because one ``sitecustomize`` loads both."""
+        if self._needs_notice and monitor.lacks_probe(0) and files.lacks_trainer([0]):
+            self._needs_notice = False
+            self.log(NOT_LOADED, "warn")
+
     def kill_blocked(self, files: ErrorFiles, ranks: Iterable[LocalRank]) -> None:
         """Kill the processes whose SIGTERM handler is ours. After a failure, they cannot finish their step."""
         for local in ranks:
@@ -37,10 +52,18 @@ class TrainerWatcher:
                 with suppress(OSError):
                     os.kill(pid, SIGKILL)
 
-    def end_round(self, files: ErrorFiles, ranks: Sequence[int], *, has_failed: bool, is_stopped: bool = False) -> None:
+    def end_round(
+        self,
+        files: ErrorFiles,
+        ranks: Sequence[int],
+        *,
+        has_failed: bool,
+        is_stopped: bool = False,
+        lacks_probe: bool = False,
+    ) -> None:
         """Explain once if the option cannot have helped. Rank 0's host speaks for the job."""
         if not files.lacks_trainer(ranks):
             self._needs_notice = False
         elif (has_failed or is_stopped) and self._needs_notice and 0 in ranks:
             self._needs_notice = False
-            self.log(NO_TRAINER, "warn")
+            self.log(NOT_LOADED if lacks_probe else NO_TRAINER, "warn")

@@ -199,6 +199,16 @@ class RankMonitor:
                 if polls >= STORE_POLLS:
                     yield number, address
 
+    def lacks_probe(self, number: int) -> bool:
+        """Return whether a local rank should have a probe, but has none or, if it has exited, never had one."""
+        rank = self._ranks.get(number)
+        if self._port is None or rank is None:
+            return False
+        if rank.child.running:
+            # A closed probe may be that of another Python, which the rank's wrapper script ran first.
+            return not any(probe.is_open for probe in rank.probes)
+        return not rank.probes
+
     def has_device_group(self, rank: int) -> bool:
         """Return whether a rank, which may have exited, ran its collectives on a GPU at its last poll."""
         return rank in self._ranks and any(probe.has_device for probe in self._ranks[rank].probes)

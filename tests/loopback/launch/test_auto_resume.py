@@ -121,6 +121,11 @@ check()
             node.wait()
             self.assertEqual(len(node.lines(NOTICE)), 1, node.err)
 
+    def test_wrapper_that_hides_the_option_is_mentioned_once_instead(self):
+        node = self.launch("--max-restarts 2", "raise SystemExit(3)", "env", "PYTHONPATH=")
+        self.assertEqual(node.wait(), 3, node.err)
+        self.assertEqual((len(node.lines("has not loaded --auto-resume")), node.lines(NOTICE)), (1, []), node.err)
+
     def test_program_without_trainer_notices_nothing(self):
         code = "import os, sys; print([name for name in (*os.environ, *sys.modules) if 'TRAINER' in name.upper()])"
         node = self.launch("--nproc-per-node 1", code)

@@ -25,11 +25,13 @@ from flodl_tw.agent.gpu.status import GpuUsage
 from flodl_tw.agent.hooks import AgentHooks
 from flodl_tw.agent.outcome import Outcome, aborted, rank_failed, stopped
 from flodl_tw.agent.round import error_reporter
+from flodl_tw.agent.round.trainer_watcher import LOAD_SECS, NO_TRAINER, NOT_LOADED, TrainerWatcher
 from flodl_tw.agent.round.worker_group import WorkerGroup
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers import exit_watcher, log_files
 from flodl_tw.agent.workers.log_files import LogFiles
 from flodl_tw.agent.workers.monitor import RankMonitor
+from flodl_tw.agent.workers.probe_link import ProbeLink
 from flodl_tw.agent.workers.spawn import JOB_SIGNAL_SECS
 from flodl_tw.core.wire.assignment import Assignment, Group
 from flodl_tw.core.wire.extensions import CanRestart, HangDeclared, Present, RollCall, RoundEnded, StallReported
@@ -121,6 +123,7 @@ class HostTestCase(AgentTestCase):
     relay_hex: str | None = None
     host_count = 1
     hooks = AgentHooks()
+    has_auto_resume = False
 
     def setUp(self) -> None:
         super().setUp()
@@ -142,6 +145,7 @@ class HostTestCase(AgentTestCase):
             lambda line, level=None: self.lines.append(line),
             NoticeReceiver(self.link, self.lines.append),
             hooks=self.hooks,
+            trainers=TrainerWatcher(lambda line, level: self.lines.append(line)) if self.has_auto_resume else None,
         )
         # An unfinished group still owns its error directory.
         self.addCleanup(self.host._errors.close)
@@ -942,3 +946,59 @@ class HungDiskTests(ErrorTestCase):
         self.children.end(1, -15)
         self.recover()
         self.assertTrue(self.outcome().is_abort)
+
+
+class UnloadedAutoResumeTests(HostTestCase):
+    has_auto_resume = True
+
+    def setUp(self):
+        super().setUp()
+        self.host.monitor._port = mock.Mock()
+
+    def connect_probe(self):
+        probe = ProbeLink(self.host.monitor._register)
+        probe.transport = mock.Mock()
+        probe.lineReceived(b"rank\t0")
+        return probe
+
+    def list_notices(self):
+        return [line for line in self.lines if line in (NOT_LOADED, NO_TRAINER)]
+
+    def stop(self):
+        self.host.stop(stopped(SIGTERM), signalled=SIGTERM)
+        for index in (0, 1):
+            self.children.end(index, -SIGTERM)
+        self.assertTrue(self.host.done.called)
+
+    def test_rank_without_a_probe_gets_one_warning_and_keeps_running(self):
+        self.reactor.advance(LOAD_SECS - 1)
+        self.assertEqual(self.list_notices(), [])
+        self.reactor.advance(1)
+        self.assertEqual((self.list_notices(), self.children.requests), ([NOT_LOADED], []))
+        self.stop()
+        self.assertEqual(self.list_notices(), [NOT_LOADED])
+
+    def test_early_stop_gets_the_warning_too(self):
+        self.stop()
+        self.assertEqual(self.list_notices(), [NOT_LOADED])
+
+    def test_earlier_python_of_the_wrapper_does_not_hide_the_fault(self):
+        self.connect_probe().connectionLost()
+        self.reactor.advance(LOAD_SECS)
+        self.assertEqual(self.list_notices(), [NOT_LOADED])
+
+    def test_rank_that_has_yet_to_call_trainer_gets_no_warning(self):
+        self.connect_probe()
+        self.reactor.advance(LOAD_SECS)
+        self.assertEqual(self.list_notices(), [])
+
+    def test_wrapper_that_outlives_its_training_gets_no_warning(self):
+        self.connect_probe().connectionLost()
+        Path(self.host._errors.get_trainer_path(0)).touch()
+        self.reactor.advance(LOAD_SECS)
+        self.assertEqual(self.list_notices(), [])
+
+    def test_rank_that_cannot_have_a_probe_gets_no_warning(self):
+        self.host.monitor._port = None
+        self.reactor.advance(LOAD_SECS)
+        self.assertEqual(self.list_notices(), [])
