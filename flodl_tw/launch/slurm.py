@@ -23,7 +23,7 @@ from flodl_tw.config.command_options import DEVICES, NODE_RANK
 from flodl_tw.config.reader import OptionReader, SourcedValue, parse_value
 from flodl_tw.config.value_types import Integer
 from flodl_tw.core.errors import SettingError
-from flodl_tw.launch.slurm_task import is_interactive, is_step_stale
+from flodl_tw.launch.slurm_task import is_interactive, is_step_hidden, is_step_stale
 
 FIRST_PORT: Final = 20000
 PORT_COUNT: Final = 10000
@@ -31,6 +31,10 @@ STEP_STRIDE: Final = 997
 """Separates the ports of a job's steps from those of the next few jobs."""
 FIRST_SPECIAL_STEP: Final = 0xFFFFFFF0
 """Batch scripts and salloc shells have step IDs from here up."""
+HIDDEN_STEP: Final = (
+    "srun started this command, but Slurm's variables are missing, so each task runs its own job. "
+    "Keep them, by omitting a container's --cleanenv, or pass --standalone if one node is enough."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,6 +159,8 @@ def describe_misuse(options: OptionReader, nnodes: tuple[int, int]) -> Iterator[
     if step is None:
         if nodes.isdecimal() and nodes != "1":
             yield f"this Slurm job has {nodes} nodes, but this command runs on one. Use srun flodl-tw launch."
+        elif opt.NNODES not in options and not options[opt.STANDALONE] and is_step_hidden(options.environ):
+            yield HIDDEN_STEP
         return
     if step.task != 0:
         return

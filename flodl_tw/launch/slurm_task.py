@@ -23,6 +23,7 @@ class _Process:
     pid: str
     parent: str
     group: str
+    session: str
     has_controlling_terminal: bool
     reads_terminal: bool
     argv: list[str]
@@ -42,7 +43,7 @@ def _read_process(pid: str) -> _Process | None:
     try:
         stat = (PROC / pid / "stat").read_text(errors="replace")
         argv = read_strings("cmdline")
-        _, parent, group, _, terminal, *_ = stat.rpartition(")")[2].split()
+        _, parent, group, session, terminal, *_ = stat.rpartition(")")[2].split()
     except (OSError, ValueError):
         return None
 
@@ -56,6 +57,7 @@ def _read_process(pid: str) -> _Process | None:
         pid=stat.split()[0],
         parent=parent,
         group=group,
+        session=session,
         has_controlling_terminal=terminal != "0",
         reads_terminal=stdin.startswith("/dev/pts/"),
         argv=argv,
@@ -83,6 +85,20 @@ def is_step_stale(environ: Mapping[str, str]) -> bool:
     parent = _read_process(task.parent)
     has_batch_parent = bool(parent and re.match(r"slurmstepd: \[.*\.batch\]", parent.argv[0]))
     return len(jobs) > 1 or is_batch_script or has_batch_parent
+
+
+def is_step_hidden(environ: Mapping[str, str]) -> bool:
+    """Return whether ``srun`` started this process without its variables, in a step that may have other tasks."""
+    if "SLURM_JOB_ID" in environ or (own := _read_process("self")) is None:
+        return False
+
+    # A terminal, a notebook's kernel and a rank each have their own session. The other tasks do not run their commands.
+    process: _Process | None = own
+    while process and process.session == own.session and process.environ.get("SLURM_STEP_NUM_TASKS") != "1":
+        if re.match(r"slurmstepd: \[[0-9]+\.[0-9]+\b", process.argv[0]):
+            return True
+        process = _read_process(process.parent)
+    return False
 
 
 def is_interactive(environ: Mapping[str, str]) -> bool:

@@ -151,6 +151,18 @@ class OptionTests(unittest.TestCase):
             (warning,) = self.warnings
             self.assertIn(text, warning)
 
+    def test_hidden_step_gets_a_warning_unless_an_option_counts_the_nodes(self):
+        for line, environ, count in (
+            ("", {}, 1),
+            ("--nproc-per-node 8", {}, 1),
+            ("--standalone", {}, 0),
+            ("--nnodes 1", {}, 0),
+            ("--master-addr a", {"PET_NNODES": "2"}, 0),
+        ):
+            with patch("flodl_tw.launch.slurm.is_step_hidden", return_value=True):
+                self.read(line, **environ)
+            self.assertEqual(sum("--cleanenv" in warning for warning in self.warnings), count, line)
+
     def test_tasks_divide_gpus_that_they_all_see(self):
         step = SRUN | {"SLURM_STEP_NUM_TASKS": "9", "SLURM_STEP_TASKS_PER_NODE": "3(x2),2,1", "SLURM_LOCALID": "1"}
         for line, node, mask, share in (

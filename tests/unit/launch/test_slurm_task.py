@@ -6,7 +6,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from flodl_tw.launch.slurm import read_slurm_ids
-from flodl_tw.launch.slurm_task import is_interactive, is_step_stale
+from flodl_tw.launch.slurm_task import is_interactive, is_step_hidden, is_step_stale
 
 STEP = {"SLURM_JOB_ID": "41", "SLURM_STEP_ID": "1", "SLURM_TASK_PID": "20"}
 PTY = STEP | {"SLURM_PTY_PORT": "40000"}
@@ -24,10 +24,10 @@ class TaskTests(unittest.TestCase):
         (self.proc / "self").symlink_to("30")
         self.add(30, 20, ["python", "flodl-tw", "launch"], group=20)
 
-    def add(self, pid, parent, argv, *, group=None, stdin="pipe:[1]", terminal=0, environ=STEP):
+    def add(self, pid, parent, argv, *, group=None, session=None, stdin="pipe:[1]", terminal=0, environ=STEP):
         path = self.proc / str(pid)
         (path / "fd").mkdir(parents=True, exist_ok=True)
-        (path / "stat").write_text(f"{pid} (a) b) S {parent} {group or pid} {pid} {terminal} 0")
+        (path / "stat").write_text(f"{pid} (a) b) S {parent} {group or pid} {session or pid} {terminal} 0")
         (path / "cmdline").write_text("".join(f"{argument}\0" for argument in argv))
         (path / "environ").write_text("".join(f"{name}={value}\0" for name, value in environ.items()))
         (path / "fd/0").unlink(missing_ok=True)
@@ -81,6 +81,33 @@ class TaskTests(unittest.TestCase):
         self.add(21, 11, ["/bin/bash", "/var/spool/slurmd/job00040/slurm_script"], environ=other)
         self.add(22, 1, ["-bash"], stdin=TERMINAL, environ=other)
         self.assertEqual((is_interactive(STEP), is_step_stale(STEP)), (False, False))
+
+    def add_container(self, title="slurmstepd: [41.1]", *, session=9, environ=None):
+        """Add the ancestors of a launcher without Slurm's variables. ``environ`` is that of the task, a wrapper."""
+        self.add(10, 1, [title], session=9, environ={})
+        self.add(20, 10, ["bash", "wrapper.sh"], session=9, environ=environ or {})
+        self.add(25, 20, ["Apptainer runtime parent: train.sif"], session=session, environ={})
+        self.add(30, 25, ["python", "flodl-tw", "launch"], session=session, environ={})
+
+    def test_step_is_hidden_only_without_its_variables(self):
+        self.add_container()
+        self.assertEqual((is_step_hidden({}), is_step_hidden(STEP)), (True, False))
+
+    def test_only_a_step_of_srun_can_be_hidden(self):
+        for step in ("batch", "extern", "interactive"):
+            self.add_container(f"slurmstepd: [41.{step}]")
+            self.assertFalse(is_step_hidden({}), step)
+        self.add_container("sshd: trainer@pts/1")
+        self.assertFalse(is_step_hidden({}))
+
+    def test_step_is_not_hidden_from_a_terminal_or_a_notebook_in_it(self):
+        self.add_container(session=25)
+        self.assertFalse(is_step_hidden({}))
+
+    def test_step_that_is_known_to_have_one_task_is_not_hidden(self):
+        for tasks, expected in (("1", False), ("2", True)):
+            self.add_container(environ={"SLURM_STEP_NUM_TASKS": tasks})
+            self.assertEqual(is_step_hidden({}), expected)
 
     def test_task_counts_decide_if_the_task_is_hidden(self):
         step = STEP | {"SLURM_STEP_TASKS_PER_NODE": "1(x2)"}
