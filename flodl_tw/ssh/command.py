@@ -71,21 +71,28 @@ _DROPPED: Final = r"(kex|ssh)_exchange_identification|Connection (closed|reset) 
 _CONSEQUENCE: Final = rf"{_DROPPED}|^Disconnected from|^stdio forwarding failed"
 _ACCOUNT_REFUSED: Final = r"Access denied (by|for) |Your account has expired"
 """PAM's reasons for closing the connection. Other text may be a jump host's banner or a harmless warning."""
+_POST_QUANTUM_WARNING: Final = (
+    "** WARNING: connection is not using a post-quantum",
+    '** This session may be vulnerable to "store now',
+    "** The server may need to be upgraded.",
+)
+"""The lines that OpenSSH 10.1 prints at every login to an older server. A banner can start with asterisks too."""
 _SKIPPED_KEY: Final = r"^Load key |^no such identity"
 _DENIED: Final = r"Permission denied|authentication failures|Host key verification failed"
 _DISCONNECTED: Final = re.compile(
     rb"^(client_loop: |packet_write_wait: |Timeout, server |Read from remote host |Connection to \S+ closed).*\r\n",
     re.M,
 )
-# The texts are those of the ssh client, checked against OpenSSH 9.2.
+# The texts are those of the ssh client, checked against OpenSSH 9.2. 8.0 starts the first with the key's type.
 _SSH_ERRORS: Final = (
-    (r"Host key for .* has changed", "confirm the new key with the host's administrator, and update known_hosts"),
+    (r"[Hh]ost key for .* has changed", "confirm the new key with the host's administrator, and update known_hosts"),
     (r"Host key verification failed", "run ssh {target} once, to check and accept its key"),
     (
         r"Too many authentication failures",
         "name the host's key in ~/.ssh/config, with IdentityFile and IdentitiesOnly yes",
     ),
     (_SKIPPED_KEY, "check that key, and IdentityFile in ~/.ssh/config"),
+    (r"line 0: Bad configuration option: remotecommand", "put the ssh of OpenSSH 7.6 or later first on PATH"),
     (r"Bad owner or permissions|\bline \d+: Bad ", "correct that file"),
     (r"Permission denied \(", "ssh cannot ask for a password here; run ssh-copy-id {target}, or ssh-add your key"),
     (r"Could not resolve hostname", "check the name, or give it a HostName in ~/.ssh/config"),
@@ -172,6 +179,7 @@ def remove_disconnect_notices(stderr: bytes) -> bytes:
 
 def explain_failure(host: SshHost, status: int, lines: Sequence[str]) -> str:
     """Return the problem and the fix for a host that printed ``lines`` and exited before its agent had started."""
+    lines = [line for line in lines if not line.startswith(_POST_QUANTUM_WARNING)]
     last = lines[-1].rstrip(".") if lines else f"ssh exited with {format_exit_code(status)}"
     if status > 0 and status != SSH_FAILED:
         return f"cannot run flodl-tw ({last}); {_INSTALL}"

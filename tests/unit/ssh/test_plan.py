@@ -328,6 +328,34 @@ class SshErrorTests(unittest.TestCase):
             message = explain_failure(SshHost("a", "a"), 255, [cause, *closed])
             self.assertEqual(message.rpartition("; ")[0], cause)
 
+    def test_post_quantum_warning_is_not_the_reason(self):
+        # These are the lines of OpenSSH 10.5.
+        warning = [
+            "** WARNING: connection is not using a post-quantum key exchange algorithm.",
+            '** This session may be vulnerable to "store now, decrypt later" attacks.',
+            "** The server may need to be upgraded. See https://openssh.com/pq.html",
+        ]
+        for status, lines, reason in (
+            (255, ["Connection closed by 10.9.0.2 port 22"], "Connection closed by 10.9.0.2 port 22; check that ssh"),
+            (255, ["** Closed for maintenance **", "Connection closed by 10.9.0.2 port 22"], "** Closed for"),
+            (255, ["a: Permission denied (publickey)."], "a: Permission denied (publickey); ssh cannot ask"),
+            (1, [], "cannot run flodl-tw (ssh exited with code 1)"),
+        ):
+            message = explain_failure(SshHost("a", "a"), status, [*warning, *lines])
+            self.assertEqual(message[: len(reason)], reason)
+
+    def test_changed_key_is_not_offered_for_acceptance_with_openssh_8_0(self):
+        changed = "ED25519 host key for alder has changed and you have requested strict checking"
+        message = explain_failure(SshHost("a", "a"), 255, [f"{changed}.", "Host key verification failed."])
+        self.assertRegex(message, f"^{changed}; Host key verification failed; confirm the new key")
+
+    def test_openssh_7_4_is_called_too_old_but_a_bad_file_is_not(self):
+        for line, fix in (
+            ("command-line: line 0: Bad configuration option: remotecommand", "OpenSSH 7.6 or later"),
+            (".ssh/config: line 10: Bad configuration option: remotecomand", "correct that file"),
+        ):
+            self.assertIn(fix, explain_failure(SshHost("a", "a"), 255, [line]))
+
     def test_drop_is_retried_after_a_banner_or_a_warning_but_not_after_a_refusal(self):
         for line, is_retried in (
             ("Failed login attempts are logged.", True),
