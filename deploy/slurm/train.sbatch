@@ -72,7 +72,8 @@ if [[ ${1:-} == accelerate && ${2:-} == launch ]]; then
 fi
 
 # Some Slurm releases do not pass --cpus-per-task on to srun. With --overlap, this step could get only some of the GPUs.
-srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+# watch_srun needs the step's name, which would otherwise change if you put a container's command before flodl-tw.
+srun --job-name=flodl-tw --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
     flodl-tw launch --nnodes "$min_nodes:$SLURM_NNODES" --token-file "$token" \
     --rdzv-endpoint "$SLURMD_NODENAME:$port" --rdzv-id "$SLURM_JOB_ID" --rdzv-conf last_call_timeout=60 \
     --max-restarts 3 --stop-grace 120 "${program[@]}" &
