@@ -34,7 +34,7 @@ SMOKE_BENCHMARKS := $(filter-out $(if $(filter 1,$(FULL)),,$(SLOW_BENCHMARKS)),$
 # `make help` lists these first.
 COMMON := demo unit check test test-portable test-full docs clean
 
-.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm kubernetes ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch torch-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch torch-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 ## Run the tests that need no processes or sockets (the default).
 unit: $(VENV)/ready
@@ -204,6 +204,13 @@ flodl: flodl-build
 slurm: torch-env framework-env
 	$(if $(SLURM),$(BIN)/python -m tests.real.slurm.releases $(SLURM))
 	SLURM_TESTS=$(or $(SLURM),1) $(PYTEST) --dist load --maxschedchunk 1 -n 5 tests/real/slurm
+
+## Stop and crash jobs in conda-forge's Apptainer, also on the Slurm that `make slurm` would use.
+# Needs micromamba, /dev/fuse, user namespaces, and what `make slurm` needs. It builds its own image.
+apptainer: framework-env
+	$(BIN)/python -m tests.real.apptainer.image
+	$(if $(SLURM),$(BIN)/python -m tests.real.slurm.releases $(SLURM))
+	APPTAINER_TESTS=1 SLURM_TESTS=$(or $(SLURM),1) $(PYTEST) --dist load --maxschedchunk 1 -n 3 tests/real/apptainer
 
 ## Apply the manifests to a real Kubernetes in namespaces. FULL=1 adds the slow cases.
 # Needs Debian, root, micromamba and nftables. Without cgroup v1, it skips and says so.

@@ -1,0 +1,95 @@
+"""The guide's Apptainer command on a real Slurm, by itself and in ``deploy/slurm/train.sbatch``."""
+
+import shlex
+import unittest
+
+from tests.real.apptainer.cases import UNPRIVILEGED, needs_apptainer, prepare_home
+from tests.real.apptainer.image import PROGRAMS
+from tests.real.slurm.cases import SlurmTestCase
+from tests.real.slurm.cluster import RELEASE
+from tests.support.repository import ROOT
+
+CONTAINER = 'apptainer exec --nv "$IMAGE"'
+HIDDEN_STEP = "Slurm's variables are missing"
+
+
+@needs_apptainer
+class SlurmTests(SlurmTestCase):
+    def configure_site(self):
+        self.cluster.environ |= prepare_home(self.home, self.cluster.environ["PATH"])
+        # The cluster's directory is first on PATH.
+        apptainer = self.cluster.directory / "apptainer"
+        apptainer.write_text(f'#!/bin/sh\nexec {UNPRIVILEGED} {shlex.quote(str(PROGRAMS))}/apptainer "$@"\n')
+        apptainer.chmod(0o755)
+
+    def start(self, options="", container=CONTAINER):
+        self.submit("-N2", f"exec srun {container} flodl-tw launch {options} train.py")
+        self.wait_for_events(2, "start", world_size=2)
+
+    def start_template(self, container=CONTAINER):
+        template = (ROOT / "deploy/slurm/train.sbatch").read_text()
+        template = template.replace("    flodl-tw launch --nnodes", f"    {container} flodl-tw launch --nnodes")
+        self.assertIn(container, template)
+        (self.home / "train.sbatch").write_text(template)
+        self._sbatch("-N2 --gpus-per-node=1 train.sbatch python train.py")
+        self.wait_for_events(2, "start", world_size=2)
+
+    def assert_scancel_saves(self):
+        self.shell(f"scancel {self.job}")
+        self.assert_ends("CANCELLED")
+        self.assertEqual(len(self.find_events("saved")), 2)
+
+    def test_crash_is_diagnosed_and_restarted(self):
+        self.start("--max-restarts 1")
+        self.touch("crash.1")
+        self.wait_for_events(2, "start", round=1)
+        self.assert_completes(2)
+        self.assertIn("ValueError: bad batch", self.shell(f"flodl-tw report --job {self.job}"))
+        self.assertNotIn(HIDDEN_STEP, self.read("out"))
+
+    def test_template_saves_and_requeues_at_the_time_limit(self):
+        self.start_template()
+        self.assertIn("Name=flodl-tw", self.shell(f"scontrol show step {self.job}"))
+        self.shell(f"scontrol update job {self.job} timelimit=3")
+        self.resume_after_requeue()
+        resumed = self.wait_for_events(2, "start", requeues=1)
+        self.assert_completes(2)
+        self.assertEqual([event["step"] for event in self.find_events("saved")], [event["step"] for event in resumed])
+
+    @unittest.skipUnless(RELEASE, "this Slurm has no cgroups")
+    def test_scancel_saves_under_cgroups(self):
+        for start in (self.start, self.start_template):
+            start()
+            self.assert_scancel_saves()
+
+    @unittest.skipIf(RELEASE, "this Slurm does not signal the image's server")
+    def test_scancel_loses_the_save_if_slurm_signals_every_process(self):
+        self.start_template()
+        self.shell(f"scancel {self.job}")
+        self.assert_ends("CANCELLED")
+        self.assertEqual(self.find_events("saved"), [])
+
+    def test_scancel_saves_with_unsquash(self):
+        self.start_template('apptainer exec --nv --unsquash "$IMAGE"')
+        self.assert_scancel_saves()
+        self.assertEqual(list(self.home.glob("rootfs-*")), [])
+
+    def test_launcher_warns_of_cleanenv(self):
+        for srun, container, launch, warnings in (
+            ("-N2", "--cleanenv", "", 2),
+            ("-N2", "", "", 0),
+            ("-N1", "--cleanenv", "--standalone", 0),
+            # The container's PID namespace hides slurmstepd.
+            ("-N2", "--containall", "", 0),
+        ):
+            with self.subTest(srun=srun, container=container, launch=launch):
+                command = f'apptainer exec {container} "$IMAGE" flodl-tw launch {launch} --no-python sleep 0'
+                self.assertEqual(self.shell(f"srun {srun} {command} 2>&1").count(HIDDEN_STEP), warnings)
+
+    def test_interactive_shell_gets_no_warning(self):
+        (self.home / "typed").write_text("flodl-tw launch --no-python sleep 0 2>out; exit\n")
+        shell = shlex.quote('srun --pty apptainer exec --cleanenv "$IMAGE" bash --rcfile typed; touch ended')
+        # script would pass on an end of file.
+        self.shell(f"until [ -e ended ]; do sleep 0.1; done | script --quiet --command {shell} /dev/null")
+        self.assertIn("job ID", self.read("out"))
+        self.assertNotIn(HIDDEN_STEP, self.read("out"))
