@@ -72,8 +72,7 @@ if [[ ${1:-} == accelerate && ${2:-} == launch ]]; then
 fi
 
 # Some Slurm releases do not pass --cpus-per-task on to srun. With --overlap, this step could get only some of the GPUs.
-# watch_srun needs the step's name, which would otherwise change if you put a container's command before flodl-tw.
-srun --job-name=flodl-tw --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
     flodl-tw launch --nnodes "$min_nodes:$SLURM_NNODES" --token-file "$token" \
     --rdzv-endpoint "$SLURMD_NODENAME:$port" --rdzv-id "$SLURM_JOB_ID" --rdzv-conf last_call_timeout=60 \
     --max-restarts 3 --stop-grace 120 "${program[@]}" &
@@ -89,7 +88,8 @@ watch_srun() {
     while sleep 20 && kill -0 "$step"; do
         # squeue would fetch the steps of the whole cluster, even with --jobs.
         steps=$(scontrol show step "$job") || continue
-        if [[ $steps == *Name=flodl-tw* ]]; then
+        # A step is named after its command. srun --job-name would also change the ranks' SLURM_JOB_NAME.
+        if [[ $steps =~ Name=(flodl-tw|apptainer|singularity) ]]; then
             has_started=yes
         elif [[ $has_started && $(read_report) == *'"state": "stopped"'* ]]; then
             sleep 10

@@ -74,6 +74,14 @@ squeue() {
 scontrol() { echo "$1" >&2; }
 watch_first_node 7 node1
 """
+# Each long sleep leads to the next line of input, which lists the job's steps.
+SRUN_WATCHER = """
+sleep() { (($1 < 20)) || read -r listed; }
+scontrol() { echo "$listed"; }
+read_report() { echo '"state": "stopped"'; }
+kill() { [[ $1 == -0 ]] || echo killed; }
+watch_srun
+"""
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURMD_NODENAME": "node1", "SLURM_CPUS_PER_TASK": "1"}
 
 
@@ -271,3 +279,15 @@ class WatchdogTests(unittest.TestCase):
         self.assertEqual(self.run_watchdog(intact, "busy", intact), [])
         self.assertEqual(self.run_watchdog(intact, "node1 node3"), ["listed"])
         self.assertEqual(self.run_watchdog(intact, "busy", "node2 node3"), ["listed", "requeue"])
+
+
+@unittest.skipUnless(shutil.which("bash"), "bash is not installed")
+class SrunWatcherTests(unittest.TestCase):
+    def test_srun_is_killed_only_after_the_training_step_whatever_its_container(self):
+        function = re.search(r"(?ms)^watch_srun\(\).*?^}", (DEPLOY / "slurm/train.sbatch").read_text())[0]
+        argv = ["bash", "--norc", "-c", function + SRUN_WATCHER]
+        options = {"env": {"PATH": os.environ["PATH"]}, "text": True, "timeout": 120}
+        for name in ("flodl-tw", "apptainer", "singularity"):
+            running = f"Name=watchdog\nName=watchdog Name={name}\n"
+            self.assertEqual(subprocess.check_output(argv, input=running, **options), "")
+            self.assertEqual(subprocess.check_output(argv, input=f"{running}Name=watchdog\n", **options), "killed\n")

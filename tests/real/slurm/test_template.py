@@ -45,6 +45,11 @@ class TemplateTests(SlurmTestCase):
         for task in (0, 1):
             self.assertEqual(set(re.findall(r"StepId=(\w+)", self.read(f"step.{task}"))), {f"{self.job}_{task}"})
 
+    def test_ranks_see_the_name_of_the_job(self):
+        self.submit_template("-N1 --job-name=sweep-3")
+        (event,) = self.wait_for_events(1, "start")
+        self.assertEqual(event["environ"]["SLURM_JOB_NAME"], "sweep-3")
+
     def test_crashed_rank_restarts(self):
         self.start(2)
         self.touch("crash.1")
