@@ -7,12 +7,13 @@ runtime signals only PID 1, for which the kernel discards a signal that has no h
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from signal import SIGTERM
 from typing import Final
 
 from flodl_tw.agent.workers.guardian import read_proc_stat
-from flodl_tw.agent.workers.shells import is_fatal, is_shell
+from flodl_tw.agent.workers.shells import SHELLS, is_fatal, is_shell
 from flodl_tw.config.command_options import AUTO_RESUME
 from flodl_tw.config.reader import OptionReader
 
@@ -40,7 +41,7 @@ def _can_shell_lose_sigterm(environ: Mapping[str, str]) -> bool:
         ancestors = _list_ancestors(task_pid or "1")
     except (OSError, ValueError, IndexError):
         return False
-    if not ancestors or not is_shell(ancestors[-1]):
+    if not ancestors or not _is_shell(ancestors[-1]):
         return False
 
     is_scheduled = bool(task_pid) or "KUBERNETES_SERVICE_HOST" in environ
@@ -49,7 +50,15 @@ def _can_shell_lose_sigterm(environ: Mapping[str, str]) -> bool:
         return False
 
     # An interactive shell survives SIGTERM, and so does one with a trap, which may forward it.
-    return all(is_fatal(pid, SIGTERM) for pid in ancestors if is_shell(pid))
+    return all(is_fatal(pid, SIGTERM) for pid in ancestors if _is_shell(pid))
+
+
+def _is_shell(pid: int) -> bool:
+    """Return whether a process is a shell. From a container's user namespace, only its arguments show that."""
+    with suppress(OSError):
+        program = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").partition("\0")[0]
+        return Path(program).name in SHELLS or is_shell(pid)
+    return False
 
 
 def _list_ancestors(signaled_pid: str) -> list[int]:

@@ -71,6 +71,13 @@ class ParentShellTests(AgentTestCase):
         self.assertEqual(self.count_warnings(f"{TASK}; {LAUNCH}", ["bash"]), 1)
         self.assertEqual(self.count_warnings(f"{TASK}; echo {LAUNCH} | bash --norc -i", ["bash"]), 0)
 
+    def test_shell_outside_the_user_namespace_is_warned(self):
+        if not can_run("unshare", "--map-root-user", "true"):
+            self.skipTest("cannot create a user namespace")
+        container = f"unshare --map-root-user {RUNNER} {LAUNCH}"
+        for line, count in ((container, 1), (f"exec {container}", 0), (f"trap : TERM; {container}", 0)):
+            self.assertEqual(self.count_warnings(f"{TASK}; {line}"), count, line)
+
     def test_entrypoint_is_warned_unless_it_has_exec(self):
         if not can_run(*CONTAINER, "true"):
             self.skipTest("cannot create a PID namespace")

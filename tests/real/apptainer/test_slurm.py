@@ -49,7 +49,7 @@ class SlurmTests(SlurmTestCase):
 
     def test_template_saves_and_requeues_at_the_time_limit(self):
         self.start_template()
-        self.assertIn("Name=flodl-tw", self.shell(f"scontrol show step {self.job}"))
+        self.assertIn("Name=apptainer", self.shell(f"scontrol show step {self.job}"))
         self.shell(f"scontrol update job {self.job} timelimit=3")
         self.resume_after_requeue()
         resumed = self.wait_for_events(2, "start", requeues=1)
@@ -85,6 +85,14 @@ class SlurmTests(SlurmTestCase):
             with self.subTest(srun=srun, container=container, launch=launch):
                 command = f'apptainer exec {container} "$IMAGE" flodl-tw launch {launch} --no-python sleep 0'
                 self.assertEqual(self.shell(f"srun {srun} {command} 2>&1").count(HIDDEN_STEP), warnings)
+
+    def test_launcher_warns_of_a_shell_outside_its_container(self):
+        launch = f"{CONTAINER} flodl-tw launch --auto-resume --no-python sleep 0"
+        for script, warnings in ((f"{launch}; exit", 1), (f"exec {launch}", 0), (f"srun {launch}; exit", 0)):
+            (self.home / "out").unlink(missing_ok=True)
+            self.submit("-N1", script)
+            self.assert_ends("COMPLETED")
+            self.assertEqual(self.read("out").count("Put exec before"), warnings, script)
 
     def test_interactive_shell_gets_no_warning(self):
         (self.home / "typed").write_text("flodl-tw launch --no-python sleep 0 2>out; exit\n")
