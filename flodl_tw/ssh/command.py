@@ -83,9 +83,13 @@ _DISCONNECTED: Final = re.compile(
     rb"^(client_loop: |packet_write_wait: |Timeout, server |Read from remote host |Connection to \S+ closed).*\r\n",
     re.M,
 )
-# The texts are those of the ssh client, checked against OpenSSH 9.2. 8.0 starts the first with the key's type.
+# The texts are those of the ssh client, checked against OpenSSH 9.2.
 _SSH_ERRORS: Final = (
-    (r"[Hh]ost key for .* has changed", "confirm the new key with the host's administrator, and update known_hosts"),
+    (
+        # OpenSSH 8.0 starts with the key's type.
+        r"Host key for .* has changed|host key for .* has changed and you have requested strict checking",
+        "confirm the new key with the host's administrator, and update known_hosts",
+    ),
     (r"Host key verification failed", "run ssh {target} once, to check and accept its key"),
     (
         r"Too many authentication failures",

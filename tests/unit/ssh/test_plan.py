@@ -359,6 +359,7 @@ class SshErrorTests(unittest.TestCase):
     def test_drop_is_retried_after_a_banner_or_a_warning_but_not_after_a_refusal(self):
         for line, is_retried in (
             ("Failed login attempts are logged.", True),
+            ("NOTICE: the host key for this cluster has changed on 1 May.", True),
             ("Repeated authentication failures are reported.", True),
             ("no such identity: /k: No such file or directory", True),
             ('Load key "/k": invalid format', True),
