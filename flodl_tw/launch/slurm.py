@@ -32,8 +32,8 @@ STEP_STRIDE: Final = 997
 FIRST_SPECIAL_STEP: Final = 0xFFFFFFF0
 """Batch scripts and salloc shells have step IDs from here up."""
 HIDDEN_STEP: Final = (
-    "srun started this command, but Slurm's variables are missing, so each task runs its own job. "
-    "Keep them, by omitting a container's --cleanenv, or pass --standalone if one node is enough."
+    "Slurm's variables are missing, so if srun has started several tasks, each runs its own job. "
+    "Do not clear the environment, as apptainer --cleanenv does, or pass --standalone for a job on one node."
 )
 
 

@@ -94,7 +94,10 @@ def is_step_hidden(environ: Mapping[str, str]) -> bool:
 
     # A terminal, a notebook's kernel and a rank each have their own session. The other tasks do not run their commands.
     process: _Process | None = own
-    while process and process.session == own.session and process.environ.get("SLURM_STEP_NUM_TASKS") != "1":
+    while process is not None and process.session == own.session:
+        # A wrapper script may still have the variables. They cannot be read from another user namespace.
+        if process.environ.get("SLURM_STEP_NUM_TASKS") == "1":
+            return False
         if re.match(r"slurmstepd: \[[0-9]+\.[0-9]+\b", process.argv[0]):
             return True
         process = _read_process(process.parent)

@@ -63,7 +63,7 @@ IN_USE = re.compile(
 """Phrases that are printed only where the option applies, or that give each command's spelling."""
 HAS_WAY_OUT = re.compile(r"(separate|if you run) flodl-tw controller|the cluster file's")
 """Phrases that tell a user of ``launch`` how to get the effect of a controller's option."""
-OTHER_PROGRAM = re.compile(r"\b(accelerate|docker|fdl|nvidia-smi|srun|torchrun)\b[^;,)]*")
+OTHER_PROGRAM = re.compile(r"\b(accelerate|apptainer|docker|fdl|nvidia-smi|srun|torchrun)\b[^;,)]*")
 
 
 def list_strings(node: ast.AST) -> Iterator[str]:

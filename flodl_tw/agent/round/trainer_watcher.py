@@ -21,9 +21,9 @@ NO_TRAINER: Final = (
     "no rank has called Trainer.train, where --auto-resume begins"
 )
 NOT_LOADED: Final = (
-    "rank 0 has not loaded --auto-resume. Unless its Python had yet to start, it does not save at a stop, and it "
-    "starts over in each run. A wrapper or container must keep the environment, including PYTHONPATH, and must see "
-    f"{DIRECTORY}. Bind that directory, or run flodl-tw inside the container."
+    "rank 0 has not loaded --auto-resume, so the job will neither save at a stop nor resume. Ignore this if the rank's "
+    "Python has yet to start. Otherwise, make its wrapper keep the environment and PYTHONPATH, which apptainer "
+    f"--cleanenv does not, and bind {DIRECTORY} into its container. Or run flodl-tw inside the container."
 )
 LOAD_SECS: Final = 60
 """Time for a wrapper script or a container to start the rank's Python."""

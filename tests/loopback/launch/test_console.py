@@ -45,7 +45,9 @@ class ConsoleTests(ConsoleTestCase):
         self.assertEqual((node.wait(), node.lines("text")), (0, ["text"]))
         self.assertRegex(node.err, f"^{TIMESTAMP}flodl-tw: dashboard: ")
         argv = (script("flodl-tw"), "launch", *argv)
-        piped = subprocess.check_output(argv, env=BASE, stderr=subprocess.STDOUT, text=True, timeout=COMMAND_TIMEOUT)
+        # If the tests run under srun, a launcher in their session warns that Slurm's variables are missing.
+        options = {"env": BASE, "text": True, "timeout": COMMAND_TIMEOUT, "start_new_session": True}
+        piped = subprocess.check_output(argv, stderr=subprocess.STDOUT, **options)
         self.assertRegex(piped, "^flodl-tw: dashboard: ")
 
     def test_own_line_does_not_continue_a_progress_bar(self) -> None:

@@ -71,5 +71,5 @@ class RanksInsideTests(ApptainerTestCase):
         self.assertIn(DIRECTORY, warning)
 
     def test_trainer_resumes_if_the_directory_is_bound(self):
-        self.use_wrapper(f"apptainer exec {BIND}")
+        self.use_wrapper(f"apptainer exec --contain {BIND}")
         self.assert_trainer_resumes(f"{LAUNCH} --auto-resume trainer.py")

@@ -35,6 +35,10 @@ SRUN = {
 
 
 class OptionTests(unittest.TestCase):
+    def setUp(self):
+        # The tests themselves may run under srun.
+        self.is_step_hidden = self.enterContext(patch("flodl_tw.launch.slurm.is_step_hidden", return_value=False))
+
     def read(self, line: str, **environ: str) -> Rendezvous:
         own, _ = split_arguments([*line.split(), "train.py"])
         args = vars(build_parser("launch").parse_args(["launch", *own]))
@@ -152,6 +156,7 @@ class OptionTests(unittest.TestCase):
             self.assertIn(text, warning)
 
     def test_hidden_step_gets_a_warning_unless_an_option_counts_the_nodes(self):
+        self.is_step_hidden.return_value = True
         for line, environ, count in (
             ("", {}, 1),
             ("--nproc-per-node 8", {}, 1),
@@ -159,8 +164,7 @@ class OptionTests(unittest.TestCase):
             ("--nnodes 1", {}, 0),
             ("--master-addr a", {"PET_NNODES": "2"}, 0),
         ):
-            with patch("flodl_tw.launch.slurm.is_step_hidden", return_value=True):
-                self.read(line, **environ)
+            self.read(line, **environ)
             self.assertEqual(sum("--cleanenv" in warning for warning in self.warnings), count, line)
 
     def test_tasks_divide_gpus_that_they_all_see(self):
