@@ -88,8 +88,8 @@ watch_srun() {
     while sleep 20 && kill -0 "$step"; do
         # squeue would fetch the steps of the whole cluster, even with --jobs.
         steps=$(scontrol show step "$job") || continue
-        # A step is named after its command. srun --job-name would also change the ranks' SLURM_JOB_NAME.
-        if [[ $steps =~ Name=(flodl-tw|apptainer|singularity) ]]; then
+        # Behind a container's command, the step has another name. srun --job-name would change SLURM_JOB_NAME too.
+        if [[ $steps == *Name=flodl-tw* || "$steps " =~ SrunHost:Pid=[^:]*:$step[[:space:]] ]]; then
             has_started=yes
         elif [[ $has_started && $(read_report) == *'"state": "stopped"'* ]]; then
             sleep 10

@@ -57,7 +57,7 @@ def _is_shell(pid: int) -> bool:
     """Return whether a process is a shell. From a container's user namespace, only its arguments show that."""
     with suppress(OSError):
         program = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").partition("\0")[0]
-        return Path(program).name in SHELLS or is_shell(pid)
+        return Path(program).name.removeprefix("-") in SHELLS or is_shell(pid)
     return False
 
 

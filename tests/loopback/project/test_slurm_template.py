@@ -80,6 +80,7 @@ sleep() { (($1 < 20)) || read -r listed; }
 scontrol() { echo "$listed"; }
 read_report() { echo '"state": "stopped"'; }
 kill() { [[ $1 == -0 ]] || echo killed; }
+step=71
 watch_srun
 """
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURMD_NODENAME": "node1", "SLURM_CPUS_PER_TASK": "1"}
@@ -283,11 +284,20 @@ class WatchdogTests(unittest.TestCase):
 
 @unittest.skipUnless(shutil.which("bash"), "bash is not installed")
 class SrunWatcherTests(unittest.TestCase):
-    def test_srun_is_killed_only_after_the_training_step_whatever_its_container(self):
+    def is_killed(self, *listings):
         function = re.search(r"(?ms)^watch_srun\(\).*?^}", (DEPLOY / "slurm/train.sbatch").read_text())[0]
         argv = ["bash", "--norc", "-c", function + SRUN_WATCHER]
-        options = {"env": {"PATH": os.environ["PATH"]}, "text": True, "timeout": 120}
-        for name in ("flodl-tw", "apptainer", "singularity"):
-            running = f"Name=watchdog\nName=watchdog Name={name}\n"
-            self.assertEqual(subprocess.check_output(argv, input=running, **options), "")
-            self.assertEqual(subprocess.check_output(argv, input=f"{running}Name=watchdog\n", **options), "killed\n")
+        lines = "".join(f"{listing}\n" for listing in listings)
+        return bool(
+            subprocess.check_output(argv, input=lines, env={"PATH": os.environ["PATH"]}, text=True, timeout=120)
+        )
+
+    def test_srun_is_killed_only_after_the_training_step(self):
+        other = "Name=apptainer SrunHost:Pid=node1:710"
+        # A site's srun may be a wrapper script, so its PID can differ.
+        for training in ("Name=apptainer SrunHost:Pid=node1:71", "Name=flodl-tw SrunHost:Pid=node1:72"):
+            self.assertFalse(self.is_killed(other, f"{training} {other}", training), training)
+            self.assertTrue(self.is_killed(training, other), training)
+
+    def test_end_of_another_step_kills_nothing(self):
+        self.assertFalse(self.is_killed("Name=apptainer SrunHost:Pid=node1:710", ""))
