@@ -88,8 +88,7 @@ watch_srun() {
     while sleep 20 && kill -0 "$step"; do
         # squeue would fetch the steps of the whole cluster, even with --jobs.
         steps=$(scontrol show step "$job") || continue
-        # Behind a container's command, the step has another name. srun --job-name would change SLURM_JOB_NAME too.
-        if [[ $steps == *Name=flodl-tw* || "$steps " =~ SrunHost:Pid=[^:]*:$step[[:space:]] ]]; then
+        if [[ $steps == *Name=flodl-tw* ]]; then
             has_started=yes
         elif [[ $has_started && $(read_report) == *'"state": "stopped"'* ]]; then
             sleep 10
@@ -171,7 +170,8 @@ for job in json.load(sys.stdin)["jobs"]:
     if sys.argv[1] in str(job["command"]): print(job["display_result"], job["restarts"])' "${token##*/}"
 }
 
-# srun fails after a node's death or an OOM kill. Require a restart or a lost node, because a program can miss that kill.
+# srun fails after a node's death or an OOM kill. Require a restart or a lost node, because a program can ignore a killed
+# child and exit with 0.
 has_survived() {
     [[ $(read_result) =~ ^done\ ([0-9]+)$ ]] && is_undisturbed || return 1
     ((BASH_REMATCH[1] > 0)) || { count=$(retry count_nodes) && [[ $count ]] && ((count < SLURM_NNODES)); }

@@ -80,7 +80,6 @@ sleep() { (($1 < 20)) || read -r listed; }
 scontrol() { echo "$listed"; }
 read_report() { echo '"state": "stopped"'; }
 kill() { [[ $1 == -0 ]] || echo killed; }
-step=71
 watch_srun
 """
 SLURM = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "4", "SLURMD_NODENAME": "node1", "SLURM_CPUS_PER_TASK": "1"}
@@ -293,11 +292,8 @@ class SrunWatcherTests(unittest.TestCase):
         )
 
     def test_srun_is_killed_only_after_the_training_step(self):
-        other = "Name=apptainer SrunHost:Pid=node1:710"
-        # A site's srun may be a wrapper script, so its PID can differ.
-        for training in ("Name=apptainer SrunHost:Pid=node1:71", "Name=flodl-tw SrunHost:Pid=node1:72"):
-            self.assertFalse(self.is_killed(other, f"{training} {other}", training), training)
-            self.assertTrue(self.is_killed(training, other), training)
+        self.assertFalse(self.is_killed("Name=watchdog", "Name=flodl-tw Name=apptainer", "Name=flodl-tw"))
+        self.assertTrue(self.is_killed("Name=flodl-tw Name=apptainer", "Name=apptainer"))
 
     def test_end_of_another_step_kills_nothing(self):
-        self.assertFalse(self.is_killed("Name=apptainer SrunHost:Pid=node1:710", ""))
+        self.assertFalse(self.is_killed("Name=apptainer", ""))

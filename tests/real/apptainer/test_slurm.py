@@ -29,7 +29,6 @@ class SlurmTests(SlurmTestCase):
     def start_template(self, container=CONTAINER):
         template = (ROOT / "deploy/slurm/train.sbatch").read_text()
         template = template.replace("    flodl-tw launch --nnodes", f"    {container} flodl-tw launch --nnodes")
-        template = template.replace("step=$!\n", "step=$!\necho $step >pid\n")
         self.assertIn(container, template)
         (self.home / "train.sbatch").write_text(template)
         self._sbatch("-N2 --gpus-per-node=1 train.sbatch python train.py")
@@ -47,11 +46,6 @@ class SlurmTests(SlurmTestCase):
         self.assert_completes(2)
         self.assertIn("ValueError: bad batch", self.shell(f"flodl-tw report --job {self.job}"))
         self.assertNotIn(HIDDEN_STEP, self.read("out"))
-
-    def test_template_can_find_its_step_by_the_pid_of_srun(self):
-        self.start_template()
-        steps = self.shell(f"scontrol show step {self.job}")
-        self.assertRegex(steps, rf"SrunHost:Pid=node1:{self.read('pid').strip()}\b")
 
     def test_template_saves_and_requeues_at_the_time_limit(self):
         self.start_template()
