@@ -1,8 +1,8 @@
-"""Test the built wheel on conda-forge's Python: 3.10 with the lowest dependencies, and 3.15 with the newest.
+"""Test the built wheel on conda-forge's Python: 3.10.14 with the lowest dependencies, and 3.15 with the newest.
 
-Both run the end-to-end tests, the tests of Twisted's private names, and the tests that need no processes. The newest
-also runs the process tests of the README's ``make test``, which installs the pinned dependencies. FULL=1 adds its unit
-tests, and the simulation.
+Both run the end-to-end tests, the tests of Twisted's private names, and the tests that need no processes. The lowest
+also runs ``launch``, forwarding and ``--drain``. The newest also runs the process tests of the README's ``make test``,
+which installs the pinned dependencies. FULL=1 adds its unit tests, and the simulation.
 
 The environments are kept in the user's cache. The tests run outside the checkout.
 
@@ -22,11 +22,19 @@ from pathlib import Path
 from tools.requirements import ROOT, read_requirements
 from tools.torch_env import CACHE
 
-PYTHONS = {"lowest": "3.10", "newest": "3.15"}
+PYTHONS = {"lowest": "3.10.14", "newest": "3.15"}
+"""conda-forge built 3.10.14 against old headers, so it lacks constants that later builds have."""
 NOT_COPIED = (".git", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_trial_temp*", "dist", "target")
 INTEGRATION = ("loopback", "real", "system")
 """Directories of integration tests, as in ``tests/conftest.py``."""
 TWISTED_INTERNALS = ("tests/loopback/net/test_twisted_internals.py", "tests/loopback/net/test_stale_events.py")
+SYSTEM_CALLS = (
+    "tests/loopback/launch/test_launch.py",
+    "tests/loopback/forwarding",
+    "tests/loopback/daemon/test_drain.py",
+    "tests/loopback/net/test_sockets.py",
+)
+"""Process tests of the code that needs those constants."""
 EMBEDDING_GUIDE = "tests/loopback/project/test_guides.py::GuideTests::test_embedding"
 """Some of trial's ways to load a test fail only on the newest Python."""
 TIMEOUT_SECS = 3600
@@ -80,7 +88,8 @@ class Environment:
         self._run(*pip, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir=dist", ROOT)
         self._run(*install, "--no-deps", "--force-reinstall", *self._directory.glob("dist/*.whl"))
         # Some tests read the package's source from beside their own directory.
-        package = self._prefix / "lib" / f"python{PYTHONS[self._name]}" / "site-packages" / "flodl_tw"
+        major, minor, *_ = PYTHONS[self._name].split(".")
+        package = self._prefix / "lib" / f"python{major}.{minor}" / "site-packages" / "flodl_tw"
         (self._directory / "flodl_tw").symlink_to(package)
 
     def test(self, arguments: list[str]) -> None:
@@ -97,7 +106,9 @@ class Environment:
         ignored = [f"--ignore=tests/{name}" for name in INTEGRATION]
         if not IS_FULL:
             ignored.append("--ignore=tests/simulation")
-        if self._name == "newest":
+        if self._name == "lowest":
+            self._run(*pytest, *SYSTEM_CALLS, **environ)
+        else:
             self._run(*pytest, EMBEDDING_GUIDE, **environ)
             self._run_make_test()
         self._run(*pytest, "tests", *ignored, **environ)

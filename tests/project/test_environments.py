@@ -80,3 +80,8 @@ class CondaEnvironmentTests(unittest.TestCase):
         environ = make.kwargs["env"]
         self.assertEqual(os.get_exec_path(environ)[0], str(python.parent))
         self.assertFalse(environ.get("PYTHON") or environ.get("MAKEFLAGS"))
+
+    def test_lowest_python_runs_launch_forwarding_and_drain(self) -> None:
+        environments.Environment("lowest", self.directory).test([])
+        arguments = " ".join(str(each) for call in self.run_command.call_args_list for each in call.args[0])
+        self.assertRegex(arguments, "launch/test_launch.py .*loopback/forwarding .*daemon/test_drain.py")

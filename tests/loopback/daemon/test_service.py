@@ -8,6 +8,7 @@ import signal
 from pathlib import Path
 
 from flodl_tw.core.wire.messages import Accept, WorldFormed
+from flodl_tw.forwarding.pipe_pool import F_SETPIPE_SZ
 from tests.loopback.process import TWISTD, until
 from tests.support.services import ServiceTestCase, twistd_after
 
@@ -93,7 +94,7 @@ class BlockedLogTests(ServiceTestCase):
     def test_blocked_log_does_not_block_joins_or_shutdown(self) -> None:
         read, write = os.pipe()
         self.addCleanup(os.close, read)
-        fcntl.fcntl(write, fcntl.F_SETPIPE_SZ, 4096)
+        fcntl.fcntl(write, F_SETPIPE_SZ, 4096)
         os.write(write, b"x" * 4096)
         stalled = twistd_after(f"exec > /proc/{os.getpid()}/fd/{write};")
         controller = self.serve("--min-rank-start", "99999", command=stalled)

@@ -17,6 +17,7 @@ from typing import Any
 from twisted.internet import task
 from twisted.internet.defer import Deferred
 
+from flodl_tw.config.socket_options import TCP_USER_TIMEOUT
 from flodl_tw.core.close_reasons import ForwardCloseReason
 from flodl_tw.core.wire.framing import CONTROL_MAGIC, DATA_MAGIC
 from flodl_tw.core.wire.messages import WorldFormed
@@ -458,7 +459,7 @@ class InProcessTests(ReactorTestCase):
                     (socket.TCP_KEEPIDLE, 1),
                     (socket.TCP_KEEPINTVL, 1),
                     (socket.TCP_KEEPCNT, 3),
-                    (socket.TCP_USER_TIMEOUT, 3000),
+                    (TCP_USER_TIMEOUT, 3000),
                 ):
                     self.assertEqual(handle.getsockopt(socket.IPPROTO_TCP, option), value, (context_type, option))
             await self.close_mux()

@@ -14,6 +14,7 @@ from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from zope.interface import directlyProvides
 
+from flodl_tw.config.socket_options import TCP_USER_TIMEOUT
 from flodl_tw.core.outage import TcpStatus
 from flodl_tw.core.run.settings import RoundSettings
 from flodl_tw.limits import Limits
@@ -45,7 +46,7 @@ def read_keepalive(sock):
 
 
 def read_timeout_ms(sock):
-    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+    return sock.getsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT)
 
 
 class ConnectionTestCase(InMemoryTestCase):

@@ -10,6 +10,7 @@ from unittest import mock
 from twisted.internet import tcp
 from twisted.internet.protocol import Protocol
 
+from flodl_tw.config.socket_options import TCP_USER_TIMEOUT
 from flodl_tw.limits import Limits
 from flodl_tw.net import sockets
 
@@ -35,7 +36,7 @@ class ListenTests(unittest.TestCase):
         for level, option, value in (
             (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
             (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-            (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limits.write_stall * 1000),
+            (socket.IPPROTO_TCP, TCP_USER_TIMEOUT, limits.write_stall * 1000),
             (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, limits.keepalive_idle),
             (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, limits.keepalive_interval),
             (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
@@ -83,4 +84,4 @@ class ListenTests(unittest.TestCase):
         bound = sockets.listen("127.0.0.1", 0, Limits.at(1.7976931348623157e308))
         self.addCleanup(bound.close)
         self.assertEqual(bound.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE), 32767)
-        self.assertEqual(bound.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), (1 << 31) - 1)
+        self.assertEqual(bound.getsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT), (1 << 31) - 1)

@@ -5,7 +5,7 @@ import socket
 from twisted.internet.testing import MemoryReactorClock
 
 from flodl_tw import ControllerServer, ControllerSettings
-from flodl_tw.config.socket_options import tune
+from flodl_tw.config.socket_options import TCP_USER_TIMEOUT, tune
 from flodl_tw.core.wire.framing import DATA_MAGIC
 from tests.support.in_memory import InMemoryTestCase
 from tests.support.socket_transport import CLIENT_ADDRESS, SocketTransport
@@ -26,7 +26,7 @@ class TimeoutTests(InMemoryTestCase):
         peeker = server.front.buildProtocol(CLIENT_ADDRESS)
         peeker.makeConnection(transport)
         peeker.dataReceived(DATA_MAGIC)
-        return settings.limits, transport.handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) / 1000
+        return settings.limits, transport.handle.getsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT) / 1000
 
     def test_idle_data_connection_times_out_after_the_join_connection(self):
         for scale in ("0.1", "0.3", "1", "4"):

@@ -11,6 +11,7 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.logger import LogLevel
 from twisted.python.failure import Failure
 
+from flodl_tw.config.socket_options import TCP_USER_TIMEOUT
 from flodl_tw.core.close_reasons import DropReason
 from flodl_tw.core.wire.framing import DATA_MAGIC
 from flodl_tw.forwarding.factory import ForwardFactory
@@ -121,7 +122,7 @@ class ConnectTests(ForwardTestCase):
         self.assertEqual(handle.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE), 1)
         for option, value in (
             (socket.TCP_NODELAY, 1),
-            (socket.TCP_USER_TIMEOUT, 30_000),
+            (TCP_USER_TIMEOUT, 30_000),
             (socket.TCP_KEEPIDLE, 10),
             (socket.TCP_KEEPINTVL, 5),
             (socket.TCP_KEEPCNT, 3),

@@ -20,6 +20,7 @@ from twisted.internet.task import Clock
 from twisted.logger import FileLogObserver, capturedLogs, formatEvent, globalLogPublisher
 
 from flodl_tw.core.errors import SettingError
+from flodl_tw.forwarding.pipe_pool import F_SETPIPE_SZ
 from flodl_tw.logs.observers import DISK_FULL_RETRY_SECS, FLUSH_SECS, MAX_QUEUED_BYTES, RotatingLogFile, StandardOutput
 from flodl_tw.util.io_thread import FileIoExecutor
 from flodl_tw.util.reactor import IReactor
@@ -44,7 +45,7 @@ class StandardOutputTests(unittest.TestCase):
         self.read, self.write = os.pipe()
         self.addCleanup(os.close, self.read)
         self.addCleanup(os.close, self.write)
-        fcntl.fcntl(self.write, fcntl.F_SETPIPE_SZ, 4096)
+        fcntl.fcntl(self.write, F_SETPIPE_SZ, 4096)
         self.reactor = QueuedCalls()
         self.output = StandardOutput(cast(IReactor, self.reactor), self.write)
         # Cleanups run in reverse order, so this runs before the pipe closes.

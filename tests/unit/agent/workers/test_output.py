@@ -23,6 +23,8 @@ from flodl_tw.util.output_writer import OutputWriter
 from tests.loopback.process import until
 
 PREFIX = b"[gpu-a:r3] "
+F_GETPIPE_SZ = 1032
+"""Missing from ``fcntl`` if Python was built against old headers."""
 SECONDS = 60.0
 """Timeout for blocking waits."""
 
@@ -494,7 +496,7 @@ class CloseTests(SinkTestCase):
     def test_close_timeout_stops_further_writes(self) -> None:
         owner, (reader, writer) = Owner(self), self.pipe()
         owner.sink.write(writer, b"x" * (1 << 18))
-        until(lambda: owner.sink.written >= fcntl.fcntl(writer, fcntl.F_GETPIPE_SZ), "the pipe to fill")
+        until(lambda: owner.sink.written >= fcntl.fcntl(writer, F_GETPIPE_SZ), "the pipe to fill")
         left = owner.sink.close(0.05)
         self.assertEqual(left, (1 << 18) - owner.sink.written)
         self.assertGreater(left, 0)
