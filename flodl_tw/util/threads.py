@@ -39,10 +39,13 @@ class BoundedCaller:
 
     Consecutive calls block for at most ``max_secs`` in total, and the time between calls restores that allowance.
     A call that outlasts it keeps its thread, and no other call starts until it returns.
+
+    If no thread can start, the caller's own thread makes the call, or ``requires_thread`` makes it time out.
     """
 
-    def __init__(self, name: str, max_secs: float) -> None:
+    def __init__(self, name: str, max_secs: float, *, requires_thread: bool = False) -> None:
         self._name = name
+        self._requires_thread = requires_thread
         self._max_secs = self._allowed_secs = max_secs
         self._returned_at = time.monotonic()
         self._thread: threading.Thread | None = None
@@ -63,6 +66,8 @@ class BoundedCaller:
         try:
             self._thread.start()
         except RuntimeError:
+            if self._requires_thread:
+                raise TimeoutError(errno.ETIMEDOUT, "no thread can start") from None
             # At the process limit, the disk is most likely healthy, and the result may explain a rank's failure.
             run()
         else:
