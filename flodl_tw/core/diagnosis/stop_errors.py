@@ -73,8 +73,13 @@ def _is_stop_request(error: RankError) -> bool:
 def _has_lost_worker(error: RankError, stderr: bytes) -> bool:
     if Symptom.DEAD_WORKER in classify(error):
         return not _CRASHED_WORKER.search(error.message)
-    # A DataLoader fetches each batch's file descriptors from the worker, and may do so before it notices its death.
-    is_pipe_error = error.type.endswith(_PIPE_ERRORS) and b" in rebuild_storage_fd" in stderr
+    return is_failed_fetch(error, stderr)
+
+
+def is_failed_fetch(error: RankError, stderr: bytes) -> bool:
+    """Return whether a DataLoader failed to fetch a batch's file descriptors, as from a worker that has just died."""
+    # In a colored traceback, an escape sequence precedes the function's name.
+    is_pipe_error = error.type.endswith(_PIPE_ERRORS) and b"rebuild_storage_fd" in stderr
     return is_pipe_error or error.message.startswith("Pin memory thread exited")
 
 

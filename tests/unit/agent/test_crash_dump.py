@@ -1,5 +1,6 @@
-"""The threads that a rank's faulthandler dumps."""
+"""The threads and processes that a rank's faulthandler dumps."""
 
+import subprocess
 import sys
 import weakref
 from types import SimpleNamespace
@@ -16,3 +17,24 @@ class DumpLimitTests(TestCase):
             for _ in range(4):
                 flodl_errors.limit_dump()
         self.assertEqual([call.kwargs["all_threads"] for call in handler.enable.call_args_list], [False, True])
+
+
+class ChildProcessTests(TestCase):
+    def list_child_options(self, minor, *, is_enabled=False):
+        """Return the options that multiprocessing passes to a new interpreter on Python 3.``minor``."""
+        handler = mock.Mock(is_enabled=lambda: is_enabled)
+        with (
+            mock.patch.dict(sys.modules, faulthandler=handler),
+            mock.patch.dict(sys._xoptions, clear=True),
+            mock.patch.multiple(flodl_errors, _dump_file=None),
+            mock.patch.object(sys, "version_info", (3, minor, 0)),
+        ):
+            flodl_errors._enable_dump()
+            return subprocess._args_from_interpreter_flags()
+
+    def test_children_get_faulthandler_from_python_3_14_on(self):
+        self.assertIn("faulthandler", self.list_child_options(14))
+        self.assertNotIn("faulthandler", self.list_child_options(13))
+
+    def test_users_own_faulthandler_is_left_alone(self):
+        self.assertNotIn("faulthandler", self.list_child_options(14, is_enabled=True))

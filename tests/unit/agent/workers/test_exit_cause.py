@@ -1,4 +1,4 @@
-"""The hint about host memory for a process that died of SIGKILL."""
+"""The likely cause of a signal that has killed a rank or a DataLoader worker."""
 
 from unittest import TestCase
 
@@ -28,3 +28,34 @@ class SigkillTests(TestCase):
     def test_loader_worker_that_died_of_an_unknown_cause_gets_a_weaker_hint(self):
         error = explain_killed_worker(RankError("RuntimeError", EXITED, ""), b"", lambda: "hint")
         self.assertIn("often run out of host memory", error.message)
+
+
+class WorkerCrashTests(TestCase):
+    SEGFAULT = b"ERROR: Unexpected segmentation fault encountered in worker.\n\0"
+    BUS_ERROR = b"ERROR: Unexpected bus error encountered in worker. This might be caused by insufficient shared memory"
+    ABORT = b"Fatal Python error: Aborted\n\nCurrent thread 0x1 [python] (most recent call first):\n"
+    FETCH = b'  File "reductions.py", line 541, in \x1b[35mrebuild_storage_fd\x1b[0m\n'
+
+    def explain(self, stderr, kind="RuntimeError", message=EXITED):
+        error = explain_killed_worker(RankError(kind, message, ""), stderr, lambda: "hint")
+        return error.message.removeprefix(message).strip(" ()")
+
+    def test_signal_that_the_worker_printed_is_named(self):
+        self.assertEqual(self.explain(self.SEGFAULT), "a DataLoader worker was killed by signal: Segmentation fault")
+        self.assertRegex(self.explain(self.SEGFAULT + self.BUS_ERROR), "signal: Bus error; /dev/shm may be full$")
+
+    def test_abort_counts_only_in_a_worker(self):
+        self.assertRegex(self.explain(self.ABORT + b'  File "worker.py", line 3 in _worker_loop\n'), "signal: Aborted$")
+        self.assertIn("host memory", self.explain(self.ABORT + b'  File "train.py", line 3 in <module>\n'))
+
+    def test_failed_fetch_gets_the_signal(self):
+        for kind, message in (("EOFError", ""), ("RuntimeError", "Pin memory thread exited unexpectedly")):
+            self.assertIn("Segmentation fault", self.explain(self.SEGFAULT + self.FETCH, kind, message))
+            self.assertEqual(self.explain(self.FETCH, kind, message), "")
+
+    def test_crash_that_the_program_survived_does_not_explain_another_error(self):
+        self.assertEqual(self.explain(self.SEGFAULT + self.FETCH, "ValueError", "bad label"), "")
+        self.assertEqual(self.explain(self.SEGFAULT, "EOFError", "Ran out of input"), "")
+
+    def test_signal_that_torch_has_named_is_not_repeated(self):
+        self.assertEqual(self.explain(self.SEGFAULT, message=KILLED.replace("Killed", "Segmentation fault")), "")

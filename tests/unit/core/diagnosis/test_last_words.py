@@ -136,6 +136,10 @@ class ChildErrorTests(TestCase):
         self.assertEqual(explain(stderr, RankError("RuntimeError", "it died", "")), f"it died {self.REMARK}")
         self.assertEqual(explain(format_traceback("KeyError: 1") + "EOFError\n", RankError("OSError", "", "")), "")
 
+    def test_wrapped_pipe_error_may_be_colored(self):
+        stderr = self.CHILD + format_traceback("\x1b[1;35mEOFError\x1b[0m")
+        self.assertEqual(explain(stderr, RankError("RuntimeError", "it died", "")), f"it died {self.REMARK}")
+
     def test_chain_shows_its_original_exception(self):
         cause = "The above exception was the direct cause of the following exception:\n"
         self.assertIn("raised KeyError: 10 (wrapped", explain(self.CHILD + cause + format_traceback("OSError: bad")))

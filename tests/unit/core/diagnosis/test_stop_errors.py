@@ -55,3 +55,4 @@ class StopErrorTests(SynchronousTestCase):
 
     def test_batch_from_a_worker_that_the_signal_killed(self):
         self.assertTrue(is_ordinary("EOFError", stderr=b"line 541, in rebuild_storage_fd"))
+        self.assertTrue(is_ordinary("EOFError", stderr=b"in \x1b[35mrebuild_storage_fd\x1b[0m"))
