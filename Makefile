@@ -34,7 +34,7 @@ SMOKE_BENCHMARKS := $(filter-out $(if $(filter 1,$(FULL)),,$(SLOW_BENCHMARKS)),$
 # `make help` lists these first.
 COMMON := demo unit check test test-portable test-full docs clean
 
-.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci demo docs check peers torch-env framework-env torch torch-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
+.PHONY: help unit test test-full test-portable test-slow test-limits test-system test-coverage test-torch test-fresh test-stranger fuzz simulation chaos stress network nccl differential frameworks slurm apptainer kubernetes ssh diagnosis diagnosis-ci diagnosis-pythons demo docs check peers torch-env framework-env torch torch-versions environments environment-lowest environment-newest flodl-build flodl trial bench bench-smoke figures constraints audit dist clean
 
 ## Run the tests that need no processes or sockets (the default).
 unit: $(VENV)/ready
@@ -137,6 +137,12 @@ diagnosis: $(VENV)/ready
 ## Score only the launcher's messages, on a subset of the corpus.
 diagnosis-ci: $(VENV)/ready
 	$(BIN)/python -m tests.real.diagnosis --ci --jobs 3
+
+## Run the cases of diagnosis-ci with ranks in conda-forge's Python 3.12 and 3.14.
+# Needs micromamba, and what diagnosis needs. Each Python takes 2 GB in the cache.
+diagnosis-pythons: $(VENV)/ready
+	$(BIN)/python -m tests.real.diagnosis --ci --jobs 3 --python 3.12
+	$(BIN)/python -m tests.real.diagnosis --ci --jobs 3 --python 3.14
 
 ## Train through a crash and a hang.
 # Unless the development tools are already there, install only what the job needs.

@@ -20,11 +20,11 @@ from typing import NamedTuple
 from tests.real.diagnosis.case import Case
 from tests.real.diagnosis.cluster import find_obstacle
 from tests.real.diagnosis.corpus import CASES
+from tests.real.diagnosis.pythons import OTHER_PYTHONS, ensure_interpreter, ensure_other_interpreter
 from tests.real.diagnosis.runner import run_case
 from tests.real.diagnosis.scoring import LAUNCH, TORCHRUN, Score, find_missing_facts, score
 from tests.real.diagnosis.services import find_disk_obstacle
 from tests.support.isolation import isolate_network
-from tools import framework_env, torch_env
 from tools.torch_env import NEWEST, VERSIONS, BuildError
 
 LABELS = {
@@ -53,7 +53,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--ci", action="store_true", help="run a subset, with NCCL on both torch versions")
     parser.add_argument("--torchrun", action="store_true", help="also run each case under torchrun")
     parser.add_argument("--repeat", type=int, default=1, metavar="N", help="run each case N times")
-    parser.add_argument("--torch", choices=VERSIONS, help="Trainer and Lightning need the newest, the default")
+    versions = parser.add_mutually_exclusive_group()
+    versions.add_argument("--torch", choices=VERSIONS, help="Trainer and Lightning need the newest, the default")
+    versions.add_argument("--python", choices=OTHER_PYTHONS, help="run the ranks in this Python, with the newest torch")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="run N cases at a time")
     options = parser.parse_args()
     for name in options.names:
@@ -69,7 +71,8 @@ def list_trials(options: argparse.Namespace) -> list[Trial]:
     for case in CASES:
         if not any(fnmatch(case.name, name) for name in options.names or ["*"]) or (options.ci and not case.in_ci):
             continue
-        defaults = VERSIONS if options.ci and case.uses_nccl and not case.machine else [NEWEST]
+        uses_each_torch = options.ci and case.uses_nccl and not case.machine and not options.python
+        defaults = VERSIONS if uses_each_torch else [NEWEST]
         trials += [
             Trial(case, version, launcher, repetition)
             for version in ([options.torch] if options.torch else defaults)
@@ -138,10 +141,10 @@ def main() -> int:
     trials = list_trials(options)
     if not trials:
         sys.exit("--ci or --torch excludes every named case; omit it")
-    pythons = {
-        version: framework_env.ensure_environment() if version == NEWEST else torch_env.ensure_environment(version)
-        for version in {trial.version for trial in trials}
-    }
+    if options.python:
+        pythons = {NEWEST: ensure_other_interpreter(options.python)}
+    else:
+        pythons = {version: ensure_interpreter(version) for version in {trial.version for trial in trials}}
     isolate_network()
     trials = omit_impossible(trials, is_strict=options.ci)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

@@ -139,6 +139,8 @@ def _build_environ(case: Case, launcher: str, python: Path, directory: Path, ser
         environ["PATH"] = os.pathsep.join(map(str, tools))
         # By default, the watchdog can wait a minute for dumps before it aborts.
         environ["TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC"] = "2000"
+    # The ranks' environment may provide py-spy.
+    environ["PATH"] += f"{os.pathsep}{python.parent}"
     if case.source_directory:
         packages = directory / SITE_PACKAGES if case.is_installed else PROGRAMS
         environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(packages), environ.get("PYTHONPATH")]))

@@ -1,6 +1,5 @@
 """A tiny GPT-2 under Hugging Face's Trainer."""
 
-import itertools
 import time
 
 import torch
@@ -12,13 +11,16 @@ VOCABULARY = 32
 
 class Documents(torch.utils.data.Dataset):
     def __init__(self, size):
-        self.size, self.reads = size, itertools.count()
+        self.size = size
+        self.reads = 0
 
     def __len__(self):
         return self.size
 
     def __getitem__(self, index):
-        step, tokens = next(self.reads), torch.randint(VOCABULARY, (8,))
+        step = self.reads
+        self.reads += 1
+        tokens = torch.randint(VOCABULARY, (8,))
         if inject("stuck-read", step):
             time.sleep(FOREVER)  # fault: stuck-read
         if inject("bad-text", step):
