@@ -29,6 +29,7 @@ RELEASES = {
     "004116e3": "0.11.0",
     "cb8a4ecb": "0.12.0",
     "685915c5": "0.12.1",
+    "879366a8": "0.12.2",
 }
 """The version of each released commit, oldest first."""
 
