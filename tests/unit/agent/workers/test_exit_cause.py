@@ -36,13 +36,16 @@ class WorkerCrashTests(TestCase):
     ABORT = b"Fatal Python error: Aborted\n\nCurrent thread 0x1 [python] (most recent call first):\n"
     FETCH = b'  File "reductions.py", line 541, in \x1b[35mrebuild_storage_fd\x1b[0m\n'
 
-    def explain(self, stderr, kind="RuntimeError", message=EXITED):
-        error = explain_killed_worker(RankError(kind, message, ""), stderr, lambda: "hint")
+    def explain(self, stderr, kind="RuntimeError", message=EXITED, old=b""):
+        error = explain_killed_worker(RankError(kind, message, ""), old + stderr, lambda: "hint", len(stderr))
         return error.message.removeprefix(message).strip(" ()")
 
     def test_signal_that_the_worker_printed_is_named(self):
         self.assertEqual(self.explain(self.SEGFAULT), "a DataLoader worker was killed by signal: Segmentation fault")
         self.assertRegex(self.explain(self.SEGFAULT + self.BUS_ERROR), "signal: Bus error; /dev/shm may be full$")
+
+    def test_old_crash_is_called_earlier(self):
+        self.assertRegex(self.explain(b"Traceback\n", old=self.SEGFAULT), "^earlier, .*: Segmentation fault$")
 
     def test_abort_counts_only_in_a_worker(self):
         self.assertRegex(self.explain(self.ABORT + b'  File "worker.py", line 3 in _worker_loop\n'), "signal: Aborted$")

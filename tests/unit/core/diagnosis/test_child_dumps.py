@@ -1,0 +1,55 @@
+"""The crash of a process that a fork server started, which the rank may have survived."""
+
+from unittest import TestCase
+
+from flodl_tw.core.diagnosis.stderr import explain_crashed_subprocess, parse_stderr_tail
+from flodl_tw.core.diagnosis.stderr_tail import TAIL_BYTES, StderrTail
+from flodl_tw.core.wire.rank_errors import RankError
+
+DUMP = b"""\
+Fatal Python error: Segmentation fault
+
+Current thread 0x00007f01 [python] (most recent call first):
+  File "/home/train.py", line 4 in score
+  File "/usr/lib/python3.14/multiprocessing/process.py", line 320 in _bootstrap
+  File "/usr/lib/python3.14/multiprocessing/forkserver.py", line 340 in main
+
+Current thread's C stack trace (most recent call first):
+  Binary file "/usr/bin/python", at +0x2ad17a [0x55b558f8117a]
+
+Extension modules: numpy._core._multiarray_umath (total: 1)
+"""
+POOL = RankError("concurrent.futures.process.BrokenProcessPool", "terminated", "/home/train.py:9 in main: result()")
+COMMAND = RankError("subprocess.CalledProcessError", "cp returned 1", "/home/train.py:12 in main: upload()")
+REMARK = "(earlier, a child process crashed: Segmentation fault, at train.py:4 in score)"
+
+
+def keep_tail(stderr):
+    tail = StderrTail(TAIL_BYTES)
+    tail.append(stderr)
+    return tail.read()
+
+
+class ChildDumpTests(TestCase):
+    def test_recent_crash_explains_a_broken_pool(self):
+        error = explain_crashed_subprocess(POOL, keep_tail(DUMP), len(DUMP))
+        self.assertEqual(error.message, "a subprocess crashed: Segmentation fault")
+        self.assertEqual(error.line, "/home/train.py:4 in score")
+
+    def test_old_crash_is_only_a_remark(self):
+        error = explain_crashed_subprocess(POOL, keep_tail(DUMP + b"step 9\n"), len(b"step 9\n"))
+        self.assertEqual((error.message, error.line), (f"terminated {REMARK}", POOL.line))
+
+    def test_crash_does_not_replace_a_commands_error(self):
+        error = explain_crashed_subprocess(COMMAND, keep_tail(DUMP), len(DUMP))
+        self.assertEqual((error.message, error.line), (f"cp returned 1 {REMARK}", COMMAND.line))
+
+    def test_commands_own_crash_counts_at_any_age(self):
+        dump = DUMP.replace(b"multiprocessing/forkserver.py", b"runpy.py")
+        self.assertEqual(explain_crashed_subprocess(COMMAND, dump).message, "a subprocess crashed: Segmentation fault")
+
+    def test_dumps_are_not_the_ranks_last_message(self):
+        for dumps in (DUMP, DUMP + DUMP, DUMP.replace(b"\n", b"\r\n")):
+            self.assertIsNone(parse_stderr_tail(keep_tail(dumps)))
+            self.assertEqual(parse_stderr_tail(keep_tail(b"no shards\n" + dumps)).message, "no shards")
+            self.assertEqual(parse_stderr_tail(keep_tail(dumps + b"no shards\n")).message, "no shards")
