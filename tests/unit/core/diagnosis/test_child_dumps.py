@@ -48,6 +48,15 @@ class ChildDumpTests(TestCase):
         dump = DUMP.replace(b"multiprocessing/forkserver.py", b"runpy.py")
         self.assertEqual(explain_crashed_subprocess(COMMAND, dump).message, "a subprocess crashed: Segmentation fault")
 
+    def test_deep_stack_may_be_a_childs(self):
+        frame = b'  File "/home/train.py", line 4 in score\n'
+        dump = DUMP.replace(frame, frame * 98).replace(b"multiprocessing/forkserver.py", b"runpy.py")
+        self.assertEqual(explain_crashed_subprocess(COMMAND, keep_tail(dump)).message, f"cp returned 1 {REMARK}")
+
+    def test_crash_on_an_older_python_counts_at_any_age(self):
+        dump = DUMP.partition(b"Current thread's C stack")[0]
+        self.assertEqual(explain_crashed_subprocess(POOL, dump).message, "a subprocess crashed: Segmentation fault")
+
     def test_dumps_are_not_the_ranks_last_message(self):
         for dumps in (DUMP, DUMP + DUMP, DUMP.replace(b"\n", b"\r\n")):
             self.assertIsNone(parse_stderr_tail(keep_tail(dumps)))
