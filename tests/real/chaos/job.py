@@ -155,6 +155,8 @@ class Job:
         self.port = free_port()
         self.endpoint = f"{self.address}:{self.port}"
         self.nodes, self.controllers = [], []
+        self.earlier_members = []
+        """The nodes that had joined before the current controller started."""
         self._has_trained_before_restart = False
         self._token = os.urandom(16).hex()
         (self.directory / "token").touch(0o600)
@@ -201,6 +203,7 @@ class Job:
             wrapper = self.network.controller_machine.enter
         flags = f"--interface {self.address} --port {self.port} --port-file {name}.port --event-log {name}.events"
         flags += " --token-file token --state-dir state"
+        self.earlier_members = [node for node in self.nodes if node.has_joined]
         self._has_trained_before_restart = bool(self.read_records())
         process = Process(self, name, ["controller", *flags.split(), *build_controller_flags(self.options)], wrapper)
         self.controllers.append(process)

@@ -43,7 +43,7 @@ def find_violations(job, can_fail=False):
     violations = list(_check_result(job, can_fail))
     if job.has_ended:
         # A node that was never admitted cannot know the result. Under `launch`, it goes on to start another job.
-        members = [node for node in job.nodes if node.has_joined and not _has_started_other_job(job, node)]
+        members = [node for node in job.nodes if node.has_joined and not _is_in_other_job(job, node)]
         for node in job.nodes:
             if node not in members:
                 node.process.kill()
@@ -64,7 +64,9 @@ def find_violations(job, can_fail=False):
     return list(dict.fromkeys(violations))
 
 
-def _has_started_other_job(job, node):
+def _is_in_other_job(job, node):
+    if job.has_new_run and node not in job.earlier_members:
+        return True
     is_replacement = job.nodes.index(node) >= len(job.options.hosts)
     return is_replacement and "started the controller" in node.log.partition("joined ")[0]
 
