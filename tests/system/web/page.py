@@ -37,4 +37,14 @@ class PageTestCase(AgentTestCase):
 
     def click(self, selector: str) -> None:
         """Click through WebDriver, which requires a visible element."""
-        self.browser.driver.find_element("css selector", selector).click()
+        from selenium.common.exceptions import StaleElementReferenceException
+
+        def try_click() -> bool:
+            try:
+                self.browser.driver.find_element("css selector", selector).click()
+            except StaleElementReferenceException:
+                # An update of the page has replaced the element since it was found, so nothing was clicked.
+                return False
+            return True
+
+        until(try_click, f"a click on {selector}")
