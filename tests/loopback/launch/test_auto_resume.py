@@ -14,6 +14,7 @@ from types import SimpleNamespace
 class Arguments:
     output_dir, process_index, should_save, save_only_model = "out", 0, True, False
     world_size = train_batch_size = gradient_accumulation_steps = 1
+    auto_find_batch_size = False
 class Trainer:
     args, train_dataset = Arguments(), None
     model = SimpleNamespace(named_parameters=list)
@@ -108,6 +109,17 @@ check()
 """
         node = self.launch("", START + code)
         self.assertEqual(node.wait(), 0, node.err)
+
+    def test_library_that_cannot_load_its_checkpoints_is_mentioned_at_the_first_launch(self):
+        for version, count in (("4.46.3", 1), ("4.47.0", 0)):
+            code = f"""
+import torch, transformers
+torch.__version__, transformers.__version__ = "2.6.0", "{version}"
+os.environ.pop("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD", None)
+Trainer(lambda: None).train()
+"""
+            node = self.launch("--nproc-per-node 1", START + code)
+            self.assertEqual((node.wait(), len(node.lines("transformers before 4.47"))), (0, count), node.err)
 
     def test_program_without_trainer_is_mentioned_once_if_it_fails(self):
         node = self.launch("--max-restarts 2", "raise SystemExit(3)")
