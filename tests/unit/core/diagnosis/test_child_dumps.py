@@ -13,12 +13,14 @@ Current thread 0x00007f01 [python] (most recent call first):
   File "/home/train.py", line 4 in score
   File "/usr/lib/python3.14/multiprocessing/process.py", line 320 in _bootstrap
   File "/usr/lib/python3.14/multiprocessing/forkserver.py", line 340 in main
+  File "<string>", line 1 in <module>
 
 Current thread's C stack trace (most recent call first):
   Binary file "/usr/bin/python", at +0x2ad17a [0x55b558f8117a]
 
 Extension modules: numpy._core._multiarray_umath (total: 1)
 """
+SHUTDOWN_DUMP = b"".join(line for line in DUMP.splitlines(True) if b" File " not in line or b"train.py" in line)
 POOL = RankError("concurrent.futures.process.BrokenProcessPool", "terminated", "/home/train.py:9 in main: result()")
 COMMAND = RankError("subprocess.CalledProcessError", "cp returned 1", "/home/train.py:12 in main: upload()")
 REMARK = "(earlier, a child process crashed: Segmentation fault, at train.py:4 in score)"
@@ -50,15 +52,34 @@ class ChildDumpTests(TestCase):
 
     def test_deep_stack_may_be_a_childs(self):
         frame = b'  File "/home/train.py", line 4 in score\n'
-        dump = DUMP.replace(frame, frame * 98).replace(b"multiprocessing/forkserver.py", b"runpy.py")
+        dump = DUMP.replace(frame, frame * 97).replace(b"multiprocessing/forkserver.py", b"runpy.py")
         self.assertEqual(explain_crashed_subprocess(COMMAND, keep_tail(dump)).message, f"cp returned 1 {REMARK}")
+
+    def test_crash_during_shutdown_may_be_a_childs(self):
+        traceback = b'Traceback (most recent call last):\n  File "/home/train.py", line 20, in <module>\n'
+        for error in (POOL, COMMAND):
+            explained = explain_crashed_subprocess(error, keep_tail(SHUTDOWN_DUMP + traceback))
+            self.assertEqual((explained.message, explained.line), (f"{error.message} {REMARK}", error.line))
 
     def test_crash_on_an_older_python_counts_at_any_age(self):
         dump = DUMP.partition(b"Current thread's C stack")[0]
         self.assertEqual(explain_crashed_subprocess(POOL, dump).message, "a subprocess crashed: Segmentation fault")
 
     def test_dumps_are_not_the_ranks_last_message(self):
-        for dumps in (DUMP, DUMP + DUMP, DUMP.replace(b"\n", b"\r\n")):
+        for dumps in (DUMP, SHUTDOWN_DUMP, DUMP + DUMP, DUMP.replace(b"\n", b"\r\n")):
             self.assertIsNone(parse_stderr_tail(keep_tail(dumps)))
             self.assertEqual(parse_stderr_tail(keep_tail(b"no shards\n" + dumps)).message, "no shards")
             self.assertEqual(parse_stderr_tail(keep_tail(dumps + b"no shards\n")).message, "no shards")
+
+    def test_interleaved_dumps_are_not_the_ranks_last_message(self):
+        for start in (b"Fatal Python error: ", b"Fatal Python error: Segmentation fault"):
+            dumps = start + DUMP.partition(b"Extension")[0] + DUMP.removeprefix(start)
+            self.assertEqual(parse_stderr_tail(keep_tail(b"no shards\n" + dumps)).message, "no shards")
+
+    def test_message_between_two_dumps_is_kept(self):
+        self.assertEqual(parse_stderr_tail(keep_tail(DUMP + b"no shards\n" + DUMP)).message, "no shards")
+
+    def test_dump_is_not_the_reason_for_the_ranks_abort(self):
+        abort = DUMP.replace(b"Segmentation fault", b"Aborted").replace(b"4 in score", b"9 in main")
+        error = parse_stderr_tail(keep_tail(b"no shards\n" + DUMP + abort), has_crashed=True)
+        self.assertEqual((error.message, error.line), ("no shards", "/home/train.py:9 in main"))
