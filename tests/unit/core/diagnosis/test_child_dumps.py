@@ -61,6 +61,10 @@ class ChildDumpTests(TestCase):
             explained = explain_crashed_subprocess(error, keep_tail(SHUTDOWN_DUMP + traceback))
             self.assertEqual((explained.message, explained.line), (f"{error.message} {REMARK}", error.line))
 
+    def test_commands_crash_in_a_thread_is_not_during_shutdown(self):
+        dump = SHUTDOWN_DUMP.replace(b"score\n", b'score\n  File "/usr/lib/threading.py", line 9 in _bootstrap\n')
+        self.assertEqual(explain_crashed_subprocess(COMMAND, dump).message, "a subprocess crashed: Segmentation fault")
+
     def test_crash_on_an_older_python_counts_at_any_age(self):
         dump = DUMP.partition(b"Current thread's C stack")[0]
         self.assertEqual(explain_crashed_subprocess(POOL, dump).message, "a subprocess crashed: Segmentation fault")
@@ -78,6 +82,14 @@ class ChildDumpTests(TestCase):
 
     def test_message_between_two_dumps_is_kept(self):
         self.assertEqual(parse_stderr_tail(keep_tail(DUMP + b"no shards\n" + DUMP)).message, "no shards")
+
+    def test_message_after_a_dump_is_kept_whole(self):
+        stderr = b"loading" + DUMP + b"Thread pool could not start\n"
+        self.assertEqual(parse_stderr_tail(keep_tail(stderr)).message, "Thread pool could not start")
+
+    def test_unfinished_dump_is_not_the_ranks_last_message(self):
+        stderr = b"no shards\n" + DUMP + b"Fatal Python error: Segmentation fault"
+        self.assertEqual(parse_stderr_tail(keep_tail(stderr)).message, "no shards")
 
     def test_dump_is_not_the_reason_for_the_ranks_abort(self):
         abort = DUMP.replace(b"Segmentation fault", b"Aborted").replace(b"4 in score", b"9 in main")
