@@ -31,6 +31,8 @@ class Injector:
         self._excluded = set()
         self._included = set()
         self._late_replacements = []
+        self._unbudgeted_replacements = []
+        """Early replacements that started without a budget, which the controller may refuse."""
         self._is_recovering = False
         self._fence_secs = 0
         """How long the next world may wait for the ranks of hosts that were lost in an outage."""
@@ -116,7 +118,7 @@ class Injector:
             case "kill-controller":
                 self._pause(lambda: job.controller.stop(signal.SIGKILL), self._restart_controller)
             case "restart":
-                job.post("/restart", reason="chaos")
+                self._restart()
             case "exclude":
                 self._exclude(node.host)
             case "outage":
@@ -250,6 +252,17 @@ class Injector:
             for host in self._included - self._excluded:
                 self.job.post("/include", host=host)
 
+    def _restart(self):
+        if not self.job.post("/restart", reason="chaos"):
+            return
+
+        # An operator's restart needs no budget, so it can open a round that the refused hosts have missed.
+        while self._unbudgeted_replacements:
+            node, fault = self._unbudgeted_replacements.pop(0)
+            wait_for(lambda node=node: node.has_reply)
+            if node.was_refused:
+                self._replace(node, fault)
+
     def _exclude(self, host):
         if self.job.post("/exclude", host=host):
             self._excluded.add(host)
@@ -281,7 +294,9 @@ class Injector:
         if self.options.command == "join" and not fault.keeps_name:
             # Until the controller can know of the vacancy, it is right to refuse another host.
             wait_for(lambda: node.has_exited or has_departed())
-        self._replace(node, fault)
+        replacement = self._replace(node, fault)
+        if replacement and self.can_fail:
+            self._unbudgeted_replacements.append((replacement, fault))
 
     def _start_late_replacements(self):
         while self._late_replacements:
@@ -293,5 +308,6 @@ class Injector:
 
     def _replace(self, node, fault):
         job = self.job
-        if not (job.has_ended or job.controller.stop_signal):
-            job.start_node(node.host if fault.keeps_name else f"new{len(job.nodes)}", node.size, node.node_rank)
+        if job.has_ended or job.controller.stop_signal:
+            return None
+        return job.start_node(node.host if fault.keeps_name else f"new{len(job.nodes)}", node.size, node.node_rank)
