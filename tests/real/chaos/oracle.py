@@ -34,7 +34,8 @@ def can_give_up(job, outage, secs, world, cut_off):
     is_controller_isolated = (not reached and len(world) > 1) or (reached == [job.controller] and len(world) > 2)
     if is_controller_isolated:
         return False
-    available = [node.size for node in job.nodes if node not in cut_off and not node.was_refused]
+    # When the network returns, a waiting host may reach the controller before a member's next retransmission does.
+    available = [node.size for node in job.nodes if (node in reached or node not in world) and not node.was_refused]
     return options.max_restarts > 0 and options.measure(available) >= options.min_size
 
 
