@@ -30,6 +30,7 @@ RELEASES = {
     "cb8a4ecb": "0.12.0",
     "685915c5": "0.12.1",
     "879366a8": "0.12.2",
+    "926b72d8": "0.12.3",
 }
 """The version of each released commit, oldest first."""
 
