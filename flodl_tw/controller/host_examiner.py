@@ -57,4 +57,4 @@ async def collect_changes(requests: AgentRequests, run: Run, round_: Round) -> d
 
 
 def _list_reporters(run: Run, round_: Round) -> list[Member]:
-    return [member for member in round_.members if member.offer.options.reports_changes and member in run.links]
+    return [member for member in round_.members if member.offer.options.is_extended and member in run.links]

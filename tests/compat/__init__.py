@@ -1,18 +1,16 @@
-"""Compatibility with the commits in ``RELEASES``.
+"""The stored data of every commit in ``RELEASES``, and what the manual of the last one shows.
 
-The files in ``data/RELEASE`` were written by that release (see ``record.py``). If a test here fails, fix the package,
-not the data. Additions pass, and prose is pinned only if a released program parses it or a release has stored it. A
-test of stored data sets up the machine that reads it with ``machine.py``.
+The files in ``data/RELEASE`` were written by that release (see ``record.py``). If a test of stored data fails, fix
+the package. Remove a flag or an observation only together with an upgrade step in the changelog. Additions pass, and
+prose is pinned only if a program parses it or a release has stored it. A test of stored data sets up the machine that
+reads it with ``machine.py``.
 
 These modules never import ``flodl_tw`` with an import statement. They name released paths as strings, so that a
 refactoring tool cannot update them.
 """
 
-from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeVar
 
-T = TypeVar("T")
 DATA = Path(__file__).parent / "data"
 RELEASES = {
     "19d3281": "0.1.0",
@@ -33,6 +31,7 @@ RELEASES = {
     "926b72d8": "0.12.3",
 }
 """The version of each released commit, oldest first."""
+LAST_RELEASE = list(RELEASES)[-1]
 
 
 def list_releases_since(version: str) -> list[str]:
@@ -40,10 +39,3 @@ def list_releases_since(version: str) -> list[str]:
     commits = list(RELEASES)
     first = max(index for index, commit in enumerate(commits) if RELEASES[commit] == version)
     return commits[first:]
-
-
-def get_entry(table: Mapping[str, T], release: str) -> T:
-    """Return a release's entry in a table. A release without one inherits that of its predecessor."""
-    commits = list(RELEASES)
-    history = commits[: commits.index(release) + 1]
-    return next(table[commit] for commit in reversed(history) if commit in table)

@@ -86,7 +86,7 @@ class OutageRules:
             if not run.rounds.restarts_left or run.round.finished:
                 return True
             if any(node.is_old for node in nodes):
-                # An older agent leaves if the decision about its failed ranks takes a minute.
+                # An agent behind a proxy leaves if the decision about its failed ranks takes a minute.
                 return True
         can_restart = job.plan.can_replace_hosts if run.round is None else run.rounds.restarts_left
         return can_restart and job.plan.can_form_world([node.size for node in {*nodes, *self._list_joining()}])

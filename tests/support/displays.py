@@ -7,7 +7,7 @@ from functools import partial
 from flodl_tw.cli.report_html import format_html
 from flodl_tw.cli.status import show_status
 from flodl_tw.core.status.report_text import format_report
-from flodl_tw.core.wire.extensions import CanRestart, Ready
+from flodl_tw.core.wire.extensions import Ready
 from flodl_tw.web.page import Dashboard
 from flodl_tw.web.run_json import RunJson
 from tests.support.operator_commands import OperatorTestCase
@@ -21,7 +21,6 @@ def restart(world):
     world.harness.turn()
     for host in world.hosts:
         host.messages()
-        host.send(host.talk.encode_extension(CanRestart()))
     world.start_round(1)
     world.details = {rank: {"round": 1} for rank in range(3)}
     return world

@@ -42,7 +42,7 @@ class Cluster:
                 self.harness.turn()
             for peer in [peer for peer in self.peers.values() if peer not in self.saving] * 2:
                 for message in peer.messages():
-                    if isinstance(message, WorldFormed):
+                    if isinstance(message, WorldFormed) and not peer.talk.controller_options.is_extended:
                         peer.send(peer.talk.encode_extension(CanRestart()))
                     elif isinstance(message, RoundEnded):
                         peer.send(peer.talk.encode_extension(Ready(message.round)))

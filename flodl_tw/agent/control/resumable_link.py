@@ -23,7 +23,6 @@ from flodl_tw.agent.workers.spawn import Guardian
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.failover.client import ClientSession, Connection, RoundKind
 from flodl_tw.core.wire.extensions import (
-    CanRestart,
     CheckHost,
     ControllerFrame,
     Delivery,
@@ -103,13 +102,11 @@ class ResumableLink(JoinLink):
         return self._lease.has_expired
 
     def send_extension(self, message: ExtensionFrame) -> None:
-        match message:
-            case CanRestart() if self.has_lease:
-                pass  # A host with a lease can always restart.
-            case Ready() if message.round == self._session.round and self._session.has_open_round:
-                pass  # The lease expired. Ready is sent when the controller ends the round too.
-            case _:
-                super().send_extension(message)
+        ends_this_round = isinstance(message, Ready) and message.round == self._session.round
+        if ends_this_round and self._session.has_open_round:
+            # The lease expired. Ready is sent when the controller ends the round too.
+            return
+        super().send_extension(message)
 
     def start_heartbeats(self) -> None:
         if self._session.connection is Connection.PLAIN:

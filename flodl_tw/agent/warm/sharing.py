@@ -59,7 +59,7 @@ def parse_imports(text: str, requested: Collection[str]) -> Changes:
     for module, *assignments in (entry.split(" ") for entry in text.split(",")):
         variables = {name: value for name, _, value in (each.partition("=") for each in assignments)}
         if select_shared(variables) != variables:
-            # A later release may share more. Without the variable, this import and later ones could differ.
+            # This host does not accept the variable. Without it, this import and later ones could differ.
             break
         if _is_allowed(module, requested):
             changes[module] = dict(variables)

@@ -14,15 +14,17 @@ from typing import Final
 from flodl_tw.core.close_reasons import LinkCloseReason
 from flodl_tw.core.diagnosis.failure import RunFailure
 from flodl_tw.core.failover.codec import build_reader, to_json
+from flodl_tw.core.failover.format_1 import upgrade_format_1
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.membership.quarantine import QuarantineEntry
 from flodl_tw.core.run.run import RunEnd
 from flodl_tw.core.run.state import RunState
 from flodl_tw.core.wire.extensions import RoundEnded
+from flodl_tw.core.wire.negotiation import PROTOCOL
 from flodl_tw.core.wire.rank_errors import RankError
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 
 
 class RecordError(ValueError):
@@ -95,6 +97,8 @@ class Record:
     sessions: tuple[SessionState, ...] = ()
     quarantine: dict[str, QuarantineEntry] = field(default_factory=dict)
     results: tuple[RunEnd, ...] = ()
+    protocol: int = PROTOCOL
+    """The protocol of the controller and its hosts. Only a controller with the same one can resume the run."""
 
 
 def encode_record(record: Record) -> bytes:
@@ -111,11 +115,12 @@ def decode_record(data: bytes) -> Record:
     except ShapeError as error:
         raise DamagedRecordError(f"the run record is damaged ({error})") from None
     if version > FORMAT:
-        raise RecordError(f"the run record has format {version}, but this release reads only format {FORMAT}")
+        raise RecordError(f"the run record has format {version}, but this release reads only formats up to {FORMAT}")
     if header.values.get("sha256") != hashlib.sha256(body).hexdigest():
         raise DamagedRecordError("the run record is damaged (its checksum does not match)")
     try:
-        record: Record = build_reader(Record)(json.loads(body))
-    except (TypeError, ValueError):
+        values = json.loads(body)
+        record: Record = build_reader(Record)(upgrade_format_1(values) if version == 1 else values)
+    except (AttributeError, LookupError, TypeError, ValueError):
         raise RecordError("the run record has values that this release does not know") from None
     return record

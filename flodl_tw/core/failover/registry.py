@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from math import ceil
 from typing import Final
 
 from flodl_tw.core.failover.record import Record, SessionState
 from flodl_tw.core.failover.session import HostSession, SessionConnection
 from flodl_tw.core.failover.snapshot import restore_round
+from flodl_tw.core.formatting import format_duration, format_timeout
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.run import events
 from flodl_tw.core.run.restart_policy import format_hosts
 from flodl_tw.core.run.round import Hold, Round
 from flodl_tw.core.run.run import Run
+from flodl_tw.core.wire.negotiation import PROTOCOL
 from flodl_tw.core.wire.resume import derive_resume_key
 
 SWEEP_SECS: Final = 0.5
@@ -40,6 +43,8 @@ class SessionRegistry:
         self.sessions: dict[str, HostSession] = {}
         self.awaited: dict[HostSession, str] = {}
         """The names of the hosts that block the next world, because they may reconnect or still have ranks."""
+        self.foreign: set[HostSession] = set()
+        """The saved sessions of another protocol. While there are any, their own release can resume the run."""
         self.save_error: str | None = None
         """The reason why the record is out of date, if it cannot be written."""
         self._blocker: str | None = None
@@ -63,6 +68,9 @@ class SessionRegistry:
 
     def restore(self, run: Run, record: Record) -> None:
         """Recreate the saved round, if any, and its sessions. Hosts start as disconnected, with fresh timeouts."""
+        if record.protocol != PROTOCOL:
+            self._fence_foreign_hosts(run, record)
+            return
         if record.run is not None:
             hosts = {state.host for state in record.sessions if state.is_in_run}
             restore_round(run, record.run, hosts, self.seconds())
@@ -72,6 +80,13 @@ class SessionRegistry:
                 state.abort_reason = state.abort_reason or "the run has ended"
             session = self._add(state, run, member)
             session.postpone_ready_deadline()
+            self.update(session)
+
+    def _fence_foreign_hosts(self, run: Run, record: Record) -> None:
+        """Make the first world wait until the previous release could no longer continue with these hosts."""
+        for state in record.sessions:
+            session = self._add(replace(state, may_have_ranks=True), run, None)
+            self.foreign.add(session)
             self.update(session)
 
     def _start_round(self, run: Run, round_: Round) -> None:
@@ -139,7 +154,18 @@ class SessionRegistry:
         wait = "; waiting for its disconnected hosts to return or time out" if self.awaited else ""
         return f"the run has ended{wait}"
 
+    def describe_foreign_run(self) -> str:
+        lease_secs = min(session.state.lease_secs for session in self.foreign)
+        wait_secs = max(session.fence_deadline for session in self.foreign) - self.seconds()
+        return (
+            "the saved run belongs to a release with another protocol; to continue it, start the previous release "
+            f"again within {format_timeout(lease_secs)} of its stop. "
+            f"A new run can start in {format_duration(max(0, ceil(wait_secs)))}, once its ranks must have stopped"
+        )
+
     def _summarize(self, round_: Round | None) -> str:
+        if self.foreign:
+            return self.describe_foreign_run()
         if round_ is None:
             return "resumable if every host uses flodl-tw join --master-addr rank0 or FLODL_TW_MASTER_ADDR=rank0"
         return "resumable" if round_.is_resumable else f"not resumable: {self._blocker}"
@@ -157,6 +183,7 @@ class SessionRegistry:
         session.disconnect()
         self.sessions.pop(session.id, None)
         self.awaited.pop(session, None)
+        self.foreign.discard(session)
         self.schedule_evaluation()
 
     def _add(self, state: SessionState, run: Run, member: Member | None) -> HostSession:
@@ -170,7 +197,7 @@ class SessionRegistry:
 def _find_blocker(run: Run, round_: Round) -> str | None:
     if unsupported := [member for member in round_.members if not isinstance(run.links[member], HostSession)]:
         option = "flodl-tw join --master-addr rank0 (or FLODL_TW_MASTER_ADDR=rank0)"
-        return f"{format_hosts(unsupported)} must join with a current {option}"
+        return f"{format_hosts(unsupported)} must join with {option}"
     first = next(iter(round_.members))
     if run.links[first].is_tunnelled:
         return f"{format_hosts([first])} has rank 0 but joined through flodl-tw tunnel, which hides its address"

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Collection
 from dataclasses import replace
 
-from flodl_tw.core.diagnosis.failure import RunFailure
 from flodl_tw.core.failover.record import MemberRecord, RunRecord
 from flodl_tw.core.membership.world import World, compute_digest
 from flodl_tw.core.run.round import Round
@@ -75,7 +74,7 @@ def restore_round(run: Run, record: RunRecord, live_hosts: Collection[str], now:
         unique_id="" if record.world_id == run.run_id else run.run_id,
     )
     round_ = Round(world, None)
-    round_.cause.restore(_restore_failure(record))
+    round_.cause.restore(record.first_failure)
     round_.is_preempted = record.is_preempted
     run.ending.pending = record.final_failure
     round_.make_resumable()
@@ -112,11 +111,3 @@ def _replay_members(run: Run, round_: Round, record: RunRecord, live_hosts: Coll
     for member in record.waiting:
         if member.host in live_hosts:
             run.ledger.add(member, is_spare=True)
-
-
-def _restore_failure(record: RunRecord) -> RunFailure | None:
-    """Return the round's failure. Releases up to 0.3.0 stored only the text of its exception with it."""
-    failure = record.first_failure
-    if failure is None or failure.raised is not None:
-        return failure
-    return failure.with_error(next((error for error in record.errors.values() if error.text == failure.error), None))

@@ -60,7 +60,7 @@ class RollCaller:
         # A reply to an earlier controller must not count.
         self._call = RollCall(secrets.randbits(32), any(isinstance(each, RunFailure) for each in self._covered))
         for member in members:
-            if member in links and member.offer.options.answers_roll_call:
+            if member in links and member.offer.options.is_extended:
                 self._awaited.add(member)
                 links[member].send_extension(self._call)
         return True

@@ -23,7 +23,7 @@ class SpareChecks:
     def reset(self, number: int, spares: Iterable[Member]) -> None:
         """Start the join window of round ``number``. A host that joins from now on has just checked itself."""
         self._request = CheckHost(number)
-        self._unchecked = dict.fromkeys(member for member in spares if member.offer.options.answers_checks)
+        self._unchecked = dict.fromkeys(member for member in spares if member.offer.options.is_extended)
 
     def update(self) -> None:
         """Ask the spares that have entered the world, and stop waiting for those that have left it again."""

@@ -87,7 +87,11 @@ class Change:
         flags = body.get_bool("may_be_unrelated"), body.get_bool("is_old")
         uuid = make_printable(body.get_optional("uuid", body.get_str) or "", MAX_SUBJECT_CHARS)
         age = body.get_optional("age_secs", lambda key: body.get_int(key, 0, MAX_U32))
-        return cls(ChangeKind(body.get_str("kind")), subject, value, peak, limit, *flags, uuid, age)
+        try:
+            kind = ChangeKind(body.get_str("kind"))
+        except ValueError:
+            raise body.make_error("kind", "a kind of change") from None
+        return cls(kind, subject, value, peak, limit, *flags, uuid, age)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,8 +105,6 @@ class HostChanges:
 
     @classmethod
     def from_json(cls, body: Fields) -> HostChanges:
-        """Read a reply, and skip the kinds of change that a later release has added."""
-        kinds = {kind.value for kind in ChangeKind}
-        known = [item for item in body.get_objects("changes")[:MAX_CHANGES] if item.get_str("kind") in kinds]
+        changes = map(Change.from_json, body.get_objects("changes")[:MAX_CHANGES])
         unread = (make_printable(name, MAX_SUBJECT_CHARS) for name in body.get_strs("unread")[:MAX_CHANGES])
-        return cls(tuple(map(Change.from_json, known)), tuple(unread))
+        return cls(tuple(changes), tuple(unread))

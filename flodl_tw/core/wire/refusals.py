@@ -70,7 +70,7 @@ class Refusal:
 
 
 def read_refusal_code(reason: str) -> str:
-    """Return the code field of a Reject's reason. A newer controller may send one that is not a ``RefusalCode``."""
+    """Return the code field of a Reject's reason. flodl's controller sends one that is not a ``RefusalCode``."""
     return reason.partition(":")[0]
 
 

@@ -14,7 +14,6 @@ from tests.support.releases import extract
 PROGRAMS = Path(__file__).parent / "programs"
 RELEASE_0_9 = "0be2cb7c"
 RELEASE_0_10 = "a385c20b"
-RELEASE_0_11 = "004116e3"
 
 
 @dataclass

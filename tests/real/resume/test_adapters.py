@@ -57,17 +57,6 @@ class AdapterTests(AdapterTestCase):
     def test_two_adapters_from_model_init_in_a_program_that_searches(self):
         self.assert_resumes_twice("model-init", "second-adapter", "searches")
 
-    def test_bfloat16_adapter_trains_alike_with_and_without_older_ranks(self):
-        self.crash(model="bfloat16-lora")
-        models = []
-        for ranks in ((), (0,), (1,), (0, 1)):
-            copy = shutil.copytree(self.directory, self.create_temp_dir() / "copy")
-            sites = select_release(RELEASE_0_10, *ranks)
-            result = self.launch("--hang-timeout 30", directory=copy, model="bfloat16-lora", sites=sites)
-            self.assertEqual((result.status, result.steps), (0, list_steps(11, 22)), result.console)
-            models += result.models
-        self.assertEqual(len(set(models)), 1)
-
     def test_job_that_an_earlier_release_refused_continues(self):
         case = {"model": "bfloat16-lora", "features": ["reads-model"]}
         refused = self.launch("--max-restarts 2", faults=TWO_KILLS, sites=select_release(RELEASE_0_10, 0, 1), **case)

@@ -3,7 +3,7 @@
 import json
 import subprocess
 
-from tests.real.resume.cases import RELEASE_0_9, RELEASE_0_10, ResumeTestCase, list_steps, select_release
+from tests.real.resume.cases import ResumeTestCase, list_steps
 from tests.support.full import full_only
 from tools.tuning_env import LLAMA_FACTORY
 
@@ -70,13 +70,6 @@ class TornCheckpointTests(ResumeTestCase):
         result = self.launch("--max-restarts 1", features=["searches", "discards-torn"], faults=tear(10))
         self.assertEqual(result.steps, list_steps(1, 10) + list_steps(6, 22), result.console)
         self.assert_undisturbed(result)
-
-    def test_world_with_an_older_rank_does_not_hang(self):
-        self.launch(faults=tear(10))
-        for release, rank in ((RELEASE_0_9, 1), (RELEASE_0_10, 0), (RELEASE_0_10, 1)):
-            sites = select_release(release, rank)
-            self.assert_refused("trainer_state.json", "--hang-timeout 30", features=["searches"], sites=sites)
-        self.assert_undisturbed(self.launch("--hang-timeout 30", features=["tries-to-resume"], sites=sites))
 
 
 @full_only

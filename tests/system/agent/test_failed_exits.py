@@ -9,10 +9,8 @@ from tests.loopback.process import LOOPBACK, alive
 from tests.support.failed_exits import STICK_AT_EXIT, needs_stuck_exit
 from tests.support.fake_packages import PACKAGES
 from tests.support.ports import free_port
-from tests.support.releases import CURRENT, extract
 from tests.support.warm_restarts import WarmTestCase
 
-RELEASE_0_12 = "cb8a4ecb"
 CREDENTIALS = {"FLODL_JOIN_TOKEN": TOKEN}
 WARNING = "but is still exiting"
 ENDING = "every remaining rank has failed"
@@ -112,17 +110,16 @@ class HangTimeoutTests(AgentTestCase):
 
 @needs_stuck_exit
 class SpareTests(AgentTestCase):
-    def start_controller(self, release):
+    def start_controller(self):
         options = (
             f"--interface {LOOPBACK} --port 0 --port-file port --min-rank-start 2 --target-ranks 2 "
             "--spare-ranks 1 --max-restarts 1"
         )
-        environ = {"PYTHONPATH": str(extract(release)), **CREDENTIALS}
-        controller = self.command("controller", *options.split(), environ=environ, fresh=True)
+        controller = self.command("controller", *options.split(), environ=CREDENTIALS)
         return int(self.wait_for_file(controller.directory / "port"))
 
-    def check_spare_takes_over(self, release):
-        port = self.start_controller(release)
+    def test_spare_takes_over_once_the_named_host_is_excluded(self):
+        port = self.start_controller()
         peer = self.join(port, "alder", program=(*PYTHON, "wait"), environ=CREDENTIALS)
         stuck = self.join(port, "birch", "--stop-grace=1", program=(*PYTHON, "raise"), environ=CREDENTIALS)
         stuck.wait_for_output(b"training")
@@ -133,12 +130,6 @@ class SpareTests(AgentTestCase):
         self.assertEqual(exclusion.wait(), 0, exclusion.err)
         self.assertEqual((peer.wait(), spare.wait()), (0, 0), peer.err)
         self.assertIn(b"restarted", spare.out)
-
-    def test_spare_takes_over_once_the_named_host_is_excluded(self):
-        self.check_spare_takes_over(CURRENT)
-
-    def test_spare_also_takes_over_under_a_controller_of_0_12_0(self):
-        self.check_spare_takes_over(RELEASE_0_12)
 
 
 @needs_stuck_exit

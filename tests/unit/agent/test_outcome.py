@@ -61,7 +61,13 @@ class TestStatuses(unittest.TestCase):
                 outcome = rejected(Refusal(code, "both sides: and a colon").reason)
                 is_retryable = code.value in RETRIED
                 self.assertEqual((outcome.status, outcome.retry), (1, True) if is_retryable else (2, False))
-                self.assertIn(f"{code.value}: both sides: and a colon", outcome.text)
+                if code is not RefusalCode.MALFORMED:
+                    self.assertIn(f"{code.value}: both sides: and a colon", outcome.text)
+
+    def test_controller_that_cannot_decode_the_hello_is_from_another_release(self) -> None:
+        outcome = rejected("malformed: cannot decode the hello: join with flodl-tw or a supported version of fdl")
+        self.assertEqual((outcome.status, outcome.retry), (2, False))
+        self.assertIn("install the same release", outcome.text)
 
     def test_bare_refusal_code_is_recognized(self) -> None:
         self.assertEqual(rejected("no-devices").status, 2)

@@ -11,7 +11,7 @@ from flodl_tw.agent.rank_site.flodl_probe import Probe
 from flodl_tw.agent.rank_site.flodl_stacks import Snapshot, Stack
 from flodl_tw.agent.rank_site.flodl_threads import MAX_SETUP_POLLS, ActivityMeter, BatchMeter
 from flodl_tw.agent.workers.probe_link import ProbeLink
-from flodl_tw.core.wire.progress import ACTIVE, STARTING
+from flodl_tw.core.wire.progress import STARTING
 from tests.unit.agent.library_frames import call_from
 
 
@@ -149,16 +149,15 @@ class PollTests(TestCase):
         self.read_flags(["1", "-1"])
         self.assertEqual(self.read_flags(["2", "-1"]), {"waiting", "working"})
 
-    def test_transfer_with_blocking_waits_ends_startup_only_where_it_did_in_0_12_1(self):
+    def test_transfer_with_blocking_waits_does_not_end_startup(self):
         self.groups.return_value = ["0/0", "0"], True
         link = ProbeLink(Mock())
-        for enqueued, can_end, state in (([], True, STARTING), (["-1"], True, ACTIVE), (["-1"], False, STARTING)):
-            self.probe._can_blocking_transfer_end_startup = can_end
+        for enqueued in ([], ["-1"]):
             self.operations.return_value = enqueued, False
             for can_read in (True, False):
                 self.probe._guard = Mock(can_read=Mock(return_value=can_read))
                 link.lineReceived("\t".join(self.probe._read_counters()).encode())
-                self.assertEqual((link.state, link.has_recorder), (state, False))
+                self.assertEqual((link.state, link.has_recorder), (STARTING, False))
 
     def test_recorder_is_trusted_once_a_groups_first_operation_is_enqueued(self):
         self.probe._activity = None

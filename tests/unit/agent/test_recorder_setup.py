@@ -29,7 +29,7 @@ class EnableRecorderTests(TestCase):
             patch.object(os, "environ", exported),
             patch.object(os, "putenv", settings.__setitem__),
         ):
-            self.result = enable_recorder()
+            enable_recorder()
         return settings
 
     def test_torch_2_6_and_2_7_get_the_older_name(self):
@@ -57,14 +57,6 @@ class EnableRecorderTests(TestCase):
     def test_exported_size_stands(self):
         for version, name in (("2.7.1", OLD), ("2.8.0a0", OLD), ("2.9.1", OLD), ("2.9.1", NEW), ("2.11.0a0", NEW)):
             self.assertEqual(self.read_settings(version, **{name: "0"}), {}, (version, name))
-
-    def test_result_is_true_only_if_the_probe_turns_it_on_for_2_8_or_later(self):
-        for version, expected in (("2.7.1", False), ("2.8.0a0", True), ("2.9.1", True), ("2.12.1", False)):
-            self.read_settings(version)
-            self.assertIs(self.result, expected, version)
-        for name in (OLD, NEW):
-            self.read_settings("2.9.1", **{name: "100"})
-            self.assertIs(self.result, False, name)
 
     def test_name_that_torch_does_not_read_is_ignored(self):
         self.assertEqual(self.read_settings("2.7.1", **{NEW: "2000"}), {OLD: "2000"})

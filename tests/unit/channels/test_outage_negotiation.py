@@ -7,7 +7,7 @@ from flodl_tw.core.run.settings import AfterRun, OnLoss, RunSettings
 from flodl_tw.core.wire.negotiation import NO_OPTIONS
 from flodl_tw.core.wire.proxy_protocol import parse_networks
 from tests.support.restarts import rounds
-from tests.unit.controller.outage_cluster import AGENT, OLD_AGENT, Job, OutageTestCase
+from tests.unit.controller.outage_cluster import AGENT, IMPATIENT_AGENT, Job, OutageTestCase
 
 PROXY = "10.0.9.9"
 HEADER = b"PROXY TCP4 10.0.0.2 10.0.0.100 40001 29500\r\n"
@@ -59,12 +59,12 @@ class AnnouncementTests(NegotiationTestCase):
 
 class OldLimitTests(NegotiationTestCase):
     def test_agent_of_an_earlier_release(self):
-        self.assertEqual(self.join(rounds(2, restarts=1, quorum=2), OLD_AGENT), (0, 0))
+        self.assertEqual(self.join(rounds(2, restarts=1, quorum=2), IMPATIENT_AGENT), (0, 0))
         self.assert_old_limit()
 
     def test_spare_of_an_earlier_release(self):
         job = self.start(restarts=1, policy={"spare_ranks": 1})
-        job.join("s", OLD_AGENT)
+        job.join("s", IMPATIENT_AGENT)
         self.assert_early(job.cut("s", is_control_only=True).measure_loss("s"))
 
     def test_flodls_agent_gets_no_options(self):

@@ -14,7 +14,7 @@ SHOWN = FRAMES[::2]
 
 class ImportlibTests(unittest.TestCase):
     def test_stacks_keeps_only_an_innermost_frame(self):
-        frames = [{"file": file, "line": line, "function": "f"} for line, file in enumerate(FILES, 1)]
+        frames = [{"file": file, "line": line, "function": "f", "code": ""} for line, file in enumerate(FILES, 1)]
         text = _format_group(Fields({"hosts": ["a"], "ranks": [0], "frames": frames[::-1]}))
         self.assertEqual(tuple(text.split("\n  ")[1:]), SHOWN)
 

@@ -6,9 +6,8 @@ from flodl_tw.controller.announcer import EVIDENCE_SECS
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.wire.extensions import Departing, decode_extension
 from flodl_tw.core.wire.messages import Abort
-from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.core.wire.notices import DRAFT, MAX_LINE_CHARS, MAX_LINES, SUMMARY, SUMMARY_REQUEST, Notice
-from flodl_tw.testing.memory import make_hello
+from tests.support.agent_dial import AgentDial
 from tests.support.in_memory import InMemoryTestCase
 from tests.support.restarts import BUG, Cluster
 
@@ -17,9 +16,8 @@ class CurrentCluster(Cluster):
     """Hosts that accept notices."""
 
     def join(self, host):
-        peer = self.peers[host] = self.harness.dial()
-        peer.send(peer.talk.hello(make_hello(host=host, devices=1), DEFAULT_OPTIONS))
-        peer.messages()
+        self.peers[host] = AgentDial(self.harness, host)
+        self.peers[host].messages()
 
     def request(self, host):
         self.peers[host].send(self.peers[host].talk.encode_extension(SUMMARY_REQUEST))

@@ -35,14 +35,14 @@ class FailureTests(ExaminerTestCase):
         self.assertEqual((cause.kind, self.job.window.quarantine), (FailureKind.RANK_EXIT, {}))
         self.assertIn("data0 on a went down; a host that did not reply", cause.notes[-1])
 
-    def test_older_agent_that_was_not_asked_is_not_a_silent_host(self):
-        self.form(rounds(3, spare_ranks=1), "abcs", older="c")
+    def test_simulated_host_that_was_not_asked_is_not_a_silent_host(self):
+        self.form(rounds(3, spare_ranks=1), "abcs", foreign="c")
         self.changes["b"] = (DOWN,)
         self.crash(TIMEOUT)
         self.assertEqual(self.world, "asc")
 
-    def test_older_agent_that_was_lost_is_a_silent_host(self):
-        self.form(rounds(3, spare_ranks=2), "abcst", older="c")
+    def test_simulated_host_that_was_lost_is_a_silent_host(self):
+        self.form(rounds(3, spare_ranks=2), "abcst", foreign="c")
         first_round = self.job.round
         self.silent, self.changes["b"] = "b", (DOWN,)
         self.crash(TIMEOUT)
@@ -52,8 +52,8 @@ class FailureTests(ExaminerTestCase):
         self.assertEqual((self.world, self.job.window.quarantine), ("abs", {}))
         self.assertIn("a host that did not reply", first_round.faults[0].verdict.hint)
 
-    def test_only_peer_with_an_older_agent_may_have_lost_power(self):
-        self.form(rounds(2, spare_ranks=1), older="b")
+    def test_only_peer_with_a_simulated_host_may_have_lost_power(self):
+        self.form(rounds(2, spare_ranks=1), foreign="b")
         self.changes["a"] = (DOWN,)
         self.crash(TIMEOUT)
         self.assertEqual(self.job.window.quarantine, {})
@@ -174,7 +174,7 @@ class FailureTests(ExaminerTestCase):
             self.assertEqual(self.job.round.unread_sources, {"kernel log": 2})
 
     def test_failure_after_a_blocked_restart_has_the_fault(self):
-        self.form(rounds(2), "ab")
+        self.form(rounds(2), "ab", foreign="b")
         self.job.round.finished[self.job.ledger.member("b")] = None
         self.changes["a"] = (RESET,)
         self.crash(CUDA)
@@ -241,8 +241,8 @@ class FailureTests(ExaminerTestCase):
         self.wait(5)
         self.assertRegex(self.job.failure, "^GPU 0 on b needs a reset")
 
-    def test_older_agents_are_not_asked(self):
-        self.form(rounds(2, restarts=0), "ab", reports_changes=False)
+    def test_flodl_agents_are_not_asked(self):
+        self.form(rounds(2, restarts=0), "ab", foreign="ab")
         self.crash(CUDA)
         self.assertEqual((self.asked, self.job.state.has_ended), ([], True))
 

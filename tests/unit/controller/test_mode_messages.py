@@ -22,9 +22,10 @@ from flodl_tw.core.status.stack_groups import StackGroups
 from flodl_tw.core.wire.extensions import Departing
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, NO_OPTIONS
 from flodl_tw.launch.job import build_run_settings
-from flodl_tw.testing import ClockedController, make_hello
+from flodl_tw.testing import ClockedController
 from flodl_tw.web.page import Dashboard
 from flodl_tw.web.run_json import RunJson
+from tests.support.agent_dial import AgentDial
 from tests.support.displays import strip_markup
 from tests.support.http_messages import HttpResponse, build_request
 from tests.support.in_memory import HYBRID, MANUAL, join_hosts, window
@@ -126,8 +127,7 @@ class ModeTests(OperatorTestCase):
         for options, name in ((DEFAULT_OPTIONS, "SIGHUP"), (NO_OPTIONS, "a signal")):
             self.clear_log()
             server = ClockedController(window(target_ranks=1))
-            host = server.dial()
-            host.send(host.talk.hello(make_hello(), options))
+            host = AgentDial(server, "gpu-a", options=options)
             server.turn()
             host.messages()
             host.send(host.talk.encode_exit(0, -1))

@@ -165,12 +165,12 @@ class RedactionTests(unittest.TestCase):
         self.assertNotIn("Q", parse_stderr_tail(b"x" * (MAX_FIELD_CHARS["message"] - 5) + b"Q" * 40).text)
         self.assertEqual(str(UnhealthyError("Q" * 40)), REDACTED)
 
-    def test_controller_redacts_the_token_in_an_older_agents_report(self):
+    def test_controller_redacts_the_token_in_a_report(self):
         token = parse_token("c4" * 16, "test").hex()
         _, error = decode_report(encode_report(0, RankError("Error", token.upper(), f"run({token})")))
         self.assertEqual(error, RankError("Error", REDACTED, f"run({REDACTED})"))
 
-    def test_text_from_older_agents_is_redacted_before_it_is_truncated(self):
+    def test_text_from_agents_is_redacted_before_it_is_truncated(self):
         secret = "hf_" + "Q" * 34
         text = "x" * (MAX_REASON - 20) + f" {secret}"
         received = (
@@ -186,7 +186,7 @@ class RedactionTests(unittest.TestCase):
             self.assertNotIn("QQ", repr(value))
             self.assertIn(REDACTED, repr(value))
 
-    def test_controller_cuts_the_stalled_line_of_an_older_agent_at_its_first_quote(self):
+    def test_controller_cuts_the_stalled_line_at_its_first_quote(self):
         place = {"round": 0, "rank": 0, "function": "main", "file": "train.py", "line": 3, "is_waiting": False}
         lines = {"code": "login(user, \"QQ\", 'QQ')", "awaited": "a thread at io.py:2 in run: login('QQ')"}
         location = decode_extension(RankLocation.KIND, json.dumps(place | lines).encode())

@@ -12,12 +12,11 @@ from unittest import mock
 from twisted.logger import LogLevel
 
 from flodl_tw.core.run.settings import AfterRun
-from flodl_tw.core.wire.extensions import CanRestart
 from flodl_tw.core.wire.messages import WorldFormed
-from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.storage import run_archive
-from flodl_tw.testing import ClockedController, FakeDial, make_hello
+from flodl_tw.testing import ClockedController, FakeDial
 from flodl_tw.util.io_thread import FileIoExecutor
+from tests.support.agent_dial import AgentDial
 from tests.support.in_memory import InMemoryTestCase, join_hosts, window
 from tests.support.restarts import BUG, TIMEOUT, rounds
 
@@ -76,13 +75,8 @@ class RunArchiveTests(InMemoryTestCase):
     def test_summary_has_the_revised_cause(self) -> None:
         for restarts in (0, 1):
             harness = ClockedController(rounds(2, restarts=restarts), history=self.directory)
-            peer, culprit = conns = harness.dial(), harness.dial()
-            for name, conn in zip("ab", conns, strict=True):
-                conn.send(conn.talk.hello(make_hello(name), DEFAULT_OPTIONS))
+            peer, culprit = AgentDial(harness, "a"), AgentDial(harness, "b")
             harness.turn()
-            for conn in conns:
-                conn.messages()
-                conn.send(conn.talk.encode_extension(CanRestart()))
             peer.send(peer.talk.encode_error_report(0, TIMEOUT) + peer.talk.encode_exit(0, 1))
             harness.turn()
             culprit.send(culprit.talk.encode_error_report(1, BUG))

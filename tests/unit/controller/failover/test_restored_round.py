@@ -6,9 +6,6 @@ from unittest import TestCase
 from twisted.internet.defer import succeed
 
 from flodl_tw.core.failover.record import decode_record
-from flodl_tw.core.failover.snapshot import restore_round, restore_state
-from flodl_tw.core.run.run import Run
-from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.wire.host_changes import Change, ChangeKind, HostChanges
 from tests.support.repository import ROOT
 from tests.unit.controller.failover.cluster import ClusterTestCase
@@ -103,8 +100,3 @@ class OlderRecordTests(TestCase):
 
     def test_record_from_before_roll_calls_confirms_no_host(self):
         self.assertEqual([member.is_confirmed for member in self.record.members], [False, False])
-
-    def test_older_agents_get_their_grace_period_between_rounds(self):
-        run = Run(RunSettings(), bytes(16), lambda: 0, lambda: None, state=restore_state(self.record, bytes(16)))
-        restore_round(run, self.record, {"a", "b"}, 0)
-        self.assertEqual(list(run.round.restartable.values()), [6, 6])

@@ -1,25 +1,33 @@
 """The cause of a round keeps its symptoms in the run record."""
 
-from dataclasses import replace
+import json
 
 from flodl_tw.core.diagnosis.root_cause import is_consequence
+from flodl_tw.core.failover.codec import build_reader
+from flodl_tw.core.failover.format_1 import upgrade_format_1
 from flodl_tw.core.failover.record import Record, decode_record, encode_record
 from flodl_tw.core.failover.snapshot import capture_run, restore_round, restore_state
 from flodl_tw.core.run.run import Run
+from tests.compat import DATA
 from tests.support.in_memory import InMemoryTestCase
 from tests.support.restarts import TIMEOUT, Cluster
 
 
 class StoredFailureTests(InMemoryTestCase):
-    def test_current_and_older_records_keep_a_consequence(self):
+    def test_resumed_round_keeps_a_consequence(self):
         run = Cluster("ab").run
         member = next(iter(run.round.members))
         run.record_rank_error(member, 0, TIMEOUT)
         run.rank_exited(member, 0, 1)
-        current = capture_run(run, 0)
-        older = replace(current, first_failure=replace(current.first_failure, raised=None))
-        for record in (current, older):
-            stored = decode_record(encode_record(Record(run=record))).run
-            resumed = Run(run.settings, bytes(16), lambda: 0, lambda: None, state=restore_state(stored, bytes(16)))
-            restore_round(resumed, stored, "ab", 0)
-            self.assertTrue(is_consequence(resumed.round.first_failure))
+        stored = decode_record(encode_record(Record(run=capture_run(run, 0)))).run
+        resumed = Run(run.settings, bytes(16), lambda: 0, lambda: None, state=restore_state(stored, bytes(16)))
+        restore_round(resumed, stored, "ab", 0)
+        self.assertTrue(is_consequence(resumed.round.first_failure))
+
+    def test_failure_that_was_stored_without_its_exception_gets_it_back(self):
+        stored = (DATA / "c26de51e/records/final-failure.jsonl").read_bytes()
+        values = json.loads(stored.splitlines()[1])
+        del values["run"]["first_failure"]["raised"]
+        failure = build_reader(Record)(upgrade_format_1(values)).run.first_failure
+        self.assertEqual(failure.raised.type, "RuntimeError")
+        self.assertEqual(failure, decode_record(stored).run.first_failure)

@@ -317,11 +317,12 @@ class ReplyTests(SynchronousTestCase):
     def read(self, reply):
         return HostChanges.from_json(Fields(decode_object(encode_json(reply), "the reply")))
 
-    def test_round_trip_skips_unknown_kinds(self):
+    def test_round_trip_and_unknown_kind(self):
         changes = HostChanges((RESET, unrelated(FULL)), ("kernel log",))
         reply = changes.to_json()
-        reply["changes"].append({"kind": "from-a-later-release"})
         self.assertEqual(self.read(reply), changes)
+        reply["changes"][0]["kind"] = "flood"
+        self.assertRaisesRegex(ShapeError, "kind 'flood'", self.read, reply)
 
     def test_input_is_checked(self):
         [change] = self.read(HostChanges((replace(FULL, subject="\x1b[2J" * 99),)).to_json()).changes

@@ -12,7 +12,7 @@ from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.membership.world import LaunchSettings
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
-from flodl_tw.core.wire.extensions import CanRestart, Checked, Ready
+from flodl_tw.core.wire.extensions import Checked, Ready
 from flodl_tw.core.wire.messages import Hello
 from flodl_tw.core.wire.negotiation import JoinOptions
 
@@ -31,7 +31,7 @@ class LaterWindowTests(SynchronousTestCase):
 
     def join(self, host, size=1):
         hello = Hello(host, bytes(range(size)), (), "cpu", bytes(32))
-        options = JoinOptions(ready_secs=1, answers_checks=True)
+        options = JoinOptions(ready_secs=1)
         return self.job.handle_hello(Offer(hello, 3, "10.0.0.1", options=options), Mock())
 
     def send(self, member, message):
@@ -42,8 +42,8 @@ class LaterWindowTests(SynchronousTestCase):
 
     def test_only_a_reply_for_this_round_completes_a_spares_check(self):
         a, _, spare = self.lose_b(PAIR, "abs")
-        messages = ((a, CanRestart(1)), (a, Ready(0)), (spare, Checked(0)), (spare, Checked(1)))
-        self.assertEqual([self.send(*each) for each in messages], [0, 0, 0, 2])
+        messages = ((a, Ready(0)), (spare, Checked(0)), (spare, Checked(1)))
+        self.assertEqual([self.send(*each) for each in messages], [0, 0, 2])
 
     def test_extra_devices_of_a_listed_replacement_raise_the_goal(self):
         hosts = {"a": ListedHost((0,)), "b": ListedHost((1,))}

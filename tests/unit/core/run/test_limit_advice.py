@@ -3,7 +3,7 @@
 from flodl_tw.core.diagnosis import progress
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.diagnosis.signatures import read_timeout_secs
-from flodl_tw.core.wire.extensions import CanRestart, Ready
+from flodl_tw.core.wire.extensions import Ready
 from flodl_tw.core.wire.rank_errors import RankError
 from tests.support.in_memory import InMemoryTestCase
 from tests.unit.core.run.reporting import ReportingWorld
@@ -25,6 +25,7 @@ class TorchTimeoutTests(InMemoryTestCase):
         host = self.world.hosts[0]
         error = RankError("RuntimeError", message, "")
         host.send(host.talk.encode_error_report(0, error) + host.talk.encode_exit(0, 1))
+        self.world.harness.turn()
         failure = self.world.run.state.failure
         self.assertEqual((failure.kind, failure.rank), (FailureKind.HANG, 1))
         return "\n".join(list_advice(failure))
@@ -72,11 +73,10 @@ class HangTimeoutTests(InMemoryTestCase):
     def restart(self):
         world = ReportingWorld(8, 20, restarts=1).train().report(*STUCK, secs=10)
         self.assertEqual(list_advice(world.run.state.ended_rounds[0].reason), [])
-        for message in (Ready(0), CanRestart()):
-            for host in world.hosts:
-                host.messages()
-                host.send(host.talk.encode_extension(message))
-            world.harness.turn()
+        for host in world.hosts:
+            host.messages()
+            host.send(host.talk.encode_extension(Ready(0)))
+        world.harness.turn()
         world.start_round(1)
         world.details = {rank: {"round": 1} for rank in range(3)}
         return world.train()

@@ -13,14 +13,14 @@ from flodl_tw.core.membership.constraints import Offer
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.settings import RoundSettings, RunSettings
-from flodl_tw.core.wire.extensions import UNNEEDED, CanRestart, Ready
+from flodl_tw.core.wire.extensions import UNNEEDED, Checked, CheckHost, Present, Ready, RollCall
 from flodl_tw.core.wire.messages import Hello
 from flodl_tw.core.wire.negotiation import JoinOptions, encode_options, extract_options
 
 
 class NodeTestCase(unittest.TestCase):
     def start(self, min_nodes: int, max_nodes: int, **settings: Any) -> None:
-        self.now, self.options = 0.0, JoinOptions(nnodes=(min_nodes, max_nodes))
+        self.now, self.options = 0.0, JoinOptions(nnodes=(min_nodes, max_nodes), ready_secs=1)
         self.job = Run(RunSettings(required_run_id="7", **settings), bytes(16), lambda: self.now, lambda: None)
 
     def join(
@@ -30,10 +30,28 @@ class NodeTestCase(unittest.TestCase):
         received = extract_options(encode_options(replace(self.options, **options)))
         return self.job.handle_hello(Offer(hello, 3, address, options=received), Mock())
 
+    def answer(self) -> bool:
+        """Reply to each host's roll calls and checks, and return whether there were any."""
+        replies = []
+        for member in self.job.links:
+            send = self.job.links[member].send_extension
+            messages = [call.args[0] for call in send.call_args_list]
+            send.reset_mock()
+            for message in messages:
+                if isinstance(message, RollCall):
+                    replies.append((member, Present(message.id)))
+                elif isinstance(message, CheckHost):
+                    replies.append((member, Checked(message.round)))
+        for reply in replies:
+            self.job.handle_extension(*reply)
+        return bool(replies)
+
     def advance(self, secs: float = 0) -> str:
         """Return the host name of each rank in the world after ``secs``."""
         self.now += secs
         self.job.evaluate()
+        if self.answer():
+            self.job.evaluate()
         return "".join(member.host * member.size for member in self.job.round.members) if self.job.round else ""
 
 
@@ -51,8 +69,6 @@ class NodeTests(NodeTestCase):
         self.start(1, 4, rounds=RoundSettings(max_restarts=1, rank_multiple=4, max_backoff_secs=0, spare_ranks=8))
         *survivors, lost = (self.join(host, size) for host, size in zip("abcd", (8, 2, 8, 2), strict=True))
         self.advance()
-        for member in (*survivors, lost):
-            self.job.handle_extension(member, CanRestart(1))
         self.join("e", 8)
         self.job.link_closed(lost, LinkCloseReason.CLOSED)
         self.advance()
@@ -75,15 +91,12 @@ class NodeTests(NodeTestCase):
             self.start(1, 2)
             first = self.join("a", first_size)
             self.assertEqual((self.advance(29), self.advance(1)), ("", "a" * first_size))
-            self.job.handle_extension(first, CanRestart(1))
-            late = self.join("b", late_size, node_rank=0)
+            self.join("b", late_size, node_rank=0)
             self.join("c", node_rank=1)
             self.assertEqual(self.advance(30), "")
             self.job.handle_extension(first, Ready(0))
             world = "b" * late_size + "a" * first_size
             self.assertEqual(self.advance(), world)
-            for member in (first, late):
-                self.job.handle_extension(member, CanRestart(1))
             self.assertEqual(self.advance(100), world)
 
     def test_node_ranks_order_the_world_and_are_unique(self) -> None:
@@ -105,10 +118,11 @@ class NodeTests(NodeTestCase):
 
     def test_finishing_job_does_not_take_a_node_of_the_next_as_a_spare(self) -> None:
         self.start(1, 2)
-        first = self.join("a")
+        first = self.join("a", nnodes=None)
         self.join("b")
         self.advance()
         self.job.rank_exited(first, 0, 0)
+        self.advance()
         self.assertIn("window-closed", self.join("c").reason)
 
     def test_operator_target_overrides_nnodes(self) -> None:
@@ -153,8 +167,6 @@ class TaskOrderTests(NodeTestCase):
     def test_restart_keeps_the_order(self):
         self.form("cba", "a", rounds=RoundSettings(max_restarts=1, max_backoff_secs=0))
         *survivors, lost = self.members
-        for member in self.members:
-            self.job.handle_extension(member, CanRestart(1))
         self.job.link_closed(lost, LinkCloseReason.CLOSED)
         self.advance()
         self.join_task("d", 0)
@@ -168,8 +180,6 @@ class ExpectedHostTests(NodeTestCase):
         self.start(min_nodes, max_nodes, expected_hosts=len(hosts), rounds=RoundSettings(max_restarts=1))
         self.members = {host: self.join(host) for host in hosts}
         self.assertEqual(self.advance(), hosts[:max_nodes])
-        for member in self.job.round.members:
-            self.job.handle_extension(member, CanRestart(1))
 
     def restart(self):
         self.assertEqual((self.advance(), self.advance(), self.job.failure), ("", "", None))
@@ -215,6 +225,7 @@ class ExpectedHostTests(NodeTestCase):
             member = self.join("a")
             self.advance()
             self.job.rank_exited(member, 0, code)
+            self.advance()
             self.job.link_closed(member, LinkCloseReason.CLOSED)
             self.advance()
             self.assertTrue(self.job.is_over)

@@ -1,5 +1,6 @@
 """Stalls and hangs during and after an outage. A rank that was cut off or paused is never the suspect."""
 
+from flodl_tw.controller.host_examiner import REPLY_SECS
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.diagnosis.failure_text import format_headline
 from flodl_tw.core.wire.extensions import HangDeclared, LocateRanks
@@ -22,7 +23,7 @@ class HangTests(OutageTestCase):
         for timeout in (3, 5, 15, 40):
             with self.subTest(timeout=timeout):
                 job = self.start("abc", hangs=(timeout,)).cut("b")
-                self.assert_between(job.measure(lambda job=job: job.run.failure), timeout, timeout + 6)
+                self.assert_between(job.measure(lambda job=job: job.run.failure), timeout, timeout + 6 + REPLY_SECS)
                 self.assertEqual((job.cause.kind, job.cause.host, job.cause.rank), (FailureKind.HANG, "b", None))
                 self.assertIn("host 'b' is unreachable", job.run.failure)
                 self.assertEqual(job["a"].list_received(HangDeclared), [HangDeclared(0, None)])

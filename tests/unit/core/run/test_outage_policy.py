@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from flodl_tw.controller.host_examiner import REPLY_SECS
 from flodl_tw.core.diagnosis.failure import FailureKind
 from flodl_tw.core.formatting import format_duration
 from flodl_tw.core.membership.window_policy import Phase
@@ -189,13 +190,13 @@ class TableTests(OutageTestCase):
         job["a"].fail(LOST_PEER)
         self.assert_late(job.measure_loss("b"))
 
-    def test_failed_round_does_not_outwait_an_older_agent(self):
-        job = self.start(restarts=1, old="a").cut("b")
+    def test_failed_round_does_not_outwait_an_agent_behind_a_proxy(self):
+        job = self.start(restarts=1, impatient="a").cut("b")
         job["a"].fail(LOST_PEER)
         self.assert_early(job.measure_loss("b"))
 
-    def test_older_agent_does_not_shorten_the_wait_of_a_healthy_round(self):
-        self.assert_late(self.start(restarts=1, old="a").cut("b").measure_loss("b"))
+    def test_agent_behind_a_proxy_does_not_shorten_the_wait_of_a_healthy_round(self):
+        self.assert_late(self.start(restarts=1, impatient="a").cut("b").measure_loss("b"))
 
     def test_dead_host_ends_a_default_job_after_the_timeout(self):
         job = self.start().cut("b")
@@ -639,10 +640,10 @@ class EndingTests(OutageTestCase):
         self.assertTrue(job.run.state.has_ended)
         self.assertLess(job.measure(lambda: job.run.is_over), 5)
 
-    def test_crash_on_a_reachable_host_ends_a_default_job_at_once(self):
+    def test_crash_on_a_reachable_host_ends_a_default_job_without_waiting_for_the_outage(self):
         job = self.start().cut("b").wait(DETECTION_SECS)
         job["a"].fail()
-        self.assertEqual(job.wait(0.5).cause.host, "a")
+        self.assertEqual(job.wait(REPLY_SECS + 0.5).cause.host, "a")
 
     def test_run_says_until_when_the_missing_ranks_may_run(self):
         job = self.start().cut("b").wait(DETECTION_SECS)

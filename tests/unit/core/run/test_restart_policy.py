@@ -113,7 +113,7 @@ class TestRounds(unittest.TestCase):
         self.assertIn("--on-loss continue", rounds.restart_blocker(world, ()))
 
     def test_finished_host_blocks_a_restart_only_without_a_quorum(self) -> None:
-        blockers, options = [], replace(DEFAULT_OPTIONS, answers_roll_call=True)
+        blockers, options = [], DEFAULT_OPTIONS
         for quorum in (1, 2):
             settings = RunSettings(window=WindowSettings(min_rank_start=quorum))
             window = JoinWindow(settings, lambda: 0.0)

@@ -1,6 +1,6 @@
 """An in-memory world whose first host reports steps."""
 
-from flodl_tw.core.wire.extensions import CanRestart, Ready
+from flodl_tw.core.wire.extensions import Ready
 from flodl_tw.core.wire.steps import StepReport
 from tests.unit.core.run.reporting import ReportingWorld
 
@@ -16,11 +16,10 @@ class SteppingWorld(ReportingWorld):
         self.harness.turn()
 
     def form(self):
-        for message in (Ready(self.round), CanRestart()):
-            for host in self.hosts:
-                host.messages()
-                host.send(host.talk.encode_extension(message))
-            self.harness.turn()
+        for host in self.hosts:
+            host.messages()
+            host.send(host.talk.encode_extension(Ready(self.round)))
+        self.harness.turn()
         self.start_round(self.round + 1)
 
     def restart(self):

@@ -72,7 +72,7 @@ class StatusTests(InMemoryTestCase):
 
     def test_unmonitored_ranks_are_not_called_healthy(self):
         for world in (
-            ReportingWorld(old=(0, 1, 2)),
+            ReportingWorld(foreign=(0, 1, 2)),
             ReportingWorld().report(*[sample(0, probe=NO_SIGNAL)] * 3, secs=5),
             ReportingWorld().train().report(sample(3, probe=FINISHED), *[sample(3, probe=NO_SIGNAL)] * 2, secs=5),
         ):

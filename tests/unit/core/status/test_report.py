@@ -54,6 +54,7 @@ class TimeTests(InMemoryTestCase):
         world = train(ReportingWorld(), 1).report(21, 20, 21, secs=30)
         host = world.hosts[0]
         host.send(host.talk.encode_error_report(0, TIMEOUT) + host.talk.encode_exit(0, 1))
+        world.harness.turn()
         world.harness.clock.advance(100)
         self.assert_times(world, progressing=20, stalled=30)
 

@@ -25,7 +25,7 @@ from flodl_tw.core.wire.messages import Accept, encode_join
 KEY = bytes(range(16))
 FRAMES: tuple[tuple[ExtensionFrame, int, str], ...] = (
     (CanRestart(), 0x41, "{}"),
-    (CanRestart(600.0), 0x41, '{"stop_grace":600.0}'),
+    (CanRestart(600.0), 0x41, '{"ready_secs":600.0}'),
     (RoundEnded(3, "rank 1 died", 2), 0x42, '{"round":3,"reason":"rank 1 died","restarts_left":2}'),
     (RoundEnded(3, "rank 1 died", None), 0x42, '{"round":3,"reason":"rank 1 died","restarts_left":null}'),
     (Ready(3), 0x43, '{"round":3}'),
