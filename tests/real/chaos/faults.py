@@ -168,7 +168,8 @@ class Injector:
         lost_members = [node for node in lost if job.read_records("started", node)]
         self.outcomes["outages that lost a host" if lost else "outages that lost no host"] += 1
 
-        if is_steady and not outage.second_kind and not can_give_up(job, outage, secs, world, cut_off):
+        is_checked = is_steady and not outage.second_kind
+        if is_checked and not can_give_up(job, outage, secs, world, cut_off, job.reconnected_at):
             self.outcomes["outages that must cost no restart"] += 1
             if job.has_ended or job.list_worlds() != worlds or lost_members:
                 self.violations.append(f"outage: the round ended after an outage of {secs:.1f} s")

@@ -156,6 +156,7 @@ class Job:
         self.endpoint = f"{self.address}:{self.port}"
         self.nodes, self.controllers = [], []
         self.earlier_members = []
+        self.reconnected_at = None
         """The nodes that had joined before the current controller started."""
         self._has_trained_before_restart = False
         self._token = os.urandom(16).hex()
@@ -240,6 +241,7 @@ class Job:
         self.network.cut_off(machine, outage.direction)
 
     def reconnect(self):
+        self.reconnected_at = time.time()
         self.network.reconnect()
         (self.directory / "partition").unlink(missing_ok=True)
         self.log("reconnect")

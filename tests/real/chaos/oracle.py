@@ -21,7 +21,7 @@ def is_brief(options, secs):
     return secs <= BRIEF_OUTAGE_SECS * options.timeout_scale
 
 
-def can_give_up(job, outage, secs, world, cut_off):
+def can_give_up(job, outage, secs, world, cut_off, reconnected_at):
     """Return whether an outage of ``secs`` may end a healthy first round, in which the nodes ``world`` have ranks."""
     options = job.options
     reached = [node for node in world if node not in cut_off]
@@ -34,9 +34,23 @@ def can_give_up(job, outage, secs, world, cut_off):
     is_controller_isolated = (not reached and len(world) > 1) or (reached == [job.controller] and len(world) > 2)
     if is_controller_isolated:
         return False
-    # When the network returns, a waiting host may reach the controller before a member's next retransmission does.
-    available = [node.size for node in job.nodes if (node in reached or node not in world) and not node.was_refused]
-    return options.max_restarts > 0 and options.measure(available) >= options.min_size
+    available = [node for node in job.nodes if node not in cut_off]
+    if _has_ended_round_after(job, world, reconnected_at):
+        # A waiting host may have reached the controller before a member's next retransmission did.
+        available += [node for node in cut_off if node not in world]
+    sizes = [node.size for node in available if not node.was_refused]
+    return options.max_restarts > 0 and options.measure(sizes) >= options.min_size
+
+
+def _has_ended_round_after(job, world, moment):
+    """Return whether the controller has ended the first round, or given up on a member, only after ``moment``."""
+    hosts = {node.host for node in world}
+    times = [
+        event["time"]
+        for event in job.read_events()
+        if event["event"] in ("round-over", "run-ended") or (event["event"] == "host-lost" and event["host"] in hosts)
+    ]
+    return bool(times) and min(times) >= moment
 
 
 def find_violations(job, can_fail=False):
