@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import os
 import socket
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
+from flodl_tw.core.json_fields import ShapeError, decode_object
 from flodl_tw.launch.host_name import Reservation
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.net.peer_uid import is_local_address
-from flodl_tw.storage.job_dir import JobDirectory
 
-HEALTH_REQUEST: Final = b"GET /healthz HTTP/1.0\r\n\r\n"
 HEALTH_SECS: Final = 5.0
 MAX_REPLY_BYTES: Final = 4096
 
@@ -20,9 +19,8 @@ MAX_REPLY_BYTES: Final = 4096
 class EndpointClaim:
     """Tells the launchers on one machine apart, even if none has bound the port yet. Keep it until the job ends."""
 
-    def __init__(self, job: Rendezvous, directory: JobDirectory) -> None:
+    def __init__(self, job: Rendezvous) -> None:
         self._job = job
-        self._directory = directory
         # A second launcher of the same job is a spare or a replacement, and may use another name for this machine.
         port = job.endpoint[1] if job.endpoint else None
         self._key = (port, job.run_id, os.geteuid())
@@ -63,16 +61,19 @@ class EndpointClaim:
 
     def _is_taken(self, address: str, port: int) -> bool:
         try:
-            with socket.create_connection((address, port), HEALTH_SECS) as sock, sock.makefile("rb") as reply:
-                sock.sendall(HEALTH_REQUEST)
-                health = reply.read(MAX_REPLY_BYTES)
+            return "job_id" in _fetch_health(address, port)
         except ConnectionRefusedError:
             return not self._port.reserve(port)
-        is_separate_controller = b'"job_id"' not in health
-        if is_separate_controller:
-            return False
-        # This job's own launcher holds no reservation if it is from an older release.
-        records = self._directory.read_records(lambda line: None)
-        own_ids = (record.job_id for record in records if record.aliases[:1] == (self._job.run_id,))
-        is_own_job = any(job_id.encode() in health for job_id in own_ids)
-        return not is_own_job
+
+
+def _fetch_health(address: str, port: int) -> dict[str, object]:
+    """Return the response to ``GET /healthz``. It is empty if the server is not a controller."""
+    # Imported here, because only a one-node job needs it.
+    from http.client import HTTPConnection, HTTPException
+
+    with closing(HTTPConnection(address, port, HEALTH_SECS)) as connection:
+        try:
+            connection.request("GET", "/healthz")
+            return decode_object(connection.getresponse().read(MAX_REPLY_BYTES), "the response")
+        except (HTTPException, ShapeError):
+            return {}

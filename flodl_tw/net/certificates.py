@@ -20,6 +20,16 @@ def load_certificate(der: bytes) -> Certificate:
         raise ValueError(error) from None
 
 
+def load_first_certificate(pem: bytes) -> Certificate:
+    """Parse the first certificate of a PEM file. Raise ValueError if it is malformed."""
+    from cryptography import x509
+
+    try:
+        return x509.load_pem_x509_certificate(pem)
+    except x509.InvalidVersion as error:
+        raise ValueError(error) from None
+
+
 def hash_public_key(certificate: Certificate) -> bytes:
     """Return the ``--tls-pin`` digest: the SHA-256 of the SubjectPublicKeyInfo, exactly as it is encoded.
 

@@ -10,8 +10,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from flodl_tw.net.certificates import hash_public_key, load_certificate
-from flodl_tw.net.tls_context import _read_first_certificate
+from flodl_tw.net.certificates import hash_public_key, load_first_certificate
 
 
 def self_signed() -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
@@ -64,4 +63,4 @@ def write_pair(folder: Path, name: str, pair: Pair) -> tuple[str, str]:
 
 def read_pin(certificate: str) -> str:
     """Return the ``--tls-pin`` value of the first certificate in an already validated file."""
-    return hash_public_key(load_certificate(_read_first_certificate(certificate))).hex()
+    return hash_public_key(load_first_certificate(Path(certificate).read_bytes())).hex()

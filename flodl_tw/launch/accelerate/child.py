@@ -32,6 +32,8 @@ class Interceptor:
         self._original_environ = dict(os.environ)
         self._args = Namespace()
         """Accelerate's own arguments, including the values from its file."""
+        self.config_file = ""
+        """The path of accelerate's file, once it has started to read one."""
 
     def install(self) -> None:
         # This comes first, in case accelerate imports the function by name.
@@ -41,6 +43,8 @@ class Interceptor:
         for name, function in list(functions.items()):
             if name.endswith("_launcher"):
                 functions[name] = partial(self._call_launcher, name, function)
+            elif name == "load_config_from_file":
+                functions[name] = partial(self._load_config, function, functions.get("default_config_file", ""))
 
     def answer(self, **fields: object) -> NoReturn:
         """Send the answer, and exit without letting accelerate continue."""
@@ -52,6 +56,10 @@ class Interceptor:
         with suppress(OSError), open(self._descriptor, "w", encoding="ascii") as file:
             print(json.dumps(fields), file=file)
         os._exit(0)
+
+    def _load_config(self, load: Callable[[str | None], object], default: str, config_file: str | None) -> object:
+        self.config_file = str(config_file or default)
+        return load(config_file)
 
     def _call_launcher(self, name: str, launcher: Callable[[Namespace], None], args: Namespace, *rest: object) -> None:
         if name == "simple_launcher":
@@ -152,7 +160,7 @@ def main() -> None:
     except ImportError as error:
         interceptor.answer(refusal="import", detail=str(error))
     except Exception as error:
-        interceptor.answer(refusal="error", detail=f"{type(error).__name__}: {error}")
+        interceptor.answer(refusal="error", detail=f"{type(error).__name__}: {error}", file=interceptor.config_file)
 
 
 if __name__ == "__main__":

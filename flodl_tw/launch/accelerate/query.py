@@ -48,7 +48,7 @@ _REFUSALS: Final = {
         "install it there, or set PYTHON_EXEC to the Python of your training environment",
     ),
     "import": ("an import failed: {}", "install that package for the ranks' Python, or set PYTHON_EXEC"),
-    "error": ("it raised {}", "check its options and its configuration file"),
+    "error": ("it raised {}", "check its options"),
 }
 """The problem and the fix for each refusal of the child, whose detail replaces the braces."""
 
@@ -88,6 +88,11 @@ def query_accelerate(python: str, arguments: Sequence[str], environ: Mapping[str
     fields = json.loads(line)
     if "refusal" in fields:
         problem, hint = _REFUSALS[fields["refusal"]]
+        if fields.get("file"):
+            # Imported here, because a job that starts needs no YAML parser.
+            from flodl_tw.launch.accelerate.config_file import suggest_fix
+
+            hint = suggest_fix(fields["file"])
         raise SettingError(COMMAND, "", problem.format(_format_detail(fields.get("detail", ""))), hint)
     return Answer(**fields)
 

@@ -27,6 +27,9 @@ from torch.distributed import run
 def multi_gpu_launcher(args):
     os.environ["ADDED"] = "-".join(["only", "for", "the", "ranks"])
     run.run(args)
+default_config_file = "accelerate/zero3.yaml"
+def load_config_from_file(config_file):
+    raise AttributeError("no attribute 'get'")
 def simple_launcher(args):
     print("the script ran")
 deepspeed_launcher = future_launcher = simple_launcher

@@ -61,6 +61,7 @@ class AccelerateTests(AccelerateTestCase):
             ("", pdsh, "pdsh .* --deepspeed_multinode_launcher standard"),
             ("", "launch.future_launcher(args)", "future_launcher instead of torchrun"),
             ("", r"raise ValueError('bad\n{file}\x1b')", r"ValueError: bad \{file\}\\x1b; check"),
+            ("", "launch.load_config_from_file(None)", "no attribute 'get'; accelerate/zero3.yaml has no keys"),
             ("", "import missing_package", "missing_package.*; install"),
             ("", "sys.exit(0)", "described no job"),
             (f"--rdzv-endpoint {LOOPBACK}:{free_port()} --node-rank 1", "open('missing.yaml')", "missing.yaml"),

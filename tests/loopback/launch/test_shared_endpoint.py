@@ -1,9 +1,7 @@
 """When a one-node job leaves its endpoint to another job."""
 
 from dataclasses import replace
-from unittest.mock import patch
 
-from flodl_tw.launch.host_name import Reservation
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.shared_endpoint import EndpointClaim
 from flodl_tw.storage.job_dir import JobDirectory
@@ -24,7 +22,7 @@ class EndpointClaimTests(AgentTestCase):
 
     def claim(self, port, run_id, **fields):
         job = Rendezvous(("127.0.0.1", port), (1, 1), run_id, 600, 30, None, can_move=True)
-        claim = EndpointClaim(replace(job, **fields), JobDirectory(self.environ))
+        claim = EndpointClaim(replace(job, **fields))
         self.addCleanup(release, claim)
         return claim
 
@@ -50,13 +48,12 @@ class EndpointClaimTests(AgentTestCase):
         port = self.start().port
         self.assertEqual([self.needs_free_port(port, run_id) for run_id in "ab"], [False, False])
 
-    def test_launcher_stays_with_its_own_job_although_that_holds_no_reservation(self):
+    def test_only_another_job_moves_once_the_first_listens(self):
         port, done = free_port(), self.create_temp_dir() / "done"
         argv = (f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=a", "--no-python", *SH)
         first = self.command("launch", *argv, f"until [ -e {done} ]; do sleep 0.1; done", environ=self.environ)
         until(lambda: JobDirectory(self.environ).read_records(lambda line: None), "the job's record")
-        with patch.object(Reservation, "reserve", return_value=True):
-            self.assertEqual([self.needs_free_port(port, run_id) for run_id in "ab"], [False, True])
+        self.assertEqual([self.needs_free_port(port, run_id) for run_id in "ab"], [False, True])
         done.touch()
         self.assertEqual(first.wait(), 0)
 

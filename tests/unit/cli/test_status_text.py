@@ -10,8 +10,8 @@ from typing import Any
 from flodl_tw.cli.status_text import (
     MAX_ERRORS,
     MAX_HOSTS,
-    escape_json,
     format_headline,
+    format_json,
     format_rank_errors,
     format_round_history,
     format_state,
@@ -252,18 +252,9 @@ class RankErrorTests(unittest.TestCase):
 
 
 class JsonLineTests(unittest.TestCase):
-    def test_pipe_output_is_unmodified(self) -> None:
-        self.assertEqual(escape_json(UNSAFE_JSON, Stream("utf-8")), UNSAFE_JSON)
-
-    def test_terminal_output_escapes_control_characters(self) -> None:
-        line = escape_json(UNSAFE_JSON, Stream("UTF-8", terminal=True))
-        self.assertEqual(json.loads(line), json.loads(UNSAFE_JSON))
-        self.assertEqual(line, '{"host":"ü\\u009b2J\\u202e\\udb40\\udc01", \n"x":1}')
-
-    def test_ascii_output_escapes_unicode(self) -> None:
-        line = escape_json(UNSAFE_JSON, Stream("ascii"))
-        self.assertTrue(line.isascii())
-        self.assertEqual(json.loads(line), json.loads(UNSAFE_JSON))
+    def test_output_is_one_line_of_printable_ascii_with_the_same_values(self) -> None:
+        line = format_json(Fields(json.loads(UNSAFE_JSON)))
+        self.assertEqual(line, '{"host":"\\u00fc\\u009b2J\\u202e\\udb40\\udc01","x":1}')
 
 
 class StoreLinesTests(unittest.TestCase):
