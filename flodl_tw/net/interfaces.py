@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, NamedTuple
+
+from flodl_tw.util import proc
 
 _ADDRESS_SPANS: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
 """The offset and size of the address in each family's ``sockaddr``."""
 _IFF_RUNNING: Final = 0x40
-_TCP_LISTEN: Final = "0A"
 
 
 class Interface(NamedTuple):
@@ -58,44 +57,33 @@ def list_interfaces() -> list[Interface]:
 
 def read_network_id() -> str:
     """Return an identifier of this machine and network namespace. Raise OSError."""
-    return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}/{os.stat('/proc/self/ns/net').st_ino}"
-
-
-def _list_entries(sessions: Collection[int], directory: str) -> Iterator[Path]:
-    """Yield the entries of a directory in /proc/PID, for each process of these sessions."""
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with suppress(OSError):
-            if os.getsid(int(pid)) in sessions:
-                yield from Path("/proc", pid, directory).iterdir()
+    return f"{proc.read_boot_id()}/{os.stat('/proc/self/ns/net').st_ino}"
 
 
 def has_thread(sessions: Collection[int], name: str) -> bool:
     """Return whether a process of these sessions has a thread with this name."""
-    for path in _list_entries(sessions, "task"):
-        with suppress(OSError):
-            if (path / "comm").read_text(errors="replace").strip() == name:
-                return True
-    return False
+    return any(name in _list_thread_names(pid) for _, pid in proc.list_sessions(sessions))
+
+
+def _list_thread_names(pid: int) -> Iterator[str]:
+    with suppress(OSError):
+        for thread in proc.list_threads(pid):
+            # A thread can exit at any time.
+            with suppress(OSError):
+                yield proc.read_name(f"{pid}/task/{thread}")
 
 
 def list_open_files(sessions: Collection[int]) -> set[str]:
     """Return the paths and sockets that the processes of these sessions have open."""
-    files = set()
-    for path in _list_entries(sessions, "fd"):
+    files: set[str] = set()
+    for _, pid in proc.list_sessions(sessions):
         with suppress(OSError):
-            files.add(os.readlink(path))
+            files |= proc.list_open_files(pid)
     return files
 
 
 def find_listening_addresses(sessions: Collection[int]) -> set[str]:
     """Return the addresses on which the processes of these sessions accept TCP connections."""
     files = list_open_files(sessions)
-    addresses = set()
-    for table, family in (("tcp", socket.AF_INET), ("tcp6", socket.AF_INET6)):
-        with suppress(OSError):
-            for row in map(str.split, Path("/proc/net", table).read_text().splitlines()):
-                if row[3] == _TCP_LISTEN and f"socket:[{row[9]}]" in files:
-                    # The kernel prints each 32-bit word in native byte order.
-                    words = struct.iter_unpack(">I", bytes.fromhex(row[1].partition(":")[0]))
-                    addresses.add(socket.inet_ntop(family, b"".join(struct.pack("=I", *word) for word in words)))
-    return addresses
+    own = (packed for packed, inode in proc.list_listeners() if proc.name_socket(inode) in files)
+    return {socket.inet_ntop(socket.AF_INET if len(packed) == 4 else socket.AF_INET6, packed) for packed in own}

@@ -29,6 +29,7 @@ from flodl_tw.agent.workers import guardian
 from flodl_tw.core.outage import compute_max_wait
 from flodl_tw.net.sockets import get_peer_credentials, read_tcp_status
 from flodl_tw.ssh.previous_agent import EXIT_SECS, REPLY_SECS
+from flodl_tw.util import proc
 from flodl_tw.util.reactor import IReactor
 
 if TYPE_CHECKING:
@@ -83,11 +84,10 @@ def _may_have_lost_ranks(agent: CutOffAgent) -> bool:
 
 def _list_addresses(prefix: str) -> list[str]:
     try:
-        with open("/proc/net/unix", encoding="latin-1") as file:
-            names = re.findall(rf" @({prefix}[0-9a-f]+)$", file.read(), re.MULTILINE)
+        names = proc.list_abstract_sockets()
     except OSError:
         return []
-    return [f"\0{name}" for name in dict.fromkeys(names)]
+    return [f"\0{name}" for name in dict.fromkeys(names) if re.fullmatch(f"{prefix}[0-9a-f]+", name)]
 
 
 def _query(address: str) -> CutOffAgent | None:

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final
 
 from flodl_tw.ssh.records import HOST_KEEPALIVE, HOST_KEEPALIVE_SECS
+from flodl_tw.util import proc
 
 POLL_SECS: Final = 0.02
 IGNORED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
@@ -45,8 +46,8 @@ def _send_keepalives(agent_pipe: int) -> None:
     signal.setitimer(signal.ITIMER_REAL, HOST_KEEPALIVE_SECS, HOST_KEEPALIVE_SECS)
     os.read(agent_pipe, 1)
     # The guardian of a killed agent keeps the session open until it has stopped the ranks.
-    name = os.readlink(f"/proc/self/fd/{stream}")
-    pids = list(filter(str.isdecimal, os.listdir("/proc")))
+    name = proc.read_link("self", f"fd/{stream}")
+    pids = proc.list_pids()
     while pids := [pid for pid in pids if _has_stderr(pid, name)]:
         time.sleep(POLL_SECS)
 
@@ -57,7 +58,7 @@ def _send(stream: int, *_: object) -> None:
         os.write(stream, HOST_KEEPALIVE)
 
 
-def _has_stderr(pid: str, name: str) -> bool:
+def _has_stderr(pid: int, name: str) -> bool:
     with suppress(OSError):
-        return os.readlink(f"/proc/{pid}/fd/2") == name
+        return proc.read_link(pid, "fd/2") == name
     return False

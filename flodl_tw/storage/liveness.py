@@ -6,13 +6,13 @@ import os
 import socket
 import time
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from flodl_tw.core.formatting import format_duration
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.report import CUT_OFF, RUNNING, read_secs
 from flodl_tw.core.status.timeline import UNKNOWN
+from flodl_tw.util import proc
 
 STALE_SECS: Final = 120
 """Allows for the time between saves, NFS attribute caching and clock differences."""
@@ -23,16 +23,15 @@ CLOCK_BOOTTIME: Final = 7
 def identify_machine() -> str | None:
     """Return an ID that processes share only if PIDs mean the same to them."""
     with suppress(OSError):
-        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {os.readlink('/proc/self/ns/pid')}"
+        return f"{proc.read_boot_id()} {proc.read_link('self', 'ns/pid')}"
     return None
 
 
 def read_start_ticks(pid: int) -> int | None:
     """Return a live process's start time, which distinguishes it from a later one with its PID."""
-    with suppress(OSError, IndexError):
-        # The fields after the command name begin with the state (3 in proc(5)), so starttime (22) has index 19.
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        return None if fields[0] == b"Z" else int(fields[19])
+    with suppress(OSError):
+        stat = proc.read_stat(pid)
+        return None if stat.state == "Z" else stat.start_ticks
     return None
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import errno
-import re
 import resource
 import threading
 from contextlib import suppress
 from pathlib import Path
+
+from flodl_tw.util import proc
 
 
 def can_start_tasks(count: int) -> bool:
@@ -42,8 +43,7 @@ def _read_pids_max() -> int | None:
     """Return the lowest limit of this process's cgroup and its ancestors, if any."""
     limits = []
     with suppress(OSError):
-        match = re.search(r"^0::/(.*)$", Path("/proc/self/cgroup").read_text(), re.MULTILINE)
-        group = Path(match[1] if match else "")
+        group = Path(proc.read_cgroups().get("", ""))
         for path in (group, *group.parents):
             with suppress(OSError, ValueError):
                 limits.append(int(Path("/sys/fs/cgroup", path, "pids.max").read_text()))

@@ -7,7 +7,7 @@ import sys
 import time
 from unittest import skipUnless
 
-from flodl_tw.agent.workers.guardian import read_proc_stat
+from flodl_tw.util import proc
 from tests.loopback.agents import BASE, COMMAND_TIMEOUT, AgentTestCase, children_of, is_stopped
 from tests.loopback.process import LOOPBACK, until
 from tests.support.fake_ssh import SSH
@@ -80,7 +80,7 @@ class WrappedCommandTests:
         os.killpg(self.job.pid, number)
         time.sleep(TIMEOUT_DELAY_SECS)
         self.job.send_signal(signal.SIGCONT)
-        until(lambda: read_proc_stat(self.job.pid)[0] == b"S", "timeout to forward the signal")
+        until(lambda: proc.read_stat(self.job.pid).state == "S", "timeout to forward the signal")
 
         self.assert_rank_saves(number)
 

@@ -11,10 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from flodl_tw.agent.evidence.files import read_text
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.agent.gpu.detection import run_tools
 from flodl_tw.core.wire.host_changes import COLLECT_SECS, Change, ChangeKind
+from flodl_tw.util import proc
 
 MOUNT_SECS: Final = COLLECT_SECS - 1
 STAGGER_SECS: Final = 0.01
@@ -54,7 +54,7 @@ def read_space(path: str, fs_type: str) -> Space:
 
 class Disks:
     def __init__(self, root: Path = Path("/")) -> None:
-        self._root = root
+        self._proc = str(root / "proc")
         self._threads: dict[str, threading.Thread] = {}
         self._most_free: dict[tuple[ChangeKind, str], int] = {}
         """The most room that each file system has had since the agent's first round began."""
@@ -67,8 +67,7 @@ class Disks:
     def read(self, job: LocalJob) -> list[Change]:
         """Return the file systems that are full."""
         mounts = self._list_mounts()
-        # The root of a user namespace may not use the reserved blocks, unless it is mapped to the machine's root.
-        is_root = os.geteuid() == 0 and read_text(self._root / "proc/self/uid_map").split()[:2] == ["0", "0"]
+        is_root = self._is_root()
 
         changes: list[Change] = []
         for path, space in self._read_spaces(mounts).items():
@@ -108,22 +107,23 @@ class Disks:
         self._most_free[kind, path] = max(free, self._most_free.get((kind, path), 0))
         return self._most_free[kind, path]
 
+    def _is_root(self) -> bool:
+        # The root of a user namespace may not use the reserved blocks, unless it is mapped to the machine's root.
+        with suppress(OSError):
+            return os.geteuid() == 0 and proc.has_real_root_user(self._proc)
+        return False
+
     def _list_mounts(self) -> dict[str, str]:
         """Return the shortest mount point of each writable file system, with its type."""
         topmost = {}
-        for line in read_text(self._root / "proc/self/mountinfo").split("\n"):
-            if found := re.fullmatch(r"\S+ \S+ (\S+) [^ ]+ ([^ ]+) (r[ow]).*? - (\S+) [^ ]* (r[ow]).*", line):
-                device, path, mode, fs_type, device_mode = found.groups()
-                # The kernel escapes characters such as spaces in octal.
-                path = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), path)
-                is_writable = mode == device_mode == "rw"
-                topmost[path] = device, fs_type, is_writable
+        with suppress(OSError):
+            topmost = {mount.path: mount for mount in proc.list_mounts(self._proc)}
 
         devices: dict[str, tuple[str, str]] = {}
         for path in sorted(topmost, key=len):
-            device, fs_type, is_writable = topmost[path]
-            if is_writable and not _PSEUDO_TYPE.fullmatch(fs_type) and not _SYSTEM_PATH.match(path):
-                devices.setdefault(device, (path, fs_type))
+            mount = topmost[path]
+            if mount.is_writable and not _PSEUDO_TYPE.fullmatch(mount.fs_type) and not _SYSTEM_PATH.match(path):
+                devices.setdefault(mount.device, (path, mount.fs_type))
         return dict(devices.values())
 
     def _read_spaces(self, mounts: dict[str, str]) -> dict[str, Space]:

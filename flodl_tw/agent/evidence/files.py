@@ -1,4 +1,4 @@
-"""Reads the small files of /proc and /sys, any of which may be missing."""
+"""Reads the small files of /sys, any of which may be missing."""
 
 from __future__ import annotations
 

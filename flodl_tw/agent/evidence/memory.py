@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from flodl_tw.agent.evidence.files import read_number, read_text
+from flodl_tw.agent.evidence.files import read_number
 from flodl_tw.agent.evidence.job import LocalJob
 from flodl_tw.core.wire.host_changes import LIMIT_NOT_REACHED, PARENT_LIMIT, Change, ChangeKind
+from flodl_tw.util import proc
 
 
 class _CgroupFiles(NamedTuple):
@@ -49,7 +51,9 @@ class Memory:
             kills = read_number(group / files.events, "oom_kill ")
             if kills is not None:
                 return _read_cgroup_state(groups, files, group, kills)
-        return MemoryState(read_number(self.root / "proc/vmstat", "oom_kill "))
+        with suppress(OSError):
+            return MemoryState(proc.read_vmstat(str(self.root / "proc")).get("oom_kill"))
+        return MemoryState(None)
 
     def find_changes(self, before: MemoryState | None, job: LocalJob) -> Iterator[Change]:
         now = self.read(job)
@@ -67,15 +71,12 @@ class Memory:
     def _list_cgroups(self) -> tuple[list[Path], _CgroupFiles]:
         """Return the agent's cgroup followed by its ancestors, and the names of their files."""
         paths: dict[str, str] = {}
-        for line in read_text(self.root / "proc/self/cgroup").splitlines():
-            row = line.split(":", 2)
-            if len(row) == 3:
-                _, controllers, path = row
-                paths |= dict.fromkeys(controllers.split(","), path)
+        with suppress(OSError):
+            paths = proc.read_cgroups(str(self.root / "proc"))
 
         # The row of cgroup v2 names no controller.
         controller = "memory" if "memory" in paths else ""
-        own = Path(paths.get(controller, "").lstrip("/"))
+        own = Path(paths.get(controller, ""))
         groups = [self.root / "sys/fs/cgroup" / controller / path for path in (own, *own.parents)]
         # A container without a cgroup namespace has its own cgroup at the mount point.
         return [group for group in groups if group.is_dir()], V1_FILES if controller else V2_FILES

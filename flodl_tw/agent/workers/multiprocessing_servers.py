@@ -9,11 +9,12 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
+from flodl_tw.util import proc
 from flodl_tw.util.threads import BoundedCaller
 
 SERVERS: Final = (
-    b"from multiprocessing.forkserver import main",
-    b"from multiprocessing.resource_tracker import main",
+    "from multiprocessing.forkserver import main",
+    "from multiprocessing.resource_tracker import main",
 )
 """Parts of their arguments."""
 MAX_READ_SECS: Final = 0.5
@@ -39,14 +40,13 @@ def _has_only_servers(session: Iterable[int]) -> bool:
     return not has_duplicate and all(map(_is_server, commands))
 
 
-def _read_command(pid: int) -> bytes:
+def _read_command(pid: int) -> str:
     """Return a process's arguments, which can hold passwords. They are empty if it is exiting, or has exited."""
     try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
-            return file.read()
+        return " ".join(proc.read_arguments(pid))
     except (FileNotFoundError, ProcessLookupError):
-        return b""
+        return ""
 
 
-def _is_server(command: bytes) -> bool:
+def _is_server(command: str) -> bool:
     return any(server in command for server in SERVERS)

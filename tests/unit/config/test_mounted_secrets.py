@@ -7,9 +7,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from flodl_tw.config import token_file
 from flodl_tw.config.token_file import read_token_file, token_permission_warning
 from flodl_tw.core.errors import SettingError
+from flodl_tw.util import proc
 from tests.support.backports import enter_context
 
 TOKEN = bytes(range(16))
@@ -21,8 +21,9 @@ class MountedSecretTests(unittest.TestCase):
         self.path = directory / "token"
         self.path.write_text(TOKEN.hex())
         self.path.chmod(0o444)
-        self.mountinfo = directory / "mountinfo"
-        enter_context(self, patch.object(token_file, "MOUNTINFO", self.mountinfo, create=True))
+        self.mountinfo = directory / "self/mountinfo"
+        self.mountinfo.parent.mkdir()
+        enter_context(self, patch.object(proc, "ROOT", str(directory)))
 
     def mount(self, file_system, flags=os.ST_RDONLY):
         device = self.path.stat().st_dev

@@ -18,7 +18,7 @@ class TaskTests(unittest.TestCase):
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         self.proc = Path(directory.name)
-        patcher = patch("flodl_tw.launch.slurm_task.PROC", self.proc)
+        patcher = patch("flodl_tw.util.proc.ROOT", str(self.proc))
         patcher.start()
         self.addCleanup(patcher.stop)
         (self.proc / "self").symlink_to("30")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import tempfile
+from pathlib import Path
 
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.store.wire import StoreLimits
@@ -12,6 +12,7 @@ from flodl_tw.core.wire.framing import CONTROL_MAGIC, RENDEZVOUS_MAGIC, STORE_MA
 from flodl_tw.mux import peeker
 from flodl_tw.net.peer_uid import find_client
 from flodl_tw.testing import ClockedController, make_hello
+from flodl_tw.util import proc
 from tests.support.in_memory import MANUAL, InMemoryTestCase, window
 
 # /proc/net/tcp rows: a listener, both sides of a connection, a closed socket and another user's socket.
@@ -37,10 +38,12 @@ class UserTests(InMemoryTestCase):
     def test_returns_uid_of_open_client_socket(self) -> None:
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
-        paths = [os.path.join(temporary.name, name) for name in ("tcp", "tcp6", "none")]
-        for path, text in zip(paths, (IPV4, IPV6), strict=False):
-            with open(path, "w", encoding="ascii") as file:
-                file.write(text)
+        self.patch(proc, "ROOT", temporary.name)
+        tables = Path(temporary.name, "self/net")
+        tables.mkdir(parents=True)
+        self.assertIsNone(find_client(("127.0.0.1", 40000), LOCAL))
+        (tables / "tcp").write_text(IPV4)
+        (tables / "tcp6").write_text(IPV6)
         for peer, local, user in (
             (("127.0.0.1", 40000), LOCAL, 1001),
             (("127.0.0.1", 40001), LOCAL, None),
@@ -52,9 +55,8 @@ class UserTests(InMemoryTestCase):
             (("127.0.0.1", 40000), ("127.0.0.1", 29501), None),
         ):
             with self.subTest(peer=peer, local=local):
-                self.assertEqual(getattr(find_client(peer, local, paths), "uid", None), user)
-        self.assertEqual(find_client(("127.0.0.1", 40000), LOCAL, paths), (1001, 1092, 29500))
-        self.assertIsNone(find_client(("127.0.0.1", 40000), LOCAL, paths[2:]))
+                self.assertEqual(getattr(find_client(peer, local), "uid", None), user)
+        self.assertEqual(find_client(("127.0.0.1", 40000), LOCAL), (1001, 1092, 29500))
 
 
 class OneUserTests(InMemoryTestCase):

@@ -209,7 +209,7 @@ class TokenTests(StateTestCase):
     def test_readable_file_with_a_fixed_mode_is_accepted_with_warning(self) -> None:
         read_only = SimpleNamespace(f_flag=os.ST_RDONLY)
         # The temporary directory may be on a tmpfs.
-        enter_context(self, mock.patch("flodl_tw.config.token_file.MOUNTINFO", Path(os.devnull)))
+        enter_context(self, mock.patch("flodl_tw.util.proc.list_mounts", list))
         for mode in (0o440, 0o444, 0o644):
             path = self.token_file(mode)
             with self.subTest(mode=oct(mode)):

@@ -4,6 +4,7 @@ import threading
 from unittest import TestCase, mock
 
 from flodl_tw.agent.workers import multiprocessing_servers
+from flodl_tw.util import proc
 
 FORK_SERVER = b"python\0-u\0-c\0from multiprocessing.forkserver import main; main(7, 9, ['__main__'])\0"
 TRACKER = b"python\0-u\0-c\0from multiprocessing.resource_tracker import main;main(6)\0"
@@ -16,17 +17,20 @@ class ServerTests(TestCase):
     def omit(self, commands, sessions=None, max_secs=60):
         """Each command's index is its PID. In place of arguments, it can be an error or an event to wait for."""
 
-        def open_file(path, mode):
+        def read(path):
             self.readers.add(threading.current_thread())
-            command = commands[int(path.split("/")[2])]
+            command = commands[int(path.split("/")[0])]
             if isinstance(command, OSError):
                 raise command
             if isinstance(command, threading.Event):
                 command.wait()
                 command = b""
-            return mock.mock_open(read_data=command)()
+            return command.decode()
 
-        with mock.patch.multiple(multiprocessing_servers, open=open_file, MAX_READ_SECS=max_secs, create=True):
+        with (
+            mock.patch.object(proc, "_read", read),
+            mock.patch.object(multiprocessing_servers, "MAX_READ_SECS", max_secs),
+        ):
             return multiprocessing_servers.omit_servers(sessions or [range(len(commands))])
 
     def test_servers_are_omitted(self):

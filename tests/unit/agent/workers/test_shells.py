@@ -15,6 +15,6 @@ class SleepTests(TestCase):
             ("python 1", False),
             ("", False),
         ):
-            data = "".join(f"{word}\0" for word in command.split()).encode()
-            with mock.patch("builtins.open", mock.mock_open(read_data=data)):
+            data = "".join(f"{word}\0" for word in command.split())
+            with mock.patch("flodl_tw.util.proc._read", return_value=data):
                 self.assertEqual(shells._is_short_sleep(1, 4), expected, command)
