@@ -3,7 +3,7 @@
 A chain that is too long drops private helpers first and callbacks last. The line at which paths part and the line that
 raised are shown in full. So is the innermost line of a rank that is not waiting, unless a callback needs its room.
 
-All paths here consist of formatted frames with shortened files, outermost first.
+All paths here consist of frames with shortened files, outermost first. ``GAP`` stands for omitted frames.
 """
 
 from __future__ import annotations
@@ -11,14 +11,16 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Sequence
 from enum import IntEnum
-from itertools import pairwise
-from typing import Final, NamedTuple
+from itertools import groupby, pairwise
+from typing import Final, TypeVar
 
+from flodl_tw.core.frames import GAP, StackFrame
 from flodl_tw.core.sanitize import truncate
 
 OMITTED: Final = "…"
-"""Stands for frames that are not shown."""
+"""The text for frames that are not shown."""
 MAX_CHAIN_CHARS: Final = 140
+T = TypeVar("T")
 _COMMAND_PACKAGES: Final = frozenset({"absl", "click", "fire", "hydra", "jsonargparse", "typer", "tyro"})
 """These parse a command line, and then call the program."""
 _CALLBACK: Final = re.compile("callback|hook|handler|listener")
@@ -34,45 +36,31 @@ class _Weight(IntEnum):
     CALLBACK = 4
 
 
-class _Call(NamedTuple):
-    file: str
-    function: str
-    code: str
-
-    @classmethod
-    def parse(cls, frame: str) -> _Call:
-        position, _, code = frame.partition(": ")
-        return cls(position.partition(":")[0], position.partition(" in ")[2], code)
-
-    @property
-    def package(self) -> str:
-        """The installed package, if any. No other file keeps its directory."""
-        return self.file.partition("/")[0] if "/" in self.file else ""
-
-    @property
-    def name(self) -> str:
-        module = self.file.removesuffix(".py").removesuffix("/__init__").rpartition("/")[2]
-        return f"{module}.{self.function}" if self.function else module
+def _get_package(frame: StackFrame) -> str:
+    """Return the installed package, if any. No other file keeps its directory."""
+    return frame.file.partition("/")[0] if "/" in frame.file else ""
 
 
-def strip_code(line: str) -> str:
-    """Return a formatted frame without its source line, which not every host may have been able to read."""
-    return line.partition(": ")[0]
+def _format_name(frame: StackFrame) -> str:
+    if frame == GAP:
+        return OMITTED
+    module = frame.file.removesuffix(".py").removesuffix("/__init__").rpartition("/")[2]
+    return f"{module}.{frame.function}" if frame.function else module
 
 
-def merge_gaps(lines: Iterable[str]) -> list[str]:
-    return [line for previous, line in pairwise(["", *lines]) if not previous == line == OMITTED]
+def merge_gaps(items: Iterable[T], gap: T) -> list[T]:
+    """Replace each run of ``gap`` with a single one."""
+    return [item for is_gap, run in groupby(items, lambda item: item == gap) for item in ([gap] if is_gap else run)]
 
 
-def find_library_frames(path: Sequence[str]) -> set[int]:
+def find_library_frames(path: Sequence[StackFrame]) -> set[int]:
     """Return the indexes of the gaps, and of the frames of installed packages other than the program itself."""
-    calls = list(map(_Call.parse, path))
-    entry_points = calls[:1]
-    for caller, call in pairwise(calls):
-        if call.function == "main" or caller.package in _COMMAND_PACKAGES:
+    entry_points = list(path[:1])
+    for caller, call in pairwise(path):
+        if call.function == "main" or _get_package(caller) in _COMMAND_PACKAGES:
             entry_points.append(call)
-    program = {"", *(call.package for call in entry_points)} - _COMMAND_PACKAGES
-    return {index for index, call in enumerate(calls) if call.package not in program or call.file == OMITTED}
+    program = {"", *map(_get_package, entry_points)} - _COMMAND_PACKAGES
+    return {index for index, call in enumerate(path) if _get_package(call) not in program or call == GAP}
 
 
 def divide_rows(length: int, chained: Collection[int]) -> list[range]:
@@ -84,15 +72,15 @@ def divide_rows(length: int, chained: Collection[int]) -> list[range]:
     return rows
 
 
-def format_row(path: Sequence[str], row: range) -> str:
+def format_row(path: Sequence[StackFrame], row: range) -> str:
     """Return a single frame in full, or else as many of the frames' names as fit."""
     if len(row) == 1:
-        return path[row.start]
+        return OMITTED if path[row.start] == GAP else str(path[row.start])
     names: dict[int, str] = {}
     for index in row:
-        call = _Call.parse(path[index])
+        name = _format_name(path[index])
         # Recursion, nested modules and decorators repeat their frames.
-        names[index] = OMITTED if call.name in names.values() else call.name
+        names[index] = OMITTED if name in names.values() else name
     expendable = [index for index in reversed(row) if names[index] != OMITTED]
     expendable.sort(key=lambda index: _weigh_call(path, index))
     for index in expendable[:-1]:
@@ -102,17 +90,17 @@ def format_row(path: Sequence[str], row: range) -> str:
 
 
 def _join(names: Iterable[str]) -> str:
-    return " > ".join(merge_gaps(names))
+    return " > ".join(merge_gaps(names, OMITTED))
 
 
-def is_callback(path: Sequence[str], index: int) -> bool:
+def is_callback(path: Sequence[StackFrame], index: int) -> bool:
     """Return whether a frame seems to have been registered with its caller, instead of being called by name."""
     return _weigh_call(path, index) >= _Weight.INDIRECT
 
 
-def _weigh_call(path: Sequence[str], index: int) -> _Weight:
-    call = _Call.parse(path[index])
-    caller = _Call.parse(path[index - 1] if index else "")
+def _weigh_call(path: Sequence[StackFrame], index: int) -> _Weight:
+    call = path[index]
+    caller = path[index - 1] if index else GAP
     is_private = call.function.startswith(("_", "<", "wrap")) and call.function != "__call__"
     if call.file == caller.file:
         return _Weight.PRIVATE if is_private else _Weight.SAME_FILE

@@ -14,7 +14,6 @@ MAX_LISTED_RANGES: Final = 8
 MAX_LISTED_ROUNDS: Final = 8
 MAX_LISTED_SPARES: Final = 8
 _NUMBER: Final = re.compile("[1-9][0-9]*")
-_RANGE: Final = re.compile("([0-9]+)(?:-([0-9]+))?")
 PHASE_DESCRIPTIONS: Final = {
     "waiting": "the join window is open",
     "staging": "quorum is met, and the operator can start the run",
@@ -25,6 +24,13 @@ PHASE_DESCRIPTIONS: Final = {
 }
 ACTIVITY_NAMES: Final = {"progressing": "training"}
 """The words for the timeline's activities, where they differ from the JSON values."""
+HELPER_NAMES: Final = {
+    "thread": "a thread",
+    "loader": "a DataLoader worker",
+    "checkpoint": "its checkpoint process",
+    "child": "a child process",
+}
+"""The names of what a rank can wait for, by the kind that its probe reports."""
 HOST_STATE_NAMES: Final = {"in": "joined", "getting-ready": "preparing"}
 """The same for a host's states. ``web/static/hosts.js`` has these words too."""
 
@@ -48,10 +54,10 @@ def collapse_repeats(labels: Iterable[str]) -> list[str]:
     return [label if count == 1 else f"{count} x {label}" for label, count in Counter(labels).items()]
 
 
-def join_truncated(items: Sequence[str], max_items: int, separator: str = ", ") -> str:
+def join_truncated(items: Sequence[object], max_items: int, separator: str = ", ") -> str:
     """Join the first ``max_items`` items and count the rest, as in ``a, b and 3 more``."""
     more = len(items) - max_items
-    return separator.join(items[:max_items]) + (f" and {more} more" if more > 0 else "")
+    return separator.join(map(str, items[:max_items])) + (f" and {more} more" if more > 0 else "")
 
 
 def omit_importlib(frames: Sequence[str]) -> tuple[str, ...]:
@@ -102,11 +108,14 @@ def format_timeout(secs: float) -> str:
     return f"{secs:g} s" if secs < 60 else re.sub(" 0 [a-z]+$", "", format_duration(round(secs)))
 
 
-def format_ranges(numbers: Sequence[int]) -> str:
-    """Format numbers as ranges, such as ``0-7, 12``, truncated after ``MAX_LISTED_RANGES`` ranges."""
+def format_ranges(numbers: Sequence[int], total: int = 0) -> str:
+    """Format numbers as ranges, such as ``0-7, 12``, truncated after ``MAX_LISTED_RANGES`` ranges.
+
+    If ``numbers`` is only the start of a list, ``total`` is that list's length.
+    """
     if not numbers:
         return ""
-    if len(numbers) == 1:
+    if max(total, len(numbers)) == 1:
         return str(numbers[0])
     if isinstance(numbers, range) and numbers.step == 1:
         return f"{numbers[0]}-{numbers[-1]}"
@@ -115,19 +124,18 @@ def format_ranges(numbers: Sequence[int]) -> str:
     ranges = []
     for first, end in zip([0, *starts], ends, strict=False):
         ranges.append(str(numbers[first]) if end == first + 1 else f"{numbers[first]}-{numbers[end - 1]}")
-    more = len(numbers) - ends[-1]
+    more = max(total, len(numbers)) - ends[-1]
     return ", ".join(ranges) + (f" and {more} more" if more else "")
 
 
-def format_ranks(ranks: Sequence[int]) -> str:
+def format_ranks(ranks: Sequence[int], total: int = 0) -> str:
     """Return ``rank 3`` or ``ranks 0-7, 12``."""
-    return f"{'rank' if len(ranks) == 1 else 'ranks'} {format_ranges(ranks)}"
+    return f"{'rank' if max(total, len(ranks)) == 1 else 'ranks'} {format_ranges(ranks, total)}"
 
 
-def is_listed(rank: int, ranks: str) -> bool:
-    """Return whether a result of ``format_ranks`` names ``rank``. A long list omits its last ranks."""
-    listed = ranks.partition(" and ")[0]
-    return any(int(first) <= rank <= int(last or first) for first, last in _RANGE.findall(listed))
+def describe_departure(signal_name: str | None) -> str:
+    """Return why a host stops its ranks and leaves. It has no signal if it has lost its ssh launcher."""
+    return f"its agent received {signal_name}" if signal_name else "its agent lost its connection to the launcher"
 
 
 def mask_numbers(text: str) -> str:

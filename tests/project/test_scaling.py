@@ -19,6 +19,8 @@ from unittest import mock
 
 from flodl_tw.controller import failover
 from flodl_tw.controller.host_examiner import REPLY_SECS
+from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.rank_set import RankSet
 from flodl_tw.core.wire.rank_errors import RankError
 from tests.support.large_job.errors import Backend
 from tests.support.large_job.host import Host
@@ -98,11 +100,18 @@ class ScalingTests(unittest.TestCase):
 
     def test_all_ranks_detect_a_mismatch(self) -> None:
         self.assert_linear_if_all_raise(
-            RankError("RuntimeError", "Detected mismatch between collectives", "a.py:1 in f")
+            RankError("RuntimeError", "Detected mismatch between collectives", StackFrame.parse("a.py:1 in f"))
         )
 
     def test_all_ranks_fail_to_save_a_checkpoint(self) -> None:
-        self.assert_linear_if_all_raise(RankError("CheckpointException on ranks 8-15", "disk full", "a.py:1 in f"))
+        self.assert_linear_if_all_raise(
+            RankError(
+                "CheckpointException on ranks 8-15",
+                "disk full",
+                StackFrame("f", "a.py", 1),
+                failed_ranks=RankSet.from_ranks(range(8, 16)),
+            )
+        )
 
     def test_restart_beside_idle_spares(self) -> None:
         with mock.patch.dict(FAULTS, custom=replace(FAULTS["raise"], has_spares=True)):

@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 from typing import Any
 
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.settings import AfterRun, RoundSettings, RunSettings
 from flodl_tw.core.wire.extensions import CanRestart, Departing, Ready, RoundEnded
@@ -14,8 +15,10 @@ from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.testing import ClockedController, FakeDial
 from tests.support.in_memory import window
 
-BUG = RankError("ValueError", "bad batch", "train.py:7 in main")
-TIMEOUT = RankError("RuntimeError", "Timed out waiting 1800000ms for recv operation to complete", "c10d.py:1 in f")
+BUG = RankError("ValueError", "bad batch", StackFrame.parse("train.py:7 in main"))
+TIMEOUT = RankError(
+    "RuntimeError", "Timed out waiting 1800000ms for recv operation to complete", StackFrame.parse("c10d.py:1 in f")
+)
 
 
 def rounds(target: int | None = None, *, restarts: int = 2, quorum: int = 1, **fields: Any) -> RunSettings:

@@ -170,7 +170,7 @@ class Collector:
     def suspects_gpus(self) -> bool:
         """Return whether a GPU fault may have ended the last round, so that a slow driver is worth waiting for."""
         job = self._round.describe_job()
-        raised = [error for error in job.errors.values() if error.line]
+        raised = [error for error in job.errors.values() if error.frame]
         # An error without symptoms is the script's own.
         has_script_error = any(not classify(error) for error in raised)
         return bool(list_cuda_failures(job)) or (self._round.are_gpus_suspect and not has_script_error)

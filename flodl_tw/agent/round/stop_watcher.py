@@ -17,7 +17,7 @@ from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr import locate_last_fault, parse_stderr_tail
 from flodl_tw.core.diagnosis.stderr_tail import FAULT
 from flodl_tw.core.diagnosis.stop_errors import is_caused_by_stop, is_local_fault
-from flodl_tw.core.wire.rank_errors import CRASH, RankError, sanitize_field
+from flodl_tw.core.wire.rank_errors import CRASH, RankError, sanitize_frame
 
 _CRASH_SIGNALS: Final = (SIGSEGV, SIGBUS, SIGFPE, SIGILL, SIGABRT)
 _FAULT: Final = re.compile(FAULT.encode())
@@ -103,12 +103,12 @@ class StopWatcher:
         if uncaught is not None and _is_trainer(uncaught.pid, child, rank):
             return None if uncaught == rank.earlier_uncaught else uncaught.error
         if rank.code == -SIGKILL:
-            return RankError("killed externally", self.describe_sigkill(), "")
+            return RankError("killed externally", self.describe_sigkill())
         record = self.files.read_exit(rank.number, rank.trainer)
         if record is not None and _is_trainer(record.pid, child, rank):
             return _find_handled(record)
         if rank.code == SIGNAL_BASE + SIGKILL:
-            return RankError("killed externally", self.describe_sigkill(), "")
+            return RankError("killed externally", self.describe_sigkill())
         stderr = _drop_earlier_lines(child.stderr_tail, rank.earlier_lines)
         number = -rank.code if rank.code < 0 else rank.code - SIGNAL_BASE
         if number in _CRASH_SIGNALS:
@@ -149,14 +149,14 @@ def _find_crash(stderr: bytes, name: str, *, is_abort: bool) -> RankError | None
     if printed is not None and is_local_fault(printed):
         return printed
     location = locate_last_fault(stderr)
-    is_shutting_down = bool(_FAULT.search(stderr)) and not location.line
+    is_shutting_down = bool(_FAULT.search(stderr)) and not location.frame
     # The threads of Gloo and NCCL abort a rank whose peer has left.
     is_library_abort = is_abort and not _PYTHON_THREAD.search(stderr)
     if is_shutting_down or is_library_abort:
         return None
     if is_abort and printed is not None and Symptom.NO_EXCEPTION not in classify(printed):
         return printed
-    return RankError(CRASH, name, sanitize_field("line", location.line), location.path)
+    return RankError(CRASH, name, sanitize_frame(location.frame), location.path)
 
 
 def _find_printed(stderr: bytes, code: int) -> RankError | None:
@@ -164,5 +164,5 @@ def _find_printed(stderr: bytes, code: int) -> RankError | None:
     printed = parse_stderr_tail(stderr) if code > 0 else None
     if printed is None:
         return None
-    is_uncaught = code == 1 and bool(printed.line)
+    is_uncaught = code == 1 and bool(printed.frame)
     return printed if is_uncaught or is_local_fault(printed) else None

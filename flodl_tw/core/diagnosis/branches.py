@@ -21,6 +21,8 @@ from typing import Final, NamedTuple
 from flodl_tw.core.diagnosis.call_paths import CallPath, describe_path
 from flodl_tw.core.diagnosis.failure import MAX_LISTED_PLACES, PlaceBranch, PlaceDetail, RankPlace
 from flodl_tw.core.formatting import join_truncated
+from flodl_tw.core.frames import GAP, Origin, StackFrame
+from flodl_tw.core.rank_set import RankSet
 
 MAX_BRANCHES: Final = 6
 MAX_LINES: Final = 18
@@ -31,11 +33,12 @@ MAX_LISTED_EXCEPTIONS: Final = 3
 
 
 class RankContext(NamedTuple):
-    """The evidence about a rank, other than its line."""
+    """A rank's line, and the other evidence about it."""
 
+    frame: StackFrame = GAP
     path: CallPath = ()
-    handled: str = ""
-    group: str = ""
+    handled: Origin | None = None
+    group: RankSet | None = None
     is_collective: bool = False
     """Whether its line calls torch.distributed directly."""
 
@@ -84,7 +87,7 @@ def _split(ranks: Sequence[int], contexts: Contexts, suspect: int | None, *, use
     parts = defaultdict[object, list[int]](list)
     for rank in ranks:
         context = contexts[rank]
-        parts[context.path, context.handled, context.group if uses_groups else ""].append(rank)
+        parts[context.path, context.handled, context.group if uses_groups else None].append(rank)
     return sorted(parts.values(), key=lambda part: (suspect not in part, not contexts[part[0]].handled, len(part)))
 
 
@@ -121,7 +124,7 @@ def _list_frames(
     if len(distinct) == 1:
         max_frames = min(MAX_SHOWN_FRAMES, max(1, spare_lines))
         return describe_path(
-            first.path, place.frame, paths, max_frames, is_collective=first.is_collective, is_waiting=place.is_waiting
+            first.path, first.frame, paths, max_frames, is_collective=first.is_collective, is_waiting=place.is_waiting
         )
 
     known = distinct - {()}
@@ -129,5 +132,5 @@ def _list_frames(
     # Ranks that took different paths can still be stuck on the same line of a library.
     has_same_end = len({path[-1:] for path in distinct}) == 1
     if has_same_end and not place.is_waiting and len(frames) < spare_lines:
-        frames += describe_path(first.path, place.frame, others=(), max_frames=1)
+        frames += describe_path(first.path, first.frame, others=(), max_frames=1)
     return frames

@@ -64,18 +64,19 @@ class ExitRecord:
 
         A printed traceback is returned unchanged.
         """
-        if " in <module>" in self.call.line and not re.search(r"exit\([0-9]+\)", self.call.line):
+        frame = self.call.frame
+        if frame is not None and frame.function == "<module>" and not re.search(r"exit\([0-9]+\)", frame.code):
             # A line such as sys.exit(main()) explains nothing.
             return printed
         if printed is None:
             return self.call
         if Symptom.NO_EXCEPTION in classify(printed):
-            return replace(printed, line=self.call.line, path=self.call.path)
+            return replace(printed, frame=frame, path=self.call.path)
         return printed
 
 
 def _has_traceback(printed: RankError | None) -> bool:
-    return printed is not None and bool(printed.line) and Symptom.NO_EXCEPTION not in classify(printed)
+    return printed is not None and bool(printed.frame) and Symptom.NO_EXCEPTION not in classify(printed)
 
 
 def _find_last_words(printed: RankError) -> str:

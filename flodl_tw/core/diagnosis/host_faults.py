@@ -202,7 +202,7 @@ def _format_bytes(size: int) -> str:
 
 def is_script_error(failure: RunFailure) -> bool:
     """Return whether a rank raised an exception that does not suggest a fault of its machine."""
-    has_line = failure.is_from_rank and failure.raised is not None and bool(failure.raised.line)
+    has_line = failure.is_from_rank and failure.raised is not None and bool(failure.raised.frame)
     return has_line and failure.symptoms <= _SCRIPT_SYMPTOMS
 
 

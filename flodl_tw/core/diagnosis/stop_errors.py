@@ -41,7 +41,7 @@ _PIPE_ERRORS: Final = (
     "ConnectionRefusedError",
     "FileNotFoundError",
 )
-_IMPORT: Final = re.compile(r" in \S+: (from \S+ )?import ")
+_IMPORT: Final = re.compile(r"(from \S+ )?import ")
 
 
 def is_local_fault(error: RankError) -> bool:
@@ -87,7 +87,7 @@ def _is_interrupted_import(error: RankError, stderr: bytes) -> bool:
     """Return whether the rank was importing. Extension modules turn an interruption into errors of any type."""
     if error.type in ("ImportError", "SystemError") and b"KeyboardInterrupt" in stderr:
         return True
-    return bool(_IMPORT.search(error.line)) and error.type != "ModuleNotFoundError"
+    return bool(error.frame and _IMPORT.match(error.frame.code)) and error.type != "ModuleNotFoundError"
 
 
 def describe_stop_failure(ranks: str, error: str, *, is_shared: bool) -> str:

@@ -116,4 +116,4 @@ def is_logged_warning(line: str) -> bool:
     if not (has_level or _LOG_START.match(line)):
         return False
     # Without this line, a rank that logs a peer's failure and exits would be blamed for it.
-    return classify(RankError(NO_EXCEPTION, sanitize_field("message", line), "")).isdisjoint(_PEER_FAULTS)
+    return classify(RankError(NO_EXCEPTION, sanitize_field("message", line))).isdisjoint(_PEER_FAULTS)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
+from flodl_tw.core.chains import OMITTED
+from flodl_tw.core.frames import GAP, StackFrame
 from flodl_tw.core.wire.rank_errors import RankError
 
 
@@ -19,6 +22,7 @@ def upgrade_format_1(record: dict[str, Any]) -> dict[str, Any]:
         # It was a list of the optional features that the host had.
         member["offer"]["options"]["features"] = 0
     _restore_exception(run)
+    _convert_frames(run)
     return record
 
 
@@ -28,6 +32,35 @@ def _restore_exception(run: dict[str, Any]) -> None:
     if failure is None or failure.get("raised") is not None:
         return
     for _, error in run["errors"]:
-        if RankError(error["type"], error["message"], error["line"]).text == failure.get("error"):
-            failure["raised"] = error
+        if RankError(error["type"], error["message"], StackFrame.parse(error["line"])).text == failure.get("error"):
+            failure["raised"] = deepcopy(error)
             return
+
+
+def _convert_frames(value: Any) -> None:
+    """Replace the formatted frames of every error and failure with their fields."""
+    if isinstance(value, list):
+        for item in value:
+            _convert_frames(item)
+    elif isinstance(value, dict):
+        _convert_frames(list(value.values()))
+        if "forks" in value:
+            value["forks"] = list(map(_to_row, value["forks"]))
+        if value.keys() >= {"type", "message", "line"}:
+            _convert_error(value)
+
+
+def _convert_error(error: dict[str, Any]) -> None:
+    error["frame"] = _to_row(error.pop("line"))
+    if plain := error.get("without_warning"):
+        plain[2] = _to_row(plain[2])
+    if path := error.get("path"):
+        path["callees"] = list(map(_to_row, path["callees"]))
+        path["callers"] = list(map(_to_row, path["callers"]))
+        # An origin without a file is shown as its first field alone.
+        path["handled"] = [[text] for text in path["handled"]]
+
+
+def _to_row(text: str) -> list[object] | None:
+    frame = GAP if text == OMITTED else StackFrame.parse(text)
+    return None if frame is None else list(frame)

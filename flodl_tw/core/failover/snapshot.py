@@ -92,7 +92,7 @@ def _replay_members(run: Run, round_: Round, record: RunRecord, live_hosts: Coll
     replaced = {member.host for member in record.waiting}
     for entry, (member, ranks) in zip(record.members, round_.world.assignments, strict=True):
         for rank in ranks:
-            if (error := record.errors.get(rank)) and error.line:
+            if (error := record.errors.get(rank)) and error.frame:
                 round_.evidence.attribution.add(member.host, rank, error)
         for rank, code in entry.exits.items():
             # The record has final ranks, but record_exit() takes the numbers from the host's Accept.

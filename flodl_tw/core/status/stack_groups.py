@@ -26,7 +26,7 @@ class StackGroup:
         """The exception that the ranks are handling, with its message."""
         if self.stack is None or not self.stack.handled:
             return None
-        text = ": ".join(filter(None, (self.stack.handled, self.stack.handled_message)))
+        text = ": ".join(filter(None, (str(self.stack.handled), self.stack.handled_message)))
         return f"{text} (the message of rank {self.stack.rank})" if self.has_other_messages else text
 
 

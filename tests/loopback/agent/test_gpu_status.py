@@ -30,13 +30,13 @@ class GpuStatusTests(TestCase):
             ("invalid device", "0,1", "the host runs 2 ranks and this one sees 2 GPUs; select the GPU by LOCAL_RANK"),
         ):
             environ = {"CUDA_VISIBLE_DEVICES": mask, "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "2"}
-            self.assertEqual(USAGE.explain(RankError("RuntimeError", error, ""), environ, 7), hint)
+            self.assertEqual(USAGE.explain(RankError("RuntimeError", error), environ, 7), hint)
 
     def test_hints_for_a_plain_process(self):
         for inherited in ({}, {"LOCAL_RANK": "-1", "LOCAL_WORLD_SIZE": ""}):
             environ = {"CUDA_VISIBLE_DEVICES": "1,0", **inherited}
-            self.assertEqual(USAGE.explain(RankError("RuntimeError", "CUDA out of memory.", ""), environ, 7), OTHERS)
-            self.assertIn("index below 2", USAGE.explain(RankError("RuntimeError", "invalid device", ""), environ, 7))
+            self.assertEqual(USAGE.explain(RankError("RuntimeError", "CUDA out of memory."), environ, 7), OTHERS)
+            self.assertIn("index below 2", USAGE.explain(RankError("RuntimeError", "invalid device"), environ, 7))
 
     def query(self, *, is_gvisor):
         # No PID reaches 2**22.
@@ -50,11 +50,11 @@ class GpuStatusTests(TestCase):
 
     def test_hint_under_gvisor_names_no_process_but_counts_the_gpus(self):
         usage = self.query(is_gvisor=True)
-        self.assertEqual(usage.explain(RankError("RuntimeError", "CUDA out of memory.", ""), {}, -1), "")
-        self.assertIn("sees 1 GPU", usage.explain(RankError("RuntimeError", "invalid device", ""), {}, -1))
+        self.assertEqual(usage.explain(RankError("RuntimeError", "CUDA out of memory."), {}, -1), "")
+        self.assertIn("sees 1 GPU", usage.explain(RankError("RuntimeError", "invalid device"), {}, -1))
 
     def test_hint_omits_the_ranks_session_and_processes_of_another_namespace(self):
         usage = self.query(is_gvisor=False)
-        error = RankError("RuntimeError", "CUDA out of memory.", "")
+        error = RankError("RuntimeError", "CUDA out of memory.")
         self.assertEqual(usage.explain(error, {}, os.getsid(0)), "")
         self.assertEqual(usage.explain(error, {}, -1), f"GPU 0 is in use by PID {os.getpid()} (python, 9 MiB)")

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from flodl_tw.agent.round.rank_location import build_location, omit_sent_path
-from flodl_tw.core.formatting import format_ranks
 from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.rank_set import ALL_RANKS, RankSet
 from flodl_tw.core.wire.extensions import RankLocation
-from flodl_tw.core.wire.stacks import ALL_RANKS, RankStack
+from flodl_tw.core.wire.stacks import RankStack
 
 PACKAGES = "/opt/env/lib/python3.11/site-packages"
 LOOP_CODE = "batch_output = self.optimization.run(trainer.optimizers[0], batch_index, kwargs)"
@@ -47,7 +47,7 @@ def _group_ranks(ranks: Sequence[int], hung_rank: int | None) -> dict[str, list[
 
 def list_locations(round_number: int, ranks: Sequence[int], hung_rank: int | None) -> Iterator[RankLocation]:
     sent: set[int] = set()
-    groups = {"load": "", "forward": format_ranks(ranks), "loss": ALL_RANKS}
+    groups = {"load": None, "forward": RankSet.from_ranks(ranks), "loss": ALL_RANKS}
     for name, members in _group_ranks(ranks, hung_rank).items():
         for rank in members:
             yield omit_sent_path(replace(LOCATIONS[name], round=round_number, rank=rank, group=groups[name]), sent)

@@ -11,6 +11,7 @@ from unittest import mock
 from twisted.internet.address import IPv4Address, UNIXAddress
 from twisted.logger import LogLevel
 
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.run import join_window
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.status.run_json import run_summary
@@ -397,7 +398,7 @@ def report_frame(codec: SimulatedClient, payload: bytes) -> bytes:
     return encode_frame(codec.salt or ZERO_KEY, 4, FrameKind.REPORT, payload)
 
 
-BOOM = RankError("ValueError", "boom", "train.py:7 in f: g()")
+BOOM = RankError("ValueError", "boom", StackFrame.parse("train.py:7 in f: g()"))
 REPORT = encode_report(0, BOOM)
 VIOLATIONS: tuple[tuple[str, Callable[[FakeDial], bytes], str], ...] = (
     ("a rank outside its Accept", member_message(RankExited(2, 0)), "RankExited"),

@@ -2,39 +2,25 @@
 
 from __future__ import annotations
 
-import io
 import json
 import unittest
 from typing import Any
 
+from flodl_tw.cli.state_text import format_state
 from flodl_tw.cli.status_text import (
     MAX_ERRORS,
-    MAX_HOSTS,
     format_headline,
     format_json,
     format_rank_errors,
     format_round_history,
-    format_state,
     format_store,
 )
+from flodl_tw.cli.window_text import MAX_HOSTS
 from flodl_tw.core.json_fields import Fields, ShapeError
 
 H100 = "NVIDIA H100 (80GB, sm_90)"
 NUL = "\x00"
 UNSAFE_JSON = '{"host":"ü\x9b2J\u202e\U000e0001",\r\n"x":1}'
-
-
-class Stream(io.StringIO):
-    def __init__(self, encoding: str, *, terminal: bool = False) -> None:
-        super().__init__()
-        self._encoding, self._terminal = encoding, terminal
-
-    @property
-    def encoding(self) -> str:  # type: ignore[override]
-        return self._encoding
-
-    def isatty(self) -> bool:
-        return self._terminal
 
 
 def make_member(host: str = "gpu-a", ranks: list[int] | None = None, **fields: Any) -> dict[str, Any]:

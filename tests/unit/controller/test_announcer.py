@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from flodl_tw.controller.announcer import EVIDENCE_SECS
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.json_fields import encode_json
 from flodl_tw.core.wire.extensions import Departing, decode_extension
 from flodl_tw.core.wire.messages import Abort
@@ -46,7 +47,7 @@ class AnnouncerTests(InMemoryTestCase):
             announcer = cluster.harness.controller.announcer
             reporter = cluster.harness.controller.reporter
             peer = cluster.peers["b"]
-            peer.send(peer.talk.encode_extension(Departing(f"its agent was interrupted by {name}")))
+            peer.send(peer.talk.encode_extension(Departing(name)))
             cluster.play("drop:b")
             while not cluster.run.state.has_ended:
                 cluster.play("wait:30")
@@ -74,7 +75,7 @@ class AnnouncerTests(InMemoryTestCase):
                 cluster.harness.controller.announcer.on_notice = notices.append
                 peer = cluster.peers["a"]
                 if ending == "departure":
-                    peer.send(peer.talk.encode_extension(Departing("a signal")))
+                    peer.send(peer.talk.encode_extension(Departing("SIGTERM")))
                 if ending == "abort":
                     cluster.harness.controller.run.abort("enough", "here")
                 else:
@@ -105,7 +106,7 @@ class AnnouncerTests(InMemoryTestCase):
 
     def test_other_side_of_a_mismatch_is_announced_once_after_the_restart(self):
         mismatch = replace(BUG, type="C++ exception", message="gloo: op.preamble.length <= op.nbytes. 8 vs 4")
-        closed = replace(BUG, message="Connection closed by peer", line="train.py:9 in log")
+        closed = replace(BUG, message="Connection closed by peer", frame=StackFrame.parse("train.py:9 in log"))
         added = ("more about the mismatch in round 0:", "  rank 1 was at train.py:9 in log")
         for cause, expected in ((mismatch, [added]), (BUG, [])):
             cluster, notices = Cluster("abc", target=3), []

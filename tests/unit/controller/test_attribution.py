@@ -4,31 +4,37 @@ import json
 from dataclasses import replace
 
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.json_fields import Fields
+from flodl_tw.core.rank_set import RankSet
 from flodl_tw.core.status.report import Report
 from tests.support.in_memory import InMemoryTestCase
 from tests.support.restarts import BUG, TIMEOUT, Cluster
 
 ERRORS = {
     "bug": BUG,
-    "moved": replace(BUG, message="bad batch 12", line=f"/other/{BUG.line}"),
-    "other": replace(BUG, line="train.py:9 in main"),
-    "init": replace(BUG, line='train.py:3 in main: init_process_group("gloo", timeout=limit)'),
-    "comma": replace(BUG, line='lr=0.1,bs=32/train.py:3 in main: init_process_group("gloo", timeout=limit)'),
+    "moved": replace(BUG, message="bad batch 12", frame=StackFrame.parse(f"/other/{BUG.line}")),
+    "other": replace(BUG, frame=StackFrame.parse("train.py:9 in main")),
+    "init": replace(BUG, frame=StackFrame.parse('train.py:3 in main: init_process_group("gloo", timeout=limit)')),
+    "comma": replace(
+        BUG, frame=StackFrame.parse('lr=0.1,bs=32/train.py:3 in main: init_process_group("gloo", timeout=limit)')
+    ),
     "peer": TIMEOUT,
     "closed": replace(TIMEOUT, message="Connection closed by peer"),
     "logged": replace(BUG, type="logged ValueError"),
     "segfault": replace(BUG, type="crash", message="Segmentation fault"),
-    "ecc": replace(BUG, type="CUDA error", message="uncorrectable ECC error encountered", line=""),
+    "ecc": replace(BUG, type="CUDA error", message="uncorrectable ECC error encountered", frame=None),
     "mismatch": replace(BUG, type="C++ exception", message="gloo: op.preamble.length <= op.nbytes. 8 vs 4"),
-    "elsewhere": replace(TIMEOUT, message="Connection closed by peer", line="train.py:9 in log"),
+    "elsewhere": replace(TIMEOUT, message="Connection closed by peer", frame=StackFrame.parse("train.py:9 in log")),
     "handled": replace(BUG, type="handled ValueError"),
     "terminate": replace(BUG, type="its last line", message="terminate called"),
     "exit": replace(BUG, type="SystemExit", message="1"),
-    "warned": replace(BUG, type="its last line", message="WARNING: NaN", without_warning=("SystemExit", "1", BUG.line)),
+    "warned": replace(
+        BUG, type="its last line", message="WARNING: NaN", without_warning=("SystemExit", "1", BUG.frame)
+    ),
     "printed": replace(BUG, type="its last line", message="training failed: Input/output error"),
-    "disk": replace(BUG, type="CheckpointException on rank 1"),
-    "disks": replace(BUG, type="CheckpointException on ranks 0-1"),
+    "disk": replace(BUG, type="CheckpointException on rank 1", failed_ranks=RankSet.from_ranks([1])),
+    "disks": replace(BUG, type="CheckpointException on ranks 0-1", failed_ranks=RankSet.from_ranks([0, 1])),
     "subgroup": replace(BUG, type="CheckpointException"),
 }
 ALL = "all 2 ranks failed with the same error"
@@ -136,6 +142,6 @@ class MismatchTests(InMemoryTestCase):
         cluster = Cluster("abcdef", 6)
         cluster.throw("a", ERRORS["mismatch"])
         for number, host in enumerate("bcdef"):
-            cluster.throw(host, replace(TIMEOUT, line=f"train.py:{number} in step"))
+            cluster.throw(host, replace(TIMEOUT, frame=StackFrame.parse(f"train.py:{number} in step")))
         notes = cluster.play("crash:a").run.state.ended_rounds[0].reason.notes
         self.assertEqual(notes[1:], tuple(f"rank {rank} was at train.py:{rank - 1} in step" for rank in (1, 2, 3)))

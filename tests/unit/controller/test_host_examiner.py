@@ -62,13 +62,13 @@ class FailureTests(ExaminerTestCase):
         self.form(rounds(2, spare_ranks=1))
         self.changes["b"] = (DOWN,)
         for _ in range(2):
-            self.crash(RankError("its last line", "watchdog: no step for 60 s", ""))
+            self.crash(RankError("its last line", "watchdog: no step for 60 s"))
         self.assertEqual((self.world, self.job.window.quarantine), ("ab", {}))
 
     def test_spare_is_preferred_to_a_failed_host_whose_link_is_only_a_note(self):
         self.form(rounds(2, spare_ranks=1))
         self.changes["a"] = (DOWN,)
-        self.crash(RankError("its last line", "Network is unreachable", ""))
+        self.crash(RankError("its last line", "Network is unreachable"))
         self.assertEqual((self.world, self.job.window.quarantine["a"].is_precaution), ("sb", True))
 
     def test_host_whose_gpu_asks_to_be_drained_is_replaced_only_by_a_spare(self):

@@ -11,7 +11,7 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from flodl_tw.agent.control.join_status import read_state
 from flodl_tw.cli.client import ControllerClient
-from flodl_tw.cli.run_text import to_state
+from flodl_tw.cli.run_text import identify_run
 from flodl_tw.cli.runs import show_runs
 from flodl_tw.cli.status import show_status, watch
 from flodl_tw.config.reader import OptionReader
@@ -162,7 +162,7 @@ class ModeTests(OperatorTestCase):
 
         def identify(text):
             troubles = [{"who": [], "what": text, "todo": ""}] if text else []
-            return to_state(Fields({**run, "troubles": troubles})).values
+            return identify_run(Fields({**run, "troubles": troubles}))
 
         slow = identify("rank 1 is slow for 59 s: its peers wait 45% of the time")
         self.assertEqual(slow, identify("rank 1 is slow for 1 min 2 s: its peers wait 9% of the time"))
@@ -177,7 +177,7 @@ class ModeTests(OperatorTestCase):
         (host,) = join_hosts(server, 1)
         server.turn()
         host.messages()
-        host.send(host.talk.encode_extension(Departing("its agent was interrupted by SIGINT")))
+        host.send(host.talk.encode_extension(Departing("SIGINT")))
         host.hang_up()
         server.turn()
         body = HttpResponse(server.http(build_request("GET", "/runs"))).body

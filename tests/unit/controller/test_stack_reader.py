@@ -5,7 +5,7 @@ from __future__ import annotations
 import unittest
 
 from flodl_tw.controller.stack_collector import StackReader
-from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.frames import Origin, StackFrame
 from flodl_tw.core.json_fields import Fields, ShapeError
 from flodl_tw.core.wire.stacks import RankStack
 
@@ -25,7 +25,7 @@ class StackReaderTests(unittest.TestCase):
 
     def test_every_difference_is_kept(self) -> None:
         moved = (STACK.frames[0]._replace(line=9),)
-        for change in ({"rank": 8}, {"source": "py-spy"}, {"frames": moved}, {"handled": "OSError"}):
+        for change in ({"rank": 8}, {"source": "py-spy"}, {"frames": moved}, {"handled": Origin("OSError")}):
             stack = STACK._replace(**change)
             self.assertEqual(self.read(stack), stack)
 

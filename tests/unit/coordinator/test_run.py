@@ -149,7 +149,7 @@ class MissingCoordinatorTests(InMemoryTestCase):
         for model_sig, error, expected in (
             (None, parse_stderr_tail(panic), True),
             (bytes(32), None, True),
-            (bytes(32), RankError("ValueError", "shape", ""), False),
+            (bytes(32), RankError("ValueError", "shape"), False),
             (None, None, False),
         ):
             server = ClockedController(window(target_ranks=1))

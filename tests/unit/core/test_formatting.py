@@ -24,15 +24,6 @@ class ListTests(unittest.TestCase):
         ):
             self.assertEqual(formatting.format_ranges(numbers), text)
 
-    def test_listed_ranks_are_read_back(self):
-        for ranks in ([], [3], [0, 1, 2, 7, 9, 10], range(4, 12), range(0, 16, 2)):
-            text = formatting.format_ranks(ranks)
-            self.assertEqual([rank for rank in range(20) if formatting.is_listed(rank, text)], list(ranks))
-
-    def test_number_of_omitted_ranks_is_not_read_as_a_rank(self):
-        text = formatting.format_ranks(range(0, 22, 2))
-        self.assertEqual([rank for rank in range(22) if formatting.is_listed(rank, text)], list(range(0, 16, 2)))
-
     def test_ranks_are_pluralized(self) -> None:
         for ranks, text in (([3], "rank 3"), (range(3, 7), "ranks 3-6"), ([1, 5], "ranks 1, 5")):
             self.assertEqual(formatting.format_ranks(ranks), text)

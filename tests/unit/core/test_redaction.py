@@ -12,9 +12,9 @@ from flodl_tw.core.output_tail import OutputTail, format_lines
 from flodl_tw.core.redaction import redact_command, redact_secrets, register_secrets
 from flodl_tw.core.store.waits import decode_key
 from flodl_tw.core.tokens import REDACTED, parse_token
-from flodl_tw.core.wire.extensions import MAX_REASON, Departing, NewRound, RankLocation, decode_extension
+from flodl_tw.core.wire.extensions import MAX_REASON, NewRound, RankLocation, decode_extension
 from flodl_tw.core.wire.negotiation import JoinOptions, encode_options, extract_options
-from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_report
+from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_plain_report, encode_report
 
 ORDINARY_ARGUMENTS = (
     *("--metric_key eval/loss", "--pad_token <pad>", "--eos_token <|im_end|>", "--cache-key v1", "--max_tokens 4096"),
@@ -167,15 +167,15 @@ class RedactionTests(unittest.TestCase):
 
     def test_controller_redacts_the_token_in_a_report(self):
         token = parse_token("c4" * 16, "test").hex()
-        _, error = decode_report(encode_report(0, RankError("Error", token.upper(), f"run({token})")))
-        self.assertEqual(error, RankError("Error", REDACTED, f"run({REDACTED})"))
+        _, error = decode_report(encode_report(0, RankError("Error", token.upper(), StackFrame.parse(f"run({token})"))))
+        self.assertEqual(error, RankError("Error", REDACTED, StackFrame.parse(f"run({REDACTED})")))
 
     def test_text_from_agents_is_redacted_before_it_is_truncated(self):
         secret = "hf_" + "Q" * 34
         text = "x" * (MAX_REASON - 20) + f" {secret}"
         received = (
-            decode_report(encode_report(0, RankError("Error", secret, secret))),
-            decode_extension(Departing.KIND, json.dumps({"reason": text}).encode()),
+            decode_report(encode_report(0, RankError("Error", secret, StackFrame.parse(secret)))),
+            decode_report(encode_plain_report(0, RankError("Error", "", StackFrame("f", "a.py", 1, secret)))),
             decode_extension(NewRound.KIND, json.dumps({"round": 0, "reason": text}).encode()),
             extract_options(encode_options(JoinOptions(unhealthy=secret))),
             StackFrame.sanitized("main", f"/data/{secret}/train.py", 1),
@@ -188,10 +188,10 @@ class RedactionTests(unittest.TestCase):
 
     def test_controller_cuts_the_stalled_line_at_its_first_quote(self):
         place = {"round": 0, "rank": 0, "function": "main", "file": "train.py", "line": 3, "is_waiting": False}
-        lines = {"code": "login(user, \"QQ\", 'QQ')", "awaited": "a thread at io.py:2 in run: login('QQ')"}
+        lines = {"code": "login(user, \"QQ\", 'QQ')", "awaited_frame": StackFrame("run", "io.py", 2, "login('QQ')")}
         location = decode_extension(RankLocation.KIND, json.dumps(place | lines).encode())
         self.assertEqual(str(location.frame), "train.py:3 in main: login(user, …")
-        self.assertEqual(location.awaited, "a thread at io.py:2 in run: login(…")
+        self.assertEqual(str(location.awaited_frame), "io.py:2 in run: login(…")
 
     def test_agent_masks_output_without_changing_offsets(self):
         register_secrets({"A_TOKEN": "QQQQQQQQ"})

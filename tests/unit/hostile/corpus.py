@@ -8,6 +8,7 @@ from functools import cache
 
 from hypothesis import strategies as st
 
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.extensions import (
     CanRestart,
     ExtensionFrame,
@@ -37,7 +38,7 @@ ROUND_FRAMES: tuple[ExtensionFrame, ...] = (
     Torchrun(2, 4, 8, "id"),
 )
 ROUNDS = tuple(encode_extension(KEY, 4, message)[HEADER_BYTES:] for message in ROUND_FRAMES)
-REPORTS = (encode_report(3, RankError("ValueError", "boom", "train.py:3 in main: raise")),)
+REPORTS = (encode_report(3, RankError("ValueError", "boom", StackFrame.parse("train.py:3 in main: raise"))),)
 STORE = tuple(HELLO + b"".join(up for call in calls(path) for up, _ in call.turns) for path in CAPTURES)
 PROXY = (
     b"PROXY TCP4 192.168.1.5 10.0.0.1 40000 29500\r\n",

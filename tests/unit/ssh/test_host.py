@@ -43,12 +43,12 @@ class LauncherLinkTests(unittest.TestCase):
 
     def test_lost_connection_is_the_cause_of_the_stop(self):
         self.link.handle_eof()
-        self.assertEqual(self.link.describe_stop("SIGTERM"), "its agent lost its connection to the launcher")
+        self.assertTrue(self.link.is_cut_off)
 
     def test_signal_before_the_end_of_file_remains_the_cause(self):
         self.send(SIGINT)
         self.link.handle_eof()
-        self.assertEqual(self.link.describe_stop("SIGINT"), "its agent received SIGINT")
+        self.assertFalse(self.link.is_cut_off)
 
     def test_holder_of_the_name_is_the_previous_agent(self):
         self.link.log = Mock()

@@ -7,6 +7,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from flodl_tw.cli.report import find_report
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS
 from flodl_tw.core.wire.rank_errors import RankError
@@ -42,7 +43,10 @@ class StoredReportTests(InMemoryTestCase):
         self.host.messages()
 
     def crash(self):
-        talk, error = self.host.talk, RankError("ValueError", "api_key=unregistered", "a.py:7 in main")
+        talk, error = (
+            self.host.talk,
+            RankError("ValueError", "api_key=unregistered", StackFrame.parse("a.py:7 in main")),
+        )
         self.host.send(talk.encode_error_report(0, error) + talk.encode_exit(0, 1))
         self.host.send(talk.encode_extension(OutputChunk(0, 0, 0, encode_base64(OUTPUT))))
         self.host.hang_up()

@@ -47,7 +47,7 @@ class RestartLogTests(InMemoryTestCase):
         self.assertEqual(self.read("time", "host"), [(time, "b")])
 
     def test_reason_is_private_short_and_redacted(self):
-        self.cluster.throw("a", RankError("ValueError", "api_key=unregistered " + "long " * 100, ""))
+        self.cluster.throw("a", RankError("ValueError", "api_key=unregistered " + "long " * 100))
         self.cluster.play("crash:a")
         ((reason,),) = self.read("reason")
         self.assertNotIn("unregistered", reason)

@@ -24,6 +24,8 @@ def _read(frame: Frame) -> HostMessage:
     if frame.kind is FrameKind.JOIN:
         return decode_join(frame.payload, frame.version)
     if frame.kind is FrameKind.REPORT:
+        # The backend has no protocol number, so the controller of any release must accept its frames.
+        assert list(json.loads(frame.payload)) == ["rank", "type", "message", "line"]
         return decode_report(frame.payload)
     return decode_extension(frame.kind, frame.payload) if frame.payload else HEARTBEAT
 

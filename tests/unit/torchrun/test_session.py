@@ -44,7 +44,7 @@ class SessionTests(unittest.TestCase):
 
     def test_local_failure_requests_new_round(self) -> None:
         self.join_world()
-        exits = {1: (1, RankError("ValueError", "no labels", "")), 0: (-9, None)}
+        exits = {1: (1, RankError("ValueError", "no labels")), 0: (-9, None)}
         (request,) = self.controller.decode(self.session.encode_restart(exits))
         self.assertEqual((type(request), request.round), (NewRound, 0))
         self.assertRegex(request.reason, "rank 1 .*code 1 .*ValueError: no labels.*rank 0 .*SIGKILL")
@@ -78,7 +78,7 @@ class SessionTests(unittest.TestCase):
 
     def test_failure_reports_errors_and_exits(self) -> None:
         self.exchange(self.controller.accept(4, 5), self.controller.form())
-        error = RankError("ValueError", "no labels", "")
+        error = RankError("ValueError", "no labels")
         output = self.controller.decode(self.session.encode_failures({1: (1, error), 0: (-9, None)}))
         self.assertEqual(output, [(5, error), RankExited(5, 1), RankExited(4, -9)])
 

@@ -14,6 +14,7 @@ from unittest import mock
 from twisted.internet.testing import MemoryReactorClock
 
 from flodl_tw.core.failover.registry import SessionRegistry
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.run.events import CoordinatorChanged
 from flodl_tw.core.run.settings import AfterRun, RoundSettings, RunSettings
 from flodl_tw.core.status import conditions, diagnostics
@@ -140,7 +141,7 @@ class SchemaTests(RunJsonTestCase, ExaminerTestCase):
         for client in clients[:2]:
             client.messages()
             client.send(client.talk.encode_extension(CanRestart()))
-        error = clients[0].talk.encode_error_report(0, RankError("ValueError", "boom", "a.py:1 in f"))
+        error = clients[0].talk.encode_error_report(0, RankError("ValueError", "boom", StackFrame.parse("a.py:1 in f")))
         clients[0].send(error + clients[0].talk.encode_exit(0, 1))
         yield "training", self.fetch(harness)
         harness.turn()
@@ -346,7 +347,7 @@ class RecordTests(RunJsonTestCase):
         host = join_hosts(harness, 2)[1]
         harness.turn()
         host.messages()
-        host.send(host.talk.encode_error_report(1, RankError("ValueError", "boom", "")) + host.talk.encode_exit(1, 3))
+        host.send(host.talk.encode_error_report(1, RankError("ValueError", "boom")) + host.talk.encode_exit(1, 3))
         document = self.fetch(harness)
         fields = [document["failure_cause"][key] for key in ("kind", "host", "rank", "exit_code", "error")]
         self.assertEqual(fields, ["rank-exit", "h1", 1, 3, "ValueError: boom"])

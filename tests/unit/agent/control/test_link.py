@@ -22,7 +22,7 @@ from tests.unit.agent.links import AgentTestCase, LinkTransport, decode_hello
 ACCEPT = Accept((0,), None, 600)
 WORLD = WorldFormed("7b7d", None)
 ABORT = Abort("over")
-BOOM = RankError("ValueError", "boom", "")
+BOOM = RankError("ValueError", "boom")
 REJECT = Reject("window-closed: late")
 
 

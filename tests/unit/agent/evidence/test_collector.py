@@ -17,11 +17,12 @@ from flodl_tw.agent.evidence.links import LinkState
 from flodl_tw.agent.evidence.memory import Memory, MemoryState
 from flodl_tw.agent.gpu.devices import Device, select_cpu_devices
 from flodl_tw.agent.gpu.visibility import GpuView, find_rank_gpus
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.host_changes import COLLECT_SECS, Change, HostChanges
 from flodl_tw.core.wire.host_changes import ChangeKind as Kind
 from flodl_tw.core.wire.rank_errors import RankError
 
-CUDA_ERROR = RankError("RuntimeError", "CUDA error: unspecified launch failure", "")
+CUDA_ERROR = RankError("RuntimeError", "CUDA error: unspecified launch failure")
 RANK_PID = 1 << 22  # No process has this PID.
 ASSIGNED = LocalJob(find_rank_gpus([Device(1, "GPU-1", "H100")], GpuView.ALL, {}), pids={RANK_PID})
 LOST = "Unable to determine the device handle for GPU1: 0000:9B:00.0: Unknown Error"
@@ -107,7 +108,7 @@ class GpuTests(CollectorTestCase):
     def test_gpus_are_suspect_after_a_cuda_error_but_not_after_a_script_error(self):
         self.start(ASSIGNED)
         self.assertTrue(self.collector.suspects_gpus())
-        self.fail_rank(0, RankError("ValueError", "bad batch", "train.py:5"))
+        self.fail_rank(0, RankError("ValueError", "bad batch", StackFrame.parse("train.py:5")))
         self.assertFalse(self.collector.suspects_gpus())
         self.fail_rank(0)
         self.successResultOf(self.collector.handle_request(None))
@@ -262,7 +263,7 @@ class GpuTests(CollectorTestCase):
 
     def test_script_error_does_not_wait_for_the_driver(self):
         self.start(numbered())
-        self.fail_rank(0, RankError("ValueError", "boom", ""))
+        self.fail_rank(0, RankError("ValueError", "boom"))
         self.assertEqual((self.find_fault(), self.queries), (None, 1))
 
     def test_only_new_xids_of_the_jobs_gpus_are_reported(self):
@@ -306,9 +307,9 @@ class PortTests(CollectorTestCase):
         self.is_up = False
         self.train(2 * collector.PORT_CHECK_REPORTS)
         self.assert_changes((Kind.PORT_DOWN, "mlx5_0:1", False))
-        self.fail_rank(0, RankError("DistBackendError", "ncclRemoteError: remote process exited", ""))
+        self.fail_rank(0, RankError("DistBackendError", "ncclRemoteError: remote process exited"))
         self.assert_changes((Kind.PORT_DOWN, "mlx5_0:1", False))
-        self.fail_rank(0, RankError("DistBackendError", "ncclSystemError", ""))
+        self.fail_rank(0, RankError("DistBackendError", "ncclSystemError"))
         self.assert_changes((Kind.PORT_DOWN, "mlx5_0:1", True))
 
     def test_collectives_that_were_already_queued_do_not_clear_a_port(self):

@@ -21,9 +21,9 @@ from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.net.interfaces import Interface
 
 JOB = LocalJob(RankGpus(None, (), False), {"GLOO_SOCKET_IFNAME": "data0"}, has_peers=True)
-GLOO_ERROR = {0: RankError("RuntimeError", "[gloo/transport/tcp/pair.cc:534] Connection closed by peer", "")}
-CONNECT_ERROR = {0: RankError("RuntimeError", "Gloo connectFullMesh failed", "")}
-NCCL_ERROR = {0: RankError("DistBackendError", "NCCL error: remote process exited", "")}
+GLOO_ERROR = {0: RankError("RuntimeError", "[gloo/transport/tcp/pair.cc:534] Connection closed by peer")}
+CONNECT_ERROR = {0: RankError("RuntimeError", "Gloo connectFullMesh failed")}
+NCCL_ERROR = {0: RankError("DistBackendError", "NCCL error: remote process exited")}
 
 
 class FileTestCase(SynchronousTestCase):
@@ -293,7 +293,7 @@ class InfiniBandTests(FileTestCase):
         self.write({state: "4: ACTIVE"})
         self.compare(source, {state: "1: DOWN"}, replace(JOB, errors=NCCL_ERROR))
         for error in ("ncclRemoteError", "ncclSystemError"):
-            found = self.compare(source, {}, replace(JOB, errors={0: RankError("DistBackendError", error, "")}))
+            found = self.compare(source, {}, replace(JOB, errors={0: RankError("DistBackendError", error)}))
             self.assertEqual(found, [Change(Kind.PORT_DOWN, "mlx5_0:1", may_be_unrelated=True)])
 
     def test_flap(self):

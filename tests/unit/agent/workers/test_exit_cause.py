@@ -22,11 +22,11 @@ class SigkillTests(TestCase):
             (EXITED, KILLED.replace("Killed", "Bus error"), False),
             ("boom", KILLED, False),
         ):
-            error = explain_killed_worker(RankError("RuntimeError", message, ""), stderr.encode(), lambda: "hint")
+            error = explain_killed_worker(RankError("RuntimeError", message), stderr.encode(), lambda: "hint")
             self.assertEqual(error.message, f"{message} (hint)" if has_hint else message)
 
     def test_loader_worker_that_died_of_an_unknown_cause_gets_a_weaker_hint(self):
-        error = explain_killed_worker(RankError("RuntimeError", EXITED, ""), b"", lambda: "hint")
+        error = explain_killed_worker(RankError("RuntimeError", EXITED), b"", lambda: "hint")
         self.assertIn("often run out of host memory", error.message)
 
 
@@ -37,7 +37,7 @@ class WorkerCrashTests(TestCase):
     FETCH = b'  File "reductions.py", line 541, in \x1b[35mrebuild_storage_fd\x1b[0m\n'
 
     def explain(self, stderr, kind="RuntimeError", message=EXITED, old=b""):
-        error = explain_killed_worker(RankError(kind, message, ""), old + stderr, lambda: "hint", len(stderr))
+        error = explain_killed_worker(RankError(kind, message), old + stderr, lambda: "hint", len(stderr))
         return error.message.removeprefix(message).strip(" ()")
 
     def test_signal_that_the_worker_printed_is_named(self):

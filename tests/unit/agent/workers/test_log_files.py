@@ -16,12 +16,13 @@ from flodl_tw.agent.workers import log_files
 from flodl_tw.agent.workers.log_files import ErrorFiles, LogFiles, error_path_prefix
 from flodl_tw.core.diagnosis.stderr import MAX_ERROR_FILE
 from flodl_tw.core.errors import SettingError
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.launch import agent_settings
 from flodl_tw.util.output_writer import STDERR, STDOUT
 from tests.support.capabilities import can_change_user
 
-BOOM = RankError("ValueError", "boom", "")
+BOOM = RankError("ValueError", "boom")
 DATA = b'{"message":{"message":"ValueError: boom","extraInfo":{"py_callstack":"","timestamp":"1"}}}'
 
 
@@ -240,7 +241,7 @@ class TestRead(ErrorFilesTestCase):
     def test_huge_traceback_is_summarized(self) -> None:
         deep = {"py_callstack": '  File "a.py", line 1, in f\n    f()\n' * 100_000}
         self.path().write_text(json.dumps({"message": {"message": "RecursionError: deep", "extraInfo": deep}}))
-        self.assertEqual(self.files.read(0), RankError("RecursionError", "deep", "a.py:1 in f: f()"))
+        self.assertEqual(self.files.read(0), RankError("RecursionError", "deep", StackFrame.parse("a.py:1 in f: f()")))
 
     def test_invalid_files_are_ignored_without_blocking(self) -> None:
         other = self.base / "other.json"

@@ -174,7 +174,7 @@ class ShortOutageTests(FaultTestCase):
         self.assert_training([0], a, b)
 
     def test_frame_under_another_key_ends_the_connection(self) -> None:
-        for message in (Departing("forged"), Numbered(1)):
+        for message in (Departing("SIGTERM"), Numbered(1)):
             self.reset_cluster()
             self.train()
             controller_end = self.wires[0].far

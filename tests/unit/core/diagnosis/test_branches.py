@@ -9,13 +9,21 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RankPlace, RunFailure
 from flodl_tw.core.diagnosis.failure_text import format_cause, format_update
 from flodl_tw.core.failover.codec import build_reader, to_json
 from flodl_tw.core.formatting import format_ranks
+from flodl_tw.core.frames import Origin, StackFrame
+from flodl_tw.core.rank_set import RankSet
+from tests.support.frames import parse_path
 
 HELPER = "utils.py:9 in reduce"
-ERROR = "OutOfMemoryError from losses.py:7"
+ERROR = Origin("OutOfMemoryError", "losses.py", 7)
+PAIR = RankSet.from_ranks([1, 2])
+
+
+def on_path(*texts, **fields):
+    return RankContext(StackFrame.parse(HELPER), parse_path(*texts), **fields)
 
 
 def called_from(line, **fields):
-    return RankContext((f"train.py:{line} in fit", HELPER), **fields)
+    return on_path(f"train.py:{line} in fit", HELPER, **fields)
 
 
 def make_hang(*contexts, places=1, suspect=None):
@@ -30,7 +38,7 @@ def list_lines(*contexts, **options):
 
 class BranchTests(unittest.TestCase):
     def test_ranks_at_one_line_are_shown_apart(self):
-        hang = make_hang(called_from(1), called_from(2, handled=ERROR, group="ranks 1-2"), called_from(1))
+        hang = make_hang(called_from(1), called_from(2, handled=ERROR, group=PAIR), called_from(1))
         expected = [
             "  rank 1 waits at      utils.py:9 in reduce",
             "    called from        train.py:2 in fit",
@@ -62,25 +70,27 @@ class BranchTests(unittest.TestCase):
 
     def test_merged_ranks_show_the_library_line_that_they_share(self):
         lock = "filelock/_api.py:5 in acquire"
-        contexts = {rank: RankContext((*called_from(rank).path, lock)) for rank in range(8)}
+        contexts = {rank: on_path(f"train.py:{rank} in fit", HELPER, lock) for rank in range(8)}
         (place,) = add_branches([RankPlace(tuple(contexts), HELPER, False)], contexts, None, format_ranks)
         self.assertEqual([detail.text for detail in place.branches[-1].details], ["3 different paths", lock])
         for branch in place.branches:
             self.assertIn(("inside", lock), [(detail.label, detail.text) for detail in branch.details])
 
     def test_merged_ranks_list_their_exceptions(self):
-        contexts = [called_from(1, handled=f"Error{rank}", group="ranks 0-5" * (rank < 6)) for rank in range(8)]
+        contexts = [
+            called_from(1, handled=Origin(f"Error{rank}"), group=PAIR if rank < 6 else None) for rank in range(8)
+        ]
         self.assertEqual(list_lines(*contexts)[-1], "while handling Error5; Error6; Error7")
         self.assertEqual(list_lines(*contexts, called_from(1))[-1], "some handling Error5; Error6; Error7")
 
     def test_few_groups_are_shown_apart_and_many_together(self):
-        contexts = [called_from(1, group=f"ranks {rank & ~1}-{rank | 1}") for rank in range(20)]
+        contexts = [called_from(1, group=RankSet.from_ranks([rank & ~1, rank | 1])) for rank in range(20)]
         self.assertEqual(list_lines(*contexts[:4])[1::2], ["in the group of ranks 0-1", "in the group of ranks 2-3"])
         self.assertEqual(list_lines(*contexts)[1:], ["in the groups of ranks 0-1; ranks 2-3; ranks 4-5 and 7 more"])
 
     def test_any_number_of_places_fits_on_a_screen(self):
         contexts = [
-            RankContext((*(f"{file}.py:{n} in f" for file in "abcdef"), HELPER), ERROR, "ranks 0-1") for n in range(12)
+            on_path(*(f"{file}.py:{n} in f" for file in "abcdef"), HELPER, handled=ERROR, group=PAIR) for n in range(12)
         ]
         for ranks in range(1, 13):
             for places in range(1, ranks + 1):

@@ -1,16 +1,17 @@
 """Call paths, and the frames that are chosen from them."""
 
-import json
 import unittest
 
 from flodl_tw.core.diagnosis.call_paths import MAX_PATH_BYTES, build_path, describe_path, identify_path
 from flodl_tw.core.frames import GAP, StackFrame, cut_at_quote, limit_frames, select_frame
+from flodl_tw.core.json_fields import encode_json
+from tests.support.frames import format_path, parse_path
 
 PACKAGES = "/env/lib/python3.11/site-packages"
 
 
 def make_path(names):
-    return tuple(f"{name}.py:1 in f: f()" for name in names.split())
+    return tuple(StackFrame("f", f"{name}.py", 1, "f()") for name in names.split())
 
 
 def describe(names, location, *others, max_frames=3, **options):
@@ -54,25 +55,25 @@ class BuildPathTests(unittest.TestCase):
             StackFrame("main", "/home/ann/cli.py", 2, "train('hunter2')", is_changed=True),
         ]
         expected = ("cli.py:2 in main: train(… [file has changed]", "transformers/trainer.py:5 in train: sync()")
-        self.assertEqual(build_path(frames), expected)
+        self.assertEqual(format_path(build_path(frames)), expected)
         self.assertEqual(build_path(frames[:1]), ())
 
     def test_long_path_loses_source_lines_before_frames(self):
         path = build_path([StackFrame("f", "a.py", line, "x" * 200) for line in range(60)])
         self.assertEqual(len(path), 60)
-        self.assertEqual([": x" in path[index] for index in (0, 30, -1)], [True, False, True])
+        self.assertEqual([bool(path[index].code) for index in (0, 30, -1)], [True, False, True])
 
     def test_longest_path_keeps_its_ends_and_location(self):
         frames = [StackFrame("é" * 200, f"{PACKAGES}/a.py", line) for line in range(97)]
         frames[48] = StackFrame("step", "train.py", 1)
         path = build_path(frames)
-        self.assertLessEqual(len(json.dumps(path, ensure_ascii=False).encode()), MAX_PATH_BYTES)
-        self.assertLessEqual({"a.py:0", "train.py:1", "a.py:96"}, {line.split()[0] for line in path})
+        self.assertLessEqual(len(encode_json(path).encode()), MAX_PATH_BYTES)
+        self.assertLessEqual({"a.py:0", "train.py:1", "a.py:96"}, {f"{frame.file}:{frame.line}" for frame in path})
 
     def test_long_path_of_own_frames_keeps_the_innermost_line_of_a_library(self):
         own = [StackFrame("f" * 60, "a.py", line) for line in range(90)]
         path = build_path([StackFrame("acquire", f"{PACKAGES}/filelock/_api.py", 5), *own])
-        self.assertEqual(path[-1], "filelock/_api.py:5 in acquire")
+        self.assertEqual(str(path[-1]), "filelock/_api.py:5 in acquire")
 
 
 class DescribePathTests(unittest.TestCase):
@@ -120,7 +121,7 @@ class DescribePathTests(unittest.TestCase):
 
     def test_unknown_paths_and_source_lines_make_no_fork(self):
         path = make_path("main step")
-        self.assertEqual(describe_path(path, path[1], [(), ("main.py:1 in f", "step.py:1 in f")], 3), [])
+        self.assertEqual(describe_path(path, path[1], [(), parse_path("main.py:1 in f", "step.py:1 in f")], 3), [])
         self.assertEqual(describe("", "step", "main step"), [])
 
     def test_shared_path_has_context_only_in_a_helper_or_package(self):

@@ -4,6 +4,8 @@ from unittest import TestCase
 
 from flodl_tw.core.chains import MAX_CHAIN_CHARS, find_library_frames, format_row
 from flodl_tw.core.diagnosis.call_paths import describe_path
+from flodl_tw.core.frames import GAP, StackFrame
+from tests.support.frames import parse_path
 
 SCRIPT = "train.py:9 in <module>: loop.fit()"
 FORK = "coach/loop.py:2 in fit: emit()"
@@ -15,7 +17,9 @@ PEER = (SCRIPT, "coach/loop.py:1 in fit: step()")
 
 
 def describe(path, *others, location=SCRIPT, max_frames=3, is_waiting=True):
-    return [detail.text for detail in describe_path(path, location, others, max_frames, is_waiting=is_waiting)]
+    frames, *other_frames = (parse_path(*texts) for texts in (path, *others))
+    details = describe_path(frames, StackFrame.parse(location), other_frames, max_frames, is_waiting=is_waiting)
+    return [detail.text for detail in details]
 
 
 class ChainTests(TestCase):
@@ -48,7 +52,7 @@ class ChainTests(TestCase):
             self.assertLessEqual(len(chain), MAX_CHAIN_CHARS)
 
     def test_long_name_is_cut(self):
-        self.assertEqual(len(format_row([f"p/a.py:1 in {'f' * 300}", "…"], range(2))), MAX_CHAIN_CHARS)
+        self.assertEqual(len(format_row([StackFrame("f" * 300, "p/a.py", 1), GAP], range(2))), MAX_CHAIN_CHARS)
 
     def test_installed_program_is_not_a_library(self):
         for start, expected in (
@@ -56,4 +60,4 @@ class ChainTests(TestCase):
             ([SCRIPT, "lab/cli.py:1 in main"], {2}),
             (["click/core.py:1 in main", "lab/cli.py:1 in train"], {0, 2}),
         ):
-            self.assertEqual(find_library_frames([*start, FORK, "lab/model.py:1 in step"]), expected)
+            self.assertEqual(find_library_frames(parse_path(*start, FORK, "lab/model.py:1 in step")), expected)

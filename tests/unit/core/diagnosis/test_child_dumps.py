@@ -4,6 +4,7 @@ from unittest import TestCase
 
 from flodl_tw.core.diagnosis.stderr import explain_crashed_subprocess, parse_stderr_tail
 from flodl_tw.core.diagnosis.stderr_tail import TAIL_BYTES, StderrTail
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.rank_errors import RankError
 
 DUMP = b"""\
@@ -21,8 +22,12 @@ Current thread's C stack trace (most recent call first):
 Extension modules: numpy._core._multiarray_umath (total: 1)
 """
 SHUTDOWN_DUMP = b"".join(line for line in DUMP.splitlines(True) if b" File " not in line or b"train.py" in line)
-POOL = RankError("concurrent.futures.process.BrokenProcessPool", "terminated", "/home/train.py:9 in main: result()")
-COMMAND = RankError("subprocess.CalledProcessError", "cp returned 1", "/home/train.py:12 in main: upload()")
+POOL = RankError(
+    "concurrent.futures.process.BrokenProcessPool", "terminated", StackFrame.parse("/home/train.py:9 in main: result()")
+)
+COMMAND = RankError(
+    "subprocess.CalledProcessError", "cp returned 1", StackFrame.parse("/home/train.py:12 in main: upload()")
+)
 REMARK = "(earlier, a child process crashed: Segmentation fault, at train.py:4 in score)"
 
 

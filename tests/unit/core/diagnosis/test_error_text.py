@@ -6,12 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail, read_traceback_file
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.sanitize import abbreviate, shorten
 from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, sanitize_field
 
 CALLER = 'Traceback (most recent call last):\n  File "train.py", line 1, in <module>\n    load()\n'
 SYNTAX = '  File "broken.py", line 3\n    def f(:\n          ^\nSyntaxError: invalid syntax\n'
-SYNTAX_ERROR = RankError("SyntaxError", "invalid syntax", "broken.py:3 in <module>: def f(:")
+SYNTAX_ERROR = RankError("SyntaxError", "invalid syntax", StackFrame.parse("broken.py:3 in <module>: def f(:"))
 ADVICE = "Do it only if you got the file from a trusted source. " * 8
 REFUSAL = "Unsupported global: GLOBAL transformers.training_args.TrainingArguments was not an allowed global"
 WEIGHTS_ONLY = (
@@ -55,7 +56,7 @@ class LongMessageTests(TestCase):
             self.assertIn(REFUSAL, error.message)
 
     def test_reason_survives_a_long_value(self):
-        error = RankError("ValueError", sanitize_field("message", f"{list(range(999))} is not a valid shape"), "")
+        error = RankError("ValueError", sanitize_field("message", f"{list(range(999))} is not a valid shape"))
         self.assertRegex(error.message, r"^\[0, 1, .*, \d+,… \d+, .* 998\] is not a valid shape$")
         self.assertRegex(error.with_remark("a hint").message, r"is not a valid shape \(a hint\)$")
 

@@ -8,11 +8,12 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.failure_text import format_headline
 from flodl_tw.core.diagnosis.signatures import classify
 from flodl_tw.core.diagnosis.stderr import explain_crashed_subprocess, locate_last_fault, parse_stderr_tail
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.rank_errors import NO_EXCEPTION, RankError
 
-LAST = RankError(NO_EXCEPTION, "closed", "")
-USAGE = RankError("error", "no such option", "")
-PRINTED = RankError("OSError", "full", "b.py:2 in g")
+LAST = RankError(NO_EXCEPTION, "closed")
+USAGE = RankError("error", "no such option")
+PRINTED = RankError("OSError", "full", StackFrame.parse("b.py:2 in g"))
 BOX = """\
 ╭─ Traceback (most recent call last) ─╮
 │ /jobs/a/long/directory/tra          │
@@ -50,12 +51,12 @@ class ExitRecordTests(TestCase):
             ("bad config", "KeyError: lr", ("KeyError", "lr (exit message: bad config)")),
             ("no data", "", ("SystemExit", "no data")),
         ):
-            self.assertEqual(explain(status, handled, PRINTED), RankError(*expected, "a.py:1 in f"))
+            self.assertEqual(explain(status, handled, PRINTED), RankError(*expected, StackFrame("f", "a.py", 1)))
 
     def test_exit_without_a_reason_adds_only_its_line(self):
         for printed, expected in (
-            (None, RankError("SystemExit", "3", "a.py:1 in f")),
-            (LAST, RankError(NO_EXCEPTION, "closed", "a.py:1 in f")),
+            (None, RankError("SystemExit", "3", StackFrame.parse("a.py:1 in f"))),
+            (LAST, RankError(NO_EXCEPTION, "closed", StackFrame.parse("a.py:1 in f"))),
             (USAGE, USAGE),
             (PRINTED, PRINTED),
         ):
@@ -67,14 +68,14 @@ class ExitRecordTests(TestCase):
         self.assertEqual(read_exit_file(text.encode()).explain(None, 5).line, "a.py:1 in <module>: sys.exit(5)")
 
     def test_warning_with_a_symptom_does_not_hide_the_last_words(self):
-        printed = RankError(NO_EXCEPTION, "no dataset (followed by a warning: upload timed out)", "")
+        printed = RankError(NO_EXCEPTION, "no dataset (followed by a warning: upload timed out)")
         self.assertEqual(explain(1, "ImportError: apex", printed).message, "apex (followed by: no dataset)")
 
     def test_last_words_follow_a_handled_exception_unless_they_repeat_it(self):
         self.assertEqual(explain(1, "ImportError: apex", LAST).message, "apex (followed by: closed)")
         self.assertEqual(explain(1, "OSError: closed", LAST).message, "closed")
         for noise in ("[W1226 socket.cpp:204] no hostname", "Connection closed by peer"):
-            self.assertEqual(explain(1, "KeyError: lr", RankError(NO_EXCEPTION, noise, "")).message, "lr")
+            self.assertEqual(explain(1, "KeyError: lr", RankError(NO_EXCEPTION, noise)).message, "lr")
 
     def test_traceback_of_a_subprocess_is_preferred_to_its_status(self):
         self.assertEqual(explain(1, "subprocess.CalledProcessError: status 1", PRINTED), PRINTED)
@@ -97,11 +98,16 @@ class StderrTests(TestCase):
     def test_rich_traceback(self):
         for text in (BOX, indent(BOX, " " * 9)):
             error = parse_stderr_tail(f"{text}wandb: synced\n".encode())
-            self.assertEqual(error, RankError("OSError", "full", "/jobs/a/long/directory/train.py:7 in main: load()"))
+            self.assertEqual(
+                error,
+                RankError("OSError", "full", StackFrame.parse("/jobs/a/long/directory/train.py:7 in main: load()")),
+            )
 
     def test_loguru_traceback(self):
         text = format_traceback("OSError: full").replace("  File", "> File")
-        self.assertEqual(parse_stderr_tail(text.encode()), RankError("OSError", "full", "a.py:1 in f"))
+        self.assertEqual(
+            parse_stderr_tail(text.encode()), RankError("OSError", "full", StackFrame.parse("a.py:1 in f"))
+        )
 
     def test_output_at_exit_does_not_hide_the_message(self):
         for text, message in (
@@ -122,11 +128,11 @@ class StderrTests(TestCase):
         ):
             text = f"terminate called\nFatal Python error: Aborted\n\n{stacks}"
             error = parse_stderr_tail(text.encode(), has_crashed=True)
-            self.assertEqual(error, RankError(NO_EXCEPTION, "terminate called", line))
+            self.assertEqual(error, RankError(NO_EXCEPTION, "terminate called", StackFrame.parse(line)))
 
     def test_last_fault_is_located(self):
         stderr = f"Fatal Python error: Bus error\n\n{format_thread('Current thread', 'own.py')}".encode()
-        self.assertEqual((locate_last_fault(stderr).line, locate_last_fault(b"").line), ("own.py:2 in f", ""))
+        self.assertEqual((str(locate_last_fault(stderr).frame), locate_last_fault(b"").frame), ("own.py:2 in f", None))
 
     def test_survived_exception_does_not_explain_an_abort(self):
         stack = format_thread("Thread", "main.py")
@@ -135,13 +141,15 @@ class StderrTests(TestCase):
 
     def test_broken_pool_is_explained_by_the_crash_of_its_worker(self):
         stderr = f"Fatal Python error: Segmentation fault\n\n{format_thread('Current thread', 'own.py')}".encode()
-        broken = RankError("concurrent.futures.process.BrokenProcessPool", "terminated abruptly", "a.py:1 in f")
-        expected = RankError(broken.type, "a subprocess crashed: Segmentation fault", "own.py:2 in f")
+        broken = RankError(
+            "concurrent.futures.process.BrokenProcessPool", "terminated abruptly", StackFrame.parse("a.py:1 in f")
+        )
+        expected = RankError(broken.type, "a subprocess crashed: Segmentation fault", StackFrame.parse("own.py:2 in f"))
         self.assertEqual(explain_crashed_subprocess(broken, stderr), expected)
         self.assertEqual(explain_crashed_subprocess(PRINTED, stderr), PRINTED)
 
     def test_call_of_sys_exit_is_not_called_an_exception(self):
         failure = RunFailure(FailureKind.RANK_EXIT, "", "a", 0, 42).with_error(
-            RankError("SystemExit", "42", "a.py:1 in f")
+            RankError("SystemExit", "42", StackFrame.parse("a.py:1 in f"))
         )
         self.assertEqual(format_headline(failure), "rank 0 on a exited with code 42")

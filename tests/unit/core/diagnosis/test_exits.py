@@ -7,12 +7,13 @@ import unittest
 from flodl_tw.core.diagnosis.exits import ExitTracker
 from flodl_tw.core.errors import ViolationError
 from flodl_tw.core.formatting import format_exit_code
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.membership.constraints import Offer
 from flodl_tw.core.membership.ledger import Ledger
 from flodl_tw.core.wire.messages import Hello
 from flodl_tw.core.wire.rank_errors import RankError
 
-BOOM = RankError("ValueError", "boom", "a.py:1 in f")
+BOOM = RankError("ValueError", "boom", StackFrame.parse("a.py:1 in f"))
 
 
 class TestExits(unittest.TestCase):

@@ -7,12 +7,16 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.final_failure import add_restart_history
 from flodl_tw.core.diagnosis.signatures import classify
 from flodl_tw.core.error_path import ErrorPath
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.rank_errors import RankError
+from tests.support.frames import parse_path
 from tests.support.repository import ROOT
 
 
 def describe(message: str, error_type: str = "torch.distributed.DistNetworkError", frame: str = "") -> str:
-    error = RankError(error_type, message, "", ErrorPath((frame,)))
+    error = RankError(
+        error_type, message, StackFrame("main", "train.py", 1), ErrorPath(parse_path(frame) if frame else ())
+    )
     failure = RunFailure(FailureKind.RANK_EXIT, host="a", rank=0, raised=error)
     return "\n".join(add_restart_history(failure, None, restarts=0, has_restarts_left=False).notes)
 
@@ -47,7 +51,7 @@ class HalfWrittenCheckpointTests(TestCase):
 
     def test_errors_have_no_symptom_that_could_change_the_blame(self):
         for error_type, message in self.errors:
-            self.assertFalse(classify(RankError(error_type, message, "")))
+            self.assertFalse(classify(RankError(error_type, message)))
 
     def test_other_missing_files_get_no_note(self):
         for path in ("out/trainer_state.json", "out/checkpoint-10/mine.json"):

@@ -6,6 +6,7 @@ from flodl_tw.core.diagnosis.call_paths import build_path
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail, read_traceback_file
 from flodl_tw.core.diagnosis.traceback_text import locate
 from flodl_tw.core.frames import StackFrame, omit_infrastructure, select_frame
+from tests.support.frames import format_path
 
 LIB = "/env/lib/python3.11"
 SCRIPT = StackFrame("<module>", "train.py", 7)
@@ -90,7 +91,7 @@ class PlaceTests(TestCase):
         for name in ("spawn", "forkserver"):
             child = [EXECUTED, StackFrame("main", f"{LIB}/multiprocessing/{name}.py", 1)]
             self.assertEqual(select(*child, TRAINER, COMMAND_FUNCTION), TRAINER)
-            self.assertEqual(build_path([*child, SCRIPT][::-1]), (str(SCRIPT),))
+            self.assertEqual(format_path(build_path([*child, SCRIPT][::-1])), (str(SCRIPT),))
 
     def test_omitting_twice_changes_nothing(self):
         for inner in GENERATED.values():
@@ -102,12 +103,14 @@ class PlaceTests(TestCase):
 class PathTests(TestCase):
     def test_hang_path_omits_generated_code(self):
         generated = StackFrame("wrapper", "<string>", 2)
-        self.assertEqual(build_path([POST_INIT, generated, SCRIPT]), (str(SCRIPT), "acme/args.py:9 in __post_init__"))
-        self.assertEqual(build_path([COMMAND_FUNCTION, COMMAND]), (str(COMMAND), str(COMMAND_FUNCTION)))
+        self.assertEqual(
+            format_path(build_path([POST_INIT, generated, SCRIPT])), (str(SCRIPT), "acme/args.py:9 in __post_init__")
+        )
+        self.assertEqual(format_path(build_path([COMMAND_FUNCTION, COMMAND])), (str(COMMAND), str(COMMAND_FUNCTION)))
 
     def test_callers_omit_generated_code(self):
         own = StackFrame("__post_init__", "config.py", 4)
-        self.assertEqual(locate([own, INIT, SCRIPT]).path.callers, (str(SCRIPT),))
+        self.assertEqual(format_path(locate([own, INIT, SCRIPT]).path.callers), (str(SCRIPT),))
 
 
 class TracebackTests(TestCase):
@@ -130,4 +133,4 @@ class TracebackTests(TestCase):
         ):
             text = format_traceback(handled, "KeyError: 1") + link + format_traceback(stack, "ValueError: bad")
             for error in read_both(text):
-                self.assertEqual(error.path.handled, (expected,))
+                self.assertEqual(format_path(error.path.handled), (expected,))

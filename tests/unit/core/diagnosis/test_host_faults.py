@@ -9,6 +9,7 @@ from flodl_tw.core.diagnosis.failure_text import format_cause
 from flodl_tw.core.diagnosis.host_faults import MAX_FAULTS, VERDICTS, apply_faults, judge_changes
 from flodl_tw.core.diagnosis.root_cause import find_culprit
 from flodl_tw.core.diagnosis.xid import is_host_fault
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.json_fields import Fields, ShapeError, decode_object, encode_json
 from flodl_tw.core.wire.host_changes import LIMIT_NOT_REACHED, PARENT_LIMIT, Change, ChangeKind, HostChanges
 from flodl_tw.core.wire.rank_errors import RankError
@@ -18,7 +19,7 @@ RESET = Change(ChangeKind.GPU_RESET, "3", uuid="GPU-d")
 DOWN = Change(ChangeKind.LINK_DOWN, "data0")
 PORT = Change(ChangeKind.PORT_DOWN, "mlx5_0:1")
 FULL = Change(ChangeKind.DISK_FULL, "/ckpt")
-CUDA = RankError("RuntimeError", "CUDA error: unspecified launch failure", "train.py:9 in step")
+CUDA = RankError("RuntimeError", "CUDA error: unspecified launch failure", StackFrame.parse("train.py:9 in step"))
 HANG = RunFailure(
     FailureKind.HANG,
     "hang: no progress",
@@ -67,7 +68,9 @@ class CauseTests(SynchronousTestCase):
         self.assertIn("needs a reset; as a result, rank 1 on b raised an exception (exit code 1) (Runtime", str(cause))
 
     def test_fault_clears_the_host_that_noticed_it(self):
-        internal = RankError("DistBackendError", "ncclInternalError: Internal check failed", "train.py:3 in main")
+        internal = RankError(
+            "DistBackendError", "ncclInternalError: Internal check failed", StackFrame.parse("train.py:3 in main")
+        )
         for failure in (crash(TIMEOUT), crash(internal), crash(None, code=-6)):
             cause = diagnose(failure, b=[DOWN])
             self.assertEqual((cause.headline, cause.host, cause.rank), ("interface data0 on b went down", "b", None))
@@ -97,7 +100,10 @@ class CauseTests(SynchronousTestCase):
         self.assertEqual(diagnose(HANG, a=[lost]).notes, ("reboot the host; the GPU's UUID is GPU-d",))
 
     def test_slow_driver_is_not_noted_after_a_script_error(self):
-        slow, failure = Change(ChangeKind.GPU_QUERY_TIMEOUT), crash(RankError("ValueError", "bad batch", "train.py:5"))
+        slow, failure = (
+            Change(ChangeKind.GPU_QUERY_TIMEOUT),
+            crash(RankError("ValueError", "bad batch", StackFrame.parse("train.py:5"))),
+        )
         self.assertEqual(diagnose(failure, a=[slow]).notes, ())
         self.assertIn("did not answer", str(diagnose(HANG, a=[slow])))
 
@@ -110,7 +116,7 @@ class CauseTests(SynchronousTestCase):
             "Failed: Cuda error all_reduce.cuh:364 'uncorrectable ECC error encountered'",
             "No CUDA GPUs are available",
         ):
-            failure = diagnose(crash(RankError("RuntimeError", text, "train.py:5")), a=[RESET])
+            failure = diagnose(crash(RankError("RuntimeError", text, StackFrame.parse("train.py:5"))), a=[RESET])
             self.assertIs(failure.kind, FailureKind.HOST_FAULT, text)
 
     def test_shared_gpu_fault_keeps_its_fix(self):
@@ -195,7 +201,7 @@ class NoteTests(SynchronousTestCase):
             (ChangeKind.IO_ERROR, HANG, "whether the job uses it"),
         ):
             self.assertIn(doubt, diagnose(failure, a=[Change(kind)]).notes[-1])
-        write = RankError("OSError", "No space left on device", "train.py:3 in save")
+        write = RankError("OSError", "No space left on device", StackFrame.parse("train.py:3 in save"))
         self.assertIn("is full; free some space", diagnose(crash(write), a=[FULL]).notes[0])
 
     def test_shared_disk_is_named_once(self):
@@ -203,8 +209,12 @@ class NoteTests(SynchronousTestCase):
         self.assertIn("the file system /ckpt on a, b is full", note)
 
     def test_change_that_may_be_unrelated_needs_a_failure_that_it_explains(self):
-        write = RankError("RuntimeError", "unexpected pos 704 vs 598", "train.py:3 in save")
-        worker = RankError("RuntimeError", "DataLoader worker (pid 7) is killed by signal: Killed.", "train.py:4 in f")
+        write = RankError("RuntimeError", "unexpected pos 704 vs 598", StackFrame.parse("train.py:3 in save"))
+        worker = RankError(
+            "RuntimeError",
+            "DataLoader worker (pid 7) is killed by signal: Killed.",
+            StackFrame.parse("train.py:4 in f"),
+        )
         memory = Change(ChangeKind.OOM_KILL, value=1)
         for change, shown, hidden in (
             (FULL, crash(write), HANG),
@@ -236,7 +246,7 @@ class NoteTests(SynchronousTestCase):
             self.assertEqual("older than the round" in note, is_called_old, note)
 
     def test_disk_that_has_just_filled_hides_those_that_were_full(self):
-        failure = crash(RankError("OSError", "No space left on device", "train.py:3 in save"))
+        failure = crash(RankError("OSError", "No space left on device", StackFrame.parse("train.py:3 in save")))
         [note] = diagnose(failure, a=[unrelated(replace(FULL, subject="/old")), FULL]).notes
         self.assertIn("/ckpt", note)
 
@@ -306,7 +316,7 @@ class InnocentHostTests(SynchronousTestCase):
             self.assert_note(failure, "/ckpt on b is full", b=[FULL])
 
     def test_storage_error_in_the_kernel_log_needs_an_exception_that_it_explains(self):
-        unreadable = crash(RankError("OSError", "[Errno 5] Input/output error", "data.py:3 in load"))
+        unreadable = crash(RankError("OSError", "[Errno 5] Input/output error", StackFrame.parse("data.py:3 in load")))
         for change in (Change(ChangeKind.IO_ERROR, "loop3"), Change(ChangeKind.NFS_TIMEOUT, "archive")):
             self.assertEqual(diagnose(crash(BUG), a=[change]), crash(BUG))
             for failure in (unreadable, HANG):

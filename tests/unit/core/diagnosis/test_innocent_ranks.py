@@ -19,6 +19,8 @@ from flodl_tw.core.diagnosis.connectivity import (
 from flodl_tw.core.diagnosis.counters import STRAGGLER_SAMPLES, GroupCounters, select_responsive
 from flodl_tw.core.diagnosis.progress import WorldProgress
 from flodl_tw.core.diagnosis.root_cause import find_culprit
+from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.rank_set import RankSet
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.store.world_store import WorldStore
 from flodl_tw.core.wire.extensions import RankLocation
@@ -253,9 +255,15 @@ def attribute(errors, rank=0):
     return attribution.apply(describe_error("aabb"[rank], rank, errors[rank]))
 
 
+def fail_checkpoint(*ranks):
+    return RankError(
+        "CheckpointException", "No space left", StackFrame("save", "a.py", 7), failed_ranks=RankSet.from_ranks(ranks)
+    )
+
+
 class AttributionTests(TestCase):
-    BUG = RankError("ValueError", "bad shape", "a.py:7 in step")
-    LOST = RankError("RuntimeError", "Connection closed by peer", "a.py:9 in step")
+    BUG = RankError("ValueError", "bad shape", StackFrame.parse("a.py:7 in step"))
+    LOST = RankError("RuntimeError", "Connection closed by peer", StackFrame.parse("a.py:9 in step"))
 
     def test_same_stage_fails_on_another_host(self):
         self.assertIsNone(find_culprit(attribute({0: self.BUG, 2: self.BUG})))
@@ -264,15 +272,17 @@ class AttributionTests(TestCase):
         self.assertEqual(attribute({0: self.BUG} | dict.fromkeys((1, 2, 3), self.LOST)).detail, "")
 
     def test_rank_only_detected_a_mismatch(self):
-        mismatch = RankError("RuntimeError", "Detected mismatch between collectives", "a.py:7 in step")
+        mismatch = RankError(
+            "RuntimeError", "Detected mismatch between collectives", StackFrame.parse("a.py:7 in step")
+        )
         self.assertIsNone(find_culprit(attribute({0: mismatch})))
 
     def test_rank_only_repeats_another_hosts_checkpoint_error(self):
-        failure = attribute({0: RankError("CheckpointException on rank 3", "No space left", "a.py:7 in save")})
+        failure = attribute({0: fail_checkpoint(3)})
         self.assertEqual((failure.host, failure.rank), ("b", 3))
 
     def test_checkpoint_fails_on_shared_storage(self):
-        failure = attribute({0: RankError("CheckpointException on ranks 1-2", "No space left", "a.py:7 in save")})
+        failure = attribute({0: fail_checkpoint(1, 2)})
         self.assertEqual((failure.host, failure.rank), (None, None))
 
 
@@ -289,5 +299,5 @@ class ConnectivityTests(TestCase):
         self.assertIsNone(find_unreachable(hosts, results, "Connection refused, remote=[10.0.0.2]:4000"))
 
     def test_host_only_failed_to_reach_a_misconfigured_one(self):
-        failure = describe_error("a", 0, RankError("RuntimeError", "Gloo connectFullMesh failed", ""))
+        failure = describe_error("a", 0, RankError("RuntimeError", "Gloo connectFullMesh failed"))
         self.assertIsNone(find_culprit(apply_finding(failure, Finding("no interface", "set it", ("b",)))))

@@ -9,12 +9,13 @@ from flodl_tw.core.diagnosis.host_faults import is_script_error
 from flodl_tw.core.diagnosis.recent_output import MAX_SECONDS, RecentOutput
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail
 from flodl_tw.core.errors import WireError
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.framing import MAX_LATER_BYTES
 from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_report
 
 NAN = "WARNING:root:loss is nan"
 QUOTED = f"{NAN} (a warning just before the exit)"
-EOF = RankError("EOFError", "", "/home/train.py:19 in main: pipe.recv()")
+EOF = RankError("EOFError", "", StackFrame.parse("/home/train.py:19 in main: pipe.recv()"))
 
 
 def format_traceback(exception, file="/home/sim.py"):
@@ -100,16 +101,17 @@ class WarningTests(TestCase):
             quoted, _ = explain_exit(1, stderr, str, None, len(NAN) + 1)
             _, received = decode_report(encode_report(0, quoted))
             self.assertIn(NAN, received.message)
-            self.assertEqual(received.without_warning, (plain.type, plain.message, plain.line))
+            self.assertEqual(received.without_warning, (plain.type, plain.message, plain.frame))
             self.assertIsNone(plain.without_warning)
 
     def test_long_error_still_fits_in_a_frame(self):
-        texts = tuple("\N{GRINNING FACE}" * size for size in MAX_FIELD_CHARS.values())
+        kind, message, line = ("\N{GRINNING FACE}" * size for size in MAX_FIELD_CHARS.values())
+        texts = kind, message, StackFrame.parse(line)
         self.assertLessEqual(len(encode_report(0, RankError(*texts, without_warning=texts))), MAX_LATER_BYTES)
 
     def test_incomplete_record_is_refused(self):
-        with self.assertRaisesRegex(WireError, "a type, a message and a line"):
-            decode_report(encode_report(0, RankError("a", "b", "c", without_warning=("a",))))
+        with self.assertRaisesRegex(WireError, "without_warning"):
+            decode_report(encode_report(0, RankError("a", "b", StackFrame.parse("c"), without_warning=("a",))))
 
     def test_no_line_is_called_the_last(self):
         self.assertEqual(parse_stderr_tail(f"loaded\n{NAN}\n".encode()).text, "message on stderr: loaded")
@@ -125,20 +127,20 @@ class ChildErrorTests(TestCase):
         for stderr in (self.CHILD, self.CHILD + own, own + self.CHILD, sibling + self.CHILD):
             self.assertEqual(explain(stderr), self.REMARK)
         for kind in ("BrokenPipeError", "ConnectionResetError", "_queue.Empty", "handled EOFError"):
-            self.assertEqual(explain(self.CHILD, RankError(kind, "", "")), self.REMARK)
+            self.assertEqual(explain(self.CHILD, RankError(kind, "")), self.REMARK)
 
     def test_pipe_error_is_still_the_scripts_own(self):
-        for error in (EOF, RankError("UnpicklingError", "pickle data was truncated", EOF.line)):
+        for error in (EOF, RankError("UnpicklingError", "pickle data was truncated", StackFrame.parse(EOF.line))):
             self.assertTrue(is_script_error(describe_error("a", 0, error)))
 
     def test_pipe_error_may_be_wrapped(self):
         stderr = self.CHILD + format_traceback("EOFError")
-        self.assertEqual(explain(stderr, RankError("RuntimeError", "it died", "")), f"it died {self.REMARK}")
-        self.assertEqual(explain(format_traceback("KeyError: 1") + "EOFError\n", RankError("OSError", "", "")), "")
+        self.assertEqual(explain(stderr, RankError("RuntimeError", "it died")), f"it died {self.REMARK}")
+        self.assertEqual(explain(format_traceback("KeyError: 1") + "EOFError\n", RankError("OSError", "")), "")
 
     def test_wrapped_pipe_error_may_be_colored(self):
         stderr = self.CHILD + format_traceback("\x1b[1;35mEOFError\x1b[0m")
-        self.assertEqual(explain(stderr, RankError("RuntimeError", "it died", "")), f"it died {self.REMARK}")
+        self.assertEqual(explain(stderr, RankError("RuntimeError", "it died")), f"it died {self.REMARK}")
 
     def test_chain_shows_its_original_exception(self):
         cause = "The above exception was the direct cause of the following exception:\n"
@@ -155,7 +157,7 @@ class ChildErrorTests(TestCase):
     def test_unrelated_exceptions_are_left_out(self):
         lost_peer = "RuntimeError: Connection closed by peer"
         self.assertEqual(explain("", old=self.CHILD), "")
-        self.assertEqual(explain(self.CHILD, RankError("ValueError", "bad", "")), "bad")
-        self.assertEqual(explain(self.CHILD, RankError("DistNetworkError", "EOFError", "")), "EOFError")
+        self.assertEqual(explain(self.CHILD, RankError("ValueError", "bad")), "bad")
+        self.assertEqual(explain(self.CHILD, RankError("DistNetworkError", "EOFError")), "EOFError")
         for exception in ("KeyboardInterrupt", lost_peer):
             self.assertEqual(explain("Process Process-1:\n" + format_traceback(exception)), "")

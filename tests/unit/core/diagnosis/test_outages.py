@@ -11,13 +11,16 @@ from twisted.internet.task import Clock
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.outages import RoundOutages, apply_outage, describe_unreachable, is_delayed_cause
 from flodl_tw.core.diagnosis.root_cause import find_culprit
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.rank_errors import LOGGED, RankError
 from tests.support.restarts import BUG, TIMEOUT
 from tests.unit.controller.outage_cluster import LOST_PEER, OutageTestCase
 
 A, B = Mock(host="a"), Mock(host="b")
-NO_CONNECTION = RankError("RuntimeError", "Gloo connectFullMesh failed", "c10d.py:1 in init_process_group")
-BAD_LINK = RankError("DistBackendError", "NCCL error: remote process exited or there was a network error", "")
+NO_CONNECTION = RankError(
+    "RuntimeError", "Gloo connectFullMesh failed", StackFrame.parse("c10d.py:1 in init_process_group")
+)
+BAD_LINK = RankError("DistBackendError", "NCCL error: remote process exited or there was a network error")
 
 
 def exit_with(error=None, code=1, host="a", detail=""):
@@ -199,7 +202,7 @@ class CauseTests(OutageTestCase):
     def test_real_exception_on_a_reachable_host_stays_the_cause(self):
         job = self.start(restarts=1).cut("b").wait(12)
         job["a"].fail()
-        job.wait(1)["b"].fail(RankError("KeyError", "later", "train.py:9 in main"))
+        job.wait(1)["b"].fail(RankError("KeyError", "later", StackFrame.parse("train.py:9 in main")))
         cause = self.finish_round(job.wait(5))
         self.assertEqual((cause.host, cause.raised), ("a", BUG))
         self.assertEqual(str(cause).count("host 'b' was unreachable at the time"), 1)

@@ -8,6 +8,7 @@ from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
 from flodl_tw.core.diagnosis.root_cause import find_culprit, is_consequence
 from flodl_tw.core.diagnosis.signatures import Symptom, classify
 from flodl_tw.core.diagnosis.stderr import explain_aborted_communicator, parse_stderr_tail
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.rank_errors import RankError
 
 LOG = "[rank1]:[E1225 09:55:49.202209202 ProcessGroupNCCL.cpp:638] [TC][rank=1][name=0] "
@@ -24,11 +25,13 @@ class ClassificationTests(SynchronousTestCase):
     def test_source_line_and_path_have_no_symptoms(self):
         for directory in ("run", "lr=0.1,bs=32", "gloo, timeout"):
             line = f'{directory}/train.py:4 in <module>: init_process_group("gloo", timeout=timedelta(seconds=60))'
-            self.assertEqual(classify(RankError("NameError", "name 'timedelta' is not defined", line)), set())
+            self.assertEqual(
+                classify(RankError("NameError", "name 'timedelta' is not defined", StackFrame.parse(line))), set()
+            )
 
     def test_reserved_types_count_only_as_types(self):
-        self.assertEqual(classify(RankError("logged OSError", "crash: x", "")), {Symptom.LOGGED})
-        self.assertEqual(classify(RankError("crash", "logged x", "")), {Symptom.CRASH})
+        self.assertEqual(classify(RankError("logged OSError", "crash: x")), {Symptom.LOGGED})
+        self.assertEqual(classify(RankError("crash", "logged x")), {Symptom.CRASH})
 
     def test_texts_of_current_nccl(self):
         for message, symptoms in (
@@ -36,7 +39,7 @@ class ClassificationTests(SynchronousTestCase):
             ("Failed to initialize NCCL communicator: invalid usage", {Symptom.NCCL_CONNECT, Symptom.NETWORK}),
             ("Multiple Ranks are using the same GPU/Partition.", {Symptom.INVALID_DEVICE}),
         ):
-            self.assertEqual(classify(RankError("RuntimeError", message, "")), symptoms)
+            self.assertEqual(classify(RankError("RuntimeError", message)), symptoms)
 
 
 class AbortTests(SynchronousTestCase):
@@ -58,7 +61,9 @@ class AbortTests(SynchronousTestCase):
             self.assertEqual((failure.error, find_culprit(failure)), (ECC, "a"))
 
     def test_aborted_communicator_is_explained_by_the_watchdog(self):
-        aborted = RankError("RuntimeError", "NCCL communicator was aborted after a previous error", "a.py:1 in f")
+        aborted = RankError(
+            "RuntimeError", "NCCL communicator was aborted after a previous error", StackFrame.parse("a.py:1 in f")
+        )
         other, stderr = replace(aborted, message="bad batch"), (LOG + ECC).encode()
         self.assertEqual(explain_aborted_communicator(aborted, stderr), replace(aborted, message=ECC))
         self.assertEqual(explain_aborted_communicator(aborted, b""), aborted)

@@ -3,6 +3,7 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.core.diagnosis.stop_errors import is_caused_by_stop
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.rank_errors import RankError
 
 ORDINARY = (
@@ -38,7 +39,7 @@ FAILURES = (
 
 def is_ordinary(text, code="save()", stderr=b""):
     kind, _, message = text.partition(": ")
-    return is_caused_by_stop(RankError(kind, message, f"train.py:3 in <module>: {code}"), stderr)
+    return is_caused_by_stop(RankError(kind, message, StackFrame.parse(f"train.py:3 in <module>: {code}")), stderr)
 
 
 class StopErrorTests(SynchronousTestCase):

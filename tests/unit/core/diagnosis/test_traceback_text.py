@@ -46,7 +46,8 @@ class ChainTests(TestCase):
         self.assertEqual(parse_stderr_tail(text.encode()).message, "x (while handling OSError: full)")
 
     def test_file_names_the_ranks_of_a_checkpoint(self):
-        self.assertEqual(read_traceback_file(f"1 2\n{CHECKPOINT}".encode()).type, "CheckpointException on ranks 1-2")
+        error = read_traceback_file(f"1 2\n{CHECKPOINT}".encode())
+        self.assertEqual((error.type, error.failed_ranks.list_ranks()), ("CheckpointException on ranks 1-2", [1, 2]))
 
     def test_malformed_file_is_ignored(self):
         self.assertIsNone(read_traceback_file(b"1\n\xff"))

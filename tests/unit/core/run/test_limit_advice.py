@@ -23,7 +23,7 @@ class TorchTimeoutTests(InMemoryTestCase):
 
     def time_out(self, message=TIMEOUT):
         host = self.world.hosts[0]
-        error = RankError("RuntimeError", message, "")
+        error = RankError("RuntimeError", message)
         host.send(host.talk.encode_error_report(0, error) + host.talk.encode_exit(0, 1))
         self.world.harness.turn()
         failure = self.world.run.state.failure
@@ -66,7 +66,7 @@ class TorchTimeoutTests(InMemoryTestCase):
             ("Rank 1 failed to pass monitoredBarrier in 5000 ms", 5),
             ("Socket Timeout", None),
         ):
-            self.assertEqual(read_timeout_secs(RankError("RuntimeError", message, "")), secs, message)
+            self.assertEqual(read_timeout_secs(RankError("RuntimeError", message)), secs, message)
 
 
 class HangTimeoutTests(InMemoryTestCase):

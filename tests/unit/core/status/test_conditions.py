@@ -2,9 +2,10 @@
 
 import json
 
-from flodl_tw.cli.run_text import format_progress, to_state
+from flodl_tw.cli.run_text import format_progress, read_hosts
 from flodl_tw.cli.screen import YELLOW
 from flodl_tw.cli.status_text import format_result, format_round_history
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.conditions import list_host_statuses
 from flodl_tw.core.wire.extensions import Ready
@@ -19,7 +20,7 @@ from tests.unit.core.run.reporting import ReportingWorld, sample
 
 def raise_errors(world, *messages):
     for rank, (host, message) in enumerate(zip(world.hosts, messages, strict=False)):
-        error = host.talk.encode_error_report(rank, RankError("RuntimeError", message, "a.py:1 in f"))
+        error = host.talk.encode_error_report(rank, RankError("RuntimeError", message, StackFrame.parse("a.py:1 in f")))
         host.send(error + host.talk.encode_exit(rank, 1))
     world.harness.turn()
     return world
@@ -30,7 +31,7 @@ class StatusTests(InMemoryTestCase):
         run, word = world.fetch(), word or status
         self.assertEqual((run["status"], run["display_status"]), (status, word))
         self.assertRegex(format_result("a:1", Fields(run))[0], rf"^Run {run['run_id']} at a:1 \w+ {word}\b")
-        self.assertEqual([row["state"] for row in to_state(Fields(run)).values["members"]], hosts or [word] * 3)
+        self.assertEqual([row.state for row in read_hosts(Fields(run))], hosts or [word] * 3)
         return run
 
     def test_status_follows_progress(self):

@@ -141,14 +141,14 @@ class RoundTests(InMemoryTestCase):
         for name, result in (("SIGINT", "interrupted"), ("SIGTERM", "failed")):
             cluster = Cluster(restarts=0)
             builder, peer = cluster.harness.controller.reporter, cluster.peers["b"]
-            peer.send(peer.talk.encode_extension(Departing(f"its agent received {name}")))
+            peer.send(peer.talk.encode_extension(Departing(name)))
             cluster.play("drop:b")
             self.assertEqual(builder.report.result, result)
 
     def test_preemption_is_not_a_failed_round(self):
         cluster = Cluster()
         peer = cluster.peers["b"]
-        peer.send(peer.talk.encode_extension(Departing("its agent received SIGTERM")))
+        peer.send(peer.talk.encode_extension(Departing("SIGTERM")))
         self.assertEqual(build(cluster.play("drop:b")).rounds[0].result, "restarted")
 
     def test_long_run_keeps_its_totals_and_last_failure(self):

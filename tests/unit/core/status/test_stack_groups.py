@@ -3,21 +3,21 @@
 import json
 import unittest
 
-from flodl_tw.core.frames import StackFrame
+from flodl_tw.core.frames import Origin, StackFrame
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.report import Report, RoundReport, SharedStack
 from flodl_tw.core.status.stack_groups import StackGroups
 from flodl_tw.core.wire.stacks import RankStack
 
 FRAMES = (StackFrame("cleanup", "utils.py", 16),)
-HANDLED = "OutOfMemoryError from losses.py:7"
+HANDLED = Origin("OutOfMemoryError", "losses.py", 7)
 
 
 class HandledErrorTests(unittest.TestCase):
     def group(self, *messages):
         groups = StackGroups()
         for rank, message in enumerate(messages):
-            stack = RankStack(rank, "probe", FRAMES, handled=message and HANDLED, handled_message=message)
+            stack = RankStack(rank, "probe", FRAMES, handled=HANDLED if message else None, handled_message=message)
             groups.add("a", [rank], stack)
         return [(group["ranks"], group["handled"]) for group in groups.to_json()]
 
@@ -28,5 +28,5 @@ class HandledErrorTests(unittest.TestCase):
         self.assertEqual(self.group("2 GiB", "3 GiB"), [([0, 1], f"{HANDLED}: 2 GiB (the message of rank 0)")])
 
     def test_report_keeps_the_exception(self):
-        report = Report(rounds=[RoundReport(0, 0, stacks=[SharedStack((1,), 1, ("utils.py:16",), HANDLED)])])
+        report = Report(rounds=[RoundReport(0, 0, stacks=[SharedStack((1,), 1, ("utils.py:16",), str(HANDLED))])])
         self.assertEqual(Report.from_json(Fields(json.loads(json.dumps(report.as_json())))), report)

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from flodl_tw.cli.run_text import to_state
+from flodl_tw.cli.run_text import read_hosts
 from flodl_tw.cli.status_text import format_result, format_round_history
 from flodl_tw.core.json_fields import Fields
 from flodl_tw.core.status.report import KilledRanks, StopFailure
@@ -37,14 +37,14 @@ class StoppingTests(WriterTestCase):
         return "\n".join(format_report(self.read()))
 
     def list_shown_ranks(self):
-        return [member["ranks"] for member in to_state(Fields(self.world.fetch())).values["members"]]
+        return [list(row.ranks) for row in read_hosts(Fields(self.world.fetch()))]
 
     def kill_launcher(self):
         self.patch(liveness, "read_start_ticks", lambda pid: None)
 
     def test_departure_of_the_launcher_is_not_a_restart(self):
         self.controller.record_signal("SIGTERM", "h0", is_stop=True)
-        self.send(0, Departing("its agent received SIGTERM"))
+        self.send(0, Departing("SIGTERM"))
         run = self.world.fetch()
         self.assertEqual((run["round"], run["restarts"], run["restarts_left"]), (0, 0, 3))
         self.assertEqual(format_round_history(run), [])
@@ -55,7 +55,7 @@ class StoppingTests(WriterTestCase):
         self.assertIn(": stopping after", self.format_stored())
 
     def test_departure_of_another_host_is_a_restart_without_a_spare(self):
-        self.send(1, Departing("its agent received SIGTERM"))
+        self.send(1, Departing("SIGTERM"))
         run = self.world.fetch()
         self.assertEqual((run["display_status"], run["restarts"], run["waiting"]), ("restarting", 1, []))
 

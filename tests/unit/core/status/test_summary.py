@@ -6,13 +6,15 @@ from unittest import TestCase
 from flodl_tw.core.diagnosis import failure_text
 from flodl_tw.core.diagnosis.failure import FailureKind, Pause, PlaceBranch, PlaceDetail, RankPlace, RunFailure
 from flodl_tw.core.error_path import ErrorPath
+from flodl_tw.core.frames import Origin, StackFrame
 from flodl_tw.core.run.state import RestartCause, RunState
 from flodl_tw.core.status.report import Report, RoundReport
 from flodl_tw.core.status.summary import format_summary
 from flodl_tw.core.wire.rank_errors import RankError
+from tests.support.frames import parse_path
 
 EXIT = RunFailure(FailureKind.RANK_EXIT, "", "b", 1, 1)
-CRASH = EXIT.with_error(RankError("ValueError", "bad batch", "train.py:7 in main: step()"))
+CRASH = EXIT.with_error(RankError("ValueError", "bad batch", StackFrame.parse("train.py:7 in main: step()")))
 CRASH_LINES = [
     "rank 1 on b raised an exception (exit code 1):",
     "  train.py:7 in main: step()",
@@ -82,8 +84,8 @@ class SummaryTests(TestCase):
         branch = PlaceBranch("rank 0", 1, (PlaceDetail("while handling", "OSError"),))
         start = "It failed. " * 12
         for first, last, is_repeat in (
-            (CRASH, crash(path=ErrorPath(callers=("a.py:1 in f",))), False),
-            (CRASH, crash(path=ErrorPath(handled=("OSError",))), False),
+            (CRASH, crash(path=ErrorPath(callers=parse_path("a.py:1 in f"))), False),
+            (CRASH, crash(path=ErrorPath(handled=(Origin("OSError"),))), False),
             (HANG, replace(HANG, locations=(replace(PLACES[0], branches=(branch,)), PLACES[1])), False),
             (crash(message=f"{start}Bad loss"), crash(message=f"{start}Bad file"), False),
             (crash(message=f"Step 5. {start}"), crash(message=f"Step 6. {start}"), False),

@@ -131,7 +131,7 @@ class TestKeys(unittest.TestCase):
             JoinClient().heartbeat()
 
     def test_error_report_is_signed_with_the_run_key(self) -> None:
-        error = RankError("ValueError", "boom", "")
+        error = RankError("ValueError", "boom")
         expected = encode_frame(KEY, 4, FrameKind.REPORT, encode_report(3, error))
         self.assertEqual(joined().encode_error_report(3, error), expected)
         client = JoinClient()

@@ -13,8 +13,16 @@ from hypothesis import strategies as st
 from flodl_tw.core.diagnosis.stderr import parse_stderr_tail, read_error_file
 from flodl_tw.core.diagnosis.traceback_text import locate, parse_frames
 from flodl_tw.core.errors import WireError
+from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.framing import MAX_LATER_BYTES
-from flodl_tw.core.wire.rank_errors import MAX_FIELD_CHARS, RankError, decode_report, encode_report, sanitize_field
+from flodl_tw.core.wire.rank_errors import (
+    MAX_FIELD_CHARS,
+    RankError,
+    decode_report,
+    encode_plain_report,
+    encode_report,
+    sanitize_field,
+)
 
 STACK = """Traceback (most recent call last):
   File "/opt/torch/elastic/multiprocessing/errors/__init__.py", line 357, in wrapper
@@ -25,7 +33,7 @@ STACK = """Traceback (most recent call last):
 ValueError: no such shard: 7
 """
 WHERE = 'train.py:12 in main: raise ValueError("no such shard: 7")'
-BOOM = RankError("ValueError", "boom", "")
+BOOM = RankError("ValueError", "boom")
 
 
 def recorded(error: BaseException) -> bytes:
@@ -63,7 +71,7 @@ class TestStderrTail(unittest.TestCase):
             (b"10%\r20%\r", "20%"),
             (b"Traceback (most recent call last):\n  cut", "cut"),
         ):
-            self.assertEqual(parse_stderr_tail(stderr), RankError("its last line", line, ""))
+            self.assertEqual(parse_stderr_tail(stderr), RankError("its last line", line))
 
     def test_blank_output_returns_none(self) -> None:
         self.assertIsNone(parse_stderr_tail(b""))
@@ -86,7 +94,7 @@ class TestErrorFile(unittest.TestCase):
     def test_torch_record_format_is_parsed(self) -> None:
         data = nested("ValueError: no such shard: 7", {"py_callstack": STACK, "timestamp": "1750000000"})
         error = read_error_file(data)
-        self.assertEqual(error, RankError("ValueError", "no such shard: 7", WHERE))
+        self.assertEqual(error, RankError("ValueError", "no such shard: 7", StackFrame.parse(WHERE)))
         assert error is not None
         self.assertEqual(error.text, f"ValueError: no such shard: 7, at {WHERE}")
 
@@ -108,14 +116,14 @@ class TestErrorFile(unittest.TestCase):
             (nested("ValueError: boom", {"py_callstack": None}), BOOM),
             (nested("ValueError: boom", {"py_callstack": ["x"]}), BOOM),
             (nested("ValueError: boom", "text"), BOOM),
-            (nested("ValueError"), RankError("ValueError", "", "")),
-            (nested("ValueError: "), RankError("ValueError", "", "")),
+            (nested("ValueError"), RankError("ValueError", "")),
+            (nested("ValueError: "), RankError("ValueError", "")),
             (nested("ValueError:boom"), BOOM),
-            (nested("torch.cuda.OutOfMemoryError: CUDA"), RankError("torch.cuda.OutOfMemoryError", "CUDA", "")),
-            (nested("Signal 9 (SIGKILL) received"), RankError("error", "Signal 9 (SIGKILL) received", "")),
-            (nested("  ValueError: two\nlines\r\n\tand more "), RankError("ValueError", "two lines and more", "")),
-            (nested(""), RankError("error", "", "")),
-            (b'{"message":"\xff\xfe: x"}', RankError("error", "\ufffd\ufffd: x", "")),
+            (nested("torch.cuda.OutOfMemoryError: CUDA"), RankError("torch.cuda.OutOfMemoryError", "CUDA")),
+            (nested("Signal 9 (SIGKILL) received"), RankError("error", "Signal 9 (SIGKILL) received")),
+            (nested("  ValueError: two\nlines\r\n\tand more "), RankError("ValueError", "two lines and more")),
+            (nested(""), RankError("error", "")),
+            (b'{"message":"\xff\xfe: x"}', RankError("error", "\ufffd\ufffd: x")),
         ):
             with self.subTest(data=data):
                 self.assertEqual(read_error_file(data), expected)
@@ -146,7 +154,7 @@ class TestErrorFile(unittest.TestCase):
     def test_text_is_one_printable_line(self) -> None:
         hostile = "E\u00e9: \x1b[31mred\x00\u202e\ud800 \u2028end\x85\nrank 0 exited"
         error = read_error_file(nested(hostile, {"py_callstack": 'File "\x1b", line 1, in \x07\n    \x7f'}))
-        self.assertEqual(error, RankError("E\u00e9", "red??? end rank 0 exited", "?:1 in ?: ?"))
+        self.assertEqual(error, RankError("E\u00e9", "red??? end rank 0 exited", StackFrame.parse("?:1 in ?: ?")))
         assert error is not None
         self.assertTrue(error.text.isprintable())
 
@@ -166,13 +174,14 @@ class TestLastLine(unittest.TestCase):
             (STACK + "\nDuring handling …\n" + '  File "b.py", line 1, in g\n    h()\nE', "b.py:1 in g: h()"),
         ):
             with self.subTest(stack=stack[-60:]):
-                self.assertEqual(locate(parse_frames(stack.splitlines())[::-1]).line, expected)
+                self.assertEqual(str(locate(parse_frames(stack.splitlines())[::-1]).frame or ""), expected)
 
 
 class TestReport(unittest.TestCase):
     def test_report_round_trips(self) -> None:
-        error = RankError("ValueError", 'a "b" \\ ü', WHERE)
-        payload = encode_report(7, error)
+        error = RankError("ValueError", 'a "b" \\ ü', StackFrame.parse(WHERE))
+        self.assertEqual(decode_report(encode_report(7, error)), (7, error))
+        payload = encode_plain_report(7, error)
         self.assertEqual(
             payload,
             b'{"rank":7,"type":"ValueError","message":"a \\"b\\" \\\\ \xc3\xbc",'
@@ -213,7 +222,7 @@ class TestReport(unittest.TestCase):
 
     def test_received_report_is_sanitized(self) -> None:
         payload = json.dumps({"rank": 0, "type": "E\n" * 200, "message": "\x1b[2J", "line": "\n"}).encode()
-        self.assertEqual(decode_report(payload), (0, RankError(("E " * 200)[:119] + "…", "", "")))
+        self.assertEqual(decode_report(payload), (0, RankError(("E " * 200)[:119] + "…", "")))
 
     def test_invalid_report_is_rejected(self) -> None:
         good = {"rank": 0, "type": "E", "message": "m", "line": "l"}
@@ -249,10 +258,10 @@ class TestReport(unittest.TestCase):
 class TestText(unittest.TestCase):
     def test_text_omits_empty_fields(self) -> None:
         for error, expected in (
-            (RankError("E", "m", "l"), "E: m, at l"),
-            (RankError("E", "", "l"), "E, at l"),
-            (RankError("E", "m", ""), "E: m"),
-            (RankError("E", "", ""), "E"),
+            (RankError("E", "m", StackFrame.parse("l")), "E: m, at l"),
+            (RankError("E", "", StackFrame.parse("l")), "E, at l"),
+            (RankError("E", "m"), "E: m"),
+            (RankError("E", ""), "E"),
         ):
             with self.subTest(error):
                 self.assertEqual(error.text, expected)
