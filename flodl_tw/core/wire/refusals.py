@@ -16,7 +16,11 @@ class RefusalCode(Enum):
     MALFORMED = ("malformed", False, "the join payload cannot be decoded")
     NOT_A_HELLO = ("not-a-hello", False, "the first join message is not a Hello")
     REPLAYED = ("replayed", False, "another address already sent an identical hello")
-    UNSUPPORTED_VERSION = ("unspoken-version", False, "the protocol version is not supported")
+    UNSUPPORTED_VERSION = (
+        "unspoken-version",
+        False,
+        "the host has another wire version, or a flodl-tw with another protocol",
+    )
     WINDOW_CLOSED = ("window-closed", True, "no join window is open now; a later run may open one")
     WRONG_CERTIFICATE = ("wrong-certificate", False, "a client certificate with the host's name is required")
     BAD_HOST = ("bad-host", False, "the host name is blank, too long or unprintable")
