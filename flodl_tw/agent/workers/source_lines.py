@@ -7,7 +7,6 @@ import os
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from importlib.util import decode_source
 from typing import Final, NamedTuple
 
 from flodl_tw.core.frames import StackFrame
@@ -16,7 +15,7 @@ MAX_FILE_BYTES: Final = 2 << 20
 
 
 class _Source(NamedTuple):
-    lines: list[str]
+    lines: list[bytes]
     is_changed: bool = False
 
 
@@ -32,7 +31,7 @@ def add_source_lines(pid: int, frames: Iterable[StackFrame], started_at: float =
             base = "root" if os.path.isabs(frame.file) else "cwd"
             files[frame.file] = _read_source(f"/proc/{pid}/{base}/{frame.file}", started_at)
         source = files[frame.file]
-        code = "".join(source.lines[frame.line - 1 : frame.line])
+        code = b"".join(source.lines[frame.line - 1 : frame.line]).decode("utf-8-sig", "replace")
         quoted = StackFrame.sanitized(frame.function, frame.file, frame.line, code)
         result.append(quoted._replace(is_changed=source.is_changed))
     return tuple(result)
@@ -40,10 +39,10 @@ def add_source_lines(pid: int, frames: Iterable[StackFrame], started_at: float =
 
 def _read_source(path: str, started_at: float) -> _Source:
     # Reading a pipe, such as a script on /dev/stdin, would take the program's input.
-    with suppress(OSError, ValueError, SyntaxError, LookupError):
+    with suppress(OSError):
         if os.path.isfile(path):
             with open(path, "rb") as file:
-                lines = decode_source(file.read(MAX_FILE_BYTES)).split("\n")
+                lines = file.read(MAX_FILE_BYTES).splitlines()
                 # A time in the future comes from another machine's clock, and proves nothing.
                 return _Source(lines, started_at < os.fstat(file.fileno()).st_mtime <= time.time())
     return _Source([])

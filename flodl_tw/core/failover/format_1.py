@@ -13,17 +13,18 @@ from flodl_tw.core.wire.rank_errors import RankError
 def upgrade_format_1(record: dict[str, Any]) -> dict[str, Any]:
     """Convert the JSON of a record to the current format, in place, and return it."""
     record["protocol"] = 0
-    run = record.get("run")
-    if run is None:
-        return record
+    if (run := record.get("run")) is not None:
+        _reset_features(run)
+        _restore_exception(run)
+    _convert_frames(record)
+    return record
 
+
+def _reset_features(run: dict[str, Any]) -> None:
     members = [entry["member"] for entry in run["members"]]
     for member in (*members, *run.get("waiting", ())):
         # It was a list of the optional features that the host had.
         member["offer"]["options"]["features"] = 0
-    _restore_exception(run)
-    _convert_frames(run)
-    return record
 
 
 def _restore_exception(run: dict[str, Any]) -> None:
@@ -31,10 +32,12 @@ def _restore_exception(run: dict[str, Any]) -> None:
     failure = run["first_failure"]
     if failure is None or failure.get("raised") is not None:
         return
-    for _, error in run["errors"]:
-        if RankError(error["type"], error["message"], StackFrame.parse(error["line"])).text == failure.get("error"):
-            failure["raised"] = deepcopy(error)
-            return
+    errors = (error for _, error in run["errors"] if _format_error(error) == failure.get("error"))
+    failure["raised"] = deepcopy(next(errors, None))
+
+
+def _format_error(error: dict[str, Any]) -> str:
+    return RankError(error["type"], error["message"], StackFrame.parse(error["line"])).text
 
 
 def _convert_frames(value: Any) -> None:

@@ -14,18 +14,11 @@ class SourceLineTests(unittest.TestCase):
     def test_lines_are_read_only_from_regular_files(self):
         directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
         script, pipe = directory / "train.py", directory / "pipe"
-        script.write_bytes("\ufeffimport time\r\n    time.sleep(9)  # é\r\n".encode())
+        script.write_bytes(b"\xef\xbb\xbfimport time\r\n    time.sleep(9)  # \xff\r\n")
         os.mkfifo(pipe)
         places = ((script, 1), (os.path.relpath(script), 2), (script, 0), (script, 3), (pipe, 1), ("<string>", 1))
         frames = add_source_lines(os.getpid(), [StackFrame("f", str(file), line) for file, line in places])
-        self.assertEqual([frame.code for frame in frames], ["import time", "time.sleep(9)  # é", "", "", "", ""])
-
-    def test_declared_encoding_is_used_and_undecodable_source_is_omitted(self):
-        script = Path(self.enterContext(tempfile.TemporaryDirectory()), "train.py")
-        for first_line, code in ((b"# coding: latin-1", "x = 'é'"), (b"", ""), (b"# coding: hex", "")):
-            script.write_bytes(first_line + b"\nx = '\xe9'\n")
-            (frame,) = add_source_lines(os.getpid(), [StackFrame("f", str(script), 2)])
-            self.assertEqual(frame.code, code)
+        self.assertEqual([frame.code for frame in frames], ["import time", "time.sleep(9)  # \ufffd", "", "", "", ""])
 
     def test_only_a_file_modified_since_the_start_is_marked(self):
         script = Path(self.enterContext(tempfile.TemporaryDirectory()), "train.py")
