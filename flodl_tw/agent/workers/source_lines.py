@@ -31,6 +31,7 @@ def add_source_lines(pid: int, frames: Iterable[StackFrame], started_at: float =
             base = "root" if os.path.isabs(frame.file) else "cwd"
             files[frame.file] = _read_source(f"/proc/{pid}/{base}/{frame.file}", started_at)
         source = files[frame.file]
+        # Python runs a file with a bad byte in a comment, and blame needs its lines. A strict decoder would lose them.
         code = b"".join(source.lines[frame.line - 1 : frame.line]).decode("utf-8-sig", "replace")
         quoted = StackFrame.sanitized(frame.function, frame.file, frame.line, code)
         result.append(quoted._replace(is_changed=source.is_changed))
