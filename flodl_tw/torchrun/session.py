@@ -117,7 +117,7 @@ class TorchrunSession:
         frames = []
         for index, (code, error) in exits.items():
             rank = self._client.ranks[index]
-            frames += [] if error is None else [self._client.encode_error_report(rank, error, is_plain=True)]
+            frames += [] if error is None else [self._client.encode_error_report(rank, error)]
             frames.append(self._client.encode_exit(rank, code))
         return b"".join(frames)
 

@@ -16,9 +16,10 @@ from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.run.advice import advise_operator_start
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.sanitize import MAX_TEXT_BYTES, format_value, is_too_long
+from flodl_tw.core.wire.negotiation import OTHER_PROTOCOL
 from flodl_tw.limits import MAX_REASON_BYTES
 from flodl_tw.web.auth import HttpError
-from flodl_tw.web.hello_json import hello_from_json
+from flodl_tw.web.hello_json import has_other_protocol, hello_from_json
 
 T = TypeVar("T")
 
@@ -121,7 +122,9 @@ def check_hello(run: Run, address: str, body: bytes) -> dict[str, object]:
     """Report whether the hello in ``body`` would be admitted now, without changing the run."""
     hello, version = _parse_body(hello_from_json, body)
     offer = Offer(hello, version, address)
-    refusal = check_version(version) or run.update_limit_and_check(offer)
+    refusal = (
+        OTHER_PROTOCOL if has_other_protocol(body) else check_version(version) or run.update_limit_and_check(offer)
+    )
     if refusal is None:
         return {"admitted": True, "ranks": list(run.ledger.next_ranks(offer))}
     return {"admitted": False, "word": refusal.code.value, "retry": refusal.code.retry, "reason": refusal.reason}

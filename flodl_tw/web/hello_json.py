@@ -1,4 +1,4 @@
-"""The JSON form of a hello for ``POST /check``: its fields plus the protocol ``version``."""
+"""The JSON form of a hello for ``POST /check``: its fields plus the wire ``version``, and an agent's ``protocol``."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Final
 
 from flodl_tw.core.json_fields import MAX_U32, Fields, decode_object
 from flodl_tw.core.wire.messages import SIGNATURE_BYTES, VERSIONS, Hello
+from flodl_tw.core.wire.negotiation import PROTOCOL
 
 _REQUIRED: Final = ("host", "local_devices", "gpus", "libtorch", "dataset_sig")
 _OPTIONAL: Final = ("run_id", "nccl_version", "model_sig")
@@ -30,7 +31,7 @@ def hello_to_json(hello: Hello, version: int) -> dict[str, object]:
 def hello_from_json(data: bytes) -> tuple[Hello, int]:
     """Return the hello and its protocol version (default: the newest). Raise ValueError if the body is invalid."""
     fields = Fields(decode_object(data, "the body"))
-    fields.check_keys(_REQUIRED, (*_OPTIONAL, "version"))
+    fields.check_keys(_REQUIRED, (*_OPTIONAL, "version", "protocol"))
     hello = Hello(
         host=fields.get_str("host"),
         local_devices=bytes(fields.get_ints("local_devices", 0, 255)),
@@ -46,6 +47,10 @@ def hello_from_json(data: bytes) -> tuple[Hello, int]:
         if version == 2 and key in fields:
             raise fields.make_error(key, "omitted: protocol version 2 has no such field")
     return hello, version
+
+
+def has_other_protocol(data: bytes) -> bool:
+    return decode_object(data, "the body").get("protocol", PROTOCOL) != PROTOCOL
 
 
 def _triple(fields: Fields, key: str) -> tuple[int, int, int]:

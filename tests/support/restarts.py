@@ -10,8 +10,9 @@ from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.run.settings import AfterRun, RoundSettings, RunSettings
 from flodl_tw.core.wire.extensions import CanRestart, Departing, Ready, RoundEnded
+from flodl_tw.core.wire.framing import FrameKind, encode_frame
 from flodl_tw.core.wire.messages import Accept, WorldFormed
-from flodl_tw.core.wire.rank_errors import RankError
+from flodl_tw.core.wire.rank_errors import RankError, encode_report
 from flodl_tw.testing import ClockedController, FakeDial
 from tests.support.in_memory import window
 
@@ -73,7 +74,9 @@ class Cluster:
 
     def throw(self, host: str, error: RankError = BUG) -> None:
         peer = self.peers[host]
-        peer.send(peer.talk.encode_error_report(peer.talk.ranks[0], error))
+        # These hosts send no options, so their own encoder would omit an agent's details.
+        talk = peer.talk
+        peer.send(encode_frame(talk.salt, talk.version, FrameKind.REPORT, encode_report(talk.ranks[0], error)))
 
     def timeout(self, host: str) -> None:
         self.throw(host, TIMEOUT)

@@ -48,7 +48,7 @@ class SessionRegistry:
         self.save_error: str | None = None
         """The reason why the record is out of date, if it cannot be written."""
         self._blocker: str | None = None
-        self._swept_at = self._listening_since = self.seconds()
+        self._swept_at = self._listening_since = self._started_at = self.seconds()
 
     def open_session(self, run: Run, member: Member, connection: SessionConnection, link_key: bytes) -> HostSession:
         """Create a session for a host that has just joined. The run then sends to the host through that session."""
@@ -157,11 +157,12 @@ class SessionRegistry:
     def describe_foreign_run(self) -> str:
         lease_secs = min(session.state.lease_secs for session in self.foreign)
         wait_secs = max(session.fence_deadline for session in self.foreign) - self.seconds()
-        return (
-            "the saved run belongs to a release with another protocol; to continue it, start the previous release "
-            f"again within {format_timeout(lease_secs)} of its stop. "
-            f"A new run can start in {format_duration(max(0, ceil(wait_secs)))}, once its ranks must have stopped"
-        )
+        problem = "the saved run belongs to a release with another protocol"
+        wait = f"A new run can start in {format_duration(max(0, ceil(wait_secs)))}, once its ranks must have stopped"
+        if self.seconds() >= self._started_at + lease_secs:
+            return f"{problem}, and it is too late to continue it. {wait}"
+        limit = f"its ranks stop {format_timeout(lease_secs)} after their controller did"
+        return f"{problem}; to continue it, start the previous release again at once, because {limit}. {wait}"
 
     def _summarize(self, round_: Round | None) -> str:
         if self.foreign:

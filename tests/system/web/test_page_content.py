@@ -7,6 +7,8 @@ import socketserver
 from threading import Lock, Thread
 
 from flodl_tw.cli.report_html import format_html
+from flodl_tw.core.wire.extensions import Present, RollCall
+from flodl_tw.core.wire.messages import Abort
 from flodl_tw.testing import ClockedController
 from tests.loopback.process import LOOPBACK
 from tests.support.displays import hang_twice, restart
@@ -127,8 +129,14 @@ class ContentTests(PageTestCase):
         world = ReportingWorld().train()
         for rank, host in enumerate(world.hosts):
             host.send(host.talk.encode_exit(rank, 0))
-            host.hang_up()
-        world.harness.turn()
+        for _ in range(3):
+            world.harness.turn()
+            for host in world.hosts:
+                for message in host.messages():
+                    if isinstance(message, RollCall):
+                        host.send(host.talk.encode_extension(Present(message.id)))
+                    elif isinstance(message, Abort):
+                        host.hang_up()
         self.show_in_memory(world.harness)
         self.assertEqual((self.text("h1"), self.browser.driver.title), ("Succeeded", "succeeded · flodl"))
 

@@ -26,6 +26,8 @@ class OtherProtocolTests(InMemoryTestCase):
             self.offer(cluster, options)
         self.assertEqual((cluster.play("wait:99").world, cluster.run.rounds.number), ("ab", 0))
         self.assertIn("refused host 'late'", "".join(self.lines()))
+        listed = [(each.host, each.refusal.code.value, each.times) for each in cluster.run.window.refused_hosts]
+        self.assertEqual(listed, [("'late'", "unspoken-version", len(OPTIONS))])
 
     def test_host_neither_completes_nor_fails_the_next_world(self):
         cluster = Cluster("ab", restarts=1).play("drop:b")

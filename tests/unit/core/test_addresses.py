@@ -148,6 +148,7 @@ NO_ENDPOINT = (
     ("https://a:1", "'https://a:1' requires TLS: add --tls-pin or --tls-ca"),
     ("tcp://gpu-a:1", "'tcp://gpu-a:1' is not an http"),
     ("http://", "'http://' has no valid host"),
+    ("http://[fd00::1/", "'http://[fd00::1/' has no valid host"),
     ("http://gpu-a:x/", "'http://gpu-a:x/' has an invalid port 'x'"),
     ("gpu-a/x", "'gpu-a/x' has no valid host"),
     ("a" * 254, f"{'a' * 254!r} has no valid host"),

@@ -9,6 +9,7 @@ from typing import Any
 from flodl_tw.core.membership.constraints import CONSTRAINTS
 from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.wire.messages import Accept, Hello, Reject
+from flodl_tw.core.wire.negotiation import PROTOCOL
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.web.hello_json import hello_to_json
 from tests.support.in_memory import TOKEN, window
@@ -130,6 +131,12 @@ class ResponseTests(CheckTestCase):
     def test_version_error_precedes_window_closed(self) -> None:
         harness = self.create_harness(window(target_ranks=2))
         self.assertEqual(self.send(harness, post(body_of(version=3)))[1]["word"], "unspoken-version")
+
+    def test_agent_of_another_protocol_is_refused(self) -> None:
+        harness = self.create_harness()
+        for number, word in ((PROTOCOL, None), (PROTOCOL + 1, "unspoken-version")):
+            body = json.dumps(hello_to_json(VALID, 4) | {"protocol": number}).encode()
+            self.assertEqual(self.send(harness, post(body))[1].get("word"), word)
 
     def test_window_is_closed_as_soon_as_target_is_reached(self) -> None:
         harness = ClockedController(window(target_ranks=1))

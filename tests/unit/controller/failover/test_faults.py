@@ -260,6 +260,14 @@ class LongOutageTests(FaultTestCase):
         a.children.all_gone()
         self.assertEqual(self.current.phase.value, "done")
 
+    def test_session_that_the_run_finishes_tells_its_host_to_succeed(self) -> None:
+        self.train(spare_ranks=2)
+        spare = self.add_host("s")
+        self.advance(1)
+        self.current.links[self.current.ledger.member("s")].finish()
+        self.advance(1)
+        self.assertEqual(spare.status, 0)
+
     def test_unreported_ranks_never_count_as_done(self) -> None:
         a, b = self.train(join_timeout=10, max_join_timeout=10, max_restarts=0)
         self.crash()

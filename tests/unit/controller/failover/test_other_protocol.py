@@ -23,7 +23,9 @@ class OtherProtocolTests(ClusterTestCase):
         self.upgrade()
         self.advance(LEASE / 2)
         self.assertIs(self.stored, self.foreign)
-        self.assertIn("start the previous release again within 12 s", self.run_json()["failover"]["summary"])
+        self.assertIn(
+            "previous release again at once, because its ranks stop 12 s", self.run_json()["failover"]["summary"]
+        )
         self.assertEqual(self.count("host-resumed"), 0)
 
         self.crash()
@@ -50,6 +52,7 @@ class OtherProtocolTests(ClusterTestCase):
         hosts = [self.add_host(name) for name in "ab"]
         self.advance(FENCE - 1)
         self.assertEqual([host.rounds for host in hosts], [[], []])
+        self.assertIn("too late to continue", self.run_json()["failover"]["summary"])
         self.advance(2)
         self.assertEqual([host.rounds for host in hosts], [[0], [0]])
         self.assertEqual((self.record.protocol, len(self.record.sessions)), (PROTOCOL, 2))

@@ -3,7 +3,7 @@
 import unittest
 
 from flodl_tw.core.diagnosis.call_paths import MAX_PATH_BYTES, build_path, describe_path, identify_path
-from flodl_tw.core.frames import GAP, StackFrame, cut_at_quote, limit_frames, select_frame
+from flodl_tw.core.frames import GAP, StackFrame, cut_at_quote, fit_frame, limit_frames, select_frame
 from flodl_tw.core.json_fields import encode_json
 from tests.support.frames import format_path, parse_path
 
@@ -28,6 +28,14 @@ class FrameTests(unittest.TestCase):
         self.assertEqual(limit_frames(kept), kept)
         self.assertEqual(select_frame(kept), frames[-1])
         self.assertEqual(str(GAP), "<frames omitted>")
+
+    def test_long_frame_is_shortened_to_its_limit(self):
+        for frame in (
+            StackFrame("", "x" * 200, 0),
+            StackFrame("f", "a.py", 1, "x" * 200, is_changed=True),
+            StackFrame("f" * 200, "a" * 200, 1, "g()"),
+        ):
+            self.assertEqual(len(str(fit_frame(frame, 100))), 100)
 
     def test_line_of_changed_file_is_marked(self):
         frame = StackFrame("f", "a.py", 1, "g()", is_changed=True)

@@ -39,6 +39,9 @@ FRAMES: tuple[tuple[ExtensionFrame, int, str], ...] = (
 )
 
 
+LOCATION = b'{"round":0,"rank":0,"function":"f","file":"a.py","line":1,"is_waiting":true,'
+
+
 class RoundFrameTests(unittest.TestCase):
     def test_each_frame_has_its_kind_and_exactly_its_keys(self) -> None:
         for message, kind, payload in FRAMES:
@@ -66,7 +69,10 @@ class RoundFrameTests(unittest.TestCase):
             (FrameKind.READY, b"{}", "missing key 'round'"),
             (FrameKind.READY, b'{"round":-1}', "from 0"),
             (FrameKind.READY, b'{"round":1,"more":2}', "unknown key 'more'"),
-            (FrameKind.CAN_RESTART, b'{"stop_grace":1e9}', "stop_grace"),
+            (FrameKind.CAN_RESTART, b'{"ready_secs":1e9}', "seconds from 0"),
+            (FrameKind.DEPARTING, b'{"signal":"a signal"}', "such as SIGTERM"),
+            (FrameKind.RANK_LOCATION, LOCATION + b'"awaited":"a thread"}', "one of thread"),
+            (FrameKind.RANK_LOCATION, LOCATION + b'"handled":["OSError"]}', "handled"),
             (FrameKind.TORCHRUN, b'{"min_nodes":3,"max_nodes":2,"local_world_size":1,"rdzv_id":"x"}', "from 3"),
         )
         addresses = b'{"addresses":["gpu-a"]}'

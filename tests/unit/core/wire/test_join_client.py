@@ -13,6 +13,7 @@ from flodl_tw.core.wire.framing import FRAME_MAGIC, JOIN_MAGIC, ZERO_KEY, FrameK
 from flodl_tw.core.wire.join_client import MAX_REPLY_BYTES, JoinClient, describe_foreign_server
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, JoinMessage, RankExited, Reject, WorldFormed, encode_join
 from flodl_tw.core.wire.rank_errors import RankError, encode_report
+from flodl_tw.testing import make_hello
 from tests.support.wire_vectors import KEY, OTHER_KEY, VECTORS, described_join, header
 
 JOIN_VECTORS = [(version, vector) for version, vector in VECTORS if vector["kind"] == FrameKind.JOIN]
@@ -133,6 +134,9 @@ class TestKeys(unittest.TestCase):
     def test_error_report_is_signed_with_the_run_key(self) -> None:
         error = RankError("ValueError", "boom")
         expected = encode_frame(KEY, 4, FrameKind.REPORT, encode_report(3, error))
+        plain = joined()
+        plain.hello(make_hello("a"))
+        self.assertTrue(plain.encode_error_report(3, error).endswith(b'"message":"boom","line":""}'))
         self.assertEqual(joined().encode_error_report(3, error), expected)
         client = JoinClient()
         with self.assertRaisesRegex(ValueError, "before an Accept"):
