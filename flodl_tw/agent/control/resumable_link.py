@@ -35,7 +35,7 @@ from flodl_tw.core.wire.framing import FrameKind
 from flodl_tw.core.wire.imports import Imports
 from flodl_tw.core.wire.join_client import ControllerMessage
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, WorldFormed
-from flodl_tw.core.wire.negotiation import NO_OPTIONS, JoinOptions
+from flodl_tw.core.wire.negotiation import DEFAULT_OPTIONS, JoinOptions
 from flodl_tw.core.wire.notices import Notice
 from flodl_tw.core.wire.requests import Request
 from flodl_tw.core.wire.resume import (
@@ -93,7 +93,7 @@ class ResumableLink(JoinLink):
 
     # Sending
 
-    def send_hello(self, options: JoinOptions = NO_OPTIONS) -> None:
+    def send_hello(self, options: JoinOptions = DEFAULT_OPTIONS) -> None:
         super().send_hello(replace(options, lease_grace=self._grace))
 
     def has_lost_lease(self) -> bool:
