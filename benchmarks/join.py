@@ -10,12 +10,14 @@ the next connection.
 from __future__ import annotations
 
 import contextlib
+import os
 import secrets
 import select
 import signal
 import socket
 import statistics
 import struct
+import subprocess
 import sys
 import tempfile
 import time
@@ -27,6 +29,7 @@ from benchmarks.figures import OURS
 from benchmarks.revisions import add_against_option, export_trees, interleave
 from benchmarks.shared import (
     HERE,
+    ROOT,
     TIMEOUT_SECS,
     BenchmarkParser,
     Comparison,
@@ -167,6 +170,14 @@ def measure_agent_burst(count: int, tree: Path) -> float:
             return cost
 
 
+def measure_own_agents(count: int, tree: Path) -> float:
+    """Run ``measure_agent_burst`` with the tree's own clients, because a controller refuses another protocol."""
+    code = f"from benchmarks.join import Path, measure_agent_burst; print(measure_agent_burst({count}, Path.cwd()))"
+    # The working directory precedes PYTHONPATH.
+    environ = os.environ | {"PYTHONPATH": str(ROOT)}
+    return float(subprocess.check_output((sys.executable, "-c", code), cwd=tree, env=environ))
+
+
 def single_joins(server: Server, count: int, first: int = 0) -> list[float]:
     """Join hosts sequentially and return each latency in milliseconds."""
     elapsed = []
@@ -275,7 +286,7 @@ def compare_bursts(table: Comparison, trees: dict[str, Path], sizes: list[int], 
             if count == max(sizes):
                 table.add(f"{count:,} hosts: memory per host", "KiB", name, memory)
         if name != BASELINE:
-            cpu = measure_agent_burst(min(sizes), trees[name])
+            cpu = measure_own_agents(min(sizes), trees[name])
             table.add(f"{min(sizes):,} agents with a token and 8 GPUs: CPU per host", "µs", name, cpu)
 
 
