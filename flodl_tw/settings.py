@@ -25,7 +25,7 @@ from flodl_tw.core.run.coordinator import MIN_WORLD_SIZE
 from flodl_tw.core.run.settings import AfterRun, ForwardSettings, HangSettings, OnLoss, RoundSettings, RunSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.tls import ServerTls
-from flodl_tw.core.tokens import TOKEN_VARIABLE, format_path
+from flodl_tw.core.tokens import TOKEN_VARIABLE, format_path, generate_view_key
 from flodl_tw.core.wire.proxy_protocol import Network
 from flodl_tw.limits import SCALE_VARIABLE, Limits, parse_scale, scaled
 
@@ -92,6 +92,8 @@ class ControllerSettings:
     """Set by ``launch`` and ``run``. Among local clients, their controller trusts only the same user and root."""
     own_names: tuple[str, ...] = ()
     """The names of a job's endpoint. They are accepted in the Host header, but give no access to web pages."""
+    view_key: str = field(default_factory=generate_view_key, repr=False, compare=False)
+    """The key in the dashboard's link. It allows reading the status, but not logs, stacks or actions."""
 
     def is_proxy(self, address: str) -> bool:
         """Return whether connections from this IP address must start with a PROXY header."""

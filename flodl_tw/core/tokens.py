@@ -1,9 +1,10 @@
-"""Parsing and redaction of join tokens."""
+"""Parsing and redaction of join tokens, and the key in the dashboard's link."""
 
 from __future__ import annotations
 
 import os
 import re
+import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
@@ -17,6 +18,10 @@ TOKEN_DIGITS: Final = 2 * SALT_BYTES
 REDACTED: Final = "(not shown)"
 GENERATE_TOKEN_HINT: Final = "generate one with: flodl-tw token"  # noqa: S105
 """Avoids suggesting a shell redirect, which would create a world-readable file that is then refused."""
+VIEW_PARAMETER: Final = "view"
+"""The query parameter that has the view key. Redaction would hide a parameter named ``key`` or ``token``."""
+VIEW_KEY_BYTES: Final = 10
+"""Shorter than a token, so that neither users nor redaction take one for the other."""
 _TOKEN = re.compile(rf"[0-9a-fA-F]{{{TOKEN_DIGITS}}}")
 _TOKEN_LIKE = re.compile(r"[0-9a-fA-F]{24,}")
 _known_tokens: dict[str, None] = {}  # Every token parsed so far, for redaction.
@@ -33,6 +38,17 @@ def parse_token(text: str, source: str, display_value: str = REDACTED) -> bytes:
     raise SettingError(
         source, display_value, problem, GENERATE_TOKEN_HINT + (", or unset it" if source == TOKEN_VARIABLE else "")
     )
+
+
+def generate_view_key() -> str:
+    """Return a key that allows reading one controller's status, and nothing else."""
+    return secrets.token_hex(VIEW_KEY_BYTES)
+
+
+def format_dashboard_url(endpoint: str, view_key: str, *, tls: bool = False) -> str:
+    """Return the link to the dashboard at ``endpoint``, which is ``HOST:PORT``."""
+    scheme = "https" if tls else "http"
+    return f"{scheme}://{endpoint}/?{VIEW_PARAMETER}={view_key}"
 
 
 @dataclass(eq=False)
