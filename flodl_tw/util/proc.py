@@ -10,15 +10,16 @@ import re
 import struct
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 ROOT: Final = "/proc"
 TCP_TABLES: Final = ("self/net/tcp", "self/net/tcp6")
 _CHUNK_BYTES: Final = 1 << 16
 _STAT_FIELDS: Final = 52
-_ESTABLISHED: Final = "01"
-_LISTENING: Final = "0A"
+_UID_COUNT: Final = 2**32 - 1
+TCP_ESTABLISHED: Final = "01"
+TCP_LISTENING: Final = "0A"
 _MOUNT: Final = re.compile(r"\S+ \S+ (\S+) [^ ]+ ([^ ]+) (r[ow]).*? - (\S+) [^ ]* (r[ow]).*")
 
 Pid = int | str
@@ -186,6 +187,16 @@ def has_real_root_user(root: str = "") -> bool:
     return _read("self/uid_map", root).split()[:2] == ["0", "0"]
 
 
+@cache
+def read_overflow_uid() -> int:
+    """Return the ID that stands for each user whom this user namespace does not map."""
+    return int(_read("sys/kernel/overflowuid"))
+
+
+def maps_all_users() -> bool:
+    return _read("self/uid_map").split() == ["0", "0", str(_UID_COUNT)]
+
+
 def read_cgroups(root: str = "") -> dict[str, str]:
     """Return this process's relative cgroup path for each controller. The key of cgroup v2 is empty."""
     paths: dict[str, str] = {}
@@ -217,14 +228,11 @@ def format_tcp_address(packed: bytes, port: int) -> str:
     return "".join(f"{word:08X}" for word in words) + f":{port:04X}"
 
 
-def find_connections(addresses: Collection[str]) -> Iterator[tuple[int, int]]:
-    """Yield the UID and the inode of each established socket whose address columns end with one of ``addresses``.
-
-    Only that state can be trusted: Linux reports a closed socket as owned by root.
-    """
+def find_sockets(addresses: Collection[str], state: str) -> Iterator[tuple[int, int]]:
+    """Yield the UID and the inode of each TCP socket in ``state`` whose address columns end with one of these."""
     for table in _read_tcp_tables():
         for address in addresses:
-            for rest in table.split(f"{address} {_ESTABLISHED} ")[1:]:
+            for rest in table.split(f"{address} {state} ")[1:]:
                 # The fields after the state are: queues, timer, retransmits, UID, timeout, inode.
                 fields = rest.split(None, 6)
                 yield int(fields[3]), int(fields[5])
@@ -234,7 +242,7 @@ def list_listeners() -> Iterator[tuple[bytes, int]]:
     """Yield the packed address and the inode of each listening TCP socket."""
     for table in _read_tcp_tables():
         for row in map(str.split, table.splitlines()):
-            if row[3] == _LISTENING:
+            if row[3] == TCP_LISTENING:
                 words = struct.iter_unpack(">I", bytes.fromhex(row[1].partition(":")[0]))
                 yield b"".join(struct.pack("=I", *word) for word in words), int(row[9])
 

@@ -10,7 +10,8 @@ from flodl_tw.core.run.settings import RunSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.core.wire.framing import CONTROL_MAGIC, RENDEZVOUS_MAGIC, STORE_MAGIC
 from flodl_tw.mux import peeker
-from flodl_tw.net.peer_uid import find_client
+from flodl_tw.net import socket_table
+from flodl_tw.net.socket_table import find_connection
 from flodl_tw.testing import ClockedController, make_hello
 from flodl_tw.util import proc
 from tests.support.in_memory import MANUAL, InMemoryTestCase, window
@@ -39,9 +40,10 @@ class UserTests(InMemoryTestCase):
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
         self.patch(proc, "ROOT", temporary.name)
+        self.patch(socket_table, "_query", lambda *ends, is_listener: None)
         tables = Path(temporary.name, "self/net")
         tables.mkdir(parents=True)
-        self.assertIsNone(find_client(("127.0.0.1", 40000), LOCAL))
+        self.assertIsNone(find_connection(("127.0.0.1", 40000), LOCAL))
         (tables / "tcp").write_text(IPV4)
         (tables / "tcp6").write_text(IPV6)
         for peer, local, user in (
@@ -55,8 +57,8 @@ class UserTests(InMemoryTestCase):
             (("127.0.0.1", 40000), ("127.0.0.1", 29501), None),
         ):
             with self.subTest(peer=peer, local=local):
-                self.assertEqual(getattr(find_client(peer, local), "uid", None), user)
-        self.assertEqual(find_client(("127.0.0.1", 40000), LOCAL), (1001, 1092, 29500))
+                self.assertEqual(getattr(find_connection(peer, local), "uid", None), user)
+        self.assertEqual(find_connection(("127.0.0.1", 40000), LOCAL), (1001, 1092))
 
 
 class OneUserTests(InMemoryTestCase):
