@@ -11,11 +11,13 @@ from pathlib import Path
 
 
 class Appender(ABC):
-    """An append-only file. The constructor raises OSError; failed writes are counted and reported instead."""
+    """An append-only file. The constructor raises OSError; failed writes are counted and reported instead.
 
-    def __init__(self, path: Path, mode: int = 0o666) -> None:
+    A new file is private, because logs quote the program's errors. An existing one keeps its mode.
+    """
+
+    def __init__(self, path: Path) -> None:
         self.path = path
-        self._mode = mode
         self._lost_lines = 0
         self._has_partial_line = False
         self._descriptor = self._open()
@@ -76,13 +78,13 @@ class Appender(ABC):
         old, self._descriptor = self._descriptor, self._open()
         self._has_partial_line &= os.fstat(self._descriptor).st_size > 0
         if is_new:
-            # A daemon's umask would lock out the file's readers.
+            # Keep admitting the readers whom the user has chosen.
             with suppress(OSError):
                 os.fchmod(self._descriptor, stat.S_IMODE(os.fstat(old).st_mode))
         os.close(old)
 
     def _open(self) -> int:
-        descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NONBLOCK, self._mode)
+        descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NONBLOCK, 0o600)
         try:
             self._validate(descriptor)
         except OSError:

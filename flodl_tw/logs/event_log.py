@@ -25,8 +25,8 @@ _log = Logger()
 class LineFile(Appender):
     """A regular file that is recreated if it is moved away. Write errors are logged under ``name``."""
 
-    def __init__(self, path: Path, name: str, mode: int = 0o666) -> None:
-        super().__init__(path, mode)
+    def __init__(self, path: Path, name: str) -> None:
+        super().__init__(path)
         self._name = name
 
     def write(self, *lines: str) -> None:

@@ -95,7 +95,7 @@ class HelloReplayCache(Service):
             self._report_error(path, error)
 
     def _open(self, path: Path) -> None:
-        self._file = LineFile(path, f"the hello replay cache ({path})", 0o600)
+        self._file = LineFile(path, f"the hello replay cache ({path})")
         self._failed_path = None
 
     def _write(self, line: str) -> None:

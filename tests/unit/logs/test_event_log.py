@@ -41,6 +41,13 @@ class EventLogTests(InMemoryTestCase):
         self.assertEqual(old, "old")
         self.assertEqual([json.loads(line)["event"] for line in lines], ["window-opened", "host-joined"])
 
+    def test_new_event_log_is_private(self) -> None:
+        self.addCleanup(os.umask, os.umask(0o022))
+        event_log = ClockedController(window(target_ranks=2), event_log=self.path).server.event_log
+        assert event_log is not None
+        self.addCleanup(event_log.close)
+        self.assertEqual(self.path.stat().st_mode & 0o777, 0o600)
+
     def test_moved_file_is_recreated(self) -> None:
         file, moved = self.open_file(), self.path.with_name("moved")
         file.write("1")

@@ -169,6 +169,9 @@ class FileTests(unittest.TestCase):
         self.file.write("another\n")
         self.assertEqual(self.text("log"), "one \nanother\n")
 
+    def test_new_file_is_private(self) -> None:
+        self.assertEqual(self.path.stat().st_mode & 0o777, 0o600)
+
     def test_rotation_keeps_order_and_mode(self) -> None:
         self.path.chmod(0o640)
         with mock.patch("flodl_tw.logs.observers.MAX_FILE_BYTES", 4):
