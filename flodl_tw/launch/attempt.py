@@ -25,11 +25,9 @@ from flodl_tw.launch.slurm import read_slurm_ids
 from flodl_tw.storage.job_dir import JobDirectory
 from flodl_tw.storage.latest_attempt import Attempt, write_attempt
 
-REPORT_NAME: Final = "report.txt"
-"""The report's file in ``--log-dir``."""
 MAX_WAIT_SECS: Final = 0.25
 """The time limit for each write. On a slow or hung file system, the write then continues in a thread."""
-_OPTIONS: Final = ("state-dir", "log-dir", "rdzv-id")
+_OPTIONS: Final = ("state-dir", "rdzv-id")
 
 
 class AttemptRecorder:
@@ -99,7 +97,7 @@ def record_attempt(argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[
         yield
         return
 
-    state_dir, log_dir, rdzv_id = _read_options(argv[0], own, environ)
+    state_dir, rdzv_id = _read_options(argv[0], own, environ)
     register_secrets(environ, argv)
     # The command line has not been checked for a token yet.
     report = Report(command=tuple(map(redact_token_like, format_command(argv))), began_at=time.time())
@@ -108,8 +106,6 @@ def record_attempt(argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[
 
     with _record_signal(recorder, signal.SIGINT), _record_signal(recorder, signal.SIGTERM):
         recorder.record_start()
-        if log_dir:
-            _try_briefly(Path(log_dir, REPORT_NAME).unlink)
         try:
             yield
         except (Exception, UsageError) as error:

@@ -66,7 +66,8 @@ class Registration:
         directory = JobDirectory(self._environ, settings.state_dir)
         if directory.path != self._directories[0].path:
             self._directories.append(directory)
-        return replace(settings, job=self.identity, history=directory.get_history(self.identity.job_id))
+        run = replace(settings.run, job_id=self.identity.job_id)
+        return replace(settings, run=run, job=self.identity, history=directory.get_history(self.identity.job_id))
 
     def open(self, server: ControllerServer, interface: str, names: tuple[str, ...]) -> None:
         """Record the job. ``interface`` is a loopback address, or empty if other machines can connect to ``names``."""

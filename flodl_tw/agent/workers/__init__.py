@@ -3,10 +3,11 @@
 Read ``processes.py`` first, and then the docstring of ``guardian.py``. ``agent.round`` decides when ranks start and
 stop, and uses these parts to do so:
 
-    Children     one round's processes: their output, their exits and the grace period
-    RankMonitor  one round's connections to the probes in ``agent.rank_site``, for progress and stacks
-    ErrorFiles   the directory in which one round's ranks record their exceptions
-    Guardian     the handle, kept across rounds, on the process that stops the ranks if the agent dies or freezes
+    Children      one round's processes: their output, their exits and the grace period
+    RankMonitor   one round's connections to the probes in ``agent.rank_site``, for progress and stacks
+    LogDirectory  the job's private subdirectory of ``--log-dir``, in which ``LogFiles`` keeps one round's output
+    ErrorFiles    the directory in which one round's ranks record their exceptions
+    Guardian      the handle, kept across rounds, on the process that stops the ranks if the agent dies or freezes
 
 Each child leads its own Unix session, which is how its descendants are found. The agent and the guardian each keep a
 list of these ``Sessions``. Add and remove them through ``Guardian``, which updates both. ``guardian.py`` and

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from flodl_tw.agent.rank_site import flodl_exits
 from flodl_tw.agent.rank_site.flodl_errors import SUFFIX
 from flodl_tw.agent.workers.guardian import ERROR_DIR_PREFIX
+from flodl_tw.agent.workers.log_directory import LogDirectory
 from flodl_tw.core.diagnosis.exit_record import ExitRecord, read_exit_file
 from flodl_tw.core.diagnosis.stderr import MAX_ERROR_FILE, read_error_file, read_traceback_file
 from flodl_tw.core.wire.rank_errors import RankError
@@ -58,14 +59,14 @@ def error_path_prefix() -> str | None:
 
 
 class LogFiles:
-    """The ``rank.NNN[.round-R].out`` and ``.err`` files in ``--log-dir``, opened for appending.
+    """One round's ``rank.NNN[.round-R].out`` and ``.err`` files, opened for appending.
 
     ``close_descriptor`` is called with each descriptor after its last write.
     """
 
     def __init__(
         self,
-        directory: Path | None,
+        directory: LogDirectory | None,
         log: Callable[[str], None],
         close_descriptor: Callable[[int], None] = lambda descriptor: None,
     ) -> None:
@@ -84,10 +85,10 @@ class LogFiles:
         found = {}
         suffix = f".round-{number}" if number else ""
         for stream, extension in ((STDOUT, "out"), (STDERR, "err")):
-            path = self._directory / f"rank.{rank:03d}{suffix}.{extension}"
+            path = self._directory.path / f"rank.{rank:03d}{suffix}.{extension}"
             try:
                 if path not in self._open:
-                    self._open[path] = _open_log(path)
+                    self._open[path] = self._open_log(path)
                 found[stream] = self._open[path]
             except OSError as error:
                 self._log(f"--log-dir: cannot open {path} ({error.strerror}); continuing without it")
@@ -107,7 +108,7 @@ class LogFiles:
                 self._missing.discard(path)
                 return
         try:
-            with open(_open_log(path), "ab") as file:
+            with open(self._open_log(path), "ab") as file:
                 os.dup2(file.fileno(), descriptor, inheritable=False)
         except OSError as error:
             if path not in self._missing:
@@ -115,6 +116,12 @@ class LogFiles:
                 log(f"--log-dir: cannot reopen {path} ({error.strerror}); retrying until it is back")
         else:
             log(f"--log-dir: reopened {path}, which was removed or replaced")
+
+    def _open_log(self, path: Path) -> int:
+        assert self._directory is not None
+        # Without the sticky bit on --log-dir, another user could replace the directory after it has been checked.
+        with self._directory.open() as directory:
+            return _open_regular(path.name, os.O_WRONLY | os.O_APPEND | os.O_CREAT, directory)
 
     def close(self) -> None:
         for descriptor in self._open.values():
@@ -254,33 +261,14 @@ def _stat(path: str) -> os.stat_result:
 
 
 def _read_record(path: str) -> bytes:
-    with open(_open_regular(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+    with open(_open_regular(path, os.O_RDONLY), "rb") as file:
         return file.read(MAX_ERROR_FILE + 1)
 
 
-def _open_log(path: Path) -> int:
-    """Create a log file, or open one that belongs to this user or the directory's owner.
-
-    In a shared directory, another user's file or symlink could redirect the output.
-    """
-    # Do not create missing ancestors, which may belong to a mount that will return.
-    path.parent.mkdir(exist_ok=True)
-    with contextlib.suppress(FileExistsError):
-        return _open_regular(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_EXCL)
-    if path.is_symlink():
-        raise OSError(errno.ELOOP, "it is a symlink")
-    descriptor = _open_regular(path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW)
-    owner = os.fstat(descriptor).st_uid
-    # With NFS root squashing, root's files and directories both belong to "nobody".
-    if owner not in (os.geteuid(), os.stat(path.parent).st_uid):
-        os.close(descriptor)
-        raise PermissionError(errno.EPERM, f"it is owned by UID {owner}")
-    return descriptor
-
-
-def _open_regular(path: str | Path, flags: int) -> int:
+def _open_regular(path: str, flags: int, directory: int | None = None) -> int:
     """Open a regular file, without blocking if a rank has replaced it with a FIFO."""
-    descriptor = os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC, 0o644)
+    flags |= os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+    descriptor = os.open(path, flags, 0o600, dir_fd=directory)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
         raise OSError(errno.EEXIST, "it is not a regular file")

@@ -88,7 +88,7 @@ class World:
     _shared_json: dict[str | None, tuple[str, str]] = field(init=False, repr=False, compare=False, default_factory=dict)
     """The results of ``_encode_shared`` by roster entry, with None for all other hosts."""
     unique_id: str = ""
-    """The controller's random ID of the run, if ``run_id`` is one that the hosts chose and may use again."""
+    """The job's ID, or else the controller's random ID of the run if the hosts chose ``run_id`` and may reuse it."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "world_size", sum(len(ranks) for _, ranks in self.assignments))

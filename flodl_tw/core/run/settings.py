@@ -99,6 +99,8 @@ class RunSettings:
     """
     is_job: bool = False
     """Whether ``launch`` or ``run`` started the controller. They lack most of its options, so advice differs."""
+    job_id: str = ""
+    """The ID that such a command prints. Hosts name their log directory by it."""
 
     @property
     def outage_secs(self) -> int:

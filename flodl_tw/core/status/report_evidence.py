@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import replace
 
 from flodl_tw.core.diagnosis.failure import MAX_CURRENT_SECS
 from flodl_tw.core.formatting import MAX_LISTED_RANGES, format_count, format_duration, format_ranks, omit_importlib
@@ -52,16 +51,6 @@ def format_group(group: SharedStack | KilledRanks | StopFailure) -> str:
         ranks = ranks[: range_ends[MAX_LISTED_RANGES - 1]]
     unlisted = group.rank_count - len(ranks)
     return format_ranks(ranks) + (f" and {unlisted} more" if unlisted > 0 else "")
-
-
-def omit_handled_messages(report: Report) -> Report:
-    """Return a copy without the messages of the exceptions that stalled ranks were handling, and may never print."""
-    rounds = [replace(entry, stacks=list(map(_omit_message, entry.stacks))) for entry in report.rounds]
-    return replace(report, rounds=rounds)
-
-
-def _omit_message(stack: SharedStack) -> SharedStack:
-    return replace(stack, handled=stack.handled and stack.handled.partition(": ")[0])
 
 
 def _format_age(entry: RoundReport) -> str:

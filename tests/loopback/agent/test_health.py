@@ -90,7 +90,7 @@ class ResourceTests(AgentTestCase):
         logs = self.create_temp_dir().resolve() / "logs"
         program = (*SH, 'while :; do echo "$TORCHELASTIC_ERROR_FILE"; sleep 0.2; done')
         agent = self.command("run", "-n", "1", "--log-dir", str(logs), "--", *program)
-        log = logs / "rank.000.out"
+        (log,) = until(lambda: list(logs.glob("*/rank.000.out")), "the log file")
         temp_dir = Path(self.wait_for_file(log).splitlines()[0]).parent
         resource.prlimit(agent.pid, resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
         os.truncate(log, 1 << 20)

@@ -38,6 +38,11 @@ ThreadedFileIoExecutor.finish = lambda self: signal.raise_signal(signal.SIGTERM)
 """
 
 
+def read_saved_report(job):
+    (path,) = job.directory.glob("logs/*/report.txt")
+    return path.read_bytes()
+
+
 class ReportTests(FailoverTestCase):
     def setUp(self):
         self.home = self.create_temp_dir()
@@ -61,7 +66,7 @@ class ReportTests(FailoverTestCase):
         self.assertRegex(job.err, rf"(?s)failed after .* 1 restart.*flodl-tw report --job {report['job_id']} ")
         self.assertRegex(job.cause, "^rank 0 on .* exited with code 3")
         text = self.invoke("report")
-        self.assertEqual((text.wait(), text.out), (0, (job.directory / "logs/report.txt").read_bytes()))
+        self.assertEqual((text.wait(), text.out), (0, read_saved_report(job)))
         for path in job.directory.glob("state/jobs/*/runs/*"):
             self.assertNotIn("hunter22", path.read_text())
 
@@ -84,23 +89,10 @@ class ReportTests(FailoverTestCase):
         job = self.invoke("launch", "--no-python", "true", wrapper=(sys.executable, "-c", SIGNAL_AT_EXIT + SLOW_HOME))
         self.assertEqual(job.wait(), 0, job.err)
 
-    def test_report_replaces_a_symlink_instead_of_its_target(self):
-        logs = self.create_temp_dir()
-        (logs / "other").write_text("kept")
-        (logs / "report.txt").symlink_to("other")
-        self.assertEqual(self.invoke("launch", f"--log-dir={logs}", "--no-python", "echo", "café").wait(), 0)
-        self.assertEqual((logs / "other").read_text(), "kept")
-        self.assertIn("café", (logs / "report.txt").read_text(encoding="utf-8"))
-
-    def test_killed_job_leaves_no_earlier_report_in_the_log_directory(self):
-        logs = self.create_temp_dir()
-        self.assertEqual(self.invoke("launch", f"--log-dir={logs}", "--no-python", "true").wait(), 0)
-        self.assertIn("succeeded", (logs / "report.txt").read_text())
-        job = self.invoke("launch", f"--log-dir={logs}", "--no-python", *SLEEP)
-        job.wait_for_output(b"ready")
-        until(lambda: not (logs / "report.txt").exists(), "the removal")
-        job.send_signal(signal.SIGKILL)
-        job.wait()
+    def test_saved_report_is_utf_8(self):
+        job = self.invoke("launch", "--log-dir=logs", "--no-python", "echo", "café")
+        self.assertEqual(job.wait(), 0)
+        self.assertIn("café", read_saved_report(job).decode())
 
     def test_output_ends_with_the_save_after_sigterm_and_omits_redraws(self):
         program = (
@@ -160,7 +152,7 @@ class ReportTests(FailoverTestCase):
         for wrapper in ((), (sys.executable, "-c", HUNG_HOME)):
             job = self.invoke("launch", "--log-dir=logs", "--no-python", *SH, "echo last; exit 3", wrapper=wrapper)
             self.assertEqual(job.wait(), 3, job.err)
-            self.assertIn("    last\n", (job.directory / "logs/report.txt").read_text())
+            self.assertIn(b"    last\n", read_saved_report(job))
             self.assertNotIn("flodl-tw report", job.err)
 
     def test_report_continues_after_failover(self):

@@ -57,7 +57,7 @@ class RankTerminalTests(AgentTestCase):
         logs = self.create_temp_dir()
         job = self.start_job("print(*map(os.isatty, range(3)))", "--nproc-per-node=2", "--tee=1:1", f"--log-dir={logs}")
         self.assertEqual(job.wait(WAIT), 0)
-        found = [path.read_bytes() for path in sorted(logs.glob("*.out"))]
+        found = [path.read_bytes() for path in sorted(logs.glob("*/*.out"))]
         self.assertEqual(found, [b"True True True\n", b"True False True\n"])
 
     def test_lines_keep_their_order_with_a_bar_and_stay_out_of_the_diagnosis(self):

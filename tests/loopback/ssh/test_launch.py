@@ -56,6 +56,17 @@ class SshLaunchTests(AgentTestCase):
         self.assertEqual(sorted(job.out.decode().splitlines()), lines)
         self.assertEqual([line.split(":")[0] for line in list_own_lines(job.err)], ["dashboard", "job ID"])
 
+    def test_hosts_and_the_launcher_use_the_jobs_log_directory(self):
+        logs = self.home / "logs"
+        job = self.start_job("b\nlocalhost\n", "finish", options=[f"--log-dir={logs}"])
+        self.assertEqual(job.wait(), 0, job.err)
+        (directory,) = logs.iterdir()
+        self.assertIn(f"job ID: {directory.name}\n", job.err)
+        for subject in ("rank output", "the report"):
+            self.assertIn(f"{subject} is saved in {directory}\n", job.err)
+        names = ["rank.000.err", "rank.000.out", "rank.001.err", "rank.001.out", "report.txt"]
+        self.assertEqual(sorted(path.name for path in directory.iterdir()), names)
+
     def test_auto_resume_reaches_every_host(self):
         self.script.write_text("import sys; sys.exit('flodl_resume' not in sys.modules)")
         for way in ({"options": ["--auto-resume"]}, {"FLODL_TW_AUTO_RESUME": "1"}):

@@ -404,12 +404,13 @@ STREAMS = (
     ),
     Difference(
         "Log files",
-        "The log directory always receives both streams, as `rank.NNN.out` and `.err`, and `report.txt`. There are no "
-        "`attempt_N` directories or `error.json` files. `--log-dir /dev/null` is the same as no `--log-dir`.",
+        "The job's subdirectory of `--log-dir` is named by its ID. It always receives both streams, as `rank.NNN.out` "
+        "and `.err`, and `report.txt`. There are no `attempt_N` directories or `error.json` files. "
+        "`--log-dir /dev/null` is the same as no `--log-dir`.",
         "Names by global rank let hosts share one directory.",
         Rule(r"file (logs/\*|tmp/torchelastic_\*)/attempt_\d/\d/(std(out|err)\.log|error\.json)", "exists", ABSENT),
         Rule(
-            r"file (logs|tmp/flodl-tw-logs-\*)/(rank\.\d+(\.round-\d)?\.(out|err)|report\.txt)",
+            r"file (logs|tmp/flodl-tw-logs-\*)/\*/(rank\.\d+(\.round-\d)?\.(out|err)|report\.txt)",
             ABSENT,
             "exists",
             has_log_files,

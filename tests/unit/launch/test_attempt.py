@@ -107,19 +107,6 @@ class AttemptTests(TestCase):
         for location in (None, state_dir):
             self.assertEqual(self.find("old-job", location).result, "failed")
 
-    def test_only_the_launchers_log_dir_loses_its_report(self):
-        path = self.root / "report.txt"
-        for line, is_kept in (
-            ("launch --log_dir {} a.py", False),
-            ("run --log-dir={} -- a", False),
-            ("launch --typo a.py --log-dir {}", True),
-            ("launch --log-dir {} --help", True),
-            ("run a --log-dir {}", True),
-        ):
-            path.touch()
-            self.fail_command(line.format(self.root))
-            self.assertEqual(path.exists(), is_kept, line)
-
     def test_secrets_are_not_stored(self):
         self.fail_command(f"launch --typo={'ab' * 16} a.py --api-key hunter2hunter2", TemporaryError("hunter2hunter2"))
         self.assertNotRegex((self.jobs / "latest.json").read_text(), "abab|hunter")

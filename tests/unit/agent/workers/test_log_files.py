@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import re
@@ -9,10 +10,10 @@ import stat
 import tempfile
 import unittest
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 from flodl_tw.agent.workers import log_files
+from flodl_tw.agent.workers.log_directory import LogDirectory
 from flodl_tw.agent.workers.log_files import ErrorFiles, LogFiles, error_path_prefix
 from flodl_tw.core.diagnosis.stderr import MAX_ERROR_FILE
 from flodl_tw.core.errors import SettingError
@@ -20,7 +21,6 @@ from flodl_tw.core.frames import StackFrame
 from flodl_tw.core.wire.rank_errors import RankError
 from flodl_tw.launch import agent_settings
 from flodl_tw.util.output_writer import STDERR, STDOUT
-from tests.support.capabilities import can_change_user
 
 BOOM = RankError("ValueError", "boom")
 DATA = b'{"message":{"message":"ValueError: boom","extraInfo":{"py_callstack":"","timestamp":"1"}}}'
@@ -31,6 +31,7 @@ class TestLogFiles(unittest.TestCase):
         temporary = tempfile.TemporaryDirectory(prefix="flodl-tw-")
         self.addCleanup(temporary.cleanup)
         self.directory = Path(temporary.name)
+        self.claimed = LogDirectory(self.directory, os.geteuid())
         self.output: list[str] = []
 
     def files(self, logs: LogFiles, rank: int) -> dict[int, int]:
@@ -50,11 +51,11 @@ class TestLogFiles(unittest.TestCase):
             return
 
     def test_a_rank_has_a_file_for_each_stream(self) -> None:
-        files = self.files(LogFiles(self.directory, self.output.append), 7)
+        files = self.files(LogFiles(self.claimed, self.output.append), 7)
         self.assertEqual(list(files), [STDOUT, STDERR])
         os.write(files[STDOUT], b"out\n")
         os.write(files[STDERR], b"err\xff")
-        self.files(LogFiles(self.directory, self.output.append), 1234)
+        self.files(LogFiles(self.claimed, self.output.append), 1234)
         self.assertEqual(
             sorted(path.name for path in self.directory.iterdir()),
             ["rank.007.err", "rank.007.out", "rank.1234.err", "rank.1234.out"],
@@ -63,18 +64,18 @@ class TestLogFiles(unittest.TestCase):
         self.assertEqual((self.directory / "rank.007.err").read_bytes(), b"err\xff")
         self.assertEqual(self.output, [])
 
-    def test_later_run_appends_and_reuses_descriptors(self) -> None:
-        logs = LogFiles(self.directory, self.output.append)
+    def test_later_agent_appends_and_reuses_descriptors(self) -> None:
+        logs = LogFiles(self.claimed, self.output.append)
         first = self.files(logs, 0)
         os.write(first[STDOUT], b"first\n")
         self.assertEqual(dict(logs.files(0)), first)
-        other = self.files(LogFiles(self.directory, self.output.append), 0)
+        other = self.files(LogFiles(self.claimed, self.output.append), 0)
         os.write(other[STDOUT], b"second\n")
         self.assertEqual((self.directory / "rank.000.out").read_bytes(), b"first\nsecond\n")
 
     def test_each_round_has_separate_files(self) -> None:
         done: list[int] = []
-        logs = LogFiles(self.directory, self.output.append, done.append)
+        logs = LogFiles(self.claimed, self.output.append, done.append)
         opened = [descriptor for number in range(2) for descriptor in logs.files(0, number).values()]
         for descriptor in opened:
             self.addCleanup(self.close, descriptor)
@@ -89,7 +90,7 @@ class TestLogFiles(unittest.TestCase):
         # A FIFO with a reader opens successfully but blocks once it is full.
         reader = os.open(self.directory / "rank.000.err", os.O_RDONLY | os.O_NONBLOCK)
         self.addCleanup(os.close, reader)
-        self.assertEqual(self.files(LogFiles(self.directory, self.output.append), 0), {})
+        self.assertEqual(self.files(LogFiles(self.claimed, self.output.append), 0), {})
         self.assertEqual(len(self.output), 2)
         self.assertIn("rank.000.err (it is not a regular file)", self.output[1])
 
@@ -100,46 +101,33 @@ class TestLogFiles(unittest.TestCase):
             with self.subTest(target=target):
                 path.symlink_to(target)
                 self.output.clear()
-                self.assertEqual(list(self.files(LogFiles(self.directory, self.output.append), 0)), [STDERR])
-                self.assert_skipped(path, "symlink")
+                self.assertEqual(list(self.files(LogFiles(self.claimed, self.output.append), 0)), [STDERR])
+                self.assert_skipped(path, re.escape(os.strerror(errno.ELOOP)))
                 path.unlink()
         self.assertEqual(other.read_bytes(), b"original")
         self.assertFalse((self.directory / "nothing").exists())
 
-    def test_file_of_other_user_is_skipped(self) -> None:
-        path = self.directory / "rank.000.out"
-        path.touch()
-        other_uid = os.geteuid() + 1
-        found = SimpleNamespace(st_mode=path.stat().st_mode, st_uid=other_uid)
-        with mock.patch("os.fstat", return_value=found):
-            self.assertEqual(self.files(LogFiles(self.directory, self.output.append), 0).get(STDOUT), None)
-        self.assert_skipped(path, f"UID {other_uid}")
-
-    def test_file_of_directory_owner_is_accepted(self) -> None:
-        """Cover NFS with root_squash, where root's files have another owner."""
-        if not can_change_user():
-            self.skipTest("chown needs root")
-        path = self.directory / "rank.000.out"
-        path.touch()
-        for owned in (self.directory, path):
-            os.chown(owned, 12345, -1)
-        self.assertEqual(list(self.files(LogFiles(self.directory, self.output.append), 0)), [STDOUT, STDERR])
+    def test_directory_that_another_user_has_recreated_is_skipped(self) -> None:
+        logs = LogFiles(LogDirectory(self.directory, os.geteuid() + 1), self.output.append)
+        self.assertEqual(self.files(logs, 0), {})
+        self.assertRegex(self.output[0], f"rank.000.out .*owned by UID {os.geteuid()}")
+        self.assertEqual(list(self.directory.iterdir()), [])
 
     def test_descriptors_are_not_inheritable(self) -> None:
-        for descriptor in self.files(LogFiles(self.directory, self.output.append), 0).values():
+        for descriptor in self.files(LogFiles(self.claimed, self.output.append), 0).values():
             self.assertFalse(os.get_inheritable(descriptor))
 
     def test_open_failure_is_logged_and_skipped(self) -> None:
         path = self.directory / "rank.000.out"
         path.mkdir()
-        self.assertEqual(list(self.files(LogFiles(self.directory, self.output.append), 0)), [STDERR])
+        self.assertEqual(list(self.files(LogFiles(self.claimed, self.output.append), 0)), [STDERR])
         self.assert_skipped(path, "Is a directory")
 
     def test_no_files_without_directory(self) -> None:
         self.assertEqual(LogFiles(None, self.output.append).files(0), {})
 
     def test_checks_do_not_pile_up_behind_a_hung_disk(self) -> None:
-        logs = LogFiles(self.directory, self.output.append)
+        logs = LogFiles(self.claimed, self.output.append)
         self.files(logs, 0)
         sink = mock.Mock()
         logs.restore(sink)
