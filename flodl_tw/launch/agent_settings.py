@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -21,7 +22,7 @@ from flodl_tw.core.addresses import LOOPBACK
 from flodl_tw.core.errors import SettingError
 from flodl_tw.launch.arguments import read_variables
 from flodl_tw.launch.ranks import read_rank_setups
-from flodl_tw.launch.slurm import divide_gpus, is_node_rank_from_slurm, read_slurm_defaults
+from flodl_tw.launch.slurm import divide_gpus, is_node_rank_from_slurm, read_slurm_defaults, read_step
 from flodl_tw.launch.store_tls import detect_store_tls
 
 _EXCLUDED_VARIABLES: Final = frozenset(map(environment_name, opt.NOT_INHERITED))
@@ -108,6 +109,17 @@ def configure_ranks(
     if settings.log_dir is None and (options[opt.REDIRECTS], options[opt.TEE]) != ("0", "0"):
         settings = replace(settings, log_dir=_create_log_dir())
     return settings
+
+
+def identify_job(options: OptionReader, settings: AgentSettings, script: Sequence[str]) -> AgentSettings:
+    """Return ``settings`` with what tells this node from another job's. ``script`` includes its arguments."""
+    program, *arguments = script
+    # Hosts may have the same program in different directories.
+    words = Path(program).name, *arguments
+    digest = hashlib.sha256(b"\0".join(map(os.fsencode, words))).hexdigest()
+
+    step = read_step(options)
+    return replace(settings, command_digest=digest, slurm_step=f"{step.job}.{step.number}" if step else "")
 
 
 def allow_reordering(options: OptionReader, settings: AgentSettings) -> AgentSettings:

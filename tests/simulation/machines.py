@@ -288,6 +288,7 @@ class Node(Host):
         self.hardware = Hardware(self, job.rng.choice(job.plan.reply_secs))
         self.size, self.node_rank = size, node_rank
         fields = {"nnodes": job.plan.nnodes, "node_rank": node_rank, "own_store": job.plan.has_failover}
+        fields["command_digest"] = "train.py" if job.plan.nnodes else ""
         fields["stop_grace"] = grace = job.plan.grace
         super().__init__(job, name, size, health_check="check" if job.plan.health_secs else None, **fields)
         self.deadlines = Deadlines(grace)

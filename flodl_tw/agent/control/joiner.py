@@ -1,4 +1,7 @@
-"""Connects to the controller and asks it to admit this host."""
+"""Connects to the controller and asks it to admit this host.
+
+The tests are in ``tests/unit/agent/test_agent.py``.
+"""
 
 from __future__ import annotations
 
@@ -116,6 +119,8 @@ class Joiner:
             on_resolved=self.hooks.prepare_connection,
         )
         self._has_logged_occupied = False
+        self._other_run = ""
+        """The run that has refused this host as another job's. The controller relies on the host to remember it."""
 
     async def join(self, choice: DeviceSelection, max_hellos: int) -> Admission | Outcome:
         """Offer these devices. Return the accepted link, which the caller must shut down, or why there is none."""
@@ -164,6 +169,7 @@ class Joiner:
         max_secs = 0
         while True:
             link, reply = await self._send_hello(choice, max_hellos)
+            self._other_run = link.talk.controller_options.other_run or self._other_run
             secs = link.talk.controller_options.retry_secs if isinstance(reply, Reject) else 0
             # The time grows if the controller finds that a member is unreachable.
             max_secs = max(max_secs, secs)
@@ -204,7 +210,7 @@ class Joiner:
         return link, reply
 
     def _create_options(self, link: JoinLink) -> JoinOptions:
-        options = self.settings.join_options
+        options = replace(self.settings.join_options, other_run=self._other_run)
         if not sockets.can_detect_outages(link.transport):
             return options
         return replace(options, survives_outages=True, source_port=link.transport.getHost().port)

@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Final, TypeVar, cast
 
 from flodl_tw.core.formatting import format_count, format_fraction, join_truncated
+from flodl_tw.core.membership.commands import MemberCommands
 from flodl_tw.core.membership.constraints import (
     CONSTRAINTS,
     DATASET_CONSTRAINT,
@@ -97,6 +98,7 @@ class Ledger:
         """Incremented whenever existing members' ranks may have changed."""
         self.node_ranks: dict[int, Member] = {}
         """The members that set ``--node-rank``."""
+        self.commands = MemberCommands()
         self._members: dict[str, Member] = {}
         self._expected: dict[str, Expectation] = {}
         self._constraints = tuple(constraint for constraint in CONSTRAINTS if nccl or not constraint.nccl_only)
@@ -153,6 +155,8 @@ class Ledger:
         self._members[offer.hello.host] = member
         if offer.options.node_rank is not None:
             self.node_ranks[offer.options.node_rank] = member
+        if offer.options.command_digest:
+            self.commands.add(offer.options)
         self.joined_ranks += size
         if is_spare:
             self.spares[member] = None
@@ -176,6 +180,8 @@ class Ledger:
         del self._members[member.host]
         if member.offer.options.node_rank is not None:
             del self.node_ranks[member.offer.options.node_rank]
+        if member.offer.options.command_digest:
+            self.commands.remove(member.offer.options)
         self.joined_ranks -= member.size
         if member in self.spares:
             del self.spares[member]

@@ -3,6 +3,7 @@
 ``Run`` receives all input and passes it to the part that owns the decision:
 
     JoinWindow        which hosts are admitted, and when a world forms
+    check_command     whether a launcher is another job's
     RoundCycle        the transitions below
     FailureRecorder   a round's cause, through the rules in ``core.diagnosis``
     RestartPolicy     whether a failed round is followed by another

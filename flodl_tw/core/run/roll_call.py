@@ -16,7 +16,7 @@ from flodl_tw.core.run.control_links import ControlLink, ControlLinks
 from flodl_tw.core.wire.extensions import RollCall
 
 Subject = Member | RunFailure | str
-"""An item pending a roll call: a host whose ranks exited with 0, a rank's failure, or the name of a late host."""
+"""An item pending a roll call: a host whose ranks exited with 0, a rank's failure, or a text for a late host."""
 MAX_CLEARED: Final = 4096
 
 

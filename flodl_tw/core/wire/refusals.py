@@ -34,6 +34,7 @@ class RefusalCode(Enum):
     DATASET_MISMATCH = ("dataset-mismatch", False, "the dataset signature differs from the run's")
     VENDOR_MISMATCH = ("vendor-mismatch", False, "the GPU vendor differs from the other hosts' (nccl backend)")
     RUN_MISMATCH = ("run-mismatch", True, "the run ID differs from the other hosts'")
+    OTHER_JOB = ("other-job", True, "a launcher arrived at a full job with another program or other arguments")
     NCCL_MISMATCH = ("nccl-mismatch", False, "NCCL major.minor differs from the other hosts' (nccl backend)")
     MODEL_MISMATCH = ("model-mismatch", False, "the model signature differs from the run's")
     NNODES_MISMATCH = ("nnodes-mismatch", False, "torchrun's --nnodes differs from the first host's")

@@ -68,7 +68,7 @@ class LaunchTests(AgentTestCase):
         owner.wait_for_log("started the controller")
         self.start_node("--nnodes 2 --max-restarts 1 --host b", "exec sleep 600")
         owner.wait_for_log("the world has formed")
-        late = self.start_node("--nnodes 2 --max-restarts 1 --host c", "true")
+        late = self.start_node("--nnodes 2 --max-restarts 1 --host c", "exec sleep 600")
         late.wait_for_log("is full; waiting")
         self.assertNotIn("another host has this name", late.err)
         owner.wait_for_log("in --nnodes MIN:MAX")

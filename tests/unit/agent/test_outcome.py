@@ -17,7 +17,15 @@ from flodl_tw.agent.outcome import (
 )
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
 
-RETRIED = {"window-closed", "duplicate-host", "run-mismatch", "too-many-ranks", "duplicate-node-rank", "unhealthy"}
+RETRIED = {
+    "window-closed",
+    "duplicate-host",
+    "run-mismatch",
+    "too-many-ranks",
+    "duplicate-node-rank",
+    "unhealthy",
+    "other-job",
+}
 UNKNOWN_REASONS = (
     "",
     "join window closed",

@@ -25,13 +25,22 @@ CODES = (
     "dataset-mismatch",
     "vendor-mismatch",
     "run-mismatch",
+    "other-job",
     "nccl-mismatch",
     "model-mismatch",
     "nnodes-mismatch",
     "too-many-ranks",
     "unhealthy",
 )
-RETRYABLE = {"unhealthy", "duplicate-node-rank", "window-closed", "duplicate-host", "run-mismatch", "too-many-ranks"}
+RETRYABLE = {
+    "unhealthy",
+    "duplicate-node-rank",
+    "window-closed",
+    "duplicate-host",
+    "run-mismatch",
+    "too-many-ranks",
+    "other-job",
+}
 SHORTENED = (
     ("", ""),
     ("a", "a"),
