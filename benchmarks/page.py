@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from threading import Thread
 from typing import Any
+from urllib.parse import urljoin
 from urllib.request import urlopen
 
 from twisted.internet.defer import ensureDeferred
@@ -207,7 +208,7 @@ class RealJob:
 
     def is_stalled(self) -> bool:
         time.sleep(1)
-        with urlopen(f"{self.url}run.json") as response:
+        with urlopen(urljoin(self.url, "run.json")) as response:
             return bool(json.load(response)["status"] == "stalled")
 
     def close(self) -> None:

@@ -23,8 +23,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a run has failed"
           description: >-
-            Find the cause in /run.json or the last "the run has failed:" line of the controller's log. Fix it before
-            restarting the ranks.
+            Find the cause with flodl-tw status, or in the last "the run has failed:" line of the controller's log. Fix it
+            before restarting the ranks.
 
       - alert: FlodlHostLost
         expr: increase(flodl_hosts_lost_total[10m]) > 0
@@ -43,8 +43,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a rank has waited {{ $value | humanizeDuration }} for a store key"
           description: >-
-            Find the key at http://{{ $labels.instance }}/store.json. The rank that should set it is hung or never
-            started. Inspect ranks whose output has stopped with py-spy dump, then run flodl-tw restart.
+            Find the key with flodl-tw status {{ $labels.instance }} --token-file FILE. The rank that should set it is hung
+            or never started. Inspect ranks whose output has stopped with py-spy dump, then run flodl-tw restart.
 
       - alert: FlodlRestartsRunOut
         expr: |
@@ -55,8 +55,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the run has {{ $value }} restart(s) left"
           description: >-
-            See http://{{ $labels.instance }}/run.json for the cause of each restart. Remove hosts that fail repeatedly
-            and check that ranks save checkpoints. Once no restarts are left, a failure ends the run.
+            For the cause of each restart, run flodl-tw status {{ $labels.instance }} --token-file FILE. Remove hosts that
+            fail repeatedly and check that ranks save checkpoints. Once no restarts are left, a failure ends the run.
 
       - alert: FlodlPortScanned
         expr: |

@@ -31,7 +31,7 @@ from flodl_tw.core.run.events import Event, WorldForming
 from flodl_tw.core.run.run import RunEnd
 from flodl_tw.core.run.settings import AfterRun
 from flodl_tw.core.tls import ServerTls
-from flodl_tw.core.tokens import SALT_BYTES
+from flodl_tw.core.tokens import SALT_BYTES, format_dashboard_url
 from flodl_tw.core.wire.framing import (
     CONTROL_MAGIC,
     DATA_MAGIC,
@@ -55,6 +55,7 @@ from flodl_tw.storage.state_dir import get_lock
 from flodl_tw.util.io_thread import FileIoExecutor, create_io_executor
 from flodl_tw.util.one_shot import OneShot
 from flodl_tw.util.timers import PendingCall, after
+from flodl_tw.web.access import AccessPolicy, AccessSettings
 from flodl_tw.web.factory import StatusFactory
 
 if TYPE_CHECKING:
@@ -80,6 +81,20 @@ def _choose_token(settings: ControllerSettings) -> bytes | None:
     if settings.one_user or settings.loopback_needs_token:
         return secrets.token_bytes(SALT_BYTES)
     return None
+
+
+def _build_access_settings(settings: ControllerSettings) -> AccessSettings:
+    advertised = (settings.advertised,) if settings.advertised else ()
+    # A job's owner needs no token, because its generated token never leaves the launcher.
+    needs_local_token = settings.loopback_needs_token or (settings.one_user and settings.job is None)
+    return AccessSettings(
+        view_key=settings.view_key,
+        job=settings.job,
+        own_names=(*settings.own_names, *advertised),
+        trusts_sockets=not needs_local_token,
+        open_admission=settings.open_admission,
+        is_proxy=settings.is_proxy,
+    )
 
 
 def _create_tls_acceptor(clock: IReactorTime, settings: ServerTls, disk: FileIoExecutor) -> TlsAcceptor:
@@ -189,6 +204,13 @@ class ControllerServer(MultiService):
         address = internet_address(self._address)
         return None if address is None else self._settings.join_endpoint(*address)
 
+    def dashboard_url(self) -> str | None:
+        """Return the dashboard's link, whose key allows reading the status, or None if not listening on TCP."""
+        endpoint = self.join_endpoint()
+        if endpoint is None:
+            return None
+        return format_dashboard_url(endpoint, self._settings.view_key, tls=self._settings.tls is not None)
+
     def state(self) -> dict[str, Any]:
         """Return the state of the current run, as in ``/state.json``."""
         state: dict[str, Any] = json.loads(self.controller.state_json())
@@ -291,19 +313,8 @@ class ControllerServer(MultiService):
         """Map the first bytes of a connection to its channel factory."""
         settings = self._settings
         controller = self.controller
-        own_names = tuple(settings.own_names)
-        if settings.advertised:
-            own_names += (settings.advertised,)
-        self._status = StatusFactory(
-            mux,
-            controller,
-            self.join_endpoint,
-            settings.allowed_hosts,
-            self.past_runs,
-            loopback_needs_token=settings.loopback_needs_token,
-            job=settings.job,
-            own_names=own_names,
-        )
+        access = AccessPolicy(controller, _build_access_settings(settings))
+        self._status = StatusFactory(mux, controller, access, self.join_endpoint, self.past_runs)
 
         join_factory = JoinFactory
         if self._failover is not None:

@@ -68,8 +68,6 @@ class ControllerSettings:
     after_run: AfterRun = AfterRun.HOLD
     max_pending: int = opt.MAX_PENDING.default
     max_pending_per_host: int = opt.MAX_PENDING_PER_HOST.default
-    allowed_hosts: tuple[str, ...] = ()
-    """Extra names for the Host header. Web pages from these hosts may also read the status."""
     interface: str = ""
     port: int = DEFAULT_PORT
     port_file: Path | None = None
@@ -91,7 +89,7 @@ class ControllerSettings:
     job: JobIdentity | None = None
     """Set by ``launch`` and ``run``. Among local clients, their controller trusts only the same user and root."""
     own_names: tuple[str, ...] = ()
-    """The names of a job's endpoint. They are accepted in the Host header, but give no access to web pages."""
+    """The names of a job's endpoint. The owner may use them in the Host header."""
     view_key: str = field(default_factory=generate_view_key, repr=False, compare=False)
     """The key in the dashboard's link. It allows reading the status, but not logs, stacks or actions."""
 
@@ -189,7 +187,6 @@ def _read_settings(options: OptionReader, cluster: ClusterFile | None) -> Contro
         after_run=options[opt.AFTER_RUN],
         max_pending=options[opt.MAX_PENDING],
         max_pending_per_host=options[opt.MAX_PENDING_PER_HOST],
-        allowed_hosts=listener.read_allowed_hosts(options),
         state_dir=Path(state_dir).absolute() if state_dir else None,
         event_log=Path(event_log).absolute() if event_log else None,
         advertised=None if cluster is None else cluster.host,

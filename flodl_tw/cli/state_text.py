@@ -1,4 +1,4 @@
-"""Formats ``state.json``, which is all that flodl's own launcher serves."""
+"""Formats ``state.json``, which is all that flodl's own launcher serves, and all that needs no credential."""
 
 from __future__ import annotations
 

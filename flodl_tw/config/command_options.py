@@ -209,7 +209,9 @@ REPORT_JSON = REPORT.add("json", Flag(), False, "Print JSON instead of text.")
 HTML = REPORT.add("html", Text("FILE"), None, "Write a self-contained web page instead of text.")
 
 _ADDRESS = Argument(
-    "address", "HOST[:PORT]", f"Controller address (default: 127.0.0.1:{DEFAULT_PORT}, or else your running job)."
+    "address",
+    "HOST[:PORT]",
+    f"Controller address (default: 127.0.0.1:{DEFAULT_PORT}, or else your running job).",
 )
 _HOST_NAME = Argument("name", "NAME", "Name of the host, as shown by flodl-tw status.", is_required=True)
 _REMOTE = f"Controller address (default port: {DEFAULT_PORT})."
@@ -220,7 +222,7 @@ COMMANDS = {
     "run": Command(
         "Run PROGRAM on this machine with a built-in controller.",
         "-n 4 -- python train.py",
-        (STANDALONE, shared.RESTARTS, *_WORKERS, HISTORY, shared.JOB_STORE, shared.BROWSERS),
+        (STANDALONE, shared.RESTARTS, *_WORKERS, HISTORY, shared.JOB_STORE),
         common=(TOTAL_NPROC, DEVICES, shared.MAX_RESTARTS, AUTO_RESUME, shared.HANG_TIMEOUT, WARM_RESTART),
         has_program=True,
     ),
@@ -239,20 +241,20 @@ COMMANDS = {
         Argument("file", "FILE", "File to create (default: run.token)."),
     ),
     "jobs": Command("List your running and recent jobs, newest first.", "--json", (JOB_LIST,)),
-    "status": Command("Show the status of the current run.", "node-a --watch", (STATUS, OUTPUT, JOBS, TLS), _ADDRESS),
+    "status": Command("Show the status of the current run.", "node-a --watch", (STATUS, OUTPUT, *_OPERATOR), _ADDRESS),
     "events": Command(
-        "Show the last 4000 events, one per line.", "node-a --follow", (EVENTS, OUTPUT, JOBS, TLS), _ADDRESS
+        "Show the last 4000 events, one per line.", "node-a --follow", (EVENTS, OUTPUT, *_OPERATOR), _ADDRESS
     ),
     "stacks": Command("Show ranks' Python stacks, grouping identical ones.", "node-a", (STACKS, *_OPERATOR), _ADDRESS),
     "logs": Command("Show a rank's recent output.", "node-a --rank 2 --follow", (LOGS, *_OPERATOR), _ADDRESS),
     "report": Command("Show a job's result, failures and lost time.", "--html report.html", (JOBS, REPORT)),
     "runs": Command(
-        "List a controller's recent runs and their results.", "node-a --json", (OUTPUT, JOBS, TLS), _ADDRESS
+        "List a controller's recent runs and their results.", "node-a --json", (OUTPUT, *_OPERATOR), _ADDRESS
     ),
     "wait": Command(
         "Wait for a running job; exit with 0 if it succeeds, or else 1.",
         "node-a",
-        (JOBS, TLS),
+        _OPERATOR,
         _ADDRESS,
         note="After a job has ended, status 0 needs --job with the ID from flodl-tw jobs.",
     ),

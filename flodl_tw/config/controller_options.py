@@ -221,7 +221,6 @@ CONTROLLER = Command(
         NETWORK,
         shared.AUTHENTICATION,
         SECURITY,
-        shared.BROWSERS,
         COMPATIBILITY,
         shared.SIGNATURES,
         shared.LOGGING,

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Mapping
 
 from flodl_tw.config import controller_options as opt
-from flodl_tw.config import shared_options as shared
 from flodl_tw.config.option import AnyOption
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.core.addresses import classify, is_address, parse_backend
@@ -18,23 +16,12 @@ from flodl_tw.core.tls import ServerTls
 from flodl_tw.core.tokens import format_path
 from flodl_tw.core.wire.proxy_protocol import Network, parse_networks
 
-_HOST_NAME = re.compile(r"[0-9A-Za-z._-]+")
-
 
 def read_port(options: OptionReader) -> int:
     port = options[opt.PORT]
     if port == 0 and options[opt.PORT_FILE] is None:
         raise SettingError("--port", 0, "hosts could not discover the port", "add --port-file or set a fixed port")
     return port
-
-
-def read_allowed_hosts(options: OptionReader) -> tuple[str, ...]:
-    names = options.get_all(shared.ALLOWED_HOST)
-    for name in names:
-        if not _HOST_NAME.fullmatch(name):
-            fix = "repeat the option for each host, and omit schemes, ports and wildcards"
-            raise SettingError("--allowed-host", repr(name), "not a host name", fix)
-    return names
 
 
 def read_server_tls(options: OptionReader) -> ServerTls | None:

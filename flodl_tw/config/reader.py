@@ -14,6 +14,7 @@ from flodl_tw.config.value_types import InvalidValueError, ValueType
 from flodl_tw.core.addresses import DEFAULT_PORT, parse_endpoint
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.sanitize import format_value
+from flodl_tw.core.tokens import find_view_key
 
 ENVIRONMENT_PREFIX: Final = "FLODL_TW_"
 
@@ -129,19 +130,11 @@ class OptionReader:
         except ValueError as error:
             raise SettingError("HOST[:PORT]", "", str(error), "use the controller's address") from None
 
+    def get_view_key(self, name: str) -> str | None:
+        """Return the key in a ``HOST[:PORT]`` argument that is a dashboard's link."""
+        return find_view_key(str(self._options.get(name) or ""))
+
     def error(self, option: AnyOption, problem: str, hint: str) -> SettingError:
         """Return an error that names the option's source and value."""
         found = self._find(option.name)
         return SettingError(self.source(option), format_value(found.text if found else ""), problem, hint)
-
-    def get_all(self, option: AnyOption) -> tuple[str, ...]:
-        """Return the values of a repeated option. In an environment variable, they are comma-separated."""
-        value = self._options.get(option.name)
-        if value is None:
-            found = self._find(option.name)
-            return () if found is None else tuple(item.strip() for item in found.text.split(","))
-        if isinstance(value, str):
-            return (value,)
-        if isinstance(value, Iterable):
-            return tuple(map(str, value))
-        return (str(value),)

@@ -8,7 +8,6 @@ from flodl_tw.config.value_types import (
     Integer,
     OneOf,
     OptionalDuration,
-    Repeated,
     Signature,
     Size,
     Text,
@@ -17,14 +16,6 @@ from flodl_tw.config.value_types import (
 AUTHENTICATION = Group("Security")
 TOKEN_FILE = AUTHENTICATION.add(
     "token-file", Text("FILE"), None, "Token file (32 hex digits, mode 0600).", default_help="$FLODL_JOIN_TOKEN"
-)
-
-BROWSERS = Group(AUTHENTICATION.title)
-ALLOWED_HOST = BROWSERS.add(
-    "allowed-host",
-    Repeated("NAME"),
-    None,
-    "Host whose web pages may read the status. It also passes the DNS rebinding check; actions still need the token.",
 )
 
 SIGNATURES = Group("Compatibility checks")

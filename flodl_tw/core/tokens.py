@@ -1,13 +1,15 @@
-"""Parsing and redaction of join tokens, and the key in the dashboard's link."""
+"""Parsing and redaction of join tokens, signatures of HTTP requests, and the key in the dashboard's link."""
 
 from __future__ import annotations
 
+import hmac
 import os
 import re
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
+from urllib.parse import parse_qs
 
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.formatting import format_count
@@ -45,10 +47,31 @@ def generate_view_key() -> str:
     return secrets.token_hex(VIEW_KEY_BYTES)
 
 
+def derive_view_key(token: bytes, place: str) -> str:
+    """Return a view key that depends only on the token and the controller's ``place``, and reveals neither."""
+    digest = hmac.digest(token, b"flodl-tw view key\n" + os.fsencode(place), "sha256")
+    return digest[:VIEW_KEY_BYTES].hex()
+
+
 def format_dashboard_url(endpoint: str, view_key: str, *, tls: bool = False) -> str:
     """Return the link to the dashboard at ``endpoint``, which is ``HOST:PORT``."""
     scheme = "https" if tls else "http"
     return f"{scheme}://{endpoint}/?{VIEW_PARAMETER}={view_key}"
+
+
+def find_view_key(address: str) -> str | None:
+    """Return the key in a dashboard's link, or None for any other address."""
+    query = address.partition("#")[0].partition("?")[2]
+    keys = parse_qs(query).get(VIEW_PARAMETER)
+    return keys[0] if keys else None
+
+
+def sign_request(token: bytes, nonce: bytes, method: bytes, target: bytes, body: bytes) -> str:
+    """Return what a command sends instead of the token. ``target`` is the path with its query.
+
+    Only the body can contain a newline, so two different requests never have the same signed text.
+    """
+    return hmac.digest(token, b"\n".join((b"flodl-tw request", nonce, method, target, body)), "sha256").hex()
 
 
 @dataclass(eq=False)

@@ -20,6 +20,7 @@ from flodl_tw.controller.token_watcher import TokenFile, load_file_token
 from flodl_tw.core.membership.window_policy import Phase
 from flodl_tw.core.run.run import RunEnd
 from flodl_tw.core.run.settings import AfterRun
+from flodl_tw.core.tokens import derive_view_key
 from flodl_tw.daemon.banner import StartupBanner, print_to_stderr
 from flodl_tw.net import sockets
 from flodl_tw.net.resolver import use_thread_resolver
@@ -108,6 +109,7 @@ def build_services(settings: ControllerSettings, log: LogOutput | None, token_fi
     settings = _load_state(settings, bound)
     if settings.token is not None and configured_token is None:
         token_file = str(settings.token_source), load_file_token
+    settings = _keep_view_key(settings, bound)
 
     server = ControllerServer(reactor, settings, bound, token_file=token_file, predecessor=predecessor)
     on_hangup(lambda: _reload(server, log))
@@ -238,6 +240,14 @@ def _load_state(settings: ControllerSettings, bound: socket.socket) -> Controlle
         token, path = load_state_token(directory, port)
         settings = replace(settings, token=token, token_source=str(path))
     return replace(settings, warnings=tuple(warnings))
+
+
+def _keep_view_key(settings: ControllerSettings, bound: socket.socket) -> ControllerSettings:
+    """Return ``settings`` with a key that is the same at the next start, if there is a token to derive it from."""
+    if settings.token is None:
+        return settings
+    address, port = bound.getsockname()[:2]
+    return replace(settings, view_key=derive_view_key(settings.token, f"{socket.gethostname()} {address} {port}"))
 
 
 def _needs_stored_token(settings: ControllerSettings, bound: socket.socket) -> bool:

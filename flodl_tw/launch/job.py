@@ -46,9 +46,6 @@ def build_controller_settings(
             # Parse the value here, so that an error names the variable that set it.
             options.get(option, None)
             values[option.name] = options.get_text(option)
-    if names := options[shared_options.ALLOWED_HOST]:
-        # The parser of launch and run joins repeated values with commas.
-        values[shared_options.ALLOWED_HOST.name] = [name.strip() for name in names.split(",")]
 
     settings = ControllerSettings.from_options(values, {SCALE_VARIABLE: options.get_env(SCALE_VARIABLE) or ""})
     return replace(settings, run=replace(settings.run, is_job=True))

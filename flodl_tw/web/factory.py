@@ -13,7 +13,7 @@ from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.mux.interfaces import IChannel, IChannelFactory
 from flodl_tw.mux.peeker import Peeker
 from flodl_tw.storage.run_archive import RunArchive
-from flodl_tw.web.auth import JobIdentity
+from flodl_tw.web.access import AccessPolicy
 from flodl_tw.web.notifier import EventNotifier
 
 
@@ -25,22 +25,15 @@ class StatusFactory:
         self,
         mux: MuxFactory,
         controller: Controller,
+        access: AccessPolicy,
         join_endpoint: Callable[[], str | None] = lambda: None,
-        allowed_hosts: tuple[str, ...] = (),
         past_runs: RunArchive | None = None,
-        *,
-        loopback_needs_token: bool = False,
-        job: JobIdentity | None = None,
-        own_names: tuple[str, ...] = (),
     ) -> None:
         self._mux = mux
         self._controller = controller
         self._join_endpoint = join_endpoint
-        self._allowed_hosts = allowed_hosts
-        self._own_names = own_names
+        self._access = access
         self._past_runs = past_runs
-        self.loopback_needs_token = loopback_needs_token
-        self._job = job
         self.notifier = EventNotifier(mux.clock, controller.journal)
         """Must be closed before the multiplexer."""
 
@@ -67,13 +60,9 @@ class StatusFactory:
             self._controller,
             self._mux,
             self.notifier,
+            self._access,
             self._join_endpoint,
-            self._allowed_hosts,
             self._past_runs,
-            one_user=self._mux.one_user,
-            loopback_needs_token=self.loopback_needs_token,
-            job=self._job,
-            own_names=self._own_names,
             max_held=min(MAX_HELD, capacity // 16),
             max_listeners=min(MAX_LISTENERS, max(1, capacity // 32)),
         )

@@ -21,7 +21,7 @@ MAX_GPUS: Final = 64
 CACHE_SECS: Final = 4
 MAX_CACHED_HOSTS: Final = 32
 MAX_CLIENTS: Final = 16
-"""The route needs no token, so it must leave most connections and request slots to operators."""
+"""Every open dashboard polls the route, so it must leave most connections and request slots to operators."""
 
 
 def _read_gpu(body: Fields) -> dict[str, object]:

@@ -258,7 +258,7 @@ def _collect_store(store: WorldStore) -> Iterator[Metric]:
     )
     yield _gauge("store_clients", "Rank connections to the PyTorch store.", len(store.clients))
     yield _gauge("store_waits", "Store requests waiting for a key.", keys.wait_count)
-    text = "Age of the oldest waiting store request. A high value suggests a hung rank; /store.json names the key."
+    text = "Age of the oldest waiting store request. A high value suggests a hung rank; flodl-tw status names the key."
     yield _gauge("store_oldest_wait_seconds", text, sum(wait.seconds for wait in keys.list_awaited(1)))
 
 

@@ -1,6 +1,8 @@
 """The dashboard at ``/``, rendered from ``run.json``. JavaScript is optional and adds live updates.
 
 The HTML is built from escaped strings: a template engine blocks the reactor for a second with thousands of hosts.
+
+The tests are in ``tests/unit/web/test_resource.py``.
 """
 
 from __future__ import annotations
@@ -41,6 +43,12 @@ CONTENT_SECURITY_POLICY: Final = (
     "frame-ancestors 'none'; base-uri 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
 """Allows only same-origin resources, and forbids scripts to parse strings as HTML."""
+PAGE_HEADERS: Final = {
+    b"content-security-policy": CONTENT_SECURITY_POLICY.encode(),
+    b"x-content-type-options": b"nosniff",
+    # The page's URL has the key, which a Referer must not repeat.
+    b"referrer-policy": b"strict-origin",
+}
 _CONTENT_TYPES: Final = {".css": b"text/css", ".js": b"text/javascript", ".svg": b"image/svg+xml"}
 STATIC: Final = {
     file.name: (_CONTENT_TYPES[PurePath(file.name).suffix], file.read_bytes())
@@ -224,6 +232,20 @@ def _header(run: Mapping[str, Any]) -> str:
         f'<div id="top">{phase}<div id="operator"></div></div>{headline}</div>'
         f'<div id="figures"><dl class="body">{_stats(run)}</dl></div></header>'
     )
+
+
+def render_refusal(reason: str) -> bytes:
+    """Return the page for a browser that may not read the status."""
+    return (
+        '<!DOCTYPE html>\n<html lang="en"><head><meta charset="utf-8">'
+        '<meta name="viewport" content="width=device-width, initial-scale=1">'
+        '<meta name="color-scheme" content="light dark"><title>Key needed · flodl</title></head>'
+        "<body><h1>This page needs the key from the dashboard link</h1>"
+        "<p>Look for the line with <code>dashboard:</code> in the output of the job's first host, or in the "
+        "controller's log. Its link ends in <code>?view=KEY</code>. If you use a tunnel or a proxy, add that part to "
+        "this page's address. Each job has its own key.</p>"
+        f"<p><small>Refused: {escape(make_printable(reason))}.</small></p></body></html>\n"
+    ).encode()
 
 
 class Dashboard:

@@ -6,20 +6,22 @@ from collections.abc import Callable, Mapping
 from typing import Final, Protocol, cast, runtime_checkable
 
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IConsumer, IPushProducer
+from twisted.internet.interfaces import IConsumer, IPushProducer, ITransport
 from twisted.web.http import NO_CONTENT, NOT_MODIFIED
 from twisted.web.iweb import IRequest
 from zope.interface import implementer
 
 from flodl_tw.core.addresses import classify
 from flodl_tw.core.json_fields import encode_json
+from flodl_tw.core.tokens import VIEW_PARAMETER
 from flodl_tw.mux.interfaces import IChannel
 from flodl_tw.mux.peeker import Peeker
-from flodl_tw.net.peer_uid import is_same_user
-from flodl_tw.web.auth import PROXY_HEADERS, AuthRequest
+from flodl_tw.web.auth import PROXY_HEADERS, SIGNATURE_SCHEME, AuthRequest, SignedRequest
 
 JSON: Final = b"application/json"
 COMMON_HEADERS: Final = {b"cache-control": b"no-cache", b"connection": b"close"}
+ANY_ORIGIN: Final = {b"access-control-allow-origin": b"*"}
+"""Lets a page from any origin read the response."""
 CHUNK_BYTES: Final = 16 * 1024
 STREAMING_THRESHOLD: Final = 64 * 1024
 """Larger bodies are sent in chunks, so that a stalled client buffers only one chunk."""
@@ -54,25 +56,41 @@ def _get_single_header(request: IRequest, name: bytes, if_repeated: str) -> str 
     return _text(values[0] if values else None)
 
 
+def _get_arguments(request: IRequest, name: str) -> list[str]:
+    return [value.decode("utf-8", "replace") for value in request.args.get(name.encode(), ())]
+
+
+def read_body(request: IRequest) -> bytes:
+    """Return the whole body, even if it has been read before."""
+    request.content.seek(0)
+    body: bytes = request.content.read()
+    return body
+
+
 def parse_auth_request(request: IRequest) -> AuthRequest:
-    tokens = [token.decode("utf-8", "replace") for token in request.args.get(b"token", ())]
+    tokens = _get_arguments(request, "token")
+    signed = None
     scheme, _, credential = (_text(request.getHeader(b"authorization")) or "").partition(" ")
     if scheme.lower() == "bearer":
         tokens.append(credential.strip())
+    elif scheme.lower() == SIGNATURE_SCHEME.lower():
+        signed = SignedRequest(credential.strip(), request.method, request.uri, read_body(request))
+
     return AuthRequest(
         address=classify(request.getClientAddress().host).text,
         host=_text(request.getHeader(b"host")),
         origin=_get_single_header(request, b"origin", "null"),
         fetch_site=_get_single_header(request, b"sec-fetch-site", "cross-site"),
         tokens=tuple(tokens),
+        view_keys=tuple(_get_arguments(request, VIEW_PARAMETER)),
+        signed=signed,
         proxy_header=next((name for name in PROXY_HEADERS if request.requestHeaders.hasHeader(name.encode())), None),
     )
 
 
-def is_from_same_user(request: IRequest) -> bool:
-    """Return whether the client is a local process of this user or of root."""
-    transport = getattr(cast(HasChannel, request).channel, "transport", None)
-    return transport is not None and is_same_user(transport)
+def get_transport(request: IRequest) -> ITransport | None:
+    """Return the request's connection, or None if it has closed."""
+    return getattr(cast(HasChannel, request).channel, "transport", None)
 
 
 def add_headers(request: IRequest, headers: Mapping[bytes, bytes]) -> None:

@@ -36,6 +36,19 @@ COOLDOWN_FACTOR: Final = 8
 """The pause after a render is this multiple of its duration, up to 1 s. It leaves the reactor time to serve hosts."""
 
 
+def build_result_view(controller: Controller, job_id: str | None) -> dict[str, object]:
+    """Return the part of ``run.json`` that ``wait`` needs. It is open to anyone, so it has no cause of a failure."""
+    run = controller.run
+    return {
+        "run_id": run.run_id,
+        "job_id": job_id,
+        "phase": run.phase.value,
+        "failover": controller.sessions and {"resume_timeout_secs": controller.sessions.lease_secs},
+        "outage_timeout_secs": run.settings.outage_secs,
+        "previous": [{"run_id": end.run_id, "phase": end.phase.value} for end in controller.results],
+    }
+
+
 class RunJson:
     """Renders ``run.json`` and caches it for up to a second, or until its ETag changes."""
 
@@ -235,7 +248,7 @@ def _coordinator_view(run: Run) -> dict[str, object] | None:
     settings = run.settings.coordinator
     if settings is None:
         return None
-    # The arguments are omitted: this document needs no token, and they may be private.
+    # The arguments are omitted: the dashboard's link gives access to this document, and they may be private.
     return {"program": make_printable(os.path.basename(settings.argv[0])), **run.coordinator.as_json()}
 
 

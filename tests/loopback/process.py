@@ -171,6 +171,11 @@ class Twistd:
 
     # Resource usage
 
+    def read_view_key(self) -> str:
+        """Return the key in the dashboard link that the controller has printed."""
+        text = self.stderr if self.is_daemon else self.wait_for_log("dashboard: ")
+        return text.partition("?view=")[2].split()[0]
+
     def descriptors(self) -> int:
         """Return the number of open file descriptors."""
         return len(os.listdir(f"/proc/{self.pid}/fd"))

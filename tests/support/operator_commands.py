@@ -14,6 +14,7 @@ from twisted.web.resource import Resource
 from flodl_tw.cli import operator
 from flodl_tw.cli.client import ControllerClient
 from flodl_tw.testing import ClockedController
+from flodl_tw.web.access import AccessPolicy, AccessSettings
 from flodl_tw.web.notifier import EventNotifier
 from flodl_tw.web.resource import StatusResource
 from tests.support.in_memory import MANUAL, InMemoryTestCase, window
@@ -93,11 +94,9 @@ class OperatorTestCase(OutputTestCase):
         return ClockedController(options.pop("settings"), **options)
 
     def http(self, server: ClockedController) -> Any:
-        return StubTreq(
-            StatusResource(
-                server.controller, server.front, EventNotifier(server.clock, server.controller.journal)
-            ).app.resource()
-        )
+        notifier = EventNotifier(server.clock, server.controller.journal)
+        access = AccessPolicy(server.controller, AccessSettings())
+        return StubTreq(StatusResource(server.controller, server.front, notifier, access).app.resource())
 
     def canned(self, code: int, body: object) -> Any:
         return StubTreq(Canned(code, body if isinstance(body, bytes) else json.dumps(body).encode()))

@@ -288,8 +288,6 @@ class OptionTests(SettingsTestCase):
     def test_error_includes_option_value_and_hint(self) -> None:
         for arguments, parts in (
             (("--frame-ceiling", "1", "--control", "tcp:h:1"), ("--frame-ceiling '1':", "4096", "an integer")),
-            (("--allowed-host", "gpu-head:29680"), ("--allowed-host 'gpu-head:29680':", "port")),
-            (("--allowed-host", "a b"), ("--allowed-host 'a b':", "not a host name")),
             (("--store", "tcp:h:1"), ("--store 'tcp:h:1':", "native, off", "choices")),
             (("--store-max-bytes", "1048575"), ("--store-max-bytes '1048575':", "1048576", "1099511627776")),
             (("--store-max-bytes", "1099511627777"), ("--store-max-bytes '1099511627777':", "1099511627776")),

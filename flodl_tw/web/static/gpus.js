@@ -2,6 +2,7 @@
 
 import { create, formatBytes, table, updateSection } from "./elements.js";
 import { selected } from "./hosts.js";
+import { addKey } from "./token.js";
 
 const POLL_MS = 5_000;
 let isLoading = false;
@@ -15,7 +16,7 @@ export async function pollGpus(run, isLive) {
   if (!isLive) hosts = [];
   else if (!isLoading && !document.hidden && (wanted !== query || performance.now() >= dueAt)) {
     [isLoading, query] = [true, wanted];
-    const reply = await fetch(`gpus.json${query}`).then((response) => response.json()).catch(() => ({}));
+    const reply = await fetch(addKey(`gpus.json${query}`)).then((response) => response.json()).catch(() => ({}));
     [isLoading, dueAt, hosts] = [false, performance.now() + POLL_MS, reply.hosts ?? []];
   }
   updateSection("gpus", [hosts, run.joined_hosts], () => {

@@ -1,5 +1,7 @@
 // Follows the controller's event stream and reloads run.json after events.
 
+import { addKey } from "./token.js";
+
 const IDLE_TIMEOUT_MS = 40_000; // The controller sends a line every 15 s.
 const LOAD_TIMEOUT_MS = 15_000;
 const RETRY_MS = 1_000;
@@ -8,18 +10,22 @@ const POLL_MS = 5_000; // Store waits and round-trip times change without events
 const COOLDOWN_FACTOR = 8; // Pause between reloads, as a multiple of the render time.
 const LOOK_BACK = 50; // Number of past events to show when the page opens.
 
-/** Call `show` with each document, `onEvent` with each event, and `onConnection` with a status (null if disconnected). */
+/**
+ * Call `show` with each document, and `onEvent` with each event. Call `onConnection` with a status (null if disconnected),
+ * and with whether the page's key was refused.
+ */
 export function follow({ show, onEvent, onConnection }) {
   let tag = "";
   let isStale = false;
   let busy = false;
   let seq = null;
   let isReachable = true;
+  let isRefused = false;
   let isStreaming = false;
   let finalAt = -1;
 
   function reportConnection() {
-    onConnection(!isReachable ? null : isStreaming ? "live" : `every ${POLL_MS / 1000} s`);
+    onConnection(!isReachable ? null : isStreaming ? "live" : `every ${POLL_MS / 1000} s`, isRefused);
   }
 
   /** Load and show run.json. Return the time taken, excluding the wait for the controller. */
@@ -27,11 +33,12 @@ export function follow({ show, onEvent, onConnection }) {
     const requestedAt = performance.now();
     const options = { headers: tag ? { "If-None-Match": tag } : {}, signal: AbortSignal.timeout(LOAD_TIMEOUT_MS) };
     // A cached copy would have old times.
-    const response = await fetch("run.json", { ...options, cache: "no-store" }).catch(() => null);
+    const response = await fetch(addKey("run.json"), { ...options, cache: "no-store" }).catch(() => null);
     const started = performance.now();
     const run = response?.ok ? await response.json().catch(() => null) : null;
     // A proxy responds with an error or a login page when it cannot reach the controller.
     isReachable = Boolean(run) || response?.status === 304;
+    isRefused = response?.status === 403;
     reportConnection();
     if (!run || requestedAt <= finalAt) return 0;
     tag = response.headers.get("ETag") ?? "";
@@ -64,7 +71,8 @@ export function follow({ show, onEvent, onConnection }) {
     try {
       // jupyter-server-proxy buffers the response unless Accept has exactly this value.
       const headers = { Accept: "text/event-stream" };
-      const response = await fetch(`events?since=${seq}&final=1`, { headers, signal: aborter.signal, cache: "no-store" });
+      const url = addKey(`events?since=${seq}&final=1`);
+      const response = await fetch(url, { headers, signal: aborter.signal, cache: "no-store" });
       if (!response.ok) {
         clearTimeout(watchdog);
         await sleep(STREAM_RETRY_MS);

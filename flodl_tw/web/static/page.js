@@ -11,11 +11,13 @@ import { showProgress, showRanks } from "./ranks.js";
 import { showConnections, showCurve, showConstraints, showStats, showHeadline, showStore, showDiagnostics } from "./sections.js";
 import { showSteps } from "./steps.js";
 import { showTimeline } from "./timeline.js";
+import { addKey } from "./token.js";
 
 const live = document.getElementById("live");
 let run = null;
 let shownAt = 0;
 let lostAt = null;
+let isKeyRefused = false;
 let age = 0; // Seconds since `run` arrived. It stops when the run ends or the connection is lost.
 
 function show(next) {
@@ -55,7 +57,9 @@ function tick() {
   }
   if (lostAt !== null) {
     const lost = `No connection since ${new Date(lostAt).toLocaleTimeString("en-GB")}. Showing the last known state; reconnecting.`;
-    setText(live, isOver ? "The controller has exited. This is its final state." : lost);
+    const refused = "Another controller now has this port. Showing the last known state; open the link that the new one printed.";
+    if (isOver) setText(live, "The controller has exited. This is its final state.");
+    else setText(live, isKeyRefused ? refused : lost);
   }
 }
 
@@ -68,7 +72,8 @@ function showStatus(status) {
   setText(document.querySelector("h1"), name[0].toUpperCase() + name.slice(1));
 }
 
-function onConnection(status) {
+function onConnection(status, isRefused) {
+  isKeyRefused = isRefused;
   lostAt = status ? null : (lostAt ?? Date.now());
   document.body.classList.toggle("offline", !status);
   if (status) setText(live, status);
@@ -76,6 +81,7 @@ function onConnection(status) {
 }
 
 document.querySelector("h1").ariaLive = "polite";
+for (const link of document.querySelectorAll("footer a")) link.href = addKey(link.href);
 follow({ show, onEvent: showEvent, onConnection });
 setInterval(tick, 1000);
 for (const code of document.querySelectorAll("#join code")) {

@@ -1,6 +1,15 @@
-// The token prompt of the dialogs, and the requests that may need it.
+// The credentials of the page's requests: the key in its link, and the token prompt of the dialogs.
 
 import { create, setText } from "./elements.js";
+
+/** Add the credential from the page's own URL. A cookie would also reach every other port of the host. */
+export function addKey(path) {
+  const url = new URL(path, location.href);
+  for (const [name, value] of new URLSearchParams(location.search)) {
+    if (name === "view" || name === "token") url.searchParams.append(name, value);
+  }
+  return url;
+}
 
 /** Send a request, with the token if there is one. Return null if the controller does not respond. */
 export function post(path, body, token) {

@@ -65,7 +65,8 @@ class PrintedCommandTests(AgentTestCase):
         return self.command(*self.fill(line)[1:], environ={"FLODL_TW_NPROC": "1", "FLODL_HOST_NAME": "a"})
 
     def fetch(self, controller: Twistd, path: str) -> str:
-        return body_of(controller.http(f"GET {path} HTTP/1.0\r\nAccept: text/html\r\n\r\n".encode())).decode()
+        target = f"{path}?view={controller.read_view_key()}"
+        return body_of(controller.http(f"GET {target} HTTP/1.0\r\nAccept: text/html\r\n\r\n".encode())).decode()
 
     def test_join_and_start_commands_start_training(self) -> None:
         for options in OPTIONS:

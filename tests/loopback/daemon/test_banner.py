@@ -55,6 +55,7 @@ class BannerTests(AgentTestCase):
             f"join with: flodl-tw join 127.0.0.1:{controller.port} -- PROGRAM",
             "training starts when the world forms: 5 min after startup, once it has at least 1 rank",
             "to start as soon as N ranks have joined, restart this controller with --target-ranks N",
+            f"dashboard: http://127.0.0.1:{controller.port}/?view={controller.read_view_key()}",
             "this controller exits when the run ends, or after 10 min if training has not started (--max-join-timeout)",
             f"logging to {controller.directory}/other.log",
             f"stop with: kill $(cat {controller.pidfile})",

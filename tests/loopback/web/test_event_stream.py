@@ -14,6 +14,7 @@ from flodl_tw.limits import Limits
 from flodl_tw.logs.journal import MAX_RECENT_EVENTS
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.testing import ClockedController
+from flodl_tw.web.access import AccessPolicy, AccessSettings
 from flodl_tw.web.factory import StatusFactory
 from tests.loopback.process import LOOPBACK, WAIT, ProcessTestCase
 from tests.support.waiting import ReactorTestCase, waits
@@ -30,7 +31,9 @@ class SlowReaderTests(ReactorTestCase):
         for _ in range(MAX_RECENT_EVENTS - 1):
             journal.publish("run", RestartRequested("gpu-a", "x" * 3000))
         mux = MuxFactory(reactor, Limits())
-        mux.routes = {b"GET ": StatusFactory(mux, clocked.controller)}
+        mux.routes = {
+            b"GET ": StatusFactory(mux, clocked.controller, AccessPolicy(clocked.controller, AccessSettings()))
+        }
         port = reactor.listenTCP(0, mux, interface=LOOPBACK)
 
         def read(client: socket.socket) -> list[bytes]:

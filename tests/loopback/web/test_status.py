@@ -10,6 +10,7 @@ from twisted.internet.task import deferLater
 from flodl_tw.limits import Limits
 from flodl_tw.mux.factory import MuxFactory
 from flodl_tw.testing import ClockedController
+from flodl_tw.web.access import AccessPolicy, AccessSettings
 from flodl_tw.web.factory import StatusFactory
 from tests.loopback.process import WAIT
 from tests.support.in_memory import window
@@ -29,7 +30,7 @@ class LargeResponseTests(ReactorTestCase):
         size = len(clocked.controller.state_json())
         self.assertGreater(size, 3_000_000)
         mux = MuxFactory(reactor, Limits())
-        status = StatusFactory(mux, clocked.controller)
+        status = StatusFactory(mux, clocked.controller, AccessPolicy(clocked.controller, AccessSettings()))
         mux.routes = {b"GET ": status}
 
         async def until(condition: Callable[[], bool]) -> None:

@@ -116,7 +116,7 @@ class OperatorTests(SshTestCase):
     def test_status_dashboard_restart_and_report_find_the_job(self):
         launcher = self.start_training()
         self.assertRegex(self.run_command("flodl-tw", "status")[1], r"(?s)alder.*birch")
-        url = launcher.wait_for(r"http://\S+/")[0]
+        url = launcher.wait_for(r"http://\S+")[0]
         self.assertIn("<html", self.run_command("curl", "-sSf", "-HAccept: text/html", url)[1])
         self.assertIn("rank 1 is training", self.run_command("flodl-tw", "logs", "--rank=1")[1])
         self.assertEqual(self.run_command("flodl-tw", "restart")[0], 0)

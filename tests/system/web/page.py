@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import unittest
 
+from flodl_tw.core.tokens import format_dashboard_url
 from tests.loopback.agents import AgentTestCase
 from tests.loopback.process import LOOPBACK, shared, until
 from tests.support.browser import Browser, find_skip_reason
@@ -17,10 +18,10 @@ class PageTestCase(AgentTestCase):
     def setUp(self) -> None:
         self.browser = shared(self, lambda: Browser(f"--host-resolver-rules=MAP {REMOTE_NAME} {LOOPBACK}"))
 
-    def show(self, address: str) -> None:
+    def show(self, address: str, view_key: str | None = None) -> None:
         """Open the page and wait until it is live."""
         self.address = address
-        self.browser.driver.get(f"http://{address}/")
+        self.browser.driver.get(f"http://{address}/" if view_key is None else format_dashboard_url(address, view_key))
         self.wait_for_text("live", "#live")
 
     def text(self, selector: str) -> str:

@@ -91,10 +91,10 @@ class BrowserTests(PageTestCase):
         token = self.create_temp_dir() / "token"
         token.touch(0o600)
         token.write_text(TOKEN)
-        controller = self.start("--target-ranks=1", f"--token-file={token}", f"--allowed-host={REMOTE_NAME}")
+        controller = self.start("--target-ranks=1", f"--token-file={token}")
         program = ("sh", "-c", "echo '<img src=x>'; exec sleep 600")
         self.command("join", f"{LOOPBACK}:{controller.port}", "--nproc=1", f"--token-file={token}", "--", *program)
-        self.show(f"{REMOTE_NAME}:{controller.port}")
+        self.show(f"{REMOTE_NAME}:{controller.port}", controller.read_view_key())
         self.wait_for_text("not monitored", "#progress")
         self.wait_for_text("Enter the token", "#output")
         self.assertNotIn("<img", self.text("body"))
@@ -104,6 +104,20 @@ class BrowserTests(PageTestCase):
         self.wait_for_text("<img src=x>", "#inspector pre")
         self.wait_for_text("<img src=x>", "#output pre")
         self.assertEqual(self.browser.run("return document.images.length"), 0)
+
+    def test_page_needs_the_key_of_the_current_controller(self) -> None:
+        port = free_port()
+        controller = self.start(port=port)
+        self.browser.driver.get(f"http://{REMOTE_NAME}:{port}/")
+        self.wait_for_text("needs the key", "h1")
+        self.show(f"{REMOTE_NAME}:{port}", controller.read_view_key())
+        link = self.browser.run("return document.querySelector('footer a').href")
+        self.assertEqual(link, f"http://{REMOTE_NAME}:{port}/state.json?view={controller.read_view_key()}")
+
+        controller.process.kill()
+        controller.wait()
+        self.start(port=port)
+        self.wait_for_text("Another controller now has this port", "#live")
 
     def test_page_follows_rank_0_and_asks_only_for_new_bytes(self) -> None:
         port, flag = free_port(), self.create_temp_dir() / "more"
@@ -236,7 +250,7 @@ class BrowserTests(PageTestCase):
 
     def test_token_is_requested_but_never_stored(self) -> None:
         controller = self.launch("--min-rank-start", "9", environ={"FLODL_JOIN_TOKEN": TOKEN}).listening()
-        self.show(f"{REMOTE_NAME}:{controller.port}")
+        self.show(f"{REMOTE_NAME}:{controller.port}", controller.read_view_key())
         self.click("#abort")
         self.click("dialog [type=submit]")
         self.wait_for_text("Token", "dialog")
@@ -248,7 +262,8 @@ class BrowserTests(PageTestCase):
         kept = (
             "[location.href, document.cookie, localStorage.length, sessionStorage.length, document.forms[0][1].value]"
         )
-        self.assertEqual(self.browser.run(f"return {kept}"), [f"http://{REMOTE_NAME}:{controller.port}/", "", 0, 0, ""])
+        link = f"http://{REMOTE_NAME}:{controller.port}/?view={controller.read_view_key()}"
+        self.assertEqual(self.browser.run(f"return {kept}"), [link, "", 0, 0, ""])
 
     def test_host_strings_are_escaped_and_do_not_overflow(self) -> None:
         controller = self.start_and_show("--min-rank-start", "9")

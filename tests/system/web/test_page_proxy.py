@@ -8,6 +8,7 @@ import unittest
 from contextlib import closing
 from http.client import HTTPConnection
 
+from flodl_tw.core.tokens import find_view_key
 from tests.loopback.agents import BASE, SH
 from tests.loopback.process import LOOPBACK, WAIT, until
 from tests.support.ports import free_port
@@ -41,6 +42,7 @@ class NginxTests(PageTestCase):
         self.job = self.command("launch", f"--master-port={backend}", "--no-python", *program, environ=self.environ)
         self.job.wait_for_output(b"private-output")
         until(lambda: any(self.home.rglob("job.json")), "the job's record")
+        self.view_key = find_view_key(self.job.wait_for_log("dashboard: ").strip())
         self.port = free_port()
         recipe = (DEPLOY / "proxy/nginx-dashboard.conf").read_text()
         (self.home / "recipe.conf").write_text(recipe.replace(":29500", f":{backend}"))
@@ -65,12 +67,13 @@ class NginxTests(PageTestCase):
             for host in ("localhost", REMOTE_NAME):
                 self.assertEqual(self.request("POST", path, Host=host)[0], 403)
         for path in ("", "run.json", "runs"):
-            status, body = self.request("GET", path, Accept="text/html")
+            self.assertEqual(self.request("GET", path, Accept="text/html", Host="localhost")[0], 403)
+            status, body = self.request("GET", f"{path}?view={self.view_key}", Accept="text/html")
             self.assertEqual(status, 200)
             self.assertNotIn(b"private-output", body)
 
     def test_owner_follows_the_instructions_and_sees_the_final_state(self):
-        self.show(f"{REMOTE_NAME}:{self.port}/flodl")
+        self.show(f"{REMOTE_NAME}:{self.port}/flodl", self.view_key)
         self.browser.run("document.getElementById('logs-0').click()")
         self.enter_token("0" * 32)
         self.wait_for_text("token is wrong", "#inspector")
@@ -90,7 +93,7 @@ class NginxTests(PageTestCase):
         self.assertNotIn(token, (self.home / "access.log").read_text() + self.job.err)
 
     def test_gateway_error_reads_as_no_connection(self):
-        self.show(f"{LOOPBACK}:{self.port}/flodl")
+        self.show(f"{LOOPBACK}:{self.port}/flodl", self.view_key)
         self.job.process.kill()
         self.wait_for_text("No connection", "#live")
         self.assertEqual(self.text("h1"), "Disconnected")

@@ -14,6 +14,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.client import ResponseNeverReceived
 
 from flodl_tw.cli.client import ControllerClient, RequestError, UnreachableError, create_client
+from flodl_tw.core.tokens import sign_request
+from flodl_tw.core.version import VERSION
 from tests.support.in_memory import TOKEN
 from tests.support.reactors import ResolvingReactor
 
@@ -77,14 +79,11 @@ class RequestTests(ClientTestCase):
             [b"Accept-Encoding: gzip", b"Accept: application/json", b"Connection: close", b"Host: 127.0.0.1:29500"],
         )
 
-    def test_token_is_sent_only_in_post_header(self) -> None:
-        target = ("ctl", 29500, TOKEN)
-        sent = self.open_request(*target, method="POST", body={"a": "ü"}).sent()
-        self.assertIn(b"\r\nAuthorization: Bearer 00112233445566778899aabbccddeeff\r\n", sent)
-        self.assertNotIn(TOKEN.hex().encode(), sent.split(b"\r\n")[0])
+    def test_first_request_has_no_credential(self) -> None:
+        sent = self.open_request("ctl", 29500, TOKEN, method="POST", body={"a": "ü"}).sent()
+        self.assertNotIn(b"Authorization", sent)
+        self.assertNotIn(TOKEN.hex().encode(), sent)
         self.assertTrue(sent.endswith(b'\r\n\r\n{"a": "\\u00fc"}'), sent)
-        self.assertNotIn(b"Authorization", self.open_request(*target).sent())
-        self.assertNotIn(b"Authorization", self.open_request(method="POST").sent())
 
     def test_host_header_encoding(self) -> None:
         for host, header in (
@@ -121,6 +120,29 @@ class RequestTests(ClientTestCase):
         os.environ["http_proxy"] = "http://127.0.0.1:3128"
         pending = PendingRequest(*self.address)
         self.assertEqual(pending.reactor.tcpClients[0][:2], ("127.0.0.1", 29500))
+
+
+class SignatureTests(ClientTestCase):
+    def refuse(self, pending: PendingRequest, headers: bytes) -> None:
+        pending.sent()
+        pending.receive(b"HTTP/1.1 403 Forbidden\r\n" + headers + b"Content-Length: 2\r\n\r\n{}")
+
+    def test_refused_request_is_signed_and_repeated_once(self) -> None:
+        pending = self.open_request("ctl", 29500, TOKEN, method="POST", body={})
+        self.refuse(pending, b"Flodl-Nonce: one\r\n")
+        pending.connect()
+        signature = sign_request(TOKEN, b"one", b"POST", b"/state.json", b"{}")
+        self.assertIn(f"\r\nAuthorization: Flodl-Signature {signature}\r\n".encode(), pending.sent())
+        self.assertNotIn(TOKEN.hex().encode(), pending.sent())
+
+        self.refuse(pending, b"Flodl-Nonce: two\r\n")
+        self.assertEqual(self.successResultOf(pending.response), (403, b"{}"))
+
+    def test_refusal_without_a_nonce_names_the_release(self) -> None:
+        pending = self.open_request("ctl", 29500, TOKEN, method="POST")
+        self.refuse(pending, b"")
+        self.assertRegex(self.get_error(pending), f"flodl-tw {VERSION}.*earlier release")
+        self.assertEqual(len(pending.reactor.tcpClients), 1)
 
 
 class ResponseTests(ClientTestCase):

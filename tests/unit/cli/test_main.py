@@ -37,7 +37,7 @@ USAGE_ERRORS = (
     ("status gpu-a -- true", "status.*program"),
     ("join gpu-a --persis", "unrecognized.*--persis;"),
     ("join gpu-a python x.py", "python x.py.*after --"),
-    ("status gpu-a --token-file x", "unrecognized.*--token-file x;"),
+    ("status gpu-a --reason x", "unrecognized.*--reason x;"),
     ("join gpu-a", "PROGRAM.*after --"),
     ("join gpu-a --", "PROGRAM.*after --"),
     ("join gpu-a -- no-such-program", "PROGRAM 'no-such-program'.*PATH"),

@@ -117,10 +117,6 @@ class TypeTests(OptionTestCase):
             self.assertIs(read(colour=value)[colour], expected)
         self.assertIn("--colour 'rose': the choices are red, blue;", self.refused(lambda: read(colour="rose")[colour]))
 
-    def test_repeated_option(self) -> None:
-        for value, expected in ((None, ()), ("ab", ("ab",)), (["a", "b"], ("a", "b")), (7, ("7",))):
-            self.assertEqual(read(host=value).get_all(HOST), expected)
-
     def test_signature_parsing_and_error_truncation(self) -> None:
         self.assertEqual(read(sig="aB" * 32)[SIG], b"\xab" * 32)
         self.assertIsNone(read()[SIG])

@@ -3,7 +3,13 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.core.redaction import redact_secrets
-from flodl_tw.core.tokens import format_dashboard_url, generate_view_key, redact_token_like
+from flodl_tw.core.tokens import (
+    derive_view_key,
+    find_view_key,
+    format_dashboard_url,
+    generate_view_key,
+    redact_token_like,
+)
 
 
 class DashboardUrlTests(SynchronousTestCase):
@@ -13,6 +19,20 @@ class DashboardUrlTests(SynchronousTestCase):
 
     def test_keys_differ(self):
         self.assertNotEqual(generate_view_key(), generate_view_key())
+
+    def test_derived_key_depends_on_the_token_and_the_place(self):
+        keys = [derive_view_key(token, place) for token in (b"a" * 16, b"b" * 16) for place in ("a 1", "a 2")]
+        self.assertEqual(len(set(keys)), 4)
+        self.assertEqual(derive_view_key(b"a" * 16, "a 1"), keys[0])
+
+    def test_key_is_found_only_in_a_link(self):
+        for address, key in (
+            ("http://a:1/?view=0a1b", "0a1b"),
+            ("http://a:1/?x=1&view=0a1b#hosts", "0a1b"),
+            ("http://a:1/?view=", None),
+            ("a:1", None),
+        ):
+            self.assertEqual(find_view_key(address), key, address)
 
     def test_redaction_keeps_the_key(self):
         line = f"dashboard: {format_dashboard_url('node-a:29500', generate_view_key())}"

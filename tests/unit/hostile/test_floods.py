@@ -120,6 +120,6 @@ class FloodTests(InMemoryTestCase):
     def test_requests_with_wrong_tokens(self) -> None:
         def flood(number: int) -> None:
             request = f"POST /start?token={number:032x} HTTP/1.1\r\nHost: 10.0.0.1\r\n\r\n"
-            self.assertIn(self.fixture.http(request.encode(), address(number % 97)).split()[1], (b"403", b"429"))
+            self.assertEqual(self.fixture.http(request.encode(), address(number % 97)).split()[1], b"403")
 
         self.assert_bounded(flood, COUNT // 5)

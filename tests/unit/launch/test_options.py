@@ -77,19 +77,9 @@ class OptionTests(unittest.TestCase):
         with self.assertRaisesRegex(SettingError, "^FLODL_TW_OUTAGE_TIMEOUT.*at least 25 s"):
             self.read_outage_secs("", FLODL_TW_OUTAGE_TIMEOUT="24")
 
-    def test_allowed_hosts_are_passed_to_the_controller(self):
-        for line, environ, names in (
-            ("", {}, ()),
-            ("--allowed-host a --allowed_host=b", {"FLODL_TW_ALLOWED_HOST": "c"}, ("a", "b")),
-            ("", {"FLODL_TW_ALLOWED_HOST": "a, b"}, ("a", "b")),
-        ):
-            job = self.read(f"--nnodes 2 --rdzv-endpoint head {line}", **environ)
-            settings = build_launch_settings(self.options, job, None)
-            self.assertEqual((settings.allowed_hosts, settings.own_names), (names, ("head",)))
-            self.assertEqual(build_run_settings(self.options, 1).allowed_hosts, names)
-        self.read("--allowed-host https://a")
-        with self.assertRaisesRegex(SettingError, "^--allowed-host 'https://a'.*omit schemes"):
-            build_run_settings(self.options, 1)
+    def test_name_of_the_endpoint_is_passed_to_the_controller(self):
+        job = self.read("--nnodes 2 --rdzv-endpoint head")
+        self.assertEqual(build_launch_settings(self.options, job, None).own_names, ("head",))
 
     def test_srun_describes_the_whole_job(self) -> None:
         job = self.read("", **SRUN)
@@ -345,15 +335,11 @@ class OptionTests(unittest.TestCase):
             with patch("os.sched_getaffinity", return_value={3, 4, 8}):
                 self.assertEqual(find_local_cpus({}, Path(root)), {"0": {3, 8}, "GPU-a": {3, 8}})
 
-    def test_public_addresses_and_remote_operators_need_a_token(self) -> None:
+    def test_public_addresses_need_a_token(self) -> None:
         job = self.read("--nnodes 2")
-        for token, remote_status in ((None, b"403"), (b"k" * 16, b"200")):
+        for token in (None, b"k" * 16):
             settings = build_launch_settings(self.options, job, token)
             harness = ClockedController(settings.run, token=token, private_only=settings.private_only)
             peers = [harness.dial(address) for address in ("127.0.0.1", "10.0.0.1", "203.0.113.5")]
             harness.turn()
             self.assertEqual([peer.closed for peer in peers], [False, False, token is None])
-            request = f"POST /abort HTTP/1.0\r\nAuthorization: Bearer {harness.controller.salt.hex()}\r\n\r\n".encode()
-            self.assertEqual(harness.http(request, "10.0.0.1").split()[1], remote_status)
-            if token is None:
-                self.assertEqual(harness.http(request).split()[1], b"200")

@@ -37,8 +37,8 @@ FIRST_BYTES = (
 )
 
 
-def strip_date(response: bytes) -> bytes:
-    return re.sub(rb"(?im)^date:.*\r\n", b"", response)
+def strip_date_and_nonce(response: bytes) -> bytes:
+    return re.sub(rb"(?im)^(date|flodl-nonce):.*\r\n", b"", response)
 
 
 class SplitTests(InMemoryTestCase):
@@ -53,7 +53,7 @@ class SplitTests(InMemoryTestCase):
         harness.clock.advance(4.5 - harness.clock.seconds())
         conn.send(parts[-1])
         harness.turn()
-        response = strip_date(conn.received())
+        response = strip_date_and_nonce(conn.received())
         if parts[0][:1] == JOIN_MAGIC[:1] and response:
             (accept,) = conn.talk.feed(response)
             self.assertIsInstance(accept, Accept)

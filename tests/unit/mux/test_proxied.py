@@ -121,18 +121,18 @@ class ClientAddressTests(ProxiedTestCase):
         member = self.harness.dial(token=TOKEN)
         member.join()
         request = b"POST /start HTTP/1.1\r\nHost: localhost\r\n\r\n"
-        for header, code in ((TEXT, 403), (b"PROXY UNKNOWN\r\n", 403), (LOCAL, 200)):
+        for header in (TEXT, b"PROXY UNKNOWN\r\n", LOCAL):
             with self.subTest(header=header):
                 head, _, body = self.harness.http(header + request).partition(b"\r\n\r\n")
-                self.assertEqual(int(head.split()[1]), code, json.loads(body))
+                self.assertEqual(int(head.split()[1]), 403, json.loads(body))
 
-    def test_loopback_client_of_remote_proxy_is_not_local(self) -> None:
+    def test_loopback_client_of_a_proxy_is_not_local(self) -> None:
         request = b"POST /abort HTTP/1.1\r\nHost: localhost\r\n\r\n"
-        for proxy, code in ((PROXY, b"403"), ("127.0.0.1", b"200")):
+        for proxy in (PROXY, "127.0.0.1"):
             for header in (b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"PROXY TCP6 ::1 ::1 1 2\r\n"):
                 with self.subTest(proxy=proxy, header=header):
                     self.harness = self.create_harness(token=TOKEN)
-                    self.assertEqual(self.harness.http(header + request, proxy).split()[1], code)
+                    self.assertEqual(self.harness.http(header + request, proxy).split()[1], b"403")
         self.harness = self.create_harness()
         conn = self.harness.dial(PROXY)
         conn.send(b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n")

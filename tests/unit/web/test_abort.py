@@ -165,7 +165,7 @@ class RefusalTests(AbortTestCase):
             ("an allowed name with the token", post(host="ctl.example:29500", token=token), LOOPBACK, 200),
         )
         for name, request, peer, code in table:
-            harness = self.create_harness(allowed_hosts=("ctl.example",))
+            harness = self.create_harness(own_names=("ctl.example",))
             self.assertEqual(self.send(harness, request, peer)[0], code, name)
             self.assertEqual(harness.state()["phase"], "failed" if code == 200 else "waiting", name)
 

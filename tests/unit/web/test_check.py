@@ -215,8 +215,8 @@ class AccessTests(CheckTestCase):
         harnesses = (self.create_harness(token=TOKEN), ClockedController(token=TOKEN), formed)
         for token, fragment in ((None, "none was sent"), (WRONG_TOKEN, "the one sent is wrong")):
             responses = {
-                # The Date header may differ between responses.
-                re.sub(rb"Date: [^\r]+\r\n", b"", harness.http(post(body, token=token), peer))
+                # The date and the nonce may differ between responses.
+                re.sub(rb"(Date|Flodl-Nonce): [^\r]+\r\n", b"", harness.http(post(body, token=token), peer))
                 for harness in harnesses
                 for peer in (LOOPBACK, REMOTE)
                 for body in (body_of(), body_of(make_hello("gpu-a")), body_of(version=3), b"", b"[" * 60_000)

@@ -50,7 +50,7 @@ class ListeningTests(StreamTestCase):
         response = HttpResponse(head)
         headers = {"content-type": "text/event-stream", "cache-control": "no-cache", "connection": "close"}
         headers["x-accel-buffering"] = "no"
-        self.assertEqual((response.code, response.headers), (200, {**headers, "vary": "Origin"}))
+        self.assertEqual((response.code, response.headers), (200, headers))
         self.assertEqual(rest, b":\n\n")
         self.assertFalse(conn.closed)
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import socket
 from typing import Any
-from unittest import mock
 
 from twisted.logger import formatEvent
 
 from flodl_tw.core.membership.window_policy import StartMode
 from flodl_tw.core.wire.messages import WorldFormed
-from flodl_tw.limits import MAX_WRONG_TOKENS
 from flodl_tw.testing import ClockedController, make_hello
-from flodl_tw.web.auth import PROXY_HEADERS, AuthRateLimiter, AuthRequest, detect_cross_site, parse_host_header
+from flodl_tw.web.auth import PROXY_HEADERS, AuthRequest, detect_cross_site, has_foreign_host, parse_host_header
 from tests.support.in_memory import HYBRID, MANUAL, TOKEN, InMemoryTestCase, window
 from tests.unit.web.web_actions import LOOPBACK, REMOTE, WRONG_TOKEN, ActionTestCase
 
@@ -132,7 +130,7 @@ class TokenTests(StartTestCase):
 
     def test_token_never_appears_in_logs_or_responses(self) -> None:
         secret = TOKEN.hex()
-        harness = self.create_harness(allowed_hosts=("ctl.example",))
+        harness = self.create_harness(own_names=("ctl.example",))
         responses = b""
         for peer in (REMOTE, LOOPBACK):
             for request in (
@@ -207,7 +205,7 @@ class CrossSiteTests(StartTestCase):
             ("any name with the token, from loopback", post(host="evil.example", token=token), LOOPBACK, 200),
         )
         for name, request, peer, code in table:
-            harness = self.create_harness(allowed_hosts=("ctl.example",))
+            harness = self.create_harness(own_names=("ctl.example",))
             response = self.send(harness, request, peer)
             self.assertEqual(response[0], code, f"{name}: {response}")
             self.assertEqual(harness.state()["start_armed"], code == 200, name)
@@ -244,7 +242,7 @@ class ProxyTests(StartTestCase):
             ("ctl.example", post(host="ctl.example")),
         )
         for named, request in table:
-            harness = self.create_harness(allowed_hosts=("ctl.example",))
+            harness = self.create_harness(own_names=("ctl.example",))
             for path in (b"/start", b"/abort", b"/restart"):
                 code, body = self.send(harness, request.replace(b"/start", path))
                 self.assertEqual(code, 403, named)
@@ -256,37 +254,11 @@ class ProxyTests(StartTestCase):
 
 
 class WrongTokenTests(StartTestCase):
-    def test_five_wrong_tokens_block_address_for_a_minute(self) -> None:
-        harness = self.create_harness()
-        right, wrong = post(token=TOKEN.hex()), post(token=WRONG_TOKEN)
-        self.assertEqual([self.send(harness, wrong, REMOTE)[0] for _ in range(6)], [403] * 5 + [429])
-        for path in (b"/abort", b"/restart", b"/check"):
-            self.assertEqual(self.send(harness, right.replace(b"/start", path), REMOTE)[0], 429)
-        code, response = self.send(harness, right, REMOTE)
-        self.assertEqual(code, 429)
-        self.assertRegex(response["error"], f"{REMOTE}.* 5 .*60 s")
-        self.assertEqual(self.send(harness, post(), REMOTE)[0], 403)
-        self.assertEqual(self.send(harness, wrong, "10.0.0.51")[0], 403)
-        harness.clock.advance(60)
-        self.assertEqual(self.send(harness, right, REMOTE)[0], 200)
-
-    def test_each_token_counts_even_in_cross_site_request(self) -> None:
-        harness = self.create_harness()
-        many = post(token="&token=".join([WRONG_TOKEN] * 5), host="evil.example")
-        self.assertEqual([self.send(harness, many, REMOTE)[0] for _ in range(2)], [403, 429])
-
-    def test_loopback_is_not_rate_limited(self) -> None:
-        harness = self.create_harness(one_user=True)
-        self.assertEqual([self.send(harness, post(token=WRONG_TOKEN))[0] for _ in range(9)], [403] * 9)
-        self.assertEqual(self.send(harness, post(token=TOKEN.hex()))[0], 200)
-
-    def test_tracked_addresses_are_bounded(self) -> None:
-        limiter, addresses = AuthRateLimiter(lambda: 0.0), [f"10.0.0.{number}" for number in range(8)]
-        with mock.patch("flodl_tw.web.auth.MAX_TRACKED_ADDRESSES", 4):
-            for address in addresses:
-                for _ in range(MAX_WRONG_TOKENS):
-                    limiter.record_failure(address)
-        self.assertEqual(list(filter(limiter.retry_after, addresses)), addresses[4:])
+    def test_wrong_tokens_do_not_lock_out_the_right_one(self) -> None:
+        for peer in (REMOTE, LOOPBACK):
+            harness = self.create_harness(loopback_needs_token=True)
+            self.assertEqual([self.send(harness, post(token=WRONG_TOKEN), peer)[0] for _ in range(9)], [403] * 9)
+            self.assertEqual(self.send(harness, post(token=TOKEN.hex()), peer)[0], 200)
 
 
 class HeaderParsingTests(InMemoryTestCase):
@@ -312,7 +284,7 @@ class HeaderParsingTests(InMemoryTestCase):
             ("localhost:evil", False),
         ):
             attempt = AuthRequest("127.0.0.1", host=host)
-            self.assertEqual(detect_cross_site(attempt, False, frozenset({"localhost"})) is None, allowed, host)
+            self.assertEqual(not has_foreign_host(attempt, frozenset({"localhost"})), allowed, host)
 
     def test_origin_is_foreign_unless_it_is_the_host(self) -> None:
         for origin, host, foreign in (
@@ -326,4 +298,4 @@ class HeaderParsingTests(InMemoryTestCase):
             ("null", "127.0.0.1", True),
         ):
             attempt = AuthRequest("127.0.0.1", host=host, origin=origin)
-            self.assertEqual(detect_cross_site(attempt, True, frozenset()) is not None, foreign, (origin, host))
+            self.assertEqual(detect_cross_site(attempt) is not None, foreign, (origin, host))
