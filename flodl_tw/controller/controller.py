@@ -107,7 +107,7 @@ class Controller:
         return self.reporter.timeline
 
     def report_view(self) -> dict[str, object]:
-        """Return the part of the current run's report that needs no token."""
+        """Return the part of the current run's report that the dashboard's link shows."""
         return self.build_report().as_public_json()
 
     def build_report(self) -> Report:

@@ -159,7 +159,7 @@ class Report:
     job_id: str | None = None
     command: tuple[str, ...] = ()
     script: str | None = None
-    """The program's base name, which needs no token to read."""
+    """The program's base name, which the dashboard's link shows."""
     began_at: float = 0.0
     secs: float = 0.0
     result: str = RUNNING
