@@ -95,7 +95,7 @@ class OneUserTests(InMemoryTestCase):
             response = harness.http((request % "").encode())
             self.assertTrue(response.startswith(b"HTTP/1.1 403 "), response)
             error = json.loads(response.partition(b"\r\n\r\n")[2])["error"]
-            self.assertIn("single-user", error)
+            self.assertIn("needs the token", error)
             authorized = harness.http((request % f"Authorization: Bearer {token.hex()}\r\n").encode())
             self.assertTrue(
                 authorized.startswith(b"HTTP/1.1 400 " if path == "check" else b"HTTP/1.1 200 "), authorized
