@@ -94,18 +94,20 @@ class HangTimeoutTests(AgentTestCase):
             job.send_signal(signal.SIGTERM)
             job.wait()
 
-    def test_spare_takes_over_from_a_host_that_is_quarantined(self):
-        # The second launcher finds the job full, and becomes a spare while the first restart waits for the sleep.
+    def test_waiting_launcher_does_not_replace_a_host_that_fails_twice(self):
+        # The second launcher keeps asking for a place while each restart waits for the sleep.
         job = ("--nnodes=1", f"--rdzv-endpoint={LOOPBACK}:{free_port()}", "--max-restarts=2", "--stop-grace=8")
-        argv = (*job, *TIMEOUTS, "sh", "-c", "(trap '' TERM; sleep 300) & exec \"$@\"", "sh", *PYTHON, "raise")
+        sleep = "if [ $TORCHELASTIC_RESTART_COUNT -lt $FAILURES ]; then (trap '' TERM; sleep 300) & fi"
+        argv = (*job, *TIMEOUTS, "sh", "-c", f'{sleep}; exec "$@"', "sh", *PYTHON, "raise")
         first = self.launch(*argv, FAILURES="2", **CREDENTIALS)
         first.wait_for_output(b"training")
-        spare = self.launch(*argv, FAILURES="2", **CREDENTIALS)
+        second = self.launch(*argv, FAILURES="0", **CREDENTIALS)
 
-        spare.wait_for_output(b"restarted", 2 * COMMAND_TIMEOUT)
-        self.assertEqual((first.wait(), spare.wait()), (0, 0), first.err)
+        for node in (first, second):
+            node.wait_for_output(b"restarted", 2 * COMMAND_TIMEOUT)
+        self.assertEqual((first.wait(), second.wait()), (0, 0), first.err)
         self.assertEqual((len(first.lines(ENDING)), first.lines("saving")), (2, []), first.err)
-        self.assertTrue(first.lines("quarantined"), first.err)
+        self.assertEqual(first.lines("quarantined"), [], first.err)
 
 
 @needs_stuck_exit
