@@ -18,6 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from flodl_tw.channels.join import JoinFactory
+from flodl_tw.channels.owner_check import OwnerCheck
 from flodl_tw.channels.preamble import PreambleFactory
 from flodl_tw.channels.rendezvous import RendezvousFactory
 from flodl_tw.channels.store import StoreFactory
@@ -92,7 +93,7 @@ def _build_access_settings(settings: ControllerSettings) -> AccessSettings:
         job=settings.job,
         own_names=(*settings.own_names, *advertised),
         trusts_sockets=not needs_local_token,
-        open_admission=settings.open_admission,
+        open_admission=settings.open_admission or settings.tunnel_only,
         is_proxy=settings.is_proxy,
     )
 
@@ -130,8 +131,9 @@ class Predecessor(Protocol):
 class ControllerServer(MultiService):
     """A controller on one port. The first join window opens when it starts listening.
 
-    ``listen`` is an endpoint or a listening socket, which the server then owns. Without a token in ``settings``, anyone
-    who can reach the port can join. Stopping notifies every host and closes all connections within 3 s.
+    ``listen`` is an endpoint or a listening socket, which the server then owns. Without a token or open admission in
+    ``settings``, only this user and root can join, on this machine. Stopping notifies every host and closes all
+    connections within 3 s.
     ``settings.after_run`` only decides whether another run follows; use ``when_over`` to stop the server after a run.
     """
 
@@ -301,8 +303,6 @@ class ControllerServer(MultiService):
             max_pending_per_host=settings.max_pending_per_host,
             capacity=self.capacity,
             one_user=settings.one_user,
-            has_owner=settings.job is not None,
-            private_only=settings.private_only,
             proxies=settings.proxies,
             tls=tls,
             tls_required=settings.tls is not None and settings.tls.required,
@@ -316,6 +316,8 @@ class ControllerServer(MultiService):
         access = AccessPolicy(controller, _build_access_settings(settings))
         self._status = StatusFactory(mux, controller, access, self.join_endpoint, self.past_runs)
 
+        admits_local_users = settings.open_admission or settings.tunnel_only
+        owners = OwnerCheck(settings.job is not None, settings.open_admission, admits_local_users)
         join_factory = JoinFactory
         if self._failover is not None:
             from flodl_tw.channels.resume import ResumeFactory
@@ -323,13 +325,13 @@ class ControllerServer(MultiService):
             join_factory = ResumeFactory
         routes: dict[bytes, IChannelFactory] = {
             PREAMBLE_MAGIC: PreambleFactory(controller),
-            JOIN_MAGIC: join_factory(mux, controller, self._replay_cache),
+            JOIN_MAGIC: join_factory(mux, controller, self._replay_cache, owners, settings.view_key),
             **dict.fromkeys(HTTP_MAGICS, self._status),
         }
         if settings.native_rendezvous:
             routes[RENDEZVOUS_MAGIC] = RendezvousFactory(mux, controller)
         if settings.run.store is not None:
-            routes[STORE_MAGIC] = StoreFactory(mux, controller)
+            routes[STORE_MAGIC] = StoreFactory(mux, controller, admits_local_users=admits_local_users)
 
         # A coordinator's port is known only once it runs.
         backends = settings.backends if settings.run.coordinator is None else dict.fromkeys(FORWARDED_CHANNELS, ())

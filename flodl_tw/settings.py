@@ -47,7 +47,7 @@ class ControllerSettings:
     ``one_user`` protects a loopback controller on a shared machine. Even local joins, starts and aborts need
     ``server.controller.token`` (generated if unset), and only this user's processes can use the ranks' channels.
 
-    ``interface``, ``port``, ``port_file``, ``open_admission``, ``state_dir`` and ``warnings`` are for the code that
+    ``interface``, ``port``, ``port_file``, ``state_dir`` and ``warnings`` are for the code that
     opens the port. The server uses only ``state_dir`` and ``port``, to locate the record of a resumable run.
     """
 
@@ -72,6 +72,8 @@ class ControllerSettings:
     port: int = DEFAULT_PORT
     port_file: Path | None = None
     open_admission: bool = False
+    tunnel_only: bool = False
+    """Whether hosts join through sshd, under accounts that look like any other local user."""
     drain: bool = False
     state_dir: Path | None = None
     event_log: Path | None = None
@@ -84,10 +86,8 @@ class ControllerSettings:
     warnings: tuple[str, ...] = ()
     advertised: str | None = None
     tls: ServerTls | None = None
-    private_only: bool = False
-    """Whether to drop connections from public addresses, and refuse operator requests from other machines."""
     job: JobIdentity | None = None
-    """Set by ``launch`` and ``run``. Among local clients, their controller trusts only the same user and root."""
+    """Set by ``launch`` and ``run``."""
     own_names: tuple[str, ...] = ()
     """The names of a job's endpoint. The owner may use them in the Host header."""
     view_key: str = field(default_factory=generate_view_key, repr=False, compare=False)
@@ -183,6 +183,7 @@ def _read_settings(options: OptionReader, cluster: ClusterFile | None) -> Contro
         port=listener.read_port(options),
         port_file=None if port_file is None else Path(port_file).absolute(),
         open_admission=open_admission,
+        tunnel_only=cluster is not None and cluster.tunnel_only,
         drain=_read_drain(options),
         after_run=options[opt.AFTER_RUN],
         max_pending=options[opt.MAX_PENDING],

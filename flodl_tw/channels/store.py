@@ -1,6 +1,7 @@
 """The store channel, which serves torch.distributed's store through ``core/store/session.py``.
 
-The store protocol has no authentication, so clients are admitted by address, or by a header that their agent signed.
+The store protocol has no authentication, so clients are admitted by address and user, or by a header that their agent
+signed.
 """
 
 from __future__ import annotations
@@ -10,10 +11,12 @@ from functools import partial
 from typing import Final, cast
 from weakref import ref
 
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IPushProducer, ITransport
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from flodl_tw.channels.store_access import NOT_THE_OWNER, StoreAccess
 from flodl_tw.channels.store_monitor import StoreStallMonitor
 from flodl_tw.controller.controller import Controller
 from flodl_tw.core.close_reasons import DropReason
@@ -33,6 +36,8 @@ TIME_BUDGET_SECS: Final = 0.004
 """Total time per reactor iteration for clients with long replies or many queries."""
 MAX_IMMEDIATE_WAKEUPS: Final = 256
 """Waiting clients that a query wakes immediately. The rest are woken in later reactor iterations."""
+MAX_EARLY_BYTES: Final = 4096
+"""Above this size, the queries of a client that its host has yet to identify stay in the kernel."""
 KEPT_WORLDS: Final = 2
 """Number of worlds whose keys are kept for open connections: the current one and the last that used the store."""
 
@@ -41,9 +46,13 @@ def _is_member(peeker: Peeker, store: WorldStore) -> bool:
     return peeker.authorized_store is store or store.admits(peeker.address)
 
 
+def _ignore_cancellation(failure: Failure) -> None:
+    failure.trap(CancelledError)
+
+
 @implementer(IChannelFactory)
 class StoreFactory:
-    def __init__(self, mux: IChannelContext, controller: Controller) -> None:
+    def __init__(self, mux: IChannelContext, controller: Controller, *, admits_local_users: bool = False) -> None:
         self._mux = mux
         self._clock = mux.clock
         self._controller = controller
@@ -51,6 +60,7 @@ class StoreFactory:
         self._worlds: deque[ref[WorldStore]] = deque()
         self._queued: deque[StoreProtocol] = deque()
         self._is_scheduled = False
+        self.access = StoreAccess(controller, admits_local_users)
         self._stalls = StoreStallMonitor(mux, controller)
         mux.on_channel_full = self._record_refusal
 
@@ -128,6 +138,8 @@ class StoreProtocol:
     """One store client, bound for its lifetime to the world that admitted it."""
 
     __slots__ = (
+        "_answer",
+        "_early",
         "_factory",
         "_has_queries",
         "_paused",
@@ -147,6 +159,10 @@ class StoreProtocol:
         self._factory = factory
         # None before admission and after disconnecting.
         self._session: StoreSession | None = None
+        self._answer: Deferred[bool] | None = None
+        """Set while the client's host is asked about it."""
+        self._early = b""
+        """The queries that have arrived in that time."""
         self._paused = False
         self._has_queries = False
         self._queued = False
@@ -159,13 +175,36 @@ class StoreProtocol:
         if store is None:
             return
         self._store = store
-        self._session = StoreSession(store.keys, self)
-        store.clients.add(self)
+        witnesses = self._factory.access.list_witnesses(self.peeker, store)
+        if witnesses is None:
+            self._open_session()
+            return
+        self._answer = self._factory.access.ask(self.peeker, witnesses)
+        self._answer.addCallbacks(self._handle_answer, _ignore_cancellation)
+
+    def _handle_answer(self, is_own: bool) -> None:
+        self._answer = None
+        early, self._early = self._early, b""
+        if self._transport.disconnecting:
+            return
+        if not is_own:
+            self.peeker.drop(DropReason.STORE_REFUSED, f"on the store channel: {NOT_THE_OWNER}")
+            return
+
+        self._open_session()
+        if len(early) > MAX_EARLY_BYTES:
+            self._transport.resumeProducing()
+        self.dataReceived(early)
+
+    def _open_session(self) -> None:
+        self._session = StoreSession(self._store.keys, self)
+        self._store.clients.add(self)
         # Apply backpressure: stop reading from a client that does not read its replies.
         self._transport.registerProducer(self, True)
 
     def dataReceived(self, data: bytes) -> None:
         if (session := self._session) is None:
+            self._hold(data)
             return
         # A reply may not overtake earlier ones, or ignore backpressure.
         reply = None if self._unsent or self._paused else session.answer_lookup(data)
@@ -173,6 +212,13 @@ class StoreProtocol:
             self._apply(session.feed(data))
         else:
             send(self._transport, reply)
+
+    def _hold(self, data: bytes) -> None:
+        if self._answer is None:
+            return
+        self._early += data
+        if len(self._early) > MAX_EARLY_BYTES:
+            self._transport.pauseProducing()
 
     def readConnectionLost(self) -> None:
         """Close on EOF, discarding the client's pending waits."""
@@ -280,6 +326,9 @@ class StoreProtocol:
 
     def _detach(self) -> None:
         """Remove this client from the store. Its pending waits are cancelled, but the keys that it set remain."""
+        answer, self._answer = self._answer, None
+        if answer is not None:
+            answer.cancel()
         session, self._session = self._session, None
         self._unsent.clear()
         if session is None:

@@ -21,6 +21,7 @@ from flodl_tw.config.command_options import LOG_DIR, STDIN
 from flodl_tw.config.reader import OptionReader, environment_name
 from flodl_tw.core.addresses import format_endpoint
 from flodl_tw.core.errors import SettingError
+from flodl_tw.core.tokens import format_dashboard_url
 from flodl_tw.launch.accelerate.command import refuse_hostfile
 from flodl_tw.launch.arguments import describe_unused, read_variables
 from flodl_tw.launch.job import Job
@@ -72,7 +73,7 @@ def launch_hosts(args: Mapping[str, object], program: list[str], environ: Mappin
 
     logins = build_logins(plan, options, args, program, server.port, agent_variables)
     settings = AgentSettings(endpoint, name, _build_reported_command(plan, options, program), log_dir=log_dir)
-    console.show(f"dashboard: http://{format_endpoint(*endpoint)}/")
+    console.show(f"dashboard: {format_dashboard_url(format_endpoint(*endpoint), plan.controller.view_key)}")
     fleet = Fleet(reactor, server.controller, logins, fleet_settings, console)
     reporter = JobReporter(reactor, controller.registration, settings, console, PIPES_PER_HOST * len(logins))
     return run_job(Job(fleet, controller, reporter))

@@ -35,6 +35,8 @@ def tunnel(args: Mapping[str, object], program: list[str], environ: Mapping[str,
     reactor = terminal.prepare_reactor()
     endpoint = wrap(create_endpoint(reactor, *controller, limits.connect))
     proxy = Tunnel(reactor, endpoint.connect, limits, terminal.log)
+    # Its clients may run under any account, and the controller treats them as it treats remote ones.
+    proxy.is_private = False
     try:
         local = proxy.open(port)
     except CannotListenError as error:

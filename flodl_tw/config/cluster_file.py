@@ -63,6 +63,7 @@ class ClusterFile:
     notes: tuple[str, ...] = ()
     layout: RosterLayout = field(default_factory=RosterLayout)
     hosts: tuple[SshHost, ...] = ()
+    tunnel_only: bool = False
 
 
 def read_cluster_file(path: str, start: str | None = None, *, starts_hosts: bool = False) -> ClusterFile:
@@ -92,7 +93,8 @@ def read_cluster_file(path: str, start: str | None = None, *, starts_hosts: bool
     options = {"port": port, **_read_window(join, None if discovery else ranks, start)}
     # _read_window uses this very object for each count that the file omits.
     derived = frozenset(name for name, value in options.items() if value is ranks)
-    if _is_tunnel_only(join, workers):
+    tunnel_only = _is_tunnel_only(join, workers)
+    if tunnel_only:
         options["interface"] = SourcedValue("127.0.0.1", str(join.location))
     open_admission = bool(join.get("open_admission", YamlValue.as_bool))
 
@@ -122,6 +124,7 @@ def read_cluster_file(path: str, start: str | None = None, *, starts_hosts: bool
         notes=notes,
         layout=RosterLayout(listed, derived),
         hosts=hosts,
+        tunnel_only=tunnel_only,
     )
 
 

@@ -59,7 +59,7 @@ PRELOAD = WARM_RESTARTS.add(
 )
 
 RANK_LOGS = Group("Logging")
-LOG_DIR = RANK_LOGS.add("log-dir", Text("DIR"), None, "Also append rank output to DIR/rank.NNN.out and .err.")
+LOG_DIR = RANK_LOGS.add("log-dir", Text("DIR"), None, "Also save rank output in a private subdirectory of DIR.")
 
 JOINING = Group("Joining")
 NPROC = JOINING.add(

@@ -118,7 +118,7 @@ MAX_PENDING_PER_HOST = NETWORK.add(
 )
 
 SECURITY = Group("Security")
-OPEN_ADMISSION = SECURITY.add("open-admission", Flag(), False, "Admit hosts without a token, even from other machines.")
+OPEN_ADMISSION = SECURITY.add("open-admission", Flag(), False, "Admit any user's hosts without a token, from anywhere.")
 LOOPBACK_NEEDS_TOKEN = SECURITY.add(
     "loopback-needs-token", Flag(), False, "Require the token from local clients too. Use this behind a sidecar proxy."
 )

@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 
 from flodl_tw.controller.agent_requests import AgentRequests
 from flodl_tw.controller.announcer import Announcer
+from flodl_tw.controller.client_queries import ClientQueries
 from flodl_tw.controller.import_relay import ImportRelay
 from flodl_tw.controller.job_hooks import JobHooks
 from flodl_tw.core.diagnosis.failure import FailureKind, RunFailure
@@ -78,6 +79,7 @@ class Controller:
         self.token = token
         self.journal = Journal()
         self.requests = AgentRequests(clock)
+        self.clients = ClientQueries()
         self.output = OutputArchive()
         self.event_counts = EventCounts()
         self.journal.listen(self.event_counts.record)

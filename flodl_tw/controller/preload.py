@@ -8,7 +8,6 @@ PRELOAD_DELAY_SECS: Final = 3.0
 """Keeps the imports out of the job's startup time."""
 MODULES: Final = (
     "flodl_tw.web.metrics",
-    "flodl_tw.net.peer_rank",
     # twisted.web needs these two to parse a Content-Type header.
     "email.policy",
     "encodings.charmap",

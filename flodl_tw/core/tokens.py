@@ -16,6 +16,8 @@ from flodl_tw.core.formatting import format_count
 
 SALT_BYTES: Final = 16
 TOKEN_VARIABLE: Final = "FLODL_JOIN_TOKEN"  # noqa: S105  not a secret
+USER_TOKEN_NAME: Final = ".flodl-tw.token"  # noqa: S105
+"""The file in the home directory with the token that ``launch`` uses by default."""
 TOKEN_DIGITS: Final = 2 * SALT_BYTES
 REDACTED: Final = "(not shown)"
 GENERATE_TOKEN_HINT: Final = "generate one with: flodl-tw token"  # noqa: S105

@@ -70,7 +70,6 @@ def build_launch_settings(options: OptionReader, job: Rendezvous, token: bytes |
         run=run,
         token=token,
         one_user=job.endpoint is None,
-        private_only=token is None,
         own_names=job.endpoint[:1] if job.endpoint else (),
     )
 

@@ -7,9 +7,13 @@ import socket
 from contextlib import closing, suppress
 from typing import Final
 
+from twisted.internet.interfaces import IReactorTime
+
+from flodl_tw.agent.control.exchange import exchange
 from flodl_tw.core.json_fields import ShapeError, decode_object
 from flodl_tw.launch.host_name import Reservation
 from flodl_tw.launch.rendezvous import Rendezvous
+from flodl_tw.net.connector import create_endpoint
 from flodl_tw.net.peer_uid import is_local_address
 
 HEALTH_SECS: Final = 5.0
@@ -64,6 +68,13 @@ class EndpointClaim:
             return "job_id" in _fetch_health(address, port)
         except ConnectionRefusedError:
             return not self._port.reserve(port)
+
+
+async def is_controller_separate(clock: IReactorTime, address: tuple[str, int]) -> bool:
+    """Return whether the server is a flodl-tw controller that belongs to no launcher."""
+    endpoint = create_endpoint(clock, *address, HEALTH_SECS)
+    reply = await exchange(clock, endpoint, b"GET /healthz HTTP/1.0\r\n\r\n", lambda data: b"}" in data, HEALTH_SECS)
+    return b'"alive"' in reply and b'"job_id"' not in reply
 
 
 def _fetch_health(address: str, port: int) -> dict[str, object]:

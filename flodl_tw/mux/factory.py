@@ -35,7 +35,6 @@ class MuxFactory(ServerFactory):
 
     ``make_routes`` is called once with this factory, and maps each magic to a channel factory.
     ``one_user`` restricts rank channels to this user's processes. Peers in ``proxies`` must send a PROXY header.
-    ``has_owner`` closes the join and rank channels to this machine's other users, but not to other machines.
     ``tls_required`` refuses plaintext from other machines. ``close_counts`` counts unsuccessful connections by reason.
     """
 
@@ -51,8 +50,6 @@ class MuxFactory(ServerFactory):
         max_pending_per_host: int = 1024,
         capacity: Capacity | None = None,
         one_user: bool = False,
-        has_owner: bool = False,
-        private_only: bool = False,
         proxies: tuple[Network, ...] = (),
         tls: TlsTerminator | None = None,
         tls_required: bool = False,
@@ -61,8 +58,6 @@ class MuxFactory(ServerFactory):
         self.clock = clock
         self.limits = limits
         self.one_user = one_user
-        self.has_owner = has_owner
-        self.private_only = private_only
         self._proxies = proxies
         self.tls = tls
         self._tls_required = tls_required
@@ -139,9 +134,6 @@ class MuxFactory(ServerFactory):
         self._await_magic(peeker)
 
     def _await_magic(self, peeker: Peeker) -> None:
-        if self.private_only and not peeker.address.private:
-            peeker.drop(DropReason.PUBLIC_ADDRESS, "public addresses need a token: pass --token-file on every host")
-            return
         if self.tls is None and not peeker.address.private:
             self._warn_public(peeker)
         self.peek_deadlines.start(peeker)

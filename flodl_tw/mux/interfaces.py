@@ -92,7 +92,6 @@ class Mux(Protocol):
     clock: IReactorTime
     limits: Limits
     one_user: bool
-    has_owner: bool
     capacity: Capacity
     closer: ConnectionCloser
     close_counts: Counter[DropReason]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import cast
+from typing import Final, cast
 
 from twisted.internet import tcp
 from twisted.internet.address import IPv4Address
@@ -17,6 +17,7 @@ from twisted.internet.interfaces import (
     IProtocolFactory,
     IReactorTCP,
     ISSLTransport,
+    ITransport,
 )
 from twisted.internet.protocol import ServerFactory, connectionDone
 from twisted.python.failure import Failure
@@ -27,10 +28,15 @@ from flodl_tw.limits import Limits
 from flodl_tw.net import sockets
 from flodl_tw.net.connector import describe_connect_error
 from flodl_tw.net.factory import QuietFactory
+from flodl_tw.net.peer_rank import is_own_client
 from flodl_tw.net.proxy import ProxySide
 from flodl_tw.net.transports import MonitoredServer, send
 
 Connect = Callable[[IProtocolFactory], Deferred[IProtocol]]
+OTHER_USER: Final = (
+    "refused a rank connection from another user's process, which this job did not start; if it is a rank in a "
+    "container, run it as this user, or set FLODL_TW_MASTER_ADDR=rank0 on every host"
+)
 
 
 class Tunnel(ServerFactory):
@@ -41,6 +47,8 @@ class Tunnel(ServerFactory):
     """
 
     noisy = False
+    is_private = True
+    """Whether only this user, root and this process's descendants may connect."""
 
     def __init__(
         self,
@@ -95,10 +103,20 @@ class Tunnel(ServerFactory):
         return LocalSide(self)
 
     def log_unreachable(self, error: str) -> None:
-        """Log a connection or TLS error, unless it repeats the previous one."""
-        if error != self._last_error:
-            self._last_error = error
-            self._log(f"the tunnel cannot connect to the controller: {error}")
+        self._log_once(f"the tunnel cannot connect to the controller: {error}")
+
+    def admit(self, transport: ITransport) -> bool:
+        if not self.is_private or is_own_client(transport):
+            return True
+        # A closed socket has no known owner.
+        if not sockets.has_hung_up(transport):
+            self._log_once(OTHER_USER)
+        return False
+
+    def _log_once(self, line: str) -> None:
+        if line != self._last_error:
+            self._last_error = line
+            self._log(line)
 
 
 def _port_number(port: IListeningPort) -> int:
@@ -152,19 +170,23 @@ class ControllerSide(TunnelSide):
 class LocalSide(TunnelSide):
     """The connection from a local client, paused until the controller side is connected."""
 
-    _connecting: Deferred[None]
+    _connecting: Deferred[None] | None = None
 
     def connectionMade(self) -> None:
         super().connectionMade()
         self.transport.pauseProducing()
         self.other = ControllerSide(self.tunnel)
         self.other.other = self
+        if not self.tunnel.admit(self.transport):
+            self.transport.abortConnection()
+            return
         factory = QuietFactory(lambda: self.other)
         self._connecting = self.tunnel.connect(factory).addCallbacks(self._on_connected, self._on_connect_failed)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
-        self._connecting.cancel()
+        if self._connecting is not None:
+            self._connecting.cancel()
 
     def _on_connected(self, _: object) -> None:
         if not self.connected:

@@ -87,7 +87,7 @@ def read_plan(options: OptionReader, program: Sequence[str], warn: Callable[[str
 
     token = parse_token(secrets.token_hex(SALT_BYTES), "token")
     interface = LOOPBACK if all(is_local(host) or host.has_tunnel for host in plan.hosts) else ""
-    settings = replace(plan.controller, token=token, private_only=False, interface=interface)
+    settings = replace(plan.controller, token=token, interface=interface)
 
     has_remote_hosts = not all(map(is_local, plan.hosts))
     if has_remote_hosts:

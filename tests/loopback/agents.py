@@ -23,6 +23,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from flodl_tw.core.wire.framing import JOIN_MAGIC, ZERO_KEY, FrameKind, FrameReader
 from flodl_tw.core.wire.messages import Abort, Accept, Hello, JoinMessage, Reject, WorldFormed, decode_join, encode_join
@@ -178,6 +179,10 @@ class Command:
         if not found:
             raise AssertionError(f"the command exited with {self.process.returncode} without {text!r}: {self.err}")
         return found[0]
+
+    def wait_for_port(self) -> int | None:
+        """Wait for the dashboard's link, and return its port."""
+        return urlsplit(self.wait_for_log("dashboard: ").split()[-1]).port
 
     def wait_for_output(self, text: bytes, seconds: float = COMMAND_TIMEOUT) -> None:
         """Wait until stdout contains ``text``."""

@@ -1,5 +1,6 @@
 """Running a command or connecting as another user."""
 
+import contextlib
 import ctypes
 import os
 import socket
@@ -7,6 +8,7 @@ import sys
 import unittest
 from functools import cache
 
+from tests.loopback.process import LOOPBACK, WAIT
 from tests.support.capabilities import can_change_user, can_run
 
 NOBODY = 65534
@@ -37,3 +39,14 @@ def require_other_user():
         if can_run(*prefix, sys.executable, "-c", "import twisted.logger, flodl_tw.limits", cwd="/"):
             return prefix
     raise unittest.SkipTest("no other user can read this Python and this checkout")
+
+
+def send(port, data, user=None):
+    """Return the first reply to ``data``, or no bytes if the connection ends."""
+    client = socket.socket() if user is None else create_socket_as(user)
+    with client, contextlib.suppress(ConnectionResetError):
+        client.settimeout(WAIT)
+        client.connect((LOOPBACK, port))
+        client.sendall(data)
+        return client.recv(65536)
+    return b""

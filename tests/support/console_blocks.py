@@ -6,7 +6,7 @@ from typing import NamedTuple
 from tests.support.repository import ROOT
 
 # An ellipsis, or a value that differs between runs: a duration, a job ID or the dashboard's port.
-VARIABLE = r"\.\.\.|(?<=for )[0-9]+|(?<=after )[0-9.]+|(?<=up to )[0-9]+|\b[0-9a-f]{12}\b|(?<=:)[0-9]+(?=/$)"
+VARIABLE = r"\.\.\.|(?<=for )[0-9]+|(?<=after )[0-9.]+|(?<=up to )[0-9]+|\b[0-9a-f]{12}\b|(?<=:)[0-9]+(?=/\?view=)"
 
 
 class Block(NamedTuple):

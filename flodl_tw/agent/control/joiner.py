@@ -20,14 +20,15 @@ from flodl_tw.agent.control.join_status import fetch_window_state
 from flodl_tw.agent.control.link import JoinLink, LinkEnded, LinkEvent
 from flodl_tw.agent.gpu.devices import DeviceSelection
 from flodl_tw.agent.hooks import AgentHooks, UnusableEndpointError
-from flodl_tw.agent.outcome import Outcome, closed_silently, rejected, transient
+from flodl_tw.agent.outcome import Outcome, closed_silently, permanent, rejected, transient
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.agent.workers.guarded_process import GuardedProcess
 from flodl_tw.agent.workers.model_signature import PROBE_SECS, query_signature
 from flodl_tw.agent.workers.spawn import Guardian
-from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT
+from flodl_tw.core.addresses import DEFAULT_PORT, FDL_PORT, classify
 from flodl_tw.core.environ import inheritable_environ
 from flodl_tw.core.tokens import ReloadableToken
+from flodl_tw.core.wire.framing import ZERO_KEY
 from flodl_tw.core.wire.join_policy import MAX_SILENT_CLOSES, REPLACEMENT_RETRY_SECS, REPLY_SECS
 from flodl_tw.core.wire.messages import Accept, Hello, Reject
 from flodl_tw.core.wire.negotiation import JoinOptions
@@ -44,6 +45,7 @@ from flodl_tw.net.connector import (
     is_loopback_host,
 )
 from flodl_tw.net.factory import QuietFactory
+from flodl_tw.net.peer_uid import check_server
 from flodl_tw.net.resolver import ThreadResolver
 from flodl_tw.util.reactor import IReactor
 from flodl_tw.util.timers import PendingCall, after
@@ -59,10 +61,13 @@ CONNECT_HINT: Final = (
 ENDPOINT_HINT: Final = "check that the launcher or controller at that endpoint has started"
 NO_REPLY_HINT: Final = (
     "in a row without a reply, and ignores status requests. If flodl-tw controller uses --tls-required, pass "
-    "--tls-pin or --tls-ca. If you use flodl-tw launch over public addresses, pass --token-file on every host. "
-    "Otherwise check the address, and that any proxy forwards raw TCP"
+    "--tls-pin or --tls-ca. Otherwise check the address, and that any proxy forwards raw TCP"
 )
 NO_TLS_HINT: Final = "in a row during the TLS handshake: check that the controller has --tls-cert"
+
+
+class OtherOwnerError(UnusableEndpointError):
+    """The endpoint's server could read this host's output, and run code in its ranks."""
 
 
 class Admission(NamedTuple):
@@ -142,6 +147,8 @@ class Joiner:
             return admission
         except ConnectFailedError as error:
             return transient(f"{error}: {ENDPOINT_HINT if self.settings.nnodes else CONNECT_HINT}")
+        except OtherOwnerError as error:
+            return permanent(f"{self.settings.endpoint} {error}")
         except UnusableEndpointError as error:
             return transient(f"{self.settings.endpoint} {error}")
         except defer.TimeoutError:
@@ -153,10 +160,11 @@ class Joiner:
     async def report_unhealthy(self, libtorch: str, reason: str) -> None:
         """Report why this host is unhealthy, in a join request that the controller will refuse."""
         hello = self.settings.hello((), libtorch)
-        factory = QuietFactory(lambda: JoinLink(self.reactor, self._limits, hello, self._token.get(self.log)))
+        factory = QuietFactory(lambda: JoinLink(self.reactor, self._limits, hello, self._choose_token()))
         connector = replace(self._connector, timeout=0, log=lambda line: None)
         with suppress(ConnectFailedError, UnusableEndpointError, defer.TimeoutError):
             link: JoinLink = await (self._connector if self.hooks.is_awaited else connector).connect(factory)
+            self._check_owner(link)
             try:
                 link.send_hello(JoinOptions(unhealthy=reason))
                 await link.next(self._limits.connect)
@@ -199,6 +207,7 @@ class Joiner:
                 pause = MIN_DELAY if self.settings.persist else PAUSE_SECS
                 await deferLater(self.reactor, pause * (0.5 + self.jitter()))
             link = await self._connect(factory)
+            self._check_owner(link)
             link.send_hello(self._create_options(link))
             try:
                 reply = await self._wait_for_reply(link)
@@ -213,7 +222,19 @@ class Joiner:
         options = replace(self.settings.join_options, other_run=self._other_run)
         if not sockets.can_detect_outages(link.transport):
             return options
-        return replace(options, survives_outages=True, source_port=link.transport.getHost().port)
+        source = link.transport.getHost()
+        address, _, _ = classify(source.host).text.partition("%")
+        return replace(options, survives_outages=True, source_address=address, source_port=source.port)
+
+    def _check_owner(self, link: JoinLink) -> None:
+        """Close the link and raise OtherOwnerError if its controller is on this machine, and may not be the user's."""
+        sock = sockets.get_tcp_socket(link.transport)
+        is_verified = self._token.token is not None or self.settings.trust is not None
+        if sock is None or is_verified:
+            return
+        if problem := check_server(sock, has_token=link.talk.join_key != ZERO_KEY):
+            link.close()
+            raise OtherOwnerError(problem)
 
     async def _connect(self, factory: Factory[JoinLink]) -> JoinLink:
         if not self.console.is_quiet:
@@ -249,8 +270,11 @@ class Joiner:
 
         return None if self.settings.trust else await identify_server(self.reactor, *link.peer)
 
+    def _choose_token(self) -> bytes | None:
+        return self.hooks.choose_token(self._token.get(self.log))
+
     def _create_link(self, hello: Hello) -> JoinLink:
-        token = self._token.get(self.log)
+        token = self._choose_token()
         if not self.settings.own_store or token is None:
             return JoinLink(self.reactor, self._limits, hello, token)
         # Imported here to keep it out of the agent's startup time.
@@ -281,5 +305,7 @@ class Joiner:
                 raise UnusableEndpointError(server)
             foreign = NO_REPLY_HINT if self.settings.trust is None else NO_TLS_HINT
             return transient(f"{self.settings.endpoint} closed {MAX_SILENT_CLOSES} connections {foreign}")
+        if explanation := await self.hooks.explain_refused_token(link.peer):
+            return permanent(f"{self.settings.endpoint} {explanation}")
         waits = self.settings.persist and self._token.read is not None
         return closed_silently(self.settings.endpoint, has_token=self._token.token is not None, awaits_token=waits)

@@ -139,6 +139,9 @@ class HostSession:
         if self.connection is not None:
             self.connection.poll_eof()
 
+    def find_peer_uid(self) -> int | None:
+        return None if self.connection is None else self.connection.find_peer_uid()
+
     def rtt_ms(self) -> float | None:
         return None if self.connection is None else self.connection.rtt_ms()
 

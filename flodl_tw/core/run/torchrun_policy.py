@@ -90,7 +90,7 @@ class TorchrunPolicy:
             # The world formed between the hello and this frame.
             round_.restartable[member] = STOP_GRACE
             if round_.store is not None:
-                round_.store.allow_address(member.offer.address, member.host)
+                round_.store.allow_member(member)
             self.update_restart_owner(round_.members)
         if self._has_operator_size:
             return None

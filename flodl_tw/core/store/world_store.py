@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Protocol
 
-from flodl_tw.core.addresses import Address, classify
+from flodl_tw.core.addresses import LOOPBACK, Address, classify
 from flodl_tw.core.membership.ledger import Member
 from flodl_tw.core.store.keyspace import KeySpace
 from flodl_tw.core.store.waits import AwaitedKey
@@ -24,6 +24,10 @@ UNREAD_LIMIT = (
 MAX_KEY_CHARS = 200  # For display; a key can have thousands of characters.
 
 
+def _name_machine(address: Address) -> str:
+    return LOOPBACK if address.loopback else address.text
+
+
 class StoreClient(Protocol):
     def evict(self, reason: str, *, warn: bool = True) -> None:
         """Close the connection. Set ``warn`` if the client is at fault."""
@@ -33,7 +37,8 @@ class WorldStore:
     """A key space restricted to ``members``. ``seconds`` is a monotonic clock.
 
     The protocol is unauthenticated and torch unpickles some values, so only members' addresses and connections tunneled
-    by their agents are admitted. ``by_agent`` means that ranks are expected to use the tunnel.
+    by their agents are admitted. The store channel then checks the client's user. ``by_agent`` means that ranks are
+    expected to use the tunnel.
     """
 
     def __init__(
@@ -54,16 +59,21 @@ class WorldStore:
         self._stalled: set[str] = set()  # Missing keys that were already reported.
         self.refusal_reason = AGENTS_ONLY if by_agent else MEMBERS_ONLY
         self._nonces: set[bytes] = set()  # From tunneled rank connections, to detect replays.
-        self._addresses: set[str] = set()
-        self._loopback = False
+        self._members: dict[str, list[Member]] = {}  # By machine.
+        self._advertised: set[str] = set()
         self._unseen_hosts: dict[str, str] = {}  # The last host at each address that has not connected yet.
         for member in members:
-            self.allow_address(member.offer.address, member.host)
+            self.allow_member(member)
+
+    def allow_member(self, member: Member) -> None:
+        address = classify(member.offer.address)
+        self._members.setdefault(_name_machine(address), []).append(member)
+        self._unseen_hosts[address.text] = member.host
 
     def allow_address(self, address: str, host: str) -> None:
+        """Admit every process at an address that a host has advertised."""
         parsed = classify(address)
-        self._addresses.add(parsed.text)
-        self._loopback |= parsed.loopback
+        self._advertised.add(_name_machine(parsed))
         self._unseen_hosts[parsed.text] = host
 
     def claim_nonce(self, nonce: bytes) -> bool:
@@ -75,7 +85,14 @@ class WorldStore:
     def admits(self, address: Address) -> bool:
         """Return whether the address belongs to a host of this world, and record that the host has connected."""
         self._unseen_hosts.pop(address.text, None)
-        return address.text in self._addresses or (address.loopback and self._loopback)
+        return _name_machine(address) in self._members or self.is_advertised(address)
+
+    def is_advertised(self, address: Address) -> bool:
+        return _name_machine(address) in self._advertised
+
+    def list_members(self, address: Address) -> list[Member]:
+        """Return the hosts that joined from this address, or from any loopback address if it is one."""
+        return self._members.get(_name_machine(address), [])
 
     def format_unseen_hosts(self) -> str:
         """List the hosts that have not connected yet. A refused address may belong to one of them."""

@@ -23,6 +23,7 @@ class RefusalCode(Enum):
     )
     WINDOW_CLOSED = ("window-closed", True, "no join window is open now; a later run may open one")
     WRONG_CERTIFICATE = ("wrong-certificate", False, "a client certificate with the host's name is required")
+    NOT_THE_OWNER = ("not-the-owner", False, "the host is another user's, or nothing proves that it is the owner's")
     BAD_HOST = ("bad-host", False, "the host name is blank, too long or unprintable")
     BAD_LABEL = ("bad-label", False, "the GPU names, libtorch variant name or run ID exceed a size limit")
     NO_DEVICES = ("no-devices", False, "the host has no devices")

@@ -1,10 +1,8 @@
 """The owner of a ``launch`` or ``run`` job can find and control it, and other users cannot."""
 
-import contextlib
 import os
 import shlex
 import shutil
-import socket
 import sys
 import unittest
 from dataclasses import replace
@@ -17,25 +15,16 @@ from flodl_tw.cli.discovery import ControllerFinder
 from flodl_tw.config.reader import OptionReader
 from flodl_tw.net.resolver import use_thread_resolver
 from flodl_tw.storage.job_dir import JobDirectory
+from flodl_tw.storage.user_token import load_user_token
 from flodl_tw.testing import SimulatedClient, make_hello
 from tests.loopback.agents import SH, TOKEN, AgentTestCase
 from tests.loopback.process import LOOPBACK, WAIT, until
-from tests.loopback.users import NOBODY, create_socket_as, require_other_user
+from tests.loopback.users import NOBODY, require_other_user, send
 from tests.support.capabilities import can_change_user
 from tests.support.ports import free_port
 from tests.support.store_client import PING, PONG
 from tests.support.waiting import ReactorTestCase, waits
 from tests.unit.core.store.queries import HELLO
-
-
-def send(port, data, user=None):
-    client = socket.socket() if user is None else create_socket_as(user)
-    with client, contextlib.suppress(ConnectionResetError):
-        client.settimeout(WAIT)
-        client.connect((LOOPBACK, port))
-        client.sendall(data)
-        return client.recv(65536)
-    return b""
 
 
 def post(port, path, *headers, user=None):
@@ -106,7 +95,9 @@ class OwnerTests(JobTestCase):
             for path in ("start", "abort", "restart", "exclude", "include", "check", "stacks", "logs"):
                 self.assertEqual(post(job.port, path, user=NOBODY), 403, path)
             self.assertEqual([send(job.port, HELLO + PING, user) for user in (0, NOBODY)], [PONG, b""])
-            hello = SimulatedClient(4, bytes.fromhex(token) or None).hello(make_hello("other"))
+            hello = SimulatedClient(
+                4, bytes.fromhex(token) or load_user_token(self.environ, has_other_hosts=False).value
+            ).hello(make_hello("other"))
             self.assertIn(b"another user", send(job.port, hello, NOBODY))
             operator = f"Authorization: Bearer {self.jobs.read_token(job.job_id).hex()}"
             self.assertEqual(post(job.port, "stacks", operator, user=NOBODY), 200)
@@ -129,9 +120,9 @@ class OwnerTests(JobTestCase):
                 job.wait_for_output(b"started True")
                 # Once one node is killed, the other may stop its wrapper, and then be killed before it stops the rank.
                 self.kill_on_cleanup(int(job.out.split()[0]))
-            port = int(jobs[0].wait_for_log("dashboard: ").rstrip("/").rpartition(":")[2])
+            port = jobs[0].wait_for_port()
             self.assertEqual(send(port, HELLO + PING, NOBODY), b"")
-            until(lambda jobs=jobs: any(job.lines("another user's process") for job in jobs), "the warning")
+            until(lambda jobs=jobs: any(job.lines("a rank in a container") for job in jobs), "the warning")
 
 
 class DiscoveryTests(JobTestCase, ReactorTestCase):

@@ -78,7 +78,7 @@ class AccelerateTests(AccelerateTestCase):
 
     def test_other_hosts_learn_of_an_error(self):
         options = f"--nnodes 2 --rdzv-endpoint {LOOPBACK}:{free_port()}"
-        first = self.command("launch", *options.split(), "--no-python", "true")
+        first = self.command("launch", *options.split(), "--no-python", "true", environ=self.environ)
         first.wait_for_log("started the controller")
         self.assertEqual(self.launch(options, ACTION="open('missing.yaml')").wait(), 2)
         first.wait_for_log("missing.yaml")

@@ -27,8 +27,8 @@ class ConsoleTests(ConsoleTestCase):
         for node in nodes:
             self.assertEqual((node.wait(), len(node.lines("dashboard: http://"))), (0, 1))
             self.assertLessEqual(node.err.count("\n"), 3, node.err)
-        for text in ("job ID: ", "no token"):
-            self.assertEqual(sum(text in node.err for node in nodes), 1)
+        self.assertEqual(sum("job ID: " in node.err for node in nodes), 1)
+        self.assertEqual(len({node.lines("dashboard: ")[0].split()[-1] for node in nodes}), 1)
 
     def test_ctrl_c_blames_no_rank(self) -> None:
         program = "import sys, time; sys.tracebacklimit = 0; print('started', flush=True); time.sleep(600)"
@@ -98,7 +98,7 @@ class MissingScriptTests(ConsoleTestCase):
     def test_waiting_node_logs_the_error_and_admits_the_corrected_node(self) -> None:
         options = ("--nnodes=2", f"--rdzv-endpoint=127.0.0.1:{free_port()}")
         first = self.start_node(*options, "--no-python", "true")
-        first.wait_for_log("no token")
+        first.wait_for_log("dashboard: ")
         self.assertEqual(self.start_node(*options, "trian.py").wait(), 2)
         first.wait_for_log("'trian.py': there is no such file")
         self.assertEqual((self.start_node(*options, "--no-python", "true").wait(), first.wait()), (0, 0))

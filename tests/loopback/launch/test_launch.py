@@ -29,8 +29,8 @@ class LaunchTests(AgentTestCase):
         second.wait_for_log("another --rdzv-id")
         self.assertNotIn("dashboard", second.err)
         done.touch()
-        results = [(node.wait(), node.out, len(node.lines("no token"))) for node in (owner, early, second)]
-        self.assertEqual(results, [(0, b"0\n", 1), (0, b"1\n", 0), (0, b"other\n", 0)])
+        results = [(node.wait(), node.out) for node in (owner, early, second)]
+        self.assertEqual(results, [(0, b"0\n"), (0, b"1\n"), (0, b"other\n")])
         self.assertIn("as node 1; waiting", early.err)
         for node in (owner, early, second):
             self.assertEqual(len(node.lines(f"dashboard: http://127.0.0.1:{self.port}/")), 1)
@@ -57,7 +57,7 @@ class LaunchTests(AgentTestCase):
     def test_token_is_required_once_set_and_a_signal_ends_the_job(self) -> None:
         owner = self.start_node("--nnodes 2", "true", FLODL_JOIN_TOKEN=TOKEN)
         owner.wait_for_log("joined")
-        self.start_node("--nnodes 2", "true").wait_for_log("requires a token")
+        self.start_node("--nnodes 2", "true").wait_for_log("has its own token")
         other = self.start_node("--nnodes 2", "exec sleep 600", FLODL_JOIN_TOKEN=TOKEN)
         owner.wait_for_log("waiting for the result")
         owner.send_signal(signal.SIGTERM)
@@ -101,7 +101,7 @@ class LaunchTests(AgentTestCase):
 
     def test_single_node_admits_no_other_host(self) -> None:
         owner = self.command("launch", "--no-python", "sleep", "600")
-        port = int(owner.wait_for_log("dashboard: ").rstrip("/").rpartition(":")[2])
+        port = owner.wait_for_port()
         check = self.join(port, "other", "--check")
         self.assertEqual(check.wait(), 2)
         self.assertIn("needs the token", check.err)

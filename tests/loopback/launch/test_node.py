@@ -12,7 +12,6 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
 from flodl_tw.agent.console import Console
-from flodl_tw.agent.hooks import UnusableEndpointError
 from flodl_tw.agent.outcome import ALL_CLEAN, stopped, transient
 from flodl_tw.agent.settings import AgentSettings
 from flodl_tw.core.close_reasons import DropReason
@@ -85,42 +84,41 @@ class NodeTests(SynchronousTestCase):
             self.prepare(node)
             self.assertEqual(node.max_hang_secs, expected)
 
+    def list_links(self):
+        return [line for line in self.lines if line.startswith("dashboard")]
+
     def create_dashboard_node(self, **options):
         node = self.create_node(**options)
-        node.dashboard_line = "dashboard"
+        node.format_dashboard_url = str
         return node
 
     def test_node_that_starts_the_controller_shows_the_dashboard_at_once_and_only_once(self):
         node = self.create_dashboard_node()
         self.prepare(node)
-        self.assertEqual(self.lines[0], "dashboard")
-        node.handle_accept()
-        self.assertEqual(self.lines.count("dashboard"), 1)
+        self.assertEqual(self.lines[0], f"dashboard: {self.settings.view_key}")
+        node.handle_accept("0a")
+        self.assertEqual(len(self.list_links()), 1)
 
     def test_dashboard_of_another_controller_is_shown_only_after_admission(self):
         settings = AgentSettings(("head", self.port), "a", ("true",))
         # This node binds the port, but the endpoint may lead elsewhere.
         self.prepare(self.create_dashboard_node(is_host=True), REMOTE)
-        self.assertNotIn("dashboard", self.lines)
+        self.assertEqual(self.list_links(), [])
         self.listen(LOCAL, self.port, self.settings.limits)
         for address in (LOCAL, REMOTE):
             self.lines.clear()
             node = self.create_dashboard_node()
             self.prepare(node, address)
             node.explain_wait(RefusalCode.RUN_MISMATCH.value, 5, settings)
-            self.assertNotIn("dashboard", self.lines)
-            node.handle_accept()
-            self.assertIn("dashboard", self.lines)
+            self.assertEqual(self.list_links(), [])
+            node.handle_accept("0a")
+            self.assertEqual(self.list_links(), ["dashboard: 0a"])
 
-    def test_public_endpoint_needs_a_token(self):
-        self.settings = replace(self.settings, private_only=True)
-        task, other = self.create_node(launchers=2), self.create_node()
-        for node in (task, other, other):
-            self.prepare(node, REMOTE)
-        self.assertEqual(["--token-file" in line for line in self.lines], [True])
-        self.failureResultOf(task.prepare_connection([REMOTE]), UnusableEndpointError)
+    def test_public_endpoint_starts_the_controller(self):
         self.patch(node_module, "is_local_address", REMOTE.__eq__)
-        self.failureResultOf(self.create_node().prepare_connection([REMOTE]), UnusableEndpointError)
+        node = self.create_node(launchers=2)
+        self.prepare(node, REMOTE)
+        self.assertTrue(node.has_local_controller)
 
     def test_endpoint_option_is_suggested_only_while_the_node_waits(self):
         settings = AgentSettings(("head", self.port), "a", ("true",))
@@ -199,7 +197,7 @@ class NodeTests(SynchronousTestCase):
             node = self.create_node(is_host)
             with socket.create_server((LOCAL, self.port)):
                 self.prepare(node)
-                node.handle_accept()
+                node.handle_accept("0a")
             self.prepare(node)
             self.assertFalse(node.has_local_controller)
 
@@ -208,7 +206,7 @@ class NodeTests(SynchronousTestCase):
         self.prepare(node, REMOTE)
         server = node.server
         self.assertEqual(len(jobs.read_records(self.fail)), 1)
-        node.handle_accept()
+        node.handle_accept("0a")
         self.clock.advance(3600)
         self.assertFalse(server.running)
         self.assertIsNone(node.failure)
@@ -239,7 +237,7 @@ class NodeTests(SynchronousTestCase):
         node = self.create_node(is_host=True)
         self.prepare(node, REMOTE)
         node.server.controller.journal.publish("7", HostJoined("a", REMOTE, (0,), "", False, ""))
-        node.handle_accept()
+        node.handle_accept("0a")
         self.assertTrue(node.server.running)
 
     def test_failed_run_exits_with_1_although_its_agents_were_clean(self):
@@ -257,7 +255,7 @@ class NodeTests(SynchronousTestCase):
         node = self.create_node()
         self.prepare(node)
         node.host = "a"
-        node.handle_accept()
+        node.handle_accept("0a")
         run = Mock(is_open=True, links=[Mock(host="a")])
         run.rounds.has_invited_hosts = False
         run.state.failure = None

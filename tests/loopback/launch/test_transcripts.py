@@ -37,9 +37,8 @@ class TranscriptTests(TranscriptTestCase):
         first.wait_for_log("waiting for")
         second = self.start_node(f"{options} --host a", "crash")
         ending = [STOPPING, f"job failed after T. {DETAILS}", *CRASH]
-        warning = "no token: any machine on a private network can join; pass --token-file on every host"
         waiting = "waiting for 1 of 2 nodes (up to 10 min)"
-        self.assertEqual(self.read(first, 1), [START[0], warning, START[1], waiting, *ending])
+        self.assertEqual(self.read(first, 1), [*START, waiting, *ending])
         self.assertEqual(self.read(second, 1), [START[0], *ending])
         self.assertEqual(list_own_lines(first.err)[-4:], list_own_lines(second.err)[-4:])
 

@@ -141,8 +141,8 @@ RESULTS = (
 )
 RENDEZVOUS = (
     Difference(
-        "A public address",
-        "An endpoint outside the private ranges needs [a token](../security.md), even if the job has one node.",
+        "Hosts without a shared home",
+        "They need the same [`FLODL_JOIN_TOKEN`](../launch.md#security).",
         "Anyone who can reach the port could otherwise run code in the ranks.",
     ),
     Difference(
@@ -154,7 +154,8 @@ RENDEZVOUS = (
     Difference(
         "An endpoint in use",
         "A one-node c10d job takes a free port if a `launch` with another `--rdzv-id` has the endpoint on the same "
-        "machine. Other jobs wait until it is free. An endpoint cannot be shared with torchrun.",
+        "machine. [Other jobs](restarts.md#other-jobs-on-the-same-port) wait until it is free. An endpoint cannot be "
+        "shared with torchrun.",
         "A controller serves one job at a time.",
     ),
     Difference(

@@ -9,6 +9,7 @@ from flodl_tw.core.tokens import (
     format_dashboard_url,
     generate_view_key,
     redact_token_like,
+    sign_request,
 )
 
 
@@ -37,3 +38,10 @@ class DashboardUrlTests(SynchronousTestCase):
     def test_redaction_keeps_the_key(self):
         line = f"dashboard: {format_dashboard_url('node-a:29500', generate_view_key())}"
         self.assertEqual(redact_token_like(redact_secrets(line)), line)
+
+
+class SignatureTests(SynchronousTestCase):
+    def test_signature_covers_every_part_of_the_request(self):
+        parts = (bytes(16), b"nonce", b"POST", b"/abort", b"{}")
+        changed = [(*parts[:index], part + b"x", *parts[index + 1 :]) for index, part in enumerate(parts)]
+        self.assertEqual(len({sign_request(*each) for each in (parts, *changed)}), len(parts) + 1)

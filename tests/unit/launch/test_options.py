@@ -23,7 +23,6 @@ from flodl_tw.launch.arguments import describe_unused, split_arguments
 from flodl_tw.launch.job import build_launch_settings, build_run_settings
 from flodl_tw.launch.ranks import choose_devices
 from flodl_tw.launch.rendezvous import Rendezvous, read_rendezvous
-from flodl_tw.testing import ClockedController
 
 SRUN = {
     **dict.fromkeys(("SLURM_STEP_NUM_TASKS", "SLURM_STEP_NUM_NODES", "SLURM_GPUS_ON_NODE"), "4"),
@@ -334,12 +333,3 @@ class OptionTests(unittest.TestCase):
             Path(root, "0000:3b:00.0", "local_cpulist").write_text("0-3,8\n")
             with patch("os.sched_getaffinity", return_value={3, 4, 8}):
                 self.assertEqual(find_local_cpus({}, Path(root)), {"0": {3, 8}, "GPU-a": {3, 8}})
-
-    def test_public_addresses_need_a_token(self) -> None:
-        job = self.read("--nnodes 2")
-        for token in (None, b"k" * 16):
-            settings = build_launch_settings(self.options, job, token)
-            harness = ClockedController(settings.run, token=token, private_only=settings.private_only)
-            peers = [harness.dial(address) for address in ("127.0.0.1", "10.0.0.1", "203.0.113.5")]
-            harness.turn()
-            self.assertEqual([peer.closed for peer in peers], [False, False, token is None])

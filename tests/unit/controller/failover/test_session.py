@@ -33,3 +33,9 @@ class DisconnectedHostTests(unittest.TestCase):
         session.send_abort("evicted")
         owner.remove.assert_called_once_with(session)
         owner.request_save.assert_not_called()
+
+    def test_user_is_known_only_while_the_host_is_connected(self) -> None:
+        session = HostSession(mock.Mock(seconds=lambda: 0), SessionState("a", bytes(16), 30, 60), mock.Mock(), None)
+        self.assertIsNone(session.find_peer_uid())
+        session.connection = mock.Mock(find_peer_uid=lambda: 7)
+        self.assertEqual(session.find_peer_uid(), 7)

@@ -17,4 +17,6 @@ class DeclarationTests(unittest.TestCase):
         late = {kind for kind in FrameKind if Delivery.AFTER_ABORT in get_delivery(kind)}
         sessions = (resume.Goodbye.KIND, resume.Renew.KIND, resume.Numbered.KIND)
         evidence = (FrameKind.REPORT, requests.OutputChunk.KIND, kills.RanksKilled.KIND, stop_failures.StopFailed.KIND)
-        self.assertEqual(late, {*evidence, notices.Notice.KIND, steps.StepReport.KIND, *sessions})
+        self.assertEqual(
+            late, {*evidence, notices.Notice.KIND, steps.StepReport.KIND, FrameKind.CLIENT_ANSWER, *sessions}
+        )

@@ -14,6 +14,7 @@ CODES = (
     "unspoken-version",
     "window-closed",
     "wrong-certificate",
+    "not-the-owner",
     "bad-host",
     "bad-label",
     "no-devices",

@@ -1,0 +1,67 @@
+"""Decides which processes at the address of a world's host may use the store.
+
+Ranks unpickle the store's values, so a client can run code in them. On the controller's machine, the socket table shows
+a client's user. On another host, only that host's agent can look.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from twisted.internet.defer import Deferred, succeed
+
+from flodl_tw.controller.controller import Controller
+from flodl_tw.core.membership.ledger import Member
+from flodl_tw.core.store.world_store import WorldStore
+from flodl_tw.mux.peeker import Peeker
+from flodl_tw.net.peer_rank import is_rank_process
+from flodl_tw.net.peer_uid import Peer, find_peer_socket, lacks_socket_table
+
+NOT_THE_OWNER: Final = (
+    "its process is not known to be the job's user's, root's or a rank's; if it is a rank in a container, "
+    "run it as that user in the host's network, or admit the whole host with --advertise and its address"
+)
+
+
+def _can_identify_clients(member: Member) -> bool:
+    return bool(member.offer.options.source_address)
+
+
+@dataclass(frozen=True, slots=True)
+class StoreAccess:
+    controller: Controller
+    admits_local_users: bool
+
+    def list_witnesses(self, peeker: Peeker, store: WorldStore) -> list[Member] | None:
+        """Return the hosts of which one must vouch for a client, or None if it needs nobody."""
+        if peeker.authorized_store is store or store.is_advertised(peeker.address):
+            return None
+
+        members = store.list_members(peeker.address)
+        witnesses = list(filter(_can_identify_clients, members))
+        peer = peeker.identify()
+        if peer in (Peer.REMOTE, Peer.NO_SOCKET):
+            return witnesses if len(witnesses) == len(members) else None
+        if peer is Peer.OWNER or self.admits_local_users or lacks_socket_table(peeker.transport):
+            return None
+        others = [member for member in members if not _can_identify_clients(member)]
+        return None if others and self._belongs_to_member(peeker, others) else witnesses
+
+    def _belongs_to_member(self, peeker: Peeker, members: list[Member]) -> bool:
+        """Return whether a local client is a rank, or has the user of a host's connection, such as a proxy's user."""
+        client = find_peer_socket(peeker.transport)
+        links = filter(None, map(self.controller.run.links.get, members))
+        has_same_user = client is not None and any(link.find_peer_uid() == client.uid for link in links)
+        return has_same_user or is_rank_process(peeker.transport)
+
+    def ask(self, peeker: Peeker, witnesses: list[Member]) -> Deferred[bool]:
+        """Ask the hosts in turn, and fire with whether one of them knows the client."""
+        links = self.controller.run.links
+        connected = [member for member in witnesses if member in links]
+        if not connected:
+            return succeed(False)
+        member, *others = connected
+        destination, _ = peeker.destination
+        answer = self.controller.clients.ask(member, links[member], peeker.peer, peeker.port or 0, destination)
+        return answer.addCallback(lambda is_own: is_own or self.ask(peeker, others))

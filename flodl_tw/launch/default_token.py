@@ -1,0 +1,74 @@
+"""How a launcher that was given no token uses the user's own, and what it says if another host has a different one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from flodl_tw.core.addresses import classify, is_address
+from flodl_tw.core.tokens import TOKEN_VARIABLE, format_path
+from flodl_tw.launch.rendezvous import Rendezvous
+from flodl_tw.launch.shared_endpoint import is_controller_separate
+from flodl_tw.net.peer_uid import Peer, identify_listener, is_local_address
+from flodl_tw.storage.user_token import load_user_token
+
+REMEDY: Final = (
+    f"export the same {TOKEN_VARIABLE} on every host (flodl-tw token creates one). Under Slurm, export it in the "
+    "shell, and never put it in srun --export, which everyone can read; pyxis also has --container-mount-home"
+)
+SEPARATE_CONTROLLER: Final = (
+    f"is not a launcher; pass its token with --token-file or {TOKEN_VARIABLE}, "
+    "or for a separate flodl-tw controller --open-admission, use flodl-tw join"
+)
+OWN_JOB: Final = "serves another job that has its own token; choose another port, or pass that token with --token-file"
+
+
+def _may_have_other_hosts(job: Rendezvous) -> bool:
+    """Return False if the job has one node and a loopback endpoint, so that no spare can join from elsewhere."""
+    assert job.endpoint is not None
+    host, _ = job.endpoint
+    _, max_nodes = job.nnodes
+    is_loopback = host.lower() == "localhost" or (is_address(host) and classify(host).loopback)
+    return max_nodes > 1 or not is_loopback
+
+
+class DefaultToken:
+    def __init__(self, environ: Mapping[str, str], job: Rendezvous) -> None:
+        """Read or create the user's token. This call blocks."""
+        self._token = load_user_token(environ, has_other_hosts=_may_have_other_hosts(job))
+        self._is_own_server = False
+        """Whether another process of this user or of root has the endpoint, on this machine."""
+        self._is_own_separate_controller = False
+
+    @property
+    def value(self) -> bytes:
+        return self._token.value
+
+    async def inspect(self, clock: IReactorTime, addresses: Sequence[str], port: int) -> None:
+        """Find out what has the endpoint, if it is on this machine."""
+        # Without a token, this host could also reach an open controller at a remote address of the same name.
+        is_local = all(classify(address).loopback or is_local_address(address) for address in addresses)
+        local = addresses if is_local else ()
+        own = next((address for address in local if identify_listener(address, port) is Peer.OWNER), None)
+        self._is_own_server = own is not None
+        self._is_own_separate_controller = own is not None and await is_controller_separate(clock, (own, port))
+
+    def choose(self) -> bytes | None:
+        """Return the token, or None for a controller that knows this user by the socket."""
+        return None if self._is_own_separate_controller else self.value
+
+    async def explain_refusal(self, clock: IReactorTime, address: tuple[str, int]) -> str:
+        """Return why the endpoint has refused this host, and what to do, as the end of a sentence."""
+        if await is_controller_separate(clock, address):
+            return SEPARATE_CONTROLLER
+        return OWN_JOB if self._is_own_server else f"does not have this host's token. {self._advise()}"
+
+    def describe_stranger(self) -> str:
+        return f"it does not have this host's token. {self._advise()}"
+
+    def _advise(self) -> str:
+        path = format_path(str(self._token.path))
+        cause = self._token.problem or f"they do not share {path}"
+        return f"If the hosts belong to different jobs, choose another port. Otherwise, {cause}; {REMEDY}"
