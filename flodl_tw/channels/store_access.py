@@ -40,9 +40,15 @@ class StoreAccess:
 
         members = store.list_members(peeker.address)
         witnesses = list(filter(_can_identify_clients, members))
+        can_all_tell = len(witnesses) == len(members)
+        looks_local = peeker.from_loopback or peeker.peer == peeker.destination[0]
+        if can_all_tell and not looks_local:
+            # An agent's answer also holds on this machine, so the system calls that find that out are not needed.
+            return witnesses
+
         peer = peeker.identify()
         if peer in (Peer.REMOTE, Peer.NO_SOCKET):
-            return witnesses if len(witnesses) == len(members) else None
+            return witnesses if can_all_tell else None
         if peer is Peer.OWNER or self.admits_local_users or lacks_socket_table(peeker.transport):
             return None
         others = [member for member in members if not _can_identify_clients(member)]

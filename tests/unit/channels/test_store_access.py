@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from flodl_tw.channels import join, store_access
 from flodl_tw.channels.store import MAX_EARLY_BYTES
-from flodl_tw.core.addresses import classify
+from flodl_tw.core.addresses import LOOPBACK, classify
 from flodl_tw.core.errors import WireError
 from flodl_tw.core.wire.extensions import Advertised, decode_extension
 from flodl_tw.core.wire.store_clients import ClientAnswer, ClientQuery
@@ -19,19 +19,24 @@ from tests.unit.core.store.queries import HELLO
 
 ADDRESS = "10.0.0.1"
 DIRECT = replace(AGENT_OPTIONS, source_address=ADDRESS, source_port=40000)
+LOCAL = replace(DIRECT, source_address=LOOPBACK)
 
 
 class AccessTestCase(InMemoryTestCase):
+    address = ADDRESS
+
     def form(self, *options, **fields):
         self.harness = ClockedController(store_settings(target_ranks=len(options)), **fields)
-        agents = [AgentDial(self.harness, f"h{index}", options=each) for index, each in enumerate(options)]
+        agents = [
+            AgentDial(self.harness, f"h{index}", self.address, options=each) for index, each in enumerate(options)
+        ]
         self.harness.turn()
         for agent in agents:
             agent.messages()
         return agents
 
     def connect(self, data=HELLO + PING):
-        client = self.harness.dial(ADDRESS, port=50000)
+        client = self.harness.dial(self.address, port=50000)
         client.send(data)
         self.harness.turn()
         return client
@@ -119,6 +124,8 @@ class RemoteTests(AccessTestCase):
 
 
 class LocalTests(AccessTestCase):
+    address = LOOPBACK
+
     def connect_as(self, peer, uid=7, agent_uid=8, *, is_rank=False, lacks_table=False):
         patches = (
             self.patch(peeker, "identify_peer", lambda transport: peer),
@@ -133,11 +140,11 @@ class LocalTests(AccessTestCase):
         return client
 
     def test_owner_needs_no_agent(self):
-        self.form(DIRECT)
+        self.form(LOCAL)
         self.assert_served(self.connect_as(Peer.OWNER))
 
     def test_agent_under_another_account_vouches_for_its_ranks(self):
-        (agent,) = self.form(DIRECT)
+        (agent,) = self.form(LOCAL)
         client = self.connect_as(Peer.OTHER_USER)
         self.answer(agent, True)
         self.assert_served(client)
@@ -152,5 +159,5 @@ class LocalTests(AccessTestCase):
 
     def test_open_admission_and_tunnels_admit_every_local_user(self):
         for field in ("open_admission", "tunnel_only"):
-            self.form(DIRECT, **{field: True})
+            self.form(LOCAL, **{field: True})
             self.assert_served(self.connect_as(Peer.OTHER_USER))
