@@ -93,11 +93,12 @@ class LaunchTests(SlurmTestCase):
 class PublicAddressTests(SlurmTestCase):
     subnet = "198.51.100"
 
-    def test_every_node_needs_a_token(self):
+    def test_job_needs_no_setup_and_admits_no_host_without_its_token(self):
         self.submit("-N2", f"srun --label flodl-tw launch --nnodes 2 {C10D} rank.py")
-        self.assert_ends("FAILED")
-        for task in (0, 1):
-            self.assertRegex(self.read("out"), f"(?m)^{task}: .*--token-file")
+        self.wait_for_events(2, "start")
+        join = "HOME=/run/tmp flodl-tw join node1:29500 --nproc 1 -- true"
+        self.assertRegex(self.shell(f"{join} 2>&1; echo $?"), r"(?s)--token-file.*\n2$")
+        self.assert_completes(2)
         self.assertNotIn("--tls", self.read("out"))
         self.submit_template("-N2")
         self.assert_completes(2)

@@ -33,8 +33,11 @@ if [[ $programs ]]; then
     # slurmd always runs /usr/sbin/slurmstepd, which the machine may not have.
     mount -t overlay -o "lowerdir=$programs:/usr/sbin" overlay /usr/sbin
 fi
-mkdir /run/slurm /run/tmp
+mkdir /run/slurm
+mkdir -m 1777 /run/tmp
 hostname "$name"
+# A test can add mounts of its own.
+[[ ! -e mounts.sh ]] || bash -e mounts.sh
 ip link set lo up
 
 if [[ $name == login ]]; then
