@@ -3,7 +3,7 @@
 usage: python -m tests.real.kubernetes [PYTEST_OPTION ...]
 
 ``make kubernetes`` covers training with torch, a crash and its report, the eviction of a later pod and of the first of
-seven, and a controller's failover. The slow tests add:
+seven, a controller's failover, a missing token, and another user's pod. The slow tests add:
 
 - A node's power failure, a network outage of 30 s, and late and stale DNS answers.
 - A slow save at an eviction, killed containers, a memory limit, and the loss of a separate controller or its worker.
