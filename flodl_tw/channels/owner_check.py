@@ -10,7 +10,10 @@ from flodl_tw.mux.peeker import Peeker
 from flodl_tw.net.peer_uid import UNKNOWN_USER, Peer
 
 OTHER_USERS_JOB: Final = Refusal(RefusalCode.NOT_THE_OWNER, "the job belongs to another user", "choose another port")
-HINT: Final = "give the controller and its hosts one --token-file, or start it with --open-admission to admit anyone"
+HINT: Final = (
+    "give the controller and its hosts one --token-file, "
+    "or start it with --open-admission to admit any tunneled or remote host"
+)
 PROBLEMS_WITHOUT_TOKEN: Final = {
     Peer.OTHER_USER: "the controller belongs to another user of its machine",
     Peer.UNKNOWN: UNKNOWN_USER,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
@@ -14,13 +14,14 @@ from flodl_tw.launch.shared_endpoint import is_controller_separate
 from flodl_tw.net.peer_uid import Peer, identify_listener, is_local_address
 from flodl_tw.storage.user_token import load_user_token
 
-REMEDY: Final = (
-    f"export the same {TOKEN_VARIABLE} on every host (flodl-tw token creates one). Under Slurm, export it in the "
-    "shell, and never put it in srun --export, which everyone can read; pyxis also has --container-mount-home"
+REMEDY: Final = f"start every host again with the same {TOKEN_VARIABLE} exported; flodl-tw token creates one"
+SLURM_ADVICE: Final = (
+    "Under Slurm, export it in the shell, and never put it in srun --export, which everyone can read; "
+    "pyxis can share the home instead with --container-mount-home"
 )
 SEPARATE_CONTROLLER: Final = (
-    f"is not a launcher; pass its token with --token-file or {TOKEN_VARIABLE}, "
-    "or for a separate flodl-tw controller --open-admission, use flodl-tw join"
+    f"is a separate controller, which launch joins only with its token; pass it with --token-file or {TOKEN_VARIABLE}. "
+    "For a separate flodl-tw controller --open-admission, use flodl-tw join"
 )
 OWN_JOB: Final = "serves another job that has its own token; choose another port, or pass that token with --token-file"
 
@@ -35,9 +36,12 @@ def _may_have_other_hosts(job: Rendezvous) -> bool:
 
 
 class DefaultToken:
-    def __init__(self, environ: Mapping[str, str], job: Rendezvous) -> None:
+    def __init__(self, environ: Mapping[str, str], job: Rendezvous, warn: Callable[[str], None]) -> None:
         """Read or create the user's token. This call blocks."""
-        self._token = load_user_token(environ, has_other_hosts=_may_have_other_hosts(job))
+        has_other_hosts = _may_have_other_hosts(job)
+        self._token = load_user_token(environ, has_other_hosts=has_other_hosts)
+        if has_other_hosts and self._token.is_faulty:
+            warn(f"hosts on other machines cannot join, because {self._describe_faulty_file()}")
         self._is_own_server = False
         """Whether another process of this user or of root has the endpoint, on this machine."""
         self._is_own_separate_controller = False
@@ -63,12 +67,25 @@ class DefaultToken:
         """Return why the endpoint has refused this host, and what to do, as the end of a sentence."""
         if await is_controller_separate(clock, address):
             return SEPARATE_CONTROLLER
-        return OWN_JOB if self._is_own_server else f"does not have this host's token. {self._advise()}"
+        if self._is_own_server:
+            return OWN_JOB
+        return f"does not have this host's token. If it is another user's job, choose another port. {self._advise()}"
 
-    def describe_stranger(self) -> str:
-        return f"it does not have this host's token. {self._advise()}"
+    def describe_stranger(self, *, lacks_hosts: bool) -> str:
+        problem = "it does not have this host's token"
+        return f"{problem}. {self._advise()}" if lacks_hosts else problem
 
     def _advise(self) -> str:
+        token = self._token
+        path = format_path(str(token.path))
+        if token.is_faulty:
+            return f"If both hosts are yours, the cause is that {self._describe_faulty_file()}"
+        if token.problem:
+            cause = f"this one cannot use {path} ({token.problem})"
+        else:
+            cause = f"they have not read the same {path}, as without a shared home"
+        return f"If both hosts are yours, {cause}: {REMEDY}. {SLURM_ADVICE}"
+
+    def _describe_faulty_file(self) -> str:
         path = format_path(str(self._token.path))
-        cause = self._token.problem or f"they do not share {path}"
-        return f"If the hosts belong to different jobs, choose another port. Otherwise, {cause}; {REMEDY}"
+        return f"{path} is unusable ({self._token.problem}): delete it, and start every host again"

@@ -30,6 +30,8 @@ class UserToken:
     """The file in the home directory."""
     problem: str = ""
     """Why the token is not from that file, and so is valid only on this machine."""
+    is_faulty: bool = False
+    """Whether the file exists, but is damaged or not private."""
 
 
 def load_user_token(environ: Mapping[str, str], *, has_other_hosts: bool) -> UserToken:
@@ -40,10 +42,9 @@ def load_user_token(environ: Mapping[str, str], *, has_other_hosts: bool) -> Use
     try:
         return UserToken(caller.call(load), path)
     except OSError as error:
-        problem = f"{format_path(str(path))} cannot be used ({error.strerror})"
+        return UserToken(_load_machine_token(), path, str(error.strerror))
     except SettingError as error:
-        problem = str(error)
-    return UserToken(_load_machine_token(), path, problem)
+        return UserToken(_load_machine_token(), path, error.limit, is_faulty=True)
 
 
 def _load_machine_token() -> bytes:

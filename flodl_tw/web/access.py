@@ -81,9 +81,10 @@ class AccessPolicy:
             obstacle = f"for the Host {attempt.host!r}"
         if obstacle is None:
             return
-        problem = f"reading the status {obstacle} needs the dashboard link's key or the token"
+        sent = _describe_sent(attempt, attempt.view_keys)
+        problem = f"reading the status {obstacle} needs the dashboard link's key or the token, and {sent}"
         fix = "use the whole dashboard link that the job or controller printed"
-        raise HttpError(403, f"{problem}, and {_describe_sent(attempt, attempt.view_keys)}: {fix}", needs_token=True)
+        raise HttpError(403, f"{problem}: {fix}", needs_token=True, problem=problem)
 
     def require_operator(self, attempt: AuthRequest, transport: ITransport | None, verb: str, noun: str) -> None:
         """Admit the owner or a token."""
@@ -94,7 +95,9 @@ class AccessPolicy:
         obstacle = self._find_obstacle(attempt, _identify(transport), transport)
         if obstacle is None and self.job is None and attempt.remote_reason:
             # A TCP proxy that root runs beside a separate controller must not make its clients operators.
-            raise _make_token_error(attempt, f"{noun} {attempt.remote_reason}", suggests_localhost=True)
+            is_loopback = classify(attempt.address).loopback
+            reason = attempt.remote_reason if is_loopback else f"from the non-loopback address {attempt.address}"
+            raise _make_token_error(attempt, f"{noun} {reason}", suggests_localhost=True)
         if obstacle is not None:
             is_elsewhere = self._settings.trusts_sockets and attempt.remote_reason is not None
             raise _make_token_error(attempt, f"{noun} {obstacle}", suggests_localhost=is_elsewhere)
@@ -160,4 +163,5 @@ def _make_token_error(attempt: AuthRequest, subject: str, *, suggests_localhost:
     fix = "send Authorization: Bearer TOKEN"
     if suggests_localhost:
         fix += ", or connect to localhost as the owner on the controller's machine"
-    return HttpError(403, f"{subject} needs the token, and {_describe_sent(attempt)}: {fix}", needs_token=True)
+    problem = f"{subject} needs the token, and {_describe_sent(attempt)}"
+    return HttpError(403, f"{problem}: {fix}", needs_token=True, problem=problem)

@@ -1,5 +1,6 @@
 """The token that ``launch`` uses if it is given none, and whose controller a host without one may join."""
 
+import errno
 import os
 import subprocess
 import sys
@@ -59,10 +60,10 @@ class FileTests(AgentTestCase):
     def test_launchers_of_one_machine_agree_without_a_home(self):
         first, second = self.load(HOME=os.devnull), self.load(HOME=str(self.home / "missing"))
         self.assertEqual(first.value, second.value)
-        self.assertIn("missing/.flodl-tw.token cannot be used", second.problem)
+        self.assertEqual((second.problem, second.is_faulty), (os.strerror(errno.ENOENT), False))
 
     def test_exposed_or_damaged_file_is_neither_used_nor_replaced(self):
-        for text, mode, problem in ((TOKEN, 0o644, "chmod 600"), (TOKEN[:8], 0o600, "32 hex digits")):
+        for text, mode, problem in ((TOKEN, 0o644, "other users can read"), (TOKEN[:8], 0o600, "32 hex digits")):
             self.path.write_text(text)
             self.path.chmod(mode)
             token = self.load()
@@ -91,15 +92,19 @@ class LaunchTests(AgentTestCase):
         first = self.start_node(port, "--nnodes=2", HOME=str(home))
         first.wait_for_log("dashboard: ")
         self.assertEqual(self.start_node(port, "--nnodes=2").wait(), 2)
-        self.assertRegex(
-            first.wait_for_log("refused"), "do not share .*FLODL_JOIN_TOKEN.*never put it in srun --export"
-        )
+        self.assertRegex(first.wait_for_log("refused"), "shared home.*FLODL_JOIN_TOKEN.*never put it in srun --export")
         stranger = self.join(port, "other")
         self.assertEqual((stranger.wait(), len(stranger.lines(f"~/{USER_TOKEN_NAME}"))), (2, 1))
 
         token = Path(home, USER_TOKEN_NAME).read_text().strip()
         self.assertEqual((self.start_node(port, "--nnodes=2", FLODL_JOIN_TOKEN=token).wait(), first.wait()), (0, 0))
         self.assertNotIn(token, first.err)
+
+    def test_faulty_file_is_named_at_once_and_one_machine_still_trains(self):
+        port, home = free_port(), self.create_temp_dir()
+        Path(home, USER_TOKEN_NAME).touch(0o600)
+        for node in [self.start_node(port, "--nnodes=2", HOME=str(home)) for _ in range(2)]:
+            self.assertEqual((node.wait(), len(node.lines("got 0 characters): delete it"))), (0, 1), node.err)
 
     def test_own_controller_needs_no_token(self):
         self.assertEqual(self.start_node(self.start("--target-ranks=1").port).wait(), 0)
@@ -111,7 +116,7 @@ class LaunchTests(AgentTestCase):
             server.listen()
             server.settimeout(WAIT)
             _, port = server.getsockname()
-            for command in (self.start_node(port), self.join(port, "a")):
+            for command in (self.start_node(port), self.join(port, "a"), self.join(port, "a", "--check")):
                 self.assertEqual((command.wait(), len(command.lines("belongs to another user"))), (2, 1), command.err)
                 with server.accept()[0] as connection:
                     self.assertEqual(connection.recv(1), b"")

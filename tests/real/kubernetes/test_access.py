@@ -27,7 +27,7 @@ class AccessTests(KubernetesTestCase):
         self.apply(*job.objects)
         self.wait_until(lambda: self.list_pods(1))
         message = self.wait_for_message(1)
-        for text in ("do not share", ".flodl-tw.token", "FLODL_JOIN_TOKEN"):
+        for text in ("shared home", ".flodl-tw.token", "FLODL_JOIN_TOKEN"):
             self.assertIn(text, message)
         self.assertEqual(get_ending(self.list_pods(1)[0])["exitCode"], 2)
         self.assertEqual(self.list_events(), [])

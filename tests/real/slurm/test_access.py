@@ -123,7 +123,7 @@ class SeparateHomesTests(TwoAccountsTestCase):
         job = "srun --label flodl-tw launch rank.py"
         self.submit("-N2", job)
         self.wait_until(lambda: "task 1: Exited with exit code 2" in self.read("out"))
-        for text in ("do not share", ".flodl-tw.token", "FLODL_JOIN_TOKEN", "--export", "--container-mount-home"):
+        for text in ("shared home", ".flodl-tw.token", "FLODL_JOIN_TOKEN", "--export", "--container-mount-home"):
             self.assertIn(text, self.read_task_log(1))
         self.assertEqual(self.find_events("start"), [])
         self.shell(f"scancel {self.job}")

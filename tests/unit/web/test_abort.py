@@ -145,7 +145,9 @@ class RefusalTests(AbortTestCase):
             harness.turn()
             response = self.send(harness, request, peer)
             self.assertEqual(
-                (response[0], list(response[1])), (code, ["error", "needs_token"] if code == 403 else ["error"]), name
+                (response[0], list(response[1])[:2]),
+                (code, ["error", "needs_token"] if code == 403 else ["error"]),
+                name,
             )
             self.assertIn(reason, response[1]["error"], name)
             self.assertEqual(harness.controller.run.failure, "the first cause", name)

@@ -233,5 +233,5 @@ class AccessTests(CheckTestCase):
                 post(body_of(), host="evil.example:29500", token=WRONG_TOKEN),
             ):
                 code, result = self.send(harness, request)
-                self.assertEqual((code, list(result)), (403, ["error", "needs_token"]))
+                self.assertEqual((code, list(result)[:2]), (403, ["error", "needs_token"]))
                 self.assertIn("cross-site request may not check a host", result["error"])

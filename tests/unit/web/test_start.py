@@ -59,7 +59,9 @@ class OrderTests(StartTestCase):
                 self.assertEqual(harness.state()["phase"], "failed")
             response = self.send(harness, request, peer)
             self.assertEqual(
-                (response[0], list(response[1])), (code, ["error", "needs_token"] if code == 403 else ["error"]), name
+                (response[0], list(response[1])[:2]),
+                (code, ["error", "needs_token"] if code == 403 else ["error"]),
+                name,
             )
             self.assertIn(reason, response[1]["error"], name)
             self.assertFalse(harness.state()["start_armed"], name)
