@@ -93,7 +93,7 @@ def _build_access_settings(settings: ControllerSettings) -> AccessSettings:
         job=settings.job,
         own_names=(*settings.own_names, *advertised),
         trusts_sockets=not needs_local_token,
-        open_admission=settings.open_admission or settings.tunnel_only,
+        open_admission=settings.admits_local_users,
         is_proxy=settings.is_proxy,
     )
 
@@ -316,8 +316,7 @@ class ControllerServer(MultiService):
         access = AccessPolicy(controller, _build_access_settings(settings))
         self._status = StatusFactory(mux, controller, access, self.join_endpoint, self.past_runs)
 
-        admits_local_users = settings.open_admission or settings.tunnel_only
-        owners = OwnerCheck(settings.job is not None, settings.open_admission, admits_local_users)
+        owners = OwnerCheck(settings.job is not None, settings.open_admission, settings.admits_local_users)
         join_factory = JoinFactory
         if self._failover is not None:
             from flodl_tw.channels.resume import ResumeFactory
@@ -331,7 +330,7 @@ class ControllerServer(MultiService):
         if settings.native_rendezvous:
             routes[RENDEZVOUS_MAGIC] = RendezvousFactory(mux, controller)
         if settings.run.store is not None:
-            routes[STORE_MAGIC] = StoreFactory(mux, controller, admits_local_users=admits_local_users)
+            routes[STORE_MAGIC] = StoreFactory(mux, controller, admits_local_users=settings.admits_local_users)
 
         # A coordinator's port is known only once it runs.
         backends = settings.backends if settings.run.coordinator is None else dict.fromkeys(FORWARDED_CHANNELS, ())

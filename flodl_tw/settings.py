@@ -93,6 +93,11 @@ class ControllerSettings:
     view_key: str = field(default_factory=generate_view_key, repr=False, compare=False)
     """The key in the dashboard's link. It allows reading the status, but not logs, stacks or actions."""
 
+    @property
+    def admits_local_users(self) -> bool:
+        """Whether every user of this machine may join without a token, and use the store."""
+        return self.open_admission or self.tunnel_only
+
     def is_proxy(self, address: str) -> bool:
         """Return whether connections from this IP address must start with a PROXY header."""
         return any(ip_address(address) in network for network in self.proxies)

@@ -55,11 +55,14 @@ class StoreAccess:
         return None if others and self._belongs_to_member(peeker, others) else witnesses
 
     def _belongs_to_member(self, peeker: Peeker, members: list[Member]) -> bool:
-        """Return whether a local client is a rank, or has the user of a host's connection, such as a proxy's user."""
+        """Return whether a local client is a rank, or has the user of a host's connection, such as a proxy's user.
+
+        Behind NAT on this machine, neither connection has a socket with the addresses that the controller sees.
+        """
         client = find_peer_socket(peeker.transport)
+        uid = None if client is None else client.uid
         links = filter(None, map(self.controller.run.links.get, members))
-        has_same_user = client is not None and any(link.find_peer_uid() == client.uid for link in links)
-        return has_same_user or is_rank_process(peeker.transport)
+        return any(link.find_peer_uid() == uid for link in links) or is_rank_process(peeker.transport)
 
     def ask(self, peeker: Peeker, witnesses: list[Member]) -> Deferred[bool]:
         """Ask the hosts in turn, and fire with whether one of them knows the client."""

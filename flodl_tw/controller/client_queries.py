@@ -19,7 +19,7 @@ class ClientQueries:
         self._pending: dict[Member, dict[int, Deferred[bool]]] = {}
 
     def ask(self, member: Member, link: ControlLink, address: str, port: int, destination: str) -> Deferred[bool]:
-        """Fire with whether the connection is the job's, or with False once the host has disconnected."""
+        """Fire with whether the client is the job's, or with False once a host without a session has disconnected."""
         query = ClientQuery(next(self._ids), address, port, "" if destination == member.offer.dialed else destination)
         waiting = self._pending.setdefault(member, {})
         answer = waiting[query.id] = Deferred[bool](lambda _: waiting.__delitem__(query.id))

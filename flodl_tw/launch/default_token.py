@@ -12,7 +12,7 @@ from flodl_tw.core.tokens import TOKEN_VARIABLE, format_path
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.shared_endpoint import is_controller_separate
 from flodl_tw.net.peer_uid import Peer, identify_listener, is_local_address
-from flodl_tw.storage.user_token import load_user_token
+from flodl_tw.storage.user_token import load_machine_token, load_user_token
 
 REMEDY: Final = f"start every host again with the same {TOKEN_VARIABLE} exported; flodl-tw token creates one"
 SLURM_ADVICE: Final = (
@@ -45,6 +45,8 @@ class DefaultToken:
         self._is_own_server = False
         """Whether another process of this user or of root has the endpoint, on this machine."""
         self._is_own_separate_controller = False
+        self._machine_token: bytes | None = None
+        """Set while the job at the endpoint is thought to have started before the file in the home existed."""
 
     @property
     def value(self) -> bytes:
@@ -61,7 +63,13 @@ class DefaultToken:
 
     def choose(self) -> bytes | None:
         """Return the token, or None for a controller that knows this user by the socket."""
-        return None if self._is_own_separate_controller else self.value
+        if self._is_own_separate_controller:
+            return None
+        return self._machine_token if self._machine_token and self._is_own_server else self.value
+
+    def switch(self) -> None:
+        """Try the user's other token next, if one of the user's jobs on this machine has ignored a hello."""
+        self._machine_token = load_machine_token() if self._is_own_server and self._machine_token is None else None
 
     async def explain_refusal(self, clock: IReactorTime, address: tuple[str, int]) -> str:
         """Return why the endpoint has refused this host, and what to do, as the end of a sentence."""

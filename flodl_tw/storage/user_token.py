@@ -42,12 +42,13 @@ def load_user_token(environ: Mapping[str, str], *, has_other_hosts: bool) -> Use
     try:
         return UserToken(caller.call(load), path)
     except OSError as error:
-        return UserToken(_load_machine_token(), path, str(error.strerror))
+        return UserToken(load_machine_token(), path, str(error.strerror))
     except SettingError as error:
-        return UserToken(_load_machine_token(), path, error.limit, is_faulty=True)
+        return UserToken(load_machine_token(), path, error.limit, is_faulty=True)
 
 
-def _load_machine_token() -> bytes:
+def load_machine_token() -> bytes:
+    """Return the token of this machine's launchers that have none from the home directory."""
     with suppress(OSError, SettingError):
         return _read_or_create(FALLBACK_ROOT / f".flodl-tw-{os.geteuid()}.token")
     # A job with one launcher needs no file.

@@ -13,7 +13,7 @@ from flodl_tw.core.tokens import sign_request
 JOB_HEADER: Final = "Flodl-Job"
 """Names the job that a request is meant for, in case another job has taken its port."""
 NONCE_HEADER: Final = "Flodl-Nonce"
-"""Sent with every 403. Each controller has its own value, so a signature is useless at any other."""
+"""Sent with every 403. A signature is valid only for the controller process that has this value."""
 SIGNATURE_SCHEME: Final = "Flodl-Signature"
 """The scheme of an Authorization header that has a signature instead of the token."""
 PROXY_HEADERS: Final = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")

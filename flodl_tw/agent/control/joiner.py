@@ -202,6 +202,7 @@ class Joiner:
         factory = QuietFactory(partial(self._create_link, hello))
         for attempt in range(max_hellos):
             if attempt:
+                self.hooks.handle_ignored_hello()
                 self.log(f"{self.settings.endpoint} closed the connection during the handshake; retrying", ROUTINE)
                 # A persistent agent waits longer, because the controller may be restarting behind a proxy.
                 pause = MIN_DELAY if self.settings.persist else PAUSE_SECS

@@ -106,6 +106,23 @@ class LaunchTests(AgentTestCase):
         for node in [self.start_node(port, "--nnodes=2", HOME=str(home)) for _ in range(2)]:
             self.assertEqual((node.wait(), len(node.lines("got 0 characters): delete it"))), (0, 1), node.err)
 
+    def test_queued_job_waits_although_the_file_was_created_after_the_first_job(self):
+        port, home = free_port(), self.create_temp_dir()
+        argv = (
+            "launch",
+            f"--master-port={port}",
+            "--no-python",
+            *SH,
+            f"echo; until [ -e {home}/end ]; do sleep 0.1; done",
+        )
+        first = self.command(*argv, environ={"HOME": str(home)})
+        first.wait_for_output(b"\n")
+        load_user_token({"HOME": str(home)}, has_other_hosts=True)
+        second = self.command(*argv, environ={"HOME": str(home)})
+        second.wait_for_log("waiting up to")
+        Path(home, "end").touch()
+        self.assertEqual((first.wait(), second.wait(), second.out), (0, 0, b"\n"))
+
     def test_own_controller_needs_no_token(self):
         self.assertEqual(self.start_node(self.start("--target-ranks=1").port).wait(), 0)
 

@@ -71,7 +71,7 @@ def longest(key: bytes, version: int) -> bytes:
 
 
 NO_KEY = ("another run",)
-NO_ZERO_KEY = ("admission is open",)
+NO_ZERO_KEY = ("this controller has none",)
 
 ROWS = (
     Row("cut off in the header, FIN", lambda k, v: hello_frame(k, v)[:10], "", "cut-off-hello", end="hang_up"),
@@ -176,7 +176,7 @@ class FirstFrameTests(InMemoryTestCase):
         conn.send(conn.talk.hello(make_hello()))
         harness.turn()
         self.assertEqual((conn.received(), conn.closed), (b"", True))
-        self.line("admission is open")
+        self.line("this controller has none")
 
     def test_unsupported_version_is_rejected_in_client_version(self) -> None:
         for token in (None, TOKEN):

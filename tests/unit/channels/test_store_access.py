@@ -129,8 +129,8 @@ class LocalTests(AccessTestCase):
     def connect_as(self, peer, uid=7, agent_uid=8, *, is_rank=False, lacks_table=False):
         patches = (
             self.patch(peeker, "identify_peer", lambda transport: peer),
-            self.patch(store_access, "find_peer_socket", lambda transport: Socket(uid, 1)),
-            self.patch(join, "find_peer_socket", lambda transport: Socket(agent_uid, 2)),
+            self.patch(store_access, "find_peer_socket", lambda transport: uid and Socket(uid, 1)),
+            self.patch(join, "find_peer_socket", lambda transport: agent_uid and Socket(agent_uid, 2)),
             self.patch(store_access, "is_rank_process", lambda transport: is_rank),
             self.patch(store_access, "lacks_socket_table", lambda transport: lacks_table),
         )
@@ -156,6 +156,12 @@ class LocalTests(AccessTestCase):
         self.assert_served(self.connect_as(Peer.OTHER_USER, uid=8))
         self.assert_served(self.connect_as(Peer.OTHER_USER, is_rank=True))
         self.assert_served(self.connect_as(Peer.UNKNOWN, lacks_table=True))
+
+    def test_address_suffices_behind_nat_on_this_machine(self):
+        self.form(AGENT_OPTIONS)
+        self.assert_served(self.connect_as(Peer.UNKNOWN, uid=None, agent_uid=None))
+        self.assert_refused(self.connect_as(Peer.OTHER_USER, agent_uid=None))
+        self.assert_refused(self.connect_as(Peer.UNKNOWN, uid=None))
 
     def test_open_admission_and_tunnels_admit_every_local_user(self):
         for field in ("open_admission", "tunnel_only"):

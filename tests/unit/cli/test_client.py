@@ -95,6 +95,11 @@ class RequestTests(ClientTestCase):
         ):
             self.assertIn(b"\r\nHost: " + header + b"\r\n", self.open_request(host, 29500).sent())
 
+    def test_owner_without_a_credential_may_use_any_name_of_the_machine(self) -> None:
+        for token, header in ((None, "localhost:29500"), (TOKEN, "ctl.example:29500")):
+            client = create_client(MemoryReactorClock(), "ctl.example", 29500, token)
+            self.assertEqual(client._format_host_header("/run.json?wait=1"), header)
+
     def test_ipv6_zone_is_kept(self) -> None:
         for host in ("::1", "fe80::1%eth0"):
             (attempt,) = PendingRequest(host, 29500).reactor.tcpClients
