@@ -1,4 +1,4 @@
-"""How a launcher that was given no token uses the user's own, and what it says if another host has a different one."""
+"""Chooses the token of a launcher that was given none, and explains a mismatch."""
 
 from __future__ import annotations
 

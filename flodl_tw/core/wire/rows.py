@@ -41,7 +41,7 @@ def to_frame(*row: object) -> StackFrame:
 
 @lru_cache(maxsize=1024)
 def to_entry(max_chars: int, *row: object) -> StackFrame:
-    """Return a frame for routes that need no token."""
+    """Return a frame for the dashboard."""
     return sanitize_entry(to_frame(*row), max_chars)
 
 
