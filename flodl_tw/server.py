@@ -316,7 +316,9 @@ class ControllerServer(MultiService):
         access = AccessPolicy(controller, _build_access_settings(settings))
         self._status = StatusFactory(mux, controller, access, self.join_endpoint, self.past_runs)
 
-        owners = OwnerCheck(settings.job is not None, settings.open_admission, settings.admits_local_users)
+        owners = OwnerCheck(
+            settings.job is not None, settings.open_admission, settings.admits_local_users, settings.machine_token
+        )
         join_factory = JoinFactory
         if self._failover is not None:
             from flodl_tw.channels.resume import ResumeFactory

@@ -54,6 +54,8 @@ class ControllerSettings:
     run: RunSettings = field(default_factory=RunSettings)
     token: bytes | None = field(default=None, repr=False)
     token_source: str | None = None
+    machine_token: bytes | None = field(default=None, repr=False)
+    """A second token for joins, which the user's launchers on this machine have whatever their home directory is."""
     one_user: bool = False
     loopback_needs_token: bool = False
     """Whether local clients need the token too. Behind a sidecar proxy, every client appears local."""

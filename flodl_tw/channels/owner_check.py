@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from flodl_tw.core.wire.refusals import Refusal, RefusalCode
@@ -27,6 +27,8 @@ class OwnerCheck:
     open_admission: bool = False
     admits_local_users: bool = False
     """Whether hosts may join through sshd, under accounts that look like any other local user."""
+    machine_token: bytes | None = field(default=None, repr=False)
+    """A second token that proves the owner."""
 
     def find_refusal(self, peeker: Peeker, token: bytes | None) -> Refusal | None:
         """Return why a host may not join, or None. It has proved that it holds ``token``, if the controller has one."""

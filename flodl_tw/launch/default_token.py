@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
@@ -12,6 +13,7 @@ from flodl_tw.core.tokens import TOKEN_VARIABLE, format_path
 from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.shared_endpoint import is_controller_separate
 from flodl_tw.net.peer_uid import Peer, identify_listener, is_local_address
+from flodl_tw.settings import ControllerSettings
 from flodl_tw.storage.user_token import load_machine_token, load_user_token
 
 REMEDY: Final = f"start every host again with the same {TOKEN_VARIABLE} exported; flodl-tw token creates one"
@@ -45,12 +47,11 @@ class DefaultToken:
         self._is_own_server = False
         """Whether another process of this user or of root has the endpoint, on this machine."""
         self._is_own_separate_controller = False
-        self._machine_token: bytes | None = None
-        """Set while the job at the endpoint is thought to have started before the file in the home existed."""
+        self._machine_token = load_machine_token()
+        self._uses_machine_token = False
 
-    @property
-    def value(self) -> bytes:
-        return self._token.value
+    def configure(self, settings: ControllerSettings) -> ControllerSettings:
+        return replace(settings, token=self._token.value, machine_token=self._machine_token)
 
     async def inspect(self, clock: IReactorTime, addresses: Sequence[str], port: int) -> None:
         """Find out what has the endpoint, if it is on this machine."""
@@ -65,11 +66,11 @@ class DefaultToken:
         """Return the token, or None for a controller that knows this user by the socket."""
         if self._is_own_separate_controller:
             return None
-        return self._machine_token if self._machine_token and self._is_own_server else self.value
+        return self._machine_token if self._uses_machine_token and self._is_own_server else self._token.value
 
     def switch(self) -> None:
-        """Try the user's other token next, if one of the user's jobs on this machine has ignored a hello."""
-        self._machine_token = load_machine_token() if self._is_own_server and self._machine_token is None else None
+        """Try the other token next. The user's job on this machine may have another home, or predate its file."""
+        self._uses_machine_token = self._is_own_server and not self._uses_machine_token
 
     async def explain_refusal(self, clock: IReactorTime, address: tuple[str, int]) -> str:
         """Return why the endpoint has refused this host, and what to do, as the end of a sentence."""

@@ -48,7 +48,7 @@ def load_user_token(environ: Mapping[str, str], *, has_other_hosts: bool) -> Use
 
 
 def load_machine_token() -> bytes:
-    """Return the token of this machine's launchers that have none from the home directory."""
+    """Return the token that the user's launchers on this machine share, whatever their home directory is."""
     with suppress(OSError, SettingError):
         return _read_or_create(FALLBACK_ROOT / f".flodl-tw-{os.geteuid()}.token")
     # A job with one launcher needs no file.

@@ -91,14 +91,19 @@ class LaunchTests(AgentTestCase):
         port, home = free_port(), self.create_temp_dir()
         first = self.start_node(port, "--nnodes=2", HOME=str(home))
         first.wait_for_log("dashboard: ")
-        self.assertEqual(self.start_node(port, "--nnodes=2").wait(), 2)
-        self.assertRegex(first.wait_for_log("refused"), "shared home.*FLODL_JOIN_TOKEN.*never put it in srun --export")
+        self.assertEqual(self.start_node(port, "--nnodes=2", FLODL_JOIN_TOKEN=TOKEN).wait(), 2)
         stranger = self.join(port, "other")
         self.assertEqual((stranger.wait(), len(stranger.lines(f"~/{USER_TOKEN_NAME}"))), (2, 1))
+        self.assertRegex(first.wait_for_log("refused"), "shared home.*FLODL_JOIN_TOKEN.*never put it in srun --export")
 
         token = Path(home, USER_TOKEN_NAME).read_text().strip()
         self.assertEqual((self.start_node(port, "--nnodes=2", FLODL_JOIN_TOKEN=token).wait(), first.wait()), (0, 0))
         self.assertNotIn(token, first.err)
+
+    def test_launchers_on_one_machine_need_no_shared_home(self):
+        port = free_port()
+        for node in [self.start_node(port, "--nnodes=2") for _ in range(2)]:
+            self.assertEqual((node.wait(), node.lines("token")), (0, []))
 
     def test_faulty_file_is_named_at_once_and_one_machine_still_trains(self):
         port, home = free_port(), self.create_temp_dir()

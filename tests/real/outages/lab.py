@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
+from flodl_tw.core.tokens import USER_TOKEN_NAME
 from tests.support.network import SUBNET, Network
 
 HOSTS = ("alder", "birch", "cedar", "head")
@@ -79,6 +80,11 @@ class Lab(Network):
     def start(self, host, *argv):
         """Start the host's command."""
         home = str(self.directory / host)
+        # The hosts have separate homes, each with a copy of the user's token.
+        token_file = Path(home, USER_TOKEN_NAME)
+        token_file.parent.mkdir(exist_ok=True)
+        token_file.touch(0o600)
+        token_file.write_text("5a" * 16)
         environ = {**self._variables, "HOME": home, "TMPDIR": home}
         self.commands[host] = self.spawn("unshare", "--uts", "sh", "-c", BOOT, host, *argv, host=host, environ=environ)
         return self.commands[host]

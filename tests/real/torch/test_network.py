@@ -126,4 +126,4 @@ class StartupTests(unittest.TestCase):
         self.launch("b", "--rdzv-id=other", "--rdzv-conf=join_timeout=1", script="").wait()
         self.launch("b", script="", FLODL_JOIN_TOKEN="5a" * 16).wait()
         self.assertEqual(first.output.count("refused host 'b'"), 1)
-        self.assertEqual(first.output.count(f"refused {ADDRESSES['b']}: authentication"), 1)
+        self.assertEqual(first.output.count(f"refused {ADDRESSES['b']}: it does not have this host's token"), 1)
