@@ -141,9 +141,11 @@ RESULTS = (
 )
 RENDEZVOUS = (
     Difference(
-        "Hosts without a shared home",
-        "They need the same [`FLODL_JOIN_TOKEN`](../launch.md#security).",
+        "Several hosts",
+        "The first job creates `~/.flodl-tw.token`. Hosts without a shared home need the same "
+        "[`FLODL_JOIN_TOKEN`](../launch.md#security).",
         "Anyone who can reach the port could otherwise run code in the ranks.",
+        Rule(r"file home/\.flodl-tw\.token", ABSENT, "exists", lambda case: case.nodes > 1),
     ),
     Difference(
         "`0.0.0.0`, `::`",
