@@ -39,20 +39,27 @@ class StoreAccess:
             return None
 
         members = store.list_members(peeker.address)
-        witnesses = list(filter(_can_identify_clients, members))
-        can_all_tell = len(witnesses) == len(members)
         looks_local = peeker.from_loopback or peeker.peer == peeker.destination[0]
-        if can_all_tell and not looks_local:
+        if not looks_local and all(map(_can_identify_clients, members)):
             # An agent's answer also holds on this machine, so the system calls that find that out are not needed.
-            return witnesses
+            return members
 
         peer = peeker.identify()
-        if peer in (Peer.REMOTE, Peer.NO_SOCKET):
-            return witnesses if can_all_tell else None
-        if peer is Peer.OWNER or self.admits_local_users or lacks_socket_table(peeker.transport):
+        if peer is Peer.OWNER:
             return None
+        if peer in (Peer.REMOTE, Peer.NO_SOCKET):
+            return members if all(map(_can_identify_clients, members)) else None
+        return self._list_local_witnesses(peeker, members)
+
+    def _list_local_witnesses(self, peeker: Peeker, members: list[Member]) -> list[Member] | None:
+        """Return the same for a client on this machine that is not known to be the owner's."""
+        if self.admits_local_users or lacks_socket_table(peeker.transport):
+            return None
+
         others = [member for member in members if not _can_identify_clients(member)]
-        return None if others and self._belongs_to_member(peeker, others) else witnesses
+        if others and self._belongs_to_member(peeker, others):
+            return None
+        return list(filter(_can_identify_clients, members))
 
     def _belongs_to_member(self, peeker: Peeker, members: list[Member]) -> bool:
         """Return whether a local client is a rank, or has the user of a host's connection, such as a proxy's user.
