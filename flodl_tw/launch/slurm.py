@@ -31,10 +31,6 @@ STEP_STRIDE: Final = 997
 """Separates the ports of a job's steps from those of the next few jobs."""
 FIRST_SPECIAL_STEP: Final = 0xFFFFFFF0
 """Batch scripts and salloc shells have step IDs from here up."""
-HIDDEN_STEP: Final = (
-    "Slurm's variables are missing, so if srun has started several tasks, each runs its own job. "
-    "Do not clear the environment, as apptainer --cleanenv does, or pass --standalone for a job on one node."
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,14 +149,19 @@ def count_launchers(options: OptionReader, nnodes: tuple[int, int]) -> int:
 
 
 def describe_misuse(options: OptionReader, nnodes: tuple[int, int]) -> Iterator[str]:
-    """Yield a warning if the launchers do not match the allocation. In a step, only task 0 warns."""
+    """Yield a warning if the launchers do not match the allocation. In a step, only task 0 warns.
+
+    Raise SettingError if ``srun`` started this launcher without the step's variables, and no option counts the nodes.
+    """
     step = read_step(options)
     nodes = options.get_env("SLURM_JOB_NUM_NODES") or ""
     if step is None:
         if nodes.isdecimal() and nodes != "1":
             yield f"this Slurm job has {nodes} nodes, but this command runs on one. Use srun flodl-tw launch."
         elif opt.NNODES not in options and not options[opt.STANDALONE] and is_step_hidden(options.environ):
-            yield HIDDEN_STEP
+            problem = "not set although srun started this command, so each task would train its own model"
+            hint = "do not clear the environment, as apptainer --cleanenv does, or pass --standalone for one node"
+            raise SettingError("SLURM_JOB_ID", "", problem, hint)
         return
     if step.task != 0:
         return

@@ -45,7 +45,7 @@ class ConsoleTests(ConsoleTestCase):
         self.assertEqual((node.wait(), node.lines("text")), (0, ["text"]))
         self.assertRegex(node.err, f"^{TIMESTAMP}flodl-tw: dashboard: ")
         argv = (script("flodl-tw"), "launch", *argv)
-        # If the tests run under srun, a launcher in their session warns that Slurm's variables are missing.
+        # If the tests run under srun, a launcher in their session is refused for lack of Slurm's variables.
         options = {"env": BASE, "text": True, "timeout": COMMAND_TIMEOUT, "start_new_session": True}
         piped = subprocess.check_output(argv, stderr=subprocess.STDOUT, **options)
         self.assertRegex(piped, "^flodl-tw: dashboard: ")

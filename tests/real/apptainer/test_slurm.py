@@ -10,7 +10,7 @@ from tests.real.slurm.cluster import RELEASE
 from tests.support.repository import ROOT
 
 CONTAINER = 'apptainer exec --nv "$IMAGE"'
-HIDDEN_STEP = "Slurm's variables are missing"
+HIDDEN_STEP = "not set although srun started this command"
 
 
 @needs_apptainer
@@ -73,17 +73,21 @@ class SlurmTests(SlurmTestCase):
         self.assert_scancel_saves()
         self.assertEqual(list(self.home.glob("rootfs-*")), [])
 
-    def test_launcher_warns_of_cleanenv(self):
-        for srun, container, launch, warnings in (
+    def test_launcher_refuses_cleanenv(self):
+        for srun, container, launch, refusals in (
             ("-N2", "--cleanenv", "", 2),
+            ("-N1", "--cleanenv", "", 1),
             ("-N2", "", "", 0),
             ("-N1", "--cleanenv", "--standalone", 0),
             # The container's PID namespace hides slurmstepd.
             ("-N2", "--containall", "", 0),
         ):
             with self.subTest(srun=srun, container=container, launch=launch):
-                command = f'apptainer exec {container} "$IMAGE" flodl-tw launch {launch} --no-python sleep 0'
-                self.assertEqual(self.shell(f"srun {srun} {command} 2>&1").count(HIDDEN_STEP), warnings)
+                command = f'apptainer exec {container} "$IMAGE" flodl-tw launch {launch} --no-python echo trained'
+                output = self.shell(f"srun {srun} {command} 2>&1; echo status $?")
+                self.assertEqual(output.count(HIDDEN_STEP), refusals, output)
+                self.assertIn("status 2" if refusals else "status 0", output)
+                self.assertEqual("trained" in output, not refusals, output)
 
     def test_launcher_warns_of_a_shell_outside_its_container(self):
         launch = f"{CONTAINER} flodl-tw launch --auto-resume --no-python sleep 0"
@@ -93,7 +97,7 @@ class SlurmTests(SlurmTestCase):
             self.assert_ends("COMPLETED")
             self.assertEqual(self.read("out").count("Put exec before"), warnings, script)
 
-    def test_interactive_shell_gets_no_warning(self):
+    def test_interactive_shell_is_not_refused(self):
         (self.home / "typed").write_text("flodl-tw launch --no-python sleep 0 2>out; exit\n")
         shell = shlex.quote('srun --pty apptainer exec --cleanenv "$IMAGE" bash --rcfile typed; touch ended')
         # script would pass on an end of file.

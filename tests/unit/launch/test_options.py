@@ -144,17 +144,17 @@ class OptionTests(unittest.TestCase):
             (warning,) = self.warnings
             self.assertIn(text, warning)
 
-    def test_hidden_step_gets_a_warning_unless_an_option_counts_the_nodes(self):
+    def test_hidden_step_is_refused(self):
         self.is_step_hidden.return_value = True
-        for line, environ, count in (
-            ("", {}, 1),
-            ("--nproc-per-node 8", {}, 1),
-            ("--standalone", {}, 0),
-            ("--nnodes 1", {}, 0),
-            ("--master-addr a", {"PET_NNODES": "2"}, 0),
-        ):
+        for line in ("", "--nproc-per-node 8"):
+            with self.assertRaisesRegex(SettingError, "--cleanenv.*--standalone"):
+                self.read(line)
+
+    def test_hidden_step_is_accepted_if_an_option_counts_the_nodes(self):
+        self.is_step_hidden.return_value = True
+        for line, environ in (("--standalone", {}), ("--nnodes 1", {}), ("--master-addr a", {"PET_NNODES": "2"})):
             self.read(line, **environ)
-            self.assertEqual(sum("--cleanenv" in warning for warning in self.warnings), count, line)
+            self.assertEqual(self.warnings, [], line)
 
     def test_tasks_divide_gpus_that_they_all_see(self):
         step = SRUN | {"SLURM_STEP_NUM_TASKS": "9", "SLURM_STEP_TASKS_PER_NODE": "3(x2),2,1", "SLURM_LOCALID": "1"}
