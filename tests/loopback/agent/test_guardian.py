@@ -267,6 +267,26 @@ class ImageServerTests(SessionTestCase):
             self.assertEqual(sessions.poll_remaining(), {process.pid: [server]})
         killpg.assert_not_called()
 
+    def test_server_in_the_programs_group_is_spared(self):
+        process, server = self.start_with_child((*PYTHON, SHARED_GROUP))
+        sessions = self.record_sessions(process)
+        with patch.object(os, "kill", wraps=os.kill) as kill, patch.object(os, "killpg", wraps=os.killpg) as killpg:
+            sessions.signal(signal.SIGTERM)
+        sent = [arguments for arguments, _ in kill.call_args_list + killpg.call_args_list if arguments[1]]
+        self.assertEqual(sent, [(process.pid, signal.SIGTERM)])
+        self.assertTrue(alive(server))
+        until(lambda: not sessions.poll_remaining().get(process.pid), "the server to exit")
+
+    def test_leader_of_only_servers_is_not_continued(self):
+        process, server = self.start_with_child((*PYTHON, SERVER_WITH_LEADER))
+        self.addCleanup(self.kill_group, os.getpgid(server))
+        sessions = self.record_sessions(process)
+        with patch.object(os, "kill") as kill, patch.object(os, "killpg") as killpg:
+            for number in (signal.SIGSTOP, signal.SIGCONT, signal.SIGTERM):
+                sessions.signal(number)
+        kill.assert_not_called()
+        self.assertEqual({group for (group, _), _ in killpg.call_args_list}, {process.pid})
+
     def test_other_process_groups_and_other_signals_are_not_delayed(self):
         for name, number in (("timeout", signal.SIGTERM), ("squashfuse_ll", signal.SIGKILL)):
             sessions, _, child = self.start_container(name)
@@ -285,6 +305,26 @@ if not os.fork():
     print(os.getpid(), flush=True)
 time.sleep(600)
 """
+SHARED_GROUP = """
+import os, time
+if not os.fork():
+    with open("/proc/self/comm", "w") as name:
+        name.write("squashfuse_ll")
+    print(os.getpid(), flush=True)
+time.sleep(600)
+"""
+"""The processes of Apptainer before 1.4.5."""
+SERVER_WITH_LEADER = """
+import os, time
+if not os.fork():
+    os.setpgid(0, 0)
+    if not os.fork():
+        with open("/proc/self/comm", "w") as name:
+            name.write("squashfuse")
+        print(os.getpid(), flush=True)
+time.sleep(600)
+"""
+"""The processes of enroot."""
 JOB_CONTROL = """
 import os, subprocess
 child = subprocess.Popen(["sleep", "60"], preexec_fn=os.setpgrp)
@@ -507,6 +547,14 @@ class GuardianProcessTests(SessionTestCase, ErrorDirTestCase):
         self.assertEqual(statuses, [-signal.SIGTERM, -signal.SIGTERM, -signal.SIGKILL])
         until(self.has_exited(child), "the grandchild to exit")
         self.assertEqual((bystander.poll(), forgotten.poll()), (None, None))
+
+    def test_signal_from_before_it_left_the_agents_group_is_not_reported(self):
+        start = "import os, signal, sys; signal.pthread_sigmask(0, [15]); os.kill(os.getpid(), 15)"
+        start += "; import runpy; guardian = runpy.run_path(sys.argv.pop(1))['main'].__globals__"
+        start += "; guardian['monitor_signals'] = lambda: None; guardian['main'](); print(len(signal.sigpending()))"
+        argv = [*PYTHON, start, guardian.__file__, "1"]
+        result = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=WAIT, check=True)
+        self.assertEqual(result.stdout, b"0\n")
 
     def test_orphans_are_terminated(self) -> None:
         process, child = self.start_with_child(ORPHAN)
