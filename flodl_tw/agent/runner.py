@@ -93,6 +93,8 @@ class AgentRunner:
         self._agents: list[Agent] = []
         self.is_stopping = False
         self.has_finished = False
+        self.on_hangup: Callable[[], None] = lambda: None
+        """Called when SIGHUP is about to stop the agents."""
 
     def add(self, settings: AgentSettings, choice: DeviceSelection, hooks: AgentHooks | None = None) -> Agent:
         agent = Agent(
@@ -139,6 +141,14 @@ class AgentRunner:
         return outcomes
 
     def handle_signal(self, number: int) -> None:
+        """Pass a signal to the agents. A SIGHUP that would kill a rank's program is a stop, so that it can save."""
+        if number == signal.SIGHUP:
+            if not self._can_survive_hangup:
+                self._hang_up()
+                return
+            for group in self.groups:
+                # A rank that appears to handle the signal may yet die of it, and must not then be restarted.
+                group.hangups.record_hangup(self._hang_up)
         self.is_stopping |= number in STOP_SIGNALS
         self._for_each_agent(lambda agent: agent.handle_signal(number))
 
@@ -151,16 +161,14 @@ class AgentRunner:
         return bool(self.groups)
 
     @property
-    def can_survive_hangup(self) -> bool:
+    def _can_survive_hangup(self) -> bool:
         return self.has_ranks and all(group.can_survive_hangup for group in self.groups)
 
-    def call_on_fatal_hangup(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` if a current rank exits because of this hang-up, before that counts as its failure."""
-        for group in self.groups:
-            group.hangups.record_hangup(callback)
-
-    def hang_up(self) -> None:
-        """Stop as after SIGTERM, because the terminal has closed."""
+    def _hang_up(self) -> None:
+        """Stop as after SIGTERM, unless a signal is already stopping the agents."""
+        if self.is_stopping:
+            return
+        self.on_hangup()
         self.is_stopping = True
         self._for_each_agent(lambda agent: agent.stop(signal.SIGHUP))
 

@@ -22,7 +22,7 @@ Choosing the controller's node
 
 Signals
     ``Job.handle_signal`` records a signal before the agents act on it, so that the report shows an interruption instead
-    of blaming the ranks that exit. ``TerminalJob`` first decides whether a SIGHUP means that the terminal has closed.
+    of blaming the ranks that exit. ``InProcessJob`` does the same for a SIGHUP that stops the agents.
 
 Ending
     The local agents finish first. Unless a signal has stopped this node, its controller then stays up until the run

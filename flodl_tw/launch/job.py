@@ -7,10 +7,9 @@ from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from flodl_tw.agent.evidence.memory import Memory
-from flodl_tw.agent.outcome import ALL_CLEAN, Outcome
+from flodl_tw.agent.outcome import ALL_CLEAN, Outcome, aborted
 from flodl_tw.config import command_options, controller_options, shared_options
 from flodl_tw.config.reader import OptionReader
-from flodl_tw.core.errors import TRANSIENT
 from flodl_tw.core.membership.window_policy import WindowSettings
 from flodl_tw.core.store.wire import StoreLimits
 from flodl_tw.launch.node import LocalController
@@ -124,7 +123,7 @@ class Job:
         await controller.stop()
         await reporter.finish(server)
 
-        status = outcome.status or controller.stop_status or (TRANSIENT if failure else 0)
+        status = outcome.status or controller.stop_status or (aborted(str(failure)).status if failure else 0)
         if status and controller.writes_error_file:
             if failure:
                 cause = str(failure)

@@ -21,7 +21,6 @@ from flodl_tw.config.reader import ENVIRONMENT_PREFIX, OptionReader, parse_value
 from flodl_tw.config.shared_options import RANK_MULTIPLE, TOKEN_FILE
 from flodl_tw.config.value_types import Integer
 from flodl_tw.core.addresses import LOOPBACK, classify, is_address, parse_endpoint
-from flodl_tw.core.environ import is_slurm_job
 from flodl_tw.core.errors import SettingError
 from flodl_tw.core.formatting import format_count
 from flodl_tw.core.membership.ledger import MAX_DEVICES
@@ -266,7 +265,6 @@ def build_fleet_settings(plan: Plan, options: OptionReader) -> FleetSettings:
         plan.can_form,
         connect_secs=read_connect_secs(options),
         exit_secs=options[cmd.STOP_GRACE] + EXIT_MARGIN_SECS,
-        is_slurm_job=is_slurm_job(options.environ),
     )
 
 

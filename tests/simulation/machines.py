@@ -1,7 +1,7 @@
 """Models of what surrounds an agent: its ranks, its guardian and its hardware."""
 
 import math
-from signal import SIGHUP, SIGKILL, SIGQUIT, SIGTERM
+from signal import SIGHUP, SIGKILL, SIGQUIT, SIGTERM, SIGUSR2
 from types import SimpleNamespace
 
 from twisted.internet.address import IPv4Address
@@ -35,6 +35,7 @@ class World:
         """The node of each rank."""
         self.signalled, self.finishing = set(), set()
         self.has_met = False
+        self.has_forwarded_signal = False
         self.paused = {}
         """Each paused rank, with the time from its resumption to its exit, its exit code and its stderr."""
         self._kill_at = {}
@@ -108,10 +109,11 @@ class World:
         if behaviour == "dies":
             self.end(rank, 0, -number)
         elif behaviour == "saves" and not self.finishing:
-            # The guarantees require a nonzero code after such a save.
+            # Only launch waits for the job's result, so the guarantees require a nonzero code under join.
+            code = 0 if self.job.plan.nnodes and number in (SIGUSR2, SIGQUIT) else 75
             for each in ({rank} if rank in self.paused else self._list_reached(rank)) - self.signalled:
                 self.signalled.add(each)
-                self.end(each, self.ranks[each].stop_secs, 75)
+                self.end(each, self.ranks[each].stop_secs, code)
         return behaviour != "continues"
 
     def update(self):
@@ -170,6 +172,7 @@ class Children(FakeChildren):
 
     def signal(self, number, ranks):
         job, self.host.has_forwarded = self.host.cluster, True
+        job.worlds[self.host.ranks[-1].world].has_forwarded_signal = True
         job.failures += True in [job.worlds[rank.world].forward(rank, number) for rank in self.host.alive]
 
     def stop(self, *args, **kwargs):

@@ -169,6 +169,8 @@ def _is_justified(job, ending):
     if (kind in (FailureKind.STOPPED, FailureKind.HOST_FAULT) or ending.failure.needs_repair) and not ending.has_world:
         # A launcher stops once every host has left, and a run names the fault of a host that it could not replace.
         return is_stopped or not job.plan.can_form_world(ending.available)
+    if kind is FailureKind.INTERRUPTED:
+        return next(reversed(job.worlds.values())).has_forwarded_signal
     if kind is FailureKind.STOPPED:
         return is_stopped
     if kind in (FailureKind.JOIN_WINDOW, FailureKind.NO_HOSTS):

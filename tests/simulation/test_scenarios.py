@@ -345,11 +345,11 @@ class Scenarios:
         self.assertEqual(self.current.state.failure.host, "a")
 
     def test_forwarded_signal_costs_a_restart_only_if_the_ranks_exit(self):
-        for behaviour, ranks in (("continues", 1), ("saves", 2), ("dies", 2)):
+        for behaviour, ranks, status in (("continues", 1, 129), ("saves", 2, 0), ("dies", 2, 0)):
             a, _, spare = self.start(spares=[1], on_forwarded=behaviour)
             a.signals.append(SIGHUP)
             spare.signals.append(SIGUSR1)
-            self.assert_statuses(0, 0, 0)
+            self.assert_statuses(status, status, status)
             self.assertEqual(len(a.ranks), ranks)
 
     def test_hang_restarts_the_round(self):

@@ -3,7 +3,8 @@
 ``RoundRunner`` waits for WorldFormed and creates a ``WorkerGroup``, which owns these parts:
 
     ErrorReporter      finds each rank's error, and keeps the reports in order
-    HangupWatcher      notices a rank that exits because the terminal has closed
+    ForwardedSignals   forwards signals such as SIGUSR1, and reports them with the last rank's exit
+    HangupWatcher      notices a rank that exits because of a forwarded SIGHUP
     ProgressReporter   sends progress, and handles the messages about stalls and hangs
     RankPauser         pauses the ranks while the host is cut off and may be replaced
     RankStarter        starts the ranks

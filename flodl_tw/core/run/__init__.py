@@ -9,6 +9,7 @@
     RestartPolicy     whether a failed round is followed by another
     OutagePolicy      how long the run waits for an unreachable host
     QuarantinePolicy  which hosts stay out of the next world
+    RoundSignals      whether a forwarded signal explains the ranks' exit code 0
     Ending            the run's result
 
 A run is in one of these states:
@@ -24,7 +25,8 @@ FORMING to TRAINING
 TRAINING to OPEN
     The round has failed and a restart is left, or a restart was requested. Each host is sent RoundEnded.
 TRAINING to DONE
-    All ranks have exited with 0, and a roll call has confirmed that they finished.
+    All ranks have exited with 0, and a roll call has confirmed that they finished. Soon after a forwarded signal, this
+    leads to FAILED instead, and the run is interrupted.
 
 A failure does not lead to the next round at once, because the first report is rarely the cause: when one rank dies,
 its peers often report their broken connections first. Four mechanisms wait for what is still missing.

@@ -85,10 +85,12 @@ class Ending:
     def finish(self, round_: Round) -> None:
         """End a run whose ranks have all exited. Only under ``--on-loss continue`` can its round have a failure."""
         failure = round_.first_failure and self._add_history(round_.first_failure)
+        interruption = None if failure else self.state.signals.find_interruption()
+        failure = failure or interruption
         self.state.finish(failure)
         phase = Phase.DONE if failure is None else Phase.FAILED
         text = None if failure is None else str(failure)
-        self.publish(events.RunEnded(phase.value, text, lost=failure is not None))
+        self.publish(events.RunEnded(phase.value, text, lost=failure is not None, is_interrupted=bool(interruption)))
         self.links.abort(text or UNNEEDED)
         round_.close()
 

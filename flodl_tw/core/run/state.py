@@ -12,6 +12,7 @@ from typing import Final
 from flodl_tw.core.diagnosis.failure import RunFailure
 from flodl_tw.core.membership.window_policy import Phase
 from flodl_tw.core.run.events import CoordinatorChanged
+from flodl_tw.core.run.interruption import RoundSignals
 
 RUN_ID_BYTES: Final = 8
 MAX_ROUND_HISTORY: Final = 64
@@ -87,6 +88,7 @@ class RunState:
     """The warning of each connected host that has a bad GPU, which the job might not use."""
     has_stalled: bool = False
     """Whether this controller has reported a stall in any round."""
+    signals: RoundSignals = field(default_factory=RoundSignals)
 
     @property
     def restarts(self) -> int:
@@ -123,6 +125,7 @@ class RunState:
         self.round_number += 1
         self.restart_request = None
         self.reloads_code = False
+        self.signals = RoundSignals()
         if isinstance(reason, RunFailure):
             self.first_restart_cause = self.first_restart_cause or reason
         return end

@@ -115,7 +115,8 @@ def _explain_end_or_wait(run: RunView, status: str) -> Sequence[str]:
     grace = f"its ranks were given {stop['grace']:g} s to exit" if is_stopping(run) else ""
     pending = [f"the job is stopping; {grace}"] if grace else []
 
-    if status == "interrupted":
+    is_forwarded = (run["failure_cause"] or {}).get("kind") == FailureKind.INTERRUPTED.value
+    if status == "interrupted" and not is_forwarded:
         return ["a signal, such as Ctrl-C, stopped the job", *pending]
     if run["failure_cause"]:
         return [*run["failure_cause"]["lines"], *pending]
@@ -349,7 +350,8 @@ def _check_final_failure(run: RunView) -> Iterator[Diagnostic]:
     has_losses = any(member["state"] in ("failed", "lost") for member in run["members"])
     if has_losses and run["on_loss"] == "abort" and not (run["restarts"] or run["restarts_left"]):
         hint += "; with --max-restarts, flodl-tw agents recover from such failures"
-    yield Diagnostic((), "the run has ended and will not restart", hint, harmless=is_aborted(run))
+    is_stopped = is_interrupted(run) or is_aborted(run)
+    yield Diagnostic((), "the run has ended and will not restart", hint, harmless=is_stopped)
 
 
 def _check_previous_run(run: RunView) -> Iterator[Diagnostic]:
@@ -360,6 +362,10 @@ def _check_previous_run(run: RunView) -> Iterator[Diagnostic]:
             # Empty join windows are normal for an idle controller.
             problem = f"the previous run expired: {reason}"
             yield Diagnostic((), problem, "nothing, unless you expected hosts", harmless=True, details=details)
+            return
+        if kind == FailureKind.INTERRUPTED.value:
+            problem = f"the previous run was interrupted: {reason}"
+            yield Diagnostic((), problem, "resume it from its checkpoint, unless it had finished", harmless=True)
             return
         verb = "was" if kind == FailureKind.ABORTED.value else "failed:"
         yield Diagnostic((), f"the previous run {verb} {reason}", "fix this before the world forms", details=details)

@@ -12,7 +12,7 @@ const SUMMARIES = {
   "cause-revised": ({ round }) => `the cause of round ${round} was revised`,
   "host-fault-found": ({ hosts }) => `${hosts.length > 1 ? counted(hosts.length, "host") : hosts[0]} reported a problem`,
   "host-quarantined": ({ host }) => `${host} is quarantined`,
-  "run-ended": ({ why, lost }) => why && lost && (isAborted ? "the run was aborted" : "the run has failed"),
+  "run-ended": ({ why, lost, is_interrupted }) => why && lost && !is_interrupted && (isAborted ? "the run was aborted" : "the run has failed"),
 };
 const ROUTINE = ["window-opened", "host-joined", "host-ready", "world-forms", "world-trains", "ranks-moved", "rank-exited", "coordinator-changed"];
 const toggle = create("label", {}, create("input", { type: "checkbox" }), " Show routine events");
@@ -31,7 +31,7 @@ export function showEvent({ name, data }) {
 function write() {
   const lines = waiting.slice(-MAX_EVENTS).reverse().map((event) => {
     const { time, text } = event;
-    const level = isAborted && event.event === "run-ended" ? "warn" : (event.level ?? "warn");
+    const level = (isAborted || event.is_interrupted) && event.event === "run-ended" ? "warn" : (event.level ?? "warn");
     const className = level === "info" && ROUTINE.includes(event.event) ? "info routine" : level;
     const summary = SUMMARIES[event.event]?.(event);
     const at = time ? new Date(time * 1000) : new Date();

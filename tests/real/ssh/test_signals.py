@@ -71,14 +71,15 @@ class SignalTests(SshTestCase):
     def test_sigterm_counts_once_under_a_shell_that_forwards_it_late(self):
         self.assert_stop_counts_once(*FORWARDING_SHELL)
 
-    def test_later_sigterm_kills(self):
-        launcher = self.start_training("--stop-grace=600", environ={"SAVE_SECS": "600"})
+    def test_repeated_sigterm_lets_the_ranks_save(self):
+        launcher = self.start_training(environ={"SAVE_SECS": "6"})
         launcher.send_signal(signal.SIGTERM)
         self.wait_for_events(2, "signal")
-        time.sleep(REPEAT_SECS)
-        launcher.send_signal(signal.SIGTERM)
+        for _ in range(3):
+            time.sleep(REPEAT_SECS)
+            launcher.send_signal(signal.SIGTERM)
         self.assert_ends(launcher, 143)
-        self.assertEqual(self.list_hosts("saved"), [])
+        self.assert_saved_after("SIGTERM")
 
     def test_sigkill_lets_the_ranks_save(self):
         launcher = self.start_training(environ={"SAVE_SECS": "2"})
@@ -115,7 +116,10 @@ class SignalTests(SshTestCase):
         launcher = self.start_training()
         launcher.send_signal(signal.SIGUSR1)
         self.wait_for_events(2, "signal")
-        self.assert_completes(launcher, *BOTH)
+        (self.work / "finish").touch()
+        # The ranks finish too soon after the signal for their exit code to prove that.
+        self.assert_ends(launcher, 138)
+        self.assertEqual(self.list_hosts("done"), list(BOTH))
         self.assertEqual([self.list_signals(host) for host in BOTH], [["SIGUSR1"]] * 2)
 
     def assert_survives_suspension(self, secs):

@@ -4,9 +4,7 @@ import json
 import os
 import select
 import signal
-import time
 
-from flodl_tw.cli.terminal import REPEAT_SECS
 from tests.real.ssh.cases import SshTestCase
 from tests.support.full import full_only
 from tests.support.network import TIMEOUT_SECS
@@ -184,6 +182,4 @@ class OutputTests(SshTestCase):
         launcher, _ = self.start_with_pipe(48)
         launcher.send_signal(signal.SIGTERM)
         self.wait_for_events(2, "signal")
-        time.sleep(REPEAT_SECS)
-        launcher.send_signal(signal.SIGTERM)
         self.assert_ends(launcher, 143)

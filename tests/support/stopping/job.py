@@ -6,11 +6,9 @@ import json
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from flodl_tw.cli.terminal import REPEAT_SECS
 from tests.loopback.agents import AGENT_MODULES, BASE, AgentTestCase, Command, in_sessions, kill_all, start_ticks
 from tests.loopback.forking import start_server
 from tests.loopback.process import LOOPBACK, TWISTD_MODULES, WAIT, until
@@ -88,9 +86,6 @@ class Job:
         if row.moment == "saving":
             self.deliver("TERM")
             self.wait_until(lambda: all(self.read_ranks()), "every rank to receive SIGTERM")
-            if row.event == "TERM":
-                # An earlier repeat would be taken for a wrapper's.
-                time.sleep(REPEAT_SECS)
         if row.moment == "between":
             (self.home / "crash").touch()
             self.wait_until((self.home / "checking").exists, "the health check before the restart")

@@ -40,8 +40,8 @@ TABLE = """\
   | join     |          | alone     | HUP     | -          | waiting       | -         | 129  | -    | held | -           | -           | unknown
   | join     |          | with peer | INT     | -          | waiting       | -         | 130  | runs | held | -           | -           | unknown
   | join     |          | training  | TERM    | TERM       | restarting +1 | end       | 143  | -    | held | -           | -           | running
-* | join     |          | training  | close   | again      | running +1    | end       | 0    | -    | free | -           | -           | succeeded
-  | join     | handles  | training  | close   | HUP        | running       | end       | 0    | -    | free | -           | -           | succeeded
+* | join     |          | training  | close   | TERM       | restarting +1 | end       | 129  | -    | held | -           | -           | running
+  | join     | handles  | training  | close   | HUP        | running       | end       | 129  | -    | free | -           | -           | interrupted: SIGHUP
   | join     |          | training  | abort   | TERM       | -             | end       | 1    | -    | free | aborted     | -           | aborted: operator
   | join     |          | saving    | KILL    | TERM       | restarting +1 | -         | -9   | -    | held | -           | -           | running
   | join     |          | between   | close   | -          | restarting +1 | -         | 129  | -    | held | -           | -           | running
@@ -49,29 +49,29 @@ TABLE = """\
 
   | run      |          | training  | TERM    | TERM       | stopping      | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
   | run      | once     | training  | INT     | INT        | stopping      | end       | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
-  | run      |          | training  | HUP     | again      | running +1    | end       | 0    | -    | free | succeeded   | succeeded   | succeeded
+  | run      |          | training  | HUP     | TERM       | stopping      | end       | 129  | -    | free | interrupted | interrupted | interrupted: SIGHUP
   | run      |          | training  | close   | TERM       | stopping      | end       | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
 * | run      |          | training  | abort   | TERM       | aborted       | end       | 1    | -    | free | aborted     | aborted     | aborted: operator
   | run      | dies     | training  | abort   | TERM       | aborted       | -         | 1    | -    | free | aborted     | aborted     | aborted: incomplete
 
   | launch   |          | alone     | TERM    | -          | ended         | -         | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
-  | launch   |          | alone     | HUP     | -          | ended         | -         | 129  | -    | free | -           | failed      | failed: SIGHUP
+  | launch   |          | alone     | HUP     | -          | ended         | -         | 129  | -    | free | interrupted | interrupted | interrupted: SIGHUP
   | launch   |          | alone     | close   | -          | ended         | -         | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
   | launch   |          | alone     | abort   | -          | ended         | -         | 1    | -    | free | aborted     | aborted     | aborted: operator
 * | launch   |          | training  | TERM    | TERM       | stopping      | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
   | launch   | slow     | training  | TERM    | TERM       | ended         | -         | 143  | -    | free | interrupted | interrupted | interrupted: --stop-grace
   | launch   |          | training  | INT     | INT        | stopping      | end       | 130  | -    | free | interrupted | interrupted | interrupted: SIGINT
-  | launch   |          | training  | HUP     | again      | running +1    | end       | 0    | -    | free | succeeded   | succeeded   | succeeded
-  | launch   | handles  | training  | HUP     | HUP        | running       | end       | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   |          | training  | HUP     | TERM       | stopping      | end       | 129  | -    | free | interrupted | interrupted | interrupted: SIGHUP
+* | launch   | handles  | training  | HUP     | HUP        | running       | end       | 129  | -    | free | interrupted | interrupted | interrupted: SIGHUP
 * | launch   |          | training  | close   | TERM       | stopping      | end       | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
   | launch   | once     | training  | close   | TERM       | stopping      | end       | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
-  | launch   | handles  | training  | close   | HUP        | running       | end       | 0    | -    | free | -           | succeeded   | succeeded
+  | launch   | handles  | training  | close   | HUP        | running       | end       | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
   | launch   | ignores  | training  | close   | -          | running       | end       | 0    | -    | free | -           | succeeded   | succeeded
   | launch   | reraises | training  | close   | HUP        | ended         | -         | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
   | launch   | exits    | training  | close   | HUP        | ended         | -         | 129  | -    | free | -           | interrupted | interrupted: SIGHUP
 * | launch   | nohup    | training  | close   | -          | running       | end       | 0    | -    | free | -           | succeeded   | succeeded
   | launch   | setsid   | training  | close   | -          | running       | end       | 0    | -    | free | -           | succeeded   | succeeded
-  | launch   |          | saving    | TERM    | TERM       | ended         | -         | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
+  | launch   |          | saving    | TERM    | TERM       | stopping      | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
   | launch   |          | saving    | close   | TERM       | stopping      | end       | 143  | -    | free | -           | interrupted | interrupted: SIGTERM
   | launch   |          | saving    | abort   | TERM       | interrupted   | end       | 143  | -    | free | interrupted | interrupted | interrupted: SIGTERM
   | launch   |          | saving    | KILL    | TERM       | ended         | -         | -9   | -    | free | -           | cut-off     | ended: after SIGTERM
@@ -81,7 +81,7 @@ TABLE = """\
 * | launch   | dies     | training  | TERM    | TERM       | stopping      | -         | 143  | -    | free | interrupted | interrupted | interrupted: incomplete
 
   | head     |          | with peer | TERM    | -          | ended         | -         | 143  | 1    | free | interrupted | interrupted | interrupted: SIGTERM
-  | head     |          | with peer | HUP     | -          | waiting       | -         | runs | runs | held | -           | running     | running
+  | head     |          | with peer | HUP     | -          | ended         | -         | 129  | 1    | free | interrupted | interrupted | interrupted: SIGHUP
   | head     |          | with peer | close   | -          | ended         | -         | 129  | 1    | free | -           | interrupted | interrupted: SIGHUP
   | head     |          | training  | TERM    | TERM, TERM | stopping      | end       | 143  | 1    | free | interrupted | interrupted | interrupted: SIGTERM
   | head     |          | training  | close   | TERM, TERM | stopping      | end       | 129  | 1    | free | -           | interrupted | interrupted: SIGHUP

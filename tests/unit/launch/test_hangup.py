@@ -1,73 +1,54 @@
-"""The orders in which a terminal, its shell and logind act. tests/support/stopping has whole commands."""
+"""What SIGHUP does to a command's agents and its controller. tests/support/stopping has whole commands."""
 
 from signal import SIGHUP, SIGTERM
 from unittest.mock import Mock, call
 
-from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from flodl_tw.launch import hangup
+from flodl_tw.agent.runner import AgentRunner
+from flodl_tw.launch.hangup import InProcessJob
 
 
 class HangupTests(SynchronousTestCase):
     def setUp(self):
-        self.clock = Clock()
-        self.has_terminal = True
-        self.has_shell = True
-        self.patch(hangup, "has_terminal", lambda: self.has_terminal)
-        self.patch(hangup, "has_session_leader", lambda: self.has_shell)
-        self.agents = Mock(is_stopping=False, has_ranks=True, has_finished=False, can_survive_hangup=False)
-        self.job = hangup.TerminalJob(self.agents, Mock(stop_signals=()), Mock(reactor=self.clock))
-        self.agents.reset_mock()
+        self.agent = Mock(spec=["workers", "stop", "handle_signal"])
+        self.agent.workers = Mock()
+        self.group = self.agent.workers
+        self.group.can_survive_hangup = False
+        # The constructor would take over this process's output.
+        agents = AgentRunner.__new__(AgentRunner)
+        vars(agents).update(_agents=[self.agent], is_stopping=False, has_finished=False, show_log=Mock())
+        self.controller = Mock(stop_signals=())
+        self.job = InProcessJob(agents, self.controller, Mock())
 
     def send(self, *numbers):
-        """Return all that the agents have been told, after these signals."""
         for number in numbers:
             self.job.handle_signal(number)
-            self.clock.pump([1] * 5)
-        return self.agents.mock_calls
 
-    def test_repeats_and_a_logout_do_not_shorten_the_grace_period(self):
-        self.has_terminal = self.has_shell = False
-        self.assertEqual(self.send(SIGHUP, SIGHUP, SIGTERM, SIGHUP), [call.hang_up()])
-        self.assertEqual(self.send(SIGTERM)[1:], [call.handle_signal(SIGTERM)])
+    def test_fatal_signal_stops_the_job_once(self):
+        self.send(SIGHUP, SIGHUP)
+        self.assertEqual(self.agent.stop.mock_calls, [call(SIGHUP)])
+        self.agent.handle_signal.assert_not_called()
+        self.assertEqual(self.controller.stop_signals, (SIGHUP,))
 
-    def test_logout_does_not_disturb_an_earlier_stop(self):
-        self.agents.is_stopping = True
-        self.has_terminal = False
-        self.assertEqual(self.send(SIGHUP, SIGTERM), [])
+    def test_hangup_does_not_disturb_an_earlier_stop(self):
+        self.send(SIGTERM, SIGHUP)
+        self.agent.stop.assert_not_called()
+        self.assertEqual(self.agent.handle_signal.mock_calls, [call(SIGTERM)])
 
-    def test_shell_signals_just_before_the_terminal_closes(self):
-        self.job.handle_signal(SIGHUP)
-        self.has_terminal = False
-        self.clock.advance(1)
-        self.assertEqual(self.agents.mock_calls, [call.hang_up()])
+    def test_handled_signal_is_forwarded_and_stops_the_job_only_if_a_rank_dies_of_it(self):
+        self.group.can_survive_hangup = True
+        self.send(SIGHUP)
+        self.assertEqual(self.agent.handle_signal.mock_calls, [call(SIGHUP)])
+        self.assertEqual(self.controller.stop_signals, ())
 
-    def test_shell_runs_an_exit_trap_before_the_terminal_closes(self):
-        self.job.handle_signal(SIGHUP)
-        self.clock.advance(1)
-        self.has_terminal = False
-        self.clock.advance(1)
-        self.assertEqual(self.agents.mock_calls, [call.hang_up()])
-
-    def test_delayed_signal_does_not_reach_the_next_round(self):
-        self.job.handle_signal(SIGHUP)
-        self.agents.groups = [object()]
-        self.clock.pump([1] * 5)
-        self.assertEqual(self.agents.mock_calls, [])
-
-    def test_busy_shell_signals_late(self):
-        self.has_terminal = False
-        self.clock.pump([1] * 60)
-        self.assertEqual(self.send(SIGHUP), [call.hang_up()])
-
-    def test_signal_to_a_disowned_job_is_forwarded(self):
-        self.has_terminal = self.has_shell = False
-        self.clock.pump([1] * 5)
-        self.assertEqual(self.send(SIGHUP), [call.handle_signal(SIGHUP)])
+        (on_fatal,) = self.group.hangups.record_hangup.call_args.args
+        on_fatal()
+        self.assertEqual(self.agent.stop.mock_calls, [call(SIGHUP)])
+        self.assertEqual(self.controller.stop_signals, (SIGHUP,))
 
     def test_controller_stays_for_a_world_that_trains_elsewhere(self):
-        self.agents.has_ranks = False
-        self.has_terminal = False
-        self.assertEqual(self.send(SIGHUP), [call.handle_signal(SIGHUP)])
-        self.assertEqual(self.job.controller.stop_signals, ())
+        self.agent.workers = None
+        self.send(SIGHUP)
+        self.assertEqual(self.agent.stop.mock_calls, [call(SIGHUP)])
+        self.assertEqual(self.controller.stop_signals, ())

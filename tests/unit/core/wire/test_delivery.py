@@ -10,7 +10,7 @@ from flodl_tw.core.wire.framing import FrameKind
 class DeclarationTests(unittest.TestCase):
     def test_frames_that_decide_a_result_survive_an_outage(self):
         resent = {kind for kind in FrameKind if Delivery.RESENT in get_delivery(kind)}
-        others = (FrameKind.JOIN, FrameKind.REPORT, FrameKind.READY)
+        others = (FrameKind.JOIN, FrameKind.REPORT, FrameKind.READY, FrameKind.RANKS_SIGNALED)
         self.assertEqual(resent, {*others, Departing.KIND, resume.LeaseExpired.KIND, resume.Goodbye.KIND})
 
     def test_only_late_evidence_and_session_frames_count_after_an_abort(self):
