@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from flodl_tw.agent.rank_site import flodl_exits
-from flodl_tw.agent.rank_site.flodl_errors import SUFFIX
+from flodl_tw.agent.rank_site.flodl_errors import CRASH_SUFFIX, SUFFIX
 from flodl_tw.agent.workers.guardian import ERROR_DIR_PREFIX
 from flodl_tw.agent.workers.log_directory import LogDirectory
 from flodl_tw.core.diagnosis.exit_record import ExitRecord, read_exit_file
@@ -182,7 +182,15 @@ class ErrorFiles:
 
     def read_traceback(self, rank: int) -> Uncaught | None:
         """Return the exception that ended one of the rank's interpreters, if it was recorded."""
-        pid, _, rest = self._read(rank, SUFFIX).partition(b"\n")
+        return self._read_uncaught(rank, SUFFIX)
+
+    def read_crash(self, rank: int) -> RankError | None:
+        """Return the last exception that ended one of the rank's distributed programs, however long ago."""
+        uncaught = self._read_uncaught(rank, CRASH_SUFFIX)
+        return None if uncaught is None else uncaught.error
+
+    def _read_uncaught(self, rank: int, suffix: str) -> Uncaught | None:
+        pid, _, rest = self._read(rank, suffix).partition(b"\n")
         error = read_traceback_file(rest) if pid.isdigit() and len(pid) < 10 else None
         return None if error is None else Uncaught(int(pid), error)
 

@@ -1,0 +1,37 @@
+"""Wrapper scripts that exit with 0 after their program has crashed."""
+
+import sys
+
+from tests.loopback.agents import SH, AgentTestCase
+
+PROGRAM = """
+import os, sys, types
+if "local" not in sys.argv:
+    sys.modules["torch.distributed.distributed_c10d"] = types.SimpleNamespace(_backend="gloo")
+if "fork" in sys.argv:
+    if not os.fork():
+        raise ValueError("only the child")
+    os.wait()
+if "abrupt" in sys.argv:
+    os._exit(0)
+if "crash" in sys.argv:
+    raise KeyError("no such split")
+"""
+
+
+class HiddenCrashTests(AgentTestCase):
+    def start(self, script):
+        directory = self.create_temp_dir()
+        (directory / "train.py").write_text(PROGRAM)
+        script = f'train() {{ "$0" train.py "$@" 2>/dev/null; }}; {script}'
+        return self.command("launch", "--no-python", *SH, script, sys.executable, cwd=directory)
+
+    def test_rank_fails_if_its_only_distributed_program_crashed(self):
+        job = self.start("train local; train crash | cat; train local")
+        self.assertEqual(job.wait(), 1, job.err)
+        self.assertIn("KeyError: 'no such split' (the rank's wrapper script exited with 0", job.cause)
+
+    def test_wrapper_keeps_its_status_if_the_training_may_have_finished(self):
+        scripts = ("train crash || train", "train crash || train abrupt", "train fork; train crash; true")
+        for job in list(map(self.start, scripts)):
+            self.assertEqual(job.wait(), 0, job.err)
