@@ -1,17 +1,38 @@
-"""Resumes the agent's output after a disk was full or unavailable."""
+"""Resumes the agent's output after a disk was full or unavailable, and fails a command whose stdout is incomplete."""
 
 from __future__ import annotations
 
 import errno
 import os
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from flodl_tw.util.output_writer import STDERR, STDOUT
+from flodl_tw.core.errors import TRANSIENT
+from flodl_tw.core.wire.lost_stdout import StdoutLost
+from flodl_tw.util.output_writer import STDERR, STDOUT, OutputWriter
+
+if TYPE_CHECKING:
+    from flodl_tw.agent.control.link import JoinLink
 
 RETRY_SECS: Final = 2.0
+
+
+def report_lost_stdout(sink: OutputWriter, link: JoinLink, is_finished: bool) -> None:
+    """Tell the controller if stdout has lost output. ``is_finished`` means that the host's last rank has succeeded."""
+    if is_finished:
+        sink.flush_stdout_file()
+    if (error := sink.take_stdout_error()) and link.is_extended:
+        link.send_extension(StdoutLost(error))
+
+
+def amend_status(status: int, sink: OutputWriter, log: Callable[[str, str], None]) -> int:
+    """Return a command's exit status, once ``sink`` is closed. The ranks write to pipes, and see no error."""
+    if status or sink.stdout_error is None:
+        return status
+    log(f"the ranks have finished, but their stdout is incomplete ({sink.stdout_error}); check its disk", "error")
+    return TRANSIENT
 
 
 class OutputRecovery:

@@ -36,6 +36,7 @@ from flodl_tw.core.status.state_json import StateJson
 from flodl_tw.core.status.timeline import Timeline
 from flodl_tw.core.tokens import SALT_BYTES
 from flodl_tw.core.wire.kills import RanksKilled
+from flodl_tw.core.wire.lost_stdout import StdoutLost
 from flodl_tw.core.wire.notices import Notice
 from flodl_tw.core.wire.steps import StepReport
 from flodl_tw.core.wire.stop_failures import StopFailed
@@ -156,6 +157,9 @@ class Controller:
         own = () if round_ is None else round_.members.get(member, ())
         if all(rank in own for rank in killed.ranks):
             self.reporter.record_kill(killed)
+
+    def record_lost_stdout(self, member: Member, lost: StdoutLost) -> None:
+        self.reporter.record_lost_stdout(member.host, lost.error)
 
     def record_stop_failure(self, member: Member, failed: StopFailed) -> None:
         """Add a rank that died during a planned stop to the report. Ignore it unless it is the host's own."""

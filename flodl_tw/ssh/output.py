@@ -64,14 +64,14 @@ class MergedOutput:
         self._console = console
         self._set_paused = set_paused
         recovery = OutputRecovery(reactor, self._retry, console.show)
-        self._sink: OutputWriter = OutputWriter(
+        self.sink: OutputWriter = OutputWriter(
             self._update_pause,
             self._update_pause,
             reactor.callFromThread,
             on_error=recovery.handle_error,
             on_recovery=recovery.handle_recovery,
         )
-        console.write = partial(self._sink.write, STDERR)
+        console.write = partial(self.sink.write, STDERR)
         self._messages: list[_Message] = []
         # The position in _messages of the latest entry for each message, and for each host.
         self._latest_by_message: dict[tuple[str, str], int] = {}
@@ -85,10 +85,10 @@ class MergedOutput:
 
     @property
     def is_paused(self) -> bool:
-        return self._sink.paused and not self._is_stopping
+        return self.sink.paused and not self._is_stopping
 
     def _retry(self, descriptor: int) -> None:
-        self._sink.retry(descriptor)
+        self.sink.retry(descriptor)
 
     def _update_pause(self) -> None:
         self._set_paused(self.is_paused)
@@ -99,14 +99,14 @@ class MergedOutput:
 
     def write(self, descriptor: int, data: bytes) -> None:
         # Hosts are not paused while the job stops, so their output piles up if the reader has stalled.
-        if self._sink.paused and self._is_stopping:
+        if self.sink.paused and self._is_stopping:
             self._backlog += len(data)
         else:
             self._backlog = 0
         if self._backlog > MAX_BACKLOG_BYTES:
             self._dropped += len(data)
         else:
-            self._sink.write(descriptor, data)
+            self.sink.write(descriptor, data)
 
     def log(self, host: str, text: str, level: str = "info") -> None:
         if not self._messages:
@@ -180,7 +180,7 @@ class MergedOutput:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, signal.SIG_DFL)
         if not self._is_stopping:
-            self._sink.flush(STDOUT)
-            self._sink.flush(STDERR)
-        self._sink.close(FLUSH_SECS, FLUSH_SECS)
+            self.sink.flush(STDOUT)
+            self.sink.flush(STDERR)
+        self.sink.close(FLUSH_SECS, FLUSH_SECS)
         self._console.write = None

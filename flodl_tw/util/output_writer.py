@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import stat
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
 from typing import Final
@@ -17,6 +19,17 @@ STDERR: Final = 2
 CHUNK_BYTES: Final = 4096
 """Maximum size of one write. Pipe writes up to this size are atomic (PIPE_BUF)."""
 RETRY_SECS: Final = 0.01
+MEMORY_DEVICE_MAJOR: Final = 1
+"""The major number of /dev/null and /dev/full."""
+MAX_FILE_WAIT_SECS: Final = 2.0
+"""Time limit for blocking on a file's queued data, because its mount may hang."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Disk:
+    """The destination of all files on one device. Unlike a pipe or a terminal, it has no reader."""
+
+    device: int
 
 
 class OutputWriter:
@@ -42,6 +55,9 @@ class OutputWriter:
     ) -> None:
         self.broken: dict[int, OSError] = {}
         self.written = 0
+        self.stdout_error: str | None = None
+        """Why stdout lacks some output, if its storage has ever failed. A reader that has left does not count."""
+        self._has_new_loss = False
         self._pause = pause
         self._resume = resume
         self.from_thread = from_thread
@@ -86,7 +102,10 @@ class OutputWriter:
     def write(self, fd: int, data: bytes) -> None:
         """Queue complete lines without blocking or raising. Data written after ``close`` is dropped."""
         with self._changed:
-            if not data or self._closing or fd in self.broken:
+            if not data or self._closing:
+                return
+            if fd in self.broken:
+                self._has_new_loss |= fd == STDOUT
                 return
             self._queued += len(data)
             self._enqueue(fd, partial(self._write_all, fd, data))
@@ -105,12 +124,23 @@ class OutputWriter:
             if not self._closing:
                 self._enqueue(fd, job)
 
-    def flush(self, fd: int) -> None:
-        """Block until the descriptor's queued data is written or fails, however long its reader takes."""
+    def flush(self, fd: int, max_seconds: float | None = None) -> None:
+        """Block until the descriptor's queued data is written or fails. By default, there is no time limit."""
         if self._queued and not self._closing:
             done = threading.Event()
             self.submit(fd, done.set)
-            done.wait()
+            done.wait(max_seconds)
+
+    def flush_stdout_file(self) -> None:
+        """If stdout is a file, wait briefly for its queued data, so that ``stdout_error`` covers that too."""
+        if self._is_file(STDOUT):
+            self.flush(STDOUT, MAX_FILE_WAIT_SECS)
+
+    def take_stdout_error(self) -> str | None:
+        """Return ``stdout_error`` if output has been lost since the last call."""
+        with self._changed:
+            has_new_loss, self._has_new_loss = self._has_new_loss, False
+            return self.stdout_error if has_new_loss else None
 
     def close(self, seconds: float, max_seconds: float = math.inf) -> int:
         """Block until drained, stalled for ``seconds``, or ``max_seconds`` has elapsed. Return the bytes discarded."""
@@ -171,6 +201,9 @@ class OutputWriter:
                 with self._changed:
                     self.broken[fd] = error
                     self._failing.add(fd)
+                    if fd == STDOUT and self._is_file(fd) and error.errno != errno.EBADF:
+                        self.stdout_error = error.strerror
+                        self._has_new_loss = True
                 self.from_thread(self._on_error, fd, error)
             else:
                 start += count
@@ -180,6 +213,9 @@ class OutputWriter:
                 self._record_progress(count, written=count)
         if start < len(data):
             self._record_progress(len(data) - start)
+
+    def _is_file(self, fd: int) -> bool:
+        return isinstance(self._destinations.get(fd), _Disk)
 
     def _record_progress(self, count: int, written: int = 0) -> None:
         with self._changed:
@@ -211,4 +247,5 @@ def _identify_destination(fd: int) -> object:
     except OSError:
         # The write will report the error.
         return fd
-    return status.st_dev if stat.S_ISREG(status.st_mode) else (status.st_dev, status.st_ino)
+    is_memory_device = stat.S_ISCHR(status.st_mode) and os.major(status.st_rdev) == MEMORY_DEVICE_MAJOR
+    return _Disk(status.st_dev) if stat.S_ISREG(status.st_mode) or is_memory_device else (status.st_dev, status.st_ino)
