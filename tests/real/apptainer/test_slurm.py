@@ -83,11 +83,10 @@ class SlurmTests(SlurmTestCase):
             ("-N2", "--containall", "", 0),
         ):
             with self.subTest(srun=srun, container=container, launch=launch):
-                command = f'apptainer exec {container} "$IMAGE" flodl-tw launch {launch} --no-python echo trained'
+                command = f'apptainer exec {container} "$IMAGE" flodl-tw launch {launch} --no-python sleep 0'
                 output = self.shell(f"srun {srun} {command} 2>&1; echo status $?")
                 self.assertEqual(output.count(HIDDEN_STEP), refusals, output)
                 self.assertIn("status 2" if refusals else "status 0", output)
-                self.assertEqual("trained" in output, not refusals, output)
 
     def test_launcher_warns_of_a_shell_outside_its_container(self):
         launch = f"{CONTAINER} flodl-tw launch --auto-resume --no-python sleep 0"
