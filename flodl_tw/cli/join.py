@@ -135,6 +135,7 @@ def _exec_program(argv: tuple[str, ...], environ: Mapping[str, str]) -> None:
 
 def _run_agent(settings: AgentSettings, choice: DeviceSelection, environ: Mapping[str, str], console: Console) -> int:
     with without_openssl_or_gc():
+        from flodl_tw.agent.output_recovery import amend_status
         from flodl_tw.agent.runner import AgentRunner
         from flodl_tw.agent.workers.spawn import SIGNALS
         from flodl_tw.util.systemd import SystemdNotifier
@@ -150,4 +151,4 @@ def _run_agent(settings: AgentSettings, choice: DeviceSelection, environ: Mappin
     agents.show_log("warn")
     status = run_reactor(reactor, main, on_signal=agents.handle_signal, signals=SIGNALS, log_error=console.show)
     agents.close()
-    return status
+    return amend_status(status, agents.sink, console.show)

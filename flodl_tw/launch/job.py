@@ -17,6 +17,7 @@ from flodl_tw.launch.rendezvous import Rendezvous
 from flodl_tw.launch.reporting import JobReporter
 from flodl_tw.limits import SCALE_VARIABLE
 from flodl_tw.settings import ControllerSettings
+from flodl_tw.util.output_writer import OutputWriter
 
 STORE_MEMORY_DIVISOR: Final = 8
 MAX_DEFAULT_STORE_BYTES: Final = 256 << 30
@@ -82,6 +83,8 @@ def combine_outcomes(outcomes: list[Outcome]) -> Outcome:
 class Agents(Protocol):
     """The agents that one command starts, such as those of an ``AgentRunner``."""
 
+    sink: OutputWriter
+
     async def run(self) -> list[Outcome]: ...
 
     def handle_signal(self, number: int) -> None: ...
@@ -120,6 +123,7 @@ class Job:
         await controller.wait_for_result()
         failure = controller.failure
         server = controller.server
+        self._record_lost_stdout()
         await controller.stop()
         await reporter.finish(server)
 
@@ -135,3 +139,10 @@ class Job:
                 cause = "the launcher received a signal"
             await reporter.write_error_file(outcome.error_record, cause, status)
         return status
+
+    def _record_lost_stdout(self) -> None:
+        """Record a loss that no agent has reported, because the output came over ssh or after the ranks' exits."""
+        sink = self.agents.sink
+        sink.flush_stdout_file()
+        if sink.stdout_error is not None and (server := self.controller.server) is not None:
+            server.controller.reporter.record_lost_stdout(self.reporter.settings.host, sink.stdout_error)

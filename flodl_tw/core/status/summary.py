@@ -47,6 +47,9 @@ def format_summary(
     elif report.result == INTERRUPTED:
         lines += _list_last_stall(report, earlier, stall_headline)
         lines += _explain_interruption(report, state, interruption)
+    elif report.result == FAILED:
+        # The ranks have succeeded, but their stdout is incomplete.
+        lines.append(str(report.reason))
     return lines
 
 

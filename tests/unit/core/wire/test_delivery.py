@@ -2,7 +2,7 @@
 
 import unittest
 
-from flodl_tw.core.wire import kills, notices, requests, resume, steps, stop_failures
+from flodl_tw.core.wire import kills, lost_stdout, notices, requests, resume, steps, stop_failures
 from flodl_tw.core.wire.extensions import Delivery, Departing, get_delivery
 from flodl_tw.core.wire.framing import FrameKind
 
@@ -17,6 +17,5 @@ class DeclarationTests(unittest.TestCase):
         late = {kind for kind in FrameKind if Delivery.AFTER_ABORT in get_delivery(kind)}
         sessions = (resume.Goodbye.KIND, resume.Renew.KIND, resume.Numbered.KIND)
         evidence = (FrameKind.REPORT, requests.OutputChunk.KIND, kills.RanksKilled.KIND, stop_failures.StopFailed.KIND)
-        self.assertEqual(
-            late, {*evidence, notices.Notice.KIND, steps.StepReport.KIND, FrameKind.CLIENT_ANSWER, *sessions}
-        )
+        for_report = (steps.StepReport.KIND, lost_stdout.StdoutLost.KIND)
+        self.assertEqual(late, {*evidence, *for_report, notices.Notice.KIND, FrameKind.CLIENT_ANSWER, *sessions})
