@@ -31,6 +31,12 @@ class Lines:
     def retry_failed(self) -> None:
         pass
 
+    def flush_stdout_file(self) -> None:
+        pass
+
+    def take_stdout_error(self) -> None:
+        return None
+
 
 class NoProcess(Guardian):
     """A guardian that counts starts without spawning a process."""
