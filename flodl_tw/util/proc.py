@@ -157,6 +157,17 @@ def read_open_flags(pid: Pid, descriptor: int) -> int:
     return int(_read_fields(f"{pid}/fdinfo/{descriptor}")["flags"], 8)
 
 
+def read_offsets(pid: Pid) -> list[tuple[int, int, bool]]:
+    """Return the descriptor, position and writability of each open file that is not at 0, as pipes and sockets are."""
+    files = []
+    for descriptor in _list_numbers(f"{ROOT}/{pid}/fdinfo"):
+        with suppress(OSError, KeyError):
+            fields = _read_fields(f"{pid}/fdinfo/{descriptor}")
+            if offset := int(fields["pos"]):
+                files.append((descriptor, offset, int(fields["flags"], 8) & os.O_ACCMODE != os.O_RDONLY))
+    return files
+
+
 def list_open_files(pid: Pid) -> set[str]:
     """Return the paths and sockets that a process has open. ``name_socket`` gives the name of a socket."""
     files = set()

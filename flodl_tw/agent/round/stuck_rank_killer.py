@@ -35,14 +35,20 @@ class StuckRankKiller:
     log: Log
 
     def __post_init__(self) -> None:
-        self._watchers: list[ExitWatcher] = []
+        self._watchers: dict[ExitWatcher, LocalRank] = {}
         self._killed: set[int] = set()
 
     def watch(self, local: LocalRank, pid: int) -> None:
         """Wait for the exit of the process ``pid``, whose main thread has died of an exception."""
         secs = max(self.stop_grace, MIN_EXIT_SECS)
         kill = partial(self._kill, local, pid)
-        self._watchers.append(ExitWatcher(self.clock, self.children.guardian.sessions, local.child, pid, secs, kill))
+        self._watchers[ExitWatcher(self.clock, self.children.guardian.sessions, local.child, pid, secs, kill)] = local
+
+    def spare_busy_ranks(self) -> None:
+        """Keep the coming stop's signal from the ranks that are saving or uploading after their exception."""
+        for watcher, local in self._watchers.items():
+            if local.child.running and watcher.is_busy():
+                self.children.spare(local.child, watcher.pid)
 
     def has_caused_exit(self, pid: int, code: int) -> bool:
         """Return whether a rank's exit code is the result of killing its process ``pid``."""

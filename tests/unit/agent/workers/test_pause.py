@@ -21,7 +21,7 @@ class PauseTests(TestCase):
         for session in (RANK, OTHER):
             self.guardian.sessions.record(session)
         self.children = Children(Clock(), self.guardian, Mock(), 30, exited=Mock(), all_gone=Mock(), log=Mock())
-        self.children.start("", (), {}, {}, spawn=lambda *arguments: Mock(pid=RANK))
+        self.children.start("", (), {}, {}, spawn=lambda *arguments: Mock(pid=RANK, pipes={}))
         self.children.pause()
 
     def test_guardian_learns_of_the_pause_before_the_ranks_stop(self):
