@@ -186,7 +186,10 @@ class Rehearsal:
         return 1 if self._problems else 0
 
     def stop(self, signal_name: str) -> None:
-        """Finish training early with clean exits. On the second call, stop immediately."""
+        """Finish training early with clean exits. At a later SIGINT, stop immediately."""
+        if self._signal_count and signal_name != "SIGINT":
+            # A wrapper may forward a SIGTERM that this process has also received.
+            return
         self._signal_count += 1
         if self._signal_count > 1:
             self._abort(f"stopped immediately by {signal_name}")
@@ -194,7 +197,7 @@ class Rehearsal:
         elif self._training is None:
             self._abort(f"stopped by {signal_name} before the world had formed")
         elif not self._training.called:
-            self.log(f"{signal_name}: finishing training; send it again to exit immediately")
+            self.log(f"{signal_name}: finishing training; press Ctrl-C to exit immediately")
             self.clock.callLater(0, self._training.callback, None)
 
     async def _run_script(self) -> None:

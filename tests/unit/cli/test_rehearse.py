@@ -295,7 +295,7 @@ class TestSignals(RehearsalTestCase):
         self.wait(10)
         self.rehearsal.stop("SIGINT")
         self.pump()
-        self.assert_lines(self.output[-3:], "SIGINT.*again", FINISHED, PASSED)
+        self.assert_lines(self.output[-3:], "SIGINT.*Ctrl-C", FINISHED, PASSED)
         self.assertEqual((self.get_exit_status(), self.server.state()["phase"]), (0, "done"))
 
     def test_second_signal_disconnects(self) -> None:
@@ -347,7 +347,7 @@ class TestSignals(RehearsalTestCase):
         self.wires[0].near.reads = False
         self.rehearsal.stop("SIGTERM")
         self.pump()
-        self.rehearsal.stop("SIGTERM")
+        self.rehearsal.stop("SIGINT")
         self.assertEqual(self.successResultOf(self.result), 1)
         self.wait(CLOSE_GRACE)
 
