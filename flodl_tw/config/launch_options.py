@@ -88,7 +88,7 @@ for _name, _equivalent in {
     "duplicate-stderr-filters": "Search the files in --log-dir.",
     "local-addr": "The controller detects each node's address; add others with --advertise.",
     "logs-specs": "Use --log-dir, --redirects and --tee.",
-    "signals-to-handle": "SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1 and SIGUSR2 always reach the ranks.",
+    "signals-to-handle": "SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1 and SIGUSR2 are always handled.",
     "print-completion": "Use flodl-tw --completion bash, or zsh.",
 }.items():
     UNUSED.add(_name, Text("VALUE"), None, _equivalent)

@@ -216,9 +216,8 @@ SIGNALS = (
     Difference(
         "SIGHUP, SIGQUIT",
         "They are forwarded to the ranks, and the job continues if the ranks survive or restart. "
-        "torchrun stops the job.",
-        "Programs can use them as requests, such as for a checkpoint. With `--hostfile`, SIGHUP stops the job, "
-        "and so can [a closed terminal](agent.md#a-closed-terminal).",
+        "[A SIGHUP that would kill a rank](agent.md#signals) acts as SIGTERM instead. torchrun always stops the job.",
+        "Programs can use them as requests, such as for a checkpoint.",
     ),
     Difference(
         "SIGUSR1, SIGUSR2",
