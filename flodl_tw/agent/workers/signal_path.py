@@ -10,8 +10,8 @@ from typing import Final
 from flodl_tw.agent.workers.shells import is_fatal, is_shell
 from flodl_tw.util import proc
 
-FORWARDERS: Final = frozenset({"uv", "timeout", "starter", "starter-suid"})
-"""Programs that catch a signal only to pass it to their first child. The last two are Apptainer's."""
+FORWARDERS: Final = frozenset({"uv", "timeout", "starter", "starter-suid", "appinit"})
+"""Programs that catch a signal only to pass it to their first child. The last three are Apptainer's."""
 
 
 class Effect(Enum):

@@ -40,7 +40,7 @@ class LatestReportTests(AgentTestCase):
         job = self.invoke("launch", "--no-python", *SH, "trap 'exit 0' USR1; echo ready; while :; do sleep 0.1; done")
         job.wait_for_output(b"ready")
         job.send_signal(signal.SIGUSR1)
-        self.assertEqual(job.wait(), 0)
+        self.assertEqual(job.wait(), 128 + signal.SIGUSR1)
         report = self.invoke("report")
         self.assertEqual(report.wait(), 0)
         self.assertIn(b"SIGUSR1", report.out)

@@ -2,7 +2,7 @@
 
 import os
 import shlex
-from signal import SIGINT, SIGKILL, SIGTERM
+from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM
 
 from flodl_tw.agent.rank_site.sitecustomize import DIRECTORY
 from tests.loopback.process import until
@@ -38,6 +38,14 @@ class RanksInsideTests(ApptainerTestCase):
         self.use_wrapper("apptainer exec")
         self.start(f"{LAUNCH} train.py")
         self.assert_stop_saves(SIGINT, 128 + SIGINT)
+
+    def test_hangup_saves(self):
+        # With --contain, the ranks have no probe.
+        for command in ("exec apptainer exec", "exec apptainer exec --pid --contain"):
+            with self.subTest(command):
+                self.use_wrapper(command)
+                self.start(f"{LAUNCH} --max-restarts 1 train.py")
+                self.assert_stop_saves(SIGHUP, 128 + SIGHUP)
 
     def test_ranks_save_if_the_launcher_is_killed(self):
         self.use_wrapper("apptainer exec")

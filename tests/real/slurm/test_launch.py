@@ -65,7 +65,10 @@ class LaunchTests(SlurmTestCase):
         self.wait_for_events(2, "start")
         self.shell(f"scontrol update job {self.job} timelimit=3")
         self.wait_for_events(2, "SIGUSR1")
-        self.assert_completes(2)
+        self.touch("finish")
+        # The ranks finish too soon after the signal for their exit code to prove that.
+        self.assert_ends("FAILED", 138)
+        self.assertEqual(len(self.find_events("done")), 2)
         self.assertEqual(len(self.find_events("SIGUSR1")), 2)
 
     @full_only

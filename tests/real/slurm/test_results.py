@@ -200,8 +200,6 @@ class UserSignalTests(PreemptionTestCase):
         self.assert_completes_after(1)
 
     def test_program_that_saves_and_exits_with_0_resumes(self):
-        if not self.has_extra_run():
-            self.skipTest("only the releases with an extra run requeue this job")
         self.cluster.environ["FLODL_TW_FATAL_EXIT_CODES"] = "1"
         self.resume_after_preemption("--signal=USR1@180", "python saver.py")
         self.preempt()
