@@ -80,6 +80,19 @@ class CoordinatedRunTests(InMemoryTestCase):
         self.assertEqual(self.status()["phase"], "done")
         self.assertEqual(self.hosts[0].messages(), [Abort(UNNEEDED)])
 
+    def test_host_stays_connected_while_it_waits_for_a_background_save(self):
+        self.train()
+        self.exit_cleanly(0)
+        saving = self.hosts[1]
+        saving.send(saving.talk.encode_exit(1, 0))
+        self.server.turn()
+        self.current.coordinator_exited(self.round, 0, None)
+        for _ in range(20):
+            self.server.clock.advance(5)
+            saving.send(saving.talk.heartbeat())
+        saving.send(saving.talk.encode_extension(Ready(0)))
+        self.assertEqual((self.status()["phase"], saving.messages()), ("done", [Abort(UNNEEDED)]))
+
     def test_failure_after_training_is_not_restarted(self):
         self.train(restarts=1)
         self.exit_cleanly(0, 1)

@@ -36,6 +36,13 @@ class LauncherLinkTests(unittest.TestCase):
         self.clock.advance(secs)
         self.link.check_silence(self.agent, self.sink)
 
+    def test_wait_for_leftovers_is_reported_every_two_seconds(self):
+        self.link.send_record = Mock()
+        for _ in range(10):
+            self.link.handle_leftover_wait()
+            self.clock.advance(0.5)
+        self.assertEqual(self.link.send_record.call_count, 3)
+
     def test_end_of_file_stops_the_agent(self):
         self.send(0, SIGUSR1)
         self.link.handle_eof()
