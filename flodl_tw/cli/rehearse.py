@@ -167,7 +167,7 @@ class Rehearsal:
         self._disconnecting: Deferred[list[tuple[bool, None]]] = succeed([])
         self._problems: list[str] = []
         self._is_aborted = False
-        self._signal_count = 0
+        self._signals: list[str] = []
 
     async def run(self) -> int:
         """Run the simulation and return the exit status: 0 if every result was as expected."""
@@ -186,12 +186,12 @@ class Rehearsal:
         return 1 if self._problems else 0
 
     def stop(self, signal_name: str) -> None:
-        """Finish training early with clean exits. At a later SIGINT, stop immediately."""
-        if self._signal_count and signal_name != "SIGINT":
+        """Finish training early with clean exits. On the second call, stop immediately."""
+        if signal_name == "SIGTERM" and signal_name in self._signals:
             # A wrapper may forward a SIGTERM that this process has also received.
             return
-        self._signal_count += 1
-        if self._signal_count > 1:
+        self._signals.append(signal_name)
+        if len(self._signals) > 1:
             self._abort(f"stopped immediately by {signal_name}")
             self._disconnecting.cancel()
         elif self._training is None:
@@ -314,7 +314,7 @@ class Rehearsal:
         links = [host.link for host in (*self._good, *self._bad) if host.link is not None]
         for link in links:
             link.close()
-        if self._signal_count <= 1:
+        if len(self._signals) <= 1:
             self._disconnecting = DeferredList([link.gone for link in links], consumeErrors=True)
             await self._disconnecting
 

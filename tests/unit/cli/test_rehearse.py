@@ -347,6 +347,8 @@ class TestSignals(RehearsalTestCase):
         self.wires[0].near.reads = False
         self.rehearsal.stop("SIGTERM")
         self.pump()
+        self.rehearsal.stop("SIGTERM")
+        self.assertNoResult(self.result)
         self.rehearsal.stop("SIGINT")
         self.assertEqual(self.successResultOf(self.result), 1)
         self.wait(CLOSE_GRACE)
