@@ -42,8 +42,9 @@ MASTER_ADDR = RANKS.add(
 STOP_GRACE = RANKS.add(
     "stop-grace",
     FractionalDuration(extensions.MAX_GRACE),
-    extensions.STOP_GRACE,
+    None,
     "Time between SIGTERM and SIGKILL when stopping ranks.",
+    default_help="10m at a planned stop, 2m if a host leaves a job that continues, 30 after a failure",
 )
 NO_PROBE = RANKS.add("no-probe", Flag(), False, "Do not monitor collectives in Python ranks. Disables hang detection.")
 
@@ -167,6 +168,14 @@ FOLLOW_LOGS = LOGS.add(
 
 INTERRUPTION = Group("Options")
 REASON = INTERRUPTION.add("reason", Text("TEXT"), None, "Explanation to log and send to every host.")
+STOPPING = Group("Options")
+OPERATOR_GRACE = STOPPING.add(
+    "stop-grace",
+    FractionalDuration(extensions.MAX_GRACE),
+    None,
+    "Time between SIGTERM and SIGKILL on every host. This also shortens a stop that is under way.",
+    default_help="each host's own",
+)
 
 SIMULATION = Group("Simulation")
 SIMULATED_HOSTS = SIMULATION.add("hosts", Integer(1, 4096), 4, "Number of hosts to simulate.")
@@ -259,9 +268,11 @@ COMMANDS = {
         note="After a job has ended, status 0 needs --job with the ID from flodl-tw jobs.",
     ),
     "start": Command("Close the join window and start training.", "node-a --token-file run.token", _OPERATOR, _ADDRESS),
-    "abort": Command("Stop the run on every host.", "--reason 'wrong dataset'", (INTERRUPTION, *_OPERATOR), _ADDRESS),
+    "abort": Command(
+        "Stop the run on every host.", "--reason 'wrong dataset'", (INTERRUPTION, STOPPING, *_OPERATOR), _ADDRESS
+    ),
     "restart": Command(
-        "Restart all ranks in a new round.", "--reason 'new code'", (INTERRUPTION, *_OPERATOR), _ADDRESS
+        "Restart all ranks in a new round.", "--reason 'new code'", (INTERRUPTION, STOPPING, *_OPERATOR), _ADDRESS
     ),
     "exclude": Command(
         "Keep host NAME out of training (quarantine), restarting the round if needed.",

@@ -136,6 +136,7 @@ class Controller:
         """Record that the launcher on ``host`` received a signal. The failures that follow a stop are not blamed."""
         self.reporter.record_signal(name, self.clock.seconds())
         if is_stop:
+            self.run.grace.handle_launcher_signal()
             self.reporter.interrupt(name)
             self.reporter.begin_stop(self.run, self.clock.seconds(), name)
             self.announcer.interruption = self.announcer.interruption or f"the launcher on {host} received {name}"

@@ -167,6 +167,12 @@ def describe_foreign_protocols(counts: Mapping[str, int], sources: Sequence[str]
     return f"Rejected unsupported protocols: {summary}; recently from {', '.join(sources)}." if summary else ""
 
 
+def describe_slow_stop(ranks: Sequence[int], total: int, secs: int, remedy: str) -> str:
+    """Say that ``ranks``, which are the first of ``total``, have another ``secs`` to exit."""
+    wait = f"waiting up to {format_timeout(secs)} for {format_ranks(ranks, total)} to save and exit"
+    return f"{wait}; to end the wait, {remedy}"
+
+
 def describe_kill(ranks: str, grace: float, *, has_shell: bool) -> str:
     """Say that ``ranks``, such as "ranks 0-3", outlasted the grace period."""
     text = f"killed the remaining processes of {ranks} after --stop-grace ({grace:g} s); raise it if they were saving"

@@ -132,7 +132,7 @@ class LaterLaunchFactory(Factory):
         if workers is None or _has_contact(workers.link):
             return None
         outage_secs = 0 if workers.link.ended else compute_max_wait(workers.link.contact.timeout_secs)
-        return _Reply(math.ceil(outage_secs + workers.settings.stop_grace + EXIT_SECS))
+        return _Reply(math.ceil(outage_secs + workers.children.grace + EXIT_SECS))
 
 
 class _Reply(Protocol):

@@ -27,6 +27,7 @@ from flodl_tw.core.membership.ledger import MAX_DEVICES
 from flodl_tw.core.outage import compute_max_wait
 from flodl_tw.core.sanitize import format_value
 from flodl_tw.core.tokens import SALT_BYTES, TOKEN_VARIABLE, parse_token
+from flodl_tw.core.wire.extensions import STOP_GRACE
 from flodl_tw.launch.job import build_controller_settings, build_launch_settings
 from flodl_tw.launch.rendezvous import read_rendezvous
 from flodl_tw.limits import SCALE_VARIABLE, parse_scale, scaled
@@ -264,7 +265,7 @@ def build_fleet_settings(plan: Plan, options: OptionReader) -> FleetSettings:
         plan.max_hosts,
         plan.can_form,
         connect_secs=read_connect_secs(options),
-        exit_secs=options[cmd.STOP_GRACE] + EXIT_MARGIN_SECS,
+        exit_secs=options.get(cmd.STOP_GRACE, STOP_GRACE) + EXIT_MARGIN_SECS,
     )
 
 

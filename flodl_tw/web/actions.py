@@ -16,6 +16,7 @@ from flodl_tw.core.redaction import redact_secrets
 from flodl_tw.core.run.advice import advise_operator_start
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.sanitize import MAX_TEXT_BYTES, format_value, is_too_long
+from flodl_tw.core.wire.extensions import read_grace
 from flodl_tw.core.wire.negotiation import OTHER_PROTOCOL
 from flodl_tw.limits import MAX_REASON_BYTES
 from flodl_tw.web.auth import HttpError
@@ -39,10 +40,10 @@ def start_run(run: Run, address: str, body: bytes) -> dict[str, object]:
 
 
 def abort_run(run: Run, address: str, body: bytes) -> dict[str, object]:
-    reason = _parse_body(_read_reason, body)
+    reason, grace = _parse_body(_read_interruption, body)
     if run.phase in (Phase.DONE, Phase.FAILED):
-        raise HttpError(409, f"cannot abort: the run has already ended ({run.phase.value})")
-    run.abort(reason, address)
+        return _shorten_stop(run, grace, f"cannot abort: the run has already ended ({run.phase.value})")
+    run.abort(reason, address, grace)
     response: dict[str, object] = {"aborted": True, "joined_hosts": run.ledger.joined_hosts}
     # With failover, a host that is away keeps its link.
     away = set(run.barrier.awaited)
@@ -52,12 +53,27 @@ def abort_run(run: Run, address: str, body: bytes) -> dict[str, object]:
 
 
 def restart_run(run: Run, address: str, body: bytes) -> dict[str, object]:
-    reason = _parse_body(_read_reason, body)
+    reason, grace = _parse_body(_read_interruption, body)
     blocker = run.restart_blocker()
+    if blocker is not None and run.is_open:
+        return _shorten_stop(run, grace, blocker)
     if blocker is not None:
         raise HttpError(409, blocker)
-    run.restart(reason, address)
+    run.restart(reason, address, grace)
     return {"restarted": True, "round": run.rounds.number, "joined_hosts": run.ledger.joined_hosts}
+
+
+def _shorten_stop(run: Run, grace: float | None, refusal: str) -> dict[str, object]:
+    """Apply ``grace`` to the stop that is under way. Without either, raise HttpError with ``refusal``."""
+    hosts = run.grace.list_stopping_hosts()
+    if not hosts:
+        raise HttpError(409, refusal)
+    if grace is None:
+        delay = run.grace.describe_delay()
+        waiting = "its ranks are still stopping; to end the wait, add --stop-grace 0" if delay is None else delay.text
+        raise HttpError(409, f"{refusal}; {waiting}")
+    run.grace.set_period(grace)
+    return {"shortened": True, "stopping_hosts": len(hosts)}
 
 
 def exclude_host(run: Run, address: str, body: bytes) -> dict[str, object]:
@@ -96,13 +112,12 @@ def _read_host(body: bytes) -> tuple[str, str]:
     return host, _validate_reason(fields.get_str("reason")) if "reason" in fields else NO_REASON
 
 
-def _read_reason(body: bytes) -> str:
-    """Return the reason in a request body, or a default for an empty body. Raise ValueError if it is invalid."""
-    if not body:
-        return NO_REASON
-    fields = Fields(decode_object(body, "the body"))
-    fields.check_keys(("reason",))
-    return _validate_reason(fields.get_str("reason"))
+def _read_interruption(body: bytes) -> tuple[str, float | None]:
+    """Return the reason and the grace period in a request body. Raise ValueError if it is invalid."""
+    fields = Fields(decode_object(body, "the body") if body else {})
+    fields.check_keys((), ("reason", "stop_grace"))
+    reason = _validate_reason(fields.get_str("reason")) if "reason" in fields else NO_REASON
+    return reason, read_grace(fields, "stop_grace") if "stop_grace" in fields else None
 
 
 def _validate_reason(text: str) -> str:

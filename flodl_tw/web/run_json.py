@@ -179,6 +179,7 @@ class RunJson:
             "report": controller.report_view(),
             "on_loss": run.failure_action,
             "no_round": run.restart_blocker(),
+            "stopping": _stopping_view(run),
             "next_run": run.rearms,
             "began_at": round(controller.started_at, 3),
             "now": round(controller.journal.wall_clock(), 3),
@@ -242,6 +243,14 @@ class RunJson:
             }
             for channel in self._forwarded()
         }
+
+
+def _stopping_view(run: Run) -> dict[str, object] | None:
+    hosts = run.grace.list_stopping_hosts()
+    if not hosts:
+        return None
+    delay = run.grace.describe_delay()
+    return {"hosts": len(hosts), "delay": delay and delay.as_json()}
 
 
 def _coordinator_view(run: Run) -> dict[str, object] | None:

@@ -158,14 +158,6 @@ class World:
 class Children(FakeChildren):
     sink = SimpleNamespace(is_waiting_for_reader=False)
 
-    def __init__(self, clock, host, *rest, **callbacks):
-        super().__init__(clock, host, *rest, **callbacks)
-        self.grace = host.cluster.plan.grace
-
-    @property
-    def guardian(self):
-        return self.host
-
     @property
     def has_processes(self):
         return bool(self.host.alive)
@@ -178,6 +170,9 @@ class Children(FakeChildren):
     def stop(self, *args, **kwargs):
         self.host.cluster.outages.preemptions.record_stop(self.host)
         self.host.terminate(self.grace)
+
+    def change_grace(self, secs):
+        self.grace = secs
 
     def pause(self):
         job = self.host.cluster

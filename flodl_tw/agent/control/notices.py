@@ -32,6 +32,8 @@ class NoticeReceiver:
         """Whether the controller has said how long the next world waits for the ranks of other hosts."""
         self.is_waiting = False
         """Whether the connection stays open only for the final summary."""
+        self.keeps_link = False
+        """Whether the connection stays open after that summary, until the ranks have exited."""
 
     def handle(self, notice: Notice) -> None:
         self.is_world_delayed |= notice.topic == FENCE
@@ -41,7 +43,8 @@ class NoticeReceiver:
         self.summary = notice
         if self.is_waiting and notice.topic == SUMMARY:
             self.is_waiting = False
-            self.link.close()
+            if not self.keeps_link:
+                self.link.close()
 
     def handle_abort(self) -> None:
         """Request the final summary if it is still to come. Call after this host has sent all its errors."""

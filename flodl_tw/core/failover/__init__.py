@@ -11,8 +11,8 @@ Read ``session.py`` first. A session is a host's membership across connections. 
 
 Save, then send
     A host must not act on a decision that the next controller would not know. In a resumable round, the assignments,
-    RoundEnded, Abort and the acknowledgment of a frame therefore wait until the record is on disk. Only Abort has a
-    timeout, so that a run whose disk has failed can still end.
+    GraceGranted, RoundEnded, Abort and the acknowledgment of a frame therefore wait until the record is on disk. Only
+    Abort has a timeout, so that a run whose disk has failed can still end.
 
 Capture, then commit
     The run continues while another thread writes the record. ``SessionRegistry.capture`` therefore returns copies, and

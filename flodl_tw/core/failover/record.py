@@ -21,6 +21,7 @@ from flodl_tw.core.membership.quarantine import QuarantineEntry
 from flodl_tw.core.run.run import RunEnd
 from flodl_tw.core.run.state import RunState
 from flodl_tw.core.wire.extensions import RoundEnded
+from flodl_tw.core.wire.grace import GraceGranted
 from flodl_tw.core.wire.negotiation import PROTOCOL
 from flodl_tw.core.wire.rank_errors import RankError
 
@@ -42,6 +43,7 @@ class SessionState:
     host: str
     key: bytes = field(repr=False)
     grace_secs: float
+    """The longest grace period that the host may be using."""
     lease_secs: int = 0
     """Maximum time that the host's ranks may run without the controller, or 0 if its round is not resumable."""
     received: int = 0
@@ -52,6 +54,8 @@ class SessionState:
     abort_reason: str | None = None
     is_released: bool = False
     """Whether the host finished before the run did, and has yet to acknowledge its Abort."""
+    grant: GraceGranted | None = None
+    """The latest grant in the host's round."""
 
     @property
     def is_in_run(self) -> bool:

@@ -79,6 +79,8 @@ class SessionRegistry:
             if member is None:
                 state.abort_reason = state.abort_reason or "the run has ended"
             session = self._add(state, run, member)
+            if member is not None and state.grant is not None:
+                run.grace.restore(member, state.grant, state.grace_secs)
             session.postpone_ready_deadline()
             self.update(session)
 
@@ -98,6 +100,7 @@ class SessionRegistry:
         for session in self.sessions.values():
             if session.member is None:
                 continue
+            session.forget_grant()
             state = session.state
             state.may_have_ranks = round_.is_resumable and session.member in round_.members
             state.lease_secs = self.lease_secs if round_.is_resumable else 0

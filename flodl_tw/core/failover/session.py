@@ -22,6 +22,7 @@ from flodl_tw.core.run.control_links import ControlLink
 from flodl_tw.core.run.run import Run
 from flodl_tw.core.wire.extensions import UNNEEDED, ExtensionFrame, RoundEnded
 from flodl_tw.core.wire.framing import Frame
+from flodl_tw.core.wire.grace import GraceGranted
 from flodl_tw.core.wire.resume import OUT_OF_CONTACT, Ack, Lease, derive_session_id
 
 ABORT_SAVE_SECS: Final = 1
@@ -73,6 +74,7 @@ class HostSession:
         self._owner = owner
         self._saved = state.received
         self._saved_round_ended = state.round_ended
+        self._saved_grant = state.grant
         self._close_reason = LinkCloseReason.SILENT
         self._aborted_at = math.inf
         """When the Abort that awaits a save was decided."""
@@ -111,8 +113,25 @@ class HostSession:
         if isinstance(message, RoundEnded) and self.state.lease_secs:
             self.state.round_ended = message
             self._owner.request_save()
+        elif isinstance(message, GraceGranted) and self.state.lease_secs:
+            self._save_grant(message)
         else:
             self._send(message)
+
+    def _save_grant(self, grant: GraceGranted) -> None:
+        """Save the grant first, because the next controller's fence must allow for it."""
+        round_ = self.run.latest_round
+        assert round_ is not None
+        assert self.member is not None
+        self.state.grace_secs = max(self.state.grace_secs, round_.grants.get_max_grace(self.member))
+        self.state.grant = grant
+        self._owner.request_save()
+
+    def forget_grant(self) -> None:
+        """Return to the host's own grace period, because it has no ranks."""
+        if self.member is not None:
+            self.state.grace_secs = self.member.offer.options.lease_grace or 0
+            self.state.grant = self._saved_grant = None
 
     def send_abort(self, reason: str) -> None:
         if self.state.abort_reason is not None:
@@ -155,6 +174,7 @@ class HostSession:
         round_ = self.run.round
         self.renew(sent_at)
         self._owner.update(self)
+        self._send_grant()
         if self.state.abort_reason is not None:
             if self._aborted_at == math.inf:
                 self._write_abort()
@@ -181,7 +201,9 @@ class HostSession:
 
     def renew(self, sent_at: int) -> None:
         """Acknowledge a heartbeat. Unless the host was aborted, this extends the time for which its ranks may run."""
-        is_granted = self.state.abort_reason is None
+        # A host stays connected during a planned stop, so that the operator can shorten it.
+        is_stopping_as_planned = self.member is not None and self._saved_grant is not None
+        is_granted = self.state.abort_reason is None or is_stopping_as_planned
         if is_granted:
             self.renewed_at = self._owner.seconds()
         self._send(Ack(self._owner.epoch, self._saved, sent_at if is_granted else 0))
@@ -218,6 +240,9 @@ class HostSession:
         if saved.received > self._saved:
             self._saved = saved.received
             self._send(Ack(self._owner.epoch, self._saved, 0))
+        if saved.grant is self.state.grant is not self._saved_grant:
+            self._saved_grant = saved.grant
+            self._send_grant()
         if saved.round_ended is self.state.round_ended is not self._saved_round_ended:
             assert saved.round_ended is not None
             self._saved_round_ended = saved.round_ended
@@ -255,6 +280,10 @@ class HostSession:
         connection, self.connection = self.connection, None
         if connection is not None:
             connection.release()
+
+    def _send_grant(self) -> None:
+        if self._saved_grant is not None and self.member is not None:
+            self._send(self._saved_grant)
 
     def _write_abort(self) -> None:
         self._aborted_at = math.inf

@@ -8,6 +8,7 @@
     FailureRecorder   a round's cause, through the rules in ``core.diagnosis``
     RestartPolicy     whether a failed round is followed by another
     OutagePolicy      how long the run waits for an unreachable host
+    GracePolicy       how long the ranks have to save in a planned stop
     QuarantinePolicy  which hosts stay out of the next world
     RoundSignals      whether a forwarded signal explains the ranks' exit code 0
     Ending            the run's result
@@ -61,6 +62,8 @@ The fence (``Barrier.fence``)
         Its agent is frozen. The link stays open, and the guardian closes it once the ranks have exited.
     ``HostSession.fence_deadline``
         With failover, its ranks run until their lease and their grace period have ended.
+
+    Each of these uses the longest grace period that the host has been sent (``Grants.get_max_grace``).
 
 The ended round is kept until the next one forms. Reports that were in flight can still revise its cause, and with it
 the quarantine.

@@ -40,6 +40,7 @@ class Ending:
         """The failure with which the run ends once the hosts have replied."""
         self._is_abort_due = False
         self.describe_remaining_ranks: Callable[[], events.RanksMayRemain | None] = lambda: None
+        self.on_failure: Callable[[RunFailure], None] = lambda failure: None
 
     def propose(self, round_: Round, failure: RunFailure) -> None:
         """End the run with a round's failure, after the hosts have been examined. The first proposal wins."""
@@ -75,6 +76,7 @@ class Ending:
             failure = self._add_history(self._blame_missing_host(failure, inputs) if is_open else failure)
         self.state.finish(failure)
         self._is_abort_due = True
+        self.on_failure(failure)
         if remaining := self.describe_remaining_ranks():
             self.publish(remaining)
         self.publish(events.RunEnded(Phase.FAILED.value, str(failure), lost, inputs, is_aborted))

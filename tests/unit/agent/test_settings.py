@@ -93,7 +93,7 @@ class TestSources(SettingsTestCase):
         settings = self.settings({}, {"FLODL_HOST_NAME": "gpu-a"})
         self.assertEqual(
             settings,
-            AgentSettings(("10.0.0.100", 29500), "gpu-a", (sys.executable,)),
+            AgentSettings(("10.0.0.100", 29500), "gpu-a", (sys.executable,), has_default_grace=True),
         )
         self.assertEqual((settings.stop_grace, settings.scale, settings.persist), (30.0, 1.0, False))
 

@@ -149,7 +149,7 @@ class TestReading(FileTestCase):
         environ = {"FLODL_HOST_NAME": "gpu-b"}
         self.assertEqual(
             self.read_settings(f"join:\n  controller: a\n{block}", {}, environ),
-            AgentSettings(("a", 1337), "gpu-b", (sys.executable,), gpu_view=GpuView.OWN),
+            AgentSettings(("a", 1337), "gpu-b", (sys.executable,), has_default_grace=True, gpu_view=GpuView.OWN),
         )
 
     def test_json_and_aliases(self) -> None:

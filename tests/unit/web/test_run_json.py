@@ -15,7 +15,7 @@ from twisted.internet.testing import MemoryReactorClock
 
 from flodl_tw.core.failover.registry import SessionRegistry
 from flodl_tw.core.frames import StackFrame
-from flodl_tw.core.run.events import CoordinatorChanged
+from flodl_tw.core.run.events import CoordinatorChanged, StopDelayed
 from flodl_tw.core.run.settings import AfterRun, RoundSettings, RunSettings
 from flodl_tw.core.status import conditions, diagnostics
 from flodl_tw.core.status.run_types import DiagnosedRunView
@@ -179,6 +179,7 @@ class SchemaTests(RunJsonTestCase, ExaminerTestCase):
             self.assertIsNone(document["coordinator"])
             document["coordinator"] = {"program": "train", **CoordinatorChanged().as_json()}
             document["failover"] = failover
+            document["stopping"] = {"hosts": 1, "delay": StopDelayed((1,), 1, 570, False, "").as_json()}
             document["host_faults"] = faults
             document["silent_hosts"].append("a")
             self.assertEqual(document["phase"], phase)

@@ -2,7 +2,7 @@
 
 import unittest
 
-from flodl_tw.core.wire import kills, lost_stdout, notices, requests, resume, steps, stop_failures
+from flodl_tw.core.wire import grace, kills, lost_stdout, notices, requests, resume, steps, stop_failures
 from flodl_tw.core.wire.extensions import Delivery, Departing, get_delivery
 from flodl_tw.core.wire.framing import FrameKind
 
@@ -18,4 +18,7 @@ class DeclarationTests(unittest.TestCase):
         sessions = (resume.Goodbye.KIND, resume.Renew.KIND, resume.Numbered.KIND)
         evidence = (FrameKind.REPORT, requests.OutputChunk.KIND, kills.RanksKilled.KIND, stop_failures.StopFailed.KIND)
         for_report = (steps.StepReport.KIND, lost_stdout.StdoutLost.KIND)
-        self.assertEqual(late, {*evidence, *for_report, notices.Notice.KIND, FrameKind.CLIENT_ANSWER, *sessions})
+        self.assertEqual(
+            late,
+            {*evidence, *for_report, grace.StillStopping.KIND, notices.Notice.KIND, FrameKind.CLIENT_ANSWER, *sessions},
+        )
