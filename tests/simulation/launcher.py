@@ -19,6 +19,7 @@ class Launcher(Node):
         console = self.agent.console
         hooks = self.agent.hooks
         agents = SimpleNamespace(run=self._run_agent, handle_signal=self.agent.handle_signal, show_log=succeed)
+        agents.sink = self.lines
         self._job = Job(agents, hooks, JobReporter(self.clock, hooks.registration, self.agent.settings, console))
         self.running = Deferred.fromCoroutine(self._job.run())
         self.running.addCallbacks(self._exit, job.violations.append)

@@ -11,6 +11,8 @@ from flodl_tw.agent.workers.spawn import Guardian
 
 
 class Lines:
+    stdout_error = None
+
     def __init__(self) -> None:
         self.output: list[str] = []
 
