@@ -27,8 +27,8 @@ spec:
       securityContext: {fsGroupChangePolicy: OnRootMismatch}
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # More than --stop-grace, so that ranks can write their checkpoints.
-      terminationGracePeriodSeconds: 75
+      # More than flodl-tw's ten minutes, so that ranks can write their checkpoints.
+      terminationGracePeriodSeconds: 615
       containers:
         - name: worker
           image: train:latest
@@ -44,7 +44,6 @@ spec:
             - --state-dir=/shared/flodl-tw
             # Kubernetes replaces a dead node's pods, so a longer wait would only delay the restart.
             - --outage-timeout=45
-            - --stop-grace=60
             - train.py
           # The log ends with the cause of a failure, which this copies into the pod's status.
           terminationMessagePolicy: FallbackToLogsOnError

@@ -23,8 +23,8 @@ spec:
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # More than --stop-grace, so that ranks can write their checkpoints.
-      terminationGracePeriodSeconds: 75
+      # More than flodl-tw's ten minutes, so that ranks can write their checkpoints.
+      terminationGracePeriodSeconds: 615
       containers:
         - name: worker
           image: train:latest
@@ -33,7 +33,6 @@ spec:
             - join
             - flodl-controller:29500
             - --token-file=/run/secrets/flodl/token
-            - --stop-grace=60
             - --
             - python
             - train.py

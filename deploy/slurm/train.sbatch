@@ -11,13 +11,16 @@
 #SBATCH --cpus-per-task=32
 #SBATCH --mem-per-gpu=32G
 #SBATCH --time=24:00:00
-# Signal this script three minutes before the time limit. This must exceed --stop-grace, and be well below --time.
+# Signal this script three minutes before the time limit. This must exceed save_secs, and be well below --time.
 #SBATCH --signal=B:USR1@180
 #SBATCH --requeue
 # If a node fails, keep the job. The ranks restart on the remaining nodes, or else this script requeues it.
 #SBATCH --no-kill
 #SBATCH --open-mode=append
 set -euo pipefail
+
+# The time to save at that signal. A job that is still saving at its time limit is not requeued.
+save_secs=150
 
 # In a job array, a plain job ID can refer to every task.
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
@@ -75,7 +78,7 @@ fi
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
     flodl-tw launch --nnodes "$min_nodes:$SLURM_NNODES" --token-file "$token" \
     --rdzv-endpoint "$SLURMD_NODENAME:$port" --rdzv-id "$SLURM_JOB_ID" --rdzv-conf last_call_timeout=60 \
-    --max-restarts 3 --stop-grace 120 "${program[@]}" &
+    --max-restarts 3 "${program[@]}" &
 step=$!
 
 read_report() {
@@ -103,7 +106,8 @@ stop_training() {
     is_out_of_time=yes
     # The controller may not be listening yet.
     while kill -0 "$step" 2>/dev/null; do
-        flodl-tw abort --reason "job time limit reached" "$SLURMD_NODENAME:$port" || { sleep 2 && continue; }
+        flodl-tw abort --reason "job time limit reached" --stop-grace "$save_secs" "$SLURMD_NODENAME:$port" ||
+            { sleep 2 && continue; }
         break
     done
 }

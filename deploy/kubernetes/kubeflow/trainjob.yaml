@@ -36,8 +36,8 @@ spec:
                   securityContext: {fsGroupChangePolicy: OnRootMismatch}
                   automountServiceAccountToken: false
                   enableServiceLinks: false
-                  # More than --stop-grace, so that ranks can write their checkpoints.
-                  terminationGracePeriodSeconds: 75
+                  # More than flodl-tw's ten minutes, so that ranks can write their checkpoints.
+                  terminationGracePeriodSeconds: 615
                   containers:
                     - name: node
                       # The log ends with the cause of a failure, which this copies into the pod's status.
@@ -78,5 +78,4 @@ spec:
       - --state-dir=/shared/flodl-tw
       # Kubernetes replaces a dead node's pods, so a longer wait would only delay the restart.
       - --outage-timeout=45
-      - --stop-grace=60
       - train.py
