@@ -137,7 +137,7 @@ class RequeueTests(TemplateTestCase):
 
     def test_only_accelerate_launch_changes_the_options(self):
         for program, pattern in (
-            ("accelerate launch train.py", "--nnodes 4:4 .* 120 accelerate launch train.py$"),
+            ("accelerate launch train.py", "--nnodes 4:4 .* --max-restarts 3 accelerate launch train.py$"),
             ("accelerate env", "--nnodes 2:4 .* --no-python accelerate env$"),
             ("python launch", "--nnodes 2:4 .* --no-python python launch$"),
         ):

@@ -7,7 +7,7 @@ from flodl_tw.core.wire.extensions import HangDeclared
 from flodl_tw.core.wire.grace import GraceGranted, StillStopping
 from flodl_tw.core.wire.messages import Abort
 from flodl_tw.core.wire.notices import DRAFT, SUMMARY, Notice
-from tests.unit.agent.round.test_stop_agreement import ENDED, AgreementTestCase
+from tests.unit.agent.outage_link import ENDED, AgreementTestCase
 
 LONG = GraceGranted(0, 600)
 
