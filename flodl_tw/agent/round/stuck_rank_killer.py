@@ -44,10 +44,13 @@ class StuckRankKiller:
         kill = partial(self._kill, local, pid)
         self._watchers[ExitWatcher(self.clock, self.children.guardian.sessions, local.child, pid, secs, kill)] = local
 
-    def spare_busy_ranks(self) -> None:
-        """Keep the coming stop's signal from the ranks that are saving or uploading after their exception."""
+    def spare_exiting_ranks(self, *, is_last_round: bool) -> None:
+        """Keep the coming stop's signal from the ranks whose exit handlers may be saving or uploading.
+
+        Waiting for a handler to begin would delay a restart, so before one, only the busy ranks are spared.
+        """
         for watcher, local in self._watchers.items():
-            if local.child.running and watcher.is_busy():
+            if local.child.running and watcher.is_watching and (is_last_round or watcher.is_busy()):
                 self.children.spare(local.child, watcher.pid)
 
     def has_caused_exit(self, pid: int, code: int) -> bool:

@@ -22,7 +22,12 @@ Stopping
     checkpoint; ``shells.py`` makes an exception for wrapper scripts. The servers of a container's image come last.
     After the grace period, the whole session gets SIGKILL. A second SIGTERM could interrupt the save, so the agent
     tells the guardian which ranks it has signaled, and the guardian tells the agent about signals that a scheduler has
-    sent to the whole job.
+    sent to the whole job. ``wrappers.py`` finds the wrappers that have kept the signal from their programs.
+
+Leftovers
+    A process that outlives its rank may be saving. ``leftovers.py`` has the rules for its SIGTERM, and
+    ``write_watcher.py`` the test for writing. After a confirmed success, it is released without a signal, and
+    ``output_relay.py`` takes over its output. ``detached.py`` finds those that have started their own sessions.
 
 Exiting
     ``Child`` reads the rest of stderr before it reports an exit, because that text may be the only explanation. If the

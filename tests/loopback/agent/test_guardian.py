@@ -66,6 +66,12 @@ WRITE_ON_SIGTERM = (
     "trap 'echo boom >\"$1/rank.001.json\" && exit 7; exit 8' TERM\necho ready\nwhile :; do sleep 0.1; done"
 )
 """Writes an error file on SIGTERM."""
+SAVER_AT_SIGTERM = """
+save() { for _ in $(seq 600); do [ -e "$0/go" ] && break; sleep 0.1; done; touch "$0/saved"; }
+trap 'save & exit 143' TERM
+sleep 60 & echo $!
+wait
+"""
 NEVER = 2 * COMMAND_TIMEOUT
 """A grace period that no passing test reaches."""
 
@@ -562,6 +568,22 @@ class GuardianProcessTests(SessionTestCase, ErrorDirTestCase):
         self.send_commands(f"+{process.pid}", f".{process.pid}")
         self.close_stdin_and_wait()
         until(self.has_exited(child), "the orphan to exit")
+
+    def test_saver_gets_no_sigterm_if_the_agent_has_spared_it_or_it_starts_at_the_signal(self):
+        self.start_guardian(NEVER)
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        failed, spared = self.start_with_child(ORPHAN)
+        failed.wait(WAIT)
+        rank, helper = self.start_with_child(("sh", "-c", SAVER_AT_SIGTERM, str(directory)))
+        # /proc shows the start of a process in steps of 10 ms.
+        time.sleep(0.05)
+        self.send_commands(f"+{failed.pid}", f".{failed.pid}", f"h{failed.pid}", f"+{rank.pid}")
+        self.guardian.stdin.close()
+        self.guardian.stdin = None
+        until(self.has_exited(helper), "the older helper to exit")
+        (directory / "go").touch()
+        until((directory / "saved").exists, "the save")
+        self.assertTrue(alive(spared))
 
     def test_reused_pid_is_not_signalled(self) -> None:
         process = self.start(*SLEEP)

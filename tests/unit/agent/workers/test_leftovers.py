@@ -154,6 +154,13 @@ class FailureTests(FakeHostTestCase):
         self.assertEqual(helper.signals, [SIGTERM])
         self.assertEqual(self.logged, ["terminating 1 process that the ranks left running (sleep)"])
 
+    def test_crash_that_a_wrapper_hides_is_a_failure_too(self):
+        self.children.exited = lambda child, code: setattr(child, "has_hidden_crash", True)
+        self.fork(self.rank)
+        self.end(self.rank, 0)
+        self.wait(3)
+        self.assertLess(self.finished_at, 1.8)
+
     def test_saver_that_is_still_importing_gets_ten_seconds(self):
         saver = self.fork(self.rank, rates={"cpu_secs": 1})
         self.end(self.rank, 1)
