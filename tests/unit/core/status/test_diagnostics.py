@@ -283,6 +283,7 @@ class DiagnosticTests(unittest.TestCase):
         self.assertEqual(before(None), [])
         self.assertEqual(before("boom"), [("the previous run failed: boom", False)])
         self.assertTrue(before("timed out", "no-hosts")[0][1])
+        self.assertEqual(before("a signal", "interrupted"), [("the previous run was interrupted: a signal", True)])
 
     def test_unreachable_backend_is_harmless_only_with_a_fallback(self) -> None:
         for backends, harmless, pattern in (
