@@ -123,7 +123,7 @@ class Job:
         await controller.wait_for_result()
         failure = controller.failure
         server = controller.server
-        self._record_lost_stdout()
+        self._record_losses()
         await controller.stop()
         await reporter.finish(server)
 
@@ -140,9 +140,16 @@ class Job:
             await reporter.write_error_file(outcome.error_record, cause, status)
         return status
 
-    def _record_lost_stdout(self) -> None:
-        """Record a loss that no agent has reported, because the output came over ssh or after the ranks' exits."""
+    def _record_losses(self) -> None:
+        """Record what no agent has reported, because it happened over ssh or after the ranks' exits."""
         sink = self.agents.sink
         sink.flush_stdout_file()
-        if sink.stdout_error is not None and (server := self.controller.server) is not None:
-            server.controller.reporter.record_lost_stdout(self.reporter.settings.host, sink.stdout_error)
+        server = self.controller.server
+        if server is None:
+            return
+
+        host = self.reporter.settings.host
+        if sink.stdout_error is not None:
+            server.controller.reporter.record_lost_stdout(host, sink.stdout_error)
+        if self.controller.has_lost_save:
+            server.controller.reporter.record_lost_save(host)

@@ -58,6 +58,7 @@ class OutputWriter:
         self.stdout_error: str | None = None
         """Why stdout lacks some output, if its storage has ever failed. A reader that has left does not count."""
         self._has_new_loss = False
+        self._stdout_files: set[int] = set()
         self._pause = pause
         self._resume = resume
         self.from_thread = from_thread
@@ -105,7 +106,7 @@ class OutputWriter:
             if not data or self._closing:
                 return
             if fd in self.broken:
-                self._has_new_loss |= fd == STDOUT
+                self._has_new_loss |= self._is_stdout_file(fd)
                 return
             self._queued += len(data)
             self._enqueue(fd, partial(self._write_all, fd, data))
@@ -133,8 +134,14 @@ class OutputWriter:
 
     def flush_stdout_file(self) -> None:
         """If stdout is a file, wait briefly for its queued data, so that ``stdout_error`` covers that too."""
-        if self._is_file(STDOUT):
-            self.flush(STDOUT, MAX_FILE_WAIT_SECS)
+        deadline = time.monotonic() + MAX_FILE_WAIT_SECS
+        for fd in filter(self._is_stdout_file, (STDOUT, *self._stdout_files)):
+            self.flush(fd, max(0.0, deadline - time.monotonic()))
+
+    def count_as_stdout(self, fd: int) -> None:
+        """Make ``stdout_error`` cover a file that has the only copy of a rank's stdout, until it is closed."""
+        with self._changed:
+            self._stdout_files.add(fd)
 
     def take_stdout_error(self) -> str | None:
         """Return ``stdout_error`` if output has been lost since the last call."""
@@ -182,6 +189,7 @@ class OutputWriter:
             self._destinations.pop(fd, None)
             self.broken.pop(fd, None)
             self._failing.discard(fd)
+            self._stdout_files.discard(fd)
             try:
                 os.close(fd)
             except OSError as error:
@@ -201,7 +209,7 @@ class OutputWriter:
                 with self._changed:
                     self.broken[fd] = error
                     self._failing.add(fd)
-                    if fd == STDOUT and self._is_file(fd) and error.errno != errno.EBADF:
+                    if self._is_stdout_file(fd) and error.errno != errno.EBADF:
                         self.stdout_error = error.strerror
                         self._has_new_loss = True
                 self.from_thread(self._on_error, fd, error)
@@ -214,8 +222,9 @@ class OutputWriter:
         if start < len(data):
             self._record_progress(len(data) - start)
 
-    def _is_file(self, fd: int) -> bool:
-        return isinstance(self._destinations.get(fd), _Disk)
+    def _is_stdout_file(self, fd: int) -> bool:
+        is_stdout = fd == STDOUT or fd in self._stdout_files
+        return is_stdout and isinstance(self._destinations.get(fd), _Disk)
 
     def _record_progress(self, count: int, written: int = 0) -> None:
         with self._changed:

@@ -21,6 +21,7 @@ from flodl_tw.agent.workers.processes import Child, Children
 from flodl_tw.agent.workers.terminal import NO_PAGERS, STDIN, InputModes
 from flodl_tw.core.status.step_file import STEP_FILE_VARIABLE
 from flodl_tw.core.wire.assignment import Assignment
+from flodl_tw.util.output_writer import STDOUT
 
 if TYPE_CHECKING:
     from flodl_tw.agent.warm.starter import WarmStarter
@@ -87,6 +88,8 @@ class RankStarter:
         self.reporter.add(child, rank, environ, has_probe=bool(probe_variables))
         if setup is not None:
             child.set_prefixes(setup.format_prefixes(rank))
+            if setup.hidden & STDOUT and STDOUT in files:
+                self.children.sink.count_as_stdout(files[STDOUT])
             setup.bind(child.session)
         self.responder.children[rank] = child
         self.monitor.add(rank, child)

@@ -48,7 +48,7 @@ def format_summary(
         lines += _list_last_stall(report, earlier, stall_headline)
         lines += _explain_interruption(report, state, interruption)
     elif report.result == FAILED:
-        # The ranks have succeeded, but their stdout is incomplete.
+        # The ranks have succeeded, but their stdout or a background save is incomplete.
         lines.append(str(report.reason))
     return lines
 

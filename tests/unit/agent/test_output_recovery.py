@@ -44,6 +44,12 @@ class LostStdoutTests(TestCase):
         log.assert_called_once()
         self.assertIn(os.strerror(errno.EDQUOT), log.call_args.args[0])
 
+    def test_log_file_with_the_only_copy_of_stdout_counts(self):
+        self.use_as_stdout(-1)
+        self.sink.count_as_stdout(self.file.fileno())
+        self.fail_write(self.file.fileno(), errno.ENOSPC)
+        self.assertEqual(amend_status(0, self.sink, Mock()), 1)
+
     def test_other_files_and_readers_that_have_left_do_not_count(self):
         reader, writer = os.pipe()
         self.addCleanup(os.close, reader)
