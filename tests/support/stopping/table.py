@@ -42,7 +42,7 @@ TABLE = """\
   | join     |          | training  | TERM    | TERM       | restarting +1 | end       | 143  | -    | held | -           | -           | running
 * | join     |          | training  | close   | TERM       | restarting +1 | end       | 129  | -    | held | -           | -           | running
   | join     | handles  | training  | close   | HUP        | running       | end       | 129  | -    | free | -           | -           | interrupted: SIGHUP
-  | join     |          | training  | abort   | TERM       | -             | end       | 1    | -    | free | aborted     | -           | aborted: operator
+  | join     |          | training  | abort   | TERM       | aborted       | end       | 1    | -    | free | aborted     | -           | aborted: operator
   | join     |          | saving    | KILL    | TERM       | restarting +1 | -         | -9   | -    | held | -           | -           | running
   | join     |          | between   | close   | -          | restarting +1 | -         | 129  | -    | held | -           | -           | running
   | join     | dies     | training  | restart | TERM       | restarting +0 | again end | 0    | -    | free | -           | -           | succeeded: incomplete
