@@ -78,7 +78,7 @@ def is_error_file(text):
 RUN_PATH = where(program="run path")
 VIRTUAL = where(ranks="virtual")
 PROBE_MODULES = (
-    "flodl_(probe|audit|errors|exits|reserve|snapshot|stacks|threads|torch_state)"
+    "flodl_(probe|audit|errors|exits|reserve|result|snapshot|stacks|threads|torch_state)"
     "|faulthandler|gc|atexit|threading|_socket|_weakrefset"
     "|_?collections|_?functools|_?operator|itertools|keyword|reprlib|types"
 )
