@@ -252,18 +252,17 @@ SIGNALS = (
         "They receive SIGTERM after the rank has exited. torchrun signals the whole process group at once. A shell "
         "script's foreground command does receive SIGINT and SIGTERM, "
         "[unless its stdin is redirected](agent.md#wrapper-scripts). A wrapper that handles SIGTERM and waits for "
-        "any other child must forward the signal, or the child is killed after `--stop-grace` without receiving it.",
+        "any other child should forward the signal, or the child gets it 30 s late, if at all.",
         "A rank may need its DataLoader workers while it saves a checkpoint.",
         Rule("signals to the child", "SIG(INT|HUP|QUIT)", "SIGTERM"),
         Rule("signals to the rank", "SIG(HUP|QUIT)", "SIGTERM", where(program=SHELL_PROGRAMS)),
     ),
     Difference(
         "Background processes",
-        "Those still running after a host's last rank has exited are stopped. "
-        "[Wait for a saver](../checkpoints.md#surviving-a-crash) after `destroy_process_group()`. "
-        "To keep a process that writes no checkpoint, start it with `setsid` and redirect its output.",
-        "They could hold GPUs or ports.",
-        Rule("signals to the child", "", "SIGTERM", where(ending="children")),
+        "After a success, the launcher [waits 10 s for them, and then while they write](agent.md#leftover-processes), "
+        "and leaves them running. After a failure, it stops them once they are not writing. To keep a process that "
+        "writes no checkpoint, start it with `setsid`.",
+        "A container would end their save, and the next round needs their GPUs and ports.",
     ),
 )
 ENVIRONMENT = (
