@@ -18,7 +18,7 @@ from functools import partial
 from tests.real.chaos.faults import Injector
 from tests.real.chaos.job import Job, start_fork_server
 from tests.real.chaos.network import find_skip_reason
-from tests.real.chaos.oracle import find_violations
+from tests.real.chaos.oracle import find_violations, find_violations_so_far
 from tests.real.chaos.plan import draw_plan
 
 ISOLATE = ("unshare", "-rn", "sh", "-c", 'ip link set lo up && CHAOS_ISOLATED=1 exec "$@"', "sh")
@@ -47,7 +47,8 @@ def run_seed(seed):
         try:
             job.start()
             injector.run(faults)
-            violations = injector.violations + find_violations(job, injector.can_fail)
+            found = find_violations_so_far(job) if injector.is_cut_short else find_violations(job, injector.can_fail)
+            violations = injector.violations + found
         except Exception:
             violations = [f"harness error: {traceback.format_exc()}"]
     counts = Counter({f"fault {kind}": count for kind, count in injector.injected.items()})
@@ -72,12 +73,13 @@ def main():
     only = partial(parser.add_mutually_exclusive_group().add_argument, dest="only", action="store_const")
     only("--only-outages", const="outage", help="skip the seeds whose jobs have no outage")
     only("--only-preemptions", const="preempt", help="skip the seeds whose jobs have no preemption")
+    only("--only-long-stops", const="long-stop", help="skip the seeds whose jobs have --stop-grace")
     args = parser.parse_args()
     if min(args.runs, args.jobs) < 1:
         parser.error("--runs and --jobs must be at least 1")
     enter_network_namespace()
     reason = find_skip_reason()
-    warning = f"cannot inject outages or preemptions, so no job has one: {reason}" if reason else ""
+    warning = f"cannot inject outages, preemptions or long stops, so no job has one: {reason}" if reason else ""
     if warning and args.only:
         sys.exit(warning)
     if warning:

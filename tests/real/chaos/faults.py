@@ -9,6 +9,8 @@ from dataclasses import replace
 from flodl_tw.core.outage import compute_max_wait
 from tests.loopback.process import WAIT
 from tests.real.chaos.job import wait_for
+from tests.real.chaos.long_stop import LongStopper
+from tests.real.chaos.long_stop_oracle import check_long_stop
 from tests.real.chaos.oracle import EXIT_SECS, can_give_up, is_brief
 from tests.real.chaos.preemption import Preempter
 from tests.real.chaos.preemption_oracle import check_preemption
@@ -26,6 +28,8 @@ class Injector:
         self.outcomes = Counter()
         """What became of the outages and the preemptions."""
         self.violations = []
+        self.is_cut_short = False
+        """Whether the job was left unfinished, because its next world may take ten minutes."""
         self._failures = Counter()
         self._preemption_times, self._outage_times = [], []
         self._excluded = set()
@@ -51,7 +55,7 @@ class Injector:
             if job.has_ended or job.controller.stop_signal:
                 break
             self._inject(fault)
-        if self._wait_for_training():
+        if not self.is_cut_short and self._wait_for_training():
             job.finish()
             wait_for(lambda: job.has_ended)
 
@@ -104,7 +108,7 @@ class Injector:
 
     def _inject_into(self, node, fault):
         job = self.job
-        job.log(f"{fault.kind} ({fault.phase}): {fault.preemption or node.name}")
+        job.log(f"{fault.kind} ({fault.phase}): {fault.preemption or fault.long_stop or node.name}")
         self.injected[fault.kind] += 1
         match fault.kind:
             case "crash":
@@ -125,6 +129,8 @@ class Injector:
                 self._inject_outage(node, fault)
             case "preempt":
                 self._preempt(fault)
+            case "long-stop":
+                self._stop_slowly(fault)
 
     def _record_failure(self, host):
         self._failures[host] += 1
@@ -244,6 +250,13 @@ class Injector:
             self._is_recovering = True
         else:
             self._record_failure(None)
+
+    def _stop_slowly(self, fault):
+        trace = LongStopper(self.job, fault, self._restart_controller).run()
+        violations, outcomes = check_long_stop(self.job, fault.long_stop, trace)
+        self.violations += violations
+        self.outcomes.update(outcomes)
+        self.is_cut_short = trace.is_cut_short
 
     def _restart_controller(self):
         if self.job.controller.process.wait() == -signal.SIGKILL:

@@ -85,7 +85,8 @@ class Node(Process):
             has_controller = not (options.has_separate_controller or job.nodes)
             self.machine = job.network.controller_machine if has_controller else job.network.add_machine()
             wrapper = self.machine.enter
-        flags = f"--token-file token --host {host} --stop-grace {options.stop_grace}".split()
+        flags = f"--token-file token --host {host}".split()
+        flags += [] if options.stop_grace is None else [f"--stop-grace={options.stop_grace}"]
         flags += ["--warm-restart"] if options.is_warm else []
         flags += [] if node_rank is None else [f"--node-rank={node_rank}"]
         flags += [f"--health-check=sleep {options.health_check_secs}"] if options.health_check_secs else []
@@ -127,7 +128,8 @@ class Node(Process):
 
 def build_policy_flags(options):
     flags = f"--restart-backoff 0 --max-restarts {options.max_restarts} --rank-multiple {options.rank_multiple}".split()
-    flags += [f"--outage-timeout={options.outage_timeout}"] if options.timeout_scale else []
+    has_outage_timeout = options.timeout_scale and not options.resume_timeout
+    flags += [f"--outage-timeout={options.outage_timeout}"] if has_outage_timeout else []
     return flags + ([f"--max-preemptions={options.max_preemptions}"] if options.max_preemptions else [])
 
 

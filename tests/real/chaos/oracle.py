@@ -6,7 +6,7 @@
 4. If healthy hosts can form a world and budget remains, a world forms.
 
 An outage must also cost no restart, except where ``can_give_up`` allows it. ``preemption_oracle`` has the
-additional checks for a preemption.
+additional checks for a preemption, and ``long_stop_oracle`` those for a job without ``--stop-grace``.
 """
 
 from tests.real.chaos.job import wait_for
@@ -69,6 +69,12 @@ def find_violations(job, can_fail=False):
         violations += [f"rule 2: rank {each.rank} on {each.node} outlived the job" for each in job.find_ranks()]
         for node in members:
             violations += [f"rule 3: world {each.world} started twice" for each in job.read_records("duplicate", node)]
+    return list(dict.fromkeys([*violations, *find_violations_so_far(job)]))
+
+
+def find_violations_so_far(job):
+    """Return the violations that show before a job has ended."""
+    violations = []
     for each in job.read_records("overlap"):
         violations.append(f"rule 3: world {each.world} started while another world was running")
     for each in job.read_records("late-step"):
@@ -76,7 +82,7 @@ def find_violations(job, can_fail=False):
     for process in (*job.controllers, *job.nodes):
         if "Traceback" in process.log:
             violations.append(f"internal error: {process.name} logged a traceback")
-    return list(dict.fromkeys(violations))
+    return violations
 
 
 def _is_in_other_job(job, node):

@@ -8,12 +8,18 @@ OUTAGE_SHARE = 0.2
 """The share of jobs that have an outage."""
 PREEMPTION_SHARE = 0.125
 """The share of the other jobs that have a preemption."""
+LONG_STOP_SHARE = 0.08
+"""The share of the remaining jobs that have no ``--stop-grace``. Each takes one to three minutes."""
 TIMEOUT_SCALE = 0.4
 """With this scale, ranks pause after 8 s, and the controller may give up on a host after 10 s."""
 SAVE_SECS = 15
 """The length of a save that outlasts the pause."""
 LATE_SECS = 13
 """A time at which such a save is still running, although a pause would have interrupted it 5 s earlier."""
+LONG_SAVE_SECS = 90
+"""The length of a save that outlasts any fence which allows for only 30 s."""
+GRANTED_SECS = 33
+"""A time at which only a longer period than 30 s keeps such a save running."""
 DEPARTING_FRAMES = ("notice", "acknowledgment", "every")
 SURVIVOR_FRAMES = ("round-end", "reply")
 
@@ -46,7 +52,7 @@ class Options:
     health_check_secs: float = 0
     has_node_ranks: bool = False
     is_warm: bool = False
-    stop_grace: int = 2
+    stop_grace: int | None = 2
     join_timeout: int = 150
     first_window_secs: int = 20
     """Before scaling, how long an elastic ``join`` job waits for all the hosts of its first world."""
@@ -120,6 +126,20 @@ class Preemption:
 
 
 @dataclass(frozen=True)
+class LongStop:
+    """In a job without ``--stop-grace``, one host's ranks need ``LONG_SAVE_SECS`` for a save, and a fault hits it."""
+
+    cause: str | None
+    """The operator's ``restart`` or ``exclude``, or the ``departure`` of that host. None leaves only the fault."""
+    fate: str | None
+    """``kill`` or ``freeze`` for its agent, ``power``, an ``outage``, or the ``crash`` of a peer's rank."""
+    delay: float = 0
+    """The time from the ranks' stop signal until the fault."""
+    kills_controller: bool = False
+    """Whether the controller is then killed and started again, so that only the run record has the period."""
+
+
+@dataclass(frozen=True)
 class Fault:
     kind: str
     phase: str
@@ -132,6 +152,7 @@ class Fault:
     keeps_name: bool
     outage: Outage | None = None
     preemption: Preemption | None = None
+    long_stop: LongStop | None = None
 
 
 def draw_options(random):
@@ -253,8 +274,32 @@ def draw_preempted_job(random, behavior, fault):
     return options, behavior, faults
 
 
+def draw_long_stop(random, has_failover):
+    cause = random.choice(("restart", "restart", "exclude", "departure", "departure", None, None, None))
+    fate = random.choice(("kill", "freeze", "outage", "power", None if cause else "crash"))
+    delay = random.choice((3, GRANTED_SECS, GRANTED_SECS)) if cause else 0
+    return LongStop(cause, fate, delay, kills_controller=has_failover and cause is not None and random.random() < 0.5)
+
+
+def draw_long_stop_job(random, behavior, fault):
+    """Return the plan of a job without ``--stop-grace``. It has two hosts and a spare."""
+    has_failover = random.random() < 0.5
+    options = Options(
+        hosts=(1, 1),
+        late_hosts=(1,),
+        max_restarts=5,
+        resume_timeout=15 * has_failover,
+        stop_grace=None,
+        first_window_secs=100,
+        timeout_scale=1 if has_failover else TIMEOUT_SCALE,
+    )
+    behavior = replace(behavior, on_sigterm="save", on_peer_loss="wait", save_secs=LONG_SAVE_SECS)
+    long_stop = draw_long_stop(random, has_failover)
+    return options, behavior, [replace(fault, kind="long-stop", phase="training", long_stop=long_stop)]
+
+
 def draw_plan(seed, has_outages=True):
-    """Return the options, the behavior and the faults for a seed. Preemptions need ``has_outages`` too."""
+    """Return the options, the behavior and the faults for a seed. Preemptions and long stops need ``has_outages``."""
     random = Random(seed)
     options = draw_options(random)
     behavior = Behavior(
@@ -282,8 +327,11 @@ def draw_plan(seed, has_outages=True):
     ]
     # A separate generator keeps the plans of the other seeds independent of the preemptions.
     preemption_random = Random(f"preemption {seed}")
+    long_stop_random = Random(f"long stop {seed}")
     if has_outages and random.random() < OUTAGE_SHARE:
         options, faults = add_outage(random, options, faults)
     elif has_outages and preemption_random.random() < PREEMPTION_SHARE:
         options, behavior, faults = draw_preempted_job(preemption_random, behavior, faults[0])
+    elif has_outages and long_stop_random.random() < LONG_STOP_SHARE:
+        options, behavior, faults = draw_long_stop_job(long_stop_random, behavior, faults[0])
     return options, behavior, faults

@@ -78,6 +78,27 @@ class KilledAgentTests(ScenarioTestCase):
         self.assert_finishes(job)
 
 
+class GrantedPeriodTests(ScenarioTestCase):
+    def start_restart(self, behavior, own_grace, **body):
+        """Restart a job that has a spare, and return it once the rank has its signal."""
+        job = self.start_job(behavior, late_hosts=(1,), max_restarts=1, stop_grace=own_grace)
+        self.assertTrue(job.post("/restart", **body))
+        until(lambda: job.read_records("signaled"), "the stop signal")
+        return job
+
+    def test_guardian_and_spare_wait_for_the_granted_period(self):
+        job = self.start_restart(Behavior("save", save_secs=4), 1, stop_grace=LONG_SECS)
+        job.nodes[0].stop(signal.SIGKILL)
+        self.assert_finishes(job)
+        self.assertEqual(len(job.read_records("saved")), 1)
+
+    def test_operator_ends_the_default_period(self):
+        job = self.start_restart(Behavior("ignore"), None)
+        self.assertTrue(job.post("/restart", stop_grace=0))
+        until(lambda: len(job.list_worlds()) > 1, "the next world")
+        self.assert_finishes(job)
+
+
 class OutageTests(ScenarioTestCase):
     def start_outage(self, **options):
         """Cut off the second of two hosts, and return the job once that host's rank is paused."""
